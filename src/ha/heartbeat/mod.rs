@@ -224,6 +224,7 @@ pub async fn run(ports: Ports, heartbeats: Arc<Heartbeats>, events: Events) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::effect::Effects;
     use crate::tests::harness::Scenario;
     use futures::FutureExt;
 
@@ -241,7 +242,7 @@ mod tests {
         for has_ended in [false, true] {
             let mut scene = scene().remember(|state| state.fence.has_no_heartbeats = has_ended);
             let came = scene.cycle();
-            let is_shown = came.done.iter().any(|done| done.contains("no_heartbeats"));
+            let is_shown = came.done.publishes("no_heartbeats");
             assert_eq!(is_shown, has_ended, "{came:?}");
         }
     }
@@ -263,7 +264,7 @@ mod tests {
                 })
                 .remember(|state| state.fence.is_ping_refused = seen);
             let came = scene.cycle();
-            let is_shown = came.done.iter().any(|done| done.contains("ping_refused"));
+            let is_shown = came.done.publishes("ping_refused");
             assert_eq!(is_shown, is_refused, "{came:?}");
         }
     }

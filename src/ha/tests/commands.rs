@@ -1,6 +1,7 @@
 //! Commands of an operator to one member, immediate and scheduled.
 
 use crate::cycle::state::rewind::RewindState;
+use crate::tests::effect::*;
 use crate::tests::harness::running_task;
 use crate::tests::harness::{CycleOutcome, ME, Scenario, WALL, control, down, replica_at};
 use chrono::{DateTime, FixedOffset};
@@ -59,7 +60,7 @@ fn a_restart_at_once() {
         (restarts_as(&came), answer),
         (Some(StartMode::AsPrimary), Some(CommandReply::WhenDone))
     );
-    assert!(came.did("renew"), "not without asking the store once more: {came:?}");
+    assert!(came.did(Renew), "not without asking the store once more: {came:?}");
 
     let mut scene = Scenario::replica();
     let (came, _) = scene.asked(Some(&restart()));
@@ -221,11 +222,11 @@ fn reinitialize_at_once() {
     }
     let (came, answer) = busy(Scenario::replica(), "restart", TaskKind::Restart { primary: false })
         .asked(Some(&reinitialize(false, false)));
-    assert!(!came.did("cancel"));
+    assert!(!came.did(Cancel));
     assert_eq!(answer, said(503, "restart already in progress"), "REST-353");
     let mut scene = busy(Scenario::replica(), "running pg_rewind", TaskKind::Rewind);
     let (came, answer) = scene.asked(Some(&reinitialize(true, false)));
-    assert!(came.did("cancel") && came.task.is_none());
+    assert!(came.did(Cancel) && came.task.is_none());
     assert_eq!(answer, Some(CommandReply::Again), "it comes again when the task has ended");
     scene.loop_state.task = None;
     assert_eq!(scene.asked(Some(&reinitialize(true, false))).1, said(200, "reinitialize started"));
@@ -312,12 +313,12 @@ fn schedules_come_and_go() {
     let (came, answer) = scene.asked(Some(&command(3_600_000)));
     assert_eq!(answer, said(202, "Restart scheduled"));
     let record = r#""scheduled_restart":{"restart_pending":true,"schedule":"s","postmaster_start_time":"2026-11-23 20:41:45.026175+00:00"}"#;
-    assert!(came.done.iter().any(|done| done.contains(record)), "{:?}", came.done);
+    assert!(came.done.publishes(record), "{:?}", came.done);
     let (_, answer) = scene.asked(Some(&command(7_200_000)));
     assert_eq!(answer, said(409, "Another restart is already scheduled"));
     let (came, answer) = scene.asked(Some(&MemberCommand::CancelRestart));
     assert_eq!(answer, said(200, "scheduled restart deleted"));
-    assert!(came.did("member"), "the record says so at once: {:?}", came.done);
+    assert!(came.did(like!(WriteMember(_))), "the record says so at once: {:?}", came.done);
     let (_, answer) = scene.asked(Some(&MemberCommand::CancelRestart));
     assert_eq!(answer, said(404, "no restarts are scheduled"));
     let (_, answer) = Scenario::replica()
@@ -342,14 +343,14 @@ fn a_scheduled_switchover() {
     let scene =
         |ms| Scenario::leader().set(move |script| script.view.failover = Some(switchover(ms)));
     let came = scene(25_000).cycle();
-    assert!(came.task.is_none() && !came.did("failover"), "{came:?}");
+    assert!(came.task.is_none() && !came.did(like!(WriteFailover(_))), "{came:?}");
     assert_eq!(came.again_at, Some(Millis(1_025_000)));
     for ms in [0, -15_000] {
         let came = scene(ms).cycle();
         assert_eq!(came.task, Some(Task::Demote(Demotion::Graceful)), "{ms}");
     }
     let came = scene(-15_001).cycle();
-    assert!(came.task.is_none() && came.did("failover {}"), "{came:?}");
+    assert!(came.task.is_none() && came.did(WriteFailover("{}")), "{came:?}");
 }
 
 /// Proves HA-074 (in an election: a request outside its window has no effect).
@@ -364,7 +365,7 @@ fn a_schedule_decides_no_race_outside_its_window() {
                 script.probes = [("b", replica_at(1000)), ("c", replica_at(900))].into();
             })
             .cycle();
-        assert_eq!(came.did("acquire"), races, "{ms}: {came:?}");
+        assert_eq!(came.did(Acquire), races, "{ms}: {came:?}");
     }
 }
 

@@ -1,5 +1,6 @@
 //! A member that does not know how its cluster is configured.
 
+use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, down, standby};
 use hathi_dcs::{Failover, MemberName, Role, State, Stored, SyncState, Version};
 use hathi_model::settings::ConfigSource;
@@ -24,7 +25,7 @@ fn a_member_without_the_configuration_does_not_lead() {
     for unknown in unknowns() {
         let mut scene = Scenario::leaderless().set(unknown);
         let came = scene.cycle();
-        assert!(came.fired("CFG-494") && !came.did("acquire") && came.task.is_none(), "{came:?}");
+        assert!(came.fired("CFG-494") && !came.did(Acquire) && came.task.is_none(), "{came:?}");
 
         let came = Scenario::replica()
             .set(|script| {
@@ -38,7 +39,7 @@ fn a_member_without_the_configuration_does_not_lead() {
             })
             .set(unknown)
             .cycle();
-        assert!(came.fired("CFG-494") && !came.did("initialize"), "{came:?}");
+        assert!(came.fired("CFG-494") && !came.did(like!(WriteInitialize(..))), "{came:?}");
 
         let came = Scenario::leader()
             .set(|script| {
@@ -50,13 +51,13 @@ fn a_member_without_the_configuration_does_not_lead() {
             .set(unknown)
             .cycle();
         let promotes = came.task.as_ref().is_some_and(|task| task.kind() == TaskKind::Promote);
-        assert!(came.did("release") && !promotes, "{came:?}");
+        assert!(came.did(Release) && !promotes, "{came:?}");
 
         let writes = Scenario::leader()
             .set(|script| script.dynamic = Map::from_iter([("ttl".to_owned(), json!(30))]))
             .set(unknown)
             .cycle();
-        assert!(!writes.did("config"), "{writes:?}");
+        assert!(!writes.did(WriteConfig), "{writes:?}");
     }
 }
 
@@ -65,17 +66,17 @@ fn a_member_without_the_configuration_does_not_lead() {
 #[test]
 fn a_member_that_read_the_configuration_continues() {
     let garbage = |script: &mut TestWorld| script.view.unreadable_config = Some(Version(4));
-    assert!(Scenario::leaderless().set(garbage).cycle().did("acquire"));
+    assert!(Scenario::leaderless().set(garbage).cycle().did(Acquire));
     let assumed = |script: &mut TestWorld| script.settings.config_source = ConfigSource::Assumed;
     assert!(
-        Scenario::leaderless().set(assumed).cycle().did("acquire"),
+        Scenario::leaderless().set(assumed).cycle().did(Acquire),
         "there is no document at all"
     );
     let came = Scenario::leader()
         .set(|script| script.dynamic = Map::from_iter([("ttl".to_owned(), json!(30))]))
         .set(garbage)
         .cycle();
-    assert!(came.did("config"), "{came:?}");
+    assert!(came.did(WriteConfig), "{came:?}");
 }
 
 /// Proves CFG-494 (a running primary continues, unless another member may have confirmed more commits).
@@ -92,7 +93,7 @@ fn a_running_primary_without_the_configuration() {
             let value = SyncState { leader: Some(MemberName::from(names)), ..SyncState::default() };
             Some(Stored { value, version: Version(2) })
         };
-        assert!(!primary().set(|script| script.view.sync = record("b")).cycle().did("acquire"));
+        assert!(!primary().set(|script| script.view.sync = record("b")).cycle().did(Acquire));
         assert!(!primary().cycle().fired("CFG-494"));
     }
 }
@@ -102,12 +103,12 @@ fn a_running_primary_without_the_configuration() {
 fn a_pause_that_is_neither_on_nor_off() {
     let unclear = || Scenario::leaderless().set(|script| script.settings.pause_is_unclear = true);
     let came = unclear().cycle();
-    assert!(came.fired("CFG-495") && !came.did("acquire"), "{came:?}");
+    assert!(came.fired("CFG-495") && !came.did(Acquire), "{came:?}");
     let asked = Failover { candidate: Some(MemberName::from("a")), ..Failover::default() };
     let came = unclear()
         .set(|script| script.view.failover = Some(Stored { value: asked, version: Version(3) }))
         .cycle();
-    assert!(came.did("acquire"), "{came:?}");
+    assert!(came.did(Acquire), "{came:?}");
     let crashed =
         Scenario::crashed_leader().set(|script| script.settings.pause_is_unclear = true).cycle();
     assert!(matches!(crashed.task, Some(Task::StartAsPrimary { .. })), "{crashed:?}");

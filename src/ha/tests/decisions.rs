@@ -1,14 +1,16 @@
 //! Decisions of one cycle, in the order of the sections of docs/spec/ha-loop.md.
 
 use crate::cycle::state::rewind::RewindState;
+use crate::tests::effect::*;
 use crate::tests::harness::running_task;
 use crate::tests::harness::{
     CycleOutcome, Scenario, TestWorld, control, down, member, replica_at, standby, unreachable,
 };
 use hathi_dcs::{
-    DcsError, Failover, History, Leader, Lsn, MemberName, Millis, Role, State, Stored, SyncState,
-    SystemId, Timeline, Version,
+    DcsError, Expect, Failover, History, Leader, Lsn, MemberName, Millis, Role, State, Stored,
+    SyncState, SystemId, Timeline, Version,
 };
+use hathi_model::effects::CloneMethod;
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
 use hathi_model::peers::PeerStatus;
 use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome};
@@ -53,7 +55,7 @@ fn an_empty_data_directory() {
     };
     let came = new(empty()).cycle();
     assert!(matches!(came.task, Some(Task::Bootstrap)), "{came:?}");
-    assert!(came.did("initialize \"\" Absent"), "created only if absent");
+    assert!(came.did(WriteInitialize("", Expect::Absent)), "created only if absent");
 
     let came = new(empty())
         .set(|script| script.initialize = Err(DcsError::conflict("initialize")))
@@ -90,9 +92,9 @@ fn an_empty_data_directory() {
     assert!(matches!(with_backup(None, true, true).task, Some(Task::Bootstrap)));
     let (outcome, done) = empty().perform(Task::CloneWithoutLeader);
     assert_eq!(outcome, TaskOutcome::Done);
-    let at = |what: &str| done.iter().position(|done| done.starts_with(what));
-    let (copied, started) = (at("clone nobody WithoutLeader"), at("start behind nobody"));
-    assert!(copied.is_some() && copied < started, "{done:?}");
+    let steps =
+        [like!(CloneFrom("nobody", CloneMethod::WithoutLeader)), like!(StartStandby(None, _))];
+    assert!(done.has_in_order(&steps), "{done:?}");
 
     let came = empty().cycle();
     let Some(Task::Clone { source, follow }) = &came.task else { panic!("{came:?}") };
@@ -116,7 +118,7 @@ fn a_leader_without_data_releases_the_lock() {
             script.pg.system_id = None;
         })
         .cycle();
-    assert!(came.did("release") && came.task.is_none(), "{came:?}");
+    assert!(came.did(Release) && came.task.is_none(), "{came:?}");
 }
 
 /// Proves HA-035, HA-036, HA-039 and PG-114 (data of another cluster, and data without an identifier).
@@ -143,13 +145,13 @@ fn a_cluster_without_identifier() {
             .remember(|loop_state| loop_state.has_joined = false)
     };
     let came = unknown(Scenario::replica()).cycle();
-    assert!(came.exit && !came.did("initialize"), "a standby refuses: {came:?}");
+    assert!(came.exit && !came.did(like!(WriteInitialize(..))), "a standby refuses: {came:?}");
     let primary = Scenario::replica().set(|script| {
         script.pg.server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(1) };
         script.pg.is_primary = true;
     });
     let came = unknown(primary).cycle();
-    assert!(came.did("initialize \"7711467298858918990\" Absent"), "{came:?}");
+    assert!(came.did(WriteInitialize("7711467298858918990", Expect::Absent)), "{came:?}");
 }
 
 /// Proves HA-007, HA-008.
@@ -161,12 +163,15 @@ fn a_leader_restores_deleted_records() {
             script.dynamic = Map::from_iter([("ttl".to_owned(), json!(30))]);
         })
         .cycle();
-    assert!(came.did("initialize \"7711467298858918990\" Absent"), "{came:?}");
-    assert!(came.did("config"), "{came:?}");
+    assert!(came.did(WriteInitialize("7711467298858918990", Expect::Absent)), "{came:?}");
+    assert!(came.did(WriteConfig), "{came:?}");
     let healthy = Scenario::leader().cycle();
-    assert!(!healthy.did("initialize") && !healthy.did("config"));
+    assert!(!healthy.did(like!(WriteInitialize(..))) && !healthy.did(WriteConfig));
     assert!(
-        !Scenario::replica().set(|script| script.view.initialize = None).cycle().did("initialize")
+        !Scenario::replica()
+            .set(|script| script.view.initialize = None)
+            .cycle()
+            .did(like!(WriteInitialize(..)))
     );
 }
 
@@ -177,21 +182,21 @@ fn a_changed_configuration_is_applied_once() {
         let value = Map::from_iter([("ttl".to_owned(), json!(40))]);
         script.view.config = Some(Stored { value, version: Version(3) });
     });
-    assert!(scene.cycle().did("apply config"));
-    assert!(!scene.cycle().did("apply config"));
+    assert!(scene.cycle().did(ApplyConfig));
+    assert!(!scene.cycle().did(ApplyConfig));
     let mut bad = Scenario::replica().set(|script| {
         let value = Map::from_iter([("bad".to_owned(), json!(1))]);
         script.view.config = Some(Stored { value, version: Version(3) });
     });
     assert!(bad.cycle().fired("CFG-038"));
-    assert!(!bad.cycle().did("apply config"), "said once");
+    assert!(!bad.cycle().did(ApplyConfig), "said once");
 }
 
 /// Proves HA-041, HA-043.
 #[test]
 fn a_crashed_primary_starts_in_place() {
     let came = Scenario::crashed_leader().cycle();
-    assert!(came.did("state crashed") && came.did("renew"), "{came:?}");
+    assert!(came.did(SetState(State::Crashed)) && came.did(Renew), "{came:?}");
     assert!(matches!(came.task, Some(Task::StartAsPrimary { .. })), "{came:?}");
     for (why, scene) in [
         ("not the lock any more", Scenario::crashed_leader().set(|s| s.renew = Err(held_by("b")))),
@@ -214,9 +219,8 @@ fn a_crashed_primary_starts_in_place() {
 }
 
 /// True if the scripts heard that this server is no leader any more before another one could become leader.
-fn told_first(done: &[String]) -> bool {
-    let at = |what: &str| done.iter().position(|done| done == what);
-    at("told that it leads no more").is_some() && at("told that it leads no more") < at("release")
+fn told_first(done: &[Effect]) -> bool {
+    done.has_in_order(&[like!(ReportDemotion), like!(Release)])
 }
 
 /// Proves HA-042, INV-23, PG-089.
@@ -226,7 +230,7 @@ fn a_crashed_primary_fails_over_at_once_if_configured() {
     let came = impatient(Scenario::crashed_leader()).cycle();
     assert!(came.fired("HA-042") && told_first(&came.done), "{came:?}");
     let alone = impatient(Scenario::crashed_leader()).set(|script| script.probes.clear()).cycle();
-    assert!(!alone.did("release"), "nobody can take over: {alone:?}");
+    assert!(!alone.did(Release), "nobody can take over: {alone:?}");
 }
 
 /// Proves HA-026: a member that released the leader lock does not return before the others had their
@@ -235,7 +239,7 @@ fn a_crashed_primary_fails_over_at_once_if_configured() {
 fn the_lock_is_left_to_other_members() {
     let gave_up = || {
         let mut scene = Scenario::crashed_leader().set(|s| s.settings.primary_start_timeout = 0);
-        assert!(scene.cycle().did("release"));
+        assert!(scene.cycle().did(Release));
         scene.set(|script| script.view.leader = None)
     };
     let mut waits = gave_up();
@@ -359,13 +363,13 @@ fn a_failed_start_is_judged() {
     let owner = Scenario::crashed_leader()
         .remember(|loop_state| loop_state.recovery.is_start_pending = true)
         .cycle();
-    assert!(told_first(&owner.done) && owner.did("role demoted"), "{owner:?}");
+    assert!(told_first(&owner.done) && owner.did(SetRole(Role::Demoted)), "{owner:?}");
     let other = Scenario::replica()
         .set(|script| down(&mut script.pg))
         .remember(|loop_state| loop_state.recovery.is_start_pending = true)
         .cycle();
-    assert!(!other.did("release") && other.task.is_none(), "{other:?}");
-    assert!(other.did("told that it leads no more"), "{other:?}");
+    assert!(!other.did(Release) && other.task.is_none(), "{other:?}");
+    assert!(other.did(ReportDemotion), "{other:?}");
 }
 
 /// Proves HA-056, HA-057, HA-058, HA-059, HA-060.
@@ -405,11 +409,18 @@ fn a_server_that_starts() {
 fn a_leader_with_nothing_to_do() {
     let came = Scenario::leader().cycle();
     assert_eq!(came.line, "no action. I am (a), the leader with the lock");
-    assert!(came.task.is_none() && came.did("status {\"optime\":1000}") && came.did("member"));
+    assert!(
+        came.task.is_none()
+            && came.did(WriteStatus(r#"{"optime":1000}"#))
+            && came.did(like!(WriteMember(_)))
+    );
     let mute = Scenario::leader()
         .set(|script| script.pg.server = ServerStatus::Unresponsive("stuck".into()))
         .cycle();
-    assert!(mute.task.is_none() && !mute.did("status"), "no position, no status: {mute:?}");
+    assert!(
+        mute.task.is_none() && !mute.did(like!(WriteStatus(_))),
+        "no position, no status: {mute:?}"
+    );
 }
 
 /// Proves HA-017.
@@ -435,7 +446,7 @@ fn a_lock_that_looks_lost_is_asked_for_once() {
         elsewhere(Scenario::leader()).set(|script| script.renew = Err(unreachable())).cycle();
     assert!(silent.task.is_none(), "no answer is no loss: {silent:?}");
     let vanished = Scenario::leader().set(|script| script.view.leader = None).cycle();
-    assert!(vanished.did("renew") && vanished.task.is_none(), "taken back: {vanished:?}");
+    assert!(vanished.did(Renew) && vanished.task.is_none(), "taken back: {vanished:?}");
     let standby = elsewhere(Scenario::leader())
         .set(|script| {
             script.renew = Err(held_by("b"));
@@ -463,11 +474,11 @@ fn a_primary_without_the_lock_stops() {
 fn a_replica_follows_the_leader() {
     for (change, done, task) in [
         (FollowChange::Nothing, None, None),
-        (FollowChange::Reload, Some("follow b"), None),
+        (FollowChange::Reload, Some(Follow(Some("b"))), None),
         (FollowChange::Restart, None, Some(TaskKind::Follow)),
     ] {
         let came = Scenario::replica().set(|script| script.follow = change).cycle();
-        assert_eq!(came.done.iter().any(|d| Some(d.as_str()) == done), done.is_some(), "{came:?}");
+        assert_eq!(came.done.iter().any(|it| Some(*it) == done), done.is_some(), "{came:?}");
         assert_eq!(came.task.as_ref().map(Task::kind), task, "{change:?}: {came:?}");
     }
     let chosen = Scenario::replica()
@@ -476,7 +487,7 @@ fn a_replica_follows_the_leader() {
             script.settings.replicatefrom = Some("c".into());
         })
         .cycle();
-    assert!(chosen.did("follow c"), "{chosen:?}");
+    assert!(chosen.did(Follow(Some("c"))), "{chosen:?}");
 }
 
 /// Proves HA-125 (do better): a standby is observed again soon, not after `loop_wait`, until it streams
@@ -504,10 +515,10 @@ fn a_standby_is_observed_until_it_streams() {
     let mut scene = Scenario::replica().set(|script| script.follow = FollowChange::Reload);
     assert!(scene.cycle().again_at.is_some());
     let came = scene.cycle();
-    assert!(came.did("follow b") && came.again_at.is_none(), "{came:?}");
+    assert!(came.did(Follow(Some("b"))) && came.again_at.is_none(), "{came:?}");
     let mut scene = scene.set(|script| script.settings.replicatefrom = Some("c".into()));
     let came = scene.cycle();
-    assert!(came.did("follow c") && came.again_at.is_some(), "another one: {came:?}");
+    assert!(came.did(Follow(Some("c"))) && came.again_at.is_some(), "another one: {came:?}");
 }
 
 /// Proves HA-070.
@@ -523,17 +534,17 @@ fn an_operators_request_on_the_leader() {
         ("I am the candidate", asks(None, Some("a"))),
     ] {
         let came = asked(request).cycle();
-        assert!(came.task.is_none() && came.did("failover {}"), "{why}: {came:?}");
+        assert!(came.task.is_none() && came.did(WriteFailover("{}")), "{why}: {came:?}");
     }
     let nobody = asked(asks(Some("a"), Some("b"))).set(|script| script.probes.clear()).cycle();
-    assert!(nobody.task.is_none() && nobody.did("failover {}"), "{nobody:?}");
+    assert!(nobody.task.is_none() && nobody.did(WriteFailover("{}")), "{nobody:?}");
     let lags = asked(asks(Some("a"), Some("b")))
         .set(|script| {
             script.settings.maximum_lag_on_failover = 10;
             script.probes.insert("b", replica_at(900));
         })
         .cycle();
-    assert!(lags.task.is_none() && lags.did("failover {}"), "{lags:?}");
+    assert!(lags.task.is_none() && lags.did(WriteFailover("{}")), "{lags:?}");
 }
 
 /// Proves HA-074.
@@ -546,19 +557,18 @@ fn a_scheduled_switchover_waits_for_its_moment() {
         Scenario::leader().set(|script| script.view.failover = Some(request)).cycle()
     };
     let early = at(100);
-    assert!(early.task.is_none() && !early.did("failover"), "{early:?}");
+    assert!(early.task.is_none() && !early.did(like!(WriteFailover(_))), "{early:?}");
     assert_eq!(at(-1).task, Some(Task::Demote(Demotion::Graceful)));
     let stale = at(-16);
-    assert!(stale.task.is_none() && stale.did("failover {}"), "{stale:?}");
+    assert!(stale.task.is_none() && stale.did(WriteFailover("{}")), "{stale:?}");
 }
 
 /// Proves HA-080, HA-081, HA-100 (step 5), INV-3.
 #[test]
 fn the_healthiest_member_acquires_the_lock_and_promotes() {
     let won = Scenario::leaderless().cycle();
-    assert!(won.did("acquire") && matches!(won.task, Some(Task::Promote)), "{won:?}");
-    let fence = won.done.iter().position(|done| done == "fence");
-    assert!(fence.is_some(), "the guard knows the lease before the promotion: {won:?}");
+    assert!(won.did(Acquire) && matches!(won.task, Some(Task::Promote)), "{won:?}");
+    assert!(won.did(ArmFence), "the guard knows the lease before the promotion: {won:?}");
     let beaten = Scenario::leaderless().set(|script| script.acquire = Err(held_by("c"))).cycle();
     assert!(beaten.task.is_none() && beaten.fired("HA-081"), "{beaten:?}");
     let unknown = Scenario::leaderless().set(|script| script.acquire = Err(unreachable())).cycle();
@@ -566,7 +576,7 @@ fn the_healthiest_member_acquires_the_lock_and_promotes() {
     let asked = Scenario::leaderless()
         .set(|script| script.view.failover = Some(asks(Some("b"), Some("a"))))
         .cycle();
-    assert!(asked.did("failover {}"), "the winner empties the request: {asked:?}");
+    assert!(asked.did(WriteFailover("{}")), "the winner empties the request: {asked:?}");
 }
 
 /// Proves HA-082, HA-083, HA-085, HA-087, HA-089, HA-091, HA-094, HA-095 (in a cycle).
@@ -637,7 +647,7 @@ fn a_less_healthy_member_leaves_the_lock() {
     ] {
         let mut scene = scene;
         let came = scene.cycle();
-        assert!(came.fired(rule) && !came.did("acquire"), "{why}: {came:?}");
+        assert!(came.fired(rule) && !came.did(Acquire), "{why}: {came:?}");
         assert!(!matches!(came.task, Some(Task::Promote)), "{why}: {came:?}");
     }
     let stale = old_primary(Scenario::leaderless()).cycle();
@@ -650,31 +660,31 @@ fn a_less_healthy_member_leaves_the_lock() {
 #[test]
 fn positions_are_compared_at_the_same_moment() {
     let race = |arrives: fn(&mut TestWorld), change: fn(&mut TestWorld)| {
-        let scene = Scenario::leaderless().meanwhile("probe", arrives).set(|script| {
+        let scene = Scenario::leaderless().meanwhile(like!(ProbePeers), arrives).set(|script| {
             script.probes.insert("c", replica_at(1_500));
         });
         scene.set(change).cycle()
     };
     let as_it_is = |_: &mut TestWorld| {};
     let equal = race(|script| script.pg.server = standby(1_500), as_it_is);
-    assert!(equal.did("acquire"), "{equal:?}");
+    assert!(equal.did(Acquire), "{equal:?}");
     let ahead = race(|script| script.pg.server = standby(9_000), as_it_is);
-    assert!(ahead.did("acquire"), "{ahead:?}");
+    assert!(ahead.did(Acquire), "{ahead:?}");
     let behind = race(|script| script.pg.server = standby(1_499), as_it_is);
-    assert!(!behind.did("acquire") && behind.fired("HA-095"), "{behind:?}");
+    assert!(!behind.did(Acquire) && behind.fired("HA-095"), "{behind:?}");
     let other_timeline = |script: &mut TestWorld| {
         if let ServerStatus::Standby(standby) = &mut script.pg.server {
             (standby.timeline, standby.received) = (Timeline(2), Some(Lsn(9_000)));
         }
     };
     let other_timeline = race(other_timeline, as_it_is);
-    assert!(!other_timeline.did("acquire"), "{other_timeline:?}");
+    assert!(!other_timeline.did(Acquire), "{other_timeline:?}");
     let preferred = |script: &mut TestWorld| {
         let c = PeerStatus { failover_priority: 2, ..replica_at(1_500) };
         script.probes.insert("c", c);
     };
     let preferred = race(|script| script.pg.server = standby(9_000), preferred);
-    assert!(!preferred.did("acquire"), "c may have as much by now: {preferred:?}");
+    assert!(!preferred.did(Acquire), "c may have as much by now: {preferred:?}");
     // In a synchronous cluster c may confirm further commits to the former primary.
     let synchronous = |script: &mut TestWorld| {
         let voters = vec!["a".into(), "c".into()];
@@ -683,7 +693,7 @@ fn positions_are_compared_at_the_same_moment() {
         script.settings.synchronous.mode = hathi_model::settings::SynchronousMode::Priority;
     };
     let synchronous = race(|script| script.pg.server = standby(9_000), synchronous);
-    assert!(!synchronous.did("acquire"), "{synchronous:?}");
+    assert!(!synchronous.did(Acquire), "{synchronous:?}");
 }
 
 /// Proves HA-087 and INV-14: a primary without the leader lock finds the lock free. Before it takes the lock,
@@ -698,18 +708,18 @@ fn a_primary_asks_before_it_acquires_a_free_lock() {
             script.pg.is_primary = true;
         })
     };
-    assert!(primary().cycle().did("acquire"), "nobody else leads");
+    assert!(primary().cycle().did(Acquire), "nobody else leads");
     let alone = primary().set(|script| script.probes.clear());
-    assert!({ alone }.cycle().did("acquire"), "nobody answers");
+    assert!({ alone }.cycle().did(Acquire), "nobody answers");
     let answers = |answer: PeerStatus| {
         primary().set(|script| {
             script.probes.insert("c", answer);
         })
     };
-    let mut streams = answers(replica_at(2000)).meanwhile("probe", |script| {
+    let mut streams = answers(replica_at(2000)).meanwhile(like!(ProbePeers), |script| {
         script.pg.server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(2000) };
     });
-    assert!(streams.cycle().did("acquire"), "what was streamed since it was looked at");
+    assert!(streams.cycle().did(Acquire), "what was streamed since it was looked at");
     let leads = PeerStatus { in_recovery: false, timeline: Timeline(2), ..replica_at(1) };
     let follows = PeerStatus { timeline: Timeline(2), ..replica_at(1) };
     for (why, answer) in [
@@ -718,7 +728,7 @@ fn a_primary_asks_before_it_acquires_a_free_lock() {
         ("it has lost WAL", replica_at(2000)),
     ] {
         let came = answers(answer).cycle();
-        assert!(came.fired("HA-087") && !came.did("acquire"), "{why}: {came:?}");
+        assert!(came.fired("HA-087") && !came.did(Acquire), "{why}: {came:?}");
         assert_eq!(came.task, Some(Task::Demote(Demotion::LostLock)), "{why}: {came:?}");
     }
 }
@@ -727,27 +737,27 @@ fn a_primary_asks_before_it_acquires_a_free_lock() {
 #[test]
 fn the_race_after_an_operators_request() {
     let asked = |request| Scenario::leaderless().set(|script| script.view.failover = Some(request));
-    assert!(asked(asks(Some("b"), Some("a"))).cycle().did("acquire"), "I am the candidate");
+    assert!(asked(asks(Some("b"), Some("a"))).cycle().did(Acquire), "I am the candidate");
     for request in [asks(Some("b"), Some("a")), asks(None, Some("a")), asks(Some("b"), None)] {
         let leads = PeerStatus { in_recovery: false, ..replica_at(1) };
         let mut scene = asked(request).set(|script| {
             script.probes.insert("b", leads);
         });
         let alive = scene.cycle();
-        assert!(!alive.did("acquire") && alive.fired("HA-095"), "the store let go: {alive:?}");
+        assert!(!alive.did(Acquire) && alive.fired("HA-095"), "the store let go: {alive:?}");
     }
     let other = asked(asks(Some("b"), Some("c"))).cycle();
-    assert!(!other.did("acquire") && other.fired("HA-075"), "the candidate lives: {other:?}");
+    assert!(!other.did(Acquire) && other.fired("HA-075"), "the candidate lives: {other:?}");
     let dead = asked(asks(Some("b"), Some("c"))).set(|script| {
         script.probes.remove("c");
     });
     let mut dead = dead;
-    assert!(dead.cycle().did("acquire"), "the candidate is gone");
+    assert!(dead.cycle().did(Acquire), "the candidate is gone");
     let stopped = asked(asks(Some("a"), None)).cycle();
-    assert!(!stopped.did("acquire"), "I was asked to stop, and others can lead: {stopped:?}");
+    assert!(!stopped.did(Acquire), "I was asked to stop, and others can lead: {stopped:?}");
     let last = asked(asks(Some("a"), None)).set(|script| script.probes.clear());
     let mut last = last;
-    assert!(last.cycle().did("acquire"), "nobody else is left");
+    assert!(last.cycle().did(Acquire), "nobody else is left");
 }
 
 /// Proves HA-075 (row 4, ours): a candidate that a rule keeps from the leader lock for good deletes the
@@ -788,8 +798,8 @@ fn an_ineligible_candidate_deletes_the_request() {
         ),
     ] {
         let came = scene.cycle();
-        assert!(came.fired(rule) && !came.did("acquire"), "{why}: {came:?}");
-        assert!(came.did("failover {}"), "{why}: {came:?}");
+        assert!(came.fired(rule) && !came.did(Acquire), "{why}: {came:?}");
+        assert!(came.did(WriteFailover("{}")), "{why}: {came:?}");
     }
     let later = || {
         outside().set(|script| {
@@ -808,7 +818,7 @@ fn an_ineligible_candidate_deletes_the_request() {
         ),
     ] {
         let came = scene.cycle();
-        assert!(!came.did("failover") && !came.did("acquire"), "{why}: {came:?}");
+        assert!(!came.did(like!(WriteFailover(_))) && !came.did(Acquire), "{why}: {came:?}");
     }
 }
 
@@ -823,7 +833,7 @@ fn an_absent_candidate_is_awaited_for_a_ttl() {
             scene = scene.later(later);
             let came = scene.cycle();
             assert!(came.fired("HA-075"), "{came:?}");
-            assert_eq!(came.did("acquire"), takes, "{leader} after {later} more: {came:?}");
+            assert_eq!(came.did(Acquire), takes, "{leader} after {later} more: {came:?}");
         }
     }
 }
@@ -835,7 +845,7 @@ fn a_replica_keeps_streaming_without_a_leader() {
         script.probes.insert("c", replica_at(2000));
         script.follow = FollowChange::Reload;
     });
-    assert!(!scene.cycle().did("follow"));
+    assert!(!scene.cycle().did(like!(Follow(_))));
 }
 
 /// Proves HA-150, HA-151, HA-152, HA-153, HA-159 (a standby does nothing), HA-304.
@@ -927,7 +937,7 @@ fn a_winner_by_old_answers_releases_the_lock() {
     ];
     for raced in changes {
         let led = with_key(raced);
-        assert!(led.task.is_none() && led.did("release"), "{led:?}");
+        assert!(led.task.is_none() && led.did(Release), "{led:?}");
     }
 }
 
@@ -945,9 +955,9 @@ fn an_ineligible_candidate_is_not_awaited() {
             script.probes.insert("c", replica_at(1000));
         })
     };
-    assert!(!asked(r#""c""#).cycle().did("acquire"), "c may, and is healthy");
+    assert!(!asked(r#""c""#).cycle().did(Acquire), "c may, and is healthy");
     let came = asked("null").cycle();
-    assert!(came.did("acquire"), "{came:?}");
+    assert!(came.did(Acquire), "{came:?}");
 }
 
 /// Proves INV-24: a request that could not be deleted does not demote the same primary
@@ -960,7 +970,7 @@ fn a_request_demotes_once() {
     });
     assert_eq!(scene.cycle().task, Some(Task::Demote(Demotion::Graceful)));
     let again = scene.cycle();
-    assert!(again.task.is_none() && again.did("failover {}"), "{again:?}");
+    assert!(again.task.is_none() && again.did(WriteFailover("{}")), "{again:?}");
     let mut scene = scene.set(|script| {
         let request = asks(None, Some("c"));
         script.view.failover = Some(Stored { version: Version(8), ..request });
@@ -977,16 +987,16 @@ fn while_a_task_runs() {
         })
     };
     let kept = with(Scenario::leader(), TaskKind::Promote).cycle();
-    assert!(kept.task.is_none() && !kept.did("cancel"), "{kept:?}");
+    assert!(kept.task.is_none() && !kept.did(Cancel), "{kept:?}");
     let lost = with(Scenario::leader(), TaskKind::Promote)
         .set(|script| {
             script.view.leader = Some(Leader { name: "b".into(), version: Version(2) });
             script.renew = Err(held_by("b"));
         })
         .cycle();
-    assert!(lost.did("cancel"), "{lost:?}");
+    assert!(lost.did(Cancel), "{lost:?}");
     let clone = with(Scenario::replica(), TaskKind::Clone).cycle();
-    assert!(!clone.did("cancel") && clone.task.is_none(), "{clone:?}");
+    assert!(!clone.did(Cancel) && clone.task.is_none(), "{clone:?}");
 }
 
 /// Proves HA-120 (when it is written).
@@ -997,8 +1007,8 @@ fn the_leader_writes_the_history_of_its_timeline() {
             script.pg.server = ServerStatus::Primary { timeline: Timeline(2), lsn: Lsn(1000) };
         })
         .cycle();
-    assert!(came.did("history [[1,100,"), "{came:?}");
-    assert!(!Scenario::leader().cycle().did("history"));
+    assert!(came.did(like!(WriteHistory(json) if json.starts_with("[[1,100,"))), "{came:?}");
+    assert!(!Scenario::leader().cycle().did(like!(WriteHistory(_))));
 }
 
 /// Proves HA-130, HA-131, HA-132.
@@ -1006,9 +1016,9 @@ fn the_leader_writes_the_history_of_its_timeline() {
 fn in_pause_nothing_is_started_stopped_or_promoted() {
     let paused = |scene: Scenario| scene.set(|script| script.settings.pause = true);
     let leader = paused(Scenario::leader()).cycle();
-    assert!(leader.task.is_none() && leader.did("disarm"), "{leader:?}");
+    assert!(leader.task.is_none() && leader.did(DisarmFence), "{leader:?}");
     let crashed = paused(Scenario::crashed_leader()).cycle();
-    assert!(crashed.task.is_none() && crashed.did("release"), "{crashed:?}");
+    assert!(crashed.task.is_none() && crashed.did(Release), "{crashed:?}");
     assert!(paused(Scenario::leaderless()).cycle().task.is_none());
     let lost = paused(Scenario::leader())
         .set(|script| {

@@ -1,6 +1,7 @@
 //! When a delta copy is tried, and what follows a refusal.
 
 use crate::cycle::state::rewind::RewindState;
+use crate::tests::effect::*;
 use crate::tests::harness::Scenario;
 use crate::tests::rules::at;
 use hathi_dcs::{Lsn, Millis};
@@ -90,10 +91,15 @@ fn a_refusal_removes_data_only_where_a_full_copy_may_follow() {
             Task::DeltaCopy { leader: leader.clone(), fallback, why: ReinitReason::WalIsGone };
         let (outcome, done) =
             Scenario::replica().set(|script| script.delta_copy = results).perform(task);
-        let words = done.iter().filter_map(|step| step.split(' ').next());
-        let steps: Vec<_> = words
-            .filter(|word| ["delta", "stop", "remove", "clone", "start"].contains(word))
-            .collect();
+        let word = |effect: &Effect| match effect {
+            CheckDeltaCopy(_) | CopyDelta(_) => Some("delta"),
+            Stop(..) => Some("stop"),
+            RemoveData => Some("remove"),
+            CloneFrom(..) => Some("clone"),
+            StartPrimary(_) | StartStandby(..) => Some("start"),
+            _ => None,
+        };
+        let steps: Vec<_> = done.iter().filter_map(word).collect();
         assert_eq!(steps.join(" "), expected);
         assert_eq!(
             matches!(outcome, TaskOutcome::DataKept(_)),

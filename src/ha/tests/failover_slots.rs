@@ -2,6 +2,7 @@
 
 use crate::rules::failover_slots::wanted_synchronized_slots;
 use crate::switchover::request::await_outcome;
+use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, WALL};
 use hathi_dcs::{Deadline, Failover, Leader, Lsn, MemberName, Stored, SyncState, Version};
 use hathi_model::observation::WalSender;
@@ -107,11 +108,11 @@ fn consumers_wait_for_possible_successors() {
         assert_eq!(listed(change).as_deref(), expected, "{why}");
     }
     let came = with_consumer(Scenario::leader()).cycle();
-    assert!(came.did(r#"consumers wait for {"b", "c"}"#) && came.fired("PG-570"), "{came:?}");
+    assert!(came.did(ConsumersWaitFor(&["b", "c"])) && came.fired("PG-570"), "{came:?}");
     let came = with_consumer(Scenario::replica()).cycle();
-    assert!(!came.did("consumers"), "a standby has no consumers: {came:?}");
+    assert!(!came.did(like!(ConsumersWaitFor(_))), "a standby has no consumers: {came:?}");
     let came = Scenario::leader().cycle();
-    assert!(!came.did("consumers"), "without failover slots: {came:?}");
+    assert!(!came.did(like!(ConsumersWaitFor(_))), "without failover slots: {came:?}");
 }
 
 /// Proves PG-570 (the first list): the slots exist and are listed before a consumer can connect.
@@ -132,11 +133,17 @@ fn the_first_list_precedes_the_promotion() {
     };
     let came = candidate(&["cdc"]);
     assert_eq!(came.task, Some(Task::Promote), "{came:?}");
-    assert!(came.did("slot c at") && !came.did("slot b at"), "{came:?}");
-    assert!(came.did(r#"consumers wait for {"b", "c"}"#), "{came:?}");
+    assert!(
+        came.did(like!(KeepPhysical("c", _))) && !came.did(like!(KeepPhysical("b", _))),
+        "{came:?}"
+    );
+    assert!(came.did(ConsumersWaitFor(&["b", "c"])), "{came:?}");
     let came = candidate(&[]);
     assert_eq!(came.task, Some(Task::Promote), "{came:?}");
-    assert!(!came.did("slots"), "without failover slots nothing delays the promotion: {came:?}");
+    assert!(
+        !came.did(like!(SetSlots(_))),
+        "without failover slots nothing delays the promotion: {came:?}"
+    );
 }
 
 /// Proves PG-571 (the warning): a slot in an operator's own list that no standby uses holds up all consumers.
@@ -207,7 +214,10 @@ fn a_switchover_waits_for_the_failover_slots() {
     });
     assert_eq!(scene.cycle().task, GRACEFUL);
     let came = Scenario::leader().set(|script| script.view.failover = Some(to_b())).cycle();
-    assert!(came.task == GRACEFUL && !came.did("failover slots"), "without such slots: {came:?}");
+    assert!(
+        came.task == GRACEFUL && !came.did(like!(AskFailoverSlots(_))),
+        "without such slots: {came:?}"
+    );
 }
 
 /// Proves PG-572 (the copy): a standby copies the failover slots at once while a switchover waits for them.
@@ -220,7 +230,7 @@ fn a_standby_copies_the_slots_that_a_switchover_needs() {
             script.view.failover = request;
         })
     };
-    let copies = |ready: &[&str], request| scene(ready, request).cycle().did("copy failover slots");
+    let copies = |ready: &[&str], request| scene(ready, request).cycle().did(CopyFailoverSlots);
     let now = || Some(asked(Some("b"), Some("a"), 7));
     assert!(copies(&[], now()));
     assert!(!copies(&["cdc"], now()), "it has them");
@@ -241,12 +251,12 @@ fn a_switchover_prefers_the_member_with_the_slots() {
     let anywhere = || asked(Some("a"), None, 7);
     let mut scene = switchover(anywhere(), &[], &["cdc"]);
     let came = scene.cycle();
-    let named = r#"failover {"leader":"a","member":"c"}"#;
+    let named = WriteFailover(r#"{"leader":"a","member":"c"}"#);
     assert!(came.task.is_none() && came.did(named), "{came:?}");
     let mut scene = scene.set(|script| script.view.failover = Some(asked(Some("a"), Some("c"), 2)));
     assert_eq!(scene.cycle().task, GRACEFUL);
     let came = switchover(anywhere(), &["cdc"], &["cdc"]).cycle();
-    assert!(came.task == GRACEFUL && !came.did("failover {"), "both have it: {came:?}");
+    assert!(came.task == GRACEFUL && !came.did(like!(WriteFailover(_))), "both have it: {came:?}");
 }
 
 /// Proves PG-572 (the answer to the operator) and PG-574 (the record).
@@ -269,7 +279,5 @@ fn the_operator_learns_which_slots_are_lost() {
     assert_eq!((answer.status, answer.reasons), (200, strings(&[lost])));
 
     let came = with_consumer(Scenario::leader()).cycle();
-    let told =
-        |done: &String| done.starts_with("member") && done.contains(r#""failover_slots":["cdc"]"#);
-    assert!(came.done.iter().any(told), "{came:?}");
+    assert!(came.done.publishes(r#""failover_slots":["cdc"]"#), "{came:?}");
 }

@@ -2,6 +2,7 @@
 
 use crate::failsafe::promise::PromiseGuard;
 use crate::lease::lease_duration_ms;
+use crate::tests::effect::*;
 use crate::tests::harness::running_task;
 use crate::tests::harness::{CycleOutcome, Scenario, replica_at, running, unreachable};
 use hathi_dcs::{
@@ -64,8 +65,10 @@ fn is_demoted(came: &CycleOutcome) -> bool {
 fn every_member_must_accept() {
     let mut scene = cut_off(12_000);
     let came = scene.cycle();
-    assert!(goes_on(&came) && came.fired("HA-154") && came.did("fence"), "{came:?}");
-    let call = came.done.iter().find(|done| done.starts_with("call")).unwrap();
+    assert!(goes_on(&came) && came.fired("HA-154") && came.did(ArmFence), "{came:?}");
+    let [CallFailsafe(call, _), ..] = came.done.only(like!(CallFailsafe(..)))[..] else {
+        panic!("{came:?}")
+    };
     for part in [r#""name":"a""#, "postgres://a:5432/postgres", "http://a:8008/patroni", "slots"] {
         assert!(call.contains(part), "{part}: {call}");
     }
@@ -84,7 +87,7 @@ fn every_member_must_accept() {
     for (why, refuses) in refusals {
         let came = cut_off(12_000).set(refuses).cycle();
         assert!(came.task.is_none() && came.fired("HA-155"), "{why}, the lease lives: {came:?}");
-        assert!(!came.did("fence"), "{why}: {came:?}");
+        assert!(!came.did(ArmFence), "{why}: {came:?}");
         let came = cut_off(24_000).set(refuses).cycle();
         assert!(is_demoted(&came) && came.fired("HA-153"), "{why}, it ends: {came:?}");
     }
@@ -105,7 +108,7 @@ fn the_promise_outlives_a_frozen_server() {
             script.settings.use_slots = true;
             script.renew = Err(unreachable());
             script.load = if silent_load { Err(unreachable()) } else { Ok(()) };
-            script.takes.insert("slots", 60_000);
+            script.takes.push((like!(SetSlots(_)), 60_000));
         });
         let came = scene.cycle();
         assert!(goes_on(&came) && came.fired("PG-261"), "{silent_load}: {came:?}");
@@ -131,7 +134,10 @@ fn the_members_of_the_map_are_asked() {
     assert!(goes_on(&with_map(r#"{"a":"http://a:8008/patroni"}"#).cycle()), "alone");
     for unusable in ["[]", r#"{"b":"http://b:8008/patroni"}"#] {
         let came = with_map(unusable).cycle();
-        assert!(!goes_on(&came) && came.fired("HA-156") && !came.did("call"), "{came:?}");
+        assert!(
+            !goes_on(&came) && came.fired("HA-156") && !came.did(like!(CallFailsafe(..))),
+            "{came:?}"
+        );
     }
 }
 
@@ -141,7 +147,7 @@ fn members_of_both_possible_maps_are_asked() {
     let mut scene = in_failsafe_mode(Scenario::leader())
         .set(|script| script.view.members.push(running("d", "replica")));
     let came = scene.cycle();
-    assert!(came.did("failsafe {") && came.done.iter().any(|done| done.contains("http://d")));
+    assert!(came.did(like!(WriteFailsafe(map) if map.contains("http://d"))));
     let mut scene = scene.later(12_000).set(|script| script.load = Err(unreachable()));
     let came = scene.cycle();
     assert!(!goes_on(&came), "d was not heard: {came:?}");
@@ -154,27 +160,27 @@ fn members_of_both_possible_maps_are_asked() {
 #[test]
 fn the_leader_keeps_the_map() {
     let mut scene = in_failsafe_mode(Scenario::leader());
-    assert!(!scene.cycle().did("failsafe"), "unchanged");
+    assert!(!scene.cycle().did(like!(WriteFailsafe(_))), "unchanged");
     let mut scene = scene.set(|script| script.view.failsafe = None);
-    assert!(scene.cycle().did(&format!("failsafe {MAP}")));
+    assert!(scene.cycle().did(WriteFailsafe(MAP)));
     let mut scene = scene.set(|script| {
         script.view.members[2].data.api_url = None;
     });
     let came = scene.cycle();
     assert!(
-        came.did(r#"failsafe {"a":"http://a:8008/patroni","b":"http://b:8008/patroni"}"#),
+        came.did(WriteFailsafe(r#"{"a":"http://a:8008/patroni","b":"http://b:8008/patroni"}"#)),
         "without an address nobody can be asked: {came:?}"
     );
     let mut off = scene.set(|script| script.settings.failsafe_mode = false);
-    assert!(!off.cycle().did("failsafe"), "no map is begun without failsafe mode");
+    assert!(!off.cycle().did(like!(WriteFailsafe(_))), "no map is begun without failsafe mode");
     let mut off =
         in_failsafe_mode(Scenario::leader()).set(|script| script.settings.failsafe_mode = false);
-    assert!(off.cycle().did("failsafe {}"), "a map that would grow old is emptied");
+    assert!(off.cycle().did(WriteFailsafe("{}")), "a map that would grow old is emptied");
     let mut off = off.set(|script| script.view.failsafe = Some(Default::default()));
-    assert!(!off.cycle().did("failsafe"), "once");
+    assert!(!off.cycle().did(like!(WriteFailsafe(_))), "once");
     let mut replica =
         in_failsafe_mode(Scenario::replica()).set(|script| script.view.failsafe = None);
-    assert!(!replica.cycle().did("failsafe"), "only the leader");
+    assert!(!replica.cycle().did(like!(WriteFailsafe(_))), "only the leader");
 }
 
 /// Proves HA-154 and INV-28: the promised time counts from before the calls were sent, however long the
@@ -197,20 +203,19 @@ fn the_extension_counts_from_the_request() {
 fn asking_leaves_time_to_demote() {
     let by = |ms: u64| -> Option<u64> {
         let came = cut_off(ms).cycle();
-        let call = came.done.iter().find(|done| done.starts_with("call"))?.clone();
-        call.rsplit(' ').next()?.parse().ok()
+        came.done.iter().find_map(|it| if let CallFailsafe(_, by) = *it { Some(by) } else { None })
     };
     assert_eq!(by(12_000), Some(1_012_000 + 5_000), "half of retry_timeout");
     assert_eq!(by(20_500), Some(1_000_000 + 23_500), "what is left before the demotion");
     let late = cut_off(23_500).cycle();
-    assert!(is_demoted(&late) && !late.did("call"), "{late:?}");
+    assert!(is_demoted(&late) && !late.did(like!(CallFailsafe(..))), "{late:?}");
     // The DCS can be read, but the renewals have had no answer.
     let mut scene = in_failsafe_mode(Scenario::leader());
     scene.cycle();
     let mut scene = scene.set(|script| script.renew = Err(unreachable())).later(18_600);
     scene.renew_fails();
     let came = scene.cycle();
-    assert!(goes_on(&came) && came.did("call"), "{came:?}");
+    assert!(goes_on(&came) && came.did(like!(CallFailsafe(..))), "{came:?}");
 }
 
 /// Proves INV-16 and HA-305: an answer of the DCS takes precedence over the members' promises.
@@ -240,7 +245,7 @@ fn the_lock_is_acquired_again_without_a_demotion() {
         script.view.leader = None;
     });
     let came = scene.cycle();
-    assert!(came.task.is_none() && came.did("renew") && came.fired("HA-305"), "{came:?}");
+    assert!(came.task.is_none() && came.did(Renew) && came.fired("HA-305"), "{came:?}");
     assert!(scene.lease().failsafe_until(Millis(1_032_000)).is_none(), "the store's word is back");
 }
 
@@ -248,11 +253,14 @@ fn the_lock_is_acquired_again_without_a_demotion() {
 #[test]
 fn when_no_member_is_asked() {
     let off = cut_off(12_000).set(|script| script.settings.failsafe_mode = false).cycle();
-    assert!(!off.did("call") && off.task.is_none(), "{off:?}");
+    assert!(!off.did(like!(CallFailsafe(..))) && off.task.is_none(), "{off:?}");
     let ended = cut_off(29_000).cycle();
-    assert!(is_demoted(&ended) && !ended.did("call"), "{ended:?}");
+    assert!(is_demoted(&ended) && !ended.did(like!(CallFailsafe(..))), "{ended:?}");
     let paused = cut_off(24_000).set(|script| script.settings.pause = true).cycle();
-    assert!(!paused.did("call") && paused.task.is_none() && paused.fired("HA-150"), "{paused:?}");
+    assert!(
+        !paused.did(like!(CallFailsafe(..))) && paused.task.is_none() && paused.fired("HA-150"),
+        "{paused:?}"
+    );
 }
 
 fn promised(scene: Scenario) -> Scenario {
@@ -272,16 +280,16 @@ fn a_member_that_promised_does_not_race() {
     };
     for ms in [0, 30_000, 31_400] {
         let came = promised().later(ms).cycle();
-        assert!(!came.did("acquire") && came.task.is_none(), "{ms}: {came:?}");
+        assert!(!came.did(Acquire) && came.task.is_none(), "{ms}: {came:?}");
         assert!(came.line.contains("following a leader (b)"), "{ms}: {came:?}");
         let left = format!("for another {} s", (31_500_u64 - ms).div_ceil(1000));
         assert!(came.reasons.concat().contains(&left), "REST-554, {ms}: {came:?}");
     }
     let mut scene = promised();
     scene.cycle();
-    assert!(scene.later(31_500).cycle().did("acquire"), "the promise has run out");
+    assert!(scene.later(31_500).cycle().did(Acquire), "the promise has run out");
     let off = promised().set(|script| script.settings.failsafe_mode = false).cycle();
-    assert!(!off.did("acquire"), "promised is promised, whatever the mode is now: {off:?}");
+    assert!(!off.did(Acquire), "promised is promised, whatever the mode is now: {off:?}");
 }
 
 /// Proves HA-103: the caller may have no member key any more. It is followed by the address in its call.
@@ -296,7 +304,7 @@ fn the_caller_is_followed_by_the_address_in_its_call() {
             loop_state.rewind = crate::cycle::state::rewind::RewindState::NotNeeded
         });
     let came = scene.cycle();
-    assert!(came.did("follow b"), "{came:?}");
+    assert!(came.did(Follow(Some("b"))), "{came:?}");
 }
 
 /// Proves HA-103 and INV-15: a leader lock that arrives late is released, not used.
@@ -305,7 +313,7 @@ fn a_late_lock_is_not_used() {
     let came = promised(in_failsafe_mode(Scenario::replica()))
         .set(|script| script.view.leader = Some(Leader { name: "a".into(), version: Version(1) }))
         .cycle();
-    assert!(came.did("release") && came.task.is_none() && came.fired("HA-103"), "{came:?}");
+    assert!(came.did(Release) && came.task.is_none() && came.fired("HA-103"), "{came:?}");
 }
 
 /// Proves HA-157: a member promises nothing from the beginning of its election until the outcome is known.
@@ -318,13 +326,13 @@ fn a_race_refuses_requests() {
     let promise_guard = |scene: &Scenario| scene.promise_guard();
     let now = Millis(1_000_000);
     let mut won = scene(Ok(()));
-    assert!(won.cycle().did("acquire"));
+    assert!(won.cycle().did(Acquire));
     assert!(promise_guard(&won).accept(call("b"), 30_000, now).is_err(), "it has the key");
     let mut unknown = scene(Err(unreachable()));
-    assert!(unknown.cycle().did("acquire"));
+    assert!(unknown.cycle().did(Acquire));
     assert!(promise_guard(&unknown).accept(call("b"), 30_000, now).is_err(), "it may have the key");
     let mut lost = scene(Err(DcsError::NotOwner { holder: Some("c".into()) }));
-    assert!(lost.cycle().did("acquire"));
+    assert!(lost.cycle().did(Acquire));
     assert!(promise_guard(&lost).accept(call("b"), 30_000, now).is_ok(), "it lost");
 }
 
@@ -348,15 +356,15 @@ fn no_member_outside_the_map_races() {
             .set(|script| script.view.failsafe = Failsafe::parse(map))
     };
     let came = with(r#"{"b":"http://b:8008/patroni"}"#).cycle();
-    assert!(came.fired("HA-092") && !came.did("acquire"), "{came:?}");
-    assert!(with(MAP).cycle().did("acquire"));
-    assert!(with("{}").cycle().did("acquire"), "an empty map forbids nothing");
-    assert!(with("[]").cycle().did("acquire"), "nor one that cannot be read");
+    assert!(came.fired("HA-092") && !came.did(Acquire), "{came:?}");
+    assert!(with(MAP).cycle().did(Acquire));
+    assert!(with("{}").cycle().did(Acquire), "an empty map forbids nothing");
+    assert!(with("[]").cycle().did(Acquire), "nor one that cannot be read");
     let mut scene = with(r#"{"b":"http://b:8008/patroni"}"#);
     scene.cycle();
     let mut off = scene.set(|script| script.settings.failsafe_mode = false);
     assert!(off.cycle().fired("HA-092"), "who is cut off does not know yet that it is off");
-    assert!(off.later(31_600).cycle().did("acquire"));
+    assert!(off.later(31_600).cycle().did(Acquire));
 }
 
 /// Proves HA-323: an agent that started recently does not know what it promised before the restart.
@@ -369,15 +377,12 @@ fn a_restarted_agent_waits_for_silent_members() {
     };
     let mut scene = silent();
     let came = scene.cycle();
-    assert!(came.fired("HA-323") && !came.did("acquire"), "{came:?}");
-    assert!(scene.later(31_500).cycle().did("acquire"), "whatever it promised has run out");
-    assert!(in_failsafe_mode(Scenario::leaderless()).cycle().did("acquire"), "everybody answers");
+    assert!(came.fired("HA-323") && !came.did(Acquire), "{came:?}");
+    assert!(scene.later(31_500).cycle().did(Acquire), "whatever it promised has run out");
+    assert!(in_failsafe_mode(Scenario::leaderless()).cycle().did(Acquire), "everybody answers");
     let mut off = silent().set(|script| script.settings.failsafe_mode = false);
-    assert!(
-        !off.cycle().did("acquire"),
-        "who it was promised to may not know that the mode is off"
-    );
-    assert!(off.later(31_500).cycle().did("acquire"));
+    assert!(!off.cycle().did(Acquire), "who it was promised to may not know that the mode is off");
+    assert!(off.later(31_500).cycle().did(Acquire));
 }
 
 /// Proves HA-323 with HA-075: an operator's request does not cancel a promise from before the restart either.
@@ -398,16 +403,16 @@ fn a_restarted_candidate_waits_too() {
         let silent = || asked(leader, candidate).set(|script| script.probes.clear());
         let mut scene = silent();
         let came = scene.cycle();
-        assert!(came.fired("HA-323") && !came.did("acquire"), "{leader:?} {candidate:?}: {came:?}");
-        assert!(scene.later(31_500).cycle().did("acquire"), "{leader:?} {candidate:?}");
+        assert!(came.fired("HA-323") && !came.did(Acquire), "{leader:?} {candidate:?}: {came:?}");
+        assert!(scene.later(31_500).cycle().did(Acquire), "{leader:?} {candidate:?}");
     }
-    assert!(asked(None, Some("a")).cycle().did("acquire"), "everybody answers");
+    assert!(asked(None, Some("a")).cycle().did(Acquire), "everybody answers");
     let leads = asked(None, Some("a")).set(|script| {
         let primary = PeerStatus { in_recovery: false, ..replica_at(1) };
         script.probes.insert("b", primary);
     });
     let came = { leads }.cycle();
-    assert!(!came.did("acquire"), "b goes on as a primary: {came:?}");
+    assert!(!came.did(Acquire), "b goes on as a primary: {came:?}");
 }
 
 /// Proves HA-157: a former leader that starts as a standby may promise again. While it may still accept
@@ -436,10 +441,10 @@ fn a_replica_without_the_dcs() {
     scene.cycle();
     let mut scene = scene.set(|script| script.load = Err(unreachable()));
     let came = scene.cycle();
-    assert!(came.task.is_none() && came.fired("HA-152") && !came.did("follow"), "{came:?}");
-    assert!(came.did("slots"), "{came:?}");
+    assert!(came.task.is_none() && came.fired("HA-152") && !came.did(like!(Follow(_))), "{came:?}");
+    assert!(came.did(like!(SetSlots(_))), "{came:?}");
     let mut off = scene.set(|script| script.settings.failsafe_mode = false);
-    assert!(!off.cycle().did("slots"), "only in failsafe mode");
+    assert!(!off.cycle().did(like!(SetSlots(_))), "only in failsafe mode");
 }
 
 /// Proves HA-043 with HA-103: a crashed primary does not start as one after it gave a promise.
@@ -476,7 +481,7 @@ fn a_short_outage_costs_nothing_within_the_lease() {
                 scene.later(ms)
             };
             let read = leader(10_000).set(|script| script.load = Err(error.clone())).cycle();
-            assert!(read.task.is_none() && !read.did("release"), "cannot be read: {read:?}");
+            assert!(read.task.is_none() && !read.did(Release), "cannot be read: {read:?}");
             let gone = leader(10_000)
                 .set(|script| {
                     script.view.leader = None;
@@ -514,20 +519,23 @@ fn a_restart_continues_by_the_members_promises() {
     };
     let mut scene = restarting(20_000, true);
     let came = scene.cycle();
-    assert!(came.fired("HA-154") && came.did("fence") && !came.did("cancel"), "{came:?}");
+    assert!(came.fired("HA-154") && came.did(ArmFence) && !came.did(Cancel), "{came:?}");
     assert!(scene.lease_left().is_some_and(|left| left > 28_000), "{:?}", scene.lease_left());
     let refuses =
         |script: &mut crate::tests::harness::TestWorld| drop(script.failsafe_replies.remove("c"));
     let mut scene = restarting(20_000, true).set(refuses);
     let came = scene.cycle();
-    assert!(!came.did("cancel") && came.again_at.is_some(), "there is time left: {came:?}");
+    assert!(!came.did(Cancel) && came.again_at.is_some(), "there is time left: {came:?}");
     let came = scene.later(4_000).cycle();
-    assert!(came.fired("HA-163") && came.did("cancel"), "{came:?}");
+    assert!(came.fired("HA-163") && came.did(Cancel), "{came:?}");
     // The lease is valid and only unconfirmed, so no row may be lost. (INV-31; seeds 3259, 6583)
-    assert!(came.did("stop Fast") && !came.did("stop Immediate"), "{came:?}");
+    assert!(came.did(like!(Stop(Fast, _))) && !came.did(like!(Stop(Immediate, _))), "{came:?}");
     let came = restarting(29_000, true).set(refuses).cycle();
-    assert!(came.did("cancel") && came.did("stop Immediate"), "the lease is over: {came:?}");
-    assert!(!restarting(20_000, false).cycle().did("call"), "a standby owes nobody a question");
+    assert!(came.did(Cancel) && came.did(like!(Stop(Immediate, _))), "the lease is over: {came:?}");
+    assert!(
+        !restarting(20_000, false).cycle().did(like!(CallFailsafe(..))),
+        "a standby owes nobody a question"
+    );
 }
 
 /// Proves HA-156 and PG-264: during a DCS outage, the slot of a member that streams from another standby
@@ -544,10 +552,10 @@ fn slots_move_with_the_answers() {
         loop_state.view = Some((Arc::new(view), at));
     });
     let came = scene.cycle();
-    assert!(goes_on(&came) && came.did("slot c at 900"), "{came:?}");
+    assert!(goes_on(&came) && came.did(KeepPhysical("c", Some(900))), "{came:?}");
     let mut later = scene.later(20_000).set(|script| {
         script.failsafe_replies.insert("c", FailsafeReply::Accepted { lsn: Some(Lsn(5_000)) });
     });
     let came = later.cycle();
-    assert!(goes_on(&came) && came.did("slot c at 5000"), "{came:?}");
+    assert!(goes_on(&came) && came.did(KeepPhysical("c", Some(5000))), "{came:?}");
 }

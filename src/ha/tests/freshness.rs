@@ -2,6 +2,7 @@
 //! observation. (HA-325) A leader lock that is not wanted any more is released. (HA-326)
 
 use crate::cycle::state::rewind::RewindState;
+use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, control, down, standby};
 use hathi_dcs::{DcsError, Failover, Leader, Lsn, MemberName, Role, Stored, Timeline, Version};
 use hathi_model::command::MemberCommand;
@@ -115,27 +116,27 @@ fn has_data(script: &mut TestWorld) {
 #[test]
 fn irreversible_steps_need_a_recent_observation() {
     type Change = fn(&mut TestWorld);
-    type Row = (&'static str, fn() -> Scenario, TaskKind, &'static str, Change);
+    type Row = (&'static str, fn() -> Scenario, TaskKind, Pattern, Change);
     let table: Vec<Row> = vec![
-        ("a promotion", promotes, TaskKind::Promote, "watchdog on", is_silent),
-        ("the leadership lost", promotes, TaskKind::Promote, "watchdog on", led_by_c),
+        ("a promotion", promotes, TaskKind::Promote, like!(WatchdogOn), is_silent),
+        ("the leadership lost", promotes, TaskKind::Promote, like!(WatchdogOn), led_by_c),
         (
             "a start as a primary",
             Scenario::crashed_leader,
             TaskKind::StartAsPrimary,
-            "renew",
+            like!(Renew),
             is_up,
         ),
-        ("a rewind", rewinds, TaskKind::Rewind, "asked", led_by_c),
-        ("a rewind of what is up again", rewinds, TaskKind::Rewind, "asked", is_up),
+        ("a rewind", rewinds, TaskKind::Rewind, like!(AskHistory(_)), led_by_c),
+        ("a rewind of what is up again", rewinds, TaskKind::Rewind, like!(AskHistory(_)), is_up),
         (
             "a switchover that was withdrawn",
             asked_to_switch,
             TaskKind::Demote,
-            "failsafe",
+            like!(WriteFailsafe(_)),
             withdrawn,
         ),
-        ("a copy into what is not empty", empty, TaskKind::Clone, "load", has_data),
+        ("a copy into what is not empty", empty, TaskKind::Clone, like!(LoadView), has_data),
     ];
     for (what, scene, wanted, slow, change) in table {
         let mut scene_ = scene().takes(slow, RECENT_AGE_MS);
@@ -150,12 +151,12 @@ fn irreversible_steps_need_a_recent_observation() {
         assert_eq!(scene_.observations().1, young + 1, "{what}: looked at once more");
 
         let mut scene_ = scene().set(|script| {
-            script.takes.insert(slow, OLD_AGE_MS);
-            script.meanwhile.insert(slow, change);
+            script.takes.push((slow, OLD_AGE_MS));
+            script.meanwhile.push((slow, change));
         });
         let came = scene_.cycle();
         assert_ne!(kind(&came), Some(wanted), "{what}: old, and the world changed: {came:?}");
-        if slow != "load" {
+        if !slow(LoadView) {
             assert!(
                 came.fired("HA-325") && came.again_at == Some(scene_.now()),
                 "{what}: {came:?}"
@@ -167,7 +168,7 @@ fn irreversible_steps_need_a_recent_observation() {
 /// Proves HA-325 (the removal of data).
 #[test]
 fn removing_data_needs_a_recent_observation() {
-    let slow = || reinitializes().takes("asked", OLD_AGE_MS);
+    let slow = || reinitializes().takes(like!(AskHistory(_)), OLD_AGE_MS);
     let check =
         |scene: Scenario| scene.remember(|loop_state| loop_state.rewind = RewindState::Check);
     let came = check(slow()).cycle();
@@ -175,7 +176,7 @@ fn removing_data_needs_a_recent_observation() {
         matches!(came.task, Some(Task::Reinitialize { why: ReinitReason::Diverged, .. })),
         "{came:?}"
     );
-    let came = check(slow()).meanwhile("asked", led_by_c).cycle();
+    let came = check(slow()).meanwhile(like!(AskHistory(_)), led_by_c).cycle();
     assert!(came.task.is_none() && came.fired("HA-325"), "{came:?}");
 }
 
@@ -185,13 +186,13 @@ fn removing_data_needs_a_recent_observation() {
 fn acquiring_the_lock_needs_a_recent_observation() {
     let slow = |change: fn(&mut TestWorld)| {
         Scenario::leaderless().set(move |script| {
-            script.takes.insert("load", OLD_AGE_MS);
-            script.meanwhile.insert("load", change);
+            script.takes.push((like!(LoadView), OLD_AGE_MS));
+            script.meanwhile.push((like!(LoadView), change));
         })
     };
-    assert!(slow(|_| ()).cycle().did("acquire"));
+    assert!(slow(|_| ()).cycle().did(Acquire));
     let came = slow(is_silent).cycle();
-    assert!(!came.did("acquire") && came.fired("HA-085"), "{came:?}");
+    assert!(!came.did(Acquire) && came.fired("HA-085"), "{came:?}");
 
     // In pause the former primary requests the leader lock again, unless it is no primary any more.
     let paused = |change: fn(&mut TestWorld)| {
@@ -199,16 +200,16 @@ fn acquiring_the_lock_needs_a_recent_observation() {
             script.settings.pause = true;
             let value = Failover { candidate: Some("gone".into()), ..Failover::default() };
             script.view.failover = Some(Stored { value, version: Version(7) });
-            script.takes.insert("failover", OLD_AGE_MS);
-            script.meanwhile.insert("failover", change);
+            script.takes.push((like!(WriteFailover(_)), OLD_AGE_MS));
+            script.meanwhile.push((like!(WriteFailover(_)), change));
         });
         scene.cycle()
     };
-    assert!(paused(|_| ()).did("acquire"));
+    assert!(paused(|_| ()).did(Acquire));
     let came = paused(is_silent);
-    assert!(!came.did("acquire") && came.fired("HA-325"), "{came:?}");
+    assert!(!came.did(Acquire) && came.fired("HA-325"), "{came:?}");
     let came = paused(|script| script.load = Err(crate::tests::harness::unreachable()));
-    assert!(!came.did("acquire") && came.fired("HA-325"), "{came:?}");
+    assert!(!came.did(Acquire) && came.fired("HA-325"), "{came:?}");
 }
 
 /// Proves HA-325: the lock of a dead PostgreSQL is released only while PostgreSQL is dead. (INV-23)
@@ -218,14 +219,14 @@ fn releasing_the_lock_needs_a_recent_observation() {
         let mut scene = Scenario::crashed_leader().set(move |script| {
             script.settings.primary_start_timeout = 0;
             script.dynamic.insert("ttl".into(), 30.into());
-            script.takes.insert("config", OLD_AGE_MS);
-            script.meanwhile.insert("config", change);
+            script.takes.push((like!(WriteConfig), OLD_AGE_MS));
+            script.meanwhile.push((like!(WriteConfig), change));
         });
         scene.cycle()
     };
-    assert!(slow(|_| ()).did("release"));
+    assert!(slow(|_| ()).did(Release));
     let came = slow(is_up);
-    assert!(!came.did("release") && came.fired("HA-325"), "{came:?}");
+    assert!(!came.did(Release) && came.fired("HA-325"), "{came:?}");
 }
 
 /// Proves HA-325: an operator's restart of a primary in pause is not done if there is another leader
@@ -238,8 +239,8 @@ fn a_restart_needs_a_recent_observation() {
             down(&mut script.pg);
             script.settings.pause = true;
             script.control = Some(control(ControlState::ShutDown));
-            script.takes.insert("state", OLD_AGE_MS);
-            script.meanwhile.insert("state", change);
+            script.takes.push((like!(SetState(_)), OLD_AGE_MS));
+            script.meanwhile.push((like!(SetState(_)), change));
         });
         scene.asked(Some(&command)).0
     };
@@ -253,10 +254,10 @@ fn a_restart_needs_a_recent_observation() {
 fn a_lease_that_ran_out_is_not_renewed() {
     let mut scene = Scenario::crashed_leader().later(22_000).set(|script| {
         // Longer than the rest of the lease.
-        script.takes.insert("state", 8_000);
+        script.takes.push((like!(SetState(_)), 8_000));
     });
     let came = scene.cycle();
-    assert!(!came.did("renew") && kind(&came) != Some(TaskKind::StartAsPrimary), "{came:?}");
+    assert!(!came.did(Renew) && kind(&came) != Some(TaskKind::StartAsPrimary), "{came:?}");
 }
 
 /// Proves HA-326: a leader lock that a delayed request brings back after its release is released again. Not
@@ -268,10 +269,10 @@ fn a_lock_that_comes_back_late_is_released() {
         let (ports, by) = (scene.ports(), hathi_dcs::Deadline(scene.now().plus(1_000)));
         futures::executor::block_on(scene.lease().release(&ports, None, by)).unwrap();
         // The DCS will apply the coming release, and c becomes the leader.
-        scene.meanwhile("release", led_by_c)
+        scene.meanwhile(like!(Release), led_by_c)
     };
     let came = given_up().cycle();
-    assert!(came.fired("HA-326") && came.did("release") && !came.did("renew"), "{came:?}");
+    assert!(came.fired("HA-326") && came.did(Release) && !came.did(Renew), "{came:?}");
     assert!(came.line.ends_with("following a leader (c)"), "{came:?}");
     let came = given_up().set(|script| script.meanwhile.clear()).cycle();
     assert!(came.fired("HA-326") && came.task.is_none(), "the store did not hear of it: {came:?}");
@@ -286,7 +287,7 @@ fn a_lock_that_comes_back_late_is_released() {
     assert!(scene.cycle().fired("HA-326"), "also in pause");
 
     let came = given_up().set(is_up).cycle();
-    assert!(!came.did("release"), "a primary may need it: {came:?}");
+    assert!(!came.did(Release), "a primary may need it: {came:?}");
 
     // A lock that this member requested may be its own; after a refusal it is not.
     for (answer, refused) in [
@@ -302,5 +303,5 @@ fn a_lock_that_comes_back_late_is_released() {
     }
     // An agent that just started does not know what it released before.
     let came = Scenario::leader().later(40_000).cycle();
-    assert!(!came.fired("HA-326") && came.did("renew"), "{came:?}");
+    assert!(!came.fired("HA-326") && came.did(Renew), "{came:?}");
 }

@@ -1,5 +1,6 @@
 //! The gate before a primary, and the data that a member keeps. (HA-371 … HA-374, HA-378, HA-382)
 
+use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, down, replica_at, running};
 use hathi_dcs::{Failover, History, Lsn, Stored, SyncState, Timeline, Version};
 use hathi_model::observation::{DataDirContent, DivergedData, ServerStatus, WalEnd};
@@ -37,7 +38,7 @@ fn a_crashed_primary_starts_only_with_all_its_wal() {
             starts,
             "{case}: {came:?}"
         );
-        assert_eq!(came.did("release"), !starts, "{case}: {came:?}");
+        assert_eq!(came.did(Release), !starts, "{case}: {came:?}");
     }
 }
 
@@ -45,7 +46,7 @@ fn a_crashed_primary_starts_only_with_all_its_wal() {
 #[test]
 fn a_primary_that_lost_wal_stays_down_until_it_is_named() {
     let mut scene = crashed_at(1000, 1000).set(answers(replica_at(1001)));
-    assert!(scene.cycle().did("release"));
+    assert!(scene.cycle().did(Release));
     let mut scene = scene.set(|script| {
         script.view.leader = None;
         script.probes.clear();
@@ -93,9 +94,9 @@ fn a_member_that_began_a_later_timeline_does_not_run_without_it() {
         });
         scene.cycle()
     };
-    assert!(race("b").did("acquire"), "check_timeline is off");
+    assert!(race("b").did(Acquire), "check_timeline is off");
     let came = race("a");
-    assert!(came.fired("HA-371") && !came.did("acquire"), "{came:?}");
+    assert!(came.fired("HA-371") && !came.did(Acquire), "{came:?}");
 }
 
 /// Proves HA-382: a deposed primary that held the lock again for a moment does not bar the last leader. (The simulator,
@@ -117,7 +118,7 @@ fn the_last_leader_of_the_records_may_lead_although_it_has_diverged() {
             }
         });
         let came = scene.cycle();
-        assert_eq!(came.did("acquire"), leads, "{began}: {came:?}");
+        assert_eq!(came.did(Acquire), leads, "{began}: {came:?}");
     }
 }
 

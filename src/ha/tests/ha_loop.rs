@@ -2,6 +2,7 @@
 
 use crate::events::Events;
 use crate::ha_loop;
+use crate::tests::effect::*;
 use crate::tests::harness::running_task;
 use crate::tests::harness::{Scenario, TestWorld, replica_at, running, standby, unreachable};
 use futures::FutureExt;
@@ -16,38 +17,39 @@ use hathi_model::peers::PeerStatus;
 #[test]
 fn a_cycle_ends_when_its_time_is_up() {
     // The lease is trusted for 28.5 s. The demotion needs the last 5, and asking the members 5 more.
-    let slow = |what: &'static str, ms: u64| {
+    let slow = |what: Pattern, ms: u64| {
         Scenario::leader().set(move |script| {
-            script.takes.insert(what, ms);
+            script.takes.push((what, ms));
             script.settings.failsafe_mode = true;
             script.view.history = hathi_dcs::History::parse(r#"[[1,1,"r","t","b"]]"#);
         })
     };
-    for (what, ms, goes_on) in [
-        ("status", 18_400, true),
-        ("status", 18_500, false),
-        ("status", 60_000, false),
-        ("failsafe", 18_400, true),
-        ("failsafe", 18_500, false),
+    let (status, failsafe) = (like!(WriteStatus(_)), like!(WriteFailsafe(_)));
+    for (what, call, ms, goes_on) in [
+        ("status", status, 18_400, true),
+        ("status", status, 18_500, false),
+        ("status", status, 60_000, false),
+        ("failsafe", failsafe, 18_400, true),
+        ("failsafe", failsafe, 18_500, false),
     ] {
-        let mut scene = slow(what, ms);
+        let mut scene = slow(call, ms);
         let came = scene.cycle();
         let up = came.line == "I am (a), the leader, and the DCS is slow";
         assert_eq!(!up, goes_on, "{what} takes {ms}: {came:?}");
-        assert_eq!(came.did("watchdog on"), goes_on, "{what} takes {ms}: {came:?}");
-        assert_eq!(came.did("history"), goes_on, "{what} takes {ms}: {came:?}");
-        assert_eq!(came.did("member"), goes_on, "not even its record: {came:?}");
+        assert_eq!(came.did(WatchdogOn), goes_on, "{what} takes {ms}: {came:?}");
+        assert_eq!(came.did(like!(WriteHistory(_))), goes_on, "{what} takes {ms}: {came:?}");
+        assert_eq!(came.did(like!(WriteMember(_))), goes_on, "not even its record: {came:?}");
         if !goes_on {
             assert!(came.fired("HA-304") && came.again_at.is_some(), "{came:?}");
-            assert_eq!(came.did("failsafe"), what == "failsafe", "{came:?}");
+            assert_eq!(came.did(failsafe), what == "failsafe", "{came:?}");
         }
         assert!(came.task.is_none(), "the next turn decides: {came:?}");
     }
-    let came = slow("status", 18_500).set(|script| script.settings.failsafe_mode = false).cycle();
+    let came = slow(status, 18_500).set(|script| script.settings.failsafe_mode = false).cycle();
     assert!(!came.line.contains("slow"), "without the mode there are 5 s more: {came:?}");
     // The limit protects the lease. A member without a lease has none.
-    let mut replica = Scenario::replica().set(|script| script.takes = [("compare", 60_000)].into());
-    assert!(replica.cycle().did("member"));
+    let mut replica = Scenario::replica().takes(like!(CompareUpstream(_)), 60_000);
+    assert!(replica.cycle().did(like!(WriteMember(_))));
 }
 
 /// Proves HA-022: the next cycle begins `loop_wait` after the begin of the last one. It begins earlier if a
@@ -83,7 +85,7 @@ fn what_ends_the_loop() {
     let mut scene = Scenario::leader().set(bad_day);
     for _ in 0..3 {
         let came = scene.cycle();
-        assert!(came.task.is_none() && !came.exit && !came.did("stop"), "{came:?}");
+        assert!(came.task.is_none() && !came.exit && !came.did(like!(Stop(..))), "{came:?}");
     }
     let foreign = Scenario::leader().set(|script| {
         script.pg.system_id = SystemId::parse("7711467298858918991");
@@ -94,8 +96,7 @@ fn what_ends_the_loop() {
         .now_or_never();
     assert!(matches!(exit, Some(LoopExit::Fatal(_))), "{exit:?}");
     let done = foreign.done();
-    let at = |what: &str| done.iter().position(|done| done.starts_with(what));
-    assert!(at("stop Fast") < at("release") && at("stop Fast").is_some(), "{done:?}");
+    assert!(done.has_in_order(&[like!(Stop(Fast, _)), like!(Release)]), "{done:?}");
     // SIGTERM ends it the same way. (HA-140)
     let leader = Scenario::leader();
     let (events, queue) = Events::new();
@@ -119,8 +120,7 @@ fn the_record_of_a_promotion() {
         scene.loop_state.task =
             Some(running_task("promote", hathi_model::task::TaskKind::Promote, Millis(999_000)));
         let came = scene.cycle();
-        let record = came.done.into_iter().find(|done| done.starts_with("member"));
-        record.unwrap_or_default()
+        came.done.member_records().first().copied().unwrap_or_default()
     };
     let before = promoting(Role::Promoted, standby(1000));
     assert!(before.contains(r#""role":"promoted""#), "{before}");
@@ -142,17 +142,17 @@ fn the_race_ends_with_the_first_answer_that_decides() {
         script.probes.insert("b", PeerStatus { in_recovery: false, ..replica_at(1000) });
     });
     let came = primary.cycle_at_once().expect("nobody waits for c");
-    assert!(came.fired("HA-095") && !came.did("acquire"), "{came:?}");
+    assert!(came.fired("HA-095") && !came.did(Acquire), "{came:?}");
     let mut ahead = Scenario::leaderless().set(silent);
     ahead = ahead.set(|script| {
         script.probes.insert("b", replica_at(2000));
     });
-    assert!(!ahead.cycle_at_once().expect("nor here").did("acquire"));
+    assert!(!ahead.cycle_at_once().expect("nor here").did(Acquire));
     let mut open = Scenario::leaderless().set(silent);
     assert!(open.cycle_at_once().is_none(), "c may still say that it leads");
     // A connection that is refused counts as an answer: the member is down.
     let mut gone = Scenario::leaderless().set(|script| script.probes.clear());
-    assert!(gone.cycle_at_once().expect("at once").did("acquire"));
+    assert!(gone.cycle_at_once().expect("at once").did(Acquire));
 }
 
 /// Proves HA-003: the next cycle uses nothing of the last observation of PostgreSQL.

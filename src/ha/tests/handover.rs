@@ -6,6 +6,7 @@ use crate::shutdown;
 use crate::switchover::completed::find_completed;
 use crate::switchover::request::await_outcome;
 use crate::switchover::takeover;
+use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, member, running};
 use hathi_dcs::{
     ClusterView, Deadline, Failover, HandoverAnnouncement, HandoverPart, Leader, Lsn, MemberName,
@@ -40,10 +41,9 @@ fn asked_leader(change: impl FnOnce(&mut TestWorld)) -> Scenario {
     })
 }
 
-fn words(done: &[String], wanted: &[&str]) -> Vec<String> {
-    let is = |done: &&String| wanted.iter().any(|word| done.starts_with(word));
-    done.iter().filter(is).cloned().collect()
-}
+/// The steps of a handover.
+const STEPS: Pattern =
+    like!(PrepareStop(_) | Announce(..) | AnnounceNothing | WaitForRouters(_) | Stop(..) | Release);
 
 /// Proves REST-500, REST-503 (the order): PostgreSQL is prepared first, then the routers are told and waited for,
 /// and only then it stops.
@@ -52,21 +52,19 @@ fn routers_are_told_before_the_stop() {
     let steps = |change: fn(&mut TestWorld)| {
         let (outcome, done) = asked_leader(change).perform(GRACEFUL);
         assert_eq!(outcome, TaskOutcome::Done);
-        words(&done, &["prepare", "announce", "wait", "stop", "release"])
+        done.only(STEPS)
     };
-    let all = |told: &str| {
-        let wait = "wait for routers for 2000 ms";
-        ["prepare the stop, checkpoint: true", told, wait, "stop Fast", "release"]
-            .map(str::to_owned)
+    let all = |to: Option<Text>| {
+        [PrepareStop(true), Announce("a", to), WaitForRouters(2_000), Stop(Fast, None), Release]
     };
-    assert_eq!(steps(|script| script.routers_pause_after = Some(300)), all("announce a to b"));
-    assert_eq!(steps(|_| {}), all("announce a to b"), "they never answer, and it goes on");
-    assert_eq!(steps(|script| ask(script, Some("a"), None)), all("announce a"), "b or c");
+    assert_eq!(steps(|script| script.routers_pause_after = Some(300)), all(Some("b")));
+    assert_eq!(steps(|_| {}), all(Some("b")), "they never answer, and it goes on");
+    assert_eq!(steps(|script| ask(script, Some("a"), None)), all(None), "b or c");
     let only_b = |script: &mut TestWorld| {
         ask(script, Some("a"), None);
         script.view.members[2].data.tags.insert("nofailover".into(), true.into());
     };
-    assert_eq!(steps(only_b), all("announce a to b"), "no other member may lead");
+    assert_eq!(steps(only_b), all(Some("b")), "no other member may lead");
 }
 
 /// Proves REST-503 (when a handover waits), CFG-499: never in a failover, in a pause, in a standby cluster, or if the
@@ -75,11 +73,10 @@ fn routers_are_told_before_the_stop() {
 fn when_a_handover_waits() {
     let waits = |change: fn(&mut TestWorld)| {
         let (_, done) = asked_leader(change).perform(GRACEFUL);
-        let stop = done.iter().position(|done| done.starts_with("stop Fast"));
-        assert!(stop.is_some(), "{done:?}");
-        words(&done, &["wait"]).first().cloned()
+        assert!(done.has(like!(Stop(Fast, _))), "{done:?}");
+        done.only(like!(WaitForRouters(_))).first().copied()
     };
-    assert_eq!(waits(|_| {}).as_deref(), Some("wait for routers for 2000 ms"));
+    assert_eq!(waits(|_| {}), Some(WaitForRouters(2_000)));
     assert_eq!(waits(|script| ask(script, None, Some("b"))), None, "a failover");
     assert_eq!(waits(|script| script.settings.pause = true), None);
     assert_eq!(waits(|script| script.settings.router_pause_timeout_ms = 0), None);
@@ -90,7 +87,10 @@ fn when_a_handover_waits() {
     assert_eq!(waits(follows), None);
     for how in [Demotion::Immediate, Demotion::LostLock, Demotion::Offline { until: None }] {
         let (_, done) = asked_leader(|_| {}).perform(Task::Demote(how));
-        assert_eq!(words(&done, &["announce", "wait", "prepare"]), [""; 0], "{how:?}");
+        assert!(
+            !done.has(like!(Announce(..) | AnnounceNothing | WaitForRouters(_) | PrepareStop(_))),
+            "{how:?}"
+        );
     }
 }
 
@@ -102,13 +102,13 @@ fn the_wait_never_costs_the_lease() {
     };
     // The lease lasts 28.5 s, and the last 5 are for the demotion.
     for (later_ms, expected) in [
-        (0, vec!["wait for routers for 10000 ms"]),
-        (20_000, vec!["wait for routers for 3500 ms"]),
+        (0, vec![WaitForRouters(10_000)]),
+        (20_000, vec![WaitForRouters(3_500)]),
         (23_500, vec![]),
         (30_000, vec![]),
     ] {
         let (_, done) = scene(later_ms).perform(GRACEFUL);
-        assert_eq!(words(&done, &["wait"]), expected, "after {later_ms} ms");
+        assert_eq!(done.only(like!(WaitForRouters(_))), expected, "after {later_ms} ms");
     }
 }
 
@@ -123,7 +123,7 @@ fn a_long_checkpoint_never_costs_the_lease() {
     let began = scene.now();
     let mut scene = scene;
     let (_, done) = scene.perform(GRACEFUL);
-    assert_eq!(words(&done, &["stop"]), ["stop Fast"], "{done:?}");
+    assert_eq!(done.only(like!(Stop(..))), [Stop(Fast, None)], "{done:?}");
     assert_eq!(scene.now().since(began), 23_500, "5 s of the lease are left");
 }
 
@@ -138,8 +138,8 @@ fn a_handover_without_a_successor_is_given_up() {
         });
         let (outcome, done) = { scene }.perform(GRACEFUL);
         assert_eq!(matches!(outcome, TaskOutcome::Failed(_)), given_up, "{outcome:?}");
-        assert_eq!(words(&done, &["stop"]).is_empty(), given_up, "{done:?}");
-        assert_eq!(words(&done, &["announce nothing"]).is_empty(), !given_up, "{done:?}");
+        assert_eq!(done.has(like!(Stop(..))), !given_up, "{done:?}");
+        assert_eq!(done.has(AnnounceNothing), given_up, "{done:?}");
     }
 }
 
@@ -155,10 +155,9 @@ fn the_end_of_a_leaders_agent_is_announced() {
     let stop = shutdown::stop(&ports, &lease, &mut loop_state, None);
     assert_eq!(futures::executor::block_on(stop), LoopExit::Stopped);
     let done = scene.done();
-    let steps = words(&done, &["prepare", "announce", "wait", "stop Fast", "release"]);
-    assert_eq!(steps.len(), 4, "{done:?}");
+    assert_eq!(done.only(STEPS).len(), 4, "{done:?}");
     assert_eq!(scene.stops(), [(StopMode::Fast, false)]);
-    let record = done.iter().rfind(|done| done.starts_with("member")).expect("a last record");
+    let record = done.member_records().pop().expect("a last record");
     assert!(record.contains(r#""reason":"shutdown""#), "{record}");
 }
 
@@ -216,7 +215,7 @@ fn the_parts_of_a_handover_belong_together() {
 fn the_old_leader_measures_its_part() {
     let scene = asked_leader(|script| {
         script.routers_pause_after = Some(300);
-        script.takes = [("prepare", 400), ("release", 5)].into();
+        script.takes = vec![(like!(PrepareStop(_)), 400), (like!(Release), 5)];
     });
     let part = scene.hand_over();
     assert_eq!(part.announced.as_ref().map(|it| it.reason.as_str()), Some("switchover"));
@@ -227,7 +226,7 @@ fn the_old_leader_measures_its_part() {
     assert_eq!(steps, [Some(300), Some(0), Some(0), Some(5)], "without the checkpoint");
     let scene =
         Scenario::leader().remember(|loop_state| loop_state.switchover.handover = Some(part));
-    let record = { scene }.cycle().done.into_iter().find(|done| done.starts_with("member"));
+    let record = { scene }.cycle().done.member_records().first().copied();
     assert!(record.is_some_and(|record| record.contains(r#""lock_released":5"#)));
 }
 
@@ -237,12 +236,12 @@ fn the_old_leader_measures_its_part() {
 fn the_next_leader_measures_its_part() {
     let mut scene = Scenario::leaderless().set(|script| {
         ask(script, Some("b"), Some("a"));
-        script.takes = [("acquire", 10)].into();
+        script.takes = vec![(like!(Acquire), 10)];
     });
     let came = scene.cycle();
     assert_eq!(came.task.as_ref().map(Task::kind), Some(TaskKind::Promote), "{came:?}");
     let mut scene = scene.later(80).set(|script| {
-        script.takes = [("show server", 3)].into();
+        script.takes = vec![(like!(ShowServer), 3)];
         script.done.clear();
     });
     let ports = scene.ports();
@@ -250,7 +249,7 @@ fn the_next_leader_measures_its_part() {
         &ports,
         &mut scene.loop_state.switchover,
     ));
-    assert_eq!(scene.done(), ["show server"]);
+    assert_eq!(scene.done(), [ShowServer]);
     let part = scene.loop_state.switchover.handover.clone().expect("a part");
     assert_eq!((part.announced, part.optime), (None, Some(Lsn(1000))));
     assert_eq!(

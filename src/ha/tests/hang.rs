@@ -1,5 +1,6 @@
 //! A leader whose PostgreSQL hangs, and a restart that must not be given up. (HA-470 … HA-473)
 
+use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, control, running_task};
 use hathi_dcs::{Failover, MemberName, State, Stored, Version};
 use hathi_model::effects::StopProgress;
@@ -43,7 +44,7 @@ fn a_silent_primary_is_replaced_after_the_limit() {
         let came = scene.cycle();
         let expected = is_replaced.then_some(Task::Demote(Demotion::Immediate));
         assert_eq!(came.task, expected, "{silent_ms} of {timeout}: {came:?}");
-        assert!(!came.did("release") && !came.did("stop"), "{came:?}");
+        assert!(!came.did(Release) && !came.did(like!(Stop(..))), "{came:?}");
     }
     let mut scene = silent_for(29_000, 0);
     assert_eq!(scene.cycle().again_at, Some(scene.now().plus(1_000)));
@@ -54,8 +55,11 @@ fn a_silent_primary_is_replaced_after_the_limit() {
 fn a_hung_primary_without_a_successor_is_ended_once() {
     let mut scene = silent_for(30_000, 0).set(|script| script.probes.clear());
     let came = scene.cycle();
-    assert!(came.did("stop Immediate") && !came.did("release") && came.task.is_none(), "{came:?}");
-    assert!(!scene.cycle().did("stop"));
+    assert!(
+        came.did(like!(Stop(Immediate, _))) && !came.did(Release) && came.task.is_none(),
+        "{came:?}"
+    );
+    assert!(!scene.cycle().did(like!(Stop(..))));
 }
 
 /// Proves HA-470 and PG-876: the lock is released when the server is gone or killed, and not before.
@@ -70,7 +74,7 @@ fn the_lock_is_released_only_after_the_kill() {
         for how in [Demotion::Immediate, Demotion::Graceful] {
             let mut scene = Scenario::leader().set(|script| script.stop.clone_from(&steps));
             let (_, done) = scene.perform(Task::Demote(how));
-            assert_eq!(done.iter().any(|it| it == "release"), is_released, "{steps:?}: {done:?}");
+            assert_eq!(done.has(Release), is_released, "{steps:?}: {done:?}");
         }
     }
 }
@@ -93,22 +97,30 @@ fn a_planned_stop_does_not_wait_for_a_hung_server() {
             scene = scene.set(ask(leader));
         }
         let came = scene.cycle();
-        assert_eq!(came.did("stop Immediate"), is_killed, "{silent_ms} {kind:?}: {came:?}");
+        assert_eq!(
+            came.did(like!(Stop(Immediate, _))),
+            is_killed,
+            "{silent_ms} {kind:?}: {came:?}"
+        );
         let is_switchover = request.flatten().is_some();
-        assert_eq!(came.did("failover"), is_killed && is_switchover, "{came:?}");
+        assert_eq!(came.did(like!(WriteFailover(_))), is_killed && is_switchover, "{came:?}");
     }
     // The server answers, and a failover is requested during its restart.
     for (for_ms, is_killed) in [(19_999, false), (20_000, true)] {
         let came = during(Scenario::leader(), restart, for_ms).set(ask(None)).cycle();
-        assert_eq!(came.did("stop Immediate"), is_killed, "{for_ms}: {came:?}");
+        assert_eq!(came.did(like!(Stop(Immediate, _))), is_killed, "{for_ms}: {came:?}");
     }
     let late = || during(Scenario::leader(), restart, 20_000).set(ask(None));
     let mut scene = late();
-    assert!(scene.cycle().did("stop Immediate") && !scene.cycle().did("stop Immediate"), "once");
+    assert!(
+        scene.cycle().did(like!(Stop(Immediate, _)))
+            && !scene.cycle().did(like!(Stop(Immediate, _))),
+        "once"
+    );
     let came = late().set(|script| script.pg.state = State::Starting).cycle();
-    assert!(!came.did("stop Immediate"), "the new server: {came:?}");
+    assert!(!came.did(like!(Stop(Immediate, _))), "the new server: {came:?}");
     let came = late().set(|script| script.probes.clear()).cycle();
-    assert!(!came.did("stop Immediate"), "the candidate does not answer: {came:?}");
+    assert!(!came.did(like!(Stop(Immediate, _))), "the candidate does not answer: {came:?}");
 }
 
 /// Proves HA-472.
@@ -117,7 +129,7 @@ fn a_failover_has_limits_and_a_switchover_needs_an_answer() {
     let (outcome, done) =
         Scenario::leader().set(ask(None)).perform(Task::Demote(Demotion::Graceful));
     assert_eq!(outcome, TaskOutcome::Done);
-    assert!(done.iter().any(|it| it == "stop Fast for 10000 ms"), "{done:?}");
+    assert!(done.has(Stop(Fast, Some(10_000))), "{done:?}");
     let came = silent_for(3_000, 300).set(ask(None)).cycle();
     assert_eq!(came.task, Some(Task::Demote(Demotion::Graceful)), "{came:?}");
     let came = silent_for(3_000, 300).set(ask(Some("a"))).cycle();

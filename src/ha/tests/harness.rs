@@ -8,6 +8,7 @@ use crate::recording::{recorded_cycle, replay};
 use crate::switchover::handover_progress::HandoverProgress;
 use crate::task;
 use crate::task::context::TaskContext;
+use crate::tests::effect::{Effect, Effects, Pattern, Selector, leak, leak_all};
 use async_trait::async_trait;
 use chrono::{DateTime, Utc};
 use futures::future::BoxFuture;
@@ -56,6 +57,8 @@ pub const ME: &str = "a";
 /// Time of the wall clock, in milliseconds since the epoch.
 pub const WALL: i64 = 1_800_000_000_000;
 
+pub type WorldChange = fn(&mut TestWorld);
+
 /// Answers of all ports. Every test changes the few that it is about.
 pub struct TestWorld {
     pub now: Millis,
@@ -94,10 +97,10 @@ pub struct TestWorld {
     pub bad_watchdog: Option<String>,
     /// Milliseconds that a renewal in the DCS takes.
     pub renew_takes: u64,
-    /// Milliseconds that a call takes, by the beginning of its entry in `done`.
-    pub takes: BTreeMap<&'static str, u64>,
+    /// Milliseconds that the selected calls take.
+    pub takes: Vec<(Pattern, u64)>,
     /// A change during such a call. It happens once.
-    pub meanwhile: BTreeMap<&'static str, fn(&mut TestWorld)>,
+    pub meanwhile: Vec<(Pattern, WorldChange)>,
     /// Number of times that the DCS was read, and that PostgreSQL was observed.
     pub observations: (u32, u32),
     /// Result of a write of `/sync`; for `synchronous_standby_names` see `names`.
@@ -132,7 +135,7 @@ pub struct TestWorld {
     /// Makes a sleep end at once, with the clock moved on, after this change.
     pub sleeps: Option<fn(&mut TestWorld)>,
     /// All calls that changed something, in order.
-    pub done: Vec<String>,
+    pub done: Vec<Effect>,
 }
 
 /// Result of one cycle.
@@ -145,7 +148,7 @@ pub struct CycleOutcome {
     pub rules: Vec<&'static str>,
     /// The words of each of the rules.
     pub reasons: Vec<String>,
-    pub done: Vec<String>,
+    pub done: Vec<Effect>,
 }
 
 impl CycleOutcome {
@@ -153,8 +156,8 @@ impl CycleOutcome {
         self.rules.contains(&rule)
     }
 
-    pub fn did(&self, what: &str) -> bool {
-        self.done.iter().any(|done| done.starts_with(what))
+    pub fn did(&self, what: impl Selector) -> bool {
+        self.done.has(what)
     }
 }
 
@@ -166,19 +169,18 @@ impl TestPorts {
         look(&mut self.0.lock().unwrap())
     }
 
-    fn note(&self, what: impl Into<String>) {
-        let what = what.into();
-        self.pass(&what);
+    fn note(&self, what: Effect) {
+        self.pass(what);
         self.with(|script| script.done.push(what));
     }
 
     /// Lets the time of a call pass, and applies the change that happens during it.
-    fn pass(&self, what: &str) {
+    fn pass(&self, what: Effect) {
         self.with(|script| {
-            let takes = script.takes.iter().find(|(begin, _)| what.starts_with(**begin));
+            let takes = script.takes.iter().find(|(selects, _)| selects(what));
             script.now = script.now.plus(takes.map_or(0, |(_, ms)| *ms));
-            let begin = script.meanwhile.keys().find(|begin| what.starts_with(**begin)).copied();
-            if let Some(happens) = begin.and_then(|begin| script.meanwhile.remove(begin)) {
+            if let Some(at) = script.meanwhile.iter().position(|(selects, _)| selects(what)) {
+                let (_, happens) = script.meanwhile.remove(at);
                 happens(script);
             }
         });
@@ -360,8 +362,8 @@ impl Scenario {
             broken_fence: None,
             bad_watchdog: None,
             renew_takes: 0,
-            takes: BTreeMap::new(),
-            meanwhile: BTreeMap::new(),
+            takes: Vec::new(),
+            meanwhile: Vec::new(),
             observations: (0, 0),
             sync: Ok(()),
             sync_conflicts: 0,
@@ -423,18 +425,14 @@ impl Scenario {
         self
     }
 
-    /// Makes calls whose entry begins with `what` take this many milliseconds.
-    pub fn takes(self, what: &'static str, ms: u64) -> Self {
-        self.set(|script| {
-            script.takes.insert(what, ms);
-        })
+    /// Makes the selected calls take this many milliseconds.
+    pub fn takes(self, what: Pattern, ms: u64) -> Self {
+        self.set(|script| script.takes.push((what, ms)))
     }
 
     /// Applies a change during the first such call.
-    pub fn meanwhile(self, what: &'static str, happens: fn(&mut TestWorld)) -> Self {
-        self.set(|script| {
-            script.meanwhile.insert(what, happens);
-        })
+    pub fn meanwhile(self, what: Pattern, happens: WorldChange) -> Self {
+        self.set(|script| script.meanwhile.push((what, happens)))
     }
 
     pub fn remember(mut self, change: impl FnOnce(&mut LoopState)) -> Self {
@@ -443,7 +441,7 @@ impl Scenario {
     }
 
     /// All calls that changed something since the last cycle began.
-    pub fn done(&self) -> Vec<String> {
+    pub fn done(&self) -> Vec<Effect> {
         self.test_ports.with(|script| script.done.clone())
     }
 
@@ -494,14 +492,16 @@ impl Scenario {
 
     /// Runs a task to its end. Returns its outcome and its calls, except those to the watchdog, which has
     /// tests of its own.
-    pub fn perform(&mut self, task: Task) -> (TaskOutcome, Vec<String>) {
+    pub fn perform(&mut self, task: Task) -> (TaskOutcome, Vec<Effect>) {
         self.test_ports.with(|script| script.done.clear());
         let view = Arc::new(self.test_ports.with(|script| script.view.clone()));
         let (lease, handover) = (self.lease.clone(), HandoverProgress::default());
         let context = TaskContext { ports: self.ports(), lease, view, handover };
         let report = futures::executor::block_on(task::run(task, context));
         let mut done = self.test_ports.with(|script| script.done.clone());
-        done.retain(|done| !done.starts_with("watchdog"));
+        done.retain(|done| {
+            !matches!(done, Effect::WatchdogOn | Effect::WatchdogAlive(_) | Effect::WatchdogOff)
+        });
         (report.outcome, done)
     }
 
@@ -552,7 +552,7 @@ impl Scenario {
     }
 
     /// Runs a task to its end, and returns its calls.
-    pub fn run(&self, task: Task) -> Vec<String> {
+    pub fn run(&self, task: Task) -> Vec<Effect> {
         let view = Arc::new(self.test_ports.with(|script| script.view.clone()));
         let (lease, handover) = (self.lease.clone(), HandoverProgress::default());
         let context = TaskContext { ports: self.ports(), lease, view, handover };
@@ -675,12 +675,12 @@ impl Configuration for TestPorts {
     }
 
     async fn apply(&self, dynamic: &Map<String, Value>) -> Result<(), String> {
-        self.note("apply config");
+        self.note(Effect::ApplyConfig);
         if dynamic.contains_key("bad") { Err("bad".into()) } else { Ok(()) }
     }
 
     fn allow_short_ttl(&self, yes: bool) {
-        self.note(format!("short ttl {yes}"));
+        self.note(Effect::AllowShortTtl(yes));
         self.with(|script| {
             let wished = Timing { ttl: 3, loop_wait: 1, retry_timeout: 1 };
             script.settings.timing = if yes { wished } else { wished.within_patroni_limits() };
@@ -698,11 +698,11 @@ impl Publish for TestPorts {
 
 impl Fence for TestPorts {
     fn protect_until(&self, _: Millis) {
-        self.note("fence");
+        self.note(Effect::ArmFence);
     }
 
     fn disarm(&self) {
-        self.note("disarm");
+        self.note(Effect::DisarmFence);
     }
 
     fn failure_reason(&self) -> Option<String> {
@@ -712,16 +712,16 @@ impl Fence for TestPorts {
 
 impl Watchdog for TestPorts {
     fn activate(&self, _: Millis) -> Result<(), String> {
-        self.note("watchdog on");
+        self.note(Effect::WatchdogOn);
         self.with(|script| script.bad_watchdog.clone()).map_or(Ok(()), Err)
     }
 
     fn keep_alive(&self, until: Millis) {
-        self.note(format!("watchdog alive until {}", until.0));
+        self.note(Effect::WatchdogAlive(until.0));
     }
 
     fn disable(&self) {
-        self.note("watchdog off");
+        self.note(Effect::WatchdogOff);
     }
 
     fn failure_reason(&self) -> Option<String> {
@@ -733,16 +733,15 @@ impl Watchdog for TestPorts {
 impl Routers for TestPorts {
     fn announce(&self, handover: Option<&AnnouncedHandover>) {
         self.note(match handover {
-            Some(AnnouncedHandover { from, to: Some(to), .. }) => {
-                format!("announce {from} to {to}")
+            Some(AnnouncedHandover { from, to, .. }) => {
+                Effect::Announce(leak(from), to.as_ref().map(leak))
             }
-            Some(AnnouncedHandover { from, to: None, .. }) => format!("announce {from}"),
-            None => "announce nothing".to_owned(),
+            None => Effect::AnnounceNothing,
         });
     }
 
     async fn paused(&self, _: &str, by: Deadline) -> bool {
-        self.note(format!("wait for routers for {} ms", by.0.since(self.now())));
+        self.note(Effect::WaitForRouters(by.0.since(self.now())));
         self.with(|script| {
             let paused = script.routers_pause_after.map(|ms| script.now.plus(ms));
             let is_paused = paused.is_some_and(|at| at <= by.0);
@@ -752,7 +751,7 @@ impl Routers for TestPorts {
     }
 
     async fn show_server(&self) {
-        self.note("show server");
+        self.note(Effect::ShowServer);
     }
 }
 
@@ -789,7 +788,7 @@ impl Peers for TestPorts {
         members: Vec<(MemberName, String)>,
         _: Deadline,
     ) -> BoxStream<'static, (MemberName, Probe)> {
-        self.pass("probe");
+        self.pass(Effect::ProbePeers);
         let silent = self.with(|script| script.silent.clone());
         let (later, now): (Vec<_>, Vec<_>) =
             members.into_iter().partition(|(name, _)| silent.contains(&name.as_str()));
@@ -811,7 +810,7 @@ impl Peers for TestPorts {
         call: FailsafeRequest,
         by: Deadline,
     ) -> BoxStream<'static, (MemberName, FailsafeReply)> {
-        self.note(format!("call {} by {}", call.to_wire(), by.0.0));
+        self.note(Effect::CallFailsafe(leak(call.to_wire()), by.0.0));
         self.with(|script| script.now = script.now.plus(script.failsafe_replies_take));
         let answers: Vec<_> = members
             .into_iter()
@@ -852,54 +851,54 @@ impl Dcs for TestPorts {
 
     async fn load(&self, _: Freshness, _: Deadline) -> Result<ClusterView, DcsError> {
         self.with(|script| script.observations.0 += 1);
-        self.pass("load");
+        self.pass(Effect::LoadView);
         self.with(|script| script.load.clone().map(|()| script.view.clone()))
     }
 
     async fn acquire_leader(&self, _: Deadline) -> Result<(), DcsError> {
-        self.note("acquire");
+        self.note(Effect::Acquire);
         self.with(|script| script.acquire.clone())
     }
 
     async fn take_leader(&self, _: Deadline) -> Result<(), DcsError> {
-        self.note("take");
+        self.note(Effect::Take);
         Ok(())
     }
 
     async fn renew_leader(&self, _: Deadline) -> Result<(), DcsError> {
-        self.note("renew");
+        self.note(Effect::Renew);
         self.with(|script| script.now = script.now.plus(script.renew_takes));
         self.with(|script| script.renew.clone())
     }
 
     async fn rewrite_leader(&self, _: Deadline) -> Result<(), DcsError> {
-        self.note("rewrite");
+        self.note(Effect::Rewrite);
         self.with(|script| script.renew.clone())
     }
 
     async fn revoke_leader(&self, _: Version, _: Deadline) -> Result<(), DcsError> {
-        self.note("revoke");
+        self.note(Effect::Revoke);
         Ok(())
     }
 
     async fn release_leader(&self, status: Option<&Status>, _: Deadline) -> Result<(), DcsError> {
         self.with(|script| script.released = status.map(|status| status.optime));
-        self.note("release");
+        self.note(Effect::Release);
         Ok(())
     }
 
     async fn write_member(&self, data: &MemberData, _: Deadline) -> Result<(), DcsError> {
-        self.note(format!("member {}", data.to_wire()));
+        self.note(Effect::WriteMember(leak(data.to_wire())));
         Ok(())
     }
 
     async fn write_status(&self, status: &Status, _: Expect, _: Deadline) -> Result<(), DcsError> {
-        self.note(format!("status {}", status.to_wire()));
+        self.note(Effect::WriteStatus(leak(status.to_wire())));
         Ok(())
     }
 
     async fn write_failsafe(&self, map: &Failsafe, _: Deadline) -> Result<(), DcsError> {
-        self.note(format!("failsafe {}", map.to_wire()));
+        self.note(Effect::WriteFailsafe(leak(map.to_wire())));
         Ok(())
     }
 
@@ -909,7 +908,7 @@ impl Dcs for TestPorts {
         expect: Expect,
         _: Deadline,
     ) -> Result<(), DcsError> {
-        self.note(format!("initialize {value:?} {expect:?}"));
+        self.note(Effect::WriteInitialize(leak(value), expect));
         self.with(|script| {
             script.initialize.clone()?;
             script.view.initialize = Some(value.to_owned());
@@ -919,7 +918,7 @@ impl Dcs for TestPorts {
     }
 
     async fn delete_initialize(&self, _: Deadline) -> Result<(), DcsError> {
-        self.note("delete initialize");
+        self.note(Effect::DeleteInitialize);
         Ok(())
     }
 
@@ -929,7 +928,7 @@ impl Dcs for TestPorts {
         _: Expect,
         _: Deadline,
     ) -> Result<Version, DcsError> {
-        self.note("config");
+        self.note(Effect::WriteConfig);
         Ok(Version(2))
     }
 
@@ -939,7 +938,7 @@ impl Dcs for TestPorts {
         _: Expect,
         _: Deadline,
     ) -> Result<Version, DcsError> {
-        self.note(format!("failover {}", failover.to_wire()));
+        self.note(Effect::WriteFailover(leak(failover.to_wire())));
         Ok(Version(2))
     }
 
@@ -949,7 +948,7 @@ impl Dcs for TestPorts {
         expect: Expect,
         _: Deadline,
     ) -> Result<Version, DcsError> {
-        self.note(format!("sync {} {expect:?}", sync.to_wire()));
+        self.note(Effect::WriteSync(leak(sync.to_wire()), expect));
         self.with(|script| {
             script.sync.clone()?;
             if script.sync_conflicts > 0 {
@@ -966,7 +965,7 @@ impl Dcs for TestPorts {
     }
 
     async fn delete_sync(&self, expect: Expect, _: Deadline) -> Result<(), DcsError> {
-        self.note(format!("sync deleted {expect:?}"));
+        self.note(Effect::DeleteSync(expect));
         self.with(|script| {
             script.sync.clone()?;
             script.view.sync = None;
@@ -975,7 +974,7 @@ impl Dcs for TestPorts {
     }
 
     async fn write_history(&self, history: &History, _: Deadline) -> Result<(), DcsError> {
-        self.note(format!("history {}", history.to_wire()));
+        self.note(Effect::WriteHistory(leak(history.to_wire())));
         Ok(())
     }
 
@@ -992,7 +991,7 @@ impl Dcs for TestPorts {
 impl Postgres for TestPorts {
     async fn observe(&self, _: Deadline) -> Observation {
         self.with(|script| script.observations.1 += 1);
-        self.pass("observe");
+        self.pass(Effect::Observe);
         self.with(|script| script.pg.clone())
     }
 
@@ -1001,12 +1000,12 @@ impl Postgres for TestPorts {
     }
 
     fn set_role(&self, role: Role) {
-        self.note(format!("role {role}"));
+        self.note(Effect::SetRole(role));
         self.with(|script| script.pg.role = role);
     }
 
     fn set_target_timeline(&self, timeline: Option<Timeline>) {
-        self.note(format!("target timeline {:?}", timeline.map(|timeline| timeline.0)));
+        self.note(Effect::SetTargetTimeline(timeline.map(|timeline| timeline.0)));
     }
 
     fn note_records(&self, note: &hathi_model::cluster_notes::RecordsNote) {
@@ -1025,16 +1024,16 @@ impl Postgres for TestPorts {
     }
 
     fn set_state(&self, state: State) {
-        self.note(format!("state {state}"));
+        self.note(Effect::SetState(state));
         self.with(|script| script.pg.state = state);
     }
 
     fn report_role_change(&self) {
-        self.note("role change told");
+        self.note(Effect::ReportRoleChange);
     }
 
     fn report_demotion(&self) {
-        self.note("told that it leads no more");
+        self.note(Effect::ReportDemotion);
     }
 
     fn stop_blocked_by(&self) -> Option<String> {
@@ -1046,12 +1045,12 @@ impl Postgres for TestPorts {
     }
 
     async fn archive_shutdown_checkpoint(&self, _: Deadline) -> Result<(), PgError> {
-        self.note("archived the shutdown checkpoint");
+        self.note(Effect::ArchiveCheckpoint);
         Ok(())
     }
 
     async fn follow_change(&self, upstream: Option<&Upstream>, _: Deadline) -> FollowChange {
-        self.note(format!("compare {}", upstream.map_or("nobody", |up| up.name.as_str())));
+        self.note(Effect::CompareUpstream(upstream.map(|up| leak(&up.name))));
         self.with(|script| script.follow)
     }
 
@@ -1060,17 +1059,17 @@ impl Postgres for TestPorts {
         upstream: Option<&Upstream>,
         _: Deadline,
     ) -> Result<(), PgError> {
-        self.note(format!("follow {}", upstream.map_or("nobody", |up| up.name.as_str())));
+        self.note(Effect::Follow(upstream.map(|up| leak(&up.name))));
         Ok(())
     }
 
     async fn detach(&self, _: Deadline) -> Result<(), PgError> {
-        self.note("detach");
+        self.note(Effect::Detach);
         self.with(|script| script.detach.clone())
     }
 
     async fn set_sync_names(&self, names: Option<&str>, _: Deadline) -> Result<(), PgError> {
-        self.note(format!("names {}", names.unwrap_or("of the user")));
+        self.note(Effect::SetSyncNames(names.map(leak)));
         self.with(|script| {
             script.names.clone()?;
             if let ServerStatus::Primary { .. } = script.pg.server {
@@ -1098,36 +1097,39 @@ impl Postgres for TestPorts {
     }
 
     async fn set_slots(&self, plan: &SlotPlan, by: Deadline) -> Result<(), PgError> {
-        self.note(format!("slots {:?}", plan.physical.keys().collect::<Vec<_>>()));
+        self.note(Effect::SetSlots(leak_all(plan.physical.keys())));
         if self.now() > by.0 {
             self.with(|script| script.now = by.0);
             return Err(PgError::TimedOut { what: "slots", waited_ms: 0 });
         }
         for (name, position) in &plan.physical {
-            let position = position.map_or("its reader's".to_owned(), |lsn| lsn.0.to_string());
-            self.note(format!("slot {name} at {position}"));
+            self.note(Effect::KeepPhysical(leak(name), position.map(|lsn| lsn.0)));
         }
         for (name, wanted) in &plan.logical {
-            self.note(format!("logical {name} in {} at {:?}", wanted.database, wanted.position));
+            self.note(Effect::KeepLogical(leak(name), leak(&wanted.database), wanted.position));
         }
         for name in &plan.unwanted {
-            self.note(format!("drop {name}"));
+            self.note(Effect::DropSlot(leak(name)));
         }
         for (name, release) in &plan.releases {
-            self.note(format!("release {release:?} rows of {name}"));
+            self.note(Effect::ReleaseRows(leak(name), *release));
         }
         if let Some(unproven) = &plan.unproven {
             let UnprovenSlots { leader, names, protected_by } = unproven;
-            self.note(format!("compare {names:?} with {}, through {protected_by}", leader.name));
+            self.note(Effect::CompareSlots(
+                leak_all(names),
+                leak(&leader.name),
+                leak(protected_by),
+            ));
         }
         if let Some(unsynced) = &plan.unsynced {
-            self.note(format!("drop {:?} if {} has them", unsynced.names, unsynced.leader.name));
+            self.note(Effect::DropUnsynced(leak_all(&unsynced.names), leak(&unsynced.leader.name)));
         }
         if let Some(slots) = &plan.synchronized {
-            self.note(format!("consumers wait for {slots:?}"));
+            self.note(Effect::ConsumersWaitFor(leak_all(slots)));
         }
         if plan.copies_failover_slots {
-            self.note("copy failover slots");
+            self.note(Effect::CopyFailoverSlots);
         }
         Ok(())
     }
@@ -1137,12 +1139,12 @@ impl Postgres for TestPorts {
         source: &Upstream,
         names: &[String],
     ) -> Result<SlotFiles, PgError> {
-        self.note(format!("read {names:?} at {}", source.name));
+        self.note(Effect::ReadSlots(leak_all(names), leak(&source.name)));
         self.with(|script| script.slot_files.clone())
     }
 
     async fn write_logical_slots(&self, files: &SlotFiles) -> Result<(), PgError> {
-        self.note(format!("restart with {:?}", files.keys().collect::<Vec<_>>()));
+        self.note(Effect::RestartWithSlots(leak_all(files.keys())));
         Ok(())
     }
 
@@ -1151,7 +1153,7 @@ impl Postgres for TestPorts {
         member: &Upstream,
         _: Deadline,
     ) -> Result<Vec<String>, PgError> {
-        self.note(format!("failover slots of {}", member.name));
+        self.note(Effect::AskFailoverSlots(leak(&member.name)));
         let ready = self.with(|script| script.failover_slots.get(member.name.as_str()).cloned());
         ready.ok_or(PgError::TimedOut { what: "failover slots", waited_ms: 0 })
     }
@@ -1195,7 +1197,7 @@ impl Postgres for TestPorts {
         source: &Upstream,
         _: Deadline,
     ) -> Result<SourceHistory, PgError> {
-        self.note(format!("asked {}", source.name));
+        self.note(Effect::AskHistory(leak(&source.name)));
         self.with(|script| match &script.remote {
             Some(remote) if source.remote => remote.clone(),
             Some(_) | None => script.source.clone(),
@@ -1203,7 +1205,7 @@ impl Postgres for TestPorts {
     }
 
     fn cancel(&self) {
-        self.note("cancel");
+        self.note(Effect::Cancel);
     }
 
     fn clear_cancel(&self) {}
@@ -1213,51 +1215,50 @@ impl Postgres for TestPorts {
     }
 
     async fn post_bootstrap(&self) -> Result<(), PgError> {
-        self.note("post_bootstrap");
+        self.note(Effect::PostBootstrap);
         Ok(())
     }
 
     async fn set_data_dir_aside(&self) -> Result<(), PgError> {
-        self.note("set aside");
+        self.note(Effect::SetAside);
         Ok(())
     }
 
     async fn check_delta_copy(&self, request: &DeltaRequest) -> Result<(), DeltaRefusal> {
-        self.note(format!("delta check {}", request.source.name));
+        self.note(Effect::CheckDeltaCopy(leak(&request.source.name)));
         self.with(|script| script.delta_copy[0].clone())
     }
 
     async fn delta_copy(&self, request: &DeltaRequest) -> Result<(), DeltaRefusal> {
-        self.note(format!("delta copy {}", request.source.name));
+        self.note(Effect::CopyDelta(leak(&request.source.name)));
         self.with(|script| script.delta_copy[1].clone())
     }
 
     async fn clone_from(&self, source: &Upstream, by: CloneMethod) -> Result<(), PgError> {
-        self.note(format!("clone {} {by:?}", source.name));
+        self.note(Effect::CloneFrom(leak(&source.name), by));
         Ok(())
     }
 
     async fn start(&self, how: StartMode, by: Deadline) -> Result<StartOutcome, PgError> {
-        let how = match how {
-            StartMode::AsPrimary => "as primary".to_owned(),
-            StartMode::AsStandby(None) => "behind nobody".to_owned(),
-            StartMode::AsStandby(Some(upstream)) => format!("behind {}", upstream.name),
-        };
         let wait = by.0.since(self.now());
-        self.note(format!("start {how}, {wait} ms"));
+        self.note(match how {
+            StartMode::AsPrimary => Effect::StartPrimary(wait),
+            StartMode::AsStandby(upstream) => {
+                Effect::StartStandby(upstream.map(|up| leak(up.name)), wait)
+            }
+        });
         self.with(|script| script.start.clone())
     }
 
     async fn prepare_stop(&self, how: &StopRequest) {
-        self.note(format!("prepare the stop, checkpoint: {}", how.checkpoint));
+        self.note(Effect::PrepareStop(how.checkpoint));
         if self.with(|script| script.preparation_hangs) {
             futures::future::pending().await
         }
     }
 
     fn stop(&self, how: StopRequest) -> BoxStream<'static, StopProgress> {
-        let limit = how.immediate_at.map(|at| format!(" for {} ms", at.since(self.now())));
-        self.note(format!("stop {:?}{}", how.mode, limit.unwrap_or_default()));
+        self.note(Effect::Stop(how.mode, how.immediate_at.map(|at| at.since(self.now()))));
         self.with(|script| script.stops.push((how.mode, how.checkpoint)));
         let mut steps = self.with(|script| script.stop.clone());
         let last = steps.pop();
@@ -1274,12 +1275,12 @@ impl Postgres for TestPorts {
     }
 
     async fn pre_promote(&self) -> Result<(), PgError> {
-        self.note("pre_promote");
+        self.note(Effect::PrePromote);
         self.with(|script| script.pre_promote.clone())
     }
 
     async fn promote(&self, _: Deadline) -> Result<(), PgError> {
-        self.note("promote");
+        self.note(Effect::Promote);
         Ok(())
     }
 
@@ -1292,7 +1293,7 @@ impl Postgres for TestPorts {
     }
 
     async fn remove_data_dir(&self) -> Result<(), PgError> {
-        self.note("remove");
+        self.note(Effect::RemoveData);
         Ok(())
     }
 }

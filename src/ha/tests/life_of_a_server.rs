@@ -4,6 +4,7 @@
 use crate::cycle::state::rewind::RewindState;
 use crate::loop_state::LoopState;
 use crate::shutdown;
+use crate::tests::effect::*;
 use crate::tests::harness::fail_rewind_round;
 use crate::tests::harness::running_task;
 use crate::tests::harness::{CycleOutcome, Scenario, control, down};
@@ -21,13 +22,6 @@ fn upstream(name: &str) -> Upstream {
     Upstream { name: name.into(), conn_url, remote: false, alias: false, lacks_slot: false }
 }
 
-/// Returns the place of the first call that begins with each of these texts. Fails if one is missing.
-fn places(done: &[String], calls: &[&str]) -> Vec<usize> {
-    let place = |call: &&str| done.iter().position(|done| done.starts_with(*call));
-    let places = calls.iter().map(|call| place(call).unwrap_or_else(|| panic!("{call}: {done:?}")));
-    places.collect()
-}
-
 /// Proves PG-354 and HA-013 (a running server), INV-23: a server whose data directory vanished can still be
 /// written to, through its open files. It is stopped before another member can lead.
 #[test]
@@ -41,7 +35,7 @@ fn a_server_without_its_data_is_stopped_first() {
         };
         let came = cycle(Scenario::leader());
         assert_eq!(came.task, Some(Task::Demote(Demotion::Immediate)), "{came:?}");
-        assert!(!came.did("release") && !came.did("watchdog off"), "{came:?}");
+        assert!(!came.did(Release) && !came.did(WatchdogOff), "{came:?}");
         let came = cycle(Scenario::replica());
         assert_eq!(came.task, Some(Task::Demote(Demotion::LostLock)), "{came:?}");
     }
@@ -150,7 +144,7 @@ fn the_end_of_the_agent() {
     let stop = shutdown::stop(&ports, &lease, &mut loop_state, Some(task));
     assert_eq!(futures::executor::block_on(stop), LoopExit::Stopped);
     assert_eq!(scene.stops(), [(StopMode::Fast, false)]);
-    assert!(places(&scene.done(), &["cancel", "stop Fast", "release"]).is_sorted());
+    assert!(scene.done().has_in_order(&[like!(Cancel), like!(Stop(Fast, _)), like!(Release)]));
 }
 
 /// Proves PG-065: a new primary makes a checkpoint unless its control file is on the new timeline already, and
@@ -166,7 +160,7 @@ fn a_promotion_ends_with_a_checkpoint() {
         });
         let came = scene.cycle();
         let warning = r#""checkpoint_after_promote":false"#;
-        let warns = came.done.iter().any(|done| done.contains(warning));
+        let warns = came.done.publishes(warning);
         assert_eq!((came.fired("PG-065"), warns), (is_due, is_due), "{came:?}");
     }
 }
@@ -183,14 +177,15 @@ fn a_new_cluster_is_written_to_the_dcs() {
         })
     };
     let done = new().run(Task::Bootstrap);
-    let id = "initialize \"7711467298858918990\"";
-    let steps = ["post_bootstrap", "watchdog on", id, "config", "take"];
-    assert!(places(&done, &steps).is_sorted(), "{done:?}");
+    let id = like!(WriteInitialize("7711467298858918990", _));
+    let steps = [like!(PostBootstrap), like!(WatchdogOn), id, like!(WriteConfig), like!(Take)];
+    assert!(done.has_in_order(&steps), "{done:?}");
     let mut unwatched = new().set(|script| script.bad_watchdog = Some("no device".to_owned()));
     let (outcome, done) = unwatched.perform(Task::Bootstrap);
     assert!(matches!(outcome, TaskOutcome::Fatal(_)), "{outcome:?}");
-    assert!(!done.iter().any(|done| done == "take" || done == "config"), "{done:?}");
-    assert!(places(&done, &["stop Immediate", "set aside", "delete initialize"]).is_sorted());
+    assert!(!done.has(like!(Take | WriteConfig)), "{done:?}");
+    let steps = [like!(Stop(Immediate, _)), like!(SetAside), like!(DeleteInitialize)];
+    assert!(done.has_in_order(&steps), "{done:?}");
 }
 
 /// Proves PG-129: the leader sees the record of a new member, and makes its slot, before the copy begins.
@@ -198,8 +193,13 @@ fn a_new_cluster_is_written_to_the_dcs() {
 fn a_member_is_known_before_it_is_copied() {
     let task = Task::Clone { source: upstream("c"), follow: upstream("b") };
     let (_, done) = Scenario::replica().perform(task);
-    let places = places(&done, &["state creating replica", "member ", "clone c", "start behind b"]);
-    assert!(places.is_sorted(), "{done:?}");
+    let steps = [
+        like!(SetState(State::CreatingReplica)),
+        like!(WriteMember(_)),
+        like!(CloneFrom("c", _)),
+        like!(StartStandby(Some("b"), _)),
+    ];
+    assert!(done.has_in_order(&steps), "{done:?}");
 }
 
 /// Proves PG-142 (when a state leads to a new check, and which ones mean that pg_rewind ran).
@@ -247,24 +247,24 @@ fn after_a_failed_rewind() {
     }
     for came in [came(false, false, 2, 0), came(true, true, 1, 0)] {
         assert!(matches!(came.task, Some(Task::Follow { restart: false, .. })), "{came:?}");
-        assert!(!came.did("asked b"), "{came:?}");
+        assert!(!came.did(AskHistory("b")), "{came:?}");
     }
-    assert!(came(false, false, 1, 20_000).did("asked b"));
+    assert!(came(false, false, 1, 20_000).did(AskHistory("b")));
 }
 
 /// Proves PG-277 (not beside a long task, and not while the server starts).
 #[test]
 fn slots_wait_for_other_work() {
     let leader = || Scenario::leader().set(|script| script.settings.use_slots = true);
-    assert!(leader().cycle().did("slots"));
+    assert!(leader().cycle().did(like!(SetSlots(_))));
     let (name, kind) = ("restart", TaskKind::Restart { primary: true });
     let task = running_task(name, kind, Millis(900_000));
     let mut busy = leader().remember(|loop_state| loop_state.task = Some(task));
-    assert!(!busy.cycle().did("slots"));
+    assert!(!busy.cycle().did(like!(SetSlots(_))));
     let mut starting = leader().set(|script| {
         script.pg.state = State::Starting;
         script.pg.server = ServerStatus::Starting;
         script.pg.state_since = script.now;
     });
-    assert!(!starting.cycle().did("slots"));
+    assert!(!starting.cycle().did(like!(SetSlots(_))));
 }

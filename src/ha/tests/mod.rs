@@ -8,6 +8,7 @@ mod commands;
 mod config_source;
 mod decisions;
 mod delta_copy;
+pub mod effect;
 mod failover_slots;
 mod failsafe;
 mod freshness;

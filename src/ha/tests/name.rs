@@ -1,6 +1,7 @@
 //! Two agents with one name, and a leader whose files were exchanged. (HA-440 … HA-446)
 
 use crate::cycle::name::{Writer, record_writer};
+use crate::tests::effect::*;
 use crate::tests::harness::{ME, Scenario, TestWorld, down, running, running_task, unreachable};
 use hathi_dcs::{AgentId, History, Leader, Lsn, Role, Stored, SyncState, Timeline, Version};
 use hathi_model::observation::{DataDirContent, ServerStatus, WalEnd};
@@ -65,7 +66,7 @@ fn the_writer_of_a_record() {
 /// Proves HA-441: it neither leads, renews, releases nor overwrites, and its server stops confirming commits.
 #[test]
 fn an_agent_whose_name_is_taken_stays_out() {
-    let only_disarms = |done: &[String]| done.iter().all(|call| call == "watchdog off");
+    let only_disarms = |done: &[Effect]| done.iter().all(|call| *call == WatchdogOff);
     for (case, scene) in [
         ("another member leads", Scenario::replica()),
         ("no member leads", Scenario::leaderless()),
@@ -79,7 +80,10 @@ fn an_agent_whose_name_is_taken_stays_out() {
     }
     let came =
         Scenario::replica().set(twin_writes("replica")).set(|it| it.settings.pause = true).cycle();
-    assert!(came.task.is_none() && came.fired("HA-441") && !came.did("member"), "{came:?}");
+    assert!(
+        came.task.is_none() && came.fired("HA-441") && !came.did(like!(WriteMember(_))),
+        "{came:?}"
+    );
 }
 
 /// Proves HA-441: a lease decides, unless the other agent goes on saying that it is the primary.
@@ -88,13 +92,13 @@ fn a_leader_keeps_its_name() {
     for (role, goes_on) in [("replica", true), ("primary", false)] {
         let mut scene = Scenario::leader().set(twin_writes(role));
         let came = scene.cycle();
-        assert!(came.task.is_none() && came.did("member"), "{came:?}");
+        assert!(came.task.is_none() && came.did(like!(WriteMember(_))), "{came:?}");
         assert!(scene.loop_state.name.namesake().is_some_and(|it| !it.has_the_name));
         let mut scene = scene
             .set(twin_writes(role))
             .set(|script| script.view.members[0].data.xlog_location = Some(Lsn(4711)));
         let came = scene.cycle();
-        assert_eq!((came.task != STOP, came.did("release")), (goes_on, false), "{role}: {came:?}");
+        assert_eq!((came.task != STOP, came.did(Release)), (goes_on, false), "{role}: {came:?}");
     }
 }
 
@@ -109,7 +113,7 @@ fn a_record_that_stays_is_replaced_when_its_agent_is_silent() {
     let mut scene = scene.later(TTL_MS);
     assert!(scene.cycle().fired("HA-441"), "it answers");
     let came = scene.set(|script| script.probes.clear()).cycle();
-    assert!(!came.fired("HA-441") && came.did("member"), "{came:?}");
+    assert!(!came.fired("HA-441") && came.did(like!(WriteMember(_))), "{came:?}");
 }
 
 /// Proves HA-442.
@@ -119,8 +123,8 @@ fn a_lock_that_was_not_asked_for_needs_proof() {
     newcomer.cycle();
     let mut newcomer = newcomer.set(lock_has_my_name).later(TTL_MS - 1);
     let came = newcomer.cycle();
-    assert!(came.fired("HA-442") && came.task.is_none() && !came.did("renew"), "{came:?}");
-    assert!(newcomer.later(1).cycle().did("renew"), "no other agent has written the record");
+    assert!(came.fired("HA-442") && came.task.is_none() && !came.did(Renew), "{came:?}");
+    assert!(newcomer.later(1).cycle().did(Renew), "no other agent has written the record");
 
     for (case, has_record, role, records_stay, is_mine) in [
         ("a restarted agent", true, Role::Replica, false, true),
@@ -135,7 +139,7 @@ fn a_lock_that_was_not_asked_for_needs_proof() {
             (script.pg.role, script.settings.member_records_stay) = (role, records_stay);
         });
         let came = scene.cycle();
-        assert_eq!((came.did("renew"), came.fired("HA-442")), (is_mine, !is_mine), "{case}");
+        assert_eq!((came.did(Renew), came.fired("HA-442")), (is_mine, !is_mine), "{case}");
     }
 }
 
@@ -153,7 +157,7 @@ fn a_primary_that_is_observed_late_inherits_its_lock() {
                 lock_has_my_name(script);
             }
         });
-        assert!(!scene.cycle().did("renew"), "{case}");
+        assert!(!scene.cycle().did(Renew), "{case}");
         if has_twin {
             // It has the same volume, so HA-443 does not keep this agent out.
             scene = scene
@@ -235,7 +239,7 @@ fn a_leader_whose_files_went_back_does_not_start_in_place() {
         });
         let came = scene.cycle();
         let has_started = matches!(came.task, Some(Task::StartAsPrimary { .. }));
-        assert_eq!((has_started, came.did("release")), (starts, !starts), "{case}: {came:?}");
+        assert_eq!((has_started, came.did(Release)), (starts, !starts), "{case}: {came:?}");
     }
 }
 

@@ -1,5 +1,6 @@
 //! A DCS that is older than the members, or empty. (HA-451 … HA-456)
 
+use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, down, replica_at, running};
 use hathi_dcs::{
     ClusterView, Failover, History, Leader, Lsn, Role, Stored, SyncState, Timeline, Version,
@@ -61,15 +62,18 @@ fn the_primary_takes_its_lock_back_and_replaces_the_records() {
         scene.lease().end_locally();
         scene
     };
-    let mut scene = restored().meanwhile("revoke", |script| script.view.leader = None);
+    let mut scene = restored().meanwhile(like!(Revoke), |script| script.view.leader = None);
     let came = scene.cycle();
-    assert!(came.task.is_none() && came.did("revoke") && came.did("acquire"), "{came:?}");
-    assert!(came.did(r#"sync {"leader":"a","quorum":0,"sync_standby":null}"#), "{came:?}");
-    assert!(came.did("failover"), "{came:?}");
+    assert!(came.task.is_none() && came.did(Revoke) && came.did(Acquire), "{came:?}");
+    assert!(
+        came.did(like!(WriteSync(r#"{"leader":"a","quorum":0,"sync_standby":null}"#, _))),
+        "{came:?}"
+    );
+    assert!(came.did(like!(WriteFailover(_))), "{came:?}");
 
     let second_primary = PeerStatus { in_recovery: false, ..replica_at(500) };
     let came = restored().set(|script| drop(script.probes.insert("c", second_primary))).cycle();
-    assert!(came.task == Some(Task::Demote(Demotion::LostLock)) && !came.did("revoke"), "{came:?}");
+    assert!(came.task == Some(Task::Demote(Demotion::LostLock)) && !came.did(Revoke), "{came:?}");
 
     let mut scene = restored();
     assert_eq!(scene.cycle().task, None, "the lock is still there");
@@ -86,7 +90,7 @@ fn a_standby_that_was_promoted_by_hand_takes_no_lock() {
             (script.pg.role, script.pg.is_primary) = (Role::Primary, true);
         })
         .cycle();
-    assert!(came.task == Some(Task::Demote(Demotion::LostLock)) && !came.did("revoke"), "{came:?}");
+    assert!(came.task == Some(Task::Demote(Demotion::LostLock)) && !came.did(Revoke), "{came:?}");
 }
 
 /// Proves HA-450, HA-453, HA-454.
@@ -97,17 +101,17 @@ fn old_records_elect_no_standby_even_after_a_restart_of_its_agent() {
         .set(restore(Some("a"), "a"))
         .set(|script| drop(script.probes.insert("c", on_second_timeline(1001))));
     let came = scene.cycle();
-    assert!(came.did("release") && came.task.is_none(), "{came:?}");
+    assert!(came.did(Release) && came.task.is_none(), "{came:?}");
     let mut scene = scene.set(|script| script.view.leader = None);
     let came = scene.cycle();
-    assert!(came.fired("HA-454") && !came.did("acquire"), "{came:?}");
+    assert!(came.fired("HA-454") && !came.did(Acquire), "{came:?}");
     let problem = scene.loop_state.records.problem().unwrap();
     assert!(problem.what.contains("c has timeline 2"), "{problem:?}");
     let mut scene = scene.set(|script| {
         let value = Failover { candidate: Some("a".into()), ..Failover::default() };
         script.view.failover = Some(Stored { value, version: Version(3) });
     });
-    assert!(scene.cycle().did("acquire"), "an operator overrules it");
+    assert!(scene.cycle().did(Acquire), "an operator overrules it");
 }
 
 /// Proves HA-451 (the word of another member), HA-454.
@@ -139,8 +143,8 @@ fn a_member_that_has_seen_data_creates_a_cluster_only_when_asked() {
         .remember(|state| *state = Default::default())
         .set(|script| script.view = ClusterView::default());
     let came = scene.cycle();
-    assert!(came.fired("HA-456") && !came.did("initialize"), "{came:?}");
+    assert!(came.fired("HA-456") && !came.did(like!(WriteInitialize(..))), "{came:?}");
     assert!(scene.loop_state.records.problem().is_some());
     let came = scene.set(|script| script.pg.storage.creation.has_permit = true).cycle();
-    assert!(came.did("initialize"), "{came:?}");
+    assert!(came.did(like!(WriteInitialize(..))), "{came:?}");
 }

@@ -1,6 +1,7 @@
 //! A paused cluster, decision by decision. (section 14 of docs/spec/ha-loop.md)
 
 use crate::cycle::state::rewind::RewindState;
+use crate::tests::effect::*;
 use crate::tests::harness::running_task;
 use crate::tests::harness::{CycleOutcome, Scenario, control, down, unreachable};
 use hathi_dcs::{
@@ -36,7 +37,7 @@ fn a_silent_server_keeps_its_lock() {
         script.pg.is_primary = false;
     });
     let came = { quiet }.cycle();
-    assert!(came.fired("HA-017") && !came.did("release") && came.task.is_none(), "{came:?}");
+    assert!(came.fired("HA-017") && !came.did(Release) && came.task.is_none(), "{came:?}");
 }
 
 /// Proves HA-085 with HA-084: a candidate that an operator named in pause does not take the leader lock while
@@ -49,11 +50,11 @@ fn a_silent_candidate_acquires_no_lock() {
         };
         paused(Scenario::leaderless()).set(asked)
     };
-    assert!(asked().cycle().did("acquire"), "it answers");
+    assert!(asked().cycle().did(Acquire), "it answers");
     let came = asked()
         .set(|script| script.pg.server = ServerStatus::Unresponsive("timed out".into()))
         .cycle();
-    assert!(came.fired("HA-085") && !came.did("acquire"), "{came:?}");
+    assert!(came.fired("HA-085") && !came.did(Acquire), "{came:?}");
 }
 
 fn lost(scene: Scenario) -> Scenario {
@@ -72,8 +73,8 @@ fn primary(scene: Scenario) -> Scenario {
 }
 
 fn left_alone(came: &CycleOutcome) -> bool {
-    let touched = ["role demoted", "cancel", "follow", "call"];
-    came.task.is_none() && !came.exit && !touched.iter().any(|what| came.did(what))
+    let touches = like!(SetRole(Role::Demoted) | Cancel | Follow(_) | CallFailsafe(..));
+    came.task.is_none() && !came.exit && !came.did(touches)
 }
 
 /// Proves HA-130, HA-132, HA-004, INV-27: in any state of the lock, nothing is started, stopped or
@@ -105,9 +106,9 @@ fn postgres_is_left_alone_in_every_state_of_the_lock() {
             came.line.starts_with("PAUSE: ") && !came.line.contains("PAUSE: PAUSE"),
             "{came:?}"
         );
-        assert!(came.did("disarm"), "{why}: {came:?}");
-        let last = came.done.iter().rfind(|done| *done == "fence" || *done == "disarm");
-        assert_eq!(last.map(String::as_str), Some("disarm"), "{why}: never armed: {came:?}");
+        assert!(came.did(DisarmFence), "{why}: {came:?}");
+        let last = came.done.only(like!(ArmFence | DisarmFence)).pop();
+        assert_eq!(last, Some(DisarmFence), "{why}: never armed: {came:?}");
     }
 }
 
@@ -115,27 +116,27 @@ fn postgres_is_left_alone_in_every_state_of_the_lock() {
 /// is no leader and its system identifier is the cluster's, or the cluster has none.
 #[test]
 fn the_owner_of_the_lock_in_pause() {
-    assert!(!paused(Scenario::leader()).cycle().did("release"));
+    assert!(!paused(Scenario::leader()).cycle().did(Release));
     let demoted_by_hand = paused(Scenario::leader()).set(|script| {
         script.pg.server = crate::tests::harness::standby(1000);
         script.pg.is_primary = false;
     });
     let mut demoted_by_hand = demoted_by_hand;
-    assert!(demoted_by_hand.cycle().did("release"));
+    assert!(demoted_by_hand.cycle().did(Release));
     let alone = |initialize: Option<&str>| {
         let initialize = initialize.map(str::to_owned);
         paused(primary(Scenario::leaderless()))
             .set(|script| script.view.initialize = initialize)
             .cycle()
     };
-    assert!(alone(Some("7711467298858918990")).did("acquire"));
+    assert!(alone(Some("7711467298858918990")).did(Acquire));
     for empty in [None, Some("")] {
-        assert!(alone(empty).did("acquire"), "HA-086: {empty:?}");
+        assert!(alone(empty).did(Acquire), "HA-086: {empty:?}");
     }
     let foreign = alone(Some("1234567890123"));
-    assert!(!foreign.did("acquire") && foreign.fired("HA-086"), "{foreign:?}");
+    assert!(!foreign.did(Acquire) && foreign.fired("HA-086"), "{foreign:?}");
     let standby = paused(Scenario::leaderless()).cycle();
-    assert!(!standby.did("acquire") && standby.fired("HA-088"), "{standby:?}");
+    assert!(!standby.did(Acquire) && standby.fired("HA-088"), "{standby:?}");
 }
 
 /// Proves HA-131 with an emptied DCS: the primary that takes the lock again restores what is missing.
@@ -145,12 +146,15 @@ fn deleted_records_are_written_again() {
         script.view = hathi_dcs::ClusterView::default();
         script.dynamic = Map::from_iter([("pause".to_owned(), json!(true))]);
     });
-    assert!(scene.cycle().did("acquire"), "nobody leads any more");
+    assert!(scene.cycle().did(Acquire), "nobody leads any more");
     let mut scene = scene.set(|script| {
         script.view.leader = Some(Leader { name: "a".into(), version: Version(1) });
     });
     let came = scene.cycle();
-    assert!(came.did("initialize \"7711467298858918990\"") && came.did("config"), "{came:?}");
+    assert!(
+        came.did(like!(WriteInitialize("7711467298858918990", _))) && came.did(WriteConfig),
+        "{came:?}"
+    );
     assert!(left_alone(&came), "{came:?}");
 }
 
@@ -165,10 +169,10 @@ fn a_standby_leader_in_pause() {
         script.pg.role = Role::StandbyLeader;
     };
     let kept = paused(Scenario::leader()).set(remote).cycle();
-    assert!(!kept.did("release") && left_alone(&kept), "{kept:?}");
+    assert!(!kept.did(Release) && left_alone(&kept), "{kept:?}");
     let wiped =
         paused(Scenario::leaderless()).set(remote).set(|s| s.view.initialize = None).cycle();
-    assert!(wiped.did("acquire"), "{wiped:?}");
+    assert!(wiped.did(Acquire), "{wiped:?}");
 }
 
 /// Proves HA-040: a stopped server stays stopped, and its member releases the lock. Only a server that a
@@ -177,7 +181,10 @@ fn a_standby_leader_in_pause() {
 fn a_stopped_server_stays_stopped() {
     let mut owner = paused(Scenario::crashed_leader());
     let came = owner.cycle();
-    assert!(came.did("release") && came.did("state stopped") && came.task.is_none(), "{came:?}");
+    assert!(
+        came.did(Release) && came.did(SetState(State::Stopped)) && came.task.is_none(),
+        "{came:?}"
+    );
     let stopped = || {
         paused(Scenario::replica()).set(|script| {
             down(&mut script.pg);
@@ -202,13 +209,16 @@ fn a_server_that_hangs_and_is_killed() {
         script.pg.server = ServerStatus::Unresponsive("frozen".into());
     });
     let came = scene.cycle();
-    assert!(!came.did("release") && !came.did("state") && came.task.is_none(), "{came:?}");
+    assert!(!came.did(Release) && !came.did(like!(SetState(_))) && came.task.is_none(), "{came:?}");
     let mut scene = scene.set(|script| {
         down(&mut script.pg);
         script.pg.state = State::Crashed;
     });
     let came = scene.cycle();
-    assert!(came.did("state stopped") && came.did("release") && came.task.is_none(), "{came:?}");
+    assert!(
+        came.did(SetState(State::Stopped)) && came.did(Release) && came.task.is_none(),
+        "{came:?}"
+    );
 }
 
 /// Proves HA-013, HA-037 and PG-114 in pause, HA-135.
@@ -221,12 +231,12 @@ fn data_of_another_cluster() {
     };
     let came = paused(Scenario::replica()).set(empty).cycle();
     assert!(left_alone(&came), "no clone: {came:?}");
-    assert!(paused(Scenario::leader()).set(empty).cycle().did("release"));
+    assert!(paused(Scenario::leader()).set(empty).cycle().did(Release));
     let foreign = |script: &mut crate::tests::harness::TestWorld| {
         script.pg.system_id = SystemId::parse("1234567890123");
     };
     let came = paused(Scenario::leader()).set(foreign).cycle();
-    assert!(came.fired("HA-037") && came.did("release") && left_alone(&came), "{came:?}");
+    assert!(came.fired("HA-037") && came.did(Release) && left_alone(&came), "{came:?}");
     let came = paused(Scenario::replica()).set(foreign).cycle();
     assert!(came.fired("HA-037") && left_alone(&came), "{came:?}");
 }
@@ -242,11 +252,14 @@ fn a_failover_in_pause_needs_a_name() {
     assert!(matches!(came.task, Some(Task::Demote(Demotion::Graceful))), "{came:?}");
     assert!(scene.loop_state.get::<bool>("pause/owes_restart"), "it comes back as a replica");
     let came = with(asks(Some("a"), None)).cycle();
-    assert!(left_alone(&came) && came.did("failover {}"), "{came:?}");
+    assert!(left_alone(&came) && came.did(WriteFailover("{}")), "{came:?}");
     let mut later = asks(Some("a"), Some("b"));
     later.value.scheduled_at = chrono::DateTime::from_timestamp(1_800_000_000, 0).map(Into::into);
     let came = with(later).cycle();
-    assert!(left_alone(&came) && !came.did("failover"), "never due in pause: {came:?}");
+    assert!(
+        left_alone(&came) && !came.did(like!(WriteFailover(_))),
+        "never due in pause: {came:?}"
+    );
 }
 
 /// Proves HA-075 (rows for pause), HA-080 (the request kept), HA-084.
@@ -256,21 +269,24 @@ fn the_named_candidate_is_promoted_in_pause() {
         paused(scene).set(|script| script.view.failover = Some(request))
     };
     let came = with(Scenario::leaderless(), asks(Some("b"), Some("a"))).cycle();
-    assert!(came.did("acquire"), "{came:?}");
-    assert!(came.did(r#"failover {"member":"a"}"#), "remembered until it is a primary: {came:?}");
+    assert!(came.did(Acquire), "{came:?}");
+    assert!(
+        came.did(WriteFailover(r#"{"member":"a"}"#)),
+        "remembered until it is a primary: {came:?}"
+    );
     assert!(came.task.as_ref().is_some_and(|task| task.kind() == TaskKind::Promote), "{came:?}");
     let tagged = with(Scenario::leaderless(), asks(Some("b"), Some("a")))
         .set(|script| script.settings.nofailover = true)
         .cycle();
-    assert!(!tagged.did("acquire"), "{tagged:?}");
+    assert!(!tagged.did(Acquire), "{tagged:?}");
     let other = with(Scenario::leaderless(), asks(Some("b"), Some("c"))).cycle();
-    assert!(!other.did("acquire") && other.fired("HA-075"), "{other:?}");
+    assert!(!other.did(Acquire) && other.fired("HA-075"), "{other:?}");
     let nobody = with(Scenario::leaderless(), asks(Some("b"), None)).cycle();
-    assert!(!nobody.did("acquire") && nobody.fired("HA-075"), "{nobody:?}");
+    assert!(!nobody.did(Acquire) && nobody.fired("HA-075"), "{nobody:?}");
     let waits = with(primary(Scenario::leaderless()), asks(None, Some("c"))).cycle();
-    assert!(!waits.did("acquire"), "a primary leaves it to the candidate: {waits:?}");
+    assert!(!waits.did(Acquire), "a primary leaves it to the candidate: {waits:?}");
     let gone = with(primary(Scenario::leaderless()), asks(None, Some("x"))).cycle();
-    assert!(gone.did("failover {}") && gone.did("acquire"), "who is not there: {gone:?}");
+    assert!(gone.did(WriteFailover("{}")) && gone.did(Acquire), "who is not there: {gone:?}");
 }
 
 /// Proves HA-061.
@@ -285,7 +301,7 @@ fn an_unfinished_promotion_goes_on_in_pause() {
         })
     };
     let came = scene().cycle();
-    assert!(!came.did("release") && came.fired("HA-061"), "{came:?}");
+    assert!(!came.did(Release) && came.fired("HA-061"), "{came:?}");
     assert!(came.task.is_some_and(|task| task.kind() == TaskKind::Promote));
 }
 
@@ -294,16 +310,16 @@ fn an_unfinished_promotion_goes_on_in_pause() {
 fn following_in_pause() {
     let came =
         paused(Scenario::replica()).set(|script| script.follow = FollowChange::Reload).cycle();
-    assert!(came.did("follow b") && came.task.is_none(), "{came:?}");
+    assert!(came.did(Follow(Some("b"))) && came.task.is_none(), "{came:?}");
     let beside =
         paused(primary(Scenario::replica())).set(|script| script.pg.role = Role::Replica).cycle();
-    assert!(beside.did("role primary") && beside.fired("HA-134"), "{beside:?}");
+    assert!(beside.did(SetRole(Role::Primary)) && beside.fired("HA-134"), "{beside:?}");
 }
 
 /// Proves HA-136: the member record shows the pause.
 #[test]
 fn the_member_record_shows_the_pause() {
-    let said = |came: &CycleOutcome| came.done.iter().any(|done| done.contains(r#""pause":true"#));
+    let said = |came: &CycleOutcome| came.done.publishes(r#""pause":true"#);
     assert!(
         said(&paused(Scenario::leader()).cycle()) && said(&paused(Scenario::replica()).cycle())
     );
@@ -334,7 +350,7 @@ fn slots_in_pause() {
         let scene = scene.later(1_800_001);
         scene.hold_lease();
         let mut scene = scene;
-        scene.cycle().done.iter().any(|done| done.contains("drop gone"))
+        scene.cycle().did(DropSlot("gone"))
     };
     assert!(dropped(scene(false)) && !dropped(scene(true)));
 }
@@ -347,7 +363,7 @@ fn tasks_go_on_in_pause() {
             loop_state.task = Some(running_task("promote", TaskKind::Promote, Millis(0)));
         })
         .cycle();
-    assert!(!came.did("cancel") && came.line == "PAUSE: promote in progress", "{came:?}");
+    assert!(!came.did(Cancel) && came.line == "PAUSE: promote in progress", "{came:?}");
 }
 
 /// Proves HA-138 and HA-005: the first cycle after a pause confirms the lock, which arms the guard,
@@ -360,7 +376,7 @@ fn the_first_cycle_after_a_pause() {
         .set(|script| script.settings.pause = false)
         .remember(|loop_state| loop_state.rewind = RewindState::NotNeeded);
     let came = scene.cycle();
-    assert!(came.fired("HA-138") && came.did("renew") && came.did("fence"), "{came:?}");
+    assert!(came.fired("HA-138") && came.did(Renew) && came.did(ArmFence), "{came:?}");
     assert!(came.task.is_none() && !scene.loop_state.get::<bool>("pause/was_paused"), "{came:?}");
     let mut replica =
         paused(Scenario::replica()).set(|script| script.follow = FollowChange::Reload);

@@ -2,6 +2,7 @@
 //! answers. (REST-190 … REST-192, REST-462 … REST-464)
 
 use crate::switchover::request::{await_outcome, submit};
+use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, WALL, replica_at, running, unreachable};
 use chrono::DateTime;
 use hathi_dcs::{Deadline, Failover, Leader, MemberName, Millis, Stored, Version};
@@ -106,14 +107,14 @@ fn what_is_written() {
     let scene = Scenario::replica().set(|script| script.probes = [("c", replica_at(1))].into());
     let said = answered(&scene, &asked(true, Some("b"), Some("c"), false));
     assert_eq!(said, Ok(Some("b".into())), "the leader of that moment");
-    assert_eq!(scene.done(), [r#"failover {"leader":"b","member":"c"}"#]);
+    assert_eq!(scene.done(), [WriteFailover(r#"{"leader":"b","member":"c"}"#)]);
     let scene = Scenario::replica();
     let scheduled = asked(true, Some("b"), None, true);
     let leader = answered(&scene, &scheduled).expect("accepted");
     let reply = futures::executor::block_on(await_outcome(&scene.ports(), &scheduled, leader, BY));
     assert_eq!((reply.status, reply.text.as_str()), (202, "Switchover scheduled"));
-    let at = "2027-01-15T08:01:00+00:00";
-    assert_eq!(scene.done(), [format!(r#"failover {{"leader":"b","scheduled_at":"{at}"}}"#)]);
+    let record = r#"{"leader":"b","scheduled_at":"2027-01-15T08:01:00+00:00"}"#;
+    assert_eq!(scene.done(), [WriteFailover(record)]);
 }
 
 /// Proves REST-192 (the answers), REST-362, REST-464 (no waiting if the result is there already).

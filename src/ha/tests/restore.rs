@@ -1,5 +1,6 @@
 //! The part of a member in a restore of the whole cluster. This member is `a`.
 
+use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, down, member};
 use hathi_dcs::{MemberName, Stored, Version};
 use hathi_model::observation::DataDirContent;
@@ -95,7 +96,7 @@ fn old_data_neither_lead_nor_follow() {
         assert_eq!(scene.set(done).cycle().task, Some(Task::StopForRestore));
     }
     let came = stopped("done", "b").cycle();
-    assert!(came.task.is_none() && !came.did("acquire"), "{came:?}");
+    assert!(came.task.is_none() && !came.did(Acquire), "{came:?}");
     let came = Scenario::replica().set(done).set(|world| down(&mut world.pg)).cycle();
     assert_eq!(came.task, Some(Task::Restore(RestoreWork::SetAside { id: "x".into() })));
 

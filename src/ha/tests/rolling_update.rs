@@ -1,5 +1,6 @@
 //! The choice of a leader during a rolling update. (HA-474)
 
+use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, replica_at};
 use hathi_dcs::ClusterView;
 use hathi_model::peers::PeerStatus;
@@ -36,12 +37,12 @@ fn among_equals_an_updated_member_leads() {
         ("--2", replica_at(1000), true),
     ] {
         let came = race(revisions, c.clone()).cycle();
-        assert_eq!(came.did("acquire"), wins, "{revisions} {c:?}: {came:?}");
+        assert_eq!(came.did(Acquire), wins, "{revisions} {c:?}: {came:?}");
     }
     let came = race("112", replica_at(1000)).set(|it| it.settings.failover_priority = 5).cycle();
-    assert!(came.did("acquire"), "a priority counts more: {came:?}");
+    assert!(came.did(Acquire), "a priority counts more: {came:?}");
     let mut scene = race("112", replica_at(1000));
     assert!(scene.cycle().fired("HA-474"));
     let came = scene.later(1_000).cycle();
-    assert!(came.did("acquire"), "c had its time: {came:?}");
+    assert!(came.did(Acquire), "c had its time: {came:?}");
 }

@@ -1,6 +1,7 @@
 //! Rules of the HA loop about the order of steps, about time, and about what is given up.
 
 use crate::cycle::state::rewind::RewindState;
+use crate::tests::effect::*;
 use crate::tests::harness::running_task;
 use crate::tests::harness::{Scenario, control, down, member, standby, unreachable};
 use hathi_dcs::{DcsError, Expect, Failover, Lsn, Millis, Role, State, Stored, Timeline, Version};
@@ -76,12 +77,12 @@ fn the_view_of_the_race_is_the_last_one_with_a_leader() {
 #[test]
 fn a_vanished_member_key_is_written_again() {
     let mut scene = Scenario::replica();
-    assert!(scene.cycle().did("member"));
-    assert!(!scene.cycle().did("member"), "nothing changed");
+    assert!(scene.cycle().did(like!(WriteMember(_))));
+    assert!(!scene.cycle().did(like!(WriteMember(_))), "nothing changed");
     let mut scene = scene.set(|script| {
         script.view.members.remove(0);
     });
-    assert!(scene.cycle().did("member"));
+    assert!(scene.cycle().did(like!(WriteMember(_))));
 }
 
 /// Proves HA-317: a cycle that begins a task does not wait until the DCS has stored the member record. The
@@ -90,10 +91,10 @@ fn a_vanished_member_key_is_written_again() {
 fn a_decision_does_not_wait_for_the_member_record() {
     let mut scene = Scenario::replica().set(|script| down(&mut script.pg));
     let came = scene.cycle();
-    assert!(came.task.is_some() && !came.did("member"), "{came:?}");
+    assert!(came.task.is_some() && !came.did(like!(WriteMember(_))), "{came:?}");
     assert_eq!(came.again_at, Some(Millis(1_000_000)));
     let mut scene = busy(scene);
-    assert!(scene.cycle().did("member"));
+    assert!(scene.cycle().did(like!(WriteMember(_))));
 }
 
 /// Proves HA-028, INV-28: the lease is counted from before the request, on a clock of its own, and is trusted
@@ -130,34 +131,33 @@ fn nothing_beside_a_bootstrap() {
     });
     let came = scene.cycle();
     assert_eq!(came.line, "bootstrap in progress");
-    for what in ["acquire", "initialize", "stop", "cancel", "role"] {
-        assert!(!came.did(what), "{what}: {came:?}");
-    }
+    assert!(!came.did(like!(Acquire | WriteInitialize(..) | Stop(..) | Cancel)), "{came:?}");
+    assert!(!came.did(like!(SetRole(_) | ReportRoleChange)), "{came:?}");
 }
 
 /// Proves HA-096 and HA-307: while there is no leader a standby keeps its upstream.
 #[test]
 fn no_stream_is_cut_without_a_leader() {
     let came = Scenario::leaderless().set(|script| script.settings.nofailover = true).cycle();
-    assert!(!came.did("follow") && came.task.is_none(), "{came:?}");
+    assert!(!came.did(like!(Follow(_))) && came.task.is_none(), "{came:?}");
 }
 
 /// Proves HA-106, PG-047: only a synchronous cluster limits the planned stop of its primary.
 #[test]
 fn the_limit_of_a_planned_stop() {
     for (mode, seconds, expected) in [
-        (SynchronousMode::Off, 30, "stop Fast"),
-        (SynchronousMode::Priority, 0, "stop Fast"),
-        (SynchronousMode::Priority, 30, "stop Fast for 30000 ms"),
-        (SynchronousMode::Quorum, 5, "stop Fast for 5000 ms"),
+        (SynchronousMode::Off, 30, None),
+        (SynchronousMode::Priority, 0, None),
+        (SynchronousMode::Priority, 30, Some(30_000)),
+        (SynchronousMode::Quorum, 5, Some(5_000)),
     ] {
         let mut scene = Scenario::leader().set(|script| {
             script.settings.synchronous.mode = mode;
             script.settings.primary_stop_timeout = seconds;
         });
         let (_, done) = scene.perform(Task::Demote(Demotion::Graceful));
-        let stop = done.iter().find(|done| done.starts_with("stop"));
-        assert_eq!(stop.map(String::as_str), Some(expected), "{mode:?} {seconds}");
+        let stop = done.only(like!(Stop(..))).first().copied();
+        assert_eq!(stop, Some(Stop(Fast, expected)), "{mode:?} {seconds}");
     }
 }
 
@@ -167,14 +167,14 @@ fn the_race_can_be_configured_to_wait() {
     let patient = |scene: Scenario| scene.set(|script| script.settings.primary_race_backoff = 30);
     let mut scene = patient(Scenario::leaderless());
     let came = scene.cycle();
-    assert!(!came.did("acquire") && came.fired("CFG-420"), "{came:?}");
+    assert!(!came.did(Acquire) && came.fired("CFG-420"), "{came:?}");
     assert_eq!(came.again_at, Some(Millis(1_010_000)), "a whole loop_wait first");
     // WAL still arrives after the loss of the leader: a second at a time.
     let mut scene = scene.later(10_000).set(|script| script.pg.server = standby(2_000));
     let came = scene.cycle();
     assert_eq!(came.again_at, Some(Millis(1_011_000)), "{came:?}");
     let mut scene = scene.later(1_000);
-    assert!(scene.cycle().did("acquire"), "it came to an end");
+    assert!(scene.cycle().did(Acquire), "it came to an end");
     let mut scene = patient(Scenario::leaderless());
     scene.cycle();
     let mut scene = scene.set(|script| {
@@ -189,7 +189,7 @@ fn the_race_can_be_configured_to_wait() {
     let value = Failover { candidate: Some("a".into()), ..Failover::default() };
     let asked = patient(Scenario::leaderless())
         .set(|script| script.view.failover = Some(Stored { value, version: Version(1) }));
-    assert!({ asked }.cycle().did("acquire"));
+    assert!({ asked }.cycle().did(Acquire));
     // A switchover without a named candidate: the former leader was asked to stop.
     let mut value = Failover { leader: Some("b".into()), ..Failover::default() };
     let asked = |value: Failover| {
@@ -197,7 +197,7 @@ fn the_race_can_be_configured_to_wait() {
             .set(|script| script.view.failover = Some(Stored { value, version: Version(1) }))
     };
     let came = asked(value.clone()).cycle();
-    assert!(came.did("acquire") && !came.fired("CFG-420"), "{came:?}");
+    assert!(came.did(Acquire) && !came.fired("CFG-420"), "{came:?}");
     let later = crate::tests::harness::WALL + 60_000;
     value.scheduled_at = chrono::DateTime::from_timestamp_millis(later).map(|at| at.fixed_offset());
     assert!(asked(value).cycle().fired("CFG-420"), "the switchover is not due yet");
@@ -206,7 +206,7 @@ fn the_race_can_be_configured_to_wait() {
         script.pg.is_primary = true;
         script.pg.role = Role::Primary;
     });
-    assert!({ primary }.cycle().did("acquire"));
+    assert!({ primary }.cycle().did(Acquire));
 }
 
 /// Proves HA-313 and CFG-490: no more starts in place than allowed, if another member can take over.
@@ -221,7 +221,7 @@ fn a_primary_that_crashes_again_and_again() {
     };
     for (limit, times, released) in [(0, 50, false), (2, 1, false), (2, 2, true), (2, 3, true)] {
         let came = crash(limit, times).cycle();
-        assert_eq!(came.did("release"), released, "{limit} {times}: {came:?}");
+        assert_eq!(came.did(Release), released, "{limit} {times}: {came:?}");
         let starts = matches!(came.task, Some(Task::StartAsPrimary { .. }));
         assert_eq!(starts, !released, "{limit} {times}: {came:?}");
     }
@@ -231,9 +231,9 @@ fn a_primary_that_crashes_again_and_again() {
     let long_ago = crash(2, 0)
         .remember(|loop_state| loop_state.set("recovery/crashes", [Millis(1); 5]))
         .cycle();
-    assert!(!long_ago.did("release"), "{long_ago:?}");
+    assert!(!long_ago.did(Release), "{long_ago:?}");
     let alone = crash(2, 2).set(|script| script.probes.clear()).cycle();
-    assert!(!alone.did("release"), "nobody can take over: {alone:?}");
+    assert!(!alone.did(Release), "nobody can take over: {alone:?}");
 }
 
 /// Proves HA-315: after a rewind the server starts behind a leader, or waits for one.
@@ -299,14 +299,14 @@ fn created(member_state: &str) -> Scenario {
 fn an_abandoned_initialize_is_taken_over() {
     let mut scene = created("stopped");
     let came = scene.cycle();
-    assert!(came.task.is_none() && !came.did("initialize"), "{came:?}");
+    assert!(came.task.is_none() && !came.did(like!(WriteInitialize(..))), "{came:?}");
     assert_eq!(came.again_at, Some(Millis(1_050_000)));
     let mut scene = scene.later(49_999);
     assert!(scene.cycle().task.is_none(), "not yet");
     let mut scene = scene.later(1);
     let came = scene.cycle();
     assert_eq!(came.task, Some(Task::Bootstrap), "{came:?}");
-    assert!(came.did(&format!("initialize \"\" {:?}", Expect::Version(Version(4)))), "{came:?}");
+    assert!(came.did(WriteInitialize("", Expect::Version(Version(4)))), "{came:?}");
     for state in ["initializing new cluster", "running", "creating replica", "crashed"] {
         let mut scene = created(state);
         scene.cycle();
@@ -350,9 +350,12 @@ fn a_bootstrap_that_was_taken_over_ends() {
     });
     let (outcome, done) = scene.perform(Task::Bootstrap);
     assert!(matches!(outcome, TaskOutcome::Fatal(_)), "{outcome:?}");
-    let did = |what: &str| done.iter().any(|done| done.starts_with(what));
-    assert!(did("initialize \"7711467298858918990\" Version(Version(4))"), "{done:?}");
-    assert!(did("set aside") && !did("delete initialize") && !did("take"), "{done:?}");
+
+    assert!(
+        done.has(WriteInitialize("7711467298858918990", Expect::Version(Version(4)))),
+        "{done:?}"
+    );
+    assert!(done.has(SetAside) && !done.has(like!(DeleteInitialize | Take)), "{done:?}");
 }
 
 /// Proves HA-032: the data stay if the DCS may have their system identifier. (the simulator, seed 2121)
@@ -365,8 +368,11 @@ fn a_bootstrap_keeps_its_data_if_the_dcs_fails() {
     });
     let (outcome, done) = scene.perform(Task::Bootstrap);
     assert!(matches!(outcome, TaskOutcome::Failed(_)), "{outcome:?}");
-    let did = |what: &str| done.iter().any(|done| done.starts_with(what));
-    assert!(did("stop Immediate") && !did("set aside") && !did("delete initialize"), "{done:?}");
+
+    assert!(
+        done.has(like!(Stop(Immediate, _))) && !done.has(like!(SetAside | DeleteInitialize)),
+        "{done:?}"
+    );
 }
 
 /// Proves HA-324: a short ttl is in force while every member reports that it supports one.
@@ -379,19 +385,19 @@ fn a_short_ttl_is_agreed_on() {
         }
     };
     let came = Scenario::replica().cycle();
-    assert!(!came.did("short ttl"), "nobody wants it");
+    assert!(!came.did(like!(AllowShortTtl(_))), "nobody wants it");
     let mut scene = Scenario::replica().set(short);
     let came = scene.cycle();
-    assert!(came.did("short ttl true") && came.fired("HA-324"), "{came:?}");
-    assert!(came.done.iter().any(|done| done.contains(r#""short_ttl":true"#)), "{:?}", came.done);
-    assert!(!scene.cycle().did("short ttl"), "once");
+    assert!(came.did(AllowShortTtl(true)) && came.fired("HA-324"), "{came:?}");
+    assert!(came.done.publishes(r#""short_ttl":true"#), "{:?}", came.done);
+    assert!(!scene.cycle().did(like!(AllowShortTtl(_))), "once");
     // A Patroni member joins.
     let mut scene = scene.set(|script| script.view.members[2].data.short_ttl = false);
     let came = scene.cycle();
-    assert!(came.did("short ttl false"), "{came:?}");
+    assert!(came.did(AllowShortTtl(false)), "{came:?}");
     assert_eq!(scene.facts().0.timing.ttl, 20);
     let mut alone = Scenario::replica().set(|script| script.settings.short_ttl = true);
-    assert!(!alone.cycle().did("short ttl"), "the others do not say so");
+    assert!(!alone.cycle().did(like!(AllowShortTtl(_))), "the others do not say so");
 }
 
 /// Proves HA-321: a leader reports that a fast stop takes longer here than the lease allows, once
@@ -424,7 +430,7 @@ fn a_dead_disk() {
     let mut scene = stalls(Scenario::leader(), 15_000, 15_000);
     let came = scene.cycle();
     assert_eq!(came.task, Some(Task::Demote(Demotion::LostLock)), "{came:?}");
-    assert!(came.fired("HA-314") && !came.did("release"), "the key runs out: {came:?}");
+    assert!(came.fired("HA-314") && !came.did(Release), "the key runs out: {came:?}");
     assert_eq!(scene.lease_left(), None, "nobody prolongs it");
     for (ms, timeout) in [(14_999, 15_000), (60_000, 0), (0, 15_000)] {
         assert!(stalls(Scenario::leader(), ms, timeout).cycle().task.is_none(), "{ms} {timeout}");
@@ -436,7 +442,7 @@ fn a_dead_disk() {
         stalls(Scenario::leader(), 60_000, 15_000).set(|script| script.settings.pause = true);
     assert!({ paused }.cycle().task.is_none());
     let came = stalls(Scenario::leaderless(), 60_000, 15_000).cycle();
-    assert!(came.fired("HA-314") && !came.did("acquire"), "{came:?}");
+    assert!(came.fired("HA-314") && !came.did(Acquire), "{came:?}");
 }
 
 /// Proves HA-316: a standby whose WAL is gone reports it, and is copied again if that is configured.
@@ -488,14 +494,14 @@ fn a_stream_of_another_history_ends() {
         })
         .set(|script| script.follow = FollowChange::Reload);
     let came = scene.cycle();
-    assert!(came.fired("PG-147") && came.did("follow nobody"), "{came:?}");
+    assert!(came.fired("PG-147") && came.did(Follow(None)), "{came:?}");
     assert!(came.line.contains("reinitialize me") && came.task.is_none(), "{came:?}");
     let mut scene = scene
         .remember(|loop_state| {
             loop_state.rewind = crate::cycle::state::rewind::RewindState::OtherHistory
         })
         .set(|script| script.follow = FollowChange::Nothing);
-    assert!(!scene.cycle().did("follow nobody"), "it is left alone once it follows nobody");
+    assert!(!scene.cycle().did(Follow(None)), "it is left alone once it follows nobody");
 }
 
 /// Proves HA-125 and PG-211 (`nostream` set while it streams): the standby stops streaming, by a reload where
@@ -504,7 +510,7 @@ fn a_stream_of_another_history_ends() {
 fn nostream_ends_a_stream() {
     for (change, does) in [
         (FollowChange::Nothing, None),
-        (FollowChange::Reload, Some("follow nobody")),
+        (FollowChange::Reload, Some(Follow(None))),
         (FollowChange::Restart, None),
     ] {
         let came = Scenario::replica()
@@ -513,8 +519,8 @@ fn nostream_ends_a_stream() {
                 script.follow = change;
             })
             .cycle();
-        let followed = came.done.iter().find(|done| done.starts_with("follow"));
-        assert_eq!(followed.map(String::as_str), does, "{change:?}: {came:?}");
+        let followed = came.done.only(like!(Follow(_))).first().copied();
+        assert_eq!(followed, does, "{change:?}: {came:?}");
         let restarts = matches!(came.task, Some(Task::Follow { upstream: None, restart: true }));
         assert_eq!(restarts, change == FollowChange::Restart, "{came:?}");
     }

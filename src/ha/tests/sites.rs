@@ -2,6 +2,7 @@
 
 use crate::switchover::request::{has_caught_up_member, submit, successors};
 use crate::sync::standby_names::PLACEHOLDER;
+use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, down, replica_at};
 use crate::tests::synchronous::{leader, recorded, records};
 use futures::executor::block_on;
@@ -58,12 +59,12 @@ fn among_equals_the_current_site_leads() {
         ("yxz", preferred, false),
     ] {
         let came = race(sites, c.clone()).cycle();
-        assert_eq!(came.did("acquire"), wins, "{sites} {c:?}: {came:?}");
+        assert_eq!(came.did(Acquire), wins, "{sites} {c:?}: {came:?}");
     }
     let mut scene = race("yxx", replica_at(1000));
     assert!(scene.cycle().fired("HA-404"));
     let came = scene.later(31_000).cycle();
-    assert!(came.did("acquire"), "c had a ttl: {came:?}");
+    assert!(came.did(Acquire), "c had a ttl: {came:?}");
 }
 
 /// Proves HA-405 (the election).
@@ -75,7 +76,7 @@ fn after_a_switchover_the_requested_site_leads() {
         let request = Stored { value: to_site("b", "y"), version: Version(3) };
         let came =
             race(sites, replica_at(1000)).set(|world| world.view.failover = Some(request)).cycle();
-        assert_eq!(came.did("acquire"), wins, "{sites}: {came:?}");
+        assert_eq!(came.did(Acquire), wins, "{sites}: {came:?}");
     }
 }
 
@@ -93,7 +94,10 @@ fn a_leader_hands_over_to_the_requested_site_only() {
     };
     let came = asked(None).cycle();
     assert!(came.task.is_none() && came.fired("HA-070"), "{came:?}");
-    assert!(came.done.iter().any(|done| done.contains(r#""current_site":"x""#)), "{came:?}");
+    assert!(
+        came.did(like!(WriteStatus(json) if json.contains(r#""current_site":"x""#))),
+        "{came:?}"
+    );
     assert!(matches!(asked(Some(1000)).cycle().task, Some(Task::Demote(_))));
     // If b alone had the last WAL, b would win.
     for (lsn, expected) in [(999, false), (1000, true)] {
@@ -203,9 +207,9 @@ fn a_successor_keeps_no_voter_of_an_excluded_site() {
             world.settings.synchronous.strict = true;
             world.view.sync = Some(recorded("b", &["a", "c"], 1, 7));
         });
-        assert!(scene.cycle().did("detach"));
+        assert!(scene.cycle().did(Detach));
         let came = scene.cycle();
         assert!(matches!(came.task, Some(Task::Promote)), "{came:?}");
-        assert!(came.done.contains(&format!("names {names}")), "{sites}: {came:?}");
+        assert!(came.did(SetSyncNames(Some(names))), "{sites}: {came:?}");
     }
 }

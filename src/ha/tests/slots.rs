@@ -1,6 +1,7 @@
 //! The replication slots that a server has. (PG-261 … PG-277, HA-016)
 
 use crate::rules::slots;
+use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, running, standby};
 use hathi_dcs::{Lsn, Timeline};
 use hathi_model::settings::{IgnoredSlot, PermanentSlot};
@@ -88,13 +89,13 @@ fn what_an_entry_means() {
 fn a_leader_creates_and_publishes() {
     let mut scene = with_slots(Scenario::leader(), both());
     let came = scene.cycle();
-    assert!(came.did(r#"slots ["b", "c", "keep"]"#), "{:?}", came.done);
-    assert!(came.did("logical cdc in app at None"), "{:?}", came.done);
+    assert!(came.did(SetSlots(&["b", "c", "keep"])), "{:?}", came.done);
+    assert!(came.did(KeepLogical("cdc", "app", None)), "{:?}", came.done);
     let mut scene = scene.set(|script| {
         script.pg.slots.extend([physical("keep", 900), logical("cdc", 800)]);
     });
     let came = scene.cycle();
-    let status = came.done.iter().find(|done| done.starts_with("status")).unwrap().clone();
+    let status = came.done.status_record().unwrap();
     for part in [r#""keep":900"#, r#""cdc":800"#, r#""a":1000"#, r#""retain_slots":["a","b","c"]"#]
     {
         assert!(status.contains(part), "{part} in {status}");
@@ -113,14 +114,18 @@ fn a_leader_creates_and_publishes() {
 fn slots_that_cannot_be_created() {
     let taken = json!({"b": {"database": "app", "plugin": "pgoutput"}});
     let came = with_slots(Scenario::leader(), taken).cycle();
-    assert!(came.fired("PG-271") && !came.did("logical b"), "{came:?}");
+    assert!(came.fired("PG-271") && !came.did(like!(KeepLogical("b", ..))), "{came:?}");
     let mut scene = with_slots(Scenario::leader(), both()).set(|script| {
         let mut other = logical("cdc", 1);
         other.logical.as_mut().unwrap().database = "another".into();
         script.pg.slots.push(other);
     });
     let came = scene.cycle();
-    assert!(came.did("drop cdc") && !came.did("logical cdc"), "{:?}", came.done);
+    assert!(
+        came.did(DropSlot("cdc")) && !came.did(like!(KeepLogical("cdc", ..))),
+        "{:?}",
+        came.done
+    );
 }
 
 /// Proves PG-264, PG-272, PG-273 and HA-016: on a replica, existing slots move with the leader's, and
@@ -140,8 +145,8 @@ fn a_replica_follows_and_copies() {
         script.pg.slots.extend([physical("keep", 900), logical("cdc", 800)]);
     });
     let came = scene.cycle();
-    assert!(came.task.is_none() && came.did(r#"slots ["b", "c", "keep"]"#), "{came:?}");
-    assert!(came.did("logical cdc in app at Some(Lsn(1000))"), "{:?}", came.done);
+    assert!(came.task.is_none() && came.did(SetSlots(&["b", "c", "keep"])), "{came:?}");
+    assert!(came.did(KeepLogical("cdc", "app", Some(Lsn(1000)))), "{:?}", came.done);
     let came = with_slots(Scenario::replica(), both()).cycle();
     assert!(came.task.is_none(), "without a position nothing is copied: {came:?}");
     for stop in [
@@ -156,7 +161,7 @@ fn a_replica_follows_and_copies() {
     let (mut scene, task) = (known(with_slots(Scenario::replica(), both())), came_task());
     let (outcome, done) = scene.perform(task);
     assert_eq!(outcome, hathi_model::task::TaskOutcome::Done);
-    assert_eq!(done, [r#"read ["cdc"] at b"#, r#"restart with ["cdc"]"#]);
+    assert_eq!(done, [ReadSlots(&["cdc"], "b"), RestartWithSlots(&["cdc"])]);
 }
 
 fn came_task() -> Task {
@@ -177,16 +182,17 @@ fn where_a_permanent_slot_belongs() {
     let entries =
         json!({"p": {"cluster_type": "primary"}, "s": {"cluster_type": "standby"}, "a": null});
     let came = with_slots(Scenario::leader(), entries.clone()).cycle();
-    assert!(came.did(r#"slots ["b", "c", "p"]"#), "{:?}", came.done);
+    assert!(came.did(SetSlots(&["b", "c", "p"])), "{:?}", came.done);
     let mut scene = with_slots(Scenario::replica(), entries.clone()).set(|script| {
         script.settings.standby_cluster = Some(far());
         script.view.members[1] = running("b", "standby_leader");
     });
-    assert!(scene.cycle().did(r#"slots ["b", "c", "s"]"#));
+    assert!(scene.cycle().did(SetSlots(&["b", "c", "s"])));
     let mut scene = with_slots(Scenario::replica(), entries);
     scene = scene.set(|script| script.settings.nofailover = true);
     let came = scene.cycle();
-    assert!(!came.done.iter().any(|done| done.contains(r#""p""#)), "{:?}", came.done);
+    assert!(!came.did(like!(WriteStatus(json) | WriteMember(json) if json.contains(r#""p""#))));
+    assert!(!came.did(like!(SetSlots(names) if names.contains(&"p"))), "{:?}", came.done);
 }
 
 /// Proves PG-267, PG-268, PG-013 and HA-137: an unknown slot is dropped once in the lifetime of a server, and again
@@ -202,20 +208,19 @@ fn unknown_slots() {
     };
     let mut scene = strange(Scenario::leader());
     let came = scene.cycle();
-    let drops: Vec<_> = came.done.iter().filter(|done| done.starts_with("drop")).collect();
-    assert_eq!(drops, ["drop old"]);
-    assert!(!scene.cycle().did("drop"), "once");
+    assert_eq!(came.done.only(ANY_DROP), [DropSlot("old")]);
+    assert!(!scene.cycle().did(ANY_DROP), "once");
     let mut scene = scene.set(|script| script.settings.pause = true);
-    assert!(!scene.cycle().did("drop"));
+    assert!(!scene.cycle().did(ANY_DROP));
     let mut scene = scene.set(|script| script.settings.pause = false);
-    assert!(scene.cycle().did("drop old"), "after the pause");
+    assert!(scene.cycle().did(DropSlot("old")), "after the pause");
     let mut scene = scene.set(|script| {
         let details = script.pg.details.as_mut().unwrap();
         details.postmaster_start_time = "tomorrow".into();
     });
-    assert!(scene.cycle().did("drop old"), "another server");
+    assert!(scene.cycle().did(DropSlot("old")), "another server");
     let mut scene = strange(Scenario::leaderless()).set(|script| script.pg.server = standby(1000));
-    assert!(!scene.cycle().did("drop"), "nobody leads: nobody knows who is there");
+    assert!(!scene.cycle().did(ANY_DROP), "nobody leads: nobody knows who is there");
     let entry = IgnoredSlot::parse(&json!({"type": "logical", "database": "app"}));
     assert!(entry.matches(&logical("x", 1)) && !entry.matches(&physical("x", 1)));
 }
@@ -230,20 +235,20 @@ fn unknown_slots_have_a_grace_period() {
             script.pg.slots.push(physical("old", 1));
         })
     };
-    assert!(scene(0).cycle().did("drop old"), "no grace period");
+    assert!(scene(0).cycle().did(DropSlot("old")), "no grace period");
     let mut scene = scene(600);
     let came = scene.cycle();
-    assert!(came.fired("PG-456") && !came.did("drop"), "{came:?}");
+    assert!(came.fired("PG-456") && !came.did(ANY_DROP), "{came:?}");
     assert_eq!(scene.loop_state.slots.unknown_names().len(), 1);
     let read = |scene: Scenario, active: bool| {
         scene.set(|script| script.pg.slots.iter_mut().for_each(|slot| slot.active = active))
     };
     let mut scene = read(scene.later(599_000), true);
-    assert!(!scene.cycle().did("drop"));
+    assert!(!scene.cycle().did(ANY_DROP));
     let mut scene = read(scene.later(599_000), false);
-    assert!(!scene.cycle().did("drop"), "it had a reader until now");
+    assert!(!scene.cycle().did(ANY_DROP), "it had a reader until now");
     let mut scene = scene.later(600_000);
-    assert!(scene.cycle().did("drop old"));
+    assert!(scene.cycle().did(DropSlot("old")));
     let mut scene = scene.set(|script| {
         script.pg.slots.retain(|slot| slot.name != "old");
     });
@@ -308,7 +313,7 @@ fn a_useless_slot_is_created_again() {
             change(script.pg.slots.iter_mut().find(|slot| slot.name == name).unwrap());
         });
         let came = turn(&mut scene);
-        (came.did("slots"), came.task.is_some())
+        (came.did(like!(SetSlots(_))), came.task.is_some())
     };
     for name in ["c", "keep"] {
         for scene in [Scenario::leader, Scenario::replica] {
@@ -348,7 +353,7 @@ fn a_useless_slot_is_created_again() {
     };
     // In pause a reader may come back to the remains of its slot.
     let came = pause(Scenario::leader(), |slot| slot.lost = slot.logical.is_some());
-    assert!(!came.did("logical cdc"), "{came:?}");
+    assert!(!came.did(like!(KeepLogical("cdc", ..))), "{came:?}");
 }
 
 /// Proves PG-276 (a lost slot has no position): no member copies it or moves with it.
@@ -359,7 +364,7 @@ fn a_lost_slot_is_not_published() {
         script.pg.slots.iter_mut().for_each(|slot| slot.lost = true);
     });
     let came = scene.cycle();
-    let status = came.done.iter().find(|done| done.starts_with("status")).unwrap();
+    let status = came.done.status_record().unwrap();
     assert!(status.contains(r#""slots":{"a":1000},"retain_slots":["a","b","c"]"#), "{status}");
 }
 
@@ -403,15 +408,16 @@ fn useless_copies_become_rare() {
     });
     let (outcome, done) = scene.perform(came_task());
     assert!(matches!(outcome, hathi_model::task::TaskOutcome::Failed(_)), "{outcome:?}");
-    assert_eq!(done, [r#"read ["cdc"] at b"#], "neither a restart nor a word to the others");
+    assert_eq!(done, [ReadSlots(&["cdc"], "b")], "neither a restart nor a word to the others");
 }
 
 /// Proves PG-267 (a slot that is removed from the configuration is dropped at once, on the leader and on the
 /// others). It stays in pause, if it is ignored, while it has a reader, and if this agent never managed it.
 #[test]
 fn a_slot_goes_with_its_declaration() {
-    let drops = |came: &CycleOutcome| -> Vec<String> {
-        came.done.iter().filter_map(|done| done.strip_prefix("drop ")).map(str::to_owned).collect()
+    let drops = |came: &CycleOutcome| -> Vec<Text> {
+        let name = |effect| if let DropSlot(name) = effect { name } else { panic!("{came:?}") };
+        came.done.only(ANY_DROP).into_iter().map(name).collect()
     };
     for scene in [Scenario::leader, Scenario::replica] {
         let declared = || {
@@ -468,13 +474,13 @@ fn a_member_that_never_leads_keeps_only_its_readers() {
             .push(crate::tests::harness::member("d", r#"{"tags":{"replicatefrom":"a"}}"#));
         script.pg.slots.clear();
     });
-    assert!(scene.cycle().did(r#"slots ["d"]"#));
+    assert!(scene.cycle().did(SetSlots(&["d"])));
     let mut scene = scene.set(|script| {
         script.view.members.pop();
     });
-    assert!(scene.cycle().did(r#"slots ["d"]"#));
+    assert!(scene.cycle().did(SetSlots(&["d"])));
     let mut scene = scene.later(1_800_001);
-    assert!(!scene.cycle().did("slots"));
+    assert!(!scene.cycle().did(like!(SetSlots(_))));
 }
 
 /// Proves PG-263: a declared slot is not among the retained slots of members. Without its declaration it
@@ -485,17 +491,17 @@ fn a_member_with_a_declared_slot() {
     let mut scene = with_slots(Scenario::leader(), entries);
     let came = scene.cycle();
     let retained = |came: &CycleOutcome| {
-        let status = came.done.iter().find(|done| done.starts_with("status")).unwrap();
+        let status = came.done.status_record().unwrap();
         status.split_once("retain_slots").map(|(_, names)| names.to_owned())
     };
     assert_eq!(retained(&came), None);
     let mut scene = scene.set(|script| {
         script.view.members.retain(|member| member.name.as_str() != "c");
     });
-    assert!(!scene.cycle().did("drop"));
+    assert!(!scene.cycle().did(ANY_DROP));
     let mut scene = scene.set(|script| script.settings.slots.clear());
     let came = scene.cycle();
-    assert!(came.did("drop c") && !came.did("drop b"), "{came:?}");
+    assert!(came.did(DropSlot("c")) && !came.did(DropSlot("b")), "{came:?}");
     assert_eq!(retained(&came).as_deref(), Some(r#"":["a","b"]}"#));
 }
 
@@ -535,7 +541,7 @@ fn how_long_the_slot_of_an_absent_member_stays() {
 #[test]
 fn without_retention_a_member_whose_upstream_is_gone_has_a_slot() {
     for (upstream, expected) in
-        [("b", r#"slots ["b"]"#), ("nobody", r#"slots ["b", "c"]"#), ("c", r#"slots ["b", "c"]"#)]
+        [("b", SetSlots(&["b"])), ("nobody", SetSlots(&["b", "c"])), ("c", SetSlots(&["b", "c"]))]
     {
         let mut scene = with_slots(Scenario::leader(), json!({})).set(|script| {
             script.settings.member_slots_ttl = 0;
@@ -552,7 +558,9 @@ fn without_retention_a_member_whose_upstream_is_gone_has_a_slot() {
 /// the members' own positions, or the WAL would be kept for ever.
 #[test]
 fn slots_beside_an_old_leader_move() {
-    for (version, expected) in [("3.3.2", "slot c at 1700"), ("4.1.5", "slot c at its reader's")] {
+    for (version, expected) in
+        [("3.3.2", KeepPhysical("c", Some(1700))), ("4.1.5", KeepPhysical("c", None))]
+    {
         let mut scene = with_slots(Scenario::replica(), json!({})).set(|script| {
             script.view.members[1].data.version = Some(version.into());
             script.view.members[2].data.xlog_location = Some(Lsn(1700));
@@ -575,10 +583,10 @@ fn failover_slots_of_a_former_primary() {
         })
     };
     let came = scene(false, false).cycle();
-    assert!(came.did(r#"drop ["fo"] if b has them"#) && !came.did("drop fo"), "{came:?}");
+    assert!(came.did(DropUnsynced(&["fo"], "b")) && !came.did(DropSlot("fo")), "{came:?}");
     for (active, pause) in [(true, false), (false, true)] {
         let came = scene(active, pause).cycle();
-        assert!(!came.did("drop"), "{came:?}");
+        assert!(!came.did(ANY_DROP), "{came:?}");
     }
 }
 
@@ -592,20 +600,21 @@ fn a_logical_slot_advances_only_in_shared_wal() {
             script.pg.slots.push(logical("cdc", 800));
         });
         let came = scene.set(change).cycle();
-        let mut done = came.done.iter();
-        done.find_map(|done| done.strip_prefix("logical cdc in app at ")).unwrap().to_owned()
+        let position =
+            |it: &Effect| if let KeepLogical("cdc", "app", at) = *it { Some(at) } else { None };
+        came.done.iter().find_map(position).unwrap()
     };
-    assert_eq!(target(|_| {}), "Some(Lsn(950))");
+    assert_eq!(target(|_| {}), Some(Lsn(950)));
     let without_leader = target(|script| {
         script.view.leader = None;
         script.view.status.optime = Lsn(1 << 40);
     });
-    assert_eq!(without_leader, "Some(Lsn(800))");
+    assert_eq!(without_leader, Some(Lsn(800)));
     let elsewhere = target(|script| script.view.members[1].data.timeline = Some(Timeline(2)));
-    assert_eq!(elsewhere, "Some(Lsn(800))");
+    assert_eq!(elsewhere, Some(Lsn(800)));
     let of_former_leader =
         target(|script| script.view.status.slots.extend([("b".to_owned(), Lsn(900))]));
-    assert_eq!(of_former_leader, "Some(Lsn(900))");
+    assert_eq!(of_former_leader, Some(Lsn(900)));
 }
 
 /// Proves PG-276 and INV-40: a leader that was copied while a member was away does not make the standbys
@@ -613,7 +622,7 @@ fn a_logical_slot_advances_only_in_shared_wal() {
 #[test]
 fn a_leader_publishes_no_position_that_a_member_never_reached() {
     let publishes = |scene: &mut Scenario, entry: &str| {
-        scene.cycle().done.iter().any(|done| done.starts_with("status") && done.contains(entry))
+        scene.cycle().done.iter().any(|it| matches!(it, WriteStatus(json) if json.contains(entry)))
     };
     let leader = || {
         with_slots(Scenario::leader(), json!({})).set(|script| {

@@ -1,10 +1,11 @@
 //! Dead rows that slots keep for standbys, and the turns of standbys that copy logical slots. (PG-265, PG-274,
 //! PG-457, PG-458)
 
+use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld};
 use hathi_dcs::Lsn;
 use hathi_model::settings::PermanentSlot;
-use hathi_model::slots::{LogicalSlot, Slot};
+use hathi_model::slots::{LogicalSlot, RowRelease, Slot};
 use hathi_model::task::Task;
 use serde_json::json;
 
@@ -40,8 +41,8 @@ fn copied_from(leader: Option<&str>) -> Slot {
     Slot { logical: Some(logical), holds_rows: false, ..physical("cdc") }
 }
 
-fn releases(came: &CycleOutcome) -> Vec<&str> {
-    came.done.iter().filter_map(|done| done.strip_prefix("release ")).collect()
+fn releases(came: &CycleOutcome) -> Vec<Effect> {
+    came.done.only(like!(ReleaseRows(..)))
 }
 
 /// Proves PG-457 (when): the slot of a member keeps dead rows for one more minute after its record is gone. Then
@@ -49,17 +50,17 @@ fn releases(came: &CycleOutcome) -> Vec<&str> {
 #[test]
 fn the_slot_of_an_absent_member_stops_keeping_rows() {
     let mut scene = with_slots(Scenario::leader(), vec![physical("b"), physical("c")]);
-    assert_eq!(releases(&scene.cycle()), [""; 0], "both are there");
+    assert_eq!(releases(&scene.cycle()), [], "both are there");
     let mut scene = scene.set(|script| script.view.members.truncate(2));
-    assert_eq!(releases(&scene.cycle()), [""; 0], "c may come back at once");
+    assert_eq!(releases(&scene.cycle()), [], "c may come back at once");
     let mut scene = scene.later(59_000);
     scene.hold_lease();
-    assert_eq!(releases(&scene.cycle()), [""; 0]);
+    assert_eq!(releases(&scene.cycle()), []);
     let mut scene = scene.later(2_000);
     scene.hold_lease();
     let came = scene.cycle();
-    assert_eq!(releases(&came), ["AllButCatalog rows of c"]);
-    assert!(came.did("slot c at its reader's") && !came.did("drop"), "its WAL stays: {came:?}");
+    assert_eq!(releases(&came), [ReleaseRows("c", RowRelease::AllButCatalog)]);
+    assert!(came.did(KeepPhysical("c", None)) && !came.did(ANY_DROP), "its WAL stays: {came:?}");
     let changes: [fn(&mut Slot); 3] = [
         |slot| slot.active = true,
         |slot| (slot.holds_rows, slot.holds_catalog) = (false, true),
@@ -72,7 +73,7 @@ fn the_slot_of_an_absent_member_stops_keeping_rows() {
             vec![slot]
         };
         scene = scene.set(|script| script.pg.slots = slots());
-        assert_eq!(releases(&scene.cycle()), [""; 0], "{:?}", slots());
+        assert_eq!(releases(&scene.cycle()), [], "{:?}", slots());
     }
 }
 
@@ -86,13 +87,13 @@ fn an_idle_slot_of_a_standby_keeps_no_rows() {
         })
     };
     let came = published(with_slots(Scenario::replica(), vec![physical("c")])).cycle();
-    assert_eq!(releases(&came), ["All rows of c"]);
+    assert_eq!(releases(&came), [ReleaseRows("c", RowRelease::All)]);
     let catalog = Slot { holds_rows: false, holds_catalog: true, ..physical("c") };
     let came = published(with_slots(Scenario::replica(), vec![catalog])).cycle();
-    assert_eq!(releases(&came), ["All rows of c"]);
+    assert_eq!(releases(&came), [ReleaseRows("c", RowRelease::All)]);
     let nothing = Slot { holds_rows: false, ..physical("c") };
     let came = published(with_slots(Scenario::replica(), vec![nothing])).cycle();
-    assert_eq!(releases(&came), [""; 0]);
+    assert_eq!(releases(&came), []);
 }
 
 /// Proves PG-274 (who compares, and the warning): a standby compares a copied slot with the leader's until it is
@@ -102,10 +103,10 @@ fn a_promotion_warns_of_a_slot_that_is_not_safe() {
     let compared = |safe_with: Option<&str>, change: fn(&mut TestWorld)| {
         let scene = with_slots(with_consumer(Scenario::replica()), vec![copied_from(safe_with)]);
         let came = scene.set(change).cycle();
-        came.done.into_iter().find_map(|done| done.strip_prefix("compare [").map(str::to_owned))
+        came.done.only(like!(CompareSlots(..))).first().copied()
     };
     let unchanged: fn(&mut TestWorld) = |_| {};
-    let through = |slot: &str| Some(format!(r#""cdc"] with b, through {slot}"#));
+    let through = |slot: Text| Some(CompareSlots(&["cdc"], "b", slot));
     assert_eq!(compared(None, unchanged), through("a"));
     assert_eq!(compared(Some("c"), unchanged), through("a"), "c led before");
     assert_eq!(compared(Some("b"), unchanged), None);
@@ -132,8 +133,7 @@ fn a_promotion_warns_of_a_slot_that_is_not_safe() {
 #[test]
 fn a_standby_announces_that_it_copies_slots() {
     let says = |came: &CycleOutcome| {
-        let mut records = came.done.iter().filter(|done| done.starts_with("member"));
-        records.next_back().map(|record| record.contains(r#""copies_slots":true"#))
+        came.done.member_records().pop().map(|record| record.contains(r#""copies_slots":true"#))
     };
     let mut scene = with_consumer(Scenario::replica());
     let came = scene.cycle();
@@ -169,9 +169,9 @@ fn postgresql_synchronizes_a_declared_slot() {
         script.pg.replication.failover.ready = vec!["cdc".into()];
     });
     let came = scene.cycle();
-    assert!(!came.did("logical cdc") && !came.did("drop"), "{came:?}");
+    assert!(!came.did(like!(KeepLogical("cdc", ..))) && !came.did(ANY_DROP), "{came:?}");
     let mut scene = scene.set(|script| script.settings.slots.clear());
-    assert!(scene.cycle().did("drop cdc"));
+    assert!(scene.cycle().did(DropSlot("cdc")));
 
     let synchronized = |slots: Vec<Slot>| {
         with_slots(with_consumer(Scenario::replica()), slots).set(|script| {
@@ -182,8 +182,8 @@ fn postgresql_synchronizes_a_declared_slot() {
     let came = scene.cycle();
     assert!(came.task.is_none() && !scene.loop_state.slot_maintenance.announces_copy, "{came:?}");
     let came = synchronized(vec![copied_from(Some("b"))]).cycle();
-    assert!(came.did("drop cdc") && came.task.is_none(), "{came:?}");
+    assert!(came.did(DropSlot("cdc")) && came.task.is_none(), "{came:?}");
     let mut alone = synchronized(vec![copied_from(Some("b"))])
         .set(|script| script.pg.replication.failover.is_copying_off = true);
-    assert!(!alone.cycle().did("drop cdc"), "PostgreSQL would bring no other one");
+    assert!(!alone.cycle().did(DropSlot("cdc")), "PostgreSQL would bring no other one");
 }

@@ -2,6 +2,7 @@
 
 use crate::cycle::state::rewind::RewindState;
 use crate::rules::slots;
+use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, control, down, replica_at, running, standby, unreachable};
 use hathi_dcs::{
     DcsError, History, Leader, Lsn, MemberName, Role, State, Stored, SyncState, Timeline, Version,
@@ -83,16 +84,19 @@ fn the_leader_follows_the_remote_member() {
     let mut scene = leader();
     let came = scene.cycle();
     assert_eq!(came.line, "no action. I am (a), the standby leader with the lock");
-    assert!(came.task.is_none() && came.did("compare remote_member"), "{came:?}");
-    assert!(!came.did("history"), "{came:?}");
-    assert!(came.did("disarm"), "nothing to fence: {came:?}");
+    assert!(came.task.is_none() && came.did(CompareUpstream(Some("remote_member"))), "{came:?}");
+    assert!(!came.did(like!(WriteHistory(_))), "{came:?}");
+    assert!(came.did(DisarmFence), "nothing to fence: {came:?}");
     let came = scene.later(10_000).cycle();
-    assert!(!came.did("fence"), "a renewal arms nothing: {came:?}");
+    assert!(!came.did(ArmFence), "a renewal arms nothing: {came:?}");
 
     let came = leader().set(|script| script.pg.role = Role::Replica).cycle();
-    assert!(came.did("role standby_leader") && came.did("role change told"), "{came:?}");
+    assert!(came.did(SetRole(Role::StandbyLeader)) && came.did(ReportRoleChange), "{came:?}");
     let came = leader().set(|script| script.follow = FollowChange::Reload).cycle();
-    assert!(came.did("asked remote_member") && came.did("follow remote_member"), "{came:?}");
+    assert!(
+        came.did(AskHistory("remote_member")) && came.did(Follow(Some("remote_member"))),
+        "{came:?}"
+    );
     let came = leader().set(|script| script.follow = FollowChange::Restart).cycle();
     let task = came.task.expect("a restart");
     assert!(
@@ -106,9 +110,12 @@ fn the_leader_follows_the_remote_member() {
 #[test]
 fn the_leader_never_follows_a_member() {
     let came = leader().set(|script| script.settings.replicatefrom = Some("b".into())).cycle();
-    assert!(came.did("compare remote_member"), "{came:?}");
+    assert!(came.did(CompareUpstream(Some("remote_member"))), "{came:?}");
     let came = leader().set(|script| script.settings.nostream = true).cycle();
-    assert!(!came.did("compare remote_member"), "fed by the archive alone: {came:?}");
+    assert!(
+        !came.did(CompareUpstream(Some("remote_member"))),
+        "fed by the archive alone: {came:?}"
+    );
 }
 
 /// Proves HA-111: the others follow the standby leader or the member in their tag. An unknown leader
@@ -117,9 +124,9 @@ fn the_leader_never_follows_a_member() {
 fn the_others_cascade() {
     let came = replica().cycle();
     assert_eq!(came.line, "no action. I am (a), a secondary, and following a standby leader (b)");
-    assert!(came.did("compare b"), "{came:?}");
+    assert!(came.did(CompareUpstream(Some("b"))), "{came:?}");
     let came = replica().set(|script| script.settings.replicatefrom = Some("c".into())).cycle();
-    assert!(came.did("compare c"), "{came:?}");
+    assert!(came.did(CompareUpstream(Some("c"))), "{came:?}");
     let came = replica()
         .set(|script| {
             script.view.leader = Some(Leader { name: "gone".into(), version: Version(1) });
@@ -127,14 +134,17 @@ fn the_others_cascade() {
         })
         .cycle();
     assert_eq!(came.line, "continue following the old known standby leader");
-    assert!(!came.did("follow") && came.fired("HA-111"), "{came:?}");
+    assert!(!came.did(like!(Follow(_))) && came.fired("HA-111"), "{came:?}");
 
     let nofailover =
         |script: &mut crate::tests::harness::TestWorld| script.settings.nofailover = true;
     let came = leaderless().set(nofailover).set(|s| s.follow = FollowChange::Reload).cycle();
-    assert!(came.did("follow remote_member") && !came.did("acquire"), "{came:?}");
+    assert!(came.did(Follow(Some("remote_member"))) && !came.did(Acquire), "{came:?}");
     let came = leaderless().set(nofailover).set(|s| s.settings.pause = true).cycle();
-    assert!(!came.did("follow") && !came.did("compare"), "not in pause: {came:?}");
+    assert!(
+        !came.did(like!(Follow(_))) && !came.did(like!(CompareUpstream(_) | CompareSlots(..))),
+        "not in pause: {came:?}"
+    );
 }
 
 /// Proves HA-112 (and HA-080, HA-095 b for standby clusters), CFG-282: the election ignores timelines and
@@ -142,9 +152,12 @@ fn the_others_cascade() {
 #[test]
 fn the_race() {
     let came = leaderless().cycle();
-    assert!(came.did("acquire") && came.task.is_none(), "{came:?}");
+    assert!(came.did(Acquire) && came.task.is_none(), "{came:?}");
     assert_eq!(came.line, "promoted self to a standby leader by acquiring session lock");
-    assert!(came.did("role standby_leader") && came.did("compare remote_member"), "{came:?}");
+    assert!(
+        came.did(SetRole(Role::StandbyLeader)) && came.did(CompareUpstream(Some("remote_member"))),
+        "{came:?}"
+    );
 
     let primary_history = |scene: Scenario| {
         scene.set(|script| {
@@ -156,14 +169,14 @@ fn the_race() {
             });
         })
     };
-    assert!(primary_history(leaderless()).cycle().did("acquire"));
+    assert!(primary_history(leaderless()).cycle().did(Acquire));
     let primary_cluster = primary_history(Scenario::leaderless()).cycle();
-    assert!(!primary_cluster.did("acquire"), "{primary_cluster:?}");
+    assert!(!primary_cluster.did(Acquire), "{primary_cluster:?}");
     let came = leaderless().set(|script| script.probes.extend([("c", replica_at(1001))])).cycle();
-    assert!(!came.did("acquire"), "the furthest one still wins: {came:?}");
+    assert!(!came.did(Acquire), "the furthest one still wins: {came:?}");
     let primary = PeerStatus { in_recovery: false, ..replica_at(1) };
     let came = leaderless().set(|script| script.probes.extend([("c", primary)])).cycle();
-    assert!(!came.did("acquire"), "a primary that is not demoted yet: {came:?}");
+    assert!(!came.did(Acquire), "a primary that is not demoted yet: {came:?}");
 }
 
 /// Proves HA-113: after the section was removed the standby leader is promoted, but only with a lock that
@@ -175,7 +188,7 @@ fn without_the_section_it_is_promoted() {
     let mut scene = scene.set(|script| script.settings.standby_cluster = None);
     let came = scene.cycle();
     assert_eq!(kind(came.task.as_ref()), Some(TaskKind::Promote), "{came:?}");
-    assert!(came.did("renew") && came.did("fence"), "armed before the promotion: {came:?}");
+    assert!(came.did(Renew) && came.did(ArmFence), "armed before the promotion: {came:?}");
 
     // A `/status` that it wrote itself as the standby leader does not indicate another leader. (the
     // simulator, seed 2587)
@@ -185,7 +198,7 @@ fn without_the_section_it_is_promoted() {
     scene.cycle();
     let mut scene = scene.set(|script| script.settings.standby_cluster = None);
     let came = scene.cycle();
-    assert!(!came.fired("HA-080") && !came.did("release"), "{came:?}");
+    assert!(!came.fired("HA-080") && !came.did(Release), "{came:?}");
     assert_eq!(kind(came.task.as_ref()), Some(TaskKind::Promote), "{came:?}");
     // No election here has used this `/sync` record. The members that it names have precedence. (HA-099)
     let mut scene = leader();
@@ -197,7 +210,7 @@ fn without_the_section_it_is_promoted() {
         script.view.sync = Some(Stored { value, version: Version(7) });
     });
     let came = scene.cycle();
-    assert!(came.fired("HA-099") && came.did("release") && came.task.is_none(), "{came:?}");
+    assert!(came.fired("HA-099") && came.did(Release) && came.task.is_none(), "{came:?}");
 
     let mut scene = leader();
     scene.cycle();
@@ -215,13 +228,13 @@ fn without_the_section_it_is_promoted() {
 #[test]
 fn a_promoted_cluster_without_a_leader_leaves_the_remote_primary() {
     let mut scene = leaderless().set(|script| script.settings.nofailover = true);
-    assert!(scene.cycle().did("compare remote_member"));
+    assert!(scene.cycle().did(CompareUpstream(Some("remote_member"))));
     let mut scene = scene.set(|script| {
         script.settings.standby_cluster = None;
         script.follow = FollowChange::Reload;
     });
     let came = scene.cycle();
-    assert!(came.fired("HA-113") && came.did("follow "), "{came:?}");
+    assert!(came.fired("HA-113") && came.did(like!(Follow(_))), "{came:?}");
 
     let came = Scenario::leaderless()
         .set(|script| {
@@ -229,7 +242,7 @@ fn a_promoted_cluster_without_a_leader_leaves_the_remote_primary() {
             script.follow = FollowChange::Reload;
         })
         .cycle();
-    assert!(!came.did("follow "), "any other standby keeps its upstream: {came:?}");
+    assert!(!came.did(like!(Follow(_))), "any other standby keeps its upstream: {came:?}");
 }
 
 /// Proves HA-113 and HA-002: a `/config` that is missing, empty or invalid never promotes a member.
@@ -265,7 +278,7 @@ fn the_remote_member_moved_on() {
         })
     };
     let came = stuck().set(|script| script.remote = Some(Ok(history(2, &[(1, 1000)])))).cycle();
-    assert!(came.fired("HA-114") && came.did("asked remote_member"), "{came:?}");
+    assert!(came.fired("HA-114") && came.did(AskHistory("remote_member")), "{came:?}");
     assert!(came.task.is_none(), "it was not past the switch: {came:?}");
     let came = stuck().set(|script| script.remote = Some(Ok(history(2, &[(1, 400)])))).cycle();
     let task = came.task.expect("a rewind");
@@ -277,9 +290,9 @@ fn the_remote_member_moved_on() {
     let came = stuck().set(|script| script.remote = Some(Ok(late))).cycle();
     assert!(came.task.is_none() && came.fired("PG-154"), "not before its checkpoint: {came:?}");
     let came = stuck().set(|script| script.next_history = false).cycle();
-    assert!(!came.did("asked"), "{came:?}");
+    assert!(!came.did(like!(AskHistory(_))), "{came:?}");
     let streaming = leader().set(|script| script.next_history = true).cycle();
-    assert!(!streaming.did("asked"), "it streams on: {streaming:?}");
+    assert!(!streaming.did(like!(AskHistory(_))), "it streams on: {streaming:?}");
 }
 
 fn of(server: ServerStatus) -> StandbyStatus {
@@ -310,13 +323,13 @@ fn the_sources_of_a_rewind() {
             script.source = Ok(recovering(history(1, &[])));
         })
         .cycle();
-    assert!(came.did("asked b") && came.did("follow b"), "{came:?}");
+    assert!(came.did(AskHistory("b")) && came.did(Follow(Some("b"))), "{came:?}");
     let mut scene = asking().set(|script| {
         script.remote = Some(Err(away()));
         script.source = Ok(recovering(history(2, &[(1, 400)])));
     });
     let came = scene.cycle();
-    assert!(came.task.is_none() && !came.did("follow"), "nobody can say: {came:?}");
+    assert!(came.task.is_none() && !came.did(like!(Follow(_))), "nobody can say: {came:?}");
     assert_eq!(scene.loop_state.rewind, RewindState::Check);
     let mut scene = asking().set(|script| {
         script.remote = Some(Ok(history(2, &[(1, 400)])));
@@ -331,7 +344,7 @@ fn the_sources_of_a_rewind() {
             script.remote = Some(Ok(recovering(history(1, &[]))));
         })
         .cycle();
-    assert!(came.did("follow remote_member"), "{came:?}");
+    assert!(came.did(Follow(Some("remote_member"))), "{came:?}");
 }
 
 /// Proves HA-116: a primary with the lock is demoted when the section appears, with the stop of a
@@ -365,18 +378,16 @@ fn demoting_a_cluster() {
     };
     let scene = former_primary().set(has_it);
     let done = scene.run(Task::Demote(Demotion::Cluster));
-    assert!(done.contains(&"release".to_owned()), "{done:?}");
+    assert!(done.has(Release), "{done:?}");
     assert_eq!(scene.released(), Some(Lsn(5_000)), "the checkpoint itself, not what was before it");
     let done = former_primary().set(tells).run(Task::Demote(Demotion::Cluster));
-    assert!(!done.iter().any(|what| what.starts_with("release")), "nobody has it: {done:?}");
+    assert!(!done.has(Release), "nobody has it: {done:?}");
     let done = former_primary()
         .set(has_it)
         .set(|script| script.archives = true)
         .run(Task::Demote(Demotion::Cluster));
-    assert!(!done.iter().any(|what| what.starts_with("release")), "{done:?}");
-    let archived = done.iter().position(|what| what == "archived the shutdown checkpoint");
-    let stopped = done.iter().position(|what| what.starts_with("stop "));
-    assert!(archived > stopped && stopped.is_some(), "{done:?}");
+    assert!(!done.has(Release), "{done:?}");
+    assert!(done.has_in_order(&[like!(Stop(..)), like!(ArchiveCheckpoint)]), "{done:?}");
 }
 
 /// Proves HA-045, HA-046 and HA-043 (a standby cluster): a stopped server starts behind the remote
@@ -428,15 +439,15 @@ fn a_named_standby_leader_in_pause() {
     };
     let mut scene = leaderless().set(asked).set(|script| script.follow = FollowChange::Restart);
     let came = scene.cycle();
-    assert!(came.did("acquire") && came.task.is_none(), "{came:?}");
+    assert!(came.did(Acquire) && came.task.is_none(), "{came:?}");
     let mut diverged = leaderless()
         .set(asked)
         .remember(|loop_state| loop_state.rewind = RewindState::Check)
         .set(|script| script.source = Ok(history(2, &[(1, 500)])));
     let came = diverged.cycle();
-    assert!(came.did("acquire") && came.task.is_none() && came.fired("HA-134"), "{came:?}");
+    assert!(came.did(Acquire) && came.task.is_none() && came.fired("HA-134"), "{came:?}");
     let came = leader().set(asked).cycle();
-    assert!(came.task.is_none() && !came.fired("HA-061") && !came.did("release"), "{came:?}");
+    assert!(came.task.is_none() && !came.fired("HA-061") && !came.did(Release), "{came:?}");
 }
 
 /// Proves HA-061, HA-131 and HA-134 (a standby cluster): in pause the standby leader keeps the lock
@@ -445,13 +456,13 @@ fn a_named_standby_leader_in_pause() {
 fn in_pause() {
     let paused = |scene: Scenario| scene.set(|script| script.settings.pause = true);
     let came = paused(leader()).cycle();
-    assert!(!came.did("release") && came.task.is_none(), "{came:?}");
+    assert!(!came.did(Release) && came.task.is_none(), "{came:?}");
     let came = paused(leader()).set(|script| script.follow = FollowChange::Reload).cycle();
-    assert!(came.did("follow remote_member"), "{came:?}");
+    assert!(came.did(Follow(Some("remote_member"))), "{came:?}");
     let came = paused(leader()).set(|script| script.follow = FollowChange::Restart).cycle();
     assert!(came.task.is_none() && came.line.contains("not done"), "{came:?}");
     let came = paused(former_primary()).cycle();
-    assert!(came.task.is_none() && !came.did("release"), "{came:?}");
+    assert!(came.task.is_none() && !came.did(Release), "{came:?}");
 }
 
 /// Proves HA-030 (bootstrap_standby_leader) and PG-115: the first node copies the remote member. After the task it is
@@ -474,13 +485,14 @@ fn the_first_node() {
     assert!(matches!(&task, Task::BootstrapStandbyLeader { remote } if remote.remote), "{task:?}");
     assert_eq!(task.name(), "bootstrap_standby_leader");
     let done = replica().run(task);
-    let command: Vec<_> =
-        ["clone remote_member", "role standby_leader", "start behind remote_member", "take"]
-            .iter()
-            .map(|what| done.iter().position(|did| did.starts_with(what)))
-            .collect();
-    assert!(command.iter().all(Option::is_some) && command.is_sorted(), "{command:?} {done:?}");
-    assert!(!done.iter().any(|did| did == "post_bootstrap"), "{done:?}");
+    let steps = [
+        like!(CloneFrom("remote_member", _)),
+        like!(SetRole(Role::StandbyLeader)),
+        like!(StartStandby(Some("remote_member"), _)),
+        like!(Take),
+    ];
+    assert!(done.has_in_order(&steps), "{done:?}");
+    assert!(!done.has(PostBootstrap), "{done:?}");
     let came = empty().set(|script| script.view.initialize = Some(String::new())).cycle();
     assert_eq!(came.line, "waiting for standby_leader to bootstrap");
 }
@@ -492,7 +504,7 @@ fn a_wiped_dcs_gets_the_identifier_of_a_standby() {
         .set(|script| script.view.initialize = None)
         .remember(|loop_state| loop_state.has_joined = false);
     let came = scene.cycle();
-    assert!(!came.exit && came.did("initialize"), "{came:?}");
+    assert!(!came.exit && came.did(like!(WriteInitialize(..))), "{came:?}");
 }
 
 /// Proves HA-110 (what the leader writes): its own position and those of its slots, as a primary does.
@@ -517,7 +529,7 @@ fn the_status_of_a_standby_leader() {
 #[test]
 fn the_record_of_a_standby_leader() {
     let came = leader().cycle();
-    let record = came.done.iter().find_map(|did| did.strip_prefix("member ")).expect("a record");
+    let record = came.done.member_records().first().copied().expect("a record");
     let record: Value = serde_json::from_str(record).expect("JSON");
     assert_eq!(record["role"], "standby_leader", "{record}");
     assert_eq!(record["checkpoint_after_promote"], false, "{record}");
@@ -534,7 +546,7 @@ fn fed_by_an_archive() {
         })
     };
     let came = archive().cycle();
-    assert!(came.did("follow remote_member") && !came.did("asked"), "{came:?}");
+    assert!(came.did(Follow(Some("remote_member"))) && !came.did(like!(AskHistory(_))), "{came:?}");
     let local =
         LocalEnd { timeline: Timeline(1), lsn: Lsn(1), was_primary: true, checkpoint_end: None };
     let came = archive()
@@ -557,7 +569,7 @@ fn the_history_of_the_primary_cluster_is_removed() {
         script.view.history = History::parse(r#"[[1,100,"r","t","a"],[2,200,"r","t","a"]]"#);
     };
     let came = leader().set(former).cycle();
-    assert!(came.fired("HA-117") && came.did("history []"), "{came:?}");
+    assert!(came.fired("HA-117") && came.did(WriteHistory("[]")), "{came:?}");
     let catching_up = leader().set(former).set(|script| {
         script.pg.server = ServerStatus::Standby(StandbyStatus {
             timeline: Timeline(1),
@@ -566,9 +578,9 @@ fn the_history_of_the_primary_cluster_is_removed() {
             ..StandbyStatus::default()
         });
     });
-    assert!(!{ catching_up }.cycle().did("history"), "it does not stream");
-    assert!(!leader().cycle().did("history"));
-    assert!(!replica().set(former).cycle().did("history"), "only the leader");
+    assert!(!{ catching_up }.cycle().did(like!(WriteHistory(_))), "it does not stream");
+    assert!(!leader().cycle().did(like!(WriteHistory(_))));
+    assert!(!replica().set(former).cycle().did(like!(WriteHistory(_))), "only the leader");
     // The commits that were confirmed under /sync have been handed over. The record would restrict the next
     // promotion.
     let confirmed = |script: &mut crate::tests::harness::TestWorld| {
@@ -576,10 +588,10 @@ fn the_history_of_the_primary_cluster_is_removed() {
         script.view.sync = Some(hathi_dcs::Stored { value, version: Version(7) });
     };
     let came = leader().set(confirmed).cycle();
-    assert!(came.fired("HA-117") && came.did("sync deleted"), "{came:?}");
+    assert!(came.fired("HA-117") && came.did(like!(DeleteSync(_))), "{came:?}");
     let paused = leader().set(confirmed).set(|script| script.settings.pause = true);
     for mut scene in [paused, replica().set(confirmed)] {
-        assert!(!scene.cycle().did("sync deleted"));
+        assert!(!scene.cycle().did(like!(DeleteSync(_))));
     }
 }
 
@@ -589,10 +601,10 @@ fn the_history_of_the_primary_cluster_is_removed() {
 fn a_leader_that_cannot_follow_gives_way() {
     let parted = || leader().remember(|loop_state| loop_state.rewind = RewindState::OtherHistory);
     let came = parted().cycle();
-    assert!(came.fired("PG-147") && came.did("release"), "{came:?}");
+    assert!(came.fired("PG-147") && came.did(Release), "{came:?}");
     let mut again =
         parted().remember(|loop_state| loop_state.set("leader/has_handed_over_lock", true));
-    assert!(!again.cycle().did("release"), "nobody was better");
+    assert!(!again.cycle().did(Release), "nobody was better");
     let came = parted().set(|script| script.probes.clear()).cycle();
-    assert!(!came.did("release") && came.line.contains("reinitialize me"), "nobody else: {came:?}");
+    assert!(!came.did(Release) && came.line.contains("reinitialize me"), "nobody else: {came:?}");
 }

@@ -1,5 +1,6 @@
 //! The fence by the standbys, cycle by cycle: a follows b, whose lock is gone. (HA-410 … HA-414, HA-424, HA-426)
 
+use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, replica_at};
 use crate::tests::synchronous::{leader, recorded};
 use hathi_dcs::{Failover, Leader, Lsn, Stored, Timeline, Version};
@@ -30,7 +31,7 @@ fn lost_primary(of_c: Heartbeat) -> Scenario {
 fn after_detaching(of_c: Heartbeat) -> Scenario {
     let mut scene = lost_primary(of_c);
     let first = scene.cycle();
-    assert!(first.did("detach") && !first.did("acquire"), "{first:?}");
+    assert!(first.did(Detach) && !first.did(Acquire), "{first:?}");
     scene
 }
 
@@ -48,11 +49,7 @@ fn a_standby_detaches_from_a_primary_that_may_run() {
         let mut scene = lost_primary(Heartbeat::default())
             .set(|script| script.heartbeats.extend(of_b.clone().map(|it| ("b", it))));
         let came = scene.cycle();
-        assert_eq!(
-            (came.did("detach"), came.did("acquire")),
-            (detaches, races),
-            "{of_b:?}: {came:?}"
-        );
+        assert_eq!((came.did(Detach), came.did(Acquire)), (detaches, races), "{of_b:?}: {came:?}");
     }
     let mut scene = lost_primary(detached("b", 1, 1000))
         .set(|script| script.detach = Err(PgError::failed("detach", "held")));
@@ -75,7 +72,7 @@ fn the_race_needs_a_detached_fence_set() {
     ] {
         let came = after_detaching(of_c.clone()).cycle();
         assert_eq!(came.task == Some(Task::Promote), races, "{of_c:?}: {came:?}");
-        assert_eq!(came.did("acquire"), races, "{of_c:?}: {came:?}");
+        assert_eq!(came.did(Acquire), races, "{of_c:?}: {came:?}");
     }
 }
 
@@ -96,11 +93,12 @@ fn a_ttl_or_an_operator_replaces_the_fence() {
 /// Proves HA-412: a voter that has returned to the primary before the acquisition ends the attempt.
 #[test]
 fn the_fence_is_confirmed_with_the_lock() {
-    let mut scene = after_detaching(detached("b", 1, 1000))
-        .meanwhile("acquire", |script| script.heartbeats = [("c", Heartbeat::default())].into());
+    let mut scene = after_detaching(detached("b", 1, 1000)).meanwhile(like!(Acquire), |script| {
+        script.heartbeats = [("c", Heartbeat::default())].into()
+    });
     let came = scene.cycle();
     assert!(
-        came.fired("HA-412") && came.did("release") && !came.did("sync") && came.task.is_none(),
+        came.fired("HA-412") && came.did(Release) && !came.did(ANY_SYNC) && came.task.is_none(),
         "{came:?}"
     );
 }
@@ -117,14 +115,14 @@ fn a_detached_standby_returns_only_after_a_new_read() {
     };
     let mut scene = led_by(after_detaching(Heartbeat::default()), "c")
         .set(|script| script.settings.replicatefrom = Some("b".into()));
-    assert!(!scene.cycle().did("follow b") && scene.loop_state.fence.detachment.is_some());
+    assert!(!scene.cycle().did(Follow(Some("b"))) && scene.loop_state.fence.detachment.is_some());
 
     let mut scene = led_by(scene, "b");
-    assert!(!scene.cycle().did("follow") && scene.loop_state.fence.detachment.is_none());
-    assert!(scene.loop_state.needs_latest_view && scene.cycle().did("follow b"));
+    assert!(!scene.cycle().did(like!(Follow(_))) && scene.loop_state.fence.detachment.is_none());
+    assert!(scene.loop_state.needs_latest_view && scene.cycle().did(Follow(Some("b"))));
 
     let mut scene = scene.set(|script| script.view.sync = Some(recorded("c", &["a", "b"], 1, 8)));
-    assert!(!scene.cycle().did("follow"));
+    assert!(!scene.cycle().did(like!(Follow(_))));
 }
 
 /// Proves HA-414.
@@ -143,7 +141,7 @@ fn a_primary_does_not_take_over_the_record_of_its_successor() {
         });
         let came = scene.cycle();
         assert_eq!(came.task == Some(Task::Demote(Demotion::Immediate)), is_deposed, "{came:?}");
-        assert_eq!(came.did("names") || came.did("sync"), !is_deposed, "{came:?}");
+        assert_eq!(came.did(like!(SetSyncNames(_))) || came.did(ANY_SYNC), !is_deposed, "{came:?}");
     }
 }
 
@@ -164,11 +162,8 @@ fn sync_is_deleted_only_after_the_lock_is_rewritten() {
     let leaving =
         || leader(Off, &[]).set(|script| script.view.sync = Some(recorded("a", &["b"], 0, 8)));
     let done = leaving().cycle().done;
-    let at = |what: &str| {
-        done.iter().position(|it| it.contains(what)).unwrap_or_else(|| panic!("{what}: {done:?}"))
-    };
-    assert!(at("rewrite") < at("sync") && at("sync") < at("names"), "{done:?}");
+    assert!(done.has_in_order(&[like!(Rewrite), ANY_SYNC, like!(SetSyncNames(_))]), "{done:?}");
     let came =
         leaving().set(|script| script.renew = Err(crate::tests::harness::unreachable())).cycle();
-    assert!(came.fired("HA-426") && !came.did("names"), "{came:?}");
+    assert!(came.fired("HA-426") && !came.did(like!(SetSyncNames(_))), "{came:?}");
 }

@@ -4,8 +4,9 @@
 //! it stops, and what a refused write means.
 
 use crate::sync::standby_names::PLACEHOLDER;
+use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, member, replica_at};
-use hathi_dcs::{Failover, Leader, Lsn, Stored, SyncState, Timeline, Version};
+use hathi_dcs::{Expect, Failover, Leader, Lsn, Stored, SyncState, Timeline, Version};
 use hathi_model::observation::{ServerStatus, WalSender};
 use hathi_model::settings::SynchronousMode;
 use hathi_model::settings::SynchronousMode::{Priority, Quorum};
@@ -50,9 +51,8 @@ pub(super) fn recorded(
 }
 
 /// The writes of a cycle to `/sync` and to the names, in order. Unchanged names are left out.
-fn written(came: &CycleOutcome) -> Vec<&str> {
-    let ours = |done: &&String| done.starts_with("sync ") || done.starts_with("names ");
-    came.done.iter().filter(ours).map(String::as_str).collect()
+fn written(came: &CycleOutcome) -> Vec<Effect> {
+    came.done.only(like!(WriteSync(..) | DeleteSync(_) | SetSyncNames(_)))
 }
 
 /// The content of `/sync`, and the names in force.
@@ -110,7 +110,7 @@ fn a_primary_without_standbys_stands_alone() {
     });
     let came = scene.cycle();
     let [record, names] = written(&came)[..] else { panic!("{came:?}") };
-    assert!(record.starts_with("sync ") && names == "names ", "the record first: {came:?}");
+    assert!(ANY_SYNC(record) && names == SetSyncNames(Some("")), "the record first: {came:?}");
     assert_eq!(records(&scene), (Some(recorded("a", &[], 0, 0).value), String::new()));
 
     // b was alone in the record and is gone. No other member has all that b confirmed, whatever its position.
@@ -122,18 +122,18 @@ fn a_primary_without_standbys_stands_alone() {
         })
     };
     let came = { alone() }.cycle();
-    assert!(came.fired("HA-094") && !came.did("acquire"), "{came:?}");
+    assert!(came.fired("HA-094") && !came.did(Acquire), "{came:?}");
     let mut scene = alone().set(|script| {
         let candidate = Failover { candidate: Some("a".into()), ..Failover::default() };
         script.view.failover = Some(Stored { value: candidate, version: Version(3) });
     });
-    assert!(scene.cycle().did("acquire"), "an operator's failover");
+    assert!(scene.cycle().did(Acquire), "an operator's failover");
     // The member that returns is the one in the record.
     let mut scene = alone().set(|script| {
         script.view.sync = Some(recorded("a", &[], 0, 7));
         script.probes.insert("b", replica_at(1000));
     });
-    assert!(scene.cycle().did("acquire"), "the one that stood alone");
+    assert!(scene.cycle().did(Acquire), "the one that stood alone");
 }
 
 /// Proves HA-212 (an invalid input changes nothing; `sync/exhaustive.rs` shows that there is
@@ -162,15 +162,15 @@ fn a_pass_ends_in_time_and_is_found_again() {
     // The change of the names takes eight seconds. With a ttl of 30, a pass has 7.5.
     let mut scene = leader(Quorum, &[("b", 1000), ("c", 1000)]).set(|script| {
         script.view.sync = Some(recorded("a", &[], 0, 7));
-        script.takes.insert("names ", 8_000);
+        script.takes.push((like!(SetSyncNames(_)), 8_000));
     });
     let came = scene.cycle();
-    assert_eq!(written(&came), ["names ANY 1 (b,c)"], "{came:?}");
+    assert_eq!(written(&came), [SetSyncNames(Some("ANY 1 (b,c)"))], "{came:?}");
     assert!(came.fired("HA-213"), "{came:?}");
     assert!(came.again_at.is_some_and(|at| at.since(scene.now()) <= 200), "{came:?}");
     let mut scene = scene.set(|script| script.takes.clear());
     let came = scene.cycle();
-    assert!(written(&came)[0].starts_with("sync "), "it goes on with the record: {came:?}");
+    assert!(ANY_SYNC(written(&came)[0]), "it goes on with the record: {came:?}");
     assert_eq!(records(&scene).0, Some(recorded("a", &["b", "c"], 1, 0).value));
 
     let mut scene = leader(Priority, &[]).set(|script| {
@@ -209,7 +209,7 @@ fn strict_mode_always_waits_for_a_standby() {
         });
         for _ in 0..4 {
             let came = scene.cycle();
-            let open = written(&came).contains(&"names ");
+            let open = came.did(SetSyncNames(Some("")));
             assert!(!strict || !open, "{mode:?} {standbys:?}: {came:?}");
         }
         assert_eq!(records(&scene).1, expected, "{mode:?} {standbys:?} {strict} {node_count}");
@@ -269,11 +269,11 @@ fn a_strict_successor_keeps_the_former_leader() {
             script.probes.remove("b");
             script.probes.insert("c", replica_at(900));
         });
-        assert!(scene.cycle().did("detach"));
+        assert!(scene.cycle().did(Detach));
         let came = scene.cycle();
-        assert!(came.did("acquire"), "{came:?}");
+        assert!(came.did(Acquire), "{came:?}");
         assert_eq!(records(&scene).0, Some(recorded("a", voters, 0, 0).value), "{came:?}");
-        assert!(written(&came).contains(&format!("names {names}").as_str()), "{came:?}");
+        assert!(came.did(SetSyncNames(Some(leak(names)))), "{came:?}");
     }
 }
 
@@ -325,7 +325,7 @@ fn a_promotion_does_not_rely_on_unproven_names() {
             script.probes.insert("c", replica_at(900));
             script.pg.replication.is_unproven = is_unproven;
         });
-        assert!(scene.cycle().did("detach"));
+        assert!(scene.cycle().did(Detach));
         let came = scene.cycle();
         assert_eq!(records(&scene).0, Some(recorded("a", voters, 0, 0).value), "{came:?}");
         assert_eq!(came.task == Some(Task::Promote), promotes, "{came:?}");
@@ -346,9 +346,9 @@ fn a_refused_write_is_repeated_in_the_same_cycle() {
     };
     let came = { shrinking() }.cycle();
     let [record, _] = written(&came)[..] else { panic!("{came:?}") };
-    assert!(record.ends_with(" Version(Version(0))"), "{came:?}");
+    assert!(matches!(record, WriteSync(_, Expect::Version(Version(0)))), "{came:?}");
     let came = { shrinking().set(|script| script.view.sync = None) }.cycle();
-    assert!(written(&came)[0].ends_with(" Absent"), "{came:?}");
+    assert!(matches!(written(&came)[0], WriteSync(_, Expect::Absent)), "{came:?}");
 
     let mut scene = shrinking().set(|script| script.sync_conflicts = 1);
     let came = scene.cycle();

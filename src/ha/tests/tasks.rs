@@ -1,9 +1,10 @@
 //! Cycles while a task runs, and the steps of each task. (sections 9, 10 and 16 of docs/spec/ha-loop.md)
 
+use crate::tests::effect::*;
 use crate::tests::harness::running_task;
 use crate::tests::harness::{Scenario, control, down, replica_at};
-use hathi_dcs::{DcsError, Leader, Lsn, Millis, Version};
-use hathi_model::effects::{PgError, StartMode, StartOutcome, StopProgress};
+use hathi_dcs::{DcsError, Leader, Lsn, Millis, Role, State, Version};
+use hathi_model::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopProgress};
 use hathi_model::observation::ControlState;
 use hathi_model::task::{Demotion, ReinitReason, Task, TaskKind, TaskOutcome};
 use hathi_model::upstream::Upstream;
@@ -38,15 +39,15 @@ fn the_lock_is_lost_while_a_task_runs() {
         (TaskKind::Restart { primary: true }, true, true),
     ] {
         let came = during(Scenario::leader(), kind, "x").cycle();
-        assert!(!came.did("cancel") && !came.did("stop") && came.task.is_none(), "{kind:?}");
+        assert!(!came.did(Cancel) && !came.did(like!(Stop(..))) && came.task.is_none(), "{kind:?}");
         assert_eq!(came.line, "x in progress");
         let mut scene = lost(during(Scenario::leader(), kind, "x"));
         let came = scene.cycle();
-        assert_eq!(came.did("cancel"), cancelled, "{kind:?}: {came:?}");
-        assert_eq!(came.did("stop Immediate"), stopped, "{kind:?}: {came:?}");
+        assert_eq!(came.did(Cancel), cancelled, "{kind:?}: {came:?}");
+        assert_eq!(came.did(like!(Stop(Immediate, _))), stopped, "{kind:?}: {came:?}");
         assert!(came.task.is_none(), "one task at a time");
         let again = scene.cycle();
-        assert!(!again.did("cancel") && !again.did("stop"), "its end is awaited: {again:?}");
+        assert!(!again.did(Cancel) && !again.did(like!(Stop(..))), "its end is awaited: {again:?}");
     }
 }
 
@@ -60,17 +61,17 @@ fn a_crash_recovery_that_takes_too_long() {
         })
     };
     let came = scene(900_000).cycle();
-    assert!(!came.did("cancel"), "{came:?}");
+    assert!(!came.did(Cancel), "{came:?}");
     assert_eq!(came.again_at, Some(Millis(1_200_000)), "it wakes when the time is up");
     let came = scene(700_000).set(|script| script.probes.clear()).cycle();
-    assert!(!came.did("cancel"), "nobody can take over: {came:?}");
+    assert!(!came.did(Cancel), "nobody can take over: {came:?}");
     let mut late = scene(700_000);
     let came = late.cycle();
-    assert!(came.did("cancel") && came.fired("HA-160") && !came.did("release"), "{came:?}");
+    assert!(came.did(Cancel) && came.fired("HA-160") && !came.did(Release), "{came:?}");
     // The leader lock is released when the child process is gone, not before. (INV-23)
     late.loop_state.task = None;
     let came = late.cycle();
-    assert!(came.did("release") && came.task.is_none(), "{came:?}");
+    assert!(came.did(Release) && came.task.is_none(), "{came:?}");
 }
 
 fn standby_of_b() -> StartMode {
@@ -90,25 +91,28 @@ fn what_a_restart_does() {
     let task = |how| Task::Restart { how, timeout_ms: 7_000 };
     let (outcome, done) = Scenario::replica().perform(task(standby_of_b()));
     assert_eq!(outcome, TaskOutcome::Done);
-    assert_eq!(done, ["state restarting", "stop Fast", "start behind b, 7000 ms"]);
+    assert_eq!(
+        done,
+        [SetState(State::Restarting), Stop(Fast, None), StartStandby(Some("b"), 7_000)]
+    );
     let (outcome, done) = Scenario::leader().perform(task(StartMode::AsPrimary));
     assert_eq!(outcome, TaskOutcome::Done);
-    assert_eq!(done.last().map(String::as_str), Some("start as primary, 7000 ms"));
+    assert_eq!(done.last(), Some(&StartPrimary(7_000)));
     let (outcome, done) = Scenario::leader().later(29_000).perform(task(StartMode::AsPrimary));
     assert!(matches!(outcome, TaskOutcome::Failed(_)), "{outcome:?}");
-    assert!(!done.iter().any(|done| done.starts_with("start")), "{done:?}");
+    assert!(!done.has(ANY_START), "{done:?}");
     let slow = Scenario::replica().set(|script| script.start = Ok(StartOutcome::StillStarting));
     assert_eq!({ slow }.perform(task(standby_of_b())).0, TaskOutcome::StillStarting);
     let broken = || PgError::Failed { what: "start", why: "no space".into() };
     let failing = Scenario::replica().set(|script| script.start = Err(broken()));
     let (outcome, done) = { failing }.perform(task(standby_of_b()));
     assert!(matches!(outcome, TaskOutcome::Failed(_)));
-    assert_eq!(done.last().map(String::as_str), Some("state restart failed"));
+    assert_eq!(done.last(), Some(&SetState(State::RestartFailed)));
     let stuck =
         Scenario::replica().set(|script| script.stop = vec![StopProgress::Failed("no".into())]);
     let (outcome, done) = { stuck }.perform(task(standby_of_b()));
     assert!(matches!(outcome, TaskOutcome::Failed(_)));
-    assert!(!done.iter().any(|done| done.starts_with("start")), "it still runs: {done:?}");
+    assert!(!done.has(ANY_START), "it still runs: {done:?}");
 }
 
 /// Proves HA-055 (the steps: stop immediately, copy, start), PG-047.
@@ -124,26 +128,27 @@ fn what_reinitialize_does() {
     for (why, expected) in [
         (
             ReinitReason::Asked { from_leader: false },
-            &["stop Immediate for 10000 ms", "clone c ConfiguredMethods"][..],
+            &[Stop(Immediate, Some(10_000)), CloneFrom("c", CloneMethod::ConfiguredMethods)][..],
         ),
         (
             ReinitReason::Asked { from_leader: true },
-            &["stop Immediate for 10000 ms", "clone c BaseBackup"],
+            &[Stop(Immediate, Some(10_000)), CloneFrom("c", CloneMethod::BaseBackup)],
         ),
         (
             ReinitReason::Diverged,
-            &["stop Immediate for 10000 ms", "remove", "clone c ConfiguredMethods"],
+            &[
+                Stop(Immediate, Some(10_000)),
+                RemoveData,
+                CloneFrom("c", CloneMethod::ConfiguredMethods),
+            ],
         ),
     ] {
         let task = Task::Reinitialize { source: upstream("c"), follow: upstream("b"), why };
         let (outcome, done) = Scenario::replica().perform(task);
         assert_eq!(outcome, TaskOutcome::Done);
-        let steps: Vec<_> = done
-            .iter()
-            .filter(|done| ["stop", "clone", "remove"].iter().any(|word| done.starts_with(word)))
-            .collect();
+        let steps = done.only(like!(Stop(..) | CloneFrom(..) | RemoveData));
         assert_eq!(steps, expected, "{why:?}");
-        assert!(done.last().is_some_and(|done| done.starts_with("start behind b")), "{done:?}");
+        assert!(matches!(done.last(), Some(StartStandby(Some("b"), _))), "{done:?}");
     }
 }
 
@@ -151,25 +156,33 @@ fn what_reinitialize_does() {
 #[test]
 fn what_a_promotion_does() {
     let (outcome, done) = Scenario::leader().perform(Task::Promote);
-    assert_eq!((outcome, done), (TaskOutcome::Done, vec!["pre_promote".into(), "promote".into()]));
+    assert_eq!((outcome, done), (TaskOutcome::Done, vec![PrePromote, Promote]));
     let refuses = || PgError::Failed { what: "pre_promote", why: "exit status 1".into() };
     let (outcome, done) =
         Scenario::leader().set(|script| script.pre_promote = Err(refuses())).perform(Task::Promote);
     assert!(matches!(outcome, TaskOutcome::PromotionRefused(_)), "{outcome:?}");
-    assert_eq!(done, ["pre_promote"]);
+    assert_eq!(done, [PrePromote]);
     let (outcome, done) = Scenario::leader().later(29_000).perform(Task::Promote);
-    assert!(matches!(outcome, TaskOutcome::Failed(_)) && done == ["pre_promote"], "{done:?}");
+    assert!(matches!(outcome, TaskOutcome::Failed(_)) && done == [PrePromote], "{done:?}");
 }
 
 /// Proves HA-104 (safepoint before the guard is turned off), HA-105 (the early release, with the
 /// position to announce), INV-23, and the table of section 10.
 #[test]
 fn what_a_demotion_does() {
-    let steps = |done: &[String]| -> Vec<String> {
-        let interesting = ["stop", "release", "disarm", "start", "role", "told"];
-        let is = |done: &&String| interesting.iter().any(|word| done.starts_with(word));
-        done.iter().filter(is).cloned().collect()
+    let steps = |done: &[Effect]| {
+        done.only(like!(
+            Stop(..)
+                | Release
+                | DisarmFence
+                | StartPrimary(_)
+                | StartStandby(..)
+                | SetRole(_)
+                | ReportRoleChange
+                | ReportDemotion
+        ))
     };
+    let demoted = SetRole(Role::Demoted);
     let shut_down = || StopProgress::ShutDown { checkpoint: Lsn(1000), previous: Lsn(990) };
     // Another member has the shutdown checkpoint, so the lock is released while the archiver still works.
     let early = Scenario::leader().set(|script| {
@@ -177,7 +190,7 @@ fn what_a_demotion_does() {
     });
     let (outcome, done) = { early }.perform(Task::Demote(Demotion::Graceful));
     assert_eq!(outcome, TaskOutcome::Done);
-    assert_eq!(steps(&done), ["stop Fast", "role demoted", "release", "role demoted"]);
+    assert_eq!(steps(&done), [Stop(Fast, None), demoted, Release, demoted]);
     // The checkpoint may still be on its way to the members when it is written. They are asked again while
     // the archiver hangs. Another member leads from then on, so the scripts run before the server is gone.
     // (F7, PG-089)
@@ -186,13 +199,13 @@ fn what_a_demotion_does() {
         script.stop = vec![shut_down(), StopProgress::Stopped];
         script.stop_hangs = true;
         script.sleeps = Some(|script| {
-            script.stop_hangs = !script.done.contains(&"release".to_owned());
+            script.stop_hangs = !script.done.has(Release);
             script.probes.insert("b", replica_at(1000));
         });
     });
     let (outcome, done) = { hanging }.perform(Task::Demote(Demotion::Graceful));
     assert_eq!(outcome, TaskOutcome::Done);
-    let expected = ["stop Fast", "role demoted", "release", "told that it leads no more"];
+    let expected = [Stop(Fast, None), demoted, Release, ReportDemotion];
     assert_eq!(steps(&done)[..4], expected, "{done:?}");
     // No other member has it, so the lock stays until the server is gone.
     let late = Scenario::leader().set(|script| {
@@ -201,18 +214,18 @@ fn what_a_demotion_does() {
     });
     let (outcome, done) = { late }.perform(Task::Demote(Demotion::Graceful));
     assert!(matches!(outcome, TaskOutcome::Failed(_)));
-    assert!(!done.iter().any(|done| done == "release"), "{done:?}");
+    assert!(!done.has(Release), "{done:?}");
 
     let (_, done) = Scenario::leader().perform(Task::Demote(Demotion::Immediate));
-    assert_eq!(steps(&done), ["stop Immediate", "role demoted", "disarm", "release"]);
+    assert_eq!(steps(&done), [Stop(Immediate, None), demoted, DisarmFence, Release]);
     let (_, done) = Scenario::leader().perform(Task::Demote(Demotion::LostLock));
-    assert_eq!(steps(&done), ["stop Immediate", "role demoted", "disarm"]);
+    assert_eq!(steps(&done), [Stop(Immediate, None), demoted, DisarmFence]);
     let offline = Task::Demote(Demotion::Offline { until: Some(Millis(1_020_000)) });
     let (_, done) = Scenario::leader().perform(offline);
     let done = steps(&done);
     // 20 s of the lease are left. The stop turns immediate a twelfth of the ttl before the end of the lease.
-    assert_eq!(done[..3], ["stop Fast for 17500 ms", "role demoted", "disarm"]);
-    assert!(done.last().is_some_and(|done| done.starts_with("start behind nobody")), "{done:?}");
+    assert_eq!(done[..3], [Stop(Fast, Some(17_500)), demoted, DisarmFence]);
+    assert!(matches!(done.last(), Some(StartStandby(None, _))), "{done:?}");
 }
 
 /// Proves HA-032: the `initialize` key is deleted last, after PostgreSQL and its directory.
@@ -226,7 +239,6 @@ fn what_a_cancelled_bootstrap_does() {
     });
     let (outcome, done) = { scene }.perform(Task::Bootstrap);
     assert!(matches!(outcome, TaskOutcome::Fatal(_)), "{outcome:?}");
-    let at = |what: &str| done.iter().position(|done| done.starts_with(what));
-    assert!(at("stop Immediate") < at("set aside") && at("set aside") < at("delete initialize"));
-    assert!(at("stop Immediate").is_some() && at("take").is_none(), "{done:?}");
+    let steps = [like!(Stop(Immediate, _)), like!(SetAside), like!(DeleteInitialize)];
+    assert!(done.has_in_order(&steps) && !done.has(Take), "{done:?}");
 }

@@ -3,6 +3,7 @@
 use crate::cycle::state::rewind::RewindState;
 use crate::loop_state::LoopState;
 use crate::rules::timeline_origin;
+use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, control, down, standby};
 use hathi_dcs::{ClusterView, History, Lsn, MemberName, Role, Timeline};
 use hathi_model::observation::{ControlState, Observation, ServerStatus, StandbyStatus};
@@ -242,7 +243,7 @@ fn a_row_with_another_members_name_is_corrected() {
         });
         scene.loop_state.set("origin/promoted_to", began.map(Timeline));
         let done = scene.cycle().done;
-        done.into_iter().find(|done| done.starts_with("history"))
+        done.into_iter().find_map(|it| if let WriteHistory(json) = it { Some(json) } else { None })
     };
     let written = leads(Some(2), "c").expect("corrected");
     assert!(written.contains(r#""a"]"#) && !written.contains(r#""c""#), "{written}");

@@ -1,6 +1,7 @@
 //! A data directory that pg_rewind left half written, and a start that makes no progress.
 
 use crate::cycle::state::rewind::RewindState;
+use crate::tests::effect::*;
 use crate::tests::harness::fail_rewind_round;
 use crate::tests::harness::{CycleOutcome, Scenario, control, down, unreachable};
 use hathi_dcs::{Leader, Lsn, Millis, State, Timeline, Version};
@@ -99,8 +100,8 @@ fn nothing_is_started_in_a_half_written_directory() {
                 .remember(|loop_state| loop_state.rewind = state)
                 .cycle();
             assert!(leaderless.task.is_none(), "{state:?}, {found:?}: {leaderless:?}");
-            assert!(!leaderless.did("acquire"), "{leaderless:?}");
-            let record = leaderless.done.iter().find(|done| done.starts_with("member "));
+            assert!(!leaderless.did(Acquire), "{leaderless:?}");
+            let record = leaderless.done.member_records().first().copied();
             assert!(record.is_some_and(|record| record.contains("waits_for")), "{leaderless:?}");
         }
     }
@@ -121,7 +122,7 @@ fn the_owner_of_the_lock_releases_it_first() {
     let owner = half_written(Scenario::leader())
         .remember(|loop_state| loop_state.rewind = RewindState::Failed)
         .cycle();
-    assert!(owner.task.is_none() && owner.did("release"), "{owner:?}");
+    assert!(owner.task.is_none() && owner.did(Release), "{owner:?}");
     let section = || RemotePrimary { conn_url: Some("postgres://far:5432/postgres".into()) };
     // The only member of a standby cluster has no leader to copy from but the remote primary.
     let alone = |alone: bool| {
@@ -161,8 +162,8 @@ fn a_start_without_progress_leads_to_a_decision() {
     assert!(stuck.fired("HA-351"), "{stuck:?}");
     let other_upstream =
         starting(60_000).set(|script| script.follow = FollowChange::Reload).cycle();
-    assert!(other_upstream.did("follow b"), "{other_upstream:?}");
-    let record = other_upstream.done.iter().find(|done| done.starts_with("member "));
+    assert!(other_upstream.did(Follow(Some("b"))), "{other_upstream:?}");
+    let record = other_upstream.done.member_records().first().copied();
     assert!(record.is_some_and(|record| record.contains("waits_for")), "{other_upstream:?}");
     let hopeless = on_timeline_2(starting(60_000))
         .remember(|loop_state| {
@@ -173,7 +174,7 @@ fn a_start_without_progress_leads_to_a_decision() {
         .cycle();
     assert!(hopeless.task.is_none() && hopeless.line.contains("without progress"), "{hopeless:?}");
     let leaderless = starting(60_000).set(|script| script.view.leader = None).cycle();
-    assert!(leaderless.task.is_none() && !leaderless.did("acquire"), "{leaderless:?}");
+    assert!(leaderless.task.is_none() && !leaderless.did(Acquire), "{leaderless:?}");
 }
 
 /// Proves HA-351 and HA-316: a standby that cannot start because its next WAL was removed is copied again if

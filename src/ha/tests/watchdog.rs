@@ -1,5 +1,6 @@
 //! Tests of the watchdog: when it is armed, kept alive and disabled. (section 17 of docs/spec/ha-loop.md)
 
+use crate::tests::effect::*;
 use crate::tests::harness::*;
 use hathi_model::observation::{ControlState, DataDirContent};
 use hathi_model::task::{Demotion, Task};
@@ -13,7 +14,7 @@ fn bad() -> Option<String> {
 fn armed_before_a_promotion_or_no_promotion() {
     let came = Scenario::leaderless().cycle();
     assert_eq!(came.task, Some(Task::Promote));
-    assert!(came.did("watchdog on"), "{:?}", came.done);
+    assert!(came.did(WatchdogOn), "{:?}", came.done);
     // The device failed between the election and the acquisition of the lock.
     let mut scene = Scenario::leader().set(|script| {
         script.pg.server = standby(1000);
@@ -22,7 +23,7 @@ fn armed_before_a_promotion_or_no_promotion() {
         script.bad_watchdog = bad();
     });
     let came = scene.cycle();
-    assert!(came.fired("HA-100") && came.did("release") && came.task.is_none(), "{came:?}");
+    assert!(came.fired("HA-100") && came.did(Release) && came.task.is_none(), "{came:?}");
     assert_eq!(came.line, "Not promoting self because watchdog could not be activated");
     assert!(scene.loop_state.get::<Option<serde_json::Value>>("election/released_at").is_some());
 }
@@ -30,7 +31,7 @@ fn armed_before_a_promotion_or_no_promotion() {
 /// Proves HA-100 step 1 for a primary, and INV-26: the watchdog is armed in every cycle of a leader.
 #[test]
 fn a_primary_without_the_required_one_is_demoted() {
-    assert!(Scenario::leader().cycle().did("watchdog on"));
+    assert!(Scenario::leader().cycle().did(WatchdogOn));
     let came = Scenario::leader().set(|script| script.bad_watchdog = bad()).cycle();
     assert_eq!(came.task, Some(Task::Demote(Demotion::Immediate)));
     assert_eq!(came.line, "Demoting self because watchdog could not be activated");
@@ -40,7 +41,7 @@ fn a_primary_without_the_required_one_is_demoted() {
 #[test]
 fn without_the_required_one_there_is_no_race() {
     let came = Scenario::leaderless().set(|script| script.bad_watchdog = bad()).cycle();
-    assert!(came.fired("HA-091") && !came.did("acquire") && came.task.is_none(), "{came:?}");
+    assert!(came.fired("HA-091") && !came.did(Acquire) && came.task.is_none(), "{came:?}");
 }
 
 /// Proves HA-172: only a confirmed renewal keeps the watchdog alive, with the moment up to which the lease is
@@ -49,40 +50,40 @@ fn without_the_required_one_there_is_no_race() {
 fn kept_alive_by_renewals_only() {
     let mut scene = Scenario::leader().later(20_000);
     let came = scene.cycle();
-    assert!(!came.did("watchdog alive"), "a turn alone: {:?}", came.done);
+    assert!(!came.did(like!(WatchdogAlive(_))), "a turn alone: {:?}", came.done);
     scene.hold_lease();
     let until = 1_000_000 + 20_000 + 28_500;
-    assert!(scene.done().contains(&format!("watchdog alive until {until}")), "{:?}", scene.done());
+    assert!(scene.done().has(WatchdogAlive(until)), "{:?}", scene.done());
     let mut scene =
         Scenario::leader().later(29_000).set(|script| script.renew = Err(unreachable()));
     let came = scene.cycle();
-    assert!(came.did("renew") && !came.did("watchdog alive"), "{:?}", came.done);
+    assert!(came.did(Renew) && !came.did(like!(WatchdogAlive(_))), "{:?}", came.done);
 }
 
 /// Proves HA-004 and HA-174 (pause), HA-013 (the data directory is gone), HA-044 and HA-054 (down).
 #[test]
 fn disabled_when_nothing_can_be_written() {
     let came = Scenario::leader().set(|script| script.settings.pause = true).cycle();
-    assert!(came.did("watchdog off") && !came.did("watchdog on"), "{:?}", came.done);
+    assert!(came.did(WatchdogOff) && !came.did(WatchdogOn), "{:?}", came.done);
     let came = Scenario::leader()
         .set(|script| {
             down(&mut script.pg);
             script.pg.data_dir = DataDirContent::Empty;
         })
         .cycle();
-    assert!(came.did("watchdog off"), "{:?}", came.done);
+    assert!(came.did(WatchdogOff), "{:?}", came.done);
     let came = Scenario::replica()
         .set(|script| {
             down(&mut script.pg);
             script.control = Some(control(ControlState::InProduction));
         })
         .cycle();
-    assert!(came.did("watchdog off"), "{:?}", came.done);
+    assert!(came.did(WatchdogOff), "{:?}", came.done);
     let came = Scenario::leader()
         .set(|script| down(&mut script.pg))
         .remember(|loop_state| loop_state.recovery.is_start_pending = true)
         .cycle();
-    assert!(came.fired("HA-054") && came.did("watchdog off"), "{came:?}");
+    assert!(came.fired("HA-054") && came.did(WatchdogOff), "{came:?}");
 }
 
 /// Proves HA-043 with HA-172: a crashed primary that starts in place stays watched.
@@ -90,7 +91,7 @@ fn disabled_when_nothing_can_be_written() {
 fn a_primary_that_starts_in_place_stays_watched() {
     let came = Scenario::crashed_leader().cycle();
     assert!(matches!(came.task, Some(Task::StartAsPrimary { .. })), "{came:?}");
-    assert!(came.did("watchdog on") && !came.did("watchdog off"), "{:?}", came.done);
+    assert!(came.did(WatchdogOn) && !came.did(WatchdogOff), "{:?}", came.done);
     let came = Scenario::crashed_leader().set(|script| script.bad_watchdog = bad()).cycle();
     assert!(!matches!(came.task, Some(Task::StartAsPrimary { .. })), "{came:?}");
 }
@@ -102,9 +103,6 @@ fn a_primary_that_starts_in_place_stays_watched() {
 fn a_watchdog_left_armed_does_not_wait_for_the_dcs() {
     let silent = |script: &mut TestWorld| script.load = Err(unreachable());
     let first = |loop_state: &mut crate::loop_state::LoopState| loop_state.view = None;
-    assert!(Scenario::replica().remember(first).set(silent).cycle().did("watchdog off"));
-    assert!(
-        !Scenario::leader().remember(first).set(silent).cycle().did("watchdog off"),
-        "a primary"
-    );
+    assert!(Scenario::replica().remember(first).set(silent).cycle().did(WatchdogOff));
+    assert!(!Scenario::leader().remember(first).set(silent).cycle().did(WatchdogOff), "a primary");
 }

@@ -1,6 +1,7 @@
 //! Synchronous elections in which the usual successor cannot lead, or all standbys lag. (HA-460 … HA-467)
 
 use crate::switchover::request::candidate_criteria;
+use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, member, replica_at};
 use crate::tests::synchronous::{leader, recorded, records};
 use hathi_dcs::{Failover, Failsafe, Lsn, Stored, Timeline, Version};
@@ -30,7 +31,7 @@ fn forbid_c(script: &mut TestWorld) {
 
 /// Runs the cycle in which a detaches, and returns the next one.
 fn race(scene: &mut Scenario) -> CycleOutcome {
-    assert!(scene.cycle().did("detach"));
+    assert!(scene.cycle().did(Detach));
     scene.cycle()
 }
 
@@ -39,15 +40,15 @@ fn race(scene: &mut Scenario) -> CycleOutcome {
 fn a_member_outside_sync_leads_if_the_voter_may_not() {
     for mode in [Priority, Quorum] {
         let came = race(&mut after_death(mode, &["c"], 0, 1000).set(forbid_c));
-        assert!(came.did("acquire"), "{mode:?}: {came:?}");
+        assert!(came.did(Acquire), "{mode:?}: {came:?}");
         let mut unfenced = after_death(mode, &["c"], 0, 1000)
             .set(forbid_c)
             .set(|script| drop(script.heartbeats.insert("c", Heartbeat::default())));
         let came = race(&mut unfenced);
-        assert!(came.fired("HA-411") && !came.did("acquire"), "{mode:?}: {came:?}");
+        assert!(came.fired("HA-411") && !came.did(Acquire), "{mode:?}: {came:?}");
     }
     let came = race(&mut after_death(Priority, &["c"], 0, 900));
-    assert!(came.fired("HA-094") && !came.did("acquire"), "the voter goes first: {came:?}");
+    assert!(came.fired("HA-094") && !came.did(Acquire), "the voter goes first: {came:?}");
 }
 
 /// Proves HA-460: under a record without voters, the former primary must say that it has stopped.
@@ -59,7 +60,7 @@ fn the_former_leader_is_a_witness_only_if_it_writes_no_more() {
             script.heartbeats.insert("b", Heartbeat { may_write, ..Heartbeat::default() });
         });
         let came = scene.cycle();
-        assert_eq!(came.did("acquire"), !may_write, "{came:?}");
+        assert_eq!(came.did(Acquire), !may_write, "{came:?}");
     }
 }
 
@@ -69,17 +70,17 @@ fn the_lag_binds_only_where_sync_proves_nothing() {
     let far = |script: &mut TestWorld| script.view.status.optime = Lsn(900_000_000);
     for (mode, voters, quorum) in [(Priority, &["a"][..], 0), (Quorum, &["a", "c"][..], 1)] {
         let came = race(&mut after_death(mode, voters, quorum, 900).set(far));
-        assert!(came.did("acquire"), "{mode:?}: {came:?}");
+        assert!(came.did(Acquire), "{mode:?}: {came:?}");
         let mut local = after_death(mode, voters, quorum, 900)
             .set(far)
             .set(|script| script.pg.replication.commit = SynchronousCommit::Local);
-        assert!(!race(&mut local).did("acquire"), "{mode:?}: commits did not wait");
+        assert!(!race(&mut local).did(Acquire), "{mode:?}: commits did not wait");
     }
     let mut restored = after_death(Priority, &[], 0, 900)
         .set(far)
         .set(|script| script.view.sync = Some(recorded("a", &[], 0, 7)));
     let came = restored.cycle();
-    assert!(came.fired("HA-095") && !came.did("acquire"), "it has lost its own WAL: {came:?}");
+    assert!(came.fired("HA-095") && !came.did(Acquire), "it has lost its own WAL: {came:?}");
 }
 
 /// Proves HA-461 (a request).
@@ -107,7 +108,7 @@ fn a_switchover_to_a_voter_depends_on_votes_and_not_on_the_lag() {
             script.heartbeats.insert("b", Heartbeat::default());
         });
         let came = scene.cycle();
-        assert_eq!(came.did("acquire"), leads, "{came:?}");
+        assert_eq!(came.did(Acquire), leads, "{came:?}");
     }
 }
 
@@ -118,9 +119,9 @@ fn a_candidate_fetches_what_a_witness_has_more() {
         .set(forbid_c)
         .set(|script| script.follow = hathi_model::upstream::FollowChange::Reload);
     let came = race(&mut scene);
-    assert!(came.fired("HA-462") && !came.did("acquire"), "{came:?}");
+    assert!(came.fired("HA-462") && !came.did(Acquire), "{came:?}");
     let mut scene = scene.set(|script| script.pg.server = crate::tests::harness::standby(1200));
-    assert!(scene.cycle().did("acquire"));
+    assert!(scene.cycle().did(Acquire));
 }
 
 /// Proves HA-464.
@@ -156,17 +157,17 @@ fn voters_stay_while_all_records_are_written_again() {
 #[test]
 fn a_better_member_that_does_not_lead_is_passed_over_after_a_ttl() {
     let mut scene = after_death(Priority, &["a", "c"], 0, 1200);
-    assert!(!race(&mut scene).did("acquire"));
+    assert!(!race(&mut scene).did(Acquire));
     let mut scene = scene.later(30_001);
     for _ in 0..5 {
-        assert!(!scene.cycle().did("acquire"), "the other one gets a last chance");
+        assert!(!scene.cycle().did(Acquire), "the other one gets a last chance");
     }
     let came = scene.cycle();
-    assert!(came.fired("HA-466") && came.did("acquire"), "{came:?}");
+    assert!(came.fired("HA-466") && came.did(Acquire), "{came:?}");
     let mut scene = after_death(Quorum, &["a", "c"], 1, 1200);
-    assert!(!race(&mut scene).did("acquire"));
+    assert!(!race(&mut scene).did(Acquire));
     let mut scene = scene.later(30_001);
-    assert!((0..9).all(|_| !scene.cycle().did("acquire")), "never without a proof");
+    assert!((0..9).all(|_| !scene.cycle().did(Acquire)), "never without a proof");
 }
 
 /// Proves HA-467.
@@ -189,6 +190,6 @@ fn a_dead_wal_sender_makes_no_synchronous_standby() {
 fn the_leader_empties_failsafe_when_the_mode_is_off() {
     let map = Failsafe([("a".to_owned(), "http://a:8008/patroni".to_owned())].into());
     let came = Scenario::leader().set(|script| script.view.failsafe = Some(map)).cycle();
-    assert!(came.did("failsafe"), "{came:?}");
-    assert!(!Scenario::leader().cycle().did("failsafe"));
+    assert!(came.did(like!(WriteFailsafe(_))), "{came:?}");
+    assert!(!Scenario::leader().cycle().did(like!(WriteFailsafe(_))));
 }
