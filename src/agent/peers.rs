@@ -65,13 +65,8 @@ impl HttpPeers {
         if answer.status != http::StatusCode::OK {
             return None;
         }
-        Some(
-            serde_json::from_slice::<RefusedSettings>(&answer.body)
-                .ok()?
-                .paths
-                .into_iter()
-                .collect(),
-        )
+        let refused: RefusedSettings = serde_json::from_slice(&answer.body).ok()?;
+        Some(refused.paths.into_iter().collect())
     }
 }
 

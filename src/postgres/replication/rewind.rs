@@ -310,6 +310,16 @@ mod tests {
         other.wait().unwrap();
     }
 
+    /// Proves PG-610: only a program that has started may have written.
+    #[tokio::test]
+    async fn a_missing_program_has_written_nothing() {
+        for (program, expected) in [("/opt/renamed", false), ("false", true)] {
+            let (options, mut has_started) = (SubprocessOptions::new(OPERATION), false);
+            let _ = options.run_noting_start(Command::new(program), &mut has_started).await;
+            assert_eq!(has_started, expected, "{program}");
+        }
+    }
+
     /// Proves PG-157 (which segment is missing).
     #[test]
     fn the_missing_segment_is_found_in_the_output() {
