@@ -517,7 +517,7 @@ mod tests {
                 ..PeerStatus::default()
             }),
             has_status: true,
-            receivers: ["b", "audit"].map(|name| (name.into(), "streaming".into())).into(),
+            receivers: ["b", "audit"].map(|name| (name.to_owned(), "streaming".to_owned())).into(),
             unknown_slots: Vec::new(),
             decisions: Vec::new(),
         };
