@@ -16,8 +16,8 @@ use tracing::Level;
 /// A configuration that was loaded from a file, and what it changed.
 struct Scene {
     configuration: ActiveConfig,
-    /// The dynamic documents that came into force.
-    documents: Arc<Mutex<Vec<Map<String, Value>>>>,
+    /// The `ttl` of each configuration that came into force.
+    ttls: Arc<Mutex<Vec<u32>>>,
     /// The log levels that a reload applied.
     levels: Arc<Mutex<Vec<Level>>>,
     api: ApiServer,
@@ -59,16 +59,16 @@ async fn scene() -> Scene {
     let postgres = LocalPostgres::new(of_postgres, PostmasterHooks::default());
     let watchdog = watchdog_settings(&local, settings.timing);
     let watchdog = KernelWatchdog::new(watchdog, Arc::new(LinuxDriver), hathi_dcs::boottime);
-    let documents = Arc::new(Mutex::new(Vec::new()));
+    let ttls = Arc::new(Mutex::new(Vec::new()));
     let levels = Arc::new(Mutex::new(Vec::new()));
-    let (changed, reloaded) = (documents.clone(), levels.clone());
+    let (changed, reloaded) = (ttls.clone(), levels.clone());
     let consumers = ConfigConsumers {
         dcs,
         store_credentials: hathi_stores::StoreCredentials::without_backend(local.dcs.clone()),
         postgres,
         api: api.handle(),
         watchdog: Arc::new(watchdog),
-        on_change: Box::new(move |_, document| changed.lock().unwrap().push(document)),
+        on_change: Box::new(move |settings| changed.lock().unwrap().push(settings.timing.ttl)),
         on_reload: Box::new(move |local| {
             reloaded.lock().unwrap().push(local.log.level);
             if local.log.dir.is_some() { Err("log.dir: refused".to_owned()) } else { Ok(()) }
@@ -84,7 +84,7 @@ async fn scene() -> Scene {
         member_addresses: Default::default(),
     };
     let configuration = ActiveConfig::new(start, consumers);
-    Scene { configuration, documents, levels, api, dir }
+    Scene { configuration, ttls, levels, api, dir }
 }
 
 /// Proves CFG-039 and CFG-075: an empty `/config` and an equal one change nothing.
@@ -95,10 +95,11 @@ async fn only_another_document_changes_something() {
         scene.configuration.apply(&map(document)).await.unwrap();
         assert_eq!(scene.configuration.dynamic(), map(json!({"ttl": 30})));
     }
-    assert!(scene.documents.lock().unwrap().is_empty());
+    assert!(scene.ttls.lock().unwrap().is_empty());
     let other = map(json!({"ttl": 40}));
     scene.configuration.apply(&other).await.unwrap();
-    assert_eq!(*scene.documents.lock().unwrap(), [other]);
+    assert_eq!(*scene.ttls.lock().unwrap(), [40]);
+    assert_eq!(scene.configuration.dynamic(), other);
     assert_eq!(scene.configuration.settings().timing.ttl, 40);
 }
 

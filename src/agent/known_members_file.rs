@@ -26,7 +26,7 @@ pub async fn save_changes(data_dir: PathBuf, mut snapshots: watch::Receiver<Arc<
         let current = Some((snapshot.known_members.clone(), snapshot.postgres.state_since));
         // In other states a tool may be at work that needs the directory for itself.
         let has_server = matches!(snapshot.postgres.state, State::Starting | State::Running);
-        if !snapshot.failsafe_mode || !has_server || current == saved {
+        if !snapshot.settings.failsafe_mode || !has_server || current == saved {
             continue;
         }
         let path = data_dir.join(FILE_NAME);

@@ -14,9 +14,10 @@ const NOTICE_LIMIT_MS: u64 = 2_000;
 
 /// Returns the problem of this agent, or else the one that another agent has announced within the last ttl.
 pub fn problem(snapshot: &Snapshot, now: Millis) -> Option<Problem> {
-    let own = snapshot.namesake.as_ref().map(|namesake| namesake.problem(&snapshot.me));
+    let own =
+        snapshot.status.namesake.as_ref().map(|namesake| namesake.problem(&snapshot.settings.me));
     let notice = snapshot.namesake_notice.lock().clone();
-    let notice = notice.filter(|(_, at)| now.since(*at) < snapshot.timing.ttl_ms());
+    let notice = notice.filter(|(_, at)| now.since(*at) < snapshot.settings.timing.ttl_ms());
     own.or(notice.map(|(problem, _)| problem))
 }
 
@@ -43,12 +44,14 @@ pub async fn run(
     notice: NamesakeNotice,
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
 ) {
-    let is_displaced =
-        |snapshot: &Arc<Snapshot>| snapshot.namesake.as_ref().is_some_and(|it| it.has_the_name);
+    let is_displaced = |snapshot: &Arc<Snapshot>| {
+        snapshot.status.namesake.as_ref().is_some_and(|it| it.has_the_name)
+    };
     while let Ok(snapshot) = snapshots.wait_for(is_displaced).await.map(|it| Arc::clone(&it)) {
-        if let (Some(view), Some(namesake)) = (&snapshot.last_view, &snapshot.namesake) {
+        if let (Some(view), Some(namesake)) = (&snapshot.last_view, &snapshot.status.namesake) {
             announce(&peers, view, &notice, namesake.is_living).await;
         }
-        tokio::time::sleep(Duration::from_millis(snapshot.timing.loop_wait_ms() / 2)).await;
+        tokio::time::sleep(Duration::from_millis(snapshot.settings.timing.loop_wait_ms() / 2))
+            .await;
     }
 }

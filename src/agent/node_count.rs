@@ -3,6 +3,7 @@
 use hathi_api::Snapshot;
 use hathi_config::node_count::adjusted_config;
 use hathi_dcs::{Dcs, Deadline, Expect};
+use hathi_model::cluster_settings::ClusterSettings;
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -15,14 +16,15 @@ pub async fn adjust(dcs: Arc<dyn Dcs>, mut snapshots: watch::Receiver<Arc<Snapsh
     while snapshots.changed().await.is_ok() {
         let snapshot = snapshots.borrow_and_update().clone();
         let Some((view, read_at)) = &snapshot.view else { continue };
-        if last_read.replace(*read_at) == Some(*read_at) || view.leader_name() != Some(&snapshot.me)
+        if last_read.replace(*read_at) == Some(*read_at)
+            || view.leader_name() != Some(&snapshot.settings.me)
         {
             continue;
         }
         let Some((stored, config)) = view.config.as_ref().zip(adjusted_config(view)) else {
             continue;
         };
-        let count = config.get("synchronous_node_count").cloned().unwrap_or(1.into());
+        let count = ClusterSettings::of(&config).synchronous.node_count;
         // The version protects an edit by an operator. After a failure, the next view decides again.
         let (expect, by) = (Expect::Version(stored.version), Deadline::in_ms(WRITE_LIMIT_MS));
         match dcs.write_config(&config, expect, by).await {

@@ -56,7 +56,7 @@ pub async fn run(
         let mut problems = postgres.known_problems(&latest.postgres);
         problems.extend_from_slice(&of_disk);
         problems.extend(tasks.problem());
-        problems.extend(dcs.problem(hathi_dcs::boottime(), latest.timing.ttl_ms()));
+        problems.extend(dcs.problem(hathi_dcs::boottime(), latest.settings.timing.ttl_ms()));
         let unusable = credentials.failure();
         problems.extend(unusable.map(|why| Problem::new(ProblemKind::DcsCredentials, &why)));
         if let Some(view) = latest.valid_view(hathi_dcs::boottime()) {
@@ -65,9 +65,9 @@ pub async fn run(
         problems.extend(crate::namesakes::problem(&latest, hathi_dcs::boottime()));
         let lacks_tablespace = latest.postgres.storage.missing_tablespace.is_some();
         let ineligible =
-            |why: &String| Problem::ineligible(why, lacks_tablespace, latest.is_diverged);
-        problems.extend(latest.ineligible.iter().map(ineligible));
-        if let Some(mut wait) = latest.overdue.clone() {
+            |why: &String| Problem::ineligible(why, lacks_tablespace, latest.status.is_diverged);
+        problems.extend(latest.status.ineligible.iter().map(ineligible));
+        if let Some(mut wait) = latest.status.overdue.clone() {
             searched.take_if(|(kind, at, _)| *kind != wait.kind || at.elapsed() > REASON_INTERVAL);
             if searched.is_none() {
                 let reason = postgres.monitor.find_reason(wait.kind).await;

@@ -86,8 +86,8 @@ impl Publisher {
                 ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => None,
             };
             [
-                ("cluster", Value::from(snapshot.scope.as_str())),
-                ("member", snapshot.me.as_str().into()),
+                ("cluster", Value::from(snapshot.settings.scope.as_str())),
+                ("member", snapshot.settings.me.as_str().into()),
                 ("role", snapshot.postgres.role.as_str().into()),
                 ("timeline", timeline.map(|timeline| timeline.0).into()),
             ]
@@ -300,8 +300,9 @@ impl Publish for Publisher {
             *last = read_at.unwrap_or(*last).max(*last);
             is_new
         };
+        let status = Arc::new(status);
         self.change(|snapshot| {
-            snapshot.set_loop_status(&status);
+            snapshot.set_loop_status(status.clone());
             snapshot.config_hash = config_hash.unwrap_or(snapshot.config_hash);
             if is_new_read {
                 snapshot.dcs_last_seen = Utc::now().timestamp();

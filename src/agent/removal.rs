@@ -74,9 +74,9 @@ pub async fn wait(dcs: &Arc<dyn Dcs>, mut snapshots: watch::Receiver<Arc<Snapsho
         while snapshots.changed().await.is_ok() {
             let snapshot = snapshots.borrow_and_update().clone();
             if let Some((view, _)) = &snapshot.view
-                && let Some(removal) = view.removal(&snapshot.me)
+                && let Some(removal) = view.removal(&snapshot.settings.me)
             {
-                return describe(&snapshot.me, &removal);
+                return describe(&snapshot.settings.me, &removal);
             }
         }
         std::future::pending().await

@@ -38,9 +38,9 @@ pub fn is_replacement() -> bool {
 }
 
 /// Waits for the first cycle, before which the API would deny that this member leads. `first_due`:
-/// [`Snapshot::next_cycle`] of the first snapshot. (PKG-023)
+/// `next_cycle` in the status of the first snapshot. (PKG-023)
 pub async fn first_cycle(mut snapshot: watch::Receiver<Arc<Snapshot>>, first_due: Millis) {
-    let done = snapshot.wait_for(|snapshot| snapshot.next_cycle != first_due);
+    let done = snapshot.wait_for(|snapshot| snapshot.status.next_cycle != first_due);
     let _ = tokio::time::timeout(FIRST_CYCLE_LIMIT, done).await;
 }
 
@@ -130,11 +130,11 @@ impl Replacement {
     fn check_idle(&self) -> Result<(), String> {
         let snapshot = self.snapshot.borrow();
         let work = [
-            snapshot.task,
+            snapshot.status.task,
             self.postgres.callbacks.has_callbacks().then_some("a callback runs"),
             self.events.is_shutdown().then_some("the agent stops"),
             self.events.has_commands().then_some("a command waits"),
-            snapshot.scheduled_restart.is_some().then_some("a restart is scheduled"),
+            snapshot.status.scheduled_restart.is_some().then_some("a restart is scheduled"),
             (!snapshot.awaited_passwords.is_empty()).then_some("a password is being changed"),
         ];
         work.into_iter().flatten().next().map_or(Ok(()), |work| Err(work.to_owned()))

@@ -27,6 +27,7 @@ use hathi_guard::{GuardClient, NoGuard};
 use hathi_ha::events::Events;
 use hathi_ha::heartbeat::{self, Heartbeats};
 use hathi_ha::lease::{self, Lease};
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::event::{Event, LoopExit};
 use hathi_model::namesake::NamesakeNotice;
 use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
@@ -110,7 +111,7 @@ pub async fn run(
     let heartbeats = Arc::new(Heartbeats::new(lease.clone()));
     first.heartbeats = heartbeats.clone();
     let data_dir = local.postgresql.data_dir.clone();
-    if hathi_dcs::is_on(dynamic.get("failsafe_mode")) {
+    if settings.failsafe_mode {
         first.known_members = Arc::new(crate::known_members_file::read(&data_dir));
     }
     let (promise_guard, agent_metrics) = (first.promise_guard.clone(), first.agent_metrics.clone());
@@ -139,7 +140,7 @@ pub async fn run(
     let leases = active_config::LeaseLimits::of(&*dcs);
     let ha_settings =
         active_config::ha_settings(&local, &settings, leases, ConfigSource::Read, None);
-    publisher.change(|snapshot| snapshot.set_settings(&ha_settings, dynamic.clone()));
+    publisher.change(|snapshot| snapshot.set_settings(Arc::new(ha_settings.clone())));
     let watchdog = create_watchdog(&local, settings.timing);
     let peers = Arc::new(HttpPeers::new(client.clone(), local.scope.scope()));
     postgres.delta_copier.set_page_lsn_client(peers.clone());
@@ -160,8 +161,8 @@ pub async fn run(
             postgres: postgres.clone(),
             api: server.handle(),
             watchdog: watchdog.clone(),
-            on_change: Box::new(move |settings, dynamic| {
-                of_changes.change(|snapshot| snapshot.set_settings(settings, dynamic));
+            on_change: Box::new(move |settings| {
+                of_changes.change(|snapshot| snapshot.set_settings(settings));
             }),
             on_reload: reload_handler(
                 log,
@@ -215,7 +216,7 @@ pub async fn run(
 
     let (command, commands) = mpsc::channel(64);
     let (end_api, api_ends) = oneshot::channel::<()>();
-    let (snapshots, first_due) = (snapshot.clone(), snapshot.borrow().next_cycle);
+    let (snapshots, first_due) = (snapshot.clone(), snapshot.borrow().status.next_cycle);
     let serving = serving.spawn(tasks.report_panic("REST API", async move {
         if is_replacement {
             replacement::first_cycle(snapshots.clone(), first_due).await;
@@ -274,10 +275,9 @@ pub async fn run(
         namesakes::announce(&peers, &view, &notice, true).await;
         // A standby would go on confirming commits under the name. The other agent may also be Patroni, on this server.
         let recorded = view.member(&local.name).and_then(|member| member.data.conn_url.as_ref());
-        let is_paused = view.config_value("pause").and_then(config::boolean) == Some(true);
         if matches!(observation.server, ServerStatus::Standby(_))
             && recorded != Some(&ha_settings.conn_url)
-            && !is_paused
+            && !ClusterSettings::stored(&view).pause
         {
             return Err(leave_cluster(&ports, line).await);
         }

@@ -1,8 +1,9 @@
 //! Checks before the HA loop begins: the DCS must answer, the member's name must be free, and a server that is
 //! taken over must belong to the cluster. After the loop's end the agent waits for another leader. (DCS-077, HA-141)
 
-use hathi_config::{self as config, Local};
+use hathi_config::Local;
 use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Freshness};
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::observation::Observation;
 use hathi_model::settings::ConfigSource;
 use hathi_process::directory_lock::{DirectoryLock, InUse};
@@ -32,7 +33,7 @@ pub fn check_move_from_patroni_raft(
     source: ConfigSource,
 ) -> Result<bool, String> {
     let Some(journal) = hathi_stores::patroni_journal(&local.dcs) else { return Ok(false) };
-    let is_paused = dynamic.get("pause").and_then(config::boolean) == Some(true);
+    let is_paused = ClusterSettings::of(dynamic).pause;
     if !is_paused || source != ConfigSource::Read {
         return Err(format!(
             "this node comes from Patroni's Raft ({}), which hathi cannot join, and it was not paused there; start \
@@ -202,7 +203,7 @@ pub fn check_identity(
     source: ConfigSource,
 ) -> Option<String> {
     let (local_id, cluster_id) = (observation.system_id.as_ref()?, view.system_id()?);
-    let is_paused = view.config_value("pause").and_then(config::boolean) == Some(true);
+    let is_paused = ClusterSettings::stored(view).pause;
     let is_new = observation.alive && source == ConfigSource::Assumed && !is_paused;
     (is_new && *local_id != cluster_id).then(|| {
         let scope = local.scope.scope();
@@ -240,6 +241,7 @@ pub async fn wait_for_successor(dcs: &Arc<dyn Dcs>, local: &Local) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hathi_config as config;
     use hathi_dcs::{SystemId, Version, ViewBuilder};
     use hathi_rest::client::ClientSettings;
     use hathi_test_support::ports::free_port;

@@ -36,12 +36,12 @@ pub async fn run(
         let is_serving = snapshot.holds_lease(boottime())
             && pg.is_primary
             && pg.state == State::Running
-            && snapshot.task.is_none();
+            && snapshot.status.task.is_none();
         // The cycle's view may be older than this member's last change of the record.
         let served = match dcs
             .load(
                 Freshness::Watched,
-                hathi_dcs::Deadline::in_ms(snapshot.timing.retry_timeout_ms()),
+                hathi_dcs::Deadline::in_ms(snapshot.settings.timing.retry_timeout_ms()),
             )
             .await
         {

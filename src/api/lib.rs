@@ -45,4 +45,4 @@ pub use crate::server::error::ApiError;
 pub use crate::server::listen::ListenError;
 pub use crate::server::tls::load as load_tls;
 pub use crate::server::{ApiHandle, ApiServer, inherited, serve};
-pub use snapshot::{ShownSyncMode, Snapshot};
+pub use snapshot::Snapshot;

@@ -8,13 +8,13 @@ use super::masking::masked;
 use super::{
     Local, Origin, Parameters, ServerRole, boolean, effective, emit, keys, parameters, python_text,
 };
+use hathi_model::cluster_settings::KEYS;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The defaults of keys that neither document contains, as YAML. Timing and parameters have theirs in the
-/// settings.
-pub(super) const DEFAULTS: [(&str, &str); 65] = [
+/// The defaults of the keys that the file of a node may contain, as YAML. Parameters have theirs in the settings.
+pub(super) const DEFAULTS: &[(&str, &str)] = &[
     ("namespace", "service"),
     ("log.type", "plain"),
     ("log.level", "INFO"),
@@ -39,29 +39,6 @@ pub(super) const DEFAULTS: [(&str, &str); 65] = [
     ("watchdog.driver", "default"),
     ("guard.mode", "required"),
     ("postgresql.config_base_name", "postgresql"),
-    ("maximum_lag_on_failover", "1048576"),
-    ("maximum_lag_on_syncnode", "-1"),
-    ("max_timelines_history", "0"),
-    ("primary_start_timeout", "300"),
-    ("primary_stop_timeout", "0"),
-    ("primary_race_backoff", "0"),
-    ("primary_restart_limit", "0"),
-    ("primary_disk_timeout", "0"),
-    ("router_pause_timeout", "0"),
-    ("fast_failover", "\"off\""),
-    ("fast_failover_timeout", "1"),
-    ("synchronous_mode", "false"),
-    ("synchronous_mode_strict", "false"),
-    ("synchronous_node_count", "1"),
-    ("synchronous_cross_site", "any"),
-    ("failsafe_mode", "false"),
-    ("check_timeline", "false"),
-    ("pause", "false"),
-    ("member_slots_ttl", "1800"),
-    ("unknown_slots_ttl", "0"),
-    ("slots", "{}"),
-    ("ignore_slots", "[]"),
-    ("postgresql.use_slots", "true"),
     ("postgresql.database", "postgres"),
     ("postgresql.pg_hba", "[]"),
     ("postgresql.pg_ident", "[]"),
@@ -82,13 +59,20 @@ pub(super) const DEFAULTS: [(&str, &str); 65] = [
     ("postgresql.callbacks", "{}"),
 ];
 
-/// Older names of keys, and the names that they are shown under. (CFG-042)
-const OLDER_NAMES: [(&str, &str); 4] = [
-    ("master_start_timeout", "primary_start_timeout"),
-    ("master_stop_timeout", "primary_stop_timeout"),
-    ("permanent_slots", "slots"),
-    ("permanent_replication_slots", "slots"),
-];
+/// Lists the keys of both documents that have a default, each with its default.
+pub(super) fn defaults() -> impl Iterator<Item = (&'static str, Value)> {
+    let of_node = DEFAULTS
+        .iter()
+        .map(|&(path, text)| (path, super::parse_yaml("", text).unwrap_or_default()));
+    let of_cluster = KEYS.iter().filter_map(|key| Some((*key.names.first()?, (key.default)())));
+    of_node.chain(of_cluster).filter(|(_, value)| !value.is_null())
+}
+
+/// Returns the name under which a key is shown, if `path` is an older one. (CFG-042)
+fn newer_name(path: &str) -> Option<&'static str> {
+    let mut names = KEYS.iter().filter_map(|key| key.names.split_first());
+    names.find(|(_, older)| older.contains(&path)).map(|(newer, _)| *newer)
+}
 
 const POSTGRESQL: &str = "postgresql";
 /// The key of the parameters of all roles.
@@ -166,7 +150,7 @@ pub fn effective_values(
     let origins = &local.document.origins;
     let mut collected = BTreeMap::new();
     let mut put = |path: &str, value: &Value, origin: Option<Origin>| {
-        let newer = OLDER_NAMES.iter().find(|(older, _)| *older == path).map(|(_, newer)| *newer);
+        let newer = newer_name(path);
         let path = newer.unwrap_or(path).to_owned();
         let value = EffectiveValue {
             value: masked(&path, value),
@@ -199,9 +183,8 @@ pub fn effective_values(
     let has = |collected: &BTreeMap<String, EffectiveValue>, key: &str| {
         collected.keys().any(|path| path == key || path.starts_with(&format!("{key}.")))
     };
-    for (path, text) in DEFAULTS {
+    for (path, value) in defaults() {
         if !has(&collected, path) {
-            let value = super::parse_yaml("", text).unwrap_or_default();
             let value = EffectiveValue {
                 path: path.to_owned(),
                 value,

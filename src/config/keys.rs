@@ -3,6 +3,7 @@
 use super::document::join;
 use super::python_text;
 use super::reader::IssueCollector;
+use hathi_model::cluster_settings;
 use serde_json::{Map, Value};
 
 /// The keys of the local file, as dotted paths; `*` is any name, `**` is anything below.
@@ -77,20 +78,8 @@ postgresql.callbacks.on_stop postgresql.callbacks.on_restart postgresql.callback
 postgresql.callbacks.on_role_change postgresql.pre_promote postgresql.before_stop
 ";
 
-/// The keys that only the dynamic document may contain. (section 9)
-const DYNAMIC_KEYS: &str = "
-ttl loop_wait retry_timeout maximum_lag_on_failover maximum_lag_on_syncnode max_timelines_history
-primary_start_timeout master_start_timeout primary_stop_timeout master_stop_timeout
-primary_race_backoff
-primary_restart_limit primary_disk_timeout router_pause_timeout fast_failover fast_failover_timeout
-synchronous_mode synchronous_mode_strict synchronous_node_count automatic_node_count synchronous_cross_site
-failsafe_mode check_timeline pause
-member_slots_ttl unknown_slots_ttl slots.** permanent_slots.** permanent_replication_slots.** ignore_slots
-standby_cluster.host standby_cluster.port standby_cluster.restore_command
-standby_cluster.primary_slot_name standby_cluster.create_replica_methods
-standby_cluster.archive_cleanup_command standby_cluster.recovery_min_apply_delay
-postgresql.use_slots restore.** restored.** upgrade.** upgraded.** removed_members.**
-";
+/// The keys of the dynamic document that are no settings.
+const RECORD_KEYS: &str = "restore.** restored.** upgrade.** upgraded.** removed_members.**";
 
 const USER_KEYS: &str = "username password sslmode sslcert sslkey sslpassword sslrootcert sslcrl \
                     sslcrldir gssencmode channel_binding sslnegotiation";
@@ -151,11 +140,23 @@ fn paths(tables: &[&'static str]) -> Vec<Vec<&'static str>> {
     paths
 }
 
+/// The keys that only the dynamic document may contain. A mapping may have any entries. (section 9)
+fn cluster_paths() -> Vec<Vec<&'static str>> {
+    let mut all = paths(&[RECORD_KEYS]);
+    for key in cluster_settings::KEYS {
+        let below = (key.default)().is_object().then_some("**");
+        for &name in key.names {
+            all.push(name.split('.').chain(below).collect());
+        }
+    }
+    all
+}
+
 /// The known keys of files and environment.
 pub(super) fn local() -> KnownKeys {
     KnownKeys {
         here: paths(&[LOCAL_KEYS, POSTGRESQL_KEYS]),
-        elsewhere: paths(&[DYNAMIC_KEYS]),
+        elsewhere: cluster_paths(),
         misplaced: "belongs to the dynamic configuration: put it under bootstrap.dcs for a new \
                     cluster, or PATCH /config for a running one; ignored here",
     }
@@ -164,7 +165,7 @@ pub(super) fn local() -> KnownKeys {
 /// The known keys of `/config` and `bootstrap.dcs`.
 pub(super) fn dynamic() -> KnownKeys {
     KnownKeys {
-        here: paths(&[DYNAMIC_KEYS, POSTGRESQL_KEYS]),
+        here: [cluster_paths(), paths(&[POSTGRESQL_KEYS])].concat(),
         elsewhere: paths(&[LOCAL_KEYS]),
         misplaced: "belongs in the local file of each node; ignored here",
     }

@@ -44,7 +44,6 @@ mod local;
 mod log_control;
 mod masking;
 pub mod node_count;
-mod numbers;
 mod open_doors;
 mod options;
 mod parameters;
@@ -68,12 +67,15 @@ pub use dcs_url::DcsUrl;
 pub use document::merge;
 pub use dynamic_check::{check_dynamic, parse_yaml};
 pub use edit::with_value;
-pub use effective::{effective, read_dynamic};
+pub use effective::effective;
 pub use effective_values::{EffectiveValue, effective_values, with_overrides};
 pub use emit::{to_flow_yaml, to_sorted_yaml, to_yaml};
 pub use environment::{Environment, is_config_variable};
 pub use error::{ConfigError, ConfigIssue, IssueSeverity, Origin};
-pub use hathi_model::settings::{CrossSiteMode, SynchronousMode, WatchdogDriver, WatchdogMode};
+pub use hathi_model::numbers::{BaseUnit, boolean, integer, parse_size, python_text, size_text};
+pub use hathi_model::settings::{
+    CrossSiteMode, StandbyCluster, SynchronousMode, WatchdogDriver, WatchdogMode,
+};
 pub use load::{
     NamedPaths, WitnessConfig, has_yaml_extension, load, load_program, load_witness, merged,
     named_paths,
@@ -85,7 +87,6 @@ pub use local::{
 };
 pub use log_control::LogControl;
 pub use masking::{MASK, is_secret_variable, masked};
-pub use numbers::{BaseUnit, boolean, integer, parse_size, python_text, size_text};
 pub use open_doors::open_doors;
 pub use parameters::{AGENT_PARAMETERS, RECOVERY_PARAMETERS, shared_value};
 pub use postgresql::LOGIN_OPTIONS;
@@ -99,6 +100,5 @@ pub use sections::{
 pub use services::{ctl as read_ctl, log as read_log};
 pub use settings::{
     DeltaCopyMode, Parameters, Postgresql, ReplicaMethod, RoleSettings, ServerRole, Settings,
-    StandbyCluster,
 };
 pub use stores::ALL_STORES;

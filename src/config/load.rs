@@ -268,7 +268,7 @@ fn add(document: &mut Document, file: &str, text: &str) -> Result<Vec<ConfigIssu
     match &root.kind {
         YamlValue::Map(_) => document.merge_file(file, &root),
         _ => {
-            let actual = super::reader::kind(&value_of(&root));
+            let actual = hathi_model::entry::kind(&value_of(&root));
             return Err(at(root.line, format!("is {actual}, a mapping is expected")));
         }
     }

@@ -3,14 +3,14 @@
 //! A successor has to show that it has every confirmed commit. If the primary fails together with `n - 1` standbys, that
 //! is possible only if each commit has waited for `n` standbys.
 
-use super::effective::read_dynamic;
 use hathi_dcs::{ClusterView, Member, MemberName, State, StoreServer};
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::settings::CrossSiteMode;
 use serde_json::{Map, Value};
 
 const COUNT: &str = "synchronous_node_count";
 /// The count that hathi chose last. Another count beside it is the operator's.
-pub(super) const AUTOMATIC: &str = "automatic_node_count";
+const AUTOMATIC: &str = "automatic_node_count";
 
 /// Returns the count for so many nodes with PostgreSQL and so many voters of the store, witnesses included.
 ///
@@ -58,16 +58,18 @@ fn is_full_member(member: &Member) -> bool {
 /// `None` also with `synchronous_cross_site`: the count then decides which sites a commit waits for, and only the operator
 /// can weigh that.
 pub fn recommended(view: &ClusterView) -> Option<u32> {
-    let settings = read_dynamic(&view.config.as_ref()?.value).synchronous;
+    let settings = ClusterSettings::of(&view.config.as_ref()?.value).synchronous;
     fitting(view, settings.node_count.max(1)).filter(|_| settings.cross_site == CrossSiteMode::Any)
 }
 
 /// Returns `/config` with the recommended count, if it has another one and that is not the operator's.
 pub fn adjusted_config(view: &ClusterView) -> Option<Map<String, Value>> {
     let config = &view.config.as_ref()?.value;
-    // The settings are parsed only after this check, because the leader asks in every cycle.
-    fitting(view, automatic_count(config)?)?;
-    let count = recommended(view).filter(|_| !read_dynamic(config).cluster.pause)?;
+    let settings = ClusterSettings::of(config);
+    if settings.automatic_node_count.is_none() || settings.pause {
+        return None;
+    }
+    let count = recommended(view)?;
     let mut config = config.clone();
     set_count(&mut config, count);
     Some(config)
@@ -84,21 +86,11 @@ pub fn lower_after_removal(config: &mut Map<String, Value>, view: &ClusterView, 
     let down = view.status.retain_slots.iter().filter(|slot| is_down(slot)).cloned();
     let nodes = present.chain(down).filter(|slot| *slot != name.slot_name()).count();
     let count = for_size(nodes, nodes);
-    if automatic_count(config).is_some_and(|current| count < current)
-        && read_dynamic(config).synchronous.cross_site == CrossSiteMode::Any
+    let settings = ClusterSettings::of(config);
+    if settings.automatic_node_count.is_some_and(|current| count < current)
+        && settings.synchronous.cross_site == CrossSiteMode::Any
     {
         set_count(config, count);
-    }
-}
-
-/// Returns the count in force if hathi may change it.
-fn automatic_count(config: &Map<String, Value>) -> Option<u32> {
-    let chosen = config.get(AUTOMATIC).filter(|chosen| chosen.is_u64())?;
-    // hathi never writes a count of 1, so an operator can insist on it.
-    match config.get(COUNT) {
-        None => Some(1),
-        Some(count) if count == chosen && *count != 1 => count.as_u64()?.try_into().ok(),
-        Some(_) => None,
     }
 }
 

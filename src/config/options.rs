@@ -1,8 +1,9 @@
 //! The options of PostgreSQL's tools and of custom methods. (PG-102, PG-103, PG-123, PG-127)
 
 use super::document::join;
-use super::reader::{Reader, kind};
+use super::reader::Reader;
 use super::{CustomBootstrap, Parameters, ReplicaMethod, ToolOption, python_text};
+use hathi_model::entry::kind;
 use serde_json::Value;
 
 /// Options of `initdb` that the operator must not set: hathi sets them itself, or they would break

@@ -6,11 +6,10 @@ use super::options::{
 use super::reader::Reader;
 use super::settings::ReplicaMethods;
 use super::{
-    Address, Authentication, BaseUnit, Credentials, Environment, Listen, Postgresql,
-    PostgresqlLocal, RoleSettings, ServerRole,
+    Address, Authentication, Credentials, Environment, Listen, Postgresql, PostgresqlLocal,
+    RoleSettings, ServerRole,
 };
 use crate::DeltaCopyMode;
-use serde_json::{Map, Value, json};
 use std::path::PathBuf;
 
 /// libpq's options a user may carry. (PG-320)
@@ -264,68 +263,4 @@ pub(super) fn replica_methods<'a>(
     let custom =
         custom.map(|name| (name.clone(), replica_method(name, &section_of(name)))).collect();
     (names, custom)
-}
-
-/// `use_slots`: the dynamic document's alone, on if the key is absent, and otherwise only if it says so. A member
-/// with Patroni reads it so, and all members must agree. (CFG-181, CFG-033, CFG-569)
-pub(super) fn use_slots(dynamic: &Reader<'_>) -> bool {
-    let reader = dynamic.get("use_slots");
-    if !dynamic.has_key("use_slots") {
-        return true;
-    }
-    reader.raw().and_then(super::boolean).unwrap_or_else(|| {
-        reader.warn("is neither true nor false, and counts as false, as in Patroni");
-        false
-    })
-}
-
-/// The time unit of a duration key. Kept here because only slots and delays have one.
-pub(super) fn seconds(reader: &Reader<'_>, default: u32) -> u32 {
-    let value = reader.integer(BaseUnit::Seconds, 0);
-    value.map_or(default, |value| u32::try_from(value).unwrap_or(u32::MAX))
-}
-
-/// `ignore_slots`. A slot that is named in any way is left alone: a name by itself is its name, a single
-/// entry is a list of one. (CFG-276, CFG-494)
-pub(super) fn ignored_slots(reader: &Reader<'_>) -> Vec<Value> {
-    let named = |value: &Value| match value {
-        Value::Object(_) => Some(value.clone()),
-        Value::String(name) => Some(json!({ "name": name })),
-        _ => None,
-    };
-    match reader.raw().filter(|_| reader.is_given()) {
-        Some(Value::Array(list)) => {
-            if list.iter().any(|value| !value.is_object()) {
-                reader.warn("has entries that are not mappings; write {name: …}");
-            }
-            list.iter().filter_map(named).collect()
-        }
-        Some(value) => {
-            reader.warn("is not a list; write a list of {name: …}");
-            named(value).into_iter().collect()
-        }
-        None => Vec::new(),
-    }
-}
-
-/// The permanent slots, as they stand. Of a list only the names are understood: those slots are neither
-/// made nor dropped. (CFG-275, CFG-494)
-pub(super) fn permanent_slots(reader: &Reader<'_>) -> (Map<String, Value>, Vec<Value>) {
-    match reader.raw() {
-        Some(Value::Array(list)) if !list.is_empty() => {
-            reader.warn(
-                "is a list, a mapping of slots is expected; the slots it names are neither made nor dropped",
-            );
-            let name = |value: &Value| match value {
-                Value::Object(entry) => match (entry.get("name"), entry.keys().next()) {
-                    (Some(name), _) => Some(json!({ "name": name })),
-                    (None, first) => Some(json!({ "name": first? })),
-                },
-                Value::String(name) => Some(json!({ "name": name })),
-                _ => None,
-            };
-            (Map::new(), list.iter().filter_map(name).collect())
-        }
-        _ => (reader.map(), Vec::new()),
-    }
 }

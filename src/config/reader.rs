@@ -1,11 +1,12 @@
 //! Walks a document and collects, with its path and origin, everything that is wrong with it.
 
-use super::document::{Origins, join};
-use super::{
-    Address, BaseUnit, ConfigError, ConfigIssue, Listen, Secret, boolean, integer, python_text,
-};
-use serde_json::{Map, Value};
+use super::document::Origins;
+use super::{Address, BaseUnit, ConfigError, ConfigIssue, Listen, Secret, boolean};
+use hathi_dcs::is_truthy;
+use hathi_model::entry::{Entry, IssueSink, kind, value_text};
+use serde_json::Value;
 use std::cell::RefCell;
+use std::ops::Deref;
 use std::path::PathBuf;
 
 /// Errors and warnings found while reading one document.
@@ -66,38 +67,53 @@ impl<'a> IssueCollector<'a> {
     }
 }
 
-/// A place in the document, there or not. Null counts as not there.
+impl IssueSink for IssueCollector<'_> {
+    fn add_warning(&self, path: &str, text: String) {
+        self.warn(path, text);
+    }
+
+    fn add_failure(&self, path: &str, text: String) {
+        self.fail(path, text);
+    }
+
+    #[cfg(test)]
+    fn note_lookup(&self, path: &str) {
+        requested_keys::record(path);
+    }
+}
+
+/// An [`Entry`], with the conversions that the file of a node needs.
 #[derive(Clone)]
 pub struct Reader<'a> {
     findings: &'a IssueCollector<'a>,
-    value: Option<&'a Value>,
-    path: String,
+    entry: Entry<'a>,
+}
+
+impl<'a> Deref for Reader<'a> {
+    type Target = Entry<'a>;
+
+    fn deref(&self) -> &Entry<'a> {
+        &self.entry
+    }
 }
 
 impl<'a> Reader<'a> {
     pub fn root(findings: &'a IssueCollector<'a>, values: &'a Value) -> Self {
-        Self { findings, value: Some(values), path: String::new() }
+        Self::at(findings, "", values)
     }
 
     /// A value that stands at `path` of the document.
     pub fn at(findings: &'a IssueCollector<'a>, path: &str, value: &'a Value) -> Self {
-        Self { findings, value: Some(value), path: path.to_owned() }
+        Self { findings, entry: Entry::new(findings, path, value) }
     }
 
     pub fn get(&self, key: &str) -> Self {
-        let path = join(&self.path, key);
-        #[cfg(test)]
-        requested_keys::record(&path);
-        let value = match self.value {
-            Some(Value::Object(map)) => map.get(key).filter(|value| !value.is_null()),
-            _ => None,
-        };
-        Self { findings: self.findings, value, path }
+        Self { findings: self.findings, entry: self.entry.get(key) }
     }
 
     /// The first of the names that is there; the first name if none is.
     pub fn first(&self, keys: &[&str]) -> Self {
-        let present = keys.iter().map(|key| self.get(key)).find(Self::is_present);
+        let present = keys.iter().map(|key| self.get(key)).find(|reader| reader.is_present());
         present.unwrap_or_else(|| self.get(keys.first().copied().unwrap_or_default()))
     }
 
@@ -105,66 +121,15 @@ impl<'a> Reader<'a> {
     pub fn first_given(&self, keys: &[&str]) -> Self {
         keys.iter()
             .map(|key| self.get(key))
-            .find(Self::is_given)
+            .find(|reader| reader.is_given())
             .unwrap_or_else(|| self.first(keys))
-    }
-
-    pub fn is_present(&self) -> bool {
-        self.value.is_some()
-    }
-
-    /// True if this mapping has the key, also with null as its value. (CFG-569)
-    pub fn has_key(&self, key: &str) -> bool {
-        self.value.is_some_and(|value| value.get(key).is_some())
-    }
-
-    /// True for a value that Patroni does not treat as absent.
-    pub fn is_given(&self) -> bool {
-        self.value.is_some_and(|value| !is_falsy(value))
-    }
-
-    pub fn path(&self) -> &str {
-        &self.path
-    }
-
-    pub fn raw(&self) -> Option<&'a Value> {
-        self.value
-    }
-
-    pub fn fail(&self, text: impl Into<String>) {
-        self.findings.fail(&self.path, text);
-    }
-
-    pub fn warn(&self, text: impl Into<String>) {
-        self.findings.warn(&self.path, text);
-    }
-
-    /// A mapping; an empty one if the value is absent, or if Patroni treats it as absent.
-    pub fn map(&self) -> Map<String, Value> {
-        match self.value {
-            Some(Value::Object(map)) => map.clone(),
-            Some(nothing) if is_falsy(nothing) => {
-                if !matches!(nothing, Value::Array(_) | Value::String(_)) {
-                    self.warn(format!(
-                        "is {}, a mapping is expected; ignored",
-                        value_text(nothing)
-                    ));
-                }
-                Map::new()
-            }
-            Some(other) => {
-                self.fail(format!("is {}, a mapping is expected", kind(other)));
-                Map::new()
-            }
-            None => Map::new(),
-        }
     }
 
     /// True for a mapping. Any other existing value is a problem.
     pub fn is_map(&self) -> bool {
-        match self.value {
+        match self.raw() {
             Some(Value::Object(_)) => true,
-            Some(nothing) if is_falsy(nothing) => {
+            Some(nothing) if !is_truthy(nothing) => {
                 self.fail("is empty, a mapping is expected");
                 false
             }
@@ -184,38 +149,11 @@ impl<'a> Reader<'a> {
 
     /// The items of a list; a single scalar is a list of one.
     pub fn items(&self) -> Vec<Self> {
-        match self.value {
-            Some(Value::Array(list)) => list
-                .iter()
-                .enumerate()
-                .map(|(index, value)| Self {
-                    findings: self.findings,
-                    value: Some(value),
-                    path: join(&self.path, &index.to_string()),
-                })
-                .collect(),
-            Some(nothing) if is_falsy(nothing) => Vec::new(),
-            Some(Value::Object(_)) => {
-                self.fail("is a mapping, a list is expected");
-                Vec::new()
-            }
-            Some(_) => vec![self.clone()],
-            None => Vec::new(),
-        }
-    }
-
-    /// A scalar as text. Empty text counts as not there, and so do an empty list and an empty mapping.
-    pub fn text(&self) -> Option<String> {
-        match self.value? {
-            Value::Null => None,
-            Value::Array(list) if list.is_empty() => None,
-            Value::Object(map) if map.is_empty() => None,
-            value @ (Value::Array(_) | Value::Object(_)) => {
-                self.fail(format!("is {}, text is expected", kind(value)));
-                None
-            }
-            scalar => Some(python_text(scalar)).filter(|text| !text.is_empty()),
-        }
+        self.entry
+            .items()
+            .into_iter()
+            .map(|entry| Self { findings: self.findings, entry })
+            .collect()
     }
 
     pub fn required(&self) -> Option<String> {
@@ -236,7 +174,7 @@ impl<'a> Reader<'a> {
 
     /// As [`Self::secret`], for the secret of a store, which remembers its file. (CFG-731)
     pub fn store_secret(&self) -> Option<Secret> {
-        let Some(file) = self.findings.origins.secret_file(&self.path) else {
+        let Some(file) = self.findings.origins.secret_file(self.path()) else {
             return self.secret();
         };
         let secret = Secret::in_file(file.as_ref(), &self.text().unwrap_or_default());
@@ -245,7 +183,7 @@ impl<'a> Reader<'a> {
 
     /// Text of something that `false` switches off.
     fn text_unless_false(&self) -> Option<String> {
-        match self.value? {
+        match self.raw()? {
             Value::Bool(false) => None,
             _ => self.text(),
         }
@@ -284,22 +222,12 @@ impl<'a> Reader<'a> {
     /// The list or mapping that stands where one text belongs.
     fn as_collection(&self) -> Option<&'a Value> {
         let is_several = |value: &&Value| matches!(value, Value::Array(_) | Value::Object(_));
-        self.value.filter(is_several).filter(|value| !is_falsy(value))
-    }
-
-    /// A list of texts; a single text is split at commas.
-    pub fn texts(&self) -> Vec<String> {
-        match self.value {
-            Some(Value::String(text)) => {
-                text.split(',').map(str::trim).filter(|t| !t.is_empty()).map(String::from).collect()
-            }
-            _ => self.items().iter().filter_map(Self::text).collect(),
-        }
+        self.raw().filter(is_several).filter(|value| is_truthy(value))
     }
 
     /// A list of names. Of a mapping the keys are taken: some write the options of what is named there.
     pub fn names(&self) -> Vec<String> {
-        match self.value {
+        match self.raw() {
             Some(Value::Object(map)) => {
                 self.warn(
                     "is a mapping, a list of names is expected; its keys are taken, and what \
@@ -310,7 +238,7 @@ impl<'a> Reader<'a> {
             Some(Value::Array(_)) => self
                 .items()
                 .iter()
-                .flat_map(|item| match item.value {
+                .flat_map(|item| match item.raw() {
                     Some(Value::Object(_)) => item.names(),
                     _ => item.text().into_iter().collect(),
                 })
@@ -322,12 +250,12 @@ impl<'a> Reader<'a> {
     /// A list of whole lines, or a text of several lines. Patroni writes the items that are text and ignores the
     /// others. Files with such items are in use, so their clusters continue with the same rules. (CFG-497)
     pub fn lines(&self) -> Vec<String> {
-        match self.value {
+        match self.raw() {
             Some(Value::String(text)) => {
                 text.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect()
             }
             Some(Value::Array(_)) => self.items().iter().filter_map(Self::line).collect(),
-            Some(nothing) if is_falsy(nothing) => Vec::new(),
+            Some(nothing) if !is_truthy(nothing) => Vec::new(),
             Some(other) => {
                 self.warn(format!("is {}, a list of lines is expected; ignored", kind(other)));
                 Vec::new()
@@ -337,7 +265,7 @@ impl<'a> Reader<'a> {
     }
 
     fn line(&self) -> Option<String> {
-        match self.value? {
+        match self.raw()? {
             Value::String(_) => self.text(),
             Value::Null => None,
             other => {
@@ -350,16 +278,6 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A parsed boolean; what is none is reported and counts as not there. (CFG-024, CFG-470)
-    pub fn boolean(&self) -> Option<bool> {
-        let value = self.value?;
-        let parsed = boolean(value);
-        if parsed.is_none() {
-            self.warn(format!("is {}, true or false is expected; ignored", value_text(value)));
-        }
-        parsed
-    }
-
     pub fn flag(&self) -> bool {
         self.boolean().unwrap_or(false)
     }
@@ -368,50 +286,13 @@ impl<'a> Reader<'a> {
     /// `"false"` is on, too. (CFG-570)
     pub fn switch(&self) -> bool {
         let is_on = self.is_given();
-        if let Some(value) = self.value.filter(|value| is_on && boolean(value) != Some(true)) {
+        if let Some(value) = self.raw().filter(|value| is_on && boolean(value) != Some(true)) {
             self.warn(format!(
                 "is {}, which counts as true, as in Patroni; write true or false without quotes",
                 value_text(value)
             ));
         }
         is_on
-    }
-
-    /// An integer; what is none, or below `min`, is reported and counts as not there. If `min` is 0, a negative
-    /// number counts as 0, because Patroni does not replace it by the default either. (CFG-571)
-    pub fn integer(&self, base: BaseUnit, min: i64) -> Option<i64> {
-        let value = self.value?;
-        match integer(value, base) {
-            Some(number) if number >= min => Some(number),
-            Some(number) if min == 0 => {
-                self.warn(format!("is {number}, at least 0 is expected; 0 is used"));
-                Some(0)
-            }
-            Some(_) => {
-                self.warn(format!("is {}, at least {min} is expected; ignored", value_text(value)));
-                None
-            }
-            None => {
-                let units = match base {
-                    BaseUnit::None => " without a unit",
-                    BaseUnit::Bytes | BaseUnit::Megabytes | BaseUnit::Seconds => "",
-                };
-                let text = format!("is {}, a whole number{units} is expected", value_text(value));
-                self.warn(format!("{text}; ignored, the default is used"));
-                None
-            }
-        }
-    }
-
-    /// Seconds, fractions allowed, as milliseconds; what is none is reported and not there.
-    pub fn milliseconds(&self) -> Option<u64> {
-        let value = self.value?;
-        let seconds = python_text(value).trim().parse::<f64>().ok();
-        let valid = seconds.filter(|seconds| seconds.is_finite() && (0.001..1e6).contains(seconds));
-        if valid.is_none() {
-            self.warn(format!("is {}, seconds are expected; ignored", value_text(value)));
-        }
-        valid.map(|seconds| (seconds * 1000.0) as u64)
     }
 
     pub fn integer_u32(&self, default: u32) -> u32 {
@@ -437,48 +318,6 @@ impl<'a> Reader<'a> {
             self.fail(format!("is {text:?}, host:port is expected (`*:port` for all addresses)"));
         }
         listen
-    }
-
-    /// Reads one of these words, in any case. Any other value is reported and counts as absent.
-    pub fn word<T: Copy>(&self, words: &[(&str, T)]) -> Option<T> {
-        let value = self.value?;
-        let text = match value {
-            Value::Bool(true) => "on".to_owned(),
-            Value::Bool(false) => "off".to_owned(),
-            other => python_text(other).to_lowercase(),
-        };
-        let matching = words.iter().find(|(word, _)| word.eq_ignore_ascii_case(&text));
-        if matching.is_none() {
-            let known: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-            let known = known.join(", ");
-            self.warn(format!("is {}, one of {known} is expected; ignored", value_text(value)));
-        }
-        matching.map(|(_, value)| *value)
-    }
-}
-
-/// True for values that Patroni treats as absent, because they are false in Python.
-pub(super) fn is_falsy(value: &Value) -> bool {
-    !hathi_dcs::is_truthy(value)
-}
-
-pub(super) fn kind(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "null",
-        Value::Bool(_) => "a boolean",
-        Value::Number(_) => "a number",
-        Value::String(_) => "text",
-        Value::Array(_) => "a list",
-        Value::Object(_) => "a mapping",
-    }
-}
-
-/// A value as a message may show it. Only for values that are no secrets.
-fn value_text(value: &Value) -> String {
-    match value {
-        Value::Array(_) | Value::Object(_) => kind(value).to_owned(),
-        Value::String(text) => format!("{text:?}"),
-        other => python_text(other),
     }
 }
 

@@ -4,8 +4,8 @@
 use super::ToolOption;
 use hathi_dcs::Timing;
 use hathi_model::cluster_settings::ClusterSettings;
-use hathi_model::settings::{IgnoredSlot, PermanentSlot, SynchronousSettings};
 use std::collections::BTreeMap;
+use std::ops::Deref;
 
 /// PostgreSQL parameters: the names in lower case, the values as they are written to the file.
 /// (CFG-027)
@@ -17,45 +17,21 @@ pub type Parameters = BTreeMap<String, String>;
 pub struct Settings {
     /// The adjusted timing for clusters that may have members with Patroni. (CFG-037)
     pub timing: Timing,
-    /// The timing as the document has it. In a cluster whose members all run hathi, a shorter `ttl`
-    /// can take effect. (HA-324)
-    pub requested_timing: Timing,
-    /// The settings that the HA loop uses as they are.
+    /// The settings of the whole cluster. They are read as fields of this struct: `settings.pause`.
     pub cluster: ClusterSettings,
-    /// The time limit for a test write to the data directory, in seconds; 0: the disk is not
-    /// checked. (HA-314, CFG-491)
-    pub primary_disk_timeout: u32,
-    /// The mode is off in a standby cluster. (CFG-282)
-    pub synchronous: SynchronousSettings,
-    /// The permanent slots by name. (CFG-275)
-    pub slots: BTreeMap<String, PermanentSlot>,
-    /// The names of all entries of `slots`, valid or not, in the order of the document.
-    pub slot_names: Vec<String>,
-    /// What is wrong with the invalid entries of `slots`; one line each. (PG-269)
-    pub slot_errors: Vec<String>,
     /// The last restore of the whole cluster. (CFG-546)
     pub last_restore: Option<hathi_model::restore::Restore>,
     /// The last major upgrade of the cluster. (PG-801)
     pub last_upgrade: Option<std::sync::Arc<hathi_model::upgrade::Upgrade>>,
-    /// Slots that hathi must not touch: those of `ignore_slots`, and those whose declaration cannot be read, because
-    /// it is unknown whether the existing slot matches the declaration. (CFG-276, CFG-494)
-    pub ignore_slots: Vec<IgnoredSlot>,
-    /// The source of a standby cluster; `None` in a normal cluster. (CFG-277)
-    pub standby_cluster: Option<StandbyCluster>,
     pub postgresql: Postgresql,
 }
 
-/// The source that a standby cluster follows. (CFG-277 … CFG-279)
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct StandbyCluster {
-    /// One host, or several separated by commas.
-    pub host: Option<String>,
-    pub port: Option<u16>,
-    pub restore_command: Option<String>,
-    /// The slot on the remote primary; `None`: no slot is used. (PG-215)
-    pub primary_slot_name: Option<String>,
-    pub archive_cleanup_command: Option<String>,
-    pub recovery_min_apply_delay: Option<String>,
+impl Deref for Settings {
+    type Target = ClusterSettings;
+
+    fn deref(&self) -> &ClusterSettings {
+        &self.cluster
+    }
 }
 
 /// The keys of `postgresql` that the dynamic document may set, merged with the local section.

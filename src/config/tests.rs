@@ -4,6 +4,7 @@ mod effective_values;
 mod key_tables;
 mod patroni_peer;
 mod reference;
+mod sizes;
 mod sources;
 
 use super::*;
@@ -1070,7 +1071,7 @@ fn dynamic_values() {
                "slots": {"s": {"type": "physical"}}}),
     );
     assert_eq!(got.synchronous.mode, SynchronousMode::Off);
-    assert_eq!(got.standby_cluster.unwrap().port, Some(5433));
+    assert_eq!(got.standby_cluster.as_ref().unwrap().port, Some(5433));
     assert!(got.slots.contains_key("s"));
 }
 
@@ -1157,7 +1158,7 @@ fn an_entry_that_cannot_be_read_costs_nothing_else() {
         merge(document.as_object_mut().unwrap(), bad.as_object().unwrap().clone());
         let (got, warnings) = settings(json!({}), document);
         assert!(got.cluster.pause && got.cluster.failsafe_mode, "{bad}");
-        assert_eq!(got.standby_cluster.unwrap().host.as_deref(), Some("far"), "{bad}");
+        assert_eq!(got.standby_cluster.as_ref().unwrap().host.as_deref(), Some("far"), "{bad}");
         let named = warnings.iter().any(|line| line.contains(path));
         assert!(named, "{bad}: {warnings:?}");
     }

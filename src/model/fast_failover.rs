@@ -3,9 +3,9 @@
 //! Each member writes into its record what keeps itself from taking part. The rest follows from the view, so that agents
 //! and operators' tools come to the same result.
 
-use hathi_dcs::{ClusterView, Member, MemberName, is_on};
+use crate::cluster_settings::ClusterSettings;
+use hathi_dcs::{ClusterView, Member, MemberName};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use std::fmt;
 
 /// `fast_failover`: what the standbys do about a silent primary. (CFG-590)
@@ -23,18 +23,6 @@ impl FastFailoverMode {
     /// Each mode with its name in the configuration.
     pub const NAMES: [(&str, Self); 3] =
         [("off", Self::Off), ("observe", Self::Observe), ("on", Self::On)];
-
-    /// The mode that `/config` asks for. YAML 1.1 makes a boolean of `on`.
-    pub fn of(view: &ClusterView) -> Self {
-        let text = match view.config_value("fast_failover") {
-            Some(Value::Bool(true)) => "on",
-            value => value.and_then(Value::as_str).unwrap_or_default(),
-        };
-        Self::NAMES
-            .iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(text))
-            .map_or(Self::Off, |(_, mode)| *mode)
-    }
 
     pub fn as_str(self) -> &'static str {
         Self::NAMES[self as usize].0
@@ -129,7 +117,8 @@ impl fmt::Display for NotArmed {
 pub fn check_armed(view: &ClusterView) -> Result<&Member, NotArmed> {
     let refuse = |obstacle| Err(NotArmed { obstacle, member: None });
     // The members may not have seen a change of `/config` yet.
-    if is_on(view.config_value("pause")) {
+    let stored = ClusterSettings::stored(view);
+    if stored.pause || stored.pause_is_unclear {
         return refuse(Obstacle::Pause);
     }
     for member in &view.members {
@@ -199,6 +188,8 @@ mod tests {
         );
         for (change, expected) in [
             (("config", Some(r#"{"pause":true}"#)), "pause: "),
+            (("config", Some(r#"{"pause":"on"}"#)), "pause: "),
+            (("config", Some(r#"{"pause":"perhaps"}"#)), "pause: "),
             (("members/d", Some("{}")), "member: d does not take part"),
             (
                 ("members/c", Some(r#"{"fast_failover":{"obstacle":"of a later version"}}"#)),

@@ -1,7 +1,7 @@
 //! The types that the decision core shares with the rest of hathi: observations, settings, commands, decisions,
 //! and the traits in [`ports`] through which the core reaches the outside.
 //!
-//! This crate holds data and traits only. It never reads a clock, a file or a socket.
+//! This crate holds data, their parsers and traits only. It never reads a clock, a file or a socket.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::disallowed_methods))]
 
@@ -11,11 +11,13 @@ pub mod command;
 pub mod decision;
 pub mod delta_copy;
 pub mod effects;
+pub mod entry;
 pub mod event;
 pub mod fast_failover;
 pub mod handover;
 pub mod heartbeat;
 pub mod namesake;
+pub mod numbers;
 pub mod observation;
 pub mod peers;
 pub mod ports;

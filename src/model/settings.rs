@@ -6,7 +6,6 @@ use crate::upstream::Upstream;
 use hathi_dcs::{AgentId, MemberName, Timing, is_truthy};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
 /// The settings in force during one cycle.
@@ -29,8 +28,7 @@ pub struct HaSettings {
     #[serde(default)]
     pub site: Option<String>,
     pub timing: Timing,
-    /// The settings that need no conversion. They are read as fields of this struct:
-    /// `settings.pause`.
+    /// The settings of the whole cluster. They are read as fields of this struct: `settings.pause`.
     pub cluster: ClusterSettings,
     /// The source of the cluster's settings. (CFG-494)
     #[serde(default)]
@@ -54,33 +52,56 @@ pub struct HaSettings {
     pub conn_url: String,
     pub api_url: String,
     pub proxy_url: Option<String>,
-    /// The synchronous replication that the cluster asks for. (section 12 of ha-loop.md)
-    pub synchronous: SynchronousSettings,
     /// This member is never a synchronous standby. (CFG-151)
     pub nosync: bool,
     /// This member's priority as a synchronous standby. 1 when unset; zero or less: never one.
     /// (CFG-151)
     pub sync_priority: i64,
-    /// This cluster follows another one. (section 15 of ha-loop.md)
+    /// This cluster follows another one: [`ClusterSettings::standby_cluster`], as this member connects to it.
+    /// (section 15 of ha-loop.md)
     pub standby_cluster: Option<RemotePrimary>,
     /// The dynamic configuration asks for a `ttl` below Patroni's minimum, and this DCS supports
     /// such a lease. It is in force only while every member reports the same. (HA-324)
     #[serde(default)]
     pub short_ttl: bool,
-    /// Permanent slots by name. (CFG-275, PG-269)
-    #[serde(default)]
-    pub slots: BTreeMap<String, PermanentSlot>,
-    /// Slots of other tools, which the agent leaves alone. (CFG-276, PG-268)
-    #[serde(default)]
-    pub ignore_slots: Vec<IgnoredSlot>,
     /// A standby whose next WAL is gone is copied again without an operator's request. (HA-316,
     /// CFG-493)
     #[serde(default)]
     pub reinitialize_without_wal: bool,
-    /// Milliseconds after which a write to the data directory that does not complete counts as a
-    /// dead disk; 0: not checked. (HA-314, CFG-491)
-    #[serde(default)]
-    pub primary_disk_timeout_ms: u64,
+}
+
+impl HaSettings {
+    /// Returns the settings of a member whose configuration is not known yet: the defaults, and no addresses.
+    pub fn new(me: MemberName, scope: String) -> Self {
+        Self {
+            me,
+            agent: None,
+            former_agents: Vec::new(),
+            member_records_stay: false,
+            scope,
+            site: None,
+            timing: Timing::default(),
+            cluster: ClusterSettings::default(),
+            config_source: ConfigSource::default(),
+            may_bootstrap: false,
+            copies_without_leader: false,
+            remove_data_directory_on_rewind_failure: false,
+            remove_data_directory_on_diverged_timelines: false,
+            tags: Map::new(),
+            nofailover: false,
+            failover_priority: 1,
+            replicatefrom: None,
+            nostream: false,
+            conn_url: String::new(),
+            api_url: String::new(),
+            proxy_url: None,
+            nosync: false,
+            sync_priority: 1,
+            standby_cluster: None,
+            short_ttl: false,
+            reinitialize_without_wal: false,
+        }
+    }
 }
 
 impl Deref for HaSettings {
@@ -282,6 +303,19 @@ impl IgnoredSlot {
             && fits(&self.database, logical.map(|has| &has.database))
             && fits(&self.plugin, logical.map(|has| &has.plugin))
     }
+}
+
+/// The source that a standby cluster follows. (CFG-277 … CFG-279)
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct StandbyCluster {
+    /// One host, or several separated by commas.
+    pub host: Option<String>,
+    pub port: Option<u16>,
+    pub restore_command: Option<String>,
+    /// The slot on the remote primary; `None`: no slot is used. (PG-215)
+    pub primary_slot_name: Option<String>,
+    pub archive_cleanup_command: Option<String>,
+    pub recovery_min_apply_delay: Option<String>,
 }
 
 /// The address of the remote primary. (HA-110, HA-115)

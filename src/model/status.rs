@@ -58,6 +58,35 @@ pub struct LoopStatus {
     pub overdue: Option<Problem>,
 }
 
+impl LoopStatus {
+    /// Returns the status before the first cycle, which is due at `now`.
+    pub fn initial(postgres: Observation, now: Millis) -> Self {
+        Self {
+            view: None,
+            postgres,
+            observed_at: Millis(0),
+            leader_until: None,
+            task: None,
+            line: String::new(),
+            reasons: Vec::new(),
+            demoting: false,
+            is_upgrading: false,
+            next_cycle: now,
+            checkpoint_pending: false,
+            failsafe_until: None,
+            decision: None,
+            watchdog_failed: false,
+            scheduled_restart: None,
+            unknown_slots: Vec::new(),
+            abandoned_timeline: None,
+            ineligible: None,
+            is_diverged: false,
+            namesake: None,
+            overdue: None,
+        }
+    }
+}
+
 /// A rule of docs/spec that contributed to a decision, and why.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reason {

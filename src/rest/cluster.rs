@@ -3,8 +3,10 @@
 use crate::document::document;
 use crate::status::{ParameterChange, pending_restart_reason};
 use crate::traffic::AnnouncedSwitchover;
-use hathi_dcs::{ClusterView, CopyProgress, Lsn, Member, Role, is_on, timestamp};
+use hathi_dcs::{ClusterView, CopyProgress, Lsn, Member, Role, timestamp};
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{FastFailoverMode, check_armed};
+use hathi_model::settings::SynchronousMode;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -43,12 +45,14 @@ document! {
 impl FastFailoverDocument {
     /// Returns the verdict on this view. `None`: `fast_failover` is off.
     pub fn of(view: &ClusterView) -> Option<Self> {
-        (FastFailoverMode::of(view) != FastFailoverMode::Off).then(|| match check_armed(view) {
-            Ok(_) => Self::default(),
-            Err(why) => Self {
-                obstacle: Some(why.obstacle.as_str().to_owned()),
-                member: why.member.map(|name| name.to_string()),
-            },
+        (ClusterSettings::stored(view).fast_failover != FastFailoverMode::Off).then(|| {
+            match check_armed(view) {
+                Ok(_) => Self::default(),
+                Err(why) => Self {
+                    obstacle: Some(why.obstacle.as_str().to_owned()),
+                    member: why.member.map(|name| name.to_string()),
+                },
+            }
         })
     }
 }
@@ -127,8 +131,8 @@ fn serialize_members<S: Serializer>(members: &[MemberDocument], out: S) -> Resul
 }
 
 impl ClusterDocument {
-    /// Describes the cluster `scope`, whose dynamic configuration is `config`.
-    pub fn new(scope: &str, view: &ClusterView, config: &Map<String, Value>) -> Self {
+    /// Describes the cluster `scope`, which has these settings.
+    pub fn new(scope: &str, view: &ClusterView, settings: &ClusterSettings) -> Self {
         let scheduled_switchover = view.pending_failover().and_then(|failover| {
             Some(ScheduledSwitchover {
                 at: timestamp::iso(failover.value.scheduled_at.as_ref()?),
@@ -138,8 +142,8 @@ impl ClusterDocument {
             })
         });
         Self {
-            members: view.members.iter().map(|member| member_of(view, config, member)).collect(),
-            pause: is_on(config.get("pause")),
+            members: view.members.iter().map(|member| member_of(view, settings, member)).collect(),
+            pause: settings.pause,
             scheduled_switchover,
             upgrade: hathi_model::upgrade::Upgrade::status_line(view),
             scope: Some(scope.to_owned()),
@@ -148,9 +152,9 @@ impl ClusterDocument {
     }
 }
 
-fn member_of(view: &ClusterView, config: &Map<String, Value>, member: &Member) -> MemberDocument {
+fn member_of(view: &ClusterView, settings: &ClusterSettings, member: &Member) -> MemberDocument {
     let data = &member.data;
-    let role = role_of(view, config, member);
+    let role = role_of(view, settings, member);
     let state = data.state.map_or("", |state| state.as_str());
     let replication_state = data.replication_state.as_deref().filter(|_| role != "leader");
     let (host, port) = data.conn_url.as_deref().and_then(host_and_port).unzip();
@@ -200,24 +204,20 @@ fn outdated_state(view: &ClusterView, member: &Member) -> Option<&'static str> {
     is_replaced.then_some("unknown")
 }
 
-fn role_of(view: &ClusterView, config: &Map<String, Value>, member: &Member) -> &'static str {
-    let standby_cluster = config.get("standby_cluster").is_some_and(Value::is_object);
+fn role_of(view: &ClusterView, settings: &ClusterSettings, member: &Member) -> &'static str {
     if view.leader_name() == Some(&member.name) {
-        return if standby_cluster { "standby_leader" } else { "leader" };
+        return if settings.standby_cluster.is_some() { "standby_leader" } else { "leader" };
     }
-    let mode = config.get("synchronous_mode");
     let is_listed = view.sync.as_ref().is_some_and(|sync| {
         sync.value
             .voters
             .iter()
             .any(|name| name.as_str().eq_ignore_ascii_case(member.name.as_str()))
     });
-    if standby_cluster || !is_listed || !is_on(mode) {
-        "replica"
-    } else if mode.and_then(Value::as_str).is_some_and(|text| text.eq_ignore_ascii_case("quorum")) {
-        "quorum_standby"
-    } else {
-        "sync_standby"
+    match settings.synchronous.mode {
+        SynchronousMode::Priority if is_listed => "sync_standby",
+        SynchronousMode::Quorum if is_listed => "quorum_standby",
+        SynchronousMode::Off | SynchronousMode::Priority | SynchronousMode::Quorum => "replica",
     }
 }
 
@@ -246,6 +246,42 @@ pub fn host_and_port(url: &str) -> Option<(String, u16)> {
 mod tests {
     use super::*;
 
+    /// Proves REST-160 (roles and pause) and CFG-495: the document shows what the HA loop makes of each spelling.
+    #[test]
+    fn roles_and_pause_follow_the_settings() {
+        let half = json!({"create_replica_methods": ["basebackup"]});
+        for (config, roles, pause) in [
+            (json!({"standby_cluster": half}), "leader replica", false),
+            (
+                json!({"standby_cluster": {}, "synchronous_mode": "on"}),
+                "leader sync_standby",
+                false,
+            ),
+            (
+                json!({"standby_cluster": {"port": 1}, "synchronous_mode": 1}),
+                "standby_leader replica",
+                false,
+            ),
+            (json!({"standby_cluster": "far"}), "standby_leader replica", false),
+            (json!({"synchronous_mode": " Quorum ", "pause": "on"}), "leader quorum_standby", true),
+            (json!({"synchronous_mode": "no", "pause": "perhaps"}), "leader replica", false),
+        ] {
+            let mut builder = hathi_dcs::ViewBuilder::default();
+            let (config, sync) = (config.to_string(), r#"{"leader":"a","sync_standby":"b"}"#);
+            let members = [("members/a", "{}"), ("members/b", "{}")];
+            for (key, value) in [("config", config.as_str()), ("leader", "a"), ("sync", sync)]
+                .into_iter()
+                .chain(members)
+            {
+                builder.put(key, value, hathi_dcs::Version(1));
+            }
+            let view = builder.build();
+            let document = ClusterDocument::new("s", &view, &ClusterSettings::stored(&view));
+            let shown: Vec<_> = document.members.iter().map(|it| it.role.as_str()).collect();
+            assert_eq!((shown.join(" ").as_str(), document.pause), (roles, pause), "{config}");
+        }
+    }
+
     /// Proves CTL-722.
     #[test]
     fn an_outdated_record_shows_no_running_member() {
@@ -263,7 +299,9 @@ mod tests {
             for (key, value) in [("leader", "a"), ("members/b", record), ("store", store)] {
                 view.put(key, value, hathi_dcs::Version(1));
             }
-            let member = ClusterDocument::new("s", &view.build(), &Map::new()).members.remove(0);
+            let member = ClusterDocument::new("s", &view.build(), &ClusterSettings::default())
+                .members
+                .remove(0);
             assert_eq!((member.state.as_str(), member.lag), (state, Some(lag)), "{record} {store}");
         }
     }

@@ -53,7 +53,7 @@ fn primary() -> Snapshot {
     let mut snapshot = Snapshot::new("alpha".into(), "bench", postgres);
     snapshot.view = Some((Arc::new(view.build()), now.plus(3_600_000)));
     snapshot.leader_until = Some(now.plus(3_600_000));
-    snapshot.next_cycle = now.plus(3_600_000);
+    Arc::make_mut(&mut snapshot.status).next_cycle = now.plus(3_600_000);
     snapshot
 }
 

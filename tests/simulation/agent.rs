@@ -24,7 +24,7 @@ use hathi_model::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
 use hathi_model::peers::{PeerIdentity, PeerStatus, Probe};
 use hathi_model::ports::{Clock, Configuration, Fence, Peers, Ports, Promises, Publish, Spawn};
-use hathi_model::settings::{HaSettings, SynchronousSettings};
+use hathi_model::settings::HaSettings;
 use hathi_model::status::LoopStatus;
 use hathi_watchdog::KernelWatchdog;
 use serde_json::{Map, Value};
@@ -39,36 +39,11 @@ pub struct AgentPorts {
 
 pub fn base_settings() -> HaSettings {
     HaSettings {
-        me: MemberName::from(""),
-        agent: None,
-        former_agents: Vec::new(),
-        member_records_stay: false,
-        scope: "herd".into(),
-        site: None,
-        timing: Timing::default(),
         cluster: ClusterSettings { check_timeline: true, ..ClusterSettings::default() },
-        config_source: Default::default(),
         may_bootstrap: true,
-        copies_without_leader: false,
         remove_data_directory_on_rewind_failure: true,
         remove_data_directory_on_diverged_timelines: true,
-        tags: Map::new(),
-        nofailover: false,
-        failover_priority: 1,
-        replicatefrom: None,
-        nostream: false,
-        conn_url: String::new(),
-        api_url: String::new(),
-        proxy_url: None,
-        synchronous: SynchronousSettings::default(),
-        nosync: false,
-        sync_priority: 1,
-        standby_cluster: None,
-        short_ttl: false,
-        primary_disk_timeout_ms: 0,
-        reinitialize_without_wal: false,
-        slots: Default::default(),
-        ignore_slots: Vec::new(),
+        ..HaSettings::new(MemberName::from(""), "herd".into())
     }
 }
 

@@ -1,9 +1,9 @@
-//! JSON values that count as true: switches of the dynamic configuration as people write them, and tags as Python
+//! JSON values that count as true: switches in requests as people write them, and tags as Python
 //! reads them.
 
 use serde_json::Value;
 
-/// Returns whether a value of `/config` or of a request's body switches something on: a boolean, a number, or the
+/// Returns whether a value of a request's body switches something on: a boolean, a number, or the
 /// text of one (`on`, `yes`, `1`). Absent, `null`, empty, `off`, `no`, `false` and 0 switch it off. (CFG-024)
 pub fn is_on(value: Option<&Value>) -> bool {
     match value {

@@ -53,7 +53,6 @@ pub fn ha_settings(
             .proxy_address
             .as_ref()
             .map(|address| postgres_url(address, database)),
-        synchronous: settings.synchronous,
         nosync: local.tags.nosync,
         sync_priority: local.tags.sync_priority,
         standby_cluster: settings
@@ -61,9 +60,6 @@ pub fn ha_settings(
             .as_ref()
             .map(|remote| remote_primary(remote, database)),
         reinitialize_without_wal: settings.postgresql.reinitialize_without_wal,
-        primary_disk_timeout_ms: u64::from(settings.primary_disk_timeout) * 1000,
-        slots: settings.slots.clone(),
-        ignore_slots: settings.ignore_slots.clone(),
     }
 }
 

@@ -17,6 +17,7 @@ use conversions::url_in_force;
 use hathi_api::ApiHandle;
 use hathi_config::{self as config, Local};
 use hathi_dcs::{Dcs, Timing};
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::ports::Configuration;
 use hathi_model::settings::{ConfigSource, HaSettings};
 use hathi_postgres::{LocalPostgres, PostgresSettings};
@@ -28,8 +29,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Called with the settings and the dynamic document that have just come into force.
-type OnConfigChange = Box<dyn Fn(&HaSettings, Map<String, Value>) + Send + Sync>;
+/// Called with the settings that have just come into force.
+type OnConfigChange = Box<dyn Fn(Arc<HaSettings>) + Send + Sync>;
 
 /// Applies the sections `log` and `ctl` of a file that was read again. On an error nothing changes.
 pub type OnReload = Box<dyn Fn(&Local) -> Result<(), String> + Send + Sync>;
@@ -97,15 +98,13 @@ fn with_previous_standby_cluster(
     new: &Map<String, Value>,
 ) -> Option<Map<String, Value>> {
     const SECTION: &str = "standby_cluster";
-    let names_remote = |section: &Value| {
-        let keys = ["host", "port", "restore_command"].into_iter();
-        keys.filter_map(|key| section.get(key)).any(|value| {
-            !matches!(value, Value::Null | Value::Bool(false)) && *value != "" && *value != 0
-        })
+    let names_remote = |document: &Map<String, Value>| {
+        document.get(SECTION).is_some_and(Value::is_object)
+            && ClusterSettings::of(document).standby_cluster.is_some()
     };
-    let previous = old.get(SECTION).filter(|section| names_remote(section))?;
-    let new_section = new.get(SECTION).filter(|section| !section.is_null())?;
-    (!names_remote(new_section)).then(|| {
+    let previous = old.get(SECTION).filter(|_| names_remote(old))?;
+    let has_section = new.get(SECTION).is_some_and(|section| !section.is_null());
+    (has_section && !names_remote(new)).then(|| {
         let mut corrected = new.clone();
         corrected.insert(SECTION.to_owned(), previous.clone());
         corrected
@@ -197,7 +196,7 @@ impl ActiveConfig {
             self.extend_lease_first(&state, for_loop.timing);
             *state = ActiveState {
                 local,
-                dynamic: dynamic.clone(),
+                dynamic,
                 source,
                 leases,
                 configured: settings.clone(),
@@ -209,7 +208,7 @@ impl ActiveConfig {
         if timing_changed {
             self.consumers.dcs.set_timing(for_loop.timing);
         }
-        (self.consumers.on_change)(&for_loop, dynamic);
+        (self.consumers.on_change)(for_loop);
         self.consumers.postgres.set_settings(Arc::new(of_postgres));
         self.consumers
             .postgres
@@ -230,7 +229,7 @@ impl ActiveConfig {
     /// Changes the limits of the lease, and applies the new `ttl` if it differs from the one in
     /// force.
     fn change_lease_limits(&self, change: impl FnOnce(&mut LeaseLimits)) {
-        let (for_loop, dynamic, of_watchdog, longest) = {
+        let (for_loop, of_watchdog, longest) = {
             let mut state = self.state.lock();
             change(&mut state.leases);
             let (source, agent) = (state.source, state.settings.agent.clone());
@@ -242,7 +241,7 @@ impl ActiveConfig {
             self.extend_lease_first(&state, for_loop.timing);
             state.settings = for_loop.clone();
             let of_watchdog = watchdog_settings(&state.local, for_loop.timing);
-            (for_loop, state.dynamic.clone(), of_watchdog, state.leases.longest)
+            (for_loop, of_watchdog, state.leases.longest)
         };
         let ttl = for_loop.timing.ttl;
         if longest == Some(ttl) {
@@ -255,7 +254,7 @@ impl ActiveConfig {
         }
         self.consumers.watchdog.configure(of_watchdog);
         self.consumers.dcs.set_timing(for_loop.timing);
-        (self.consumers.on_change)(&for_loop, dynamic);
+        (self.consumers.on_change)(for_loop);
     }
 }
 
@@ -356,9 +355,13 @@ mod tests {
         let map = |document: Value| document.as_object().unwrap().clone();
         let far = map(json!({"ttl": 30, "standby_cluster": {"host": "far", "port": 5432}}));
         let near = map(json!({"ttl": 30}));
-        for section in
-            [json!({}), json!({"primary_slot_name": "x"}), json!("far"), json!({"port": ""})]
-        {
+        for section in [
+            json!({}),
+            json!({"primary_slot_name": "x"}),
+            json!("far"),
+            json!({"port": ""}),
+            json!({"host": []}),
+        ] {
             let document = map(json!({"ttl": 40, "standby_cluster": section}));
             let corrected =
                 with_previous_standby_cluster(&far, &document).expect("the old section");

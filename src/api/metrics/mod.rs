@@ -10,6 +10,7 @@ use crate::render::response_cache::RenderedResponses;
 use crate::render::status_document::{Positions, is_unlocked};
 use crate::routes::read_request::{ReadRequest, read_requests_under};
 use hathi_dcs::{Millis, Role, State, boottime, timestamp};
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use hathi_model::problem::Problem;
 use hathi_model::settings::EMULATED_VERSION;
@@ -44,13 +45,17 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
 fn labels(rendered: &RenderedResponses) -> String {
     let escape = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
     let snapshot = &rendered.snapshot;
-    format!("scope=\"{}\",name=\"{}\"", escape(&snapshot.scope), escape(snapshot.me.as_str()))
+    format!(
+        "scope=\"{}\",name=\"{}\"",
+        escape(&snapshot.settings.scope),
+        escape(snapshot.settings.me.as_str())
+    )
 }
 
 /// Adds whether fast failover is armed, or else why not. Nothing while it is off, or without a view. (REST-571)
 fn render_fast_failover(rendered: &RenderedResponses, now: Millis, labels: &str, out: &mut String) {
     let Some(view) = rendered.snapshot.valid_view(now) else { return };
-    let mode = FastFailoverMode::of(view);
+    let mode = ClusterSettings::stored(view).fast_failover;
     if mode == FastFailoverMode::Off {
         return;
     }
@@ -213,7 +218,7 @@ pub fn render(rendered: &RenderedResponses, now: Millis) -> String {
     page.flag(
         "patroni_failsafe_mode_enabled",
         "Value is 1 if failsafe mode is enabled, 0 otherwise.",
-        snapshot.failsafe_mode,
+        snapshot.settings.failsafe_mode,
     );
     page.flag(
         "patroni_failsafe_member",
@@ -221,7 +226,7 @@ pub fn render(rendered: &RenderedResponses, now: Millis) -> String {
         snapshot
             .failsafe
             .as_ref()
-            .is_some_and(|record| record.0.contains_key(snapshot.me.as_str())),
+            .is_some_and(|record| record.0.contains_key(snapshot.settings.me.as_str())),
     );
     page.gauge(
         "patroni_postgres_timeline",
@@ -253,7 +258,7 @@ pub fn render(rendered: &RenderedResponses, now: Millis) -> String {
     page.gauge(
         "patroni_failover_priority",
         "Failover priority of this node, 0 if it never becomes leader.",
-        if snapshot.nofailover { 0 } else { snapshot.failover_priority },
+        if snapshot.settings.nofailover { 0 } else { snapshot.settings.failover_priority },
     );
     page.text
 }
@@ -312,7 +317,7 @@ fn render_lease(rendered: &RenderedResponses, now: Millis, labels: &str, out: &m
     let _ =
         writeln!(out, "# TYPE {name} gauge\n{name}{{{labels}}} {}.{:03}", left / 1000, left % 1000);
     let name = "hathi_ttl_seconds";
-    let ttl = rendered.snapshot.timing.ttl;
+    let ttl = rendered.snapshot.settings.timing.ttl;
     let _ = writeln!(out, "# HELP {name} The ttl in force, at most what the DCS supports.");
     let _ = writeln!(out, "# TYPE {name} gauge\n{name}{{{labels}}} {ttl}");
 }

@@ -1,14 +1,15 @@
 //! The status document: what every health check and `/patroni` show of this node. (section 4 of
 //! docs/spec/rest-api.md)
 
-use crate::snapshot::{ShownSyncMode, Snapshot};
+use crate::snapshot::Snapshot;
 use hathi_dcs::{Lsn, Millis, Role, State, Timeline, timestamp};
 use hathi_ha::rules::timeline_origin;
 use hathi_model::observation::{ServerStatus, StandbyStatus};
-use hathi_model::settings::EMULATED_VERSION;
+use hathi_model::settings::{EMULATED_VERSION, SynchronousMode};
 use hathi_rest::status::{
     AgentIdentity, ProblemDocument, StatusDocument, WalEnd, WalPositions, pending_restart_reason,
 };
+use serde_json::Value;
 
 /// PostgreSQL as the document shows it. The health checks use the same values. (REST-040)
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,7 +62,7 @@ impl PostgresStatus {
                 pg_status.positions = Positions::Primary { location: *lsn };
             }
             ServerStatus::Standby(standby) if answers => {
-                if !snapshot.standby_cluster {
+                if snapshot.settings.standby_cluster.is_none() {
                     pg_status.role = Role::Replica;
                 }
                 pg_status.timeline = standby.timeline;
@@ -80,10 +81,10 @@ impl PostgresStatus {
         }
         if pg_status.role == Role::Replica && pg_status.positions != Positions::Unknown {
             let is_synchronous = is_listed_in_sync_key(snapshot, now);
-            match snapshot.synchronous {
-                ShownSyncMode::Off => {}
-                ShownSyncMode::Priority => pg_status.sync_standby = is_synchronous,
-                ShownSyncMode::Quorum => pg_status.quorum_standby = is_synchronous,
+            match snapshot.settings.synchronous.mode {
+                SynchronousMode::Off => {}
+                SynchronousMode::Priority => pg_status.sync_standby = is_synchronous,
+                SynchronousMode::Quorum => pg_status.quorum_standby = is_synchronous,
             }
         }
         pg_status
@@ -98,8 +99,9 @@ impl PostgresStatus {
 /// since. Its last observation of PostgreSQL is outdated, and members in a leader race must not
 /// wait for it. (HA-312)
 fn is_stale_primary(snapshot: &Snapshot, now: Millis) -> bool {
-    let has_lease_ended =
-        snapshot.leader_until.is_some_and(|until| now > until.plus(snapshot.timing.ttl_ms()));
+    let has_lease_ended = snapshot
+        .leader_until
+        .is_some_and(|until| now > until.plus(snapshot.settings.timing.ttl_ms()));
     has_lease_ended && !snapshot.is_loop_alive(now)
 }
 
@@ -127,13 +129,12 @@ pub(crate) fn replication_state_of(standby: &StandbyStatus) -> Option<&'static s
 
 /// True if `/sync` lists this node among the synchronous standbys. (REST-088)
 fn is_listed_in_sync_key(snapshot: &Snapshot, now: Millis) -> bool {
-    !snapshot.standby_cluster
-        && snapshot.valid_view(now).and_then(|view| view.sync.as_ref()).is_some_and(|sync| {
-            sync.value
-                .voters
-                .iter()
-                .any(|name| name.as_str().eq_ignore_ascii_case(snapshot.me.as_str()))
-        })
+    snapshot.valid_view(now).and_then(|view| view.sync.as_ref()).is_some_and(|sync| {
+        sync.value
+            .voters
+            .iter()
+            .any(|name| name.as_str().eq_ignore_ascii_case(snapshot.settings.me.as_str()))
+    })
 }
 
 /// Fills the document. (REST-082 … REST-100, REST-478)
@@ -144,7 +145,7 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
     let start_time = details.map(|details| details.postmaster_start_time.as_str());
     let replayed_at = details.and_then(|details| details.replayed_timestamp.as_deref());
     let timeline =
-        timeline_origin::shared_timeline(pg_status.timeline, snapshot.abandoned_timeline);
+        timeline_origin::shared_timeline(pg_status.timeline, snapshot.status.abandoned_timeline);
     let xlog = match pg_status.positions {
         Positions::Unknown => None,
         Positions::Primary { location } => {
@@ -182,24 +183,24 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
         cluster_unlocked: is_unlocked(snapshot, now),
         failsafe_mode_is_active: snapshot.failsafe_active(now),
         dcs_last_seen: Some(snapshot.dcs_last_seen),
-        tags: snapshot.tags.clone(),
+        tags: snapshot.settings.tags.clone(),
         database_system_identifier: observation.system_id.as_ref().map(|id| id.as_str().to_owned()),
         pending_restart: !observation.pending_restart.is_empty(),
         pending_restart_reason: pending_restart_reason(&observation.pending_restart),
         refused_settings: snapshot.refused_settings.clone(),
-        unknown_slots: snapshot.unknown_slots.clone(),
+        unknown_slots: snapshot.status.unknown_slots.clone(),
         awaited_passwords: snapshot.awaited_passwords.iter().map(ToString::to_string).collect(),
         patroni: Some(AgentIdentity {
             version: Some(EMULATED_VERSION.to_owned()),
-            scope: Some(snapshot.scope.clone()),
-            name: Some(snapshot.me.to_string()),
+            scope: Some(snapshot.settings.scope.clone()),
+            name: Some(snapshot.settings.me.to_string()),
         }),
-        site: snapshot.site.clone(),
-        scheduled_restart: snapshot.scheduled_restart.clone(),
-        watchdog_failed: snapshot.watchdog_failed,
+        site: snapshot.settings.site.clone(),
+        scheduled_restart: snapshot.status.scheduled_restart.clone().map(without_start_time),
+        watchdog_failed: snapshot.status.watchdog_failed,
         wal_end: wal_end.map(|end| WalEnd { timeline: end.timeline.0, location: end.lsn.0 }),
-        ineligible: snapshot.ineligible.clone(),
-        diverged: snapshot.is_diverged,
+        ineligible: snapshot.status.ineligible.clone(),
+        diverged: snapshot.status.is_diverged,
         copy_progress: observation.copy_progress,
         copy_choice: observation.copy_choice.clone(),
         copy_failure: observation.copy_failure.clone(),
@@ -210,4 +211,12 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
 /// True if the cluster has no leader, as far as this node knows. (REST-092)
 pub fn is_unlocked(snapshot: &Snapshot, now: Millis) -> bool {
     snapshot.valid_view(now).is_none_or(|view| view.is_unlocked())
+}
+
+/// Removes `postmaster_start_time`: the status document shows only the request. (REST-099)
+fn without_start_time(mut restart: Value) -> Value {
+    if let Value::Object(map) = &mut restart {
+        map.shift_remove("postmaster_start_time");
+    }
+    restart
 }

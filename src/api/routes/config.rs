@@ -79,7 +79,7 @@ async fn change_config(
     merge: bool,
     make_command: impl FnOnce(oneshot::Sender<ConfigOutcome>) -> AgentCommand,
 ) -> Response {
-    let timing = context.responses.at(boottime()).snapshot.timing;
+    let timing = context.responses.at(boottime()).snapshot.settings.timing;
     // A fresh read and a write, each within the DCS's `retry_timeout`, PostgreSQL's check of the
     // parameters between them, here and on the other members, and another read.
     let timeout_ms = 2 * timing.retry_timeout_ms() + 15_000;

@@ -257,17 +257,17 @@ pub fn event(out: &mut String, name: &str, data: &str) {
 fn status_summary(rendered: &RenderedResponses, now: Millis) -> serde_json::Value {
     let (snapshot, pg_status) = (&rendered.snapshot, &rendered.pg_status);
     json!({
-        "name": snapshot.me.as_str(),
-        "scope": snapshot.scope,
+        "name": snapshot.settings.me.as_str(),
+        "scope": snapshot.settings.scope,
         "state": pg_status.state_text(),
         "role": pg_status.role.as_str(),
         "timeline": pg_status.timeline.0,
         "leads": snapshot.holds_lease(now),
-        "demoting": snapshot.demoting,
+        "demoting": snapshot.status.demoting,
         "pause": snapshot.shows_pause(now),
         "failsafe_mode_is_active": snapshot.failsafe_active(now),
         "store_answers": snapshot.valid_view(now).is_some(),
-        "task": snapshot.task,
+        "task": snapshot.status.task,
         "problems": snapshot.problems,
         "pending_restart": !snapshot.postgres.pending_restart.is_empty(),
     })

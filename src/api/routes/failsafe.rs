@@ -26,8 +26,9 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         response::for_method(&request.method, response)
     });
     // With failsafe mode off, the body is not parsed.
-    let body_policy =
-        BodyPolicy::DocumentUnless(|now| (!now.failsafe_mode).then_some(StatusCode::BAD_GATEWAY));
+    let body_policy = BodyPolicy::DocumentUnless(|now| {
+        (!now.settings.failsafe_mode).then_some(StatusCode::BAD_GATEWAY)
+    });
     let write =
         route(context, Method::POST, "failsafe", body_policy, |context, document| async move {
             answer_failsafe_request(&context, &document, boottime())
@@ -39,7 +40,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
 fn answer_failsafe_request(context: &ApiContext, document: &JsonObject, now: Millis) -> Response {
     let rendered = context.responses.at(now);
     let (snapshot, pg_status) = (&rendered.snapshot, &rendered.pg_status);
-    let identity = serde_json::json!({"scope": snapshot.scope, "name": snapshot.me.as_str()});
+    let identity = serde_json::json!({"scope": snapshot.settings.scope, "name": snapshot.settings.me.as_str()});
     if document.get("to").is_some_and(|to| *to != identity) {
         return response::text(StatusCode::INTERNAL_SERVER_ERROR, "Not the member that is meant"); // HA-376
     }
@@ -59,7 +60,7 @@ fn answer_failsafe_request(context: &ApiContext, document: &JsonObject, now: Mil
             return response::text(StatusCode::INTERNAL_SERVER_ERROR, why);
         }
     };
-    match snapshot.promise_guard.accept(failsafe_request, snapshot.timing.ttl_ms(), now) {
+    match snapshot.promise_guard.accept(failsafe_request, snapshot.settings.timing.ttl_ms(), now) {
         Ok(()) => {
             let mut response = response::text(StatusCode::OK, "Accepted");
             let lsn = match pg_status.positions {
@@ -83,8 +84,11 @@ fn verify_request(
     request: FailsafeRequest,
     snapshot: &Snapshot,
 ) -> Result<FailsafeRequest, String> {
-    let sender =
-        snapshot.known_members.0.get(&request.name).filter(|_| request.name != snapshot.me);
+    let sender = snapshot
+        .known_members
+        .0
+        .get(&request.name)
+        .filter(|_| request.name != snapshot.settings.me);
     let sender = sender.ok_or("The sender is no other member that is known here")?;
     let longest_ttl = snapshot.longest_ttl;
     if request.ttl.is_some_and(|ttl| ttl > longest_ttl) {

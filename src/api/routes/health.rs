@@ -125,7 +125,7 @@ impl NodeRoles {
                 standby,
                 ..none
             }
-        } else if snapshot.holds_lease(now) && snapshot.standby_cluster {
+        } else if snapshot.holds_lease(now) && snapshot.settings.standby_cluster.is_some() {
             let standby = matches!(pg_status.role, Role::Replica | Role::StandbyLeader);
             Self { leader: true, primary: false, standby, may_be_replica: false }
         } else if snapshot.holds_lease(now) && !snapshot.is_isolated {
@@ -151,7 +151,7 @@ fn serves_writes(snapshot: &Snapshot) -> bool {
     is_primary
         && observation.alive
         && observation.state == State::Running
-        && !snapshot.demoting
+        && !snapshot.status.demoting
         && !is_stopping
 }
 
@@ -221,8 +221,8 @@ fn serves_reads(input: &HealthInput<'_>) -> bool {
     let HealthInput { query, snapshot, pg_status, .. } = *input;
     pg_status.role == Role::Replica
         && pg_status.state == Some(State::Running)
-        && !snapshot.tags.get("noloadbalance").is_some_and(is_truthy)
-        && !snapshot.is_diverged // HA-382
+        && !snapshot.settings.tags.get("noloadbalance").is_some_and(is_truthy)
+        && !snapshot.status.is_diverged // HA-382
         && !is_lagging(input)
         && query
             .get("replication_state")
@@ -249,7 +249,7 @@ fn is_lagging(input: &HealthInput<'_>) -> bool {
 fn tags_match(query: &Query, snapshot: &Snapshot) -> bool {
     query.iter().all(|(key, expected)| match key.strip_prefix("tag_") {
         None => true,
-        Some(name) => match snapshot.tags.get(name) {
+        Some(name) => match snapshot.settings.tags.get(name) {
             None | Some(Value::Null) => false,
             Some(Value::String(text)) => text == expected,
             Some(other) => hathi_rest::python_json::text(other).to_lowercase() == expected,

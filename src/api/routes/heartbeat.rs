@@ -38,7 +38,8 @@ async fn respond(context: &ApiContext, request: &ReadRequest, caller: &Caller) -
     let now = boottime();
     let snapshot = &context.responses.at(now).snapshot;
     let heartbeat = Heartbeat { refuses_ping, ..snapshot.heartbeats.answer(ping, now) };
-    let document = HeartbeatDocument::new(&snapshot.scope, &snapshot.me, heartbeat);
+    let document =
+        HeartbeatDocument::new(&snapshot.settings.scope, &snapshot.settings.me, heartbeat);
     let mut response = response::json(StatusCode::OK, &document);
     if let Some(exemption) = exemption {
         response.extensions_mut().insert(exemption);

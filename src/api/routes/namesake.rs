@@ -16,7 +16,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         };
         let now = boottime();
         let rendered = context.responses.at(now);
-        if notice.scope != rendered.snapshot.scope {
+        if notice.scope != rendered.snapshot.settings.scope {
             return response::text(StatusCode::OK, "Ignored: this is another cluster");
         }
         *rendered.snapshot.namesake_notice.lock() = Some((notice.problem(), now));

@@ -60,7 +60,7 @@ pub fn is_ready(input: &HealthInput<'_>) -> bool {
     if let (Some(text), None) = (lag_text, limit) {
         http_metrics.record_invalid_lag(text);
     }
-    let limit = limit.map_or(i128::from(snapshot.maximum_lag_on_failover), i128::from);
+    let limit = limit.map_or(i128::from(snapshot.settings.maximum_lag_on_failover), i128::from);
     // The boundary is inclusive. (REST-067)
     i128::from(snapshot.leader_lsn(now).0) - i128::from(position.0) <= limit
 }

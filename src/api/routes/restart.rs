@@ -57,7 +57,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
 /// Time limit for the other commands, in milliseconds: a cycle may be running, or a task may have
 /// to be cancelled first.
 fn command_timeout_ms(context: &ApiContext) -> u64 {
-    2 * context.responses.at(boottime()).snapshot.timing.retry_timeout_ms() + 20_000
+    2 * context.responses.at(boottime()).snapshot.settings.timing.retry_timeout_ms() + 20_000
 }
 
 async fn send_member_command(

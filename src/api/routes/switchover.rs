@@ -92,7 +92,7 @@ async fn change_leader(context: &ApiContext, switchover: bool, document: &JsonOb
         Ok(request) => request,
         Err(refusal) => return response::command_response(refusal),
     };
-    let timing = snapshot.timing;
+    let timing = snapshot.settings.timing;
     // The longest time that the agent needs (`AgentCommand::Manual`), and five seconds for the
     // transport.
     let wait_ms = 2 * timing.loop_wait_ms().max(10_000);
@@ -194,7 +194,7 @@ fn parse_name(of: &str, value: Option<&Value>) -> Result<Option<String>, Operato
 
 /// Deletes a scheduled switchover. (REST-194)
 async fn delete_schedule(context: &ApiContext) -> Response {
-    let timing = context.responses.at(boottime()).snapshot.timing;
+    let timing = context.responses.at(boottime()).snapshot.settings.timing;
     let timeout_ms = 2 * timing.retry_timeout_ms() + 2000;
     match send_command(context, timeout_ms, |reply| AgentCommand::DeleteSchedule { reply }).await {
         Ok(OperatorReply { status: 409, .. }) => response::error_page(StatusCode::CONFLICT),

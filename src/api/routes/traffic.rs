@@ -102,16 +102,16 @@ fn document_without_lag(
     let query = Query::default();
     let http_metrics = &context.http_metrics;
     let input = HealthInput { query: &query, snapshot, pg_status, now, http_metrics };
-    let (host, port) = host_and_port(&snapshot.conn_url).unzip();
+    let (host, port) = host_and_port(&snapshot.settings.conn_url).unzip();
     let timeline =
-        timeline_origin::shared_timeline(pg_status.timeline, snapshot.abandoned_timeline);
+        timeline_origin::shared_timeline(pg_status.timeline, snapshot.status.abandoned_timeline);
     let members = snapshot.last_view.iter().flat_map(|view| &view.members).map(|member| {
         let (host, port) = member.data.conn_url.as_deref().and_then(host_and_port).unzip();
         ListedMember { name: member.name.clone(), host, port, api_url: member.data.api_url.clone() }
     });
     TrafficDocument {
-        name: snapshot.me.clone(),
-        scope: snapshot.scope.clone(),
+        name: snapshot.settings.me.clone(),
+        scope: snapshot.settings.scope.clone(),
         host,
         port,
         writes: check(HealthCheck::Primary, &input),

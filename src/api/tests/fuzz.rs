@@ -155,7 +155,8 @@ fn queries() {
         "/", "\u{0}", "ä", "true", "null", "[", "]", "{", "}", "\"", "1e400", "-1", "&&&&", "====",
     ];
     let mut tagged = replica();
-    tagged.tags = map(r#"{"a": "b", "x": 1.4, "y": [1, 2], "z": {"a": null}, "": "v", "t": true}"#);
+    tagged.settings_mut().tags =
+        map(r#"{"a": "b", "x": 1.4, "y": [1, 2], "z": {"a": null}, "": "v", "t": true}"#);
     let http_metrics = crate::routes::http_metrics();
     run(changed(known, pieces), |raw| {
         let query = Query::parse(&raw);

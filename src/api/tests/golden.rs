@@ -77,17 +77,19 @@ impl GoldenCapture {
         let now = boottime();
         let document = map(self.body("GET /patroni", member).expect("a document"));
         let mut snapshot = Snapshot::new(member.into(), "golden", observed(&document));
-        snapshot.scope = document["patroni"]["scope"].as_str().expect("a scope").to_owned();
-        snapshot.timing.ttl = 20;
+        snapshot.settings_mut().scope =
+            document["patroni"]["scope"].as_str().expect("a scope").to_owned();
+        snapshot.settings_mut().timing.ttl = 20;
         snapshot.observed_at = now;
-        snapshot.next_cycle = now.plus(2000);
+        snapshot.status_mut().next_cycle = now.plus(2000);
         snapshot.dcs_last_seen = document["dcs_last_seen"].as_i64().expect("a number");
-        snapshot.scheduled_restart = document.get("scheduled_restart").cloned();
+        snapshot.status_mut().scheduled_restart = document.get("scheduled_restart").cloned();
         let lock = if let Some(dump) = json(&self.folder.join("dcs.json")) {
             let mut builder = ViewBuilder::default();
             for key in dump["kvs"].as_array().expect("kvs") {
                 let path = key["key"].as_str().expect("a key");
-                let Some(record) = path.strip_prefix(&format!("/service/{}/", snapshot.scope))
+                let Some(record) =
+                    path.strip_prefix(&format!("/service/{}/", snapshot.settings.scope))
                 else {
                     continue;
                 };
@@ -95,10 +97,10 @@ impl GoldenCapture {
             }
             let view = builder.build();
             if let Some(config) = &view.config {
-                snapshot.set_dynamic(config.value.clone());
+                snapshot.apply(&config.value);
             }
             snapshot.failsafe = view.failsafe.clone();
-            let leads = view.leader_name() == Some(&snapshot.me);
+            let leads = view.leader_name() == Some(&snapshot.settings.me);
             snapshot.view = Some((Arc::new(view), now));
             leads
         } else {
@@ -110,14 +112,11 @@ impl GoldenCapture {
             snapshot.leader_until = Some(now.plus(19_000));
         }
         if document.contains_key("failsafe_mode_is_active") {
-            snapshot.failsafe_until = Some(now.plus(19_000));
+            snapshot.status_mut().failsafe_until = Some(now.plus(19_000));
         }
-        if document.contains_key("pause") && snapshot.view.is_none() {
-            snapshot.set_dynamic(map(r#"{"pause": true}"#));
-        }
-        snapshot.paused = document.contains_key("pause");
+        snapshot.settings_mut().pause = document.contains_key("pause");
         if let Some(Value::Object(tags)) = document.get("tags") {
-            snapshot.tags = tags.clone();
+            snapshot.settings_mut().tags = tags.clone();
         }
         snapshot
     }

@@ -72,7 +72,7 @@ fn all_targets(text: &str) -> Vec<String> {
 async fn no_route_lets_a_stranger_change_anything() {
     let log = LogCapture::default();
     let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(log.clone()));
-    let snapshot = Snapshot { failsafe_mode: true, ..primary() };
+    let snapshot = primary().with_failsafe_mode();
     let mut served = Served::with(with_login(), snapshot.clone()).await;
     let mut commands = std::mem::replace(&mut served.commands, tokio::sync::mpsc::channel(1).1);
     let agent = tokio::spawn(async move {

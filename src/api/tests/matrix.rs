@@ -53,13 +53,13 @@ fn with_config(mut snapshot: Snapshot, config: Value, sync: &str) -> Snapshot {
         [("config", config.to_string()), ("leader", "a".to_owned()), ("sync", sync.to_owned())];
     let keys: Vec<(&str, &str)> = keys.iter().map(|(key, value)| (*key, value.as_str())).collect();
     snapshot.view = Some((view(&keys), boottime()));
-    snapshot.set_dynamic(super::map(&config.to_string()));
+    snapshot.apply(&super::map(&config.to_string()));
     snapshot
 }
 
 fn unlocked(mut snapshot: Snapshot, config: Value) -> Snapshot {
     snapshot.view = Some((view(&[("config", &config.to_string())]), boottime()));
-    snapshot.set_dynamic(super::map(&config.to_string()));
+    snapshot.apply(&super::map(&config.to_string()));
     snapshot
 }
 
@@ -69,14 +69,13 @@ fn without_dcs(mut snapshot: Snapshot) -> Snapshot {
 }
 
 fn in_pause(mut snapshot: Snapshot) -> Snapshot {
-    snapshot.paused = true;
-    snapshot.set_dynamic(super::map(r#"{"pause": true}"#));
+    snapshot.settings_mut().pause = true;
     snapshot
 }
 
 fn in_failsafe(mut snapshot: Snapshot) -> Snapshot {
-    snapshot.failsafe_mode = true;
-    snapshot.failsafe_until = Some(boottime().plus(19_000));
+    snapshot.settings_mut().failsafe_mode = true;
+    snapshot.status_mut().failsafe_until = Some(boottime().plus(19_000));
     snapshot
 }
 
@@ -104,9 +103,9 @@ fn the_matrix() {
     let quorum = json!({"synchronous_mode": "quorum"});
     let standby_cluster = json!({"standby_cluster": {"host": "elsewhere"}});
     let mut asynchronous = with_config(replica(), priority.clone(), sync);
-    asynchronous.me = "c".into();
+    asynchronous.settings_mut().me = "c".into();
     let mut unbalanced = replica();
-    unbalanced.tags = super::map(r#"{"noloadbalance": true}"#);
+    unbalanced.settings_mut().tags = super::map(r#"{"noloadbalance": true}"#);
     let mut standby_leader = with_config(primary(), standby_cluster.clone(), "{}");
     standby_leader.postgres = observation(Role::StandbyLeader, ServerStatus::Standby(standby()));
     let paused = json!({"pause": true});
@@ -258,10 +257,10 @@ fn lag_and_replication_state_count_where_a_replica_is_asked_for() {
         assert_eq!(code(&behind, path, query), expected, "{path}?{query}");
     }
     assert_eq!(code(&primary(), "/read-only", "lag=0&replication_state=x"), 200);
-    behind.maximum_lag_on_failover = 99;
+    behind.settings_mut().maximum_lag_on_failover = 99;
     assert_eq!(code(&behind, "/readiness", "lag=nonsense"), 503);
     assert_eq!(code(&behind, "/readiness", ""), 503);
-    behind.maximum_lag_on_failover = 100;
+    behind.settings_mut().maximum_lag_on_failover = 100;
     assert_eq!(code(&behind, "/readiness", ""), 200);
 }
 
@@ -290,7 +289,7 @@ fn the_lag_behind_the_leader() {
         assert_eq!(heard(published, receiver).leader_lsn(now), Lsn(expected));
     }
     let mut old = heard(Some("1000000"), Some(900));
-    let later = now.plus(old.timing.ttl_ms());
+    let later = now.plus(old.settings.timing.ttl_ms());
     assert_eq!(old.leader_lsn(later), Lsn(900));
     old.postgres.details = None;
     assert_eq!(old.leader_lsn(later), Lsn(0));
@@ -301,7 +300,7 @@ fn the_lag_behind_the_leader() {
 #[test]
 fn tags_narrow_the_readers_checks() {
     let mut tagged = replica();
-    tagged.tags = super::map(
+    tagged.settings_mut().tags = super::map(
         r#"{"datacenter": "dc1", "rack": 7, "ratio": 1.4, "spot": true, "list": [1, 2], "none": null}"#,
     );
     for (query, expected) in [
@@ -336,7 +335,7 @@ fn primary_means_that_writes_are_served() {
         |snapshot: &Snapshot| (code(snapshot, "/primary", ""), code(snapshot, "/leader", ""));
     assert_eq!(both(&primary()), (200, 200));
     let mut demoting = primary();
-    demoting.demoting = true;
+    demoting.status_mut().demoting = true;
     assert_eq!(both(&demoting), (503, 200));
     let mut in_recovery = primary();
     in_recovery.postgres = observation(Role::Promoted, ServerStatus::Standby(standby()));
@@ -364,7 +363,7 @@ fn a_primary_that_hangs_is_no_primary_for_ever() {
     let pg_status = |lease_ended: u64, cycle_due: u64| {
         let mut hung = primary();
         hung.leader_until = Some(now.minus(lease_ended));
-        hung.next_cycle = now.minus(cycle_due);
+        hung.status_mut().next_cycle = now.minus(cycle_due);
         let pg_status = PostgresStatus::of(&hung, now);
         (pg_status.role, pg_status.positions == Positions::Unknown, code(&hung, "/primary", ""))
     };
@@ -378,15 +377,15 @@ fn a_primary_that_hangs_is_no_primary_for_ever() {
 fn probes_follow_the_loop_not_postgresql() {
     let now = boottime();
     let mut late = primary();
-    late.next_cycle = now.minus(19_000);
+    late.status_mut().next_cycle = now.minus(19_000);
     assert_eq!(code(&late, "/liveness", ""), 200);
-    late.next_cycle = now.minus(21_000);
+    late.status_mut().next_cycle = now.minus(21_000);
     assert_eq!(code(&late, "/liveness", ""), 503, "a primary has one ttl");
     late.postgres.alive = false;
     assert_eq!(code(&late, "/liveness", ""), 200, "without a postmaster it is two");
-    late.next_cycle = now.minus(41_000);
+    late.status_mut().next_cycle = now.minus(41_000);
     assert_eq!(code(&late, "/liveness", ""), 503);
-    late.paused = true;
+    late.settings_mut().pause = true;
     assert_eq!(code(&late, "/liveness", ""), 200);
 
     let mut lost = without_dcs(replica());

@@ -26,9 +26,12 @@ use hathi_config::RestConfig;
 use hathi_dcs::{
     ClusterView, Lsn, Millis, Role, State, SystemId, Timeline, Version, ViewBuilder, boottime,
 };
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::observation::{
     DataDirContent, Observation, ServerDetails, ServerStatus, StandbyStatus,
 };
+use hathi_model::settings::{HaSettings, RemotePrimary};
+use hathi_model::status::LoopStatus;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -111,17 +114,50 @@ pub fn healthy_view() -> Arc<ClusterView> {
     ])
 }
 
+impl Snapshot {
+    fn settings_mut(&mut self) -> &mut HaSettings {
+        Arc::make_mut(&mut self.settings)
+    }
+
+    fn status_mut(&mut self) -> &mut LoopStatus {
+        Arc::make_mut(&mut self.status)
+    }
+
+    fn with_settings(mut self, change: impl FnOnce(&mut HaSettings)) -> Self {
+        change(self.settings_mut());
+        self
+    }
+
+    fn with_status(mut self, change: impl FnOnce(&mut LoopStatus)) -> Self {
+        change(self.status_mut());
+        self
+    }
+
+    fn with_failsafe_mode(self) -> Self {
+        self.with_settings(|settings| settings.failsafe_mode = true)
+    }
+
+    /// Puts this dynamic configuration in force, except for its timing.
+    fn apply(&mut self, dynamic: &Map<String, Value>) {
+        let cluster = Arc::unwrap_or_clone(ClusterSettings::of(dynamic));
+        let standby_cluster =
+            cluster.standby_cluster.is_some().then_some(RemotePrimary { conn_url: None });
+        let settings = HaSettings { cluster, standby_cluster, ..HaSettings::clone(&self.settings) };
+        self.set_settings(Arc::new(settings));
+    }
+}
+
 /// `a`, the leader of a healthy cluster.
 pub fn primary() -> Snapshot {
     let now = boottime();
     let server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(1000) };
     let mut snapshot = Snapshot::new("a".into(), "demo", observation(Role::Primary, server));
-    snapshot.timing.ttl = 20;
+    snapshot.settings_mut().timing.ttl = 20;
     snapshot.view = Some((healthy_view(), now));
     snapshot.known_members = Arc::new(snapshot.known_members.updated(&healthy_view()));
     // Longer than a slow machine needs for any test.
     snapshot.leader_until = Some(now.plus(600_000));
-    snapshot.next_cycle = now.plus(2000);
+    snapshot.status_mut().next_cycle = now.plus(2000);
     snapshot.observed_at = now;
     snapshot.dcs_last_seen = 1_795_466_149;
     snapshot
@@ -130,7 +166,7 @@ pub fn primary() -> Snapshot {
 /// `b`, a streaming replica of it.
 pub fn replica() -> Snapshot {
     let mut snapshot = primary();
-    snapshot.me = "b".into();
+    snapshot.settings_mut().me = "b".into();
     snapshot.leader_until = None;
     snapshot.postgres = observation(Role::Replica, ServerStatus::Standby(standby()));
     if let Some(details) = &mut snapshot.postgres.details {

@@ -121,7 +121,7 @@ async fn changes_are_in_the_next_answer() {
 #[tokio::test]
 async fn a_view_ages_between_two_snapshots() {
     let mut old = primary();
-    let ttl = old.timing.ttl_ms();
+    let ttl = old.settings.timing.ttl_ms();
     let now = boottime();
     if let Some((_, read_at)) = &mut old.view {
         *read_at = now.minus(ttl).plus(400);
@@ -190,7 +190,7 @@ async fn a_page_of_metrics_is_current() {
 #[tokio::test]
 async fn an_abandoned_timeline_is_not_shown() {
     for (abandoned, shown) in [(None, 2), (Some(Timeline(2)), 1), (Some(Timeline(1)), 2)] {
-        let mut snapshot = Snapshot { abandoned_timeline: abandoned, ..replica() };
+        let mut snapshot = replica().with_status(|it| it.abandoned_timeline = abandoned);
         let ServerStatus::Standby(standby) = &mut snapshot.postgres.server else { unreachable!() };
         standby.timeline = Timeline(2);
         let document = Served::new(snapshot).await.get("/patroni").await.json();
@@ -203,7 +203,7 @@ async fn an_abandoned_timeline_is_not_shown() {
 async fn a_failed_watchdog_is_shown() {
     let fine = Served::new(primary()).await.get("/patroni").await.json();
     assert!(fine.get("watchdog_failed").is_none());
-    let served = Served::new(Snapshot { watchdog_failed: true, ..primary() }).await;
+    let served = Served::new(primary().with_status(|it| it.watchdog_failed = true)).await;
     let document = served.get("/patroni").await.json();
     assert_eq!(document["watchdog_failed"], true);
     let last = document.as_object().and_then(|map| map.keys().next_back().cloned());
@@ -278,29 +278,11 @@ fn a_later_read_is_not_replaced_by_an_earlier_one() {
     ] {
         let mut snapshot = primary();
         snapshot.set_view(Some((super::view(&[("leader", "new")]), Millis(105))), Millis(100));
-        snapshot.set_loop_status(&LoopStatus {
+        snapshot.set_loop_status(Arc::new(LoopStatus {
             view: Some((super::view(&[("leader", "of the cycle")]), Millis(read))),
-            postgres: snapshot.postgres.clone(),
             observed_at: Millis(began),
-            leader_until: None,
-            task: None,
-            line: String::new(),
-            reasons: Vec::new(),
-            demoting: false,
-            is_upgrading: false,
-            next_cycle: Millis(0),
-            checkpoint_pending: false,
-            failsafe_until: None,
-            decision: None,
-            watchdog_failed: false,
-            scheduled_restart: None,
-            unknown_slots: Vec::new(),
-            abandoned_timeline: None,
-            ineligible: None,
-            is_diverged: false,
-            namesake: None,
-            overdue: None,
-        });
+            ..LoopStatus::initial(snapshot.postgres.clone(), Millis(0))
+        }));
         let (view, _) = snapshot.view.as_ref().expect("a view");
         assert_eq!(view.leader_name().map(|name| name.as_str()), Some(expected), "{what}");
     }

@@ -134,7 +134,7 @@ fn is_the_agents(request: &Value) -> bool {
 async fn refusals_are_the_same() {
     let mut served = Served::new(primary()).await;
     let mut paused = primary();
-    paused.paused = true;
+    paused.settings_mut().pause = true;
     paused.view = Some((super::view(&[("config", r#"{"pause": true}"#)]), hathi_dcs::boottime()));
     let in_pause = Served::new(paused).await;
     let mut compared = 0;
@@ -217,10 +217,9 @@ async fn what_is_accepted_at_once_is_the_same() {
 async fn failsafe_is_the_same() {
     let record = r#"{"beta": "http://127.0.0.1:22009/patroni", "gamma": "http://127.0.0.1:22010/patroni", "alpha": "http://127.0.0.1:22008/patroni"}"#;
     let on = |snapshot: Snapshot| Snapshot {
-        failsafe_mode: true,
         failsafe: hathi_dcs::Failsafe::parse(record),
         known_members: snapshot.known_members.updated(&super::view(&[("failsafe", record)])).into(),
-        ..snapshot
+        ..snapshot.with_failsafe_mode()
     };
     let off = Served::new(replica()).await;
     let standby = Served::new(on(replica())).await;

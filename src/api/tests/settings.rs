@@ -74,7 +74,8 @@ async fn refused_settings_are_shown() {
 async fn what_an_operator_has_to_see_to_is_shown() {
     for (slots, users) in [(vec![], vec![]), (vec!["old".to_owned()], vec!["superuser"])] {
         let (unknown_slots, awaited_passwords) = (slots.clone(), users.clone());
-        let served = Served::new(Snapshot { unknown_slots, awaited_passwords, ..primary() }).await;
+        let snapshot = primary().with_status(|it| it.unknown_slots = unknown_slots);
+        let served = Served::new(Snapshot { awaited_passwords, ..snapshot }).await;
         let shown = map(&served.get("/patroni").await.body);
         for (key, expected) in
             [("unknown_slots", json!(slots)), ("awaited_passwords", json!(users))]

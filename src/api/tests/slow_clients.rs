@@ -76,7 +76,7 @@ async fn number(served: &Served, name: &str) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_clients_do_not_exclude_others() {
     // A replica in failsafe mode, which reads the body of a failsafe call.
-    let served = Served::with(patient(), Snapshot { failsafe_mode: true, ..replica() }).await;
+    let served = Served::with(patient(), replica().with_failsafe_mode()).await;
     for (what, sends) in [
         ("nothing", b"".as_slice()),
         ("half a header", b"GET /primary HTTP/1.1\r\nHost: x\r\nX-A: "),
@@ -300,7 +300,7 @@ async fn requests_that_wait_for_postgresql_do_not_exclude_others() {
 /// Proves REST-451: a primary without its DCS gets its promise while many connections are stalled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failsafe_calls_get_through() {
-    let served = Served::with(patient(), Snapshot { failsafe_mode: true, ..replica() }).await;
+    let served = Served::with(patient(), replica().with_failsafe_mode()).await;
     let crowd =
         crowd(served.address, b"POST /failsafe HTTP/1.1\r\nContent-Length: 99\r\n\r\n{").await;
     let call = r#"{"name":"a","conn_url":"x","api_url":"http://x/patroni"}"#;

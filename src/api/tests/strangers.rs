@@ -77,8 +77,8 @@ async fn a_promise_goes_to_a_known_member_only() {
     ] {
         // The member records have expired, then the DCS has lost the rest, and then it has stopped answering.
         let mut snapshot = replica();
-        snapshot.set_dynamic(super::map(r#"{"failsafe_mode": true, "ttl": 45}"#));
-        snapshot.set_dynamic(super::map(r#"{"failsafe_mode": true, "ttl": 25}"#));
+        snapshot.apply(&super::map(r#"{"failsafe_mode": true, "ttl": 45}"#));
+        snapshot.apply(&super::map(r#"{"failsafe_mode": true, "ttl": 25}"#));
         for keys in [&[("leader", "a"), ("failsafe", map)][..], &[]] {
             snapshot.set_view(Some((view(keys), boottime())), boottime());
         }

@@ -13,6 +13,7 @@ use hathi_dcs::{Lsn, Millis, Role, boottime};
 use hathi_model::command::OperatorReply;
 use hathi_model::handover::{AnnouncedHandover, HandoverTimes};
 use hathi_model::observation::ServerStatus;
+use hathi_model::settings::RemotePrimary;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -23,7 +24,7 @@ const TRAFFIC: &str = "/events?select=traffic";
 fn known(snapshot: Snapshot) -> Snapshot {
     let conn_url = "postgres://10.0.0.1:5433/postgres".to_owned();
     let last_view = snapshot.view.as_ref().map(|(view, _)| view.clone());
-    Snapshot { conn_url, last_view, ..snapshot }
+    Snapshot { last_view, ..snapshot }.with_settings(|it| it.conn_url = conn_url)
 }
 
 fn announced() -> AnnouncedHandover {
@@ -80,13 +81,13 @@ async fn a_router_hears_what_health_checks_are_answered() {
         primary(),
         replica(),
         Snapshot { leader_until: None, ..primary() },
-        Snapshot { demoting: true, ..primary() },
+        primary().with_status(|it| it.demoting = true),
         Snapshot { postgres: down.clone(), ..primary() },
         Snapshot { postgres: down, ..replica() },
         Snapshot { postgres: promotes, ..primary() },
         Snapshot { view: None, ..replica() },
-        Snapshot { standby_cluster: true, ..primary() },
-        Snapshot { tags: super::map(r#"{"noloadbalance": true}"#), ..replica() },
+        primary().with_settings(|it| it.standby_cluster = Some(RemotePrimary { conn_url: None })),
+        replica().with_settings(|it| it.tags = super::map(r#"{"noloadbalance": true}"#)),
     ];
     let served = Served::new(Snapshot {
         postgres: observation(Role::Demoted, ServerStatus::Down),
@@ -129,12 +130,11 @@ proptest! {
         leads in any::<bool>(), paused in any::<bool>(),
     ) {
         let mut snapshot = if leads { primary() } else { replica() };
-        snapshot.timing.ttl = 1;
+        snapshot.settings_mut().timing.ttl = 1;
         snapshot.leader_until = leads.then_some(Millis(lease));
-        snapshot.next_cycle = Millis(cycle);
-        snapshot.paused = paused;
+        snapshot.status_mut().next_cycle = Millis(cycle);
+        snapshot.settings_mut().pause = paused;
         let config = if paused { r#"{"pause": true}"# } else { "{}" };
-        snapshot.dynamic = Arc::new(super::map(config));
         snapshot.view = Some((view(&[("leader", "a"), ("config", config)]), Millis(read)));
         let (query, http_metrics) = (Query::default(), crate::routes::http_metrics());
         let served = |now: Millis| {
@@ -199,7 +199,7 @@ async fn each_listener_hears_of_a_completed_switchover() {
 #[tokio::test]
 async fn a_switchover_is_counted_once() {
     for (me, is_counted) in [("a", true), ("b", false)] {
-        let mut snapshot = Snapshot { me: me.into(), ..primary() };
+        let mut snapshot = primary().with_settings(|it| it.me = me.into());
         for view in [super::healthy_view(), handed_over("1")] {
             snapshot.set_view(Some((view, boottime())), boottime());
         }

@@ -128,7 +128,7 @@ fn requests_are_parsed() {
 /// every route with a mandatory body.
 #[tokio::test]
 async fn bad_bodies_do_nothing() {
-    let mut served = Served::new(Snapshot { failsafe_mode: true, ..replica() }).await;
+    let mut served = Served::new(replica().with_failsafe_mode()).await;
     for (method, path) in [
         ("PATCH", "/config"),
         ("PUT", "/config"),
@@ -333,10 +333,10 @@ async fn who_accepts_a_failsafe_request() {
             "the body is not looked at"
         );
     }
-    let leader = Served::new(Snapshot { failsafe_mode: true, ..primary() }).await;
+    let leader = Served::new(primary().with_failsafe_mode()).await;
     let reply = leader.send("POST", "/failsafe", body).await;
     assert_eq!((reply.status, reply.body.as_str()), (500, "Running as a leader"));
-    let follower = Served::new(Snapshot { failsafe_mode: true, ..replica() }).await;
+    let follower = Served::new(replica().with_failsafe_mode()).await;
     let reply = follower.send("POST", "/failsafe", r#"{"name":"a"}"#).await;
     assert_eq!(reply.status, 400, "half a call is none");
     let shown = follower.send("GET", "/patroni", "").await;
@@ -347,14 +347,13 @@ async fn who_accepts_a_failsafe_request() {
     assert!(lsn.is_some_and(|lsn| lsn > 0), "{reply:?}");
     let shown = follower.send("GET", "/patroni", "").await;
     assert!(shown.body.contains(r#""failsafe_mode_is_active": true"#), "{shown:?}");
-    let racing = Snapshot { failsafe_mode: true, ..replica() };
+    let racing = replica().with_failsafe_mode();
     assert!(racing.promise_guard.suspend_promises(hathi_dcs::boottime()));
     let reply = Served::new(racing).await.send("POST", "/failsafe", body).await;
     assert!(reply.status == 500 && reply.body != "Accepted", "{reply:?}");
     let holder = Snapshot {
-        failsafe_mode: true,
         leader_until: Some(hathi_dcs::boottime().plus(10_000)),
-        ..replica()
+        ..replica().with_failsafe_mode()
     };
     let reply = Served::new(holder).await.send("POST", "/failsafe", body).await;
     assert_eq!((reply.status, reply.body.as_str()), (500, "Holding the leader key"));

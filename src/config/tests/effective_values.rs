@@ -1,6 +1,5 @@
 //! Tests of the list of values in force.
 
-use super::super::effective_values::DEFAULTS;
 use super::super::*;
 use super::{environment, loaded, with};
 use serde_json::{Map, Value, json};
@@ -16,8 +15,7 @@ fn document(path: &str, value: Value) -> Map<String, Value> {
 fn each_listed_default_is_the_default() {
     let (plain, _) = loaded(json!({}));
     let (defaults, _) = effective(&plain, &Map::new());
-    for (path, text) in DEFAULTS {
-        let value = parse_yaml(path, text).expect("YAML");
+    for (path, value) in crate::effective_values::defaults() {
         let written = document(path, value);
         if keys::dynamic().unused(&written).is_empty() {
             assert_eq!(effective(&plain, &written).0, defaults, "{path}");

@@ -624,7 +624,7 @@ fn keys_of_the_dynamic_document() {
         // CFG-490
         ("primary_restart_limit: 2", |it| shown(it.cluster.primary_restart_limit), "0", "2"),
         // CFG-491
-        ("primary_disk_timeout: 9", |it| shown(it.primary_disk_timeout), "0", "9"),
+        ("primary_disk_timeout: 9", |it| shown(it.primary_disk_timeout_ms), "0", "9000"),
         // CFG-499: seconds with fractions, ten at most.
         // Proves CFG-590, CFG-591.
         ("fast_failover: on", |it| it.cluster.fast_failover.as_str().to_owned(), "off", "on"),

@@ -6,6 +6,7 @@
 //! @ KEY [KEY...] | type and unit | default | when a change takes effect | meaning [| in Patroni [| since]]
 //! ```
 //!
+//! The lines of the keys of the cluster are in the table of `hathi_model::cluster_settings`; `@@ SECTION` stands for them.
 //! The code tells which keys exist, which document may contain them, and most defaults; that field is empty then.
 //! A default of a store that is written as `value` is checked against the reader; those of `raft` are checked by
 //! a test of src/stores.
@@ -13,8 +14,8 @@
 use super::super::effective_values::DEFAULTS;
 use super::super::{keys, parse_yaml};
 use super::loaded;
-use hathi_dcs::Timing;
-use serde_json::json;
+use hathi_model::cluster_settings::KEYS;
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -41,13 +42,22 @@ fn keys_of(known: &keys::KnownKeys) -> BTreeSet<String> {
 }
 
 fn default_in_code(key: &str) -> Option<String> {
-    let timing = Timing::default();
-    Some(match key {
-        "ttl" => timing.ttl.to_string(),
-        "loop_wait" => timing.loop_wait.to_string(),
-        "retry_timeout" => timing.retry_timeout.to_string(),
-        _ => DEFAULTS.iter().find(|(path, _)| *path == key)?.1.to_owned(),
-    })
+    let Some(of_cluster) = KEYS.iter().find(|known| known.names[0] == key) else {
+        return Some(DEFAULTS.iter().find(|(path, _)| *path == key)?.1.to_owned());
+    };
+    match (of_cluster.default)() {
+        Value::Null => None,
+        // A word needs no quotes, unless YAML would make a boolean of it.
+        Value::String(word) if parse_yaml(key, &word).is_ok_and(|it| it.is_string()) => Some(word),
+        other => Some(other.to_string()),
+    }
+}
+
+/// Replaces a line `@@ SECTION` by the lines of the keys of the cluster in that section.
+fn expanded(line: &str) -> Vec<String> {
+    let Some(section) = line.strip_prefix("@@ ") else { return vec![line.to_owned()] };
+    let keys = KEYS.iter().filter(|key| key.section == section);
+    keys.map(|key| format!("@ {} | {}", key.names.join(" "), key.book)).collect()
 }
 
 /// Checks that a store's key with this value changes nothing.
@@ -124,8 +134,9 @@ fn the_book_describes_every_key() {
     for name in PAGES {
         let source = format!("src/config/reference/{name}.in");
         let mut page = format!("<!-- Written by scripts/book --update from {source}. -->\n");
-        for line in fs::read_to_string(root.join(source)).expect("the descriptions").lines() {
-            page += &line.strip_prefix("@ ").map_or(line.to_owned(), |line| reference.entry(line));
+        let descriptions = fs::read_to_string(root.join(source)).expect("the descriptions");
+        for line in descriptions.lines().flat_map(expanded) {
+            page += &line.strip_prefix("@ ").map_or(line.clone(), |line| reference.entry(line));
             page.push('\n');
         }
         let page = format!("{}\n", page.replace("\n\n\n", "\n\n").trim_end());

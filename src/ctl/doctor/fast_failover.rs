@@ -2,11 +2,12 @@
 
 use super::finding::{Check, Finding};
 use hathi_dcs::ClusterView;
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{FastFailoverMode, Obstacle, check_armed};
 
 /// Judges the cluster. `None`: `fast_failover` is off.
 pub fn check_cluster(view: &ClusterView) -> Option<Finding> {
-    let mode = FastFailoverMode::of(view);
+    let mode = ClusterSettings::stored(view).fast_failover;
     if mode == FastFailoverMode::Off {
         return None;
     }

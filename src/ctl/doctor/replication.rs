@@ -86,7 +86,8 @@ fn check_slots(view: &ClusterView) -> Vec<Finding> {
             Finding::warning(Check::Slot, format!("slot {name}"), what, advice)
         })
         .collect();
-    let configured = dynamic_settings::read(view).slots;
+    let settings = dynamic_settings::read(view);
+    let configured = &settings.slots;
     let is_elsewhere =
         |name: &str| configured.get(name).is_some_and(|slot| slot.cluster_type.is_some());
     let is_failover_slot = |name: &String| {

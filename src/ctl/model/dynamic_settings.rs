@@ -1,12 +1,13 @@
 //! The dynamic configuration in the DCS as the members read it. No key is parsed here, and no default is set. (CTL-410)
 
-use hathi_config::{Settings, SynchronousMode};
+use hathi_config::SynchronousMode;
 use hathi_dcs::{ClusterView, Timing};
-use serde_json::Map;
+use hathi_model::cluster_settings::ClusterSettings;
+use std::sync::Arc;
 
 /// Reads `/config` with the reader of the agent. A cluster without one has the defaults.
-pub fn read(view: &ClusterView) -> Settings {
-    hathi_config::read_dynamic(view.config.as_ref().map_or(&Map::new(), |stored| &stored.value))
+pub fn read(view: &ClusterView) -> Arc<ClusterSettings> {
+    ClusterSettings::stored(view)
 }
 
 /// Returns the timing in force. A short lease applies only while every member supports it. (HA-324)
@@ -14,13 +15,13 @@ pub fn timing(view: &ClusterView) -> Timing {
     let settings = read(view);
     match view.members.iter().all(|member| member.data.short_ttl) {
         true => settings.requested_timing.adjusted_for(Timing::SHORTEST_TTL),
-        false => settings.timing,
+        false => settings.requested_timing.within_patroni_limits(),
     }
 }
 
 /// Returns whether the management of the cluster is paused.
 pub fn is_paused(view: &ClusterView) -> bool {
-    read(view).cluster.pause
+    read(view).pause
 }
 
 /// Returns whether the cluster follows another one.
@@ -66,9 +67,7 @@ mod tests {
             let (of_member, _) = hathi_config::effective(&local, config.as_object().unwrap());
             let view = view_with(&config, &json!({}));
             assert_eq!(timing(&view), of_member.timing, "{config}");
-            // Only this section depends on the file of a node, and no command reads it.
-            let of_tool = Settings { postgresql: of_member.postgresql.clone(), ..read(&view) };
-            assert_eq!(of_tool, of_member, "{config}");
+            assert_eq!(*read(&view), of_member.cluster, "{config}");
         }
     }
 

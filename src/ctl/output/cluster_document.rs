@@ -2,6 +2,7 @@
 
 use hathi_dcs::ClusterView;
 use hathi_ha::switchover::request::is_in_site;
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_rest::cluster::ClusterDocument;
 use serde_json::{Map, Value, json};
 
@@ -19,9 +20,7 @@ pub fn cluster_document(name: &str, view: &ClusterView) -> Map<String, Value> {
 
 /// Describes the cluster exactly as `GET /cluster` does. (REST-160)
 pub fn api_document(name: &str, view: &ClusterView) -> ClusterDocument {
-    let none = Map::new();
-    let config = view.config.as_ref().map_or(&none, |stored| &stored.value);
-    ClusterDocument::new(name, view, config)
+    ClusterDocument::new(name, view, &ClusterSettings::stored(view))
 }
 
 /// Returns the view without the members of other sites than this one, if one is given. (CTL-593)

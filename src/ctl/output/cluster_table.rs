@@ -5,6 +5,7 @@ use crate::output::cluster_document::{api_document, cluster_document, members_of
 use crate::output::{Column, Format, Table, python_json};
 use hathi_config::{to_flow_yaml, to_sorted_yaml};
 use hathi_dcs::ClusterView;
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use hathi_rest::cluster::{ClusterDocument, Lag, MemberDocument};
 use serde_json::Value;
@@ -259,7 +260,7 @@ fn footer(view: &ClusterView, document: &ClusterDocument) -> String {
         footer.push_str("\n Maintenance mode: on");
     }
     footer.extend(document.upgrade.iter().map(|line| format!("\n {line}")));
-    let mode = FastFailoverMode::of(view);
+    let mode = ClusterSettings::stored(view).fast_failover;
     if mode != FastFailoverMode::Off {
         footer.push_str(&format!("\n Fast failover: {}", mode.as_str()));
         footer.push_str(

@@ -411,7 +411,7 @@ fn candidates(
     };
     let of_leader = reports.iter().find(|report| Some(&report.name) == view.leader_name());
     let head = of_leader.and_then(lsn_of).unwrap_or(view.status.optime);
-    let settings = dynamic_settings::read(view).cluster;
+    let settings = dynamic_settings::read(view);
     // Without a leader there is no position that the members must have reached.
     let maximum_lag = if view.is_unlocked() { u64::MAX } else { settings.maximum_lag_on_failover };
     let timeline = match settings.check_timeline {
@@ -480,10 +480,10 @@ fn next_leaders(
 
 /// Returns the permanent slots of the configuration, without those of members. (PG-269)
 pub fn permanent_slots(view: &ClusterView) -> Vec<String> {
-    let slots = dynamic_settings::read(view).slot_names;
+    let settings = dynamic_settings::read(view);
     let is_members =
         |slot: &&String| view.members.iter().any(|member| member.name.slot_name() == **slot);
-    slots.iter().filter(|slot| !is_members(slot)).cloned().collect()
+    settings.slot_names.iter().filter(|slot| !is_members(slot)).cloned().collect()
 }
 
 #[cfg(test)]

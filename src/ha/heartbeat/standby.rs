@@ -6,6 +6,7 @@ use crate::sync::is_same_name;
 use futures::future::OptionFuture;
 use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, Deadline, Freshness, Leader, Member, MemberName, Millis};
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use hathi_model::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
 use hathi_model::ports::Ports;
@@ -149,7 +150,7 @@ async fn revoke_if_unchanged(
     if !has_read_before || !is_agreed || check_armed(&view).is_err() {
         return None;
     }
-    match (settings.fast_failover, FastFailoverMode::of(&view)) {
+    match (settings.fast_failover, ClusterSettings::stored(&view).fast_failover) {
         (FastFailoverMode::On, FastFailoverMode::On) => {
             ports.dcs.revoke_leader(lock.version, deadline()).await.ok()?;
             ports.publish.report(HeartbeatEvent::Revoked(lock.name));

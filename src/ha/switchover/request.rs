@@ -11,6 +11,7 @@ use hathi_dcs::{
     Change, ClusterView, DcsError, Deadline, Expect, Failover, Freshness, Lsn, Member, MemberName,
     SyncState, Timeline,
 };
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use hathi_model::effects::WalReceivers;
 use hathi_model::handover::HandoverTimes;
@@ -311,7 +312,7 @@ pub async fn submit(
             return Err(OperatorReply::new(503, format!("the DCS does not answer: {error}")));
         }
     };
-    let paused = view.config_value("pause").and_then(serde_json::Value::as_bool).unwrap_or(false);
+    let paused = ClusterSettings::stored(&view).pause;
     if failover.scheduled_at.is_some() && paused {
         return Err(OperatorReply::new(400, "Can't schedule switchover in the paused state"));
     }

@@ -40,7 +40,8 @@ pub mod witness;
 #[cfg(test)]
 mod exhaustive;
 
-use hathi_dcs::{ClusterView, MemberName, Stored, SyncState, is_on};
+use hathi_dcs::{ClusterView, MemberName, Stored, SyncState};
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::settings::{HaSettings, SynchronousMode};
 
 /// True if synchronous replication is on for this cluster.
@@ -63,7 +64,7 @@ pub fn active_record<'a>(
 /// True if `/config` turns synchronous replication on, even if this agent could not apply it. Then
 /// `/sync` must not be deleted.
 pub fn is_configured(view: &ClusterView) -> bool {
-    is_on(view.config_value("synchronous_mode"))
+    ClusterSettings::stored(view).is_synchronous_mode_set
 }
 
 /// True if an election needs votes. That includes a `/sync` written in quorum mode when the mode
@@ -78,13 +79,7 @@ pub fn needs_votes(settings: &HaSettings, record: &SyncState) -> bool {
 /// False if `/config` lets commits return before a standby has them. `/sync` then says nothing about what a failover loses.
 /// (HA-461)
 pub fn do_commits_wait(view: &ClusterView) -> bool {
-    let value =
-        view.config_value("postgresql").and_then(|it| it.pointer("/parameters/synchronous_commit"));
-    let text = value.map(|it| it.as_str().map_or_else(|| it.to_string(), str::to_owned));
-    let is_local = |text: String| {
-        ["local", "off", "false", "no", "0"].iter().any(|word| text.eq_ignore_ascii_case(word))
-    };
-    !text.is_some_and(is_local)
+    ClusterSettings::stored(view).do_commits_wait
 }
 
 /// True if a change of the leader to this member loses no confirmed commit, however far it lags: it has them all, or it

@@ -37,7 +37,7 @@ use hathi_model::peers::PeerStatus;
 use hathi_model::peers::Probe;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
 use hathi_model::ports::*;
-use hathi_model::settings::{HaSettings, SynchronousSettings};
+use hathi_model::settings::HaSettings;
 use hathi_model::slots::SlotFiles;
 use hathi_model::slots::{SlotPlan, UnprovenSlots};
 use hathi_model::status::LoopStatus;
@@ -308,15 +308,11 @@ impl Scenario {
             api_url: "http://a:8008/patroni".into(),
             proxy_url: None,
             site: None,
-            synchronous: SynchronousSettings::default(),
             nosync: false,
             sync_priority: 1,
             standby_cluster: None,
             short_ttl: false,
-            primary_disk_timeout_ms: 0,
             reinitialize_without_wal: false,
-            slots: BTreeMap::new(),
-            ignore_slots: Vec::new(),
         };
         let script = TestWorld {
             now: Millis(1_000_000),

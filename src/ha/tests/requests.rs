@@ -38,6 +38,19 @@ fn refused(change: impl FnOnce(&mut TestWorld), asks: &SwitchoverRequest) -> (u1
     answered(&Scenario::replica().set(change), asks).expect_err("refused")
 }
 
+/// Proves REST-190 (a pause) and CFG-024: the check reads `pause` as the HA loop does.
+#[test]
+fn a_pause_in_any_spelling_needs_a_candidate() {
+    let specific = "Switchover is possible only to a specific candidate in a paused state";
+    for pause in [json!("on"), json!("True"), json!("yes"), json!(1)] {
+        let value = Map::from_iter([("pause".to_owned(), pause.clone())]);
+        let config = Some(Stored { value, version: Version(1) });
+        let got =
+            refused(|script| script.view.config = config, &asked(true, Some("b"), None, false));
+        assert_eq!(got, (400, specific.to_owned()), "{pause}");
+    }
+}
+
 /// Proves REST-190 (rows 10 to 18), REST-457 (a DCS outage).
 /// Proves REST-462 (a schedule is checked as well), REST-463 (which members were refused, and why).
 #[test]

@@ -66,7 +66,7 @@ impl PostgresSettings {
             config_base_name: own.config_base_name.clone(),
             use_slots: settings.cluster.use_slots,
             is_cascading: local.tags.replicatefrom.is_some(),
-            watch_disk: settings.primary_disk_timeout > 0,
+            watch_disk: settings.primary_disk_timeout_ms > 0,
             synchronous: settings.synchronous.mode != config::SynchronousMode::Off,
             waits_after_promotion: match settings.synchronous.mode {
                 config::SynchronousMode::Off => false,

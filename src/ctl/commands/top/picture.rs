@@ -74,7 +74,7 @@ fn draw_members(frame: &mut Frame<'_>, area: Rect, state: &TopState) {
     let name = longest.clamp(6, LONGEST_NAME);
     let fixed = name + WIDTHS.iter().sum::<usize>() + WIDTHS.len() + 1;
     let graph = usize::from(area.width).saturating_sub(fixed).min(MAX_COLUMNS);
-    let limit = dynamic_settings::read(&state.view).cluster.maximum_lag_on_failover;
+    let limit = dynamic_settings::read(&state.view).maximum_lag_on_failover;
     let minutes = graph as u64 * COLUMN_SECONDS / 60;
     let titles = [
         "member".to_owned(),

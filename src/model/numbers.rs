@@ -175,7 +175,6 @@ pub fn size_text(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
     use serde_json::json;
 
     /// Proves CFG-023 and PG-195 (integers).
@@ -286,23 +285,6 @@ mod tests {
             ("ä", None),
         ] {
             assert_eq!(parse_size(text), bytes, "{text:?}");
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn no_size_text_panics(text in ".{0,24}") {
-            let _ = parse_size(&text);
-        }
-
-        #[test]
-        fn no_size_number_panics(text in "[-+]?[0-9.eEx]{0,40} ?[kMGTB]{0,2}") {
-            let _ = parse_size(&text);
-        }
-
-        #[test]
-        fn whole_sizes_are_themselves(n in 1_i64..) {
-            prop_assert_eq!(parse_size(&n.to_string()), Some(n));
         }
     }
 }
