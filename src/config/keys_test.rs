@@ -131,13 +131,14 @@ fn code(dir: &Path, found: &mut Vec<String>) {
 /// the field, and either its struct or a field with that struct.
 #[test]
 fn every_field_of_the_configuration_is_used() {
-    let sections: Vec<Section> = ["local.rs", "sections.rs", "settings.rs"]
+    let sections: Vec<Section> = ["local.rs", "../../backends/dcs/src/sections.rs", "settings.rs"]
         .iter()
         .map(|file| Path::new(env!("CARGO_MANIFEST_DIR")).join(file))
         .flat_map(|path| sections(&std::fs::read_to_string(path).expect("a source file")))
         .collect();
     let mut files = Vec::new();
     code(Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("src"), &mut files);
+    code(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../backends"), &mut files);
     let mut unused = BTreeSet::new();
     for Section { name, fields } in &sections {
         let all = sections.iter().flat_map(|section| &section.fields);
@@ -147,6 +148,8 @@ fn every_field_of_the_configuration_is_used() {
         let aliases: &[&str] = match name.as_str() {
             "Postgresql" => &["settings", "PostgresSettings"],
             "Settings" => &["settings"],
+            // The backend keeps this section in its `Agents`.
+            "ConsulSection" => &["Agents"],
             _ => &[],
         };
         let users: Vec<&String> = files

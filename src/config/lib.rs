@@ -25,7 +25,6 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
-mod address;
 mod ctl;
 mod dcs_url;
 mod document;
@@ -50,7 +49,6 @@ mod options;
 mod parameters;
 mod postgresql;
 mod reader;
-mod secret;
 mod secret_files;
 mod sections;
 mod services;
@@ -62,7 +60,6 @@ mod tests;
 mod yaml;
 mod yaml_traps;
 
-pub use address::{Address, Listen};
 pub use ctl::{CtlConfig, load_ctl};
 pub use dcs_url::DcsUrl;
 pub use document::merge;
@@ -73,6 +70,12 @@ pub use effective_values::{EffectiveValue, effective_values, with_overrides};
 pub use emit::{to_flow_yaml, to_sorted_yaml, to_yaml};
 pub use environment::{Environment, is_config_variable};
 pub use error::{ConfigError, ConfigIssue, IssueSeverity, Origin};
+pub use hathi_dcs::sections::{
+    ConsulConsistency, ConsulSection, ConsulService, EtcdSection, EtcdSrv, KubernetesPort,
+    KubernetesSection, RaftSection, RedisSection, RedisSentinels, RedisTlsSection, RoleLabels,
+    ZooKeeperRight, ZooKeeperSection, ZooKeeperTlsSection,
+};
+pub use hathi_dcs::{Address, Listen, Secret};
 pub use hathi_model::settings::{CrossSiteMode, SynchronousMode, WatchdogDriver, WatchdogMode};
 pub use load::{
     NamedPaths, WitnessConfig, has_yaml_extension, load, load_program, load_witness, merged,
@@ -90,12 +93,7 @@ pub use open_doors::open_doors;
 pub use parameters::{AGENT_PARAMETERS, RECOVERY_PARAMETERS, shared_value};
 pub use postgresql::LOGIN_OPTIONS;
 pub use reader::Reader;
-pub use secret::Secret;
-pub use sections::{
-    ConsulConsistency, ConsulSection, ConsulService, DcsSection, EtcdSection, EtcdSrv,
-    KubernetesPort, KubernetesSection, RaftSection, RedisSection, RedisSentinels, RedisTlsSection,
-    ZooKeeperRight, ZooKeeperSection, ZooKeeperTlsSection,
-};
+pub use sections::DcsSection;
 pub use services::{ctl as read_ctl, log as read_log};
 pub use settings::{
     DeltaCopyMode, Parameters, Postgresql, ReplicaMethod, RoleSettings, ServerRole, Settings,

@@ -252,15 +252,13 @@ fn service(section: &Reader<'_>) -> ConsulService {
 fn etcd(section: &Reader<'_>) -> Option<EtcdSection> {
     const DEFAULT_PORT: u16 = 2379;
     let mut settings = EtcdSection {
-        hosts: Vec::new(),
-        srv: None,
         use_proxies: section.get("use_proxies").switch() || section.get("proxy").is_present(),
-        https: false,
         username: section.get("username").text(),
         password: section.get("password").store_secret(),
         cacert: cacert(section),
         cert: section.get("cert").file(),
         key: section.get("key").file(),
+        ..EtcdSection::default()
     };
     let words = [("http", false), ("https", true)];
     settings.https = section.get("protocol").word(&words).unwrap_or(false);

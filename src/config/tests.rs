@@ -540,9 +540,8 @@ fn kubernetes_objects() {
     assert!(warnings.is_empty(), "{warnings:?}");
     let DcsSection::Kubernetes(found) = local.dcs else { panic!("not kubernetes") };
     assert_eq!((found.namespace.as_str(), found.labels["tier"].as_str()), ("default", "1"));
-    assert_eq!((found.scope_label.as_str(), found.role_label.as_str()), ("cluster-name", "role"));
-    let values =
-        [found.leader_label_value, found.follower_label_value, found.standby_leader_label_value];
+    assert_eq!((found.scope_label.as_str(), found.roles.label.as_str()), ("cluster-name", "role"));
+    let values = [found.roles.leader, found.roles.follower, found.roles.standby_leader];
     assert_eq!(values, ["primary", "replica", "primary"]);
     assert_eq!((found.use_endpoints, found.bypass_api_service), (false, false));
     assert_eq!((found.ports.len(), found.ports[0].port, &found.pod_ip), (1, 5432, &None));

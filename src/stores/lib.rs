@@ -62,8 +62,10 @@ pub async fn open(
     let first = Reading::of(section.clone());
     #[cfg(feature = "raft")]
     if let DcsSection::Raft(raft) = section {
-        let store = hathi_raft::RaftStore::start(raft_config(raft), scope, me, timing).await?;
-        let (dcs, prepare) = renewable(store, credentials_of_raft);
+        let store =
+            hathi_raft::RaftStore::start(hathi_raft::RaftConfig::of(raft), scope, me, timing)
+                .await?;
+        let (dcs, prepare) = renewable(store, raft_of);
         return Ok((dcs, StoreCredentials::new(first, prepare)));
     }
     let (dcs, prepare) = connect(section, scope, me, timing)?;
@@ -83,7 +85,7 @@ pub fn client(
 ) -> Result<Arc<dyn Dcs>, DcsFactoryError> {
     #[cfg(feature = "raft")]
     if let DcsSection::Raft(raft) = section {
-        return Ok(hathi_raft::connect(raft_client_config(raft), scope)?);
+        return Ok(hathi_raft::connect(hathi_raft::ClientConfig::of(raft), scope)?);
     }
     connect(section, scope, MemberName::from(TOOL), timing).map(|(dcs, _)| dcs)
 }
@@ -92,12 +94,11 @@ pub fn client(
 #[allow(dead_code, reason = "a program may be built without any store")]
 fn renewable<B: Dcs + hathi_dcs::Renewable + 'static>(
     backend: Arc<B>,
-    config_of: fn(&DcsSection) -> Option<B::Config>,
+    config_of: fn(&DcsSection) -> Option<&B::Config>,
 ) -> (Arc<dyn Dcs>, Prepare) {
     let dcs = backend.clone();
     let prepare = move |section: &DcsSection| {
-        backend
-            .prepare_credentials(&config_of(section).ok_or("it is the section of another store")?)
+        backend.prepare_credentials(config_of(section).ok_or("it is the section of another store")?)
     };
     (dcs, Arc::new(prepare))
 }
@@ -106,9 +107,7 @@ fn renewable<B: Dcs + hathi_dcs::Renewable + 'static>(
 fn unnamed_files(section: &DcsSection) -> Vec<PathBuf> {
     match section {
         #[cfg(feature = "kubernetes")]
-        DcsSection::Kubernetes(kubernetes) => {
-            hathi_kubernetes::credential_files(&kubernetes_config(kubernetes))
-        }
+        DcsSection::Kubernetes(kubernetes) => hathi_kubernetes::credential_files(kubernetes),
         _ => Vec::new(),
     }
 }
@@ -120,84 +119,36 @@ fn connect(
     me: MemberName,
     timing: Timing,
 ) -> Result<(Arc<dyn Dcs>, Prepare), DcsFactoryError> {
+    // Opens a backend with its settings. Their renewals come from the same variant of the section.
+    #[allow(unused_macros, reason = "a program may be built without any external store")]
+    macro_rules! backend {
+        ($open:path, $store:ident($settings:ident)) => {
+            Ok(renewable($open($settings.clone(), scope, me, timing), |section| match section {
+                DcsSection::$store(settings) => Some(settings),
+                _ => None,
+            }))
+        };
+    }
     match section {
         #[cfg(feature = "etcd")]
-        DcsSection::Etcd(etcd) => {
-            let backend = hathi_etcd::open_v2(etcd_config(etcd), scope, me, timing);
-            Ok(renewable(backend, |section| match section {
-                DcsSection::Etcd(etcd) => Some(etcd_config(etcd)),
-                _ => None,
-            }))
-        }
+        DcsSection::Etcd(etcd) => backend!(hathi_etcd::open_v2, Etcd(etcd)),
         #[cfg(feature = "etcd")]
-        DcsSection::Etcd3(etcd) => {
-            let backend = hathi_etcd::open(etcd_config(etcd), scope, me, timing);
-            Ok(renewable(backend, |section| match section {
-                DcsSection::Etcd3(etcd) => Some(etcd_config(etcd)),
-                _ => None,
-            }))
-        }
-        #[cfg(not(feature = "etcd"))]
-        DcsSection::Etcd(_) | DcsSection::Etcd3(_) => {
-            let _ = (scope, me, timing);
-            Err(DcsFactoryError::NotCompiledIn { section: section.name(), feature: "etcd" })
-        }
+        DcsSection::Etcd3(etcd) => backend!(hathi_etcd::open, Etcd3(etcd)),
         #[cfg(feature = "consul")]
-        DcsSection::Consul(consul) => {
-            let backend = hathi_consul::open(consul_config(consul), scope, me, timing);
-            Ok(renewable(backend, |section| match section {
-                DcsSection::Consul(consul) => Some(consul_config(consul)),
-                _ => None,
-            }))
-        }
-        #[cfg(not(feature = "consul"))]
-        DcsSection::Consul(_) => {
-            let _ = (scope, me, timing);
-            Err(DcsFactoryError::NotCompiledIn { section: "consul", feature: "consul" })
-        }
+        DcsSection::Consul(consul) => backend!(hathi_consul::open, Consul(consul)),
         #[cfg(feature = "zookeeper")]
-        DcsSection::ZooKeeper(zookeeper) => {
-            let backend = hathi_zookeeper::open(zookeeper_config(zookeeper), scope, me, timing);
-            Ok(renewable(backend, |section| match section {
-                DcsSection::ZooKeeper(zookeeper) => Some(zookeeper_config(zookeeper)),
-                _ => None,
-            }))
-        }
-        #[cfg(not(feature = "zookeeper"))]
-        DcsSection::ZooKeeper(_) => {
-            let _ = (scope, me, timing);
-            Err(DcsFactoryError::NotCompiledIn { section: "zookeeper", feature: "zookeeper" })
-        }
+        DcsSection::ZooKeeper(zookeeper) => backend!(hathi_zookeeper::open, ZooKeeper(zookeeper)),
         #[cfg(feature = "redis")]
-        DcsSection::Redis(redis) => {
-            let backend = hathi_redis::open(redis_config(redis), scope, me, timing);
-            Ok(renewable(backend, |section| match section {
-                DcsSection::Redis(redis) => Some(redis_config(redis)),
-                _ => None,
-            }))
-        }
-        #[cfg(not(feature = "redis"))]
-        DcsSection::Redis(_) => {
-            let _ = (scope, me, timing);
-            Err(DcsFactoryError::NotCompiledIn { section: "redis", feature: "redis" })
-        }
+        DcsSection::Redis(redis) => backend!(hathi_redis::open, Redis(redis)),
         #[cfg(feature = "kubernetes")]
         DcsSection::Kubernetes(kubernetes) => {
-            let backend = hathi_kubernetes::open(kubernetes_config(kubernetes), scope, me, timing);
-            Ok(renewable(backend, |section| match section {
-                DcsSection::Kubernetes(kubernetes) => Some(kubernetes_config(kubernetes)),
-                _ => None,
-            }))
+            backend!(hathi_kubernetes::open, Kubernetes(kubernetes))
         }
-        #[cfg(not(feature = "kubernetes"))]
-        DcsSection::Kubernetes(_) => {
+        // The callers have dealt with `raft`, if this program has it.
+        _ => {
             let _ = (scope, me, timing);
-            Err(DcsFactoryError::NotCompiledIn { section: "kubernetes", feature: "kubernetes" })
-        }
-        // With the feature, the callers have dealt with it.
-        DcsSection::Raft(_) => {
-            let _ = (scope, me, timing);
-            Err(DcsFactoryError::NotCompiledIn { section: "raft", feature: "raft" })
+            let feature = if let DcsSection::Etcd3(_) = section { "etcd" } else { section.name() };
+            Err(DcsFactoryError::NotCompiledIn { section: section.name(), feature })
         }
     }
 }
@@ -214,12 +165,10 @@ pub async fn servers(section: &DcsSection) -> Vec<Address> {
             Some(sentinels) => sentinels.hosts.clone(),
             None => redis.hosts.clone(),
         },
-        DcsSection::Raft(raft) => {
-            std::iter::once(&raft.self_addr).chain(&raft.partner_addrs).cloned().collect()
-        }
+        DcsSection::Raft(raft) => raft.members().cloned().collect(),
         #[cfg(feature = "kubernetes")]
         DcsSection::Kubernetes(kubernetes) => {
-            let server = hathi_kubernetes::server_address(&kubernetes_config(kubernetes));
+            let server = hathi_kubernetes::server_address(kubernetes);
             server.map(|(host, port)| Address { host, port }).into_iter().collect()
         }
         #[cfg(not(feature = "kubernetes"))]
@@ -238,11 +187,10 @@ pub async fn witness<F: Future<Output = ()>>(
 ) -> Result<(), DcsFactoryError> {
     #[cfg(feature = "raft")]
     {
-        let raft =
-            hathi_raft::RaftConfig { name: config.name.to_string(), ..raft_config(&config.raft) };
+        let mut raft = hathi_raft::RaftConfig::of(&config.raft);
+        raft.name = config.name.to_string();
         let first = Reading::of(DcsSection::Raft(config.raft.clone()));
-        let serve =
-            |store| serve(StoreCredentials::new(first, renewable(store, credentials_of_raft).1));
+        let serve = |store| serve(StoreCredentials::new(first, renewable(store, raft_of).1));
         Ok(hathi_raft::run_witness(raft, config.scope.clone(), serve).await?)
     }
     #[cfg(not(feature = "raft"))]
@@ -258,7 +206,7 @@ pub fn administer(
     scope: Scope,
 ) -> Result<Arc<dyn EmbeddedStore>, DcsFactoryError> {
     #[cfg(feature = "raft")]
-    return Ok(hathi_raft::administer(raft_client_config(raft), scope)?);
+    return Ok(hathi_raft::administer(hathi_raft::ClientConfig::of(raft), scope)?);
     #[cfg(not(feature = "raft"))]
     without_raft((raft, scope))
 }
@@ -284,50 +232,8 @@ fn without_raft<T>(_arguments: impl Sized) -> Result<T, DcsFactoryError> {
 }
 
 #[cfg(feature = "raft")]
-fn raft_config(raft: &RaftSection) -> hathi_raft::RaftConfig {
-    let mut config = hathi_raft::RaftConfig::new(raft.self_addr.to_string(), &raft.data_dir);
-    config.bind_addr = Some(raft.bind_addr.to_string());
-    config.partner_addrs = raft.partner_addrs.iter().map(ToString::to_string).collect();
-    config.credentials = raft_credentials(raft);
-    config.is_existing_store = raft.is_existing_store;
-    for (configured, value) in [
-        (raft.min_timeout_ms, &mut config.min_timeout_ms),
-        (raft.max_timeout_ms, &mut config.max_timeout_ms),
-        (raft.connection_timeout_ms, &mut config.connection_timeout_ms),
-        (raft.append_entries_period_ms, &mut config.append_entries_period_ms),
-    ] {
-        *value = configured.unwrap_or(*value);
-    }
-    config
-}
-
-#[cfg(feature = "raft")]
-fn raft_client_config(raft: &RaftSection) -> hathi_raft::ClientConfig {
-    let members = std::iter::once(&raft.self_addr).chain(&raft.partner_addrs);
-    hathi_raft::ClientConfig {
-        addrs: members.map(ToString::to_string).collect(),
-        credentials: raft_credentials(raft),
-    }
-}
-
-#[cfg(feature = "raft")]
-fn raft_credentials(raft: &RaftSection) -> hathi_raft::Credentials {
-    let passwords = raft.password.iter().chain(&raft.previous_password);
-    let files =
-        |(cacert, cert)| hathi_raft::CertificateFiles { cacert, cert, key: raft.key.clone() };
-    hathi_raft::Credentials {
-        certificate: raft.cacert.clone().zip(raft.cert.clone()).map(files),
-        passwords: passwords.map(|secret| secret.expose().to_owned()).collect(),
-    }
-    .after_rotations(&raft.data_dir)
-}
-
-#[cfg(feature = "raft")]
-fn credentials_of_raft(section: &DcsSection) -> Option<hathi_raft::Credentials> {
-    match section {
-        DcsSection::Raft(raft) => Some(raft_credentials(raft)),
-        _ => None,
-    }
+fn raft_of(section: &DcsSection) -> Option<&RaftSection> {
+    if let DcsSection::Raft(raft) = section { Some(raft) } else { None }
 }
 
 /// Checks the files without which [`open`] fails; the other stores read theirs when they connect. Blocks on them.
@@ -337,7 +243,7 @@ fn credentials_of_raft(section: &DcsSection) -> Option<hathi_raft::Credentials> 
 pub fn check_files(section: &DcsSection) -> Result<(), DcsFactoryError> {
     match section {
         #[cfg(feature = "raft")]
-        DcsSection::Raft(raft) => Ok(raft_credentials(raft).check_files()?),
+        DcsSection::Raft(raft) => Ok(hathi_raft::Credentials::of(raft).check_files()?),
         _ => Ok(()),
     }
 }
@@ -346,54 +252,8 @@ pub fn check_files(section: &DcsSection) -> Result<(), DcsFactoryError> {
 pub fn patroni_journal(section: &DcsSection) -> Option<PathBuf> {
     match section {
         #[cfg(feature = "raft")]
-        DcsSection::Raft(raft) => raft_config(raft).patroni_journal(),
+        DcsSection::Raft(raft) => hathi_raft::RaftConfig::of(raft).patroni_journal(),
         _ => None,
-    }
-}
-
-#[cfg(feature = "consul")]
-fn consul_config(consul: &hathi_config::ConsulSection) -> hathi_consul::ConsulConfig {
-    use hathi_config::ConsulConsistency as Level;
-    hathi_consul::ConsulConfig {
-        hosts: consul.hosts.iter().map(ToString::to_string).collect(),
-        https: consul.https,
-        token: consul.token.as_ref().map(|secret| secret.expose().to_owned()),
-        dc: consul.dc.clone(),
-        consistency: match consul.consistency {
-            Level::Default => hathi_consul::Consistency::Default,
-            Level::Consistent => hathi_consul::Consistency::Consistent,
-            Level::Stale => hathi_consul::Consistency::Stale,
-        },
-        checks: consul.checks.clone(),
-        verify: consul.verify,
-        cacert: consul.cacert.clone(),
-        cert: consul.cert.clone(),
-        key: consul.key.clone(),
-        service: consul.service.as_ref().map(|service| hathi_consul::ServiceConfig {
-            tags: service.tags.clone(),
-            check_interval: service.check_interval.clone(),
-            check_tls_server_name: service.check_tls_server_name.clone(),
-        }),
-    }
-}
-
-#[cfg(feature = "etcd")]
-fn etcd_config(etcd: &hathi_config::EtcdSection) -> hathi_etcd::EtcdConfig {
-    let file = |path: &Option<std::path::PathBuf>| {
-        path.as_ref().map(|path| path.to_string_lossy().into_owned())
-    };
-    hathi_etcd::EtcdConfig {
-        endpoints: etcd.hosts.iter().map(ToString::to_string).collect(),
-        protocol: if etcd.https { "https" } else { "http" }.to_owned(),
-        username: etcd.username.clone(),
-        password: etcd.password.as_ref().map(|secret| secret.expose().to_owned()),
-        cacert: file(&etcd.cacert),
-        cert: file(&etcd.cert),
-        key: file(&etcd.key),
-        use_proxies: etcd.use_proxies,
-        srv: etcd.srv.as_ref().map(|srv| srv.domain.clone()),
-        srv_suffix: etcd.srv.as_ref().and_then(|srv| srv.suffix.clone()),
-        name_servers: Vec::new(),
     }
 }
 
@@ -408,106 +268,12 @@ pub async fn named_by_dns(
     #[cfg(feature = "etcd")]
     {
         let ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
-        hathi_etcd::named_by_dns(&etcd_config(etcd), hathi_dcs::Deadline::in_ms(ms)).await
+        hathi_etcd::named_by_dns(etcd, hathi_dcs::Deadline::in_ms(ms)).await
     }
     #[cfg(not(feature = "etcd"))]
     {
         let _ = (etcd, within);
         Ok(Vec::new())
-    }
-}
-
-#[cfg(feature = "zookeeper")]
-fn zookeeper_config(
-    zookeeper: &hathi_config::ZooKeeperSection,
-) -> hathi_zookeeper::ZooKeeperConfig {
-    use hathi_config::ZooKeeperRight as Right;
-    use hathi_zookeeper::AccessRight as Backend;
-    let right = |right: &Right| match right {
-        Right::Create => Backend::Create,
-        Right::Read => Backend::Read,
-        Right::Write => Backend::Write,
-        Right::Delete => Backend::Delete,
-        Right::Admin => Backend::Admin,
-        Right::All => Backend::All,
-    };
-    let auth = zookeeper.auth_data.iter();
-    let acls = zookeeper.set_acls.iter();
-    hathi_zookeeper::ZooKeeperConfig {
-        hosts: zookeeper.hosts.iter().map(ToString::to_string).collect(),
-        tls: zookeeper.tls.as_ref().map(|tls| hathi_zookeeper::ZooKeeperTls {
-            verify: tls.verify,
-            cacert: tls.cacert.clone(),
-            cert: tls.cert.clone(),
-            key: tls.key.clone(),
-            key_password: tls.key_password.as_ref().map(|secret| secret.expose().to_owned()),
-        }),
-        auth: auth.map(|(scheme, secret)| (scheme.clone(), secret.expose().to_owned())).collect(),
-        acls: acls
-            .map(|(principal, rights)| (principal.clone(), rights.iter().map(right).collect()))
-            .collect(),
-    }
-}
-
-#[cfg(feature = "redis")]
-fn redis_config(redis: &hathi_config::RedisSection) -> hathi_redis::RedisConfig {
-    let hosts = redis.hosts.iter().map(|address| (address.host.clone(), address.port));
-    hathi_redis::RedisConfig {
-        hosts: hosts.collect(),
-        tls: redis.tls.as_ref().map(|tls| hathi_redis::RedisTls {
-            cacert: tls.cacert.clone(),
-            cert: tls.cert.clone(),
-            key: tls.key.clone(),
-        }),
-        username: redis.username.clone(),
-        password: redis.password.as_ref().map(|secret| secret.expose().to_owned()),
-        db: redis.db,
-        replicas: redis.replicas,
-        sentinels: redis.sentinels.as_ref().map(sentinels).unwrap_or_default(),
-    }
-}
-
-#[cfg(feature = "redis")]
-fn sentinels(sentinels: &hathi_config::RedisSentinels) -> hathi_redis::Sentinels {
-    let hosts = sentinels.hosts.iter().map(|address| (address.host.clone(), address.port));
-    hathi_redis::Sentinels {
-        hosts: hosts.collect(),
-        master: sentinels.master.clone(),
-        username: sentinels.username.clone(),
-        password: sentinels.password.as_ref().map(|secret| secret.expose().to_owned()),
-    }
-}
-
-#[cfg(feature = "kubernetes")]
-fn kubernetes_config(
-    kubernetes: &hathi_config::KubernetesSection,
-) -> hathi_kubernetes::KubernetesConfig {
-    let ports = kubernetes.ports.iter().map(|port| hathi_kubernetes::Port {
-        name: port.name.clone(),
-        port: port.port,
-        protocol: port.protocol.clone(),
-    });
-    hathi_kubernetes::KubernetesConfig {
-        access: hathi_kubernetes::KubernetesAccess::Found {
-            context: kubernetes.context.clone(),
-            cacert: kubernetes.cacert.clone(),
-        },
-        namespace: kubernetes.namespace.clone(),
-        labels: kubernetes.labels.clone(),
-        scope_label: kubernetes.scope_label.clone(),
-        roles: hathi_kubernetes::RoleLabels {
-            label: kubernetes.role_label.clone(),
-            leader: kubernetes.leader_label_value.clone(),
-            follower: kubernetes.follower_label_value.clone(),
-            standby_leader: kubernetes.standby_leader_label_value.clone(),
-            tmp_label: kubernetes.tmp_role_label.clone(),
-        },
-        bootstrap_labels: kubernetes.bootstrap_labels.clone(),
-        use_endpoints: kubernetes.use_endpoints,
-        pod_ip: kubernetes.pod_ip.clone(),
-        ports: ports.collect(),
-        bypass_api_service: kubernetes.bypass_api_service,
-        retriable_codes: kubernetes.retriable_http_codes.clone(),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The token and the certificates for Consul. (CFG-311, DCS-124)
 
-use crate::ConsulConfig;
+use hathi_dcs::sections::ConsulSection;
 use hathi_tls::{ClientFiles, TlsClient, Verify};
 use http::HeaderValue;
 
@@ -15,7 +15,7 @@ impl Credentials {
     ///
     /// # Errors
     /// One line that names the file, or the token.
-    pub fn read(config: &ConsulConfig) -> Result<Self, String> {
+    pub fn read(config: &ConsulSection) -> Result<Self, String> {
         let files = ClientFiles {
             verify: if config.verify { Verify::Name } else { Verify::Nothing },
             authorities: config.cacert.as_deref(),
@@ -24,7 +24,8 @@ impl Credentials {
             ..ClientFiles::default()
         };
         let tls = files.client().map_err(|why| format!("TLS cannot be set up: {why}"))?;
-        let token = config.token.as_deref().map(HeaderValue::try_from).transpose();
+        let token =
+            config.token.as_ref().map(|token| HeaderValue::try_from(token.expose())).transpose();
         let mut token = token.map_err(|_| "the token has bytes that HTTP cannot carry")?;
         if let Some(token) = &mut token {
             token.set_sensitive(true);

@@ -1,10 +1,10 @@
 //! Thin HTTP client: sends one request to one agent, or to several agents under one deadline. (DCS-038,
 //! DCS-041, DCS-070, DCS-122, DCS-301, DCS-302, DCS-306, chapter 4 of docs/spec/crates.md)
 
-use crate::ConsulConfig;
 use crate::credentials::Credentials;
 use bytes::Bytes;
 use hathi_dcs::kv::{RetryBackoff, hedged};
+use hathi_dcs::sections::{ConsulConsistency, ConsulSection};
 use hathi_dcs::{ActiveCredentials, DcsError, Deadline, boottime, with_causes};
 use hathi_tls::HttpsConnector;
 use http::header::USER_AGENT;
@@ -79,7 +79,9 @@ enum Attempt {
 }
 
 pub(crate) struct Agents {
-    config: ConsulConfig,
+    config: ConsulSection,
+    /// The agents of `config`, as `host:port`.
+    hosts: Vec<String>,
     timeout_floor: Duration,
     pub credentials: ActiveCredentials<Credentials>,
     client: Client<HttpsConnector, Full<Bytes>>,
@@ -89,7 +91,7 @@ pub(crate) struct Agents {
 }
 
 impl Agents {
-    pub fn new(config: ConsulConfig) -> Self {
+    pub fn new(config: ConsulSection) -> Self {
         let first = config.clone();
         let credentials = ActiveCredentials::new(move || Credentials::read(&first));
         let (mut tcp, current) = (HttpConnector::new(), credentials.clone());
@@ -101,6 +103,7 @@ impl Agents {
             .retry_canceled_requests(false)
             .build(HttpsConnector::with_current(tcp, move || Ok(current.get()?.tls.clone())));
         Self {
+            hosts: config.hosts.iter().map(ToString::to_string).collect(),
             config,
             timeout_floor: Duration::from_millis(MIN_ATTEMPT_TIMEOUT_MS),
             credentials,
@@ -114,20 +117,20 @@ impl Agents {
         self.server_switched.subscribe()
     }
 
-    pub fn config(&self) -> &ConsulConfig {
+    pub fn config(&self) -> &ConsulSection {
         &self.config
     }
 
     /// The parameters `dc` and `consistency`, to be appended to a query.
     pub fn flags(&self, consistent: bool) -> String {
-        let mut flags = String::new();
-        let flag = if consistent { Some("consistent") } else { self.config.consistency.flag() };
-        if let Some(flag) = flag {
-            flags.push('&');
-            flags.push_str(flag);
-        }
-        flags.push_str(&self.dc());
-        flags
+        let level =
+            if consistent { ConsulConsistency::Consistent } else { self.config.consistency };
+        let flag = match level {
+            ConsulConsistency::Default => "",
+            ConsulConsistency::Consistent => "&consistent",
+            ConsulConsistency::Stale => "&stale",
+        };
+        format!("{flag}{}", self.dc())
     }
 
     pub fn dc(&self) -> String {
@@ -144,7 +147,7 @@ impl Agents {
     }
 
     fn host_at(&self, index: usize) -> &str {
-        let hosts = &self.config.hosts;
+        let hosts = &self.hosts;
         hosts.get(index % hosts.len().max(1)).map_or("127.0.0.1:8500", String::as_str)
     }
 
@@ -184,7 +187,7 @@ impl Agents {
             let (index, host) = self.host();
             // With one agent a slow answer is better than none: the second attempt gets all the remaining
             // time.
-            let is_only_agent = self.config.hosts.len() <= 1;
+            let is_only_agent = self.hosts.len() <= 1;
             let share = if is_only_agent { left / 2 } else { left / 3 };
             let limit = left.min(share.max(self.timeout_floor));
             match self.attempt(host, limit, call).await? {
@@ -200,7 +203,7 @@ impl Agents {
             self.next_host(index);
             attempts += 1;
             // Pause after each round over all agents.
-            if attempts.is_multiple_of(self.config.hosts.len().max(1)) {
+            if attempts.is_multiple_of(self.hosts.len().max(1)) {
                 match backoff.next(by, None) {
                     Some(wait) => tokio::time::sleep(wait).await,
                     None => return unreachable(last_error),
@@ -270,7 +273,7 @@ impl Agents {
         limit: Duration,
         call: &ConsulRequest,
     ) -> Result<ConsulResponse, DcsError> {
-        let host = self.config.hosts.first().map_or("127.0.0.1:8500", String::as_str);
+        let host = self.hosts.first().map_or("127.0.0.1:8500", String::as_str);
         match self.attempt(host, limit, call).await? {
             Attempt::Answered(response) => Ok(response),
             Attempt::Unknown(why) | Attempt::NotNow(why) => {

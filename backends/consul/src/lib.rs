@@ -7,17 +7,18 @@
 //!   │        session: carries the leader key and the member record                                   │
 //!   └─ reads as `Watched` <── copy of all keys <── watcher: one blocking query <─────────────────────┘
 //! ```
-//! [`open`] makes a [`Consul`] from a [`ConsulConfig`]. With a [`ServiceConfig`] the member is also
+//! [`open`] makes a [`Consul`] from a [`ConsulSection`]. With a [`ConsulService`] the member is also
 //! registered in Consul's service catalogue.
 //!
 //! ```
-//! use hathi_consul::{ConsulConfig, open};
-//! use hathi_dcs::{Dcs, DcsError, Deadline, Scope, Timing};
+//! use hathi_dcs::sections::ConsulSection;
+//! use hathi_consul::open;
+//! use hathi_dcs::{Address, Dcs, DcsError, Deadline, Scope, Timing};
 //!
 //! /// Takes the leader lock of the cluster "demo" for the member "node1", if the lock is free.
 //! async fn take_lock() -> Result<(), DcsError> {
-//!     let hosts = vec!["10.0.0.1:8500".to_owned()];
-//!     let config = ConsulConfig { hosts, ..ConsulConfig::default() };
+//!     let hosts = vec![Address { host: "10.0.0.1".to_owned(), port: 8500 }];
+//!     let config = ConsulSection { hosts, ..ConsulSection::default() };
 //!     let scope = Scope::new("service", "demo");
 //!     let dcs = open(config, scope, "node1".into(), Timing::default());
 //!     dcs.acquire_leader(Deadline::in_ms(3_000)).await
@@ -25,10 +26,12 @@
 //! ```
 //!
 //! Never in here: a decision about leadership, the agent's configuration file, a global TLS provider.
+//!
+//! [`ConsulSection`]: hathi_dcs::sections::ConsulSection
+//! [`ConsulService`]: hathi_dcs::sections::ConsulService
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
-mod config;
 mod credentials;
 mod http;
 mod lock;
@@ -40,5 +43,4 @@ mod store;
 mod txn;
 mod watcher;
 
-pub use config::{Consistency, ConsulConfig, ServiceConfig};
 pub use store::{Consul, open};

@@ -4,9 +4,9 @@
 //! The catalogue is only for clients. No decision depends on it, and a failed registration is repeated with
 //! the next member record.
 
-use crate::ServiceConfig;
 use crate::http::{Agents, ConsulRequest};
 use crate::session::{Sessions, seconds};
+use hathi_dcs::sections::ConsulService;
 use hathi_dcs::{Deadline, MemberData, MemberName, Role, State};
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -74,7 +74,7 @@ impl Service {
     /// is.
     fn required_action(
         &self,
-        config: &ServiceConfig,
+        config: &ConsulService,
         sessions: &Sessions,
         member: &MemberData,
     ) -> Option<ServiceAction> {

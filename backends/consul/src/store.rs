@@ -1,6 +1,5 @@
 //! [`KvStore`] for Consul: reads of all keys, and the state that calls and the watch share.
 
-use crate::ConsulConfig;
 use crate::credentials::Credentials;
 use crate::http::{Agents, ConsulRequest, ConsulResponse, key_path};
 use crate::service::Service;
@@ -11,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use hathi_dcs::kv::watch_cache;
 use hathi_dcs::kv::watch_cache::view_of;
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchEnd, WatchNotifier};
+use hathi_dcs::sections::ConsulSection;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope,
     ServerStatus, Timing,
@@ -119,7 +119,7 @@ pub type Consul = KvDcs<ConsulStore>;
 
 /// Creates the backend. This uses neither the network nor a file; the first call does. A wrong token is then
 /// reported as `Refused`, an unreadable certificate as `NotRetriable`.
-pub fn open(config: ConsulConfig, scope: Scope, me: MemberName, timing: Timing) -> Arc<Consul> {
+pub fn open(config: ConsulSection, scope: Scope, me: MemberName, timing: Timing) -> Arc<Consul> {
     let sessions = Sessions::new(format!("{}-{me}", scope.scope()), timing);
     KvDcs::new(Arc::new(ConsulStore {
         agents: Agents::new(config),
@@ -132,9 +132,9 @@ pub fn open(config: ConsulConfig, scope: Scope, me: MemberName, timing: Timing) 
 }
 
 impl Renewable for ConsulStore {
-    type Config = ConsulConfig;
+    type Config = ConsulSection;
 
-    fn prepare_credentials(&self, config: &ConsulConfig) -> Result<PendingCredentials, String> {
+    fn prepare_credentials(&self, config: &ConsulSection) -> Result<PendingCredentials, String> {
         Ok(self.agents.credentials.prepare(Credentials::read(config)?))
     }
 }

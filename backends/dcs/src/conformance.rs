@@ -16,7 +16,7 @@ mod strict;
 pub mod table;
 pub mod watching;
 
-use crate::{Dcs, DcsError, Deadline, Timing, boottime, middleware};
+use crate::{Address, Dcs, DcsError, Deadline, Timing, boottime, middleware};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -394,6 +394,12 @@ impl TestStore {
     pub fn gone_ms(&self) -> u64 {
         self.timing.ttl_ms() + self.store.slack_ms()
     }
+}
+
+/// Returns the addresses of servers that are given as `host:port`, or as URLs without a path.
+pub fn addresses(servers: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<Address> {
+    let parse = |text: &str| Address::parse(text.rsplit('/').next()?, None);
+    servers.into_iter().map(|server| parse(server.as_ref()).expect("host:port")).collect()
 }
 
 /// A deadline so generous that a healthy store on a busy machine never misses it.

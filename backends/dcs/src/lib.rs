@@ -18,6 +18,7 @@
 //! * [`DcsError`]: the failures, sorted by what the caller does about each.
 //! * [`Timing`], [`Deadline`], [`Millis`]: the length of the lease, and time on the machine's own
 //!   clock.
+//! * [`sections`]: the settings of each store, with [`Address`] and [`Secret`].
 //!
 //! ```
 //! use hathi_dcs::{Dcs, DcsError, Deadline, Freshness};
@@ -44,6 +45,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 #![warn(missing_docs)]
 
+mod address;
 mod admin;
 #[cfg(feature = "timer")]
 mod boottime_timer;
@@ -55,6 +57,8 @@ pub mod kv;
 pub mod middleware;
 mod names;
 mod records;
+mod secret;
+pub mod sections;
 mod store;
 mod switch;
 mod time;
@@ -67,6 +71,7 @@ pub mod conformance;
 
 #[cfg(feature = "timer")]
 pub use crate::boottime_timer::{BoottimeTimer, TimerHandle};
+pub use address::{Address, Listen};
 pub use admin::{EmbeddedStore, ServerStatus};
 pub use credentials::{ActiveCredentials, PendingCredentials, Renewable};
 pub use error::{DcsError, with_causes};
@@ -76,6 +81,7 @@ pub use records::{
     HandoverPart, History, HistoryEntry, MemberData, PendingChange, Removal, Role, State, Status,
     StoreRecord, StoreServer, SyncState, Voters,
 };
+pub use secret::Secret;
 pub use store::{Change, Dcs, Expect, Freshness};
 pub use switch::{is_on, is_truthy};
 pub use time::{Deadline, Millis, boottime};

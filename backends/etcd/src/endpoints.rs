@@ -8,12 +8,13 @@
 
 mod discovery;
 
-use crate::EtcdConfig;
+use crate::config::options;
 use crate::dns_cache::DnsCache;
 use crate::error::{ErrorKind, classify, describe_error};
 use crate::tls::{self, Credentials};
 use crate::v2::HttpClient;
 use etcd_client::{Client, ResponseHeader};
+use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{ActiveCredentials, Deadline, MemberName, Millis, Timing, boottime};
 use parking_lot::{Mutex, MutexGuard};
 use std::net::SocketAddr;
@@ -106,7 +107,8 @@ impl Endpoint {
         login: bool,
         cached_address: Option<SocketAddr>,
     ) -> Result<Client, ConnectError> {
-        let options = Some(credentials.get().map_err(ConnectError::Config)?.config.options(login));
+        let options =
+            Some(options(&credentials.get().map_err(ConnectError::Config)?.config, login));
         if self.url.starts_with("https://") {
             let channel = tls::channel(credentials.clone(), &self.url, cached_address)
                 .map_err(ConnectError::Config)?;
@@ -147,7 +149,7 @@ struct EndpointsState {
 
 pub(crate) struct Endpoints {
     /// As at the start; `credentials` has the login and the certificates.
-    pub config: EtcdConfig,
+    pub config: EtcdSection,
     pub credentials: ActiveCredentials<Credentials>,
     pub names: DnsCache,
     spread: usize,
@@ -162,18 +164,18 @@ pub(crate) struct Endpoints {
 
 impl Endpoints {
     /// The servers as this member uses them.
-    pub fn for_member(config: EtcdConfig, me: &MemberName, timing: Timing) -> Arc<Self> {
+    pub fn for_member(config: EtcdSection, me: &MemberName, timing: Timing) -> Arc<Self> {
         let spread = me.as_str().bytes().fold(0_usize, |sum, byte| sum + usize::from(byte));
         Self::new(config, spread, 10 * timing.ttl_ms())
     }
 
     /// `spread` differs between members, so that they do not all begin with the same endpoint.
-    pub fn new(config: EtcdConfig, spread: usize, discover_every_ms: u64) -> Arc<Self> {
+    pub fn new(config: EtcdSection, spread: usize, discover_every_ms: u64) -> Arc<Self> {
         Self::with_dns_cache(config, spread, discover_every_ms, DnsCache::new())
     }
 
     fn with_dns_cache(
-        config: EtcdConfig,
+        config: EtcdSection,
         spread: usize,
         discover_every_ms: u64,
         names: DnsCache,
@@ -383,6 +385,7 @@ impl Endpoints {
 mod tests {
     use super::*;
     use futures::FutureExt;
+    use hathi_dcs::conformance::addresses;
     use std::sync::atomic::{AtomicU16, Ordering};
 
     /// Port to which the only name leads; 0: no name server answers.
@@ -407,10 +410,10 @@ mod tests {
         });
         // The system itself can never resolve this name.
         let endpoint = format!("http://etcd.invalid:{port}");
-        let config = EtcdConfig {
-            endpoints: vec![endpoint.clone()],
+        let config = EtcdSection {
+            hosts: addresses([&endpoint]),
             use_proxies: true,
-            ..EtcdConfig::default()
+            ..EtcdSection::default()
         };
         let endpoints = Endpoints::with_dns_cache(config, 0, 60_000, names);
         let read = |ms| {
@@ -427,8 +430,7 @@ mod tests {
     /// Proves DCS-081 (the configured list stays), and that the current endpoint stays in use.
     #[test]
     fn a_new_list_keeps_the_endpoint_in_use() {
-        let config =
-            EtcdConfig { endpoints: vec!["a:1".into(), "b:1".into()], ..EtcdConfig::default() };
+        let config = EtcdSection { hosts: addresses(["a:1", "b:1"]), ..EtcdSection::default() };
         let endpoints = Endpoints::new(config, 1, 1_000);
         let (before, _) = endpoints.current().expect("two endpoints");
         assert_eq!(before.url, "http://b:1");

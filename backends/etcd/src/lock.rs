@@ -235,15 +235,16 @@ impl LeaderKey for EtcdStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Etcd, EtcdConfig, open};
-    use hathi_dcs::conformance::soon;
+    use crate::{Etcd, open};
+    use hathi_dcs::conformance::{addresses, soon};
     use hathi_dcs::kv::KvStore;
+    use hathi_dcs::sections::EtcdSection;
     use hathi_dcs::{Dcs, Scope, Timing};
     use hathi_test_support::EtcdVersion;
     use std::sync::Arc;
 
     fn member(etcd: &hathi_test_support::Etcd, me: &str) -> Arc<Etcd> {
-        let config = EtcdConfig { endpoints: etcd.urls(), ..EtcdConfig::default() };
+        let config = EtcdSection { hosts: addresses(etcd.urls()), ..EtcdSection::default() };
         let timing = Timing { ttl: 15, loop_wait: 1, retry_timeout: 3 };
         open(config, Scope::new("service", "batman"), MemberName::from(me), timing)
     }

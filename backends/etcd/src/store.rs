@@ -1,6 +1,5 @@
 //! [`KvStore`] for etcd: reads of all keys, and the state that calls and the watch share.
 
-use crate::EtcdConfig;
 use crate::call::{CallError, EtcdResponse};
 use crate::endpoints::Endpoints;
 use crate::srv;
@@ -10,6 +9,7 @@ use etcd_client::{GetOptions, GetResponse, KeyValue, ResponseHeader, Txn, TxnRes
 use hathi_dcs::kv::watch_cache;
 use hathi_dcs::kv::watch_cache::view_of;
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, StoreLease, WatchEnd, WatchNotifier};
+use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope,
     ServerStatus, Timing,
@@ -131,7 +131,7 @@ pub type Etcd = KvDcs<EtcdStore>;
 
 /// Creates the backend. This uses neither the network nor a file; the first call does. Wrong credentials are
 /// then reported as `Refused`, an unreadable certificate as `NotRetriable`.
-pub fn open(config: EtcdConfig, scope: Scope, me: MemberName, timing: Timing) -> Arc<Etcd> {
+pub fn open(config: EtcdSection, scope: Scope, me: MemberName, timing: Timing) -> Arc<Etcd> {
     KvDcs::new(Arc::new(EtcdStore {
         endpoints: Endpoints::for_member(config, &me, timing),
         prefix: scope.prefix(),
@@ -146,17 +146,17 @@ pub fn open(config: EtcdConfig, scope: Scope, me: MemberName, timing: Timing) ->
 ///
 /// # Errors
 /// One line: which name servers were asked for which names, and the answer of each.
-pub async fn named_by_dns(config: &EtcdConfig, by: Deadline) -> Result<Vec<String>, String> {
+pub async fn named_by_dns(config: &EtcdSection, by: Deadline) -> Result<Vec<String>, String> {
     match &config.srv {
-        Some(domain) => srv::find(config, domain, by).await,
+        Some(records) => srv::find(config, records, by).await,
         None => Ok(Vec::new()),
     }
 }
 
 impl Renewable for EtcdStore {
-    type Config = EtcdConfig;
+    type Config = EtcdSection;
 
-    fn prepare_credentials(&self, config: &EtcdConfig) -> Result<PendingCredentials, String> {
+    fn prepare_credentials(&self, config: &EtcdSection) -> Result<PendingCredentials, String> {
         Ok(self.endpoints.credentials.prepare(Credentials::read(config)?))
     }
 }

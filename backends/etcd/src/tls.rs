@@ -1,10 +1,10 @@
 //! TLS to one endpoint. The client library's own TLS takes PEM files and has its own rules of trust. This
 //! module applies the same rules as all other connections of the agent. (CFG-307, REST-494)
 
-use crate::EtcdConfig;
-use crate::config::{CONNECT_TIMEOUT, PING_INTERVAL, PING_TIMEOUT};
+use crate::config::{CONNECT_TIMEOUT, PING_INTERVAL, PING_TIMEOUT, files};
 use etcd_client::Channel;
 use hathi_dcs::ActiveCredentials;
+use hathi_dcs::sections::EtcdSection;
 use hathi_tls::{HttpsConnector, TlsClient, TlsFile, Verify};
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -14,14 +14,14 @@ use tonic::transport::Endpoint;
 /// The login and the certificates in force.
 pub(crate) struct Credentials {
     /// The section that names them.
-    pub config: EtcdConfig,
+    pub config: EtcdSection,
     pub tls: TlsClient,
 }
 
 impl Credentials {
     /// Reads the files, and blocks on them. The error says what is wrong with which one.
-    pub fn read(config: &EtcdConfig) -> Result<Self, String> {
-        let tls = config.files(Verify::Name).client().map_err(|error| {
+    pub fn read(config: &EtcdSection) -> Result<Self, String> {
+        let tls = files(config, Verify::Name).client().map_err(|error| {
             let option = match error.which {
                 TlsFile::Authorities => "cacert",
                 TlsFile::Key => "key",
@@ -67,7 +67,8 @@ mod tests {
 
     #[test]
     fn a_missing_certificate_is_named() {
-        let config = EtcdConfig { cacert: Some("/nowhere/ca.pem".into()), ..EtcdConfig::default() };
+        let config =
+            EtcdSection { cacert: Some("/nowhere/ca.pem".into()), ..EtcdSection::default() };
         let error = Credentials::read(&config).err().unwrap_or_default();
         assert!(error.starts_with("cacert /nowhere/ca.pem"), "{error}");
     }

@@ -1,8 +1,8 @@
 //! Address of the API server, and credentials for it: a service account's files, or a kubeconfig. (DCS-177)
 
 use crate::servers::describe_error;
-use crate::{KubernetesAccess, KubernetesConfig};
 use futures::FutureExt;
+use hathi_dcs::sections::{KubernetesSection, ServiceAccount};
 use hathi_tls::{HttpsConnector, TlsClient, Verify};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
@@ -32,17 +32,17 @@ impl Credentials {
     ///
     /// # Errors
     /// One line: what is missing, and what to do.
-    pub fn read(access: &KubernetesAccess) -> Result<Self, String> {
-        let config = resolve(access)?;
+    pub fn read(section: &KubernetesSection) -> Result<Self, String> {
+        let config = resolve(section)?;
         let tls = config.auth_info.exec.is_none().then(|| tls_client(&config)).transpose();
         Ok(Self { tls: tls.map_err(|why| describe_error(&*why))?, config })
     }
 }
 
 /// Returns the files from which the credentials are read. Blocks on the kubeconfig, which names some of them.
-pub fn credential_files(config: &KubernetesConfig) -> Vec<PathBuf> {
-    if let Some((_, token, cacert)) = service_account(&config.access) {
-        return vec![token, cacert];
+pub fn credential_files(config: &KubernetesSection) -> Vec<PathBuf> {
+    if let Some(account) = service_account(config) {
+        return vec![account.token_file, account.cacert];
     }
     let mut files: Vec<PathBuf> = match env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) {
         Some(list) => env::split_paths(&list).collect(),
@@ -57,23 +57,20 @@ pub fn credential_files(config: &KubernetesConfig) -> Vec<PathBuf> {
     files
 }
 
-fn resolve(access: &KubernetesAccess) -> Result<Config, String> {
-    match (service_account(access), access) {
-        (Some((url, token, cacert)), _) => account_config(&url, &token, &cacert),
-        (None, KubernetesAccess::Found { context, .. }) => kubeconfig(context.as_deref()),
-        (None, KubernetesAccess::Account { .. }) => kubeconfig(None),
+fn resolve(section: &KubernetesSection) -> Result<Config, String> {
+    match service_account(section) {
+        Some(account) => account_config(&account.url, &account.token_file, &account.cacert),
+        None => kubeconfig(section.context.as_deref()),
     }
 }
 
-/// Returns the URL, the token's file and the authorities' file of the service account, if there is one.
-fn service_account(access: &KubernetesAccess) -> Option<(String, PathBuf, PathBuf)> {
-    match access.clone() {
-        KubernetesAccess::Account { url, token_file, cacert } => Some((url, token_file, cacert)),
-        KubernetesAccess::Found { cacert, .. } => {
-            let dir = Path::new(SERVICE_ACCOUNT_DIR);
-            Some((service_url()?, dir.join("token"), cacert.unwrap_or_else(|| dir.join("ca.crt"))))
-        }
-    }
+/// Returns the service account, if there is one.
+fn service_account(section: &KubernetesSection) -> Option<ServiceAccount> {
+    section.account.clone().or_else(|| {
+        let dir = Path::new(SERVICE_ACCOUNT_DIR);
+        let cacert = section.cacert.clone().unwrap_or_else(|| dir.join("ca.crt"));
+        Some(ServiceAccount { url: service_url()?, token_file: dir.join("token"), cacert })
+    })
 }
 
 /// Returns the URL of the service in front of the API servers, if this is a Pod with a service account.
@@ -190,8 +187,8 @@ fn kubeconfig(context: Option<&str>) -> Result<Config, String> {
 
 /// Returns host and port of the API server that a client connects to first. `None`: a proxy stands before it, or there
 /// is no usable access.
-pub fn server_address(config: &KubernetesConfig) -> Option<(String, u16)> {
-    let config = resolve(&config.access).ok().filter(|config| config.proxy_url.is_none())?;
+pub fn server_address(config: &KubernetesSection) -> Option<(String, u16)> {
+    let config = resolve(config).ok().filter(|config| config.proxy_url.is_none())?;
     let default_port = if config.cluster_url.scheme_str() == Some("http") { 80 } else { 443 };
     Some((server_name(&config)?, config.cluster_url.port_u16().unwrap_or(default_port)))
 }
@@ -210,15 +207,16 @@ mod tests {
     #[test]
     fn a_missing_file_is_named() {
         let dir = tempfile::tempdir().expect("a directory");
-        let access = KubernetesAccess::Account {
+        let account = Some(ServiceAccount {
             url: "https://127.0.0.1:1".into(),
             token_file: dir.path().join("token"),
             cacert: dir.path().join("ca.crt"),
-        };
-        let why = resolve(&access).expect_err("nothing is there");
+        });
+        let section = KubernetesSection { account, ..KubernetesSection::default() };
+        let why = resolve(&section).expect_err("nothing is there");
         assert!(why.contains("ca.crt"), "{why}");
         std::fs::write(dir.path().join("ca.crt"), "nothing").expect("written");
-        let why = resolve(&access).expect_err("no certificate");
+        let why = resolve(&section).expect_err("no certificate");
         assert!(why.contains("ca.crt: there is no certificate"), "{why}");
     }
 }

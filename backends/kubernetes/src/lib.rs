@@ -7,17 +7,18 @@
 //!   │                                           └─ access: service account or kubeconfig          │
 //!   └─ reads as `Watched` <── flat copy <── cache <── answers, and watcher: objects and Pods <─────┘
 //! ```
-//! [`open`] makes a [`Kubernetes`] from a [`KubernetesConfig`]. [`missing_rights`] checks the Role.
+//! [`open`] makes a [`Kubernetes`] from a [`KubernetesSection`]. [`missing_rights`] checks the Role.
 //!
 //! ```
-//! use hathi_kubernetes::{KubernetesConfig, open};
+//! use hathi_dcs::sections::KubernetesSection;
+//! use hathi_kubernetes::open;
 //! use hathi_dcs::{Dcs, DcsError, Deadline, Scope, Timing};
 //!
 //! /// Takes the leader lock of the cluster "demo" for the member "node1", if the lock is free.
 //! async fn take_lock() -> Result<(), DcsError> {
 //!     // Inside a Pod, its service account gives access.
 //!     let namespace = "databases".to_owned();
-//!     let config = KubernetesConfig { namespace, ..KubernetesConfig::default() };
+//!     let config = KubernetesSection { namespace, ..KubernetesSection::default() };
 //!     let scope = Scope::new("service", "demo");
 //!     let dcs = open(config, scope, "node1".into(), Timing::default());
 //!     dcs.acquire_leader(Deadline::in_ms(3_000)).await
@@ -30,12 +31,13 @@
 //! * Transactions. Every write that decides something names the version of the object that it changes.
 //!
 //! Never in here: a decision about leadership, the agent's configuration file.
+//!
+//! [`KubernetesSection`]: hathi_dcs::sections::KubernetesSection
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod access;
 mod cache;
-mod config;
 mod layout;
 mod lock;
 mod objects;
@@ -48,5 +50,4 @@ mod watcher;
 
 pub use crate::access::{credential_files, server_address};
 pub use crate::rbac::missing_rights;
-pub use config::{KubernetesAccess, KubernetesConfig, Port, RoleLabels};
 pub use store::{Kubernetes, open};

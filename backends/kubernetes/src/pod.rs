@@ -2,7 +2,7 @@
 //! DCS-155)
 
 use crate::objects::Object;
-use crate::{KubernetesConfig, RoleLabels};
+use hathi_dcs::sections::{KubernetesSection, RoleLabels};
 use hathi_dcs::{MemberData, Role, State};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ pub(crate) type Labels = BTreeMap<String, Option<String>>;
 
 /// Returns the labels for this member's Pod. They follow the lock, not PostgreSQL: clients find the new
 /// leader before it is promoted, and no longer find the old one when it is demoted. (DCS-154)
-pub(crate) fn labels(config: &KubernetesConfig, data: &MemberData, leads: bool) -> Labels {
+pub(crate) fn labels(config: &KubernetesSection, data: &MemberData, leads: bool) -> Labels {
     let standard = RoleLabels::default();
     let pick = |labels: &RoleLabels| -> Option<String> {
         match data.role {
@@ -54,7 +54,7 @@ pub(crate) fn is_up_to_date(pod: &Object, labels: &Labels, status: &str) -> bool
 }
 
 /// Returns the single address for the leader's Endpoints; `None` while it is unknown. (DCS-153)
-pub(crate) fn subsets(config: &KubernetesConfig, me: &str, pod: Option<&Object>) -> Option<Value> {
+pub(crate) fn subsets(config: &KubernetesSection, me: &str, pod: Option<&Object>) -> Option<Value> {
     let ip = config.pod_ip.clone().or_else(|| pod?.pod_ip.clone())?;
     let mut address = json!({"ip": ip});
     if let Some(pod) = pod {
@@ -109,7 +109,7 @@ pub(crate) fn points_at(desired: &Value, stored: &Object) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Port;
+    use hathi_dcs::sections::KubernetesPort;
 
     /// Proves DCS-154: every state, role and lock.
     #[test]
@@ -121,10 +121,10 @@ mod tests {
             tmp_label: Some("tmp_role".into()),
             ..RoleLabels::default()
         };
-        let config = KubernetesConfig {
+        let config = KubernetesSection {
             roles,
             bootstrap_labels: [("phase".to_owned(), "bootstrapping".to_owned())].into(),
-            ..KubernetesConfig::default()
+            ..KubernetesSection::default()
         };
         for state in State::ALL {
             for role in Role::ALL {
@@ -180,10 +180,14 @@ mod tests {
     /// Proves DCS-153: the recorded subset, and when it is written again.
     #[test]
     fn endpoints_point_at_the_leader_alone() {
-        let config = KubernetesConfig {
+        let config = KubernetesSection {
             pod_ip: Some("10.0.0.11".into()),
-            ports: vec![Port { name: Some("postgresql".into()), port: 22432, protocol: None }],
-            ..KubernetesConfig::default()
+            ports: vec![KubernetesPort {
+                name: Some("postgresql".into()),
+                port: 22432,
+                protocol: None,
+            }],
+            ..KubernetesSection::default()
         };
         let pod = Object { uid: Some("u1".into()), version: 94, ..Object::default() };
         let desired = subsets(&config, "alpha", Some(&pod)).expect("an address");
@@ -207,7 +211,7 @@ mod tests {
         two.subsets.extend(two.subsets.clone());
         assert!(!points_at(&desired, &two), "two of them");
         assert!(!points_at(&desired, &Object::default()), "none");
-        let other = KubernetesConfig { pod_ip: None, ..config };
+        let other = KubernetesSection { pod_ip: None, ..config };
         assert_eq!(subsets(&other, "alpha", None), None, "no address is known");
         let named = Object { pod_ip: Some("10.0.0.7".into()), ..pod };
         let desired = subsets(&other, "alpha", Some(&named)).expect("the Pod's own");

@@ -1,9 +1,9 @@
 //! Checks at the start that the Role grants all necessary rights. The lack of a right that only a leader
 //! needs would otherwise show when the old leader is dead. (DCS-309, section 9.2 of docs/spec/dcs.md)
 
-use crate::KubernetesConfig;
 use crate::layout::{ClusterObject, base};
 use crate::servers::{ApiRequest, Servers};
+use hathi_dcs::sections::KubernetesSection;
 use hathi_dcs::{DcsError, Deadline, MemberName};
 use http::Request;
 use http::header::CONTENT_TYPE;
@@ -19,7 +19,7 @@ const REVIEW_PATH: &str = "/apis/authorization.k8s.io/v1/selfsubjectaccessreview
 /// # Errors
 /// Those of every call.
 pub async fn missing_rights(
-    config: KubernetesConfig,
+    config: KubernetesSection,
     scope: &str,
     me: &MemberName,
     by: Deadline,
@@ -29,7 +29,7 @@ pub async fn missing_rights(
 
 pub(crate) async fn find_missing_rights(
     servers: &Servers,
-    config: &KubernetesConfig,
+    config: &KubernetesSection,
     scope: &str,
     me: &MemberName,
     by: Deadline,

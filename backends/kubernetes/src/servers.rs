@@ -4,11 +4,12 @@
 //! A `kube` client knows one address, so there is one client per server. The client's own retries are off,
 //! because this module decides whether a request may be sent twice.
 
+use crate::access;
 use crate::access::Credentials;
 use crate::objects::{ObjectKind, WireObject};
-use crate::{KubernetesConfig, access};
 use futures::{Stream, StreamExt};
 use hathi_dcs::kv::{MAX_ATTEMPTS, RetryBackoff, hedged};
+use hathi_dcs::sections::KubernetesSection;
 use hathi_dcs::{ActiveCredentials, DcsError, Deadline, Millis, PendingCredentials, boottime};
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Limited};
@@ -124,7 +125,7 @@ struct ServerList {
 }
 
 pub(crate) struct Servers {
-    config: KubernetesConfig,
+    config: KubernetesSection,
     credentials: ActiveCredentials<Credentials>,
     /// The service, or the server in the kubeconfig. Read once.
     first: OnceCell<Arc<KubeApiServer>>,
@@ -139,11 +140,11 @@ pub(crate) struct Servers {
 }
 
 impl Servers {
-    pub fn new(config: KubernetesConfig) -> Self {
-        let access = config.access.clone();
+    pub fn new(config: KubernetesSection) -> Self {
+        let first = config.clone();
         Self {
             config,
-            credentials: ActiveCredentials::new(move || Credentials::read(&access)),
+            credentials: ActiveCredentials::new(move || Credentials::read(&first)),
             first: OnceCell::new(),
             list: Mutex::new(ServerList { servers: Vec::new(), current: 0, refreshed: None }),
             server_switched: watch::Sender::new(()),
@@ -156,9 +157,9 @@ impl Servers {
     /// See [`Renewable::prepare_credentials`](hathi_dcs::Renewable::prepare_credentials).
     pub fn prepare_credentials(
         &self,
-        config: &KubernetesConfig,
+        config: &KubernetesSection,
     ) -> Result<PendingCredentials, String> {
-        let new = Credentials::read(&config.access)?;
+        let new = Credentials::read(config)?;
         let url = &new.config.cluster_url;
         if self.first.get().is_some_and(|first| first.config.cluster_url != *url) {
             return Err(format!(
@@ -554,7 +555,7 @@ fn message(body: &[u8]) -> String {
 
 /// Classifies an answer by what the caller can do about it. (DCS-044 … DCS-046, DCS-179)
 fn classify_response(
-    config: &KubernetesConfig,
+    config: &KubernetesSection,
     call: &ApiRequest,
     status: StatusCode,
     body: Vec<u8>,
@@ -564,7 +565,7 @@ fn classify_response(
     Ok(match status.as_u16() {
         200..=299 | 404 | 409 => Attempt::Answered { status: status.as_u16(), body },
         401 => Attempt::Unauthorized(format!("{} (is the token still valid?)", status_text())),
-        code if config.retriable_codes.contains(&code) => {
+        code if config.retriable_http_codes.contains(&code) => {
             Attempt::Unknown(status_text(), retry_after)
         }
         403 => Attempt::Forbidden(format!(
@@ -594,7 +595,7 @@ mod tests {
     use super::*;
 
     fn ask(
-        config: &KubernetesConfig,
+        config: &KubernetesSection,
         status: u16,
         text: &str,
         retry_after: Option<u64>,
@@ -610,7 +611,7 @@ mod tests {
     /// Proves DCS-044, DCS-045, DCS-046, DCS-179 and DCS-321 as far as an answer shows.
     #[test]
     fn answers_are_sorted_by_what_the_caller_can_do() {
-        let plain = KubernetesConfig::default();
+        let plain = KubernetesSection::default();
         for code in [200, 201, 404, 409] {
             assert!(matches!(ask(&plain, code, "{}", None), Attempt::Answered { .. }), "{code}");
         }
@@ -620,7 +621,7 @@ mod tests {
         assert!(matches!(ask(&plain, 401, "", None), Attempt::Unauthorized(_)));
         assert!(matches!(ask(&plain, 429, "", Some(1)), Attempt::NotNow(_, Some(_))));
         assert!(matches!(ask(&plain, 418, "", Some(1)), Attempt::Unknown(_, Some(_))));
-        let more = KubernetesConfig { retriable_codes: vec![403, 418], ..plain.clone() };
+        let more = KubernetesSection { retriable_http_codes: vec![403, 418], ..plain.clone() };
         assert!(matches!(ask(&more, 403, "", None), Attempt::Unknown(..)));
         assert!(matches!(ask(&more, 418, "", None), Attempt::Unknown(..)));
         let status = r#"{"kind":"Status","message":"endpoints \"x\" is forbidden"}"#;

@@ -1,6 +1,5 @@
 //! [`KvStore`] for Kubernetes: reads of all objects, and the requests that the other modules use.
 
-use crate::KubernetesConfig;
 use crate::cache::{ObjectCache, WatchedKind};
 use crate::layout::{self, Changes, ClusterObject};
 use crate::objects::{Object, ObjectKind, WireList, WireObject, version};
@@ -9,6 +8,7 @@ use crate::servers::{ApiRequest, ApiResponse, Servers, call};
 use async_trait::async_trait;
 use hathi_dcs::kv::watch_cache::view_of;
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchEnd, WatchNotifier};
+use hathi_dcs::sections::KubernetesSection;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope, Timing,
     boottime,
@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 
 /// State that the calls and the watches share.
 pub struct KubernetesStore {
-    pub(crate) config: KubernetesConfig,
+    pub(crate) config: KubernetesSection,
     pub(crate) me: MemberName,
     pub(crate) servers: Servers,
     pub(crate) cache: ObjectCache,
@@ -52,7 +52,7 @@ pub type Kubernetes = KvDcs<KubernetesStore>;
 /// cannot work is then reported as `NotRetriable`, a missing right as `Refused`, each with one line that explains
 /// what to do.
 pub fn open(
-    config: KubernetesConfig,
+    config: KubernetesSection,
     scope: Scope,
     me: MemberName,
     timing: Timing,
@@ -362,9 +362,12 @@ impl KubernetesStore {
 }
 
 impl Renewable for KubernetesStore {
-    type Config = KubernetesConfig;
+    type Config = KubernetesSection;
 
-    fn prepare_credentials(&self, config: &KubernetesConfig) -> Result<PendingCredentials, String> {
+    fn prepare_credentials(
+        &self,
+        config: &KubernetesSection,
+    ) -> Result<PendingCredentials, String> {
         self.servers.prepare_credentials(config)
     }
 }

@@ -4,7 +4,7 @@
 //! RAFT_MIN_MS and RAFT_MAX_MS replace the default timing, in milliseconds. With RAFT_ME the member renews a
 //! member record every ten seconds, as an agent does.
 
-use hathi_dcs::{Dcs, Deadline, Lsn, MemberData, MemberName, Scope, Timing};
+use hathi_dcs::{Dcs, Deadline, Lsn, MemberData, MemberName, Scope, Secret, Timing};
 use hathi_raft::{RaftConfig, RaftStore};
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let mut config = RaftConfig::new(addr.clone(), dir);
     config.partner_addrs = args.collect();
-    config.credentials.passwords = vec!["measure".to_owned()];
+    config.credentials.passwords = vec![Secret::new("measure")];
     config.append_entries_period_ms =
         number("RAFT_PERIOD_MS").unwrap_or(config.append_entries_period_ms);
     config.min_timeout_ms = number("RAFT_MIN_MS").unwrap_or(config.min_timeout_ms);

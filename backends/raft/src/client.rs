@@ -19,6 +19,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hathi_dcs::kv::watch_cache::{KeyValue, differences, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, LeaderKey, OwnWrites, Records, WatchEnd, WatchNotifier};
+use hathi_dcs::sections::RaftSection;
 use hathi_dcs::{
     Change, ClusterView, Dcs, DcsError, Deadline, EmbeddedStore, Expect, MemberName, Scope,
     ServerStatus, Status, StoreServer, Timing, Version, boottime,
@@ -49,6 +50,14 @@ pub struct ClientConfig {
     /// `host:port` of members. The first one is asked first, and any one that runs is enough.
     pub addrs: Vec<String>,
     pub credentials: Credentials,
+}
+
+impl ClientConfig {
+    /// A client of the members that a section names. Blocks on the disk.
+    pub fn of(raft: &RaftSection) -> Self {
+        let addrs = raft.members().map(ToString::to_string).collect();
+        Self { addrs, credentials: Credentials::of(raft) }
+    }
 }
 
 /// Creates a client of the embedded store that the agents of `scope` form. The first call connects.

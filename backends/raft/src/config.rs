@@ -1,10 +1,12 @@
 //! The YAML section `raft`, checked once, and the errors of a start. (DCS-191)
 
 use crate::credentials::Credentials;
+use hathi_dcs::sections::RaftSection;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
-/// The section `raft`, with Patroni's key names.
+/// What a member runs with: its name, and the section `raft` with the defaults filled in. Addresses are texts here,
+/// because their spelling identifies a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftConfig {
     /// The node's name; if empty, `self_addr` serves as one.
@@ -66,6 +68,26 @@ impl RaftConfig {
             max_timeout_ms: 4_700,
             append_entries_period_ms: 2_200,
             connection_timeout_ms: 1_500,
+        }
+    }
+
+    /// A member without a name, as a section describes it. Blocks on the disk.
+    pub fn of(raft: &RaftSection) -> Self {
+        let default = Self::new(raft.self_addr.to_string(), &raft.data_dir);
+        Self {
+            bind_addr: Some(raft.bind_addr.to_string()),
+            partner_addrs: raft.partner_addrs.iter().map(ToString::to_string).collect(),
+            is_existing_store: raft.is_existing_store,
+            credentials: Credentials::of(raft),
+            min_timeout_ms: raft.min_timeout_ms.unwrap_or(default.min_timeout_ms),
+            max_timeout_ms: raft.max_timeout_ms.unwrap_or(default.max_timeout_ms),
+            append_entries_period_ms: raft
+                .append_entries_period_ms
+                .unwrap_or(default.append_entries_period_ms),
+            connection_timeout_ms: raft
+                .connection_timeout_ms
+                .unwrap_or(default.connection_timeout_ms),
+            ..default
         }
     }
 

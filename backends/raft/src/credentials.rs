@@ -5,7 +5,7 @@
 //! lets a guess be tested, which is why the key is stretched.
 
 use crate::config::StartError;
-use hathi_dcs::PendingCredentials;
+use hathi_dcs::{PendingCredentials, Secret};
 use hathi_tls::{
     ClientCheck, ClientFiles, FileError, ServerFiles, TlsClient, TlsFile, TlsServer, Verify, fill,
 };
@@ -22,21 +22,11 @@ use tokio::sync::watch;
 const STRETCH_ROUNDS: usize = 100_000;
 
 /// The credentials of a member or a client. Without any, the password is the empty one.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Credentials {
     pub certificate: Option<CertificateFiles>,
     /// `raft.password`, and during a change `raft.previous_password`.
-    pub passwords: Vec<String>,
-}
-
-impl std::fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut fields = f.debug_struct("Credentials");
-        fields
-            .field("certificate", &self.certificate)
-            .field("passwords", &self.passwords.len())
-            .finish()
-    }
+    pub passwords: Vec<Secret>,
 }
 
 /// PEM files. A certificate counts if one of these authorities signed it for the host of a member.
@@ -62,7 +52,10 @@ impl Credentials {
         if self.certificate.is_none() && self.passwords.is_empty() {
             return Ok(vec![SharedKey::stretch("", cluster)?]);
         }
-        self.passwords.iter().map(|password| SharedKey::stretch(password, cluster)).collect()
+        self.passwords
+            .iter()
+            .map(|password| SharedKey::stretch(password.expose(), cluster))
+            .collect()
     }
 }
 

@@ -9,6 +9,7 @@ use crate::state_storage::{StateCopy, StateEvent};
 use crate::wire;
 use async_trait::async_trait;
 use futures::stream::{self, BoxStream, StreamExt};
+use hathi_dcs::sections::RaftSection;
 use hathi_dcs::{
     Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
     MemberData, MemberName, Millis, PendingCredentials, Renewable, Scope, Status, SyncState,
@@ -405,10 +406,10 @@ impl Dcs for RaftStore {
 }
 
 impl Renewable for RaftStore {
-    type Config = Credentials;
+    type Config = RaftSection;
 
-    fn prepare_credentials(&self, credentials: &Credentials) -> Result<PendingCredentials, String> {
-        self.thread.prepare_credentials(credentials).map_err(|why| why.to_string())
+    fn prepare_credentials(&self, raft: &RaftSection) -> Result<PendingCredentials, String> {
+        self.thread.prepare_credentials(&Credentials::of(raft)).map_err(|why| why.to_string())
     }
 }
 

@@ -3,9 +3,11 @@
 //! A witness cannot write to its configuration file, so it keeps them in its data directory. They are used in place of each password
 //! of the file that they have replaced; any other password there is a later decision of the operator.
 
-use crate::credentials::Credentials;
+use crate::credentials::{CertificateFiles, Credentials};
 use crate::disk;
 use crate::node::RaftNode;
+use hathi_dcs::Secret;
+use hathi_dcs::sections::RaftSection;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -24,25 +26,36 @@ fn read(data_dir: &Path) -> Option<PasswordRecord> {
 }
 
 impl Credentials {
-    /// Returns the configured credentials of the member with this data directory, with the passwords that a rotation has
-    /// put in their place. Blocks on the disk.
-    pub fn after_rotations(self, data_dir: &Path) -> Self {
-        let Some(PasswordRecord { in_force, known }) = read(data_dir) else { return self };
-        let mut passwords = Vec::new();
-        for configured in self.passwords {
-            let meant =
-                if known.contains(&configured) { in_force.clone() } else { vec![configured] };
-            passwords.extend(
-                meant.into_iter().filter(|one| !passwords.contains(one)).collect::<Vec<_>>(),
-            );
+    /// Returns the credentials of a section, with the passwords that a rotation has put in the place of the configured
+    /// ones. Blocks on the disk.
+    pub fn of(raft: &RaftSection) -> Self {
+        let configured = raft.password.iter().chain(&raft.previous_password).cloned().collect();
+        let files = |(cacert, cert)| CertificateFiles { cacert, cert, key: raft.key.clone() };
+        Self {
+            certificate: raft.cacert.clone().zip(raft.cert.clone()).map(files),
+            passwords: after_rotations(configured, &raft.data_dir),
         }
-        Self { passwords, certificate: self.certificate }
     }
 }
 
-fn write(data_dir: &Path, earlier: &[String], passwords: &[String]) -> std::io::Result<()> {
+fn after_rotations(configured: Vec<Secret>, data_dir: &Path) -> Vec<Secret> {
+    let Some(PasswordRecord { in_force, known }) = read(data_dir) else { return configured };
+    let mut passwords: Vec<Secret> = Vec::new();
+    for password in configured {
+        let mut meant = vec![password.clone()];
+        if known.contains(password.expose()) {
+            meant = in_force.iter().map(Secret::new).collect();
+        }
+        meant.retain(|one| !passwords.contains(one));
+        passwords.extend(meant);
+    }
+    passwords
+}
+
+fn write(data_dir: &Path, earlier: &[Secret], passwords: &[String]) -> std::io::Result<()> {
     let mut known = read(data_dir).unwrap_or_default().known;
-    known.extend(earlier.iter().chain(passwords).cloned());
+    known.extend(earlier.iter().map(|secret| secret.expose().to_owned()));
+    known.extend(passwords.iter().cloned());
     let record = serde_json::to_vec(&PasswordRecord { in_force: passwords.to_vec(), known })?;
     disk::replace(&data_dir.join(FILE), &disk::record(&record)?)
 }
@@ -59,7 +72,8 @@ pub(crate) async fn set(node: &RaftNode, passwords: Vec<String>) -> Result<(), S
         return Ok(());
     }
     let (data_dir, first) = (node.data.path.clone(), node.config.credentials.clone());
-    let credentials = Credentials { passwords: passwords.clone(), ..first.clone() };
+    let credentials =
+        Credentials { passwords: passwords.iter().map(Secret::new).collect(), ..first.clone() };
     let written = tokio::task::spawn_blocking(move || {
         let written = write(&data_dir, &first.passwords, &passwords);
         written.map_err(|why| format!("{}: {why}", data_dir.display()))
@@ -76,21 +90,18 @@ mod tests {
     #[test]
     fn a_rotation_replaces_only_the_passwords_that_it_knows() {
         let dir = tempfile::tempdir().unwrap();
-        let list = |words: &str| words.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
-        let in_force = |of_file: &str| {
-            Credentials { certificate: None, passwords: list(of_file) }
-                .after_rotations(dir.path())
-                .passwords
-        };
-        assert_eq!(in_force("a"), ["a"]);
+        let list = |words: &str| words.split_whitespace().map(Secret::new).collect::<Vec<_>>();
+        let in_force = |of_file: &str| after_rotations(list(of_file), dir.path());
+        assert_eq!(in_force("a"), list("a"));
         for passwords in ["a b", "b", "b c", "c"] {
-            write(dir.path(), &list("a"), &list(passwords)).unwrap();
-            assert_eq!(in_force("a"), list(passwords));
+            let sent: Vec<_> = passwords.split(' ').map(str::to_owned).collect();
+            write(dir.path(), &list("a"), &sent).unwrap();
+            assert_eq!(in_force("a"), list(passwords), "{passwords}");
         }
         for (of_file, expected) in
             [("b", "c"), ("x c", "x c"), ("x a", "x c"), ("b a", "c"), ("x", "x"), ("", "")]
         {
-            assert_eq!(in_force(of_file), list(expected));
+            assert_eq!(in_force(of_file), list(expected), "{of_file}");
         }
     }
 }

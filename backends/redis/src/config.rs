@@ -1,55 +1,19 @@
-//! Configuration section `redis`: how to reach Redis.
+//! The logins and the certificates that result from the section `redis`.
 
 use crate::transport::RedisTransport;
+use hathi_dcs::Secret;
+use hathi_dcs::sections::RedisSection;
 use hathi_tls::{ClientFiles, TlsClient};
 use redis::{ProtocolVersion, RedisConnectionInfo};
-use std::path::PathBuf;
 
-/// The section `redis`, resolved. (CFG-410)
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RedisConfig {
-    /// Host and port of servers; the first that is writable is used, so replicas may be listed.
-    pub hosts: Vec<(String, u16)>,
-    pub tls: Option<RedisTls>,
-    pub username: Option<String>,
-    pub password: Option<String>,
-    /// Number of the database on the servers.
-    pub db: u32,
-    /// Number of replicas that must have a write before it counts. 0: the server has no replicas. With
-    /// Sentinel it is at least half of the servers that Sentinel knows, whatever is configured here.
-    pub replicas: u32,
-    /// Sentinels that are asked for the writable server. Without any, `hosts` is used.
-    pub sentinels: Sentinels,
-}
-
-/// The Sentinels, and the credentials for them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Sentinels {
-    /// Empty if Sentinel is not used.
-    pub hosts: Vec<(String, u16)>,
-    /// The name of the servers in `sentinel monitor`.
-    pub master: String,
-    pub username: Option<String>,
-    pub password: Option<String>,
-}
-
-/// TLS to the servers and to the Sentinels.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RedisTls {
-    /// PEM files. Without `cacert` the system's roots are trusted.
-    pub cacert: Option<PathBuf>,
-    pub cert: Option<PathBuf>,
-    pub key: Option<PathBuf>,
-}
-
-fn login(username: Option<&str>, password: Option<&str>) -> RedisConnectionInfo {
+fn login(username: Option<&str>, password: Option<&Secret>) -> RedisConnectionInfo {
     let mut login =
         RedisConnectionInfo::default().set_protocol(ProtocolVersion::RESP2).set_skip_set_lib_name();
     if let Some(username) = username {
         login = login.set_username(username);
     }
     if let Some(password) = password {
-        login = login.set_password(password);
+        login = login.set_password(password.expose());
     }
     login
 }
@@ -67,8 +31,7 @@ impl Credentials {
     ///
     /// # Errors
     /// One line that names the file.
-    pub fn read(config: &RedisConfig) -> Result<Self, String> {
-        let RedisConfig { username, password, sentinels, .. } = config;
+    pub fn read(config: &RedisSection) -> Result<Self, String> {
         let tls = config.tls.as_ref().map(|tls| {
             let files = ClientFiles {
                 authorities: tls.cacert.as_deref(),
@@ -78,9 +41,11 @@ impl Credentials {
             };
             files.client().map_err(|error| error.to_string())
         });
+        let server = login(config.username.as_deref(), config.password.as_ref());
+        let sentinels = config.sentinels.clone().unwrap_or_default();
         Ok(Self {
-            server: login(username.as_deref(), password.as_deref()).set_db(i64::from(config.db)),
-            sentinel: login(sentinels.username.as_deref(), sentinels.password.as_deref()),
+            server: server.set_db(i64::from(config.db)),
+            sentinel: login(sentinels.username.as_deref(), sentinels.password.as_ref()),
             tls: tls.transpose()?,
         })
     }

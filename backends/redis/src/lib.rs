@@ -9,16 +9,17 @@
 //!   │                                 └─ sentinel: finds the writable server
 //!   └─ reads as `Watched` <── copy of all keys <── watcher: a subscription, and a timer for the next expiry
 //! ```
-//! [`open`] makes a [`Redis`] from a [`RedisConfig`], which may name [`Sentinels`].
+//! [`open`] makes a [`Redis`] from a [`RedisSection`], which may name [`RedisSentinels`].
 //!
 //! ```
-//! use hathi_redis::{RedisConfig, open};
-//! use hathi_dcs::{Dcs, DcsError, Deadline, Scope, Timing};
+//! use hathi_dcs::sections::RedisSection;
+//! use hathi_redis::open;
+//! use hathi_dcs::{Address, Dcs, DcsError, Deadline, Scope, Timing};
 //!
 //! /// Takes the leader lock of the cluster "demo" for the member "node1", if the lock is free.
 //! async fn take_lock() -> Result<(), DcsError> {
-//!     let hosts = vec![("10.0.0.1".to_owned(), 6379)];
-//!     let config = RedisConfig { hosts, ..RedisConfig::default() };
+//!     let hosts = vec![Address { host: "10.0.0.1".to_owned(), port: 6379 }];
+//!     let config = RedisSection { hosts, ..RedisSection::default() };
 //!     let scope = Scope::new("service", "demo");
 //!     let dcs = open(config, scope, "node1".into(), Timing::default());
 //!     dcs.acquire_leader(Deadline::in_ms(3_000)).await
@@ -31,6 +32,9 @@
 //!
 //! Never in here: a decision about leadership, the agent's configuration file, a global TLS
 //! provider (the program installs one, this crate only uses it).
+//!
+//! [`RedisSection`]: hathi_dcs::sections::RedisSection
+//! [`RedisSentinels`]: hathi_dcs::sections::RedisSentinels
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
@@ -44,5 +48,4 @@ mod store;
 mod transport;
 mod watcher;
 
-pub use config::{RedisConfig, RedisTls, Sentinels};
 pub use store::{Redis, open};

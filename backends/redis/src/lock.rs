@@ -166,9 +166,10 @@ impl LeaderKey for RedisStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{RedisConfig, open};
-    use hathi_dcs::conformance::{soon, until};
+    use crate::open;
+    use hathi_dcs::conformance::{addresses, soon, until};
     use hathi_dcs::kv::KvStore;
+    use hathi_dcs::sections::RedisSection;
     use hathi_dcs::{Dcs, Scope, Timing};
     use hathi_test_support::{Redis, RedisOptions};
 
@@ -178,7 +179,7 @@ mod tests {
     #[ignore = "needs Redis; scripts/test runs it"]
     async fn a_late_renewal_creates_nothing() {
         let redis = Redis::start(RedisOptions::default()).await;
-        let config = RedisConfig { hosts: redis.hosts(), ..RedisConfig::default() };
+        let config = RedisSection { hosts: addresses(redis.hosts()), ..RedisSection::default() };
         let timing = Timing { ttl: 10, loop_wait: 1, retry_timeout: 3 };
         let handle = open(config, Scope::new("service", "batman"), "a".into(), timing);
         let a = handle.store();

@@ -4,7 +4,9 @@
 //! itself report that it is writable, and enough replicas must confirm what is written there. A Sentinel that
 //! is cut off together with an old server names a server that can confirm nothing.
 
-use crate::config::{Credentials, Sentinels};
+use crate::config::Credentials;
+use hathi_dcs::Address;
+use hathi_dcs::sections::RedisSentinels;
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, Value, from_redis_value};
 use std::collections::HashMap;
@@ -26,12 +28,13 @@ pub(crate) enum SentinelError {
 
 /// Asks one Sentinel. `limit` applies to the connection and to each answer; the caller limits the whole call.
 pub(crate) async fn query_master(
-    sentinels: &Sentinels,
+    sentinels: &RedisSentinels,
     credentials: &Credentials,
     index: usize,
     limit: Duration,
 ) -> Result<SentinelReply, SentinelError> {
-    let Some((host, port)) = sentinels.hosts.get(index % sentinels.hosts.len().max(1)) else {
+    let Some(Address { host, port }) = sentinels.hosts.get(index % sentinels.hosts.len().max(1))
+    else {
         return Err(SentinelError::NotNow("no Sentinel is configured".to_owned()));
     };
     let transport = credentials.sentinel_transport(host, *port);

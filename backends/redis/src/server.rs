@@ -1,11 +1,11 @@
 //! The connection to the writable server, and calls under one deadline. (DCS-070, DCS-204, DCS-207, DCS-301)
 
-use crate::RedisConfig;
 use crate::config::Credentials;
 use crate::failover_safety::{FailoverSafety, ServerInfo};
 use crate::sentinel::{self, SentinelError};
 use crate::transport::RedisTransport;
 use hathi_dcs::kv::RetryBackoff;
+use hathi_dcs::sections::RedisSection;
 use hathi_dcs::{ActiveCredentials, DcsError, Deadline, boottime};
 use parking_lot::Mutex as StdMutex;
 use redis::aio::MultiplexedConnection;
@@ -53,7 +53,7 @@ enum RequestError {
 }
 
 pub(crate) struct Servers {
-    config: RedisConfig,
+    config: RedisSection,
     pub credentials: ActiveCredentials<Credentials>,
     prefix: String,
     script: Script,
@@ -108,7 +108,7 @@ fn parse_reply(value: Value, load: bool) -> Option<ScriptReply> {
 
 impl Servers {
     /// `prefix` is the beginning of all keys of the cluster, in braces, so that all keys are in one slot.
-    pub fn new(config: RedisConfig, prefix: String) -> Self {
+    pub fn new(config: RedisSection, prefix: String) -> Self {
         let first = config.clone();
         Self {
             credentials: ActiveCredentials::new(move || Credentials::read(&first)),
@@ -127,22 +127,15 @@ impl Servers {
         format!("{}:changed", self.prefix)
     }
 
-    fn uses_sentinel(&self) -> bool {
-        !self.config.sentinels.hosts.is_empty()
-    }
-
     fn host(&self) -> (String, u16) {
         let index = self.current.load(Ordering::Relaxed);
-        let hosts = match self.uses_sentinel() {
-            true => &self.config.sentinels.hosts,
-            false => &self.config.hosts,
-        };
+        let hosts = self.config.sentinels.as_ref().map_or(&self.config.hosts, |all| &all.hosts);
         let sentinel_master = self.sentinel_master.lock().clone();
         if let Some(sentinel_master) = sentinel_master {
             return sentinel_master;
         }
-        let host = hosts.get(index % hosts.len().max(1)).cloned();
-        host.unwrap_or_else(|| ("127.0.0.1".to_owned(), 6379))
+        let host = hosts.get(index % hosts.len().max(1));
+        host.map_or_else(|| ("127.0.0.1".to_owned(), 6379), |it| (it.host.clone(), it.port))
     }
 
     pub fn store(&self) -> String {
@@ -163,9 +156,10 @@ impl Servers {
         Ok(self.current_credentials()?.transport(&host, port))
     }
 
-    /// Asks Sentinel for the writable server.
+    /// Asks Sentinel for the writable server, if there are Sentinels.
     async fn locate_master(&self, credentials: &Credentials) -> Result<(), RequestError> {
-        let (sentinels, index) = (&self.config.sentinels, self.current.load(Ordering::Relaxed));
+        let Some(sentinels) = &self.config.sentinels else { return Ok(()) };
+        let index = self.current.load(Ordering::Relaxed);
         let reply = sentinel::query_master(sentinels, credentials, index, MIN_ATTEMPT_TIMEOUT);
         let reply = match reply.await {
             Ok(reply) => reply,
@@ -180,9 +174,7 @@ impl Servers {
 
     async fn connect(&self) -> Result<Connection, RequestError> {
         let credentials = self.current_credentials().map_err(RequestError::Final)?;
-        if self.uses_sentinel() {
-            self.locate_master(&credentials).await?;
-        }
+        self.locate_master(&credentials).await?;
         let transport =
             self.transport().map_err(RequestError::Final)?.connect(MIN_ATTEMPT_TIMEOUT, None).await;
         let mut connection = transport.map_err(|error| self.classify_error(&error, false))?;

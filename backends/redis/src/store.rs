@@ -1,12 +1,12 @@
 //! [`KvStore`] for Redis: reads of all keys, and the state that calls and the watch share.
 
-use crate::RedisConfig;
 use crate::config::Credentials;
 use crate::server::{ScriptReply, Servers, number, text};
 use async_trait::async_trait;
 use hathi_dcs::kv::watch_cache;
 use hathi_dcs::kv::watch_cache::view_of;
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchEnd, WatchNotifier};
+use hathi_dcs::sections::RedisSection;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, MemberName, Millis, PendingCredentials, Renewable, Scope,
     Timing, boottime,
@@ -94,7 +94,7 @@ pub type Redis = KvDcs<RedisStore>;
 
 /// Creates the backend. This uses neither the network nor a file; the first call does. A wrong password is
 /// then reported as `Refused`, an unreadable certificate as `NotRetriable`.
-pub fn open(config: RedisConfig, scope: Scope, me: MemberName, timing: Timing) -> Arc<Redis> {
+pub fn open(config: RedisSection, scope: Scope, me: MemberName, timing: Timing) -> Arc<Redis> {
     let prefix = format!("{{{}}}", scope.prefix().trim_end_matches('/'));
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let nanos = now.map_or(0, |since| since.as_nanos());
@@ -115,9 +115,9 @@ pub fn open(config: RedisConfig, scope: Scope, me: MemberName, timing: Timing) -
 }
 
 impl Renewable for RedisStore {
-    type Config = RedisConfig;
+    type Config = RedisSection;
 
-    fn prepare_credentials(&self, config: &RedisConfig) -> Result<PendingCredentials, String> {
+    fn prepare_credentials(&self, config: &RedisSection) -> Result<PendingCredentials, String> {
         Ok(self.servers.credentials.prepare(Credentials::read(config)?))
     }
 }

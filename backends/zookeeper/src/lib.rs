@@ -7,16 +7,17 @@
 //!   │                                                            └─ tls_relay: encryption, if configured
 //!   └─ reads as `Watched` <── copy of all keys <── watcher: one recursive watch
 //! ```
-//! [`open`] makes a [`ZooKeeper`] from a [`ZooKeeperConfig`].
+//! [`open`] makes a [`ZooKeeper`] from a [`ZooKeeperSection`].
 //!
 //! ```
-//! use hathi_zookeeper::{ZooKeeperConfig, open};
-//! use hathi_dcs::{Dcs, DcsError, Deadline, Scope, Timing};
+//! use hathi_dcs::sections::ZooKeeperSection;
+//! use hathi_zookeeper::open;
+//! use hathi_dcs::{Address, Dcs, DcsError, Deadline, Scope, Timing};
 //!
 //! /// Takes the leader lock of the cluster "demo" for the member "node1", if the lock is free.
 //! async fn take_lock() -> Result<(), DcsError> {
-//!     let hosts = vec!["10.0.0.1:2181".to_owned()];
-//!     let config = ZooKeeperConfig { hosts, ..ZooKeeperConfig::default() };
+//!     let hosts = vec![Address { host: "10.0.0.1".to_owned(), port: 2181 }];
+//!     let config = ZooKeeperSection { hosts, ..ZooKeeperSection::default() };
 //!     let scope = Scope::new("service", "demo");
 //!     let dcs = open(config, scope, "node1".into(), Timing::default());
 //!     dcs.acquire_leader(Deadline::in_ms(3_000)).await
@@ -31,6 +32,8 @@
 //!
 //! Never in here: a decision about leadership, the agent's configuration file, a global TLS
 //! provider (the program installs one, this crate only uses it).
+//!
+//! [`ZooKeeperSection`]: hathi_dcs::sections::ZooKeeperSection
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
@@ -43,5 +46,4 @@ mod store;
 mod tls_relay;
 mod watcher;
 
-pub use config::{AccessRight, ZooKeeperConfig, ZooKeeperTls};
 pub use store::{ZooKeeper, open};

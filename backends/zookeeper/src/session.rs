@@ -17,9 +17,9 @@
 //! timeout. So this member opens another session, learns what timeout is granted now, and binds its keys to
 //! that session if the timeout is long enough. (DCS-308, DCS-313)
 
-use crate::ZooKeeperConfig;
 use crate::config::{Credentials, connect_string};
 use crate::tls_relay::TlsRelays;
+use hathi_dcs::sections::ZooKeeperSection;
 use hathi_dcs::{ActiveCredentials, DcsError, Deadline, Millis, Timing, boottime};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -156,7 +156,9 @@ impl SessionsState {
 }
 
 pub(crate) struct Sessions {
-    config: ZooKeeperConfig,
+    /// The servers, as `host:port`.
+    hosts: Vec<String>,
+    uses_tls: bool,
     pub credentials: ActiveCredentials<Credentials>,
     state: Arc<Mutex<SessionsState>>,
     /// Notified when the reaper has something new to wait for.
@@ -175,11 +177,11 @@ impl Drop for Sessions {
 }
 
 impl Sessions {
-    pub fn new(config: ZooKeeperConfig, timing: Timing) -> Self {
-        let first = config.clone();
+    pub fn new(config: ZooKeeperSection, timing: Timing) -> Self {
         Self {
-            config,
-            credentials: ActiveCredentials::new(move || Credentials::read(&first)),
+            hosts: config.hosts.iter().map(ToString::to_string).collect(),
+            uses_tls: config.tls.is_some(),
+            credentials: ActiveCredentials::new(move || Credentials::read(&config)),
             state: Arc::new(Mutex::new(SessionsState::new(timing))),
             changed: Arc::default(),
             reaper: Mutex::new(None),
@@ -189,7 +191,7 @@ impl Sessions {
     }
 
     pub fn store(&self) -> String {
-        format!("zookeeper {}", self.config.hosts.join(","))
+        format!("zookeeper {}", self.hosts.join(","))
     }
 
     /// Changes the timing. Another ttl needs another session. The old one stays for as long as its lock was
@@ -327,13 +329,13 @@ impl Sessions {
 
     /// Returns the addresses to which the client connects: the servers, or the TLS relays in front of them.
     async fn connect_addresses(&self) -> Result<Vec<String>, String> {
-        if self.config.tls.is_none() {
-            return Ok(self.config.hosts.clone());
+        if !self.uses_tls {
+            return Ok(self.hosts.clone());
         }
         if let Some(relays) = self.relays.get() {
             return Ok(relays.ports().to_vec());
         }
-        let opened = TlsRelays::open(&self.config.hosts, self.credentials.clone()).await;
+        let opened = TlsRelays::open(&self.hosts, self.credentials.clone()).await;
         let opened = opened.map_err(|why| why.to_string())?;
         Ok(self.relays.get_or_init(|| opened).ports().to_vec())
     }

@@ -1,12 +1,12 @@
 //! [`KvStore`] for ZooKeeper: reads of all records, and the state that calls and the watch share.
 
-use crate::ZooKeeperConfig;
-use crate::config::Credentials;
+use crate::config::{Credentials, acl_list};
 use crate::session::{Session, Sessions};
 use async_trait::async_trait;
 use hathi_dcs::kv::watch_cache;
 use hathi_dcs::kv::watch_cache::view_of;
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchEnd, WatchNotifier};
+use hathi_dcs::sections::ZooKeeperSection;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope, Timing,
 };
@@ -133,7 +133,7 @@ pub type ZooKeeper = KvDcs<ZooKeeperStore>;
 /// Creates the backend. This uses neither the network nor a file; the first call does. Refused credentials
 /// are then reported as `Refused`, an unreadable certificate as `NotRetriable`.
 pub fn open(
-    config: ZooKeeperConfig,
+    config: ZooKeeperSection,
     scope: Scope,
     me: MemberName,
     timing: Timing,
@@ -142,7 +142,7 @@ pub fn open(
         root: scope.prefix().trim_end_matches('/').to_owned(),
         own_writes: OwnWrites::new(&me),
         me,
-        acls: config.acl_list(),
+        acls: acl_list(&config),
         sessions: Sessions::new(config, timing),
         writes: AtomicI64::new(0),
         changed: Notify::new(),
@@ -150,9 +150,9 @@ pub fn open(
 }
 
 impl Renewable for ZooKeeperStore {
-    type Config = ZooKeeperConfig;
+    type Config = ZooKeeperSection;
 
-    fn prepare_credentials(&self, config: &ZooKeeperConfig) -> Result<PendingCredentials, String> {
+    fn prepare_credentials(&self, config: &ZooKeeperSection) -> Result<PendingCredentials, String> {
         Ok(self.sessions.credentials.prepare(Credentials::read(config)?))
     }
 }

@@ -1,11 +1,8 @@
 //! Reads the section `kubernetes`. (CFG-330 … CFG-338)
 
 use crate::reader::Reader;
-use crate::{BaseUnit, KubernetesPort, KubernetesSection};
+use crate::{BaseUnit, KubernetesPort, KubernetesSection, RoleLabels};
 use std::collections::BTreeMap;
-
-const DEFAULT_NAMESPACE: &str = "default";
-const DEFAULT_PORT: u16 = 5432;
 
 pub(super) fn kubernetes(section: &Reader<'_>, root: &Reader<'_>) -> Option<KubernetesSection> {
     let labels = section.get("labels");
@@ -16,7 +13,7 @@ pub(super) fn kubernetes(section: &Reader<'_>, root: &Reader<'_>) -> Option<Kube
              patroni}",
         );
     }
-    let text = |key: &str, default: &str| section.get(key).text().unwrap_or(default.to_owned());
+    let text = |key: &str, default: String| section.get(key).text().unwrap_or(default);
     let codes = section.get("retriable_http_codes");
     let retriable_http_codes = codes.texts().into_iter().filter_map(|code| {
         let number = code.trim().parse::<u16>().ok().filter(|code| (400..600).contains(code));
@@ -31,14 +28,17 @@ pub(super) fn kubernetes(section: &Reader<'_>, root: &Reader<'_>) -> Option<Kube
     {
         section.get(role).fail("is the scope_label, too; the two must differ");
     }
+    let default = KubernetesSection::default();
     Some(KubernetesSection {
-        namespace: namespace(section, root)?,
-        scope_label: text("scope_label", "cluster-name"),
-        role_label: text(role, "role"),
-        leader_label_value: text("leader_label_value", "primary"),
-        follower_label_value: text("follower_label_value", "replica"),
-        standby_leader_label_value: text("standby_leader_label_value", "primary"),
-        tmp_role_label: section.get("tmp_role_label").text(),
+        namespace: namespace(section, root, default.namespace)?,
+        scope_label: text("scope_label", default.scope_label),
+        roles: RoleLabels {
+            label: text(role, default.roles.label),
+            leader: text("leader_label_value", default.roles.leader),
+            follower: text("follower_label_value", default.roles.follower),
+            standby_leader: text("standby_leader_label_value", default.roles.standby_leader),
+            tmp_label: section.get("tmp_role_label").text(),
+        },
         bootstrap_labels: texts(&section.get("bootstrap_labels")),
         use_endpoints: section.get("use_endpoints").switch(),
         pod_ip: pod_ip(&section.get("pod_ip")),
@@ -47,6 +47,7 @@ pub(super) fn kubernetes(section: &Reader<'_>, root: &Reader<'_>) -> Option<Kube
         retriable_http_codes: retriable_http_codes.collect(),
         cacert: section.get("cacert").file(),
         context: section.get("context").text(),
+        account: None,
         labels: (!selector.is_empty()).then_some(selector)?,
     })
 }
@@ -66,9 +67,9 @@ fn is_namespace(text: &str) -> bool {
 /// Selects the namespace. In Patroni the top-level `namespace`, which is part of the paths in other
 /// DCS, overrides this one. Here it does so only if it is a valid namespace of Kubernetes;
 /// `/service/`, which every example has, is not. (CFG-331)
-fn namespace(section: &Reader<'_>, root: &Reader<'_>) -> Option<String> {
+fn namespace(section: &Reader<'_>, root: &Reader<'_>, default: String) -> Option<String> {
     let (own, path) = (section.get("namespace"), root.get("namespace"));
-    let named = own.text().unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
+    let named = own.text().unwrap_or(default);
     if !is_namespace(&named) {
         own.fail(format!("is {named:?}, which is not a namespace of Kubernetes"));
         return None;
@@ -98,13 +99,13 @@ fn pod_ip(reader: &Reader<'_>) -> Option<String> {
 }
 
 fn ports(listed: &Reader<'_>) -> Vec<KubernetesPort> {
-    let mut ports = Vec::new();
+    let (mut ports, default) = (Vec::new(), KubernetesPort::default());
     for one in listed.items() {
         if !one.is_map() {
             continue;
         }
         let port = one.get("port").integer(BaseUnit::None, 1);
-        let port = port.and_then(|port| u16::try_from(port).ok()).unwrap_or(DEFAULT_PORT);
+        let port = port.and_then(|port| u16::try_from(port).ok()).unwrap_or(default.port);
         let (name, protocol) = (one.get("name").text(), one.get("protocol").text());
         ports.push(KubernetesPort { name, port, protocol });
     }
@@ -112,7 +113,7 @@ fn ports(listed: &Reader<'_>) -> Vec<KubernetesPort> {
         listed.fail("has several ports; each of them needs a name then");
     }
     if ports.is_empty() {
-        ports.push(KubernetesPort { name: None, port: DEFAULT_PORT, protocol: None });
+        ports.push(default);
     }
     ports
 }

@@ -260,15 +260,14 @@ fn keys_of_kubernetes() {
         }
     };
     let values = |it: &KubernetesSection| {
-        let texts =
-            [&it.leader_label_value, &it.follower_label_value, &it.standby_leader_label_value];
-        format!("{texts:?} {:?}", it.tmp_role_label)
+        let texts = [&it.roles.leader, &it.roles.follower, &it.roles.standby_leader];
+        format!("{texts:?} {:?}", it.roles.tmp_label)
     };
     let rows: &[Row<KubernetesSection>] = &[
         // CFG-332
         (
             "scope_label: cluster, role_label: duty",
-            |it| format!("{} {}", it.scope_label, it.role_label),
+            |it| format!("{} {}", it.scope_label, it.roles.label),
             "cluster-name role",
             "cluster duty",
         ),

@@ -195,8 +195,8 @@ fn store(local: &Local) -> Value {
             return json!({
                 "kind": "kubernetes", "namespace": it.namespace, "labels": labels,
                 "role": [
-                    it.role_label, it.leader_label_value, it.follower_label_value, it.standby_leader_label_value,
-                    it.tmp_role_label,
+                    it.roles.label, it.roles.leader, it.roles.follower, it.roles.standby_leader,
+                    it.roles.tmp_label,
                 ],
                 "bootstrap_labels": it.bootstrap_labels, "use_endpoints": it.use_endpoints,
                 "bypass": it.bypass_api_service, "codes": it.retriable_http_codes.iter().collect::<BTreeSet<_>>(),

@@ -171,9 +171,8 @@ async fn zookeeper_yml() {
 async fn redis_yml() {
     let redis = Redis::start(RedisOptions::default()).await;
     let mut example = Example::new("redis.yml");
-    let (host, port) = redis.hosts()[0].clone();
     // Includes the other servers, which the example lists in a comment.
-    example.here("10.0.0.11:6379", &format!("{host}:{port}"));
+    example.here("10.0.0.11:6379", &redis.hosts()[0]);
     example.leads().await;
 }
 

@@ -105,8 +105,8 @@ impl Redis {
         }
     }
 
-    pub fn sentinel_hosts(&self) -> Vec<(String, u16)> {
-        self.sentinels.iter().map(|(port, _)| ("127.0.0.1".to_owned(), *port)).collect()
+    pub fn sentinel_ports(&self) -> Vec<u16> {
+        self.sentinels.iter().map(|(port, _)| *port).collect()
     }
 
     /// Kills a Sentinel, as `kill -9` does.
@@ -140,11 +140,11 @@ impl Redis {
         ask().map_err(|why| why.to_string())
     }
 
-    /// Host and port of what clients connect to: the proxies if there are some.
-    pub fn hosts(&self) -> Vec<(String, u16)> {
+    /// `host:port` of what clients connect to: the proxies if there are some.
+    pub fn hosts(&self) -> Vec<String> {
         let each = self.ports.iter().zip(&self.seats.0);
         each.map(|(port, seat)| seat.proxy.as_ref().map_or(*port, |proxy| proxy.port))
-            .map(|port| ("127.0.0.1".to_owned(), port))
+            .map(|port| format!("127.0.0.1:{port}"))
             .collect()
     }
 

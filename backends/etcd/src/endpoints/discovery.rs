@@ -22,10 +22,10 @@ impl Endpoints {
     /// # Errors
     /// One line with the reason why DNS named no server. Servers that were known before stay known.
     pub async fn resolve_servers_if_due(&self, by: Deadline) -> Result<(), String> {
-        let Some(domain) = self.config.srv.as_deref() else { return Ok(()) };
+        let Some(records) = &self.config.srv else { return Ok(()) };
         let Some(known) = self.server_count_if_dns_is_due() else { return Ok(()) };
         let left = by.left();
-        let share = match (known, self.config.endpoints.is_empty()) {
+        let share = match (known, self.config.hosts.is_empty()) {
             (1.., _) => (left / 3).min(DNS_TIMEOUT),
             (0, false) => left / 2,
             (0, true) => left,
@@ -44,7 +44,7 @@ impl Endpoints {
         // Credentials that cannot be read are reported by the connections that need them.
         let credentials = self.credentials.get();
         let config = credentials.as_ref().map_or(&self.config, |current| &current.config);
-        let resolved = srv::find(config, domain, share).await;
+        let resolved = srv::find(config, records, share).await;
         // Whatever the result: DNS is asked again only after as many servers were given up again.
         {
             let mut state = self.state();
@@ -56,7 +56,7 @@ impl Endpoints {
                 self.adopt_dns_servers(urls);
                 Ok(())
             }
-            Err(why) if known == 0 && !self.config.endpoints.is_empty() => {
+            Err(why) if known == 0 && !self.config.hosts.is_empty() => {
                 tracing::warn!("{why}; the configured hosts are asked");
                 self.reset_list(self.config.urls(), self.spread);
                 Ok(())

@@ -11,10 +11,10 @@ mod names;
 mod peers;
 mod resolver;
 
-use crate::EtcdConfig;
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
 use hathi_dcs::Deadline;
+use hathi_dcs::sections::{EtcdSection, EtcdSrv};
 use names::SERVICES;
 pub(crate) use peers::usable;
 use resolver::{DnsRefusal, NameServers};
@@ -27,11 +27,12 @@ const MAX_SERVERS: usize = 64;
 /// # Errors
 /// One line: which name servers were asked for which names, and the answer of each.
 pub(crate) async fn find(
-    config: &EtcdConfig,
-    domain: &str,
+    config: &EtcdSection,
+    srv: &EtcdSrv,
     by: Deadline,
 ) -> Result<Vec<String>, String> {
-    let suffix = config.srv_suffix.as_deref().filter(|suffix| !suffix.is_empty());
+    let domain = srv.domain.as_str();
+    let suffix = srv.suffix.as_deref().filter(|suffix| !suffix.is_empty());
     let no_servers = |why: String| format!("DNS names no etcd below {domain}: {why}");
     // The rest of the time is for the members' own ports.
     let servers = NameServers::new(&config.name_servers, by.left() * 2 / 3).map_err(no_servers)?;

@@ -5,7 +5,8 @@
 //! that demands a client certificate gets the configured one.
 
 use super::names::random;
-use crate::EtcdConfig;
+use crate::config::files;
+use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{Deadline, with_causes};
 use hathi_tls::{ClientFiles, HttpsConnector, TlsClient, Verify};
 use http::Uri;
@@ -40,7 +41,7 @@ type HyperClient = Client<HttpsConnector, Empty<&'static [u8]>>;
 /// # Errors
 /// The error of each member.
 pub(super) async fn client_urls(
-    config: &EtcdConfig,
+    config: &EtcdSection,
     base_urls: &[String],
     by: Deadline,
 ) -> Result<Vec<String>, String> {
@@ -98,14 +99,14 @@ async fn query(client: &HyperClient, base_url: &str) -> Result<Vec<u8>, String> 
     Ok(body.map_err(|why| why.to_string())?.to_bytes().to_vec())
 }
 
-fn client(config: &EtcdConfig) -> Result<HyperClient, String> {
+fn client(config: &EtcdSection) -> Result<HyperClient, String> {
     let connector = HttpsConnector::new(HttpConnector::new(), tls(config)?);
     // Each server is asked once, so no connection is kept for a second request.
     Ok(Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(connector))
 }
 
-fn tls(config: &EtcdConfig) -> Result<TlsClient, String> {
-    let configured = config.files(Verify::Nothing).client();
+fn tls(config: &EtcdSection) -> Result<TlsClient, String> {
+    let configured = files(config, Verify::Nothing).client();
     // An unreadable file is reported by the connections that need it.
     let no_servers = ClientFiles { verify: Verify::Nothing, ..ClientFiles::default() };
     configured.or_else(|_| no_servers.client()).map_err(|error| error.to_string())

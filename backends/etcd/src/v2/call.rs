@@ -129,7 +129,7 @@ impl Endpoints {
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded");
         if let Some((name, password)) = self.credentials.get().map_err(not_retriable)?.config.user()
         {
-            let login = BASE64_STANDARD.encode(format!("{name}:{password}"));
+            let login = BASE64_STANDARD.encode(format!("{name}:{}", password.expose()));
             builder = builder.header(AUTHORIZATION, format!("Basic {login}"));
         }
         let request =
@@ -172,8 +172,9 @@ impl Endpoints {
 
 #[cfg(test)]
 mod tests {
-    use crate::{EtcdConfig, open_v2};
-    use hathi_dcs::conformance::{soon, until};
+    use crate::open_v2;
+    use hathi_dcs::conformance::{addresses, soon, until};
+    use hathi_dcs::sections::EtcdSection;
     use hathi_dcs::{Dcs, Scope, Timing};
     use hathi_test_support::{Etcd, EtcdOptions, EtcdVersion};
 
@@ -183,7 +184,7 @@ mod tests {
     async fn the_other_servers_are_discovered() {
         let options = EtcdOptions { v2: true, ..EtcdOptions::new(EtcdVersion::V35, 3) };
         let mut etcd = Etcd::start_with(options).await;
-        let config = EtcdConfig { endpoints: etcd.urls()[..1].to_vec(), ..EtcdConfig::default() };
+        let config = EtcdSection { hosts: addresses(&etcd.urls()[..1]), ..EtcdSection::default() };
         // The list is read again after ten times this ttl, in case a server had not published its URL yet.
         let a = open_v2(
             config,

@@ -11,12 +11,12 @@ mod watcher;
 
 pub(crate) use call::HttpClient;
 
-use crate::EtcdConfig;
 use crate::endpoints::Endpoints;
 use crate::tls::Credentials;
 use async_trait::async_trait;
 use hathi_dcs::kv::watch_cache::{KeyValue, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchEnd, WatchNotifier};
+use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope, Timing,
 };
@@ -42,7 +42,7 @@ pub struct EtcdV2Store {
 pub type EtcdV2 = KvDcs<EtcdV2Store>;
 
 /// Like [`open`](crate::open), for the v2 API.
-pub fn open_v2(config: EtcdConfig, scope: Scope, me: MemberName, timing: Timing) -> Arc<EtcdV2> {
+pub fn open_v2(config: EtcdSection, scope: Scope, me: MemberName, timing: Timing) -> Arc<EtcdV2> {
     KvDcs::new(Arc::new(EtcdV2Store {
         endpoints: Endpoints::for_member(config, &me, timing),
         prefix: request::clean_directory(&scope.prefix()),
@@ -111,9 +111,9 @@ impl EtcdV2Store {
 }
 
 impl Renewable for EtcdV2Store {
-    type Config = EtcdConfig;
+    type Config = EtcdSection;
 
-    fn prepare_credentials(&self, config: &EtcdConfig) -> Result<PendingCredentials, String> {
+    fn prepare_credentials(&self, config: &EtcdSection) -> Result<PendingCredentials, String> {
         Ok(self.endpoints.credentials.prepare(Credentials::read(config)?))
     }
 }

@@ -5,7 +5,7 @@ use crate::credentials::{CertificateFiles, Credentials, Keyring};
 use crate::rpc::{self, PeerResponse, ResponseFrame};
 use crate::wire::{self, Hello, WireError};
 use hathi_dcs::conformance::soon;
-use hathi_dcs::{Dcs, Renewable, Timing};
+use hathi_dcs::{Dcs, Timing};
 use hathi_test_support::certs::Certs;
 use serde_json::json;
 use std::sync::Arc;
@@ -142,8 +142,8 @@ async fn credentials_change_without_an_election() {
             with_certificate(&certs, &certs, &["new"]),
             with_certificate(&certs, &certs, &[]),
         ] {
-            for store in &stores {
-                store.prepare_credentials(&credentials).expect("good files").apply();
+            for thread in &group.threads {
+                thread.prepare_credentials(&credentials).expect("good files").apply();
                 owner.rewrite_leader(soon()).await.expect("the lock stays");
             }
         }

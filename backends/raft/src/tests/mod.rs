@@ -82,7 +82,10 @@ pub(crate) fn config(addrs: &[String], n: usize, dir: &std::path::Path) -> RaftC
 }
 
 pub(crate) fn passwords(all: &[&str]) -> Credentials {
-    Credentials { certificate: None, passwords: all.iter().map(|one| (*one).to_owned()).collect() }
+    Credentials {
+        certificate: None,
+        passwords: all.iter().copied().map(hathi_dcs::Secret::new).collect(),
+    }
 }
 
 /// Returns one who greets for `cluster`, with keys for `/c/`.

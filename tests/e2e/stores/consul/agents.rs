@@ -2,8 +2,8 @@
 
 use super::harness::{TIMING, backend, config};
 use futures::StreamExt;
-use hathi_consul::ConsulConfig;
-use hathi_dcs::conformance::{PATIENCE_MS, soon, until};
+use hathi_dcs::conformance::{PATIENCE_MS, addresses, soon, until};
+use hathi_dcs::sections::ConsulSection;
 use hathi_dcs::{Change, Dcs, DcsError, Deadline, Expect, Freshness, Status};
 use hathi_test_support::{Consul, ConsulOptions, stall};
 use std::time::{Duration, Instant};
@@ -21,17 +21,17 @@ async fn servers_that_are_no_agent_are_skipped() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     let silent = (silent.local_addr().expect("bound").to_string(), silent);
     for stranger in [dead, silent.0.clone()] {
-        let hosts = vec![stranger.clone(), consul.hosts()[0].clone()];
-        let me = backend(ConsulConfig { hosts, ..ConsulConfig::default() }, "a", TIMING);
+        let hosts = addresses([&stranger, &consul.hosts()[0]]);
+        let me = backend(ConsulSection { hosts, ..ConsulSection::default() }, "a", TIMING);
         me.load(Freshness::Latest, soon()).await.expect("the next one answers");
-        let hosts = vec![stranger.clone(), consul.hosts()[0].clone()];
-        let me = backend(ConsulConfig { hosts, ..ConsulConfig::default() }, "a", TIMING);
+        let hosts = addresses([&stranger, &consul.hosts()[0]]);
+        let me = backend(ConsulSection { hosts, ..ConsulSection::default() }, "a", TIMING);
         me.write_status(&Status::default(), Expect::Anything, soon())
             .await
             .expect("the next one takes it");
         me.acquire_leader(soon()).await.expect("free");
         me.release_leader(None, soon()).await.expect("mine");
-        let alone = ConsulConfig { hosts: vec![stranger], ..ConsulConfig::default() };
+        let alone = ConsulSection { hosts: addresses([stranger]), ..ConsulSection::default() };
         let lost = backend(alone, "a", TIMING).renew_leader(Deadline::in_ms(1_200)).await;
         assert!(matches!(lost, Err(DcsError::Unreachable { .. })), "{lost:?}");
     }

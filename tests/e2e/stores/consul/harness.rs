@@ -3,19 +3,20 @@
 use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use hathi_consul::{Consul as Backend, ConsulConfig, open};
+use hathi_consul::{Consul as Backend, open};
 use hathi_dcs::conformance::servers::ServerKind;
-use hathi_dcs::conformance::{Requirement, Unsupported, until};
+use hathi_dcs::conformance::{Requirement, Unsupported, addresses, until};
+use hathi_dcs::sections::ConsulSection;
 use hathi_dcs::{Dcs, MemberName, Scope, Timing};
 use hathi_test_support::{Consul, ConsulOptions};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-pub fn config(consul: &Consul) -> ConsulConfig {
-    ConsulConfig { hosts: consul.hosts(), ..ConsulConfig::default() }
+pub fn config(consul: &Consul) -> ConsulSection {
+    ConsulSection { hosts: addresses(consul.hosts()), ..ConsulSection::default() }
 }
 
-pub fn backend(config: ConsulConfig, me: &str, timing: Timing) -> Arc<Backend> {
+pub fn backend(config: ConsulSection, me: &str, timing: Timing) -> Arc<Backend> {
     open(config, Scope::new("service", "batman"), MemberName::from(me), timing)
 }
 

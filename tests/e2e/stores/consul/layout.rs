@@ -1,8 +1,8 @@
 //! The keys in Consul, as Patroni reads them and as an operator sees them.
 
 use super::harness::{TIMING, backend, config};
-use hathi_consul::{Consistency, ConsulConfig};
-use hathi_dcs::conformance::{soon, until};
+use hathi_dcs::conformance::{addresses, soon, until};
+use hathi_dcs::sections::{ConsulConsistency, ConsulSection};
 use hathi_dcs::{Dcs, DcsError, Expect, Freshness, Lsn, MemberData, Status, SyncState};
 use hathi_test_support::{Consul, ConsulOptions, ports};
 use serde_json::Value;
@@ -130,9 +130,11 @@ async fn versions_are_indexes() {
 async fn another_agent_is_asked() {
     let consul = one_server().await;
     let nobody = format!("127.0.0.1:{}", ports::free_port());
-    for consistency in [Consistency::Default, Consistency::Consistent, Consistency::Stale] {
-        let hosts = [vec![nobody.clone()], consul.hosts()].concat();
-        let config = ConsulConfig { hosts, consistency, ..ConsulConfig::default() };
+    for consistency in
+        [ConsulConsistency::Default, ConsulConsistency::Consistent, ConsulConsistency::Stale]
+    {
+        let hosts = addresses([vec![nobody.clone()], consul.hosts()].concat());
+        let config = ConsulSection { hosts, consistency, ..ConsulSection::default() };
         let a = backend(config, "a", TIMING);
         a.take_leader(soon()).await.expect("the second agent answers");
         a.write_member(&MemberData::default(), soon()).await.expect("it may");

@@ -1,12 +1,12 @@
 //! Tokens, certificates, and a server's own minimum for sessions.
 
 use super::harness::{TIMING, backend, config};
-use hathi_consul::ConsulConfig;
 use hathi_dcs::conformance::certificates::{
     ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
 };
 use hathi_dcs::conformance::soon;
-use hathi_dcs::{Dcs, DcsError, Freshness, Renewable};
+use hathi_dcs::sections::ConsulSection;
+use hathi_dcs::{Dcs, DcsError, Freshness, Renewable, Secret};
 use hathi_test_support::{Consul, ConsulOptions};
 use std::time::Duration;
 
@@ -19,12 +19,12 @@ async fn a_token_is_sent_and_a_wrong_one_is_refused() {
     let options =
         ConsulOptions { members: 1, token: Some(TOKEN.into()), ..ConsulOptions::default() };
     let consul = Consul::start(options).await;
-    let good = ConsulConfig { token: Some(TOKEN.into()), ..config(&consul) };
+    let good = ConsulSection { token: Some(Secret::new(TOKEN)), ..config(&consul) };
     let owner = backend(good.clone(), "a", TIMING);
     owner.acquire_leader(soon()).await.expect("the token may");
     owner.renew_leader(soon()).await.expect("and again");
-    let bad = ConsulConfig {
-        token: Some("00000000-0000-4000-8000-000000000000".into()),
+    let bad = ConsulSection {
+        token: Some(Secret::new("00000000-0000-4000-8000-000000000000")),
         ..config(&consul)
     };
     let stranger = backend(bad, "b", TIMING);
@@ -55,13 +55,13 @@ async fn both_sides_show_certificates() {
     let certs = consul.certs.as_ref().expect("made with it");
     let with = |shown: ClientCertificates| {
         let ClientCertificates { cacert, cert, key } = shown;
-        ConsulConfig { https: true, cacert, cert, key, ..config(&consul) }
+        ConsulSection { https: true, cacert, cert, key, ..config(&consul) }
     };
     both_sides_verify_certificates(certs, |shown| backend(with(shown), "a", TIMING)).await;
 
     let (cert, key) = (Some(certs.cert.clone()), Some(certs.key.clone()));
     let unverified =
-        ConsulConfig { verify: false, ..with(ClientCertificates { cacert: None, cert, key }) };
+        ConsulSection { verify: false, ..with(ClientCertificates { cacert: None, cert, key }) };
     backend(unverified, "a", TIMING).load(Freshness::Latest, soon()).await.expect("not verified");
 }
 
@@ -89,7 +89,7 @@ async fn credentials_are_renewed() {
     let options = ConsulOptions { members: 1, tls: true, ..ConsulOptions::default() };
     let consul = Consul::start(options).await;
     let certs = consul.certs.as_ref().expect("made with it");
-    let with = |ClientCertificates { cacert, cert, key }| ConsulConfig {
+    let with = |ClientCertificates { cacert, cert, key }| ConsulSection {
         https: true,
         cacert,
         cert,

@@ -1,8 +1,9 @@
 //! This member as a service in the real catalogue.
 
 use super::harness::{TIMING, config};
-use hathi_consul::{ConsulConfig, ServiceConfig, open};
+use hathi_consul::open;
 use hathi_dcs::conformance::{soon, until};
+use hathi_dcs::sections::{ConsulSection, ConsulService};
 use hathi_dcs::{Dcs, MemberData, MemberName, Role, Scope, State};
 use hathi_test_support::{Consul, ConsulOptions};
 use serde_json::{Value, json};
@@ -43,12 +44,12 @@ async fn told(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_node_is_a_service() {
     let consul = Consul::start(ConsulOptions { members: 1, ..ConsulOptions::default() }).await;
-    let service = ServiceConfig {
+    let service = ConsulService {
         tags: vec!["db".into()],
         check_interval: "7s".into(),
         check_tls_server_name: None,
     };
-    let config = ConsulConfig { service: Some(service), ..config(&consul) };
+    let config = ConsulSection { service: Some(service), ..config(&consul) };
     let scope = Scope::new("service", "My.Cl_1");
     let me = open(config, scope, MemberName::from("pg1"), TIMING);
     let id = "My.Cl_1/pg1";
@@ -91,12 +92,12 @@ async fn the_record_is_independent_of_the_service() {
     quiet.write_member(&running, soon()).await.expect("it may");
     assert_eq!(services(&consul).await, json!({}));
 
-    let nonsense = ServiceConfig {
+    let nonsense = ConsulService {
         tags: Vec::new(),
         check_interval: "seldom".into(),
         check_tls_server_name: None,
     };
-    let config = ConsulConfig { service: Some(nonsense), ..config(&consul) };
+    let config = ConsulSection { service: Some(nonsense), ..config(&consul) };
     let refused = open(config, scope(), MemberName::from("b"), TIMING);
     refused.write_member(&running, soon()).await.expect("the record is written");
     assert_eq!(services(&consul).await, json!({}));

@@ -4,22 +4,22 @@ use super::harness::{TIMING, backend, client, config, install_tls, leader_wakes}
 use etcd_client::{Client, PermissionType, RoleRevokePermissionOptions};
 use futures::StreamExt;
 use hathi_dcs::conformance::{PATIENCE_MS, soon, until};
+use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{
-    Change, Dcs, DcsError, Deadline, Expect, Freshness, Lsn, MemberData, Renewable, Status,
+    Change, Dcs, DcsError, Deadline, Expect, Freshness, Lsn, MemberData, Renewable, Secret, Status,
 };
-use hathi_etcd::EtcdConfig;
 use hathi_test_support::{Etcd, EtcdOptions, EtcdVersion};
 use std::time::{Duration, Instant};
 
 const TOKEN_TTL: u32 = 2;
 
 /// Starts an etcd with a password and the user `hathi`, which has the rights that a member needs.
-async fn guarded(version: EtcdVersion) -> (Etcd, EtcdConfig, Client) {
+async fn guarded(version: EtcdVersion) -> (Etcd, EtcdSection, Client) {
     guarded_with(EtcdOptions { token_ttl: Some(TOKEN_TTL), ..EtcdOptions::new(version, 1) }).await
 }
 
 /// Like [`guarded`], with these options.
-async fn guarded_with(options: EtcdOptions) -> (Etcd, EtcdConfig, Client) {
+async fn guarded_with(options: EtcdOptions) -> (Etcd, EtcdSection, Client) {
     install_tls();
     let etcd = Etcd::start_with(options).await;
     let mut admin = client(&etcd, 0).await;
@@ -29,9 +29,9 @@ async fn guarded_with(options: EtcdOptions) -> (Etcd, EtcdConfig, Client) {
     admin.role_add("member").await.expect("a role");
     grant(&mut admin).await;
     admin.user_grant_role("hathi", "member").await.expect("a role");
-    let config = EtcdConfig {
+    let config = EtcdSection {
         username: Some("hathi".into()),
-        password: Some("hathi".into()),
+        password: Some(Secret::new("hathi")),
         ..config(&etcd)
     };
     (etcd, config, admin)
@@ -100,9 +100,9 @@ async fn a_member_with_a_password_works_on_35() {
 async fn a_wrong_password_is_refused() {
     let (etcd, config, mut admin) = guarded(EtcdVersion::V35).await;
     let mut root = switch_on(&etcd, &mut admin).await;
-    let wrong = EtcdConfig { password: Some("nonsense".into()), ..config.clone() };
-    let nobody = EtcdConfig { username: Some("nobody".into()), ..config.clone() };
-    let none = EtcdConfig { username: None, password: None, ..config.clone() };
+    let wrong = EtcdSection { password: Some(Secret::new("nonsense")), ..config.clone() };
+    let nobody = EtcdSection { username: Some("nobody".into()), ..config.clone() };
+    let none = EtcdSection { username: None, password: None, ..config.clone() };
     let requests = async || {
         let (logins, calls) = (etcd.logins().await, etcd.calls().await);
         logins.expect("its metrics") + calls.expect("its metrics")
@@ -199,7 +199,7 @@ async fn a_new_password_is_used_when_the_old_one_is_refused() {
     let mut root = switch_on(&etcd, &mut admin).await;
     let a = backend(config.clone(), "a", TIMING);
     a.acquire_leader(soon()).await.expect("the old password");
-    let new = EtcdConfig { password: Some("other".into()), ..config };
+    let new = EtcdSection { password: Some(Secret::new("other")), ..config };
     a.prepare_credentials(&new).expect("a login").apply();
     a.write_status(&status(1), Expect::Anything, soon()).await.expect("the open connection");
     root.user_change_password("hathi", "other").await.expect("a new password");

@@ -5,9 +5,10 @@ use etcd_client::Client;
 use futures::StreamExt;
 use hathi_dcs::conformance::servers::ServerKind;
 use hathi_dcs::conformance::watching::Wakes;
-use hathi_dcs::conformance::{Requirement, Unsupported, soon};
+use hathi_dcs::conformance::{Requirement, Unsupported, addresses, soon};
+use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{Change, Dcs, MemberName, Scope, Timing};
-use hathi_etcd::{Etcd as Backend, EtcdConfig, open};
+use hathi_etcd::{Etcd as Backend, open};
 use hathi_test_support::{Etcd, EtcdOptions, EtcdVersion};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,11 +19,12 @@ pub fn install_tls() {
     // Every later call fails because there is a provider already.
 }
 
-pub fn config(etcd: &Etcd) -> EtcdConfig {
-    EtcdConfig { endpoints: etcd.urls(), ..EtcdConfig::default() }
+pub fn config(etcd: &Etcd) -> EtcdSection {
+    let https = etcd.urls()[0].starts_with("https");
+    EtcdSection { hosts: addresses(etcd.urls()), https, ..EtcdSection::default() }
 }
 
-pub fn backend(config: EtcdConfig, me: &str, timing: Timing) -> Arc<Backend> {
+pub fn backend(config: EtcdSection, me: &str, timing: Timing) -> Arc<Backend> {
     open(config, Scope::new("service", "batman"), MemberName::from(me), timing)
 }
 

@@ -2,9 +2,9 @@
 
 use super::harness::{TIMING, backend, client, config, install_tls, leader_wakes};
 use futures::StreamExt;
-use hathi_dcs::conformance::{PATIENCE_MS, soon, until};
+use hathi_dcs::conformance::{PATIENCE_MS, addresses, soon, until};
+use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{Change, Dcs, DcsError, Deadline, Expect, Freshness, MemberData, Status};
-use hathi_etcd::EtcdConfig;
 use hathi_test_support::{Etcd, EtcdOptions, EtcdVersion, StoreServers, stall};
 use std::time::{Duration, Instant};
 
@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 async fn the_others_are_discovered() {
     install_tls();
     let mut etcd = Etcd::start(EtcdVersion::V35, 3).await;
-    let one = EtcdConfig { endpoints: vec![etcd.urls()[0].clone()], ..EtcdConfig::default() };
-    let proxies = EtcdConfig { use_proxies: true, ..one.clone() };
+    let one = EtcdSection { hosts: addresses(&etcd.urls()[..1]), ..EtcdSection::default() };
+    let proxies = EtcdSection { use_proxies: true, ..one.clone() };
     let (a, b) = (backend(one, "a", TIMING), backend(proxies, "b", TIMING));
     a.acquire_leader(soon()).await.expect("a free lock");
     b.load(Freshness::Latest, soon()).await.expect("a healthy store");
@@ -49,7 +49,8 @@ async fn dead_entries_and_removed_members_are_skipped() {
         dead.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
     endpoints.push("http://does-not-exist.invalid:2379".into());
     endpoints.extend(etcd.urls());
-    let a = backend(EtcdConfig { endpoints, ..EtcdConfig::default() }, "a", TIMING);
+    let a =
+        backend(EtcdSection { hosts: addresses(endpoints), ..EtcdSection::default() }, "a", TIMING);
     a.acquire_leader(soon()).await.expect("three of six answer");
     let mut admin = client(&etcd, 0).await;
     for gone in [1, 2] {
@@ -100,22 +101,27 @@ async fn endpoints_that_are_no_server_are_skipped() {
         impostor(Some(b"SSH-2.0-OpenSSH\r\n")),
         impostor(Some(b"")),
         impostor(None),
-        format!("https://127.0.0.1:{}", etcd.client_ports()[0]),
     ];
-    for stranger in strangers {
+    // A client with TLS meets a server without it.
+    let options = EtcdOptions { tls: true, ..EtcdOptions::new(EtcdVersion::V35, 1) };
+    let secure = Etcd::start_with(options).await;
+    let certs = secure.certs.clone().expect("made for TLS");
+    let [cacert, cert, key] = [&certs.ca, &certs.cert, &certs.key].map(|file| Some(file.clone()));
+    let with_tls = (etcd.urls()[0].clone(), EtcdSection { cacert, cert, key, ..config(&secure) });
+    let without_tls = strangers.map(|stranger| (stranger, config(&etcd)));
+    for (stranger, real) in without_tls.into_iter().chain([with_tls]) {
+        let alone = EtcdSection { hosts: addresses([&stranger]), ..real.clone() };
         // The number of the letter "b" is even, so this member begins with the first of two endpoints.
-        let endpoints = vec![stranger.clone(), etcd.urls()[0].clone()];
-        let b = backend(EtcdConfig { endpoints, ..EtcdConfig::default() }, "b", TIMING);
+        let both = EtcdSection { hosts: [&alone.hosts[..], &real.hosts[..]].concat(), ..real };
+        let b = backend(both.clone(), "b", TIMING);
         let read = b.load(Freshness::Latest, soon()).await;
         read.unwrap_or_else(|error| panic!("{stranger}: {error}"));
-        let endpoints = vec![stranger.clone(), etcd.urls()[0].clone()];
-        let b = backend(EtcdConfig { endpoints, ..EtcdConfig::default() }, "b", TIMING);
+        let b = backend(both, "b", TIMING);
         b.write_failsafe(&Default::default(), soon()).await.expect("the next one takes it");
         b.acquire_leader(soon()).await.expect("free");
         b.renew_leader(soon()).await.expect("mine");
         b.release_leader(None, soon()).await.expect("mine");
         // Without another server the outcome is unknown, never lost.
-        let alone = EtcdConfig { endpoints: vec![stranger.clone()], ..EtcdConfig::default() };
         let lost = backend(alone, "b", TIMING).renew_leader(Deadline::in_ms(1_200)).await;
         assert!(matches!(lost, Err(DcsError::Unreachable { .. })), "{stranger}: {lost:?}");
     }
@@ -140,7 +146,8 @@ async fn a_restored_copy_is_not_trusted() {
     etcd.start_all();
     etcd.ready().await;
     let endpoints = [etcd.urls(), old.urls()].concat();
-    let b = backend(EtcdConfig { endpoints, ..EtcdConfig::default() }, "b", TIMING);
+    let b =
+        backend(EtcdSection { hosts: addresses(endpoints), ..EtcdSection::default() }, "b", TIMING);
     let status = Status { optime: hathi_dcs::Lsn(9), ..Status::default() };
     b.write_status(&status, Expect::Anything, soon()).await.expect("a healthy store");
     assert_eq!(b.load(Freshness::Latest, soon()).await.expect("read").status, status);
@@ -226,7 +233,7 @@ async fn an_operators_tool_has_no_lease() {
 #[tokio::test]
 async fn without_endpoints_the_text_says_so() {
     install_tls();
-    let answer = backend(EtcdConfig::default(), "a", TIMING).load(Freshness::Latest, soon()).await;
+    let answer = backend(EtcdSection::default(), "a", TIMING).load(Freshness::Latest, soon()).await;
     let Err(DcsError::NotRetriable { why, .. }) = answer else { panic!("{answer:?}") };
     assert!(why.contains("no endpoints"), "{why}");
 }

@@ -2,9 +2,10 @@
 //! (CFG-303, DCS-073)
 
 use super::harness::{TIMING, backend, client, install_tls};
-use hathi_dcs::conformance::soon;
+use hathi_dcs::conformance::{addresses, soon};
+use hathi_dcs::sections::{EtcdSection, EtcdSrv};
 use hathi_dcs::{Dcs, DcsError, Deadline, Expect, Freshness};
-use hathi_etcd::{EtcdConfig, named_by_dns};
+use hathi_etcd::named_by_dns;
 use hathi_test_support::{
     DnsBehaviour, Etcd, EtcdOptions, EtcdVersion, NameServer, StoreServers, ports,
 };
@@ -12,9 +13,13 @@ use std::time::{Duration, Instant};
 
 const DOMAIN: &str = "example.org";
 
-fn by_srv(names: &NameServer) -> EtcdConfig {
+fn srv(domain: &str, suffix: Option<&str>) -> Option<EtcdSrv> {
+    Some(EtcdSrv { domain: domain.to_owned(), suffix: suffix.map(str::to_owned) })
+}
+
+fn by_srv(names: &NameServer) -> EtcdSection {
     let name_servers = vec![names.address];
-    EtcdConfig { srv: Some(DOMAIN.to_owned()), name_servers, ..EtcdConfig::default() }
+    EtcdSection { srv: srv(DOMAIN, None), name_servers, ..EtcdSection::default() }
 }
 
 fn name(label: &str) -> String {
@@ -33,14 +38,14 @@ fn urls(ports: &[u16]) -> Vec<String> {
     urls
 }
 
-async fn named(config: &EtcdConfig) -> Result<Vec<String>, String> {
+async fn named(config: &EtcdSection) -> Result<Vec<String>, String> {
     let mut urls = named_by_dns(config, soon()).await?;
     urls.sort();
     Ok(urls)
 }
 
 /// Returns the error of a failed read, and how long the read took.
-async fn error_of_silence(config: EtcdConfig, within_ms: u64) -> String {
+async fn error_of_silence(config: EtcdSection, within_ms: u64) -> String {
     let a = backend(config, "a", TIMING);
     let answer = a.load(Freshness::Latest, Deadline::in_ms(within_ms)).await;
     let Err(error @ DcsError::Unreachable { .. }) = answer else { panic!("{answer:?}") };
@@ -132,7 +137,7 @@ async fn dns_is_away_for_a_while() {
     let port = ports::free_port();
     let nobody = vec![([127, 0, 0, 1], port).into()];
     let config =
-        EtcdConfig { srv: Some(DOMAIN.into()), name_servers: nobody, ..EtcdConfig::default() };
+        EtcdSection { srv: srv(DOMAIN, None), name_servers: nobody, ..EtcdSection::default() };
     let text = error_of_silence(config, 3_000).await;
     assert!(text.contains(&format!("127.0.0.1:{port} says ")), "{text}");
 }
@@ -153,7 +158,7 @@ async fn answers_without_servers_are_reported() {
         names.behaviour(behaviour);
         let text = error_of_silence(by_srv(&names), 3_000).await;
         assert!(text.contains(words) && text.lines().count() == 1, "{behaviour:?}: {text}");
-        let both = EtcdConfig { endpoints: etcd.urls(), ..by_srv(&names) };
+        let both = EtcdSection { hosts: addresses(etcd.urls()), ..by_srv(&names) };
         let b = backend(both, "b", TIMING);
         b.load(Freshness::Latest, soon())
             .await
@@ -202,8 +207,8 @@ async fn members_are_found_through_their_own_ports() {
     let locked = Etcd::start_with(options).await;
     lead(&names, "_etcd-server-ssl", &locked.peer_ports());
     let certs = locked.certs.clone().expect("made for TLS");
-    let path = |path: &std::path::Path| Some(path.to_string_lossy().into_owned());
-    let shown = EtcdConfig { cert: path(&certs.cert), key: path(&certs.key), ..by_srv(&names) };
+    let path = |path: &std::path::Path| Some(path.to_owned());
+    let shown = EtcdSection { cert: path(&certs.cert), key: path(&certs.key), ..by_srv(&names) };
     assert_eq!(named(&shown).await, Ok(locked.urls()), "the one with TLS goes before");
     // Without a client certificate the next name is tried. If no name is left, both errors are reported.
     assert_eq!(named(&by_srv(&names)).await.expect("the plain ones").len(), 3);
@@ -235,14 +240,14 @@ async fn the_first_name_counts() {
             assert_eq!(named(&config).await, Ok(vec![format!("{scheme}://localhost:{port}")]));
         }
     }
-    let east = EtcdConfig { srv_suffix: Some("east".into()), ..config.clone() };
+    let east = EtcdSection { srv: srv(DOMAIN, Some("east")), ..config.clone() };
     lead(&names, "_etcd-client-east", &[7, 8]);
     names.asked();
     assert_eq!(named(&east).await, Ok(urls(&[7, 8])));
     assert!(names.asked().iter().all(|name| name.contains("-east._tcp.")));
     names.behaviour(DnsBehaviour::Long);
     assert_eq!(named(&east).await, Ok(urls(&[7, 8])), "by TCP");
-    let certain = EtcdConfig { srv: Some(format!("{DOMAIN}.")), ..east };
+    let certain = EtcdSection { srv: srv(&format!("{DOMAIN}."), Some("east")), ..east };
     assert_eq!(named(&certain).await, Ok(urls(&[7, 8])), "a last dot is no part of it");
 }
 
@@ -262,7 +267,7 @@ async fn the_lowest_priority_is_asked_first() {
         ],
     );
     // As proxies, so that the two clusters do not replace the list by their own members.
-    let config = EtcdConfig { use_proxies: true, ..by_srv(&names) };
+    let config = EtcdSection { use_proxies: true, ..by_srv(&names) };
     let a = backend(config.clone(), "a", TIMING);
     a.write_initialize("1", Expect::Absent, soon()).await.expect("absent");
     for me in ["a", "b", "c", "d"] {
@@ -278,8 +283,8 @@ async fn the_lowest_priority_is_asked_first() {
     let etcd = Etcd::start_with(options).await;
     lead(&names, "_etcd-client-ssl", &etcd.client_ports());
     let certs = etcd.certs.clone().expect("made for TLS");
-    let path = |path: &std::path::Path| Some(path.to_string_lossy().into_owned());
+    let path = |path: &std::path::Path| Some(path.to_owned());
     let (cacert, cert, key) = (path(&certs.ca), path(&certs.cert), path(&certs.key));
-    let a = backend(EtcdConfig { cacert, cert, key, ..by_srv(&names) }, "a", TIMING);
+    let a = backend(EtcdSection { cacert, cert, key, ..by_srv(&names) }, "a", TIMING);
     a.acquire_leader(soon()).await.expect("both certificates");
 }

@@ -6,16 +6,16 @@ use hathi_dcs::conformance::certificates::{
     ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
 };
 use hathi_dcs::conformance::soon;
+use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{Change, Dcs, Freshness};
-use hathi_etcd::EtcdConfig;
 use hathi_test_support::{Etcd, EtcdOptions, EtcdVersion};
 
 async fn with_client_certificates(version: EtcdVersion) {
     install_tls();
     let etcd = Etcd::start_with(EtcdOptions { tls: true, ..EtcdOptions::new(version, 1) }).await;
     let certs = etcd.certs.clone().expect("made for TLS");
-    let path = |path: &std::path::Path| Some(path.to_string_lossy().into_owned());
-    let right = EtcdConfig {
+    let path = |path: &std::path::Path| Some(path.to_owned());
+    let right = EtcdSection {
         cacert: path(&certs.ca),
         cert: path(&certs.cert),
         key: path(&certs.key),
@@ -31,12 +31,11 @@ async fn with_client_certificates(version: EtcdVersion) {
     let one = std::fs::read(&certs.key).expect("a file");
     let two = std::fs::read(&certs.cert).expect("a file");
     std::fs::write(&both, [one, two].concat()).expect("a file");
-    let key_inside = EtcdConfig { cert: path(&both), key: None, ..right };
+    let key_inside = EtcdSection { cert: path(&both), key: None, ..right };
     backend(key_inside, "b", TIMING).load(Freshness::Latest, soon()).await.expect("key in cert");
 
     both_sides_verify_certificates(&certs, |ClientCertificates { cacert, cert, key }| {
-        let [cacert, cert, key] = [cacert, cert, key].map(|file| file.as_deref().and_then(path));
-        backend(EtcdConfig { cacert, cert, key, ..config(&etcd) }, "c", TIMING)
+        backend(EtcdSection { cacert, cert, key, ..config(&etcd) }, "c", TIMING)
     })
     .await;
 }
@@ -56,10 +55,11 @@ async fn client_certificates_on_35() {
 async fn credentials_are_renewed() {
     let options = EtcdOptions { tls: true, ..EtcdOptions::new(EtcdVersion::V35, 1) };
     let etcd = Etcd::start_with(options).await;
-    let with = |ClientCertificates { cacert, cert, key }| {
-        let [cacert, cert, key] =
-            [cacert, cert, key].map(|file| file.map(|path| path.display().to_string()));
-        EtcdConfig { cacert, cert, key, ..config(&etcd) }
+    let with = |ClientCertificates { cacert, cert, key }| EtcdSection {
+        cacert,
+        cert,
+        key,
+        ..config(&etcd)
     };
     let certs = etcd.certs.as_ref().expect("made for TLS");
     renewed_certificates_are_used(certs, with, |config| backend(config, "a", TIMING)).await;

@@ -4,9 +4,10 @@ use async_trait::async_trait;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use hathi_dcs::conformance::servers::ServerKind;
-use hathi_dcs::conformance::{Requirement, Unsupported, soon};
+use hathi_dcs::conformance::{Requirement, Unsupported, addresses, soon};
+use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{Dcs, MemberName, Scope, Timing};
-use hathi_etcd::{EtcdConfig, open_v2};
+use hathi_etcd::open_v2;
 use hathi_test_support::{Etcd, EtcdOptions, EtcdVersion};
 use http_body_util::BodyExt;
 use hyper_util::client::legacy::Client;
@@ -20,11 +21,12 @@ pub fn options(version: EtcdVersion, members: usize) -> EtcdOptions {
     EtcdOptions { v2: true, ..EtcdOptions::new(version, members) }
 }
 
-pub fn config(etcd: &Etcd) -> EtcdConfig {
-    EtcdConfig { endpoints: etcd.urls(), ..EtcdConfig::default() }
+pub fn config(etcd: &Etcd) -> EtcdSection {
+    let https = etcd.urls()[0].starts_with("https");
+    EtcdSection { hosts: addresses(etcd.urls()), https, ..EtcdSection::default() }
 }
 
-pub fn backend(config: EtcdConfig, me: &str) -> Arc<dyn Dcs> {
+pub fn backend(config: EtcdSection, me: &str) -> Arc<dyn Dcs> {
     open_v2(config, Scope::new("service", "batman"), MemberName::from(me), TIMING)
 }
 

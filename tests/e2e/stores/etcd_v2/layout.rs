@@ -1,9 +1,9 @@
 //! The keys and their times to live, as etcd itself shows them.
 
 use super::harness::{TIMING, ask, backend, config, node, options};
-use hathi_dcs::conformance::{assert_not_owner, assert_unreachable, soon, until};
+use hathi_dcs::conformance::{addresses, assert_not_owner, assert_unreachable, soon, until};
+use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{Dcs, Deadline, Expect, Freshness, MemberData, Scope, Status, Timing};
-use hathi_etcd::EtcdConfig;
 use hathi_test_support::{Etcd, EtcdOptions, EtcdVersion};
 use serde_json::Value;
 
@@ -52,7 +52,8 @@ async fn a_late_renewal_does_not_shorten_the_lock() {
     etcd.proxy(0).hold_requests(true);
     assert_unreachable("held", before.renew_leader(Deadline::in_ms(1_500)).await);
 
-    let direct = EtcdConfig { endpoints: vec![etcd.hosts()], use_proxies: true, ..config(&etcd) };
+    let direct =
+        EtcdSection { hosts: addresses([etcd.hosts()]), use_proxies: true, ..config(&etcd) };
     let after = backend(direct, "a");
     after.set_timing(Timing { ttl: 6_000, ..TIMING });
     after.renew_leader(soon()).await.expect("the key has my name");

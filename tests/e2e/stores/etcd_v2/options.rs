@@ -5,9 +5,10 @@ use futures::StreamExt;
 use hathi_dcs::conformance::certificates::{
     ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
 };
-use hathi_dcs::conformance::{soon, until};
-use hathi_dcs::{Change, Dcs, DcsError, Freshness, Renewable, Scope, Timing};
-use hathi_etcd::{EtcdConfig, open_v2};
+use hathi_dcs::conformance::{addresses, soon, until};
+use hathi_dcs::sections::{EtcdSection, EtcdSrv};
+use hathi_dcs::{Change, Dcs, DcsError, Freshness, Renewable, Scope, Secret, Timing};
+use hathi_etcd::open_v2;
 use hathi_test_support::{Etcd, EtcdOptions, EtcdVersion, NameServer, StoreServers};
 use serde_json::json;
 
@@ -24,8 +25,8 @@ async fn a_login_is_sent() {
         let user = json!({"user": "u", "password": "dum:my", "roles": ["r"]});
         ask(&etcd, "PUT", "auth/users/u", user).await;
         let with = |password: Option<&str>| {
-            let (username, password) = (Some("u".to_owned()), password.map(str::to_owned));
-            backend(EtcdConfig { username, password, ..config(&etcd) }, "a")
+            let (username, password) = (Some("u".to_owned()), password.map(Secret::new));
+            backend(EtcdSection { username, password, ..config(&etcd) }, "a")
         };
         let a = with(Some("dum:my"));
         let mut changes = a.watch();
@@ -47,9 +48,7 @@ async fn both_sides_show_certificates() {
         let etcd = Etcd::start_with(EtcdOptions { tls: true, ..options(version, 1) }).await;
         let certs = etcd.certs.as_ref().expect("made for TLS");
         both_sides_verify_certificates(certs, |ClientCertificates { cacert, cert, key }| {
-            let [cacert, cert, key] =
-                [cacert, cert, key].map(|file| file.map(|path| path.display().to_string()));
-            backend(EtcdConfig { cacert, cert, key, ..config(&etcd) }, "a")
+            backend(EtcdSection { cacert, cert, key, ..config(&etcd) }, "a")
         })
         .await;
     }
@@ -59,8 +58,9 @@ async fn both_sides_show_certificates() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_are_found_by_dns() {
     let names = NameServer::start();
-    let (srv, name_servers) = (Some("example.org".to_owned()), vec![names.address]);
-    let a = backend(EtcdConfig { srv, name_servers, ..EtcdConfig::default() }, "a");
+    let srv = Some(EtcdSrv { domain: "example.org".to_owned(), suffix: None });
+    let name_servers = vec![names.address];
+    let a = backend(EtcdSection { srv, name_servers, ..EtcdSection::default() }, "a");
     let mut changes = a.watch();
     for version in VERSIONS {
         let mut etcd = Etcd::start_with(options(version, 1)).await;
@@ -93,8 +93,8 @@ async fn a_server_without_v2_is_named() {
         }
         // The two names begin with different servers.
         for name in ["a", "b"] {
-            let endpoints = [without.urls(), with.urls()].concat();
-            let member = backend(EtcdConfig { endpoints, ..EtcdConfig::default() }, name);
+            let hosts = addresses([without.urls(), with.urls()].concat());
+            let member = backend(EtcdSection { hosts, ..EtcdSection::default() }, name);
             member.take_leader(soon()).await.expect("one of them has the v2 API");
         }
     }
@@ -106,10 +106,11 @@ async fn credentials_are_renewed() {
     let open =
         |config| open_v2(config, Scope::new("service", "batman"), "a".into(), Timing::default());
     let etcd = Etcd::start_with(EtcdOptions { tls: true, ..options(EtcdVersion::V35, 1) }).await;
-    let with = |ClientCertificates { cacert, cert, key }| {
-        let [cacert, cert, key] =
-            [cacert, cert, key].map(|file| file.map(|path| path.display().to_string()));
-        EtcdConfig { cacert, cert, key, ..config(&etcd) }
+    let with = |ClientCertificates { cacert, cert, key }| EtcdSection {
+        cacert,
+        cert,
+        key,
+        ..config(&etcd)
     };
     renewed_certificates_are_used(etcd.certs.as_ref().expect("made for TLS"), with, open).await;
 
@@ -118,8 +119,8 @@ async fn credentials_are_renewed() {
     let user = json!({"user": "u", "password": "dummy", "roles": ["root"]});
     ask(&etcd, "PUT", "auth/users/u", user).await;
     let with = |password: &str| {
-        let (username, password) = (Some("u".to_owned()), Some(password.to_owned()));
-        EtcdConfig { username, password, ..config(&etcd) }
+        let (username, password) = (Some("u".to_owned()), Some(Secret::new(password)));
+        EtcdSection { username, password, ..config(&etcd) }
     };
     let a = open(with("wrong"));
     a.acquire_leader(soon()).await.expect_err("a wrong password");

@@ -3,8 +3,9 @@
 use async_trait::async_trait;
 use hathi_dcs::conformance::servers::ServerKind;
 use hathi_dcs::conformance::{Outcome, Requirement, Unsupported};
+use hathi_dcs::sections::{KubernetesSection, ServiceAccount};
 use hathi_dcs::{Dcs, MemberName, Scope, Timing};
-use hathi_kubernetes::{Kubernetes as Backend, KubernetesAccess, KubernetesConfig, open};
+use hathi_kubernetes::{Kubernetes as Backend, open};
 use hathi_test_support::kubernetes::MEMBER;
 use hathi_test_support::{Kubernetes, KubernetesOptions};
 use serde_json::{Value, json};
@@ -12,16 +13,16 @@ use std::sync::Arc;
 
 pub const TIMING: Timing = Timing { ttl: 20, loop_wait: 1, retry_timeout: 3 };
 
-pub fn config(kubernetes: &Kubernetes) -> KubernetesConfig {
+pub fn config(kubernetes: &Kubernetes) -> KubernetesSection {
     // The program installs the TLS provider. Every later call fails because there is a provider already.
-    KubernetesConfig {
-        access: KubernetesAccess::Account {
+    KubernetesSection {
+        account: Some(ServiceAccount {
             url: kubernetes.urls()[0].clone(),
             token_file: kubernetes.token_file(),
             cacert: kubernetes.certs.ca.clone(),
-        },
+        }),
         labels: [("application".to_owned(), "patroni".to_owned())].into(),
-        ..KubernetesConfig::default()
+        ..KubernetesSection::default()
     }
 }
 
@@ -33,7 +34,7 @@ pub fn labels(scope: &str) -> Value {
 /// Creates a member's Pod and its client.
 pub fn member(
     kubernetes: &Kubernetes,
-    config: KubernetesConfig,
+    config: KubernetesSection,
     scope: &str,
     me: &str,
 ) -> Arc<Backend> {
@@ -133,7 +134,7 @@ impl ServerKind for RealKubernetes {
         timing: Timing,
     ) -> Arc<dyn Dcs> {
         kubernetes.make_pod(namespace, me.as_str(), &labels(SCOPE));
-        let config = KubernetesConfig {
+        let config = KubernetesSection {
             namespace: namespace.to_owned(),
             use_endpoints: self.endpoints,
             bypass_api_service: self.servers > 1,

@@ -2,11 +2,12 @@
 
 use super::harness::{TIMING, config, labels, member};
 use hathi_dcs::conformance::soon;
+use hathi_dcs::sections::{KubernetesPort, KubernetesSection, RoleLabels};
 use hathi_dcs::{
     Dcs, Expect, Failover, Failsafe, Freshness, History, MemberData, MemberName, Role, Scope,
     State, Status, SyncState, Timing,
 };
-use hathi_kubernetes::{KubernetesConfig, Port, RoleLabels, open};
+use hathi_kubernetes::open;
 use hathi_test_support::{Kubernetes, KubernetesOptions};
 use serde_json::{Map, Value, json};
 
@@ -46,10 +47,10 @@ async fn objects_are_patronis(endpoints: bool) {
         true => ("endpoints", "endpoints/golden".to_owned()),
         false => ("configmaps", "configmaps/golden-leader".to_owned()),
     };
-    let config = |ip: &str, port: u16| KubernetesConfig {
+    let config = |ip: &str, port: u16| KubernetesSection {
         use_endpoints: endpoints,
         pod_ip: Some(ip.to_owned()),
-        ports: vec![Port { name: Some("postgresql".into()), port, protocol: None }],
+        ports: vec![KubernetesPort { name: Some("postgresql".into()), port, protocol: None }],
         ..config(&kubernetes)
     };
     let alpha = member(&kubernetes, config("10.0.0.11", 22432), "golden", "alpha");
@@ -165,7 +166,7 @@ async fn config_maps_are_patronis() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pods_are_labelled() {
     let kubernetes = start().await;
-    let config = KubernetesConfig {
+    let config = KubernetesSection {
         roles: RoleLabels {
             leader: "master".into(),
             tmp_label: Some("tmp_role".into()),

@@ -2,7 +2,7 @@
 
 use super::harness::{config, member};
 use super::rights::everything;
-use hathi_kubernetes::KubernetesConfig;
+use hathi_dcs::sections::KubernetesSection;
 use hathi_test_support::kubernetes::MEMBER;
 use hathi_test_support::{Kubernetes, KubernetesOptions, etcd::cache_dir};
 use serde_json::{Value, json};
@@ -89,6 +89,6 @@ async fn the_api_server_accepts_the_manifests() {
     let bindings = "/apis/rbac.authorization.k8s.io/v1/namespaces/main/rolebindings";
     kubernetes.api("POST", bindings, Some(&binding)).expect("a RoleBinding");
     kubernetes.write_token(MEMBER);
-    let config = KubernetesConfig { namespace: "main".into(), ..config(&kubernetes) };
+    let config = KubernetesSection { namespace: "main".into(), ..config(&kubernetes) };
     everything(&member(&kubernetes, config, "main", "main-0")).await;
 }

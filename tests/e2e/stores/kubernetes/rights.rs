@@ -3,13 +3,12 @@
 use super::harness::{config, member};
 use futures::{FutureExt, StreamExt};
 use hathi_dcs::conformance::soon;
+use hathi_dcs::sections::{KubernetesSection, ServiceAccount};
 use hathi_dcs::{
     Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History, MemberData, Renewable,
     Status, SyncState,
 };
-use hathi_kubernetes::{
-    Kubernetes as Backend, KubernetesAccess, KubernetesConfig, credential_files, missing_rights,
-};
+use hathi_kubernetes::{Kubernetes as Backend, credential_files, missing_rights};
 use hathi_test_support::certs::Certs;
 use hathi_test_support::kubernetes::{ADMIN, MEMBER};
 use hathi_test_support::{Kubernetes, KubernetesOptions};
@@ -55,7 +54,8 @@ pub async fn everything(dcs: &Backend) {
 async fn the_smallest_role_is_enough() {
     let kubernetes = start().await;
     for kind in ["endpoints", "configmaps"] {
-        let config = KubernetesConfig { use_endpoints: kind == "endpoints", ..config(&kubernetes) };
+        let config =
+            KubernetesSection { use_endpoints: kind == "endpoints", ..config(&kubernetes) };
         let scope = format!("scope-{kind}");
         kubernetes.allow(
             "default",
@@ -189,8 +189,8 @@ async fn credentials_are_renewed() {
     let (cacert, token_file) = (Certs::make(dir.path()).ca, kubernetes.token_file());
     let url = kubernetes.urls()[0].clone();
     let files = [token_file.clone(), cacert.clone()];
-    let access = KubernetesAccess::Account { url, token_file, cacert: cacert.clone() };
-    let config = KubernetesConfig { access, ..config(&kubernetes) };
+    let account = Some(ServiceAccount { url, token_file, cacert: cacert.clone() });
+    let config = KubernetesSection { account, ..config(&kubernetes) };
     assert_eq!(credential_files(&config), files);
     let dcs = member(&kubernetes, config.clone(), "golden", "alpha");
     dcs.load(Freshness::Latest, Deadline::in_ms(2_500)).await.expect_err("an unknown authority");

@@ -2,8 +2,8 @@
 
 use super::harness::{config, member};
 use hathi_dcs::conformance::soon;
+use hathi_dcs::sections::KubernetesSection;
 use hathi_dcs::{Dcs, Deadline};
-use hathi_kubernetes::KubernetesConfig;
 use hathi_test_support::kubernetes::MEMBER;
 use hathi_test_support::{Kubernetes, KubernetesOptions};
 use serde_json::json;
@@ -16,7 +16,7 @@ use std::time::Instant;
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn a_storm_of_conflicts_is_outlived() {
     let kubernetes = Arc::new(Kubernetes::start(KubernetesOptions::default()).await);
-    let config = KubernetesConfig { use_endpoints: true, ..config(&kubernetes) };
+    let config = KubernetesSection { use_endpoints: true, ..config(&kubernetes) };
     let alpha = member(&kubernetes, config.clone(), "golden", "alpha");
     let beta = member(&kubernetes, config, "golden", "beta");
     alpha.acquire_leader(soon()).await.expect("free");
@@ -49,7 +49,7 @@ async fn a_storm_of_conflicts_is_outlived() {
 async fn bypassing_needs_a_right() {
     let kubernetes = Kubernetes::start(KubernetesOptions::default()).await;
     kubernetes.announce();
-    let config = KubernetesConfig { bypass_api_service: true, ..config(&kubernetes) };
+    let config = KubernetesSection { bypass_api_service: true, ..config(&kubernetes) };
     let alpha = member(&kubernetes, config.clone(), "golden", "alpha");
     alpha.acquire_leader(soon()).await.expect("free");
     kubernetes.allow("default", &[("configmaps", "*"), ("pods", "*")]);
@@ -65,7 +65,7 @@ async fn bypassing_needs_a_right() {
 async fn a_renewal_is_sent_to_another_one_as_well() {
     let options = KubernetesOptions { servers: 2, proxied: true };
     let kubernetes = Kubernetes::start(options).await;
-    let config = KubernetesConfig { bypass_api_service: true, ..config(&kubernetes) };
+    let config = KubernetesSection { bypass_api_service: true, ..config(&kubernetes) };
     let alpha = member(&kubernetes, config.clone(), "golden", "alpha");
     let beta = member(&kubernetes, config, "golden", "beta");
     alpha.acquire_leader(soon()).await.expect("free");

@@ -2,17 +2,18 @@
 
 use async_trait::async_trait;
 use hathi_dcs::conformance::servers::ServerKind;
-use hathi_dcs::conformance::{Requirement, Unsupported, until};
+use hathi_dcs::conformance::{Requirement, Unsupported, addresses, until};
+use hathi_dcs::sections::RedisSection;
 use hathi_dcs::{Dcs, MemberName, Scope, Timing};
-use hathi_redis::{Redis as Backend, RedisConfig, open};
+use hathi_redis::{Redis as Backend, open};
 use hathi_test_support::{Redis, RedisOptions};
 use std::sync::Arc;
 
-pub fn config(redis: &Redis) -> RedisConfig {
-    RedisConfig { hosts: redis.hosts(), ..RedisConfig::default() }
+pub fn config(redis: &Redis) -> RedisSection {
+    RedisSection { hosts: addresses(redis.hosts()), ..RedisSection::default() }
 }
 
-pub fn backend(config: RedisConfig, me: &str, timing: Timing) -> Arc<Backend> {
+pub fn backend(config: RedisSection, me: &str, timing: Timing) -> Arc<Backend> {
     open(config, Scope::new("service", "batman"), MemberName::from(me), timing)
 }
 

@@ -2,15 +2,15 @@
 
 use super::harness::{TIMING, backend, config, connection};
 use hathi_dcs::conformance::{soon, until};
+use hathi_dcs::sections::RedisSection;
 use hathi_dcs::{Dcs, DcsError, Expect, Freshness, MemberData, SyncState};
-use hathi_redis::RedisConfig;
 use hathi_test_support::{Redis, RedisOptions};
 
 /// Proves DCS-076: a client that only reads leaves nothing, not even where each reading asks the replicas.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_leaves_nothing() {
     let redis = Redis::start(RedisOptions { replicas: 1, ..RedisOptions::default() }).await;
-    let tool = backend(RedisConfig { replicas: 1, ..config(&redis) }, "hathi-ctl", TIMING);
+    let tool = backend(RedisSection { replicas: 1, ..config(&redis) }, "hathi-ctl", TIMING);
     until("a replica follows", || async { tool.load(Freshness::Latest, soon()).await.ok() }).await;
     let mut beside = connection(&redis, 0).await;
     let keys: Vec<String> =

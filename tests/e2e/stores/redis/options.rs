@@ -5,8 +5,8 @@ use hathi_dcs::conformance::certificates::{
     ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
 };
 use hathi_dcs::conformance::{soon, until};
-use hathi_dcs::{Dcs, DcsError, Freshness, MemberData, Renewable};
-use hathi_redis::{RedisConfig, RedisTls};
+use hathi_dcs::sections::{RedisSection, RedisTlsSection};
+use hathi_dcs::{Dcs, DcsError, Freshness, MemberData, Renewable, Secret};
 use hathi_test_support::{Redis, RedisOptions};
 
 /// Proves DCS-207: without the right password every call is refused, which proves nothing about the
@@ -17,11 +17,11 @@ async fn a_password_is_sent_and_a_wrong_one_is_refused() {
     let redis =
         Redis::start(RedisOptions { password: password.clone(), ..RedisOptions::default() });
     let redis = redis.await;
-    let right = RedisConfig { password, ..config(&redis) };
+    let right = RedisSection { password: password.map(Secret::new), ..config(&redis) };
     let me = backend(right, "a", TIMING);
     me.write_member(&MemberData::default(), soon()).await.expect("it may");
-    for wrong in [None, Some("guess".to_owned())] {
-        let stranger = RedisConfig { password: wrong, ..config(&redis) };
+    for wrong in [None, Some(Secret::new("guess"))] {
+        let stranger = RedisSection { password: wrong, ..config(&redis) };
         let refused = backend(stranger, "b", TIMING).load(Freshness::Latest, soon()).await;
         assert!(matches!(refused, Err(DcsError::Refused { .. })), "{refused:?}");
     }
@@ -34,8 +34,8 @@ async fn both_sides_show_certificates() {
     let redis = Redis::start(RedisOptions { tls: true, ..RedisOptions::default() }).await;
     let certs = redis.certs.as_ref().expect("made with it");
     both_sides_verify_certificates(certs, |ClientCertificates { cacert, cert, key }| {
-        let tls = Some(RedisTls { cacert, cert, key });
-        backend(RedisConfig { tls, ..config(&redis) }, "a", TIMING)
+        let tls = Some(RedisTlsSection { cacert, cert, key });
+        backend(RedisSection { tls, ..config(&redis) }, "a", TIMING)
     })
     .await;
 }
@@ -65,8 +65,8 @@ async fn a_server_that_evicts_is_refused() {
 async fn credentials_are_renewed() {
     let redis = Redis::start(RedisOptions { tls: true, ..RedisOptions::default() }).await;
     let certs = redis.certs.as_ref().expect("made with it");
-    let with = |ClientCertificates { cacert, cert, key }| RedisConfig {
-        tls: Some(RedisTls { cacert, cert, key }),
+    let with = |ClientCertificates { cacert, cert, key }| RedisSection {
+        tls: Some(RedisTlsSection { cacert, cert, key }),
         ..config(&redis)
     };
     renewed_certificates_are_used(certs, with, |config| backend(config, "a", TIMING)).await;
@@ -82,8 +82,8 @@ async fn a_new_login_is_used_when_the_old_one_is_refused() {
     };
     let login = |name: &str| {
         set_user(&format!("{name} on >dummy ~* &* +@all"));
-        let (username, password) = (Some(name.to_owned()), Some("dummy".to_owned()));
-        RedisConfig { username, password, ..config(&redis) }
+        let (username, password) = (Some(name.to_owned()), Some(Secret::new("dummy")));
+        RedisSection { username, password, ..config(&redis) }
     };
     let me = backend(login("old"), "a", TIMING);
     until("the new server gives a lock", || async { me.acquire_leader(soon()).await.ok() }).await;

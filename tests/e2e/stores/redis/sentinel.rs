@@ -1,27 +1,27 @@
 //! Three real Sentinels for a server with two replicas.
 
 use super::harness::backend;
-use hathi_dcs::conformance::{soon, until};
+use hathi_dcs::conformance::{addresses, soon, until};
+use hathi_dcs::sections::{RedisSection, RedisSentinels};
 use hathi_dcs::{Dcs, DcsError, Deadline, Expect, Freshness, Lsn, Status, Timing};
-use hathi_redis::{RedisConfig, Sentinels};
 use hathi_test_support::{REDIS_MASTER, Redis, RedisOptions, StoreServers};
 
 /// Longer than Sentinel needs to promote a server.
 const TIMING: Timing = Timing { ttl: 30, loop_wait: 1, retry_timeout: 3 };
 
-async fn trio() -> (Redis, RedisConfig) {
+async fn trio() -> (Redis, RedisSection) {
     let options = RedisOptions { replicas: 2, sentinels: true, ..RedisOptions::default() };
     let redis = Redis::start(options).await;
-    let sentinels = Sentinels {
-        hosts: redis.sentinel_hosts(),
+    let sentinels = RedisSentinels {
+        hosts: addresses(redis.sentinel_ports().iter().map(|port| format!("127.0.0.1:{port}"))),
         master: REDIS_MASTER.to_owned(),
-        ..Sentinels::default()
+        ..RedisSentinels::default()
     };
-    (redis, RedisConfig { sentinels, replicas: 1, ..RedisConfig::default() })
+    (redis, RedisSection { sentinels: Some(sentinels), replicas: 1, ..RedisSection::default() })
 }
 
 fn named(redis: &Redis, sentinel: usize) -> String {
-    let port = redis.sentinel_hosts()[sentinel].1;
+    let port = redis.sentinel_ports()[sentinel];
     let said = Redis::asks(port, &["SENTINEL", "GET-MASTER-ADDR-BY-NAME", REDIS_MASTER]);
     said.unwrap_or_else(|why| why)
 }
@@ -85,7 +85,7 @@ async fn a_promoted_server_is_found() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_name_is_reported() {
     let (_redis, mut config) = trio().await;
-    config.sentinels.master = "other".to_owned();
+    config.sentinels.as_mut().expect("three of them").master = "other".to_owned();
     let a = backend(config, "a", TIMING);
     let answer = a.load(Freshness::Latest, Deadline::in_ms(1_500)).await;
     let Err(DcsError::Unreachable { why, .. }) = answer else { panic!("{answer:?}") };

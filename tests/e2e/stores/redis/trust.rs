@@ -1,9 +1,9 @@
 //! Writes that a restarted or promoted server may have lost. (DCS-205)
 
 use super::harness::{TIMING, backend, config, connection};
-use hathi_dcs::conformance::{soon, until};
+use hathi_dcs::conformance::{addresses, soon, until};
+use hathi_dcs::sections::RedisSection;
 use hathi_dcs::{Dcs, DcsError, Deadline, Expect, Freshness, boottime};
-use hathi_redis::RedisConfig;
 use hathi_test_support::{Redis, RedisOptions, StoreServers};
 
 async fn has(store: &dyn Dcs) -> Option<()> {
@@ -47,9 +47,9 @@ async fn a_server_that_forgot_waits_for_the_lease_to_end() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_on_too_few_replicas_does_not_count() {
     let redis = Redis::start(RedisOptions { replicas: 2, ..RedisOptions::default() }).await;
-    let mut hosts = redis.hosts();
+    let mut hosts = addresses(redis.hosts());
     hosts.rotate_left(1);
-    let both = RedisConfig { hosts, replicas: 1, ..RedisConfig::default() };
+    let both = RedisSection { hosts, replicas: 1, ..RedisSection::default() };
     let a = backend(both.clone(), "a", TIMING);
     until("it is given away", || has(&*a)).await;
     a.renew_leader(soon()).await.expect("one replica has it");

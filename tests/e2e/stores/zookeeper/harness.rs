@@ -2,18 +2,19 @@
 
 use async_trait::async_trait;
 use hathi_dcs::conformance::servers::ServerKind;
-use hathi_dcs::conformance::{Requirement, Unsupported};
+use hathi_dcs::conformance::{Requirement, Unsupported, addresses};
+use hathi_dcs::sections::ZooKeeperSection;
 use hathi_dcs::{Dcs, MemberName, Scope, Timing};
 use hathi_test_support::{ZooKeeper, ZooKeeperOptions};
-use hathi_zookeeper::{ZooKeeper as Backend, ZooKeeperConfig, open};
+use hathi_zookeeper::{ZooKeeper as Backend, open};
 use std::sync::Arc;
 use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Error, Permission};
 
-pub fn config(zookeeper: &ZooKeeper) -> ZooKeeperConfig {
-    ZooKeeperConfig { hosts: zookeeper.hosts(), ..ZooKeeperConfig::default() }
+pub fn config(zookeeper: &ZooKeeper) -> ZooKeeperSection {
+    ZooKeeperSection { hosts: addresses(zookeeper.hosts()), ..ZooKeeperSection::default() }
 }
 
-pub fn backend(config: ZooKeeperConfig, me: &str, timing: Timing) -> Arc<Backend> {
+pub fn backend(config: ZooKeeperSection, me: &str, timing: Timing) -> Arc<Backend> {
     open(config, Scope::new("service", "batman"), MemberName::from(me), timing)
 }
 

@@ -4,10 +4,10 @@ use super::harness::{TIMING, backend, client, config};
 use hathi_dcs::conformance::certificates::{
     ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
 };
-use hathi_dcs::conformance::soon;
-use hathi_dcs::{Dcs, DcsError, Deadline, Freshness, MemberData, Renewable};
+use hathi_dcs::conformance::{addresses, soon};
+use hathi_dcs::sections::{ZooKeeperRight, ZooKeeperSection, ZooKeeperTlsSection};
+use hathi_dcs::{Dcs, DcsError, Deadline, Freshness, MemberData, Renewable, Secret};
 use hathi_test_support::{ZooKeeper, ZooKeeperOptions};
-use hathi_zookeeper::{AccessRight, ZooKeeperConfig, ZooKeeperTls};
 
 fn short() -> Deadline {
     Deadline::in_ms(2_500)
@@ -21,19 +21,19 @@ async fn both_sides_show_certificates() {
     let zookeeper =
         ZooKeeper::start(ZooKeeperOptions { tls: true, ..ZooKeeperOptions::new(1) }).await;
     let certs = zookeeper.certs.as_ref().expect("made with it");
-    let right = ZooKeeperTls {
+    let right = ZooKeeperTlsSection {
         verify: true,
         cacert: Some(certs.ca.clone()),
         cert: Some(certs.cert.clone()),
         key: Some(certs.key.clone()),
         key_password: None,
     };
-    let with = |tls: ZooKeeperTls| ZooKeeperConfig { tls: Some(tls), ..config(&zookeeper) };
-    let acls = vec![("CN=root".to_owned(), vec![AccessRight::All])];
-    let me = backend(ZooKeeperConfig { acls, ..with(right.clone()) }, "a", TIMING);
+    let with = |tls: ZooKeeperTlsSection| ZooKeeperSection { tls: Some(tls), ..config(&zookeeper) };
+    let set_acls = vec![("CN=root".to_owned(), vec![ZooKeeperRight::All])];
+    let me = backend(ZooKeeperSection { set_acls, ..with(right.clone()) }, "a", TIMING);
     me.acquire_leader(soon()).await.expect("both certificates");
     me.write_member(&MemberData::default(), soon()).await.expect("both certificates");
-    let inside = ZooKeeperTls {
+    let inside = ZooKeeperTlsSection {
         cert: Some(certs.cert.with_file_name("leaf.pem")),
         key: None,
         ..right.clone()
@@ -41,20 +41,23 @@ async fn both_sides_show_certificates() {
     let view = backend(with(inside), "b", TIMING).load(Freshness::Latest, soon()).await;
     assert_eq!(view.expect("the key is in the certificate's file").members.len(), 1);
 
-    let key_password = |password: &str| Some(password.to_owned());
-    let locked = ZooKeeperTls {
+    let key_password = |password: &str| Some(Secret::new(password));
+    let locked = ZooKeeperTlsSection {
         key: Some(certs.locked_key("dummy-key")),
         key_password: key_password("dummy-key"),
         ..right.clone()
     };
     let view = backend(with(locked.clone()), "b", TIMING).load(Freshness::Latest, soon()).await;
     assert_eq!(view.expect("the key has a password").members.len(), 1);
-    let wrong = ZooKeeperTls { key_password: key_password("another"), ..locked };
+    let wrong = ZooKeeperTlsSection { key_password: key_password("another"), ..locked };
     let answer = backend(with(wrong), "b", TIMING).load(Freshness::Latest, short()).await;
     let Err(DcsError::NotRetriable { why, .. }) = answer else { panic!("{answer:?}") };
     assert!(why.contains("locked.key: the password does not open the key"), "{why}");
 
-    let plain = ZooKeeperConfig { hosts: zookeeper.plain_hosts(), ..ZooKeeperConfig::default() };
+    let plain = ZooKeeperSection {
+        hosts: addresses(zookeeper.plain_hosts()),
+        ..ZooKeeperSection::default()
+    };
     let stranger = backend(plain, "c", TIMING);
     let refused = stranger.load(Freshness::Latest, soon()).await;
     assert!(matches!(refused, Err(DcsError::Refused { .. })), "{refused:?}");
@@ -62,7 +65,7 @@ async fn both_sides_show_certificates() {
     assert!(matches!(refused, Err(DcsError::Refused { .. })), "{refused:?}");
 
     both_sides_verify_certificates(certs, |ClientCertificates { cacert, cert, key }| {
-        let shown = ZooKeeperTls { cacert, cert, key, ..right.clone() };
+        let shown = ZooKeeperTlsSection { cacert, cert, key, ..right.clone() };
         backend(with(shown), "a", TIMING)
     })
     .await;
@@ -76,9 +79,9 @@ async fn a_credential_is_sent() {
     let mut zookeeper = ZooKeeper::start(ZooKeeperOptions::new(1)).await;
     // The digest of bob:secret, as ZooKeeper keeps it.
     let principal = "digest:bob:fyVmFCwVbTJYrznoSu1koqYEYF0=".to_owned();
-    let bob = ZooKeeperConfig {
-        auth: vec![("digest".to_owned(), "bob:secret".to_owned())],
-        acls: vec![(principal, vec![AccessRight::All])],
+    let bob = ZooKeeperSection {
+        auth_data: vec![("digest".to_owned(), Secret::new("bob:secret"))],
+        set_acls: vec![(principal, vec![ZooKeeperRight::All])],
         ..config(&zookeeper)
     };
     let me = backend(bob.clone(), "a", TIMING);
@@ -122,8 +125,8 @@ async fn credentials_are_renewed() {
         ZooKeeper::start(ZooKeeperOptions { tls: true, ..ZooKeeperOptions::new(1) }).await;
     let certs = zookeeper.certs.as_ref().expect("made with it");
     let with = |ClientCertificates { cacert, cert, key }| {
-        let tls = ZooKeeperTls { verify: true, cacert, cert, key, key_password: None };
-        ZooKeeperConfig { tls: Some(tls), ..config(&zookeeper) }
+        let tls = ZooKeeperTlsSection { verify: true, cacert, cert, key, key_password: None };
+        ZooKeeperSection { tls: Some(tls), ..config(&zookeeper) }
     };
     renewed_certificates_are_used(certs, with, |config| backend(config, "a", TIMING)).await;
 }

@@ -12,6 +12,7 @@ pub struct Secret {
 }
 
 impl Secret {
+    /// Creates a secret that has no file.
     pub fn new(text: impl Into<String>) -> Self {
         Self { text: text.into(), file: None }
     }
@@ -20,14 +21,17 @@ impl Secret {
     ///
     /// # Errors
     /// The first line is empty, as while the file is written. That must not be taken for a store without a password.
-    pub(super) fn in_file(file: &Path, content: &str) -> Result<Self, &'static str> {
+    pub fn in_file(file: &Path, content: &str) -> Result<Self, &'static str> {
         let line = content.lines().next().filter(|line| !line.is_empty());
         let text = line.ok_or("the first line is empty; write the secret there")?.to_owned();
         Ok(Self { text, file: Some(file.to_owned()) })
     }
 
     /// Reads the file again, if the secret has one. Blocks on it.
-    pub(super) fn read_again(&mut self) -> Result<(), String> {
+    ///
+    /// # Errors
+    /// One line that names the file.
+    pub fn read_again(&mut self) -> Result<(), String> {
         let Some(file) = self.file.clone() else { return Ok(()) };
         let named = |why: &str| format!("{}: {why}", file.display());
         let content = std::fs::read_to_string(&file).map_err(|why| named(&why.to_string()))?;

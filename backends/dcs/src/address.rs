@@ -3,10 +3,12 @@
 
 use std::fmt;
 
-/// One host and one port. `host` is without brackets.
+/// One host and one port.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Address {
+    /// A name or an IP address, without brackets.
     pub host: String,
+    /// The TCP port.
     pub port: u16,
 }
 
@@ -42,6 +44,7 @@ pub struct Listen {
     /// In the order given, without brackets; `*` for every address. Empty only for a PostgreSQL that has nothing but
     /// sockets.
     pub hosts: Vec<String>,
+    /// The TCP port.
     pub port: u16,
 }
 
