@@ -8,8 +8,8 @@
 //! What never enters: a data directory, a port to listen on, a lease, a vote.
 
 use crate::client_requests::{self, CLIENT, ClientRequest, ClientResponse, MemberReport};
-use crate::config::StartError;
 use crate::credentials::{Credentials, Keyring};
+use crate::error::StartError;
 use crate::rpc::Caller;
 use crate::state_machine::{Command, Reply, RequestId, StateOperation};
 use crate::store::condition_of;

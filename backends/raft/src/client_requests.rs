@@ -14,13 +14,14 @@
 //! is sent after the greeting, which the member's process itself must answer. Otherwise a member that was
 //! frozen for long could repeat a command that the store no longer remembers.
 
+use crate::credentials::Credentials;
 use crate::node::{RaftNode, VotingPhase};
 use crate::rpc::{self, Caller, PeerRequest, PeerResponse};
 use crate::state_machine::{Command, Reply, StateOperation};
 use crate::state_storage::StateCopy;
 use crate::wire::{Conn, WireError};
-use crate::{recovery, witness_passwords};
-use hathi_dcs::StoreRecord;
+use crate::{membership, recovery, witness_passwords};
+use hathi_dcs::{Secret, StoreRecord, StoreServer};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -51,7 +52,7 @@ pub(crate) enum ClientRequest {
     /// Asks for a [`MemberReport`].
     Report,
     /// Removes this member.
-    Remove(hathi_dcs::StoreServer),
+    Remove(StoreServer),
     /// Makes this member a store of one.
     Recover,
     /// Gives a witness these passwords.
@@ -192,14 +193,9 @@ async fn respond(node: &RaftNode, request: ClientRequest) -> ClientResponse {
             Ok(keys_of(&recovery::state_with_whole_log(&node.state, &node.log), &node.cluster))
         }
         ClientRequest::Report => Ok(ClientResponse::Report(report(node))),
-        ClientRequest::Remove(server) => {
-            node.send_to_leader(PeerRequest::Remove(server)).await.map(|response| match response {
-                PeerResponse::Verdict(verdict) => {
-                    verdict.map_or_else(ClientResponse::Never, |()| ClientResponse::Accepted)
-                }
-                _ => ClientResponse::No("an unexpected answer of the leader".to_owned()),
-            })
-        }
+        ClientRequest::Remove(server) => remove(node, server).await.map(|verdict| {
+            verdict.map_or_else(ClientResponse::Never, |()| ClientResponse::Accepted)
+        }),
         // The request is repeated if its answer was lost.
         ClientRequest::Recover if node.is_leader() && node.other_voters().is_empty() => {
             Ok(ClientResponse::Accepted)
@@ -209,8 +205,7 @@ async fn respond(node: &RaftNode, request: ClientRequest) -> ClientResponse {
         )),
         ClientRequest::Recover => recovery::request(node).map(|()| ClientResponse::Accepted),
         ClientRequest::SetPasswords(passwords) => {
-            let set =
-                tokio::time::timeout(FRAME_TIMEOUT, witness_passwords::set(node, passwords)).await;
+            let set = tokio::time::timeout(FRAME_TIMEOUT, set_passwords(node, passwords)).await;
             let set = set.map_err(|_| "its disk does not answer".to_owned());
             set.map(|set| set.map_or_else(ClientResponse::Never, |()| ClientResponse::Accepted))
         }
@@ -256,6 +251,39 @@ fn keys_of(copy: &StateCopy, cluster: &str) -> ClientResponse {
         mod_index: 0,
     };
     ClientResponse::Keys { keys: keys.chain([store]).collect(), more: false }
+}
+
+/// Keeps the passwords of a witness, and then puts them in force. Without any it changes nothing.
+///
+/// # Errors
+/// One line for the operator.
+async fn set_passwords(node: &RaftNode, passwords: Vec<String>) -> Result<(), String> {
+    if !node.config.is_witness {
+        return Err("it is no witness".to_owned());
+    }
+    if passwords.is_empty() {
+        return Ok(());
+    }
+    let (data_dir, first) = (node.data.path.clone(), node.config.credentials.clone());
+    let credentials =
+        Credentials { passwords: passwords.iter().map(Secret::new).collect(), ..first.clone() };
+    let written = tokio::task::spawn_blocking(move || {
+        let written = witness_passwords::write(&data_dir, &first.passwords, &passwords);
+        written.map_err(|why| format!("{}: {why}", data_dir.display()))
+    });
+    written.await.map_err(|why| why.to_string())??;
+    node.set_credentials(credentials).await
+}
+
+/// Has the leader remove a member. The inner error is a refusal; after the outer one, try again.
+async fn remove(node: &RaftNode, server: StoreServer) -> Result<Result<(), String>, String> {
+    if node.is_leader() {
+        return membership::remove(node, &server).await;
+    }
+    match node.send_to_leader(PeerRequest::Remove(server)).await? {
+        PeerResponse::Verdict(verdict) => Ok(verdict),
+        _ => Err("an unexpected answer of the leader".to_owned()),
+    }
 }
 
 async fn write(node: &RaftNode, command: Command) -> Result<Reply, String> {

@@ -4,7 +4,9 @@
 //! can be replaced by another node by node. A password becomes the pre-shared key of TLS 1.3; a recorded handshake
 //! lets a guess be tested, which is why the key is stretched.
 
-use crate::config::StartError;
+use crate::error::StartError;
+use crate::witness_passwords;
+use hathi_dcs::sections::RaftSection;
 use hathi_dcs::{PendingCredentials, Secret};
 use hathi_tls::{
     ClientCheck, ClientFiles, FileError, ServerFiles, TlsClient, TlsFile, TlsServer, Verify, fill,
@@ -39,6 +41,17 @@ pub struct CertificateFiles {
 }
 
 impl Credentials {
+    /// Returns the credentials of a section, with the passwords that a rotation has put in the place of the configured
+    /// ones. Blocks on the disk.
+    pub fn of(raft: &RaftSection) -> Self {
+        let configured = raft.password.iter().chain(&raft.previous_password).cloned().collect();
+        let files = |(cacert, cert)| CertificateFiles { cacert, cert, key: raft.key.clone() };
+        Self {
+            certificate: raft.cacert.clone().zip(raft.cert.clone()).map(files),
+            passwords: witness_passwords::after_rotations(configured, &raft.data_dir),
+        }
+    }
+
     /// Checks that the files can be used. Blocks on them.
     ///
     /// # Errors

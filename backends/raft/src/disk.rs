@@ -4,7 +4,7 @@
 //! only tear the last record of a log. A bad record anywhere else is damage. A last record that is complete and
 //! wrong may be either.
 
-use crate::config::StartError;
+use crate::error::StartError;
 use crate::reserve;
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
@@ -16,6 +16,8 @@ pub(crate) const FILE_MODE: u32 = 0o600;
 pub(crate) const HEADER_BYTES: usize = 12;
 /// Exists while the log may lack entries that this member has acknowledged. (DCS-334)
 pub(crate) const LOG_IN_DOUBT_FILE: &str = "log-in-doubt";
+/// Exists while this member has lost its data, and has not got all of it again. (DCS-199)
+pub(crate) const REJOINING_FILE: &str = "rejoining";
 /// Size limit of a record in bytes. Larger records are never written, so a greater length is damage.
 const MAX_RECORD_BYTES: usize = 64 << 20;
 

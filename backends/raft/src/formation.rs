@@ -20,16 +20,16 @@
 //!   has told where its log ends, and then helps to elect one that has the most. (DCS-334)
 //! * If a majority of the members lost their disks, the cluster waits for the operator: see the module `recovery`.
 
-use crate::config::{StartError, node_id};
-use crate::disk;
+use crate::config::node_id;
+use crate::disk::{self, REJOINING_FILE};
+use crate::error::StartError;
 use crate::log::LogStore;
 use crate::node::{RaftNode, VotingPhase};
-use crate::rpc::{PeerRequest, PeerResponse};
+use crate::rpc::{Listing, PeerRequest, PeerResponse};
 use crate::state_storage::StateStorage;
 use crate::types::{LogId, Vote};
 use hathi_dcs::boottime;
 use openraft::BasicNode;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
@@ -40,31 +40,8 @@ const BEGIN_TIMEOUT_MS: u64 = 2_000;
 /// Time within which the members of an existing store call one that they miss, milliseconds.
 const CALL_TIMEOUT_MS: u64 = 700;
 
-pub(crate) const REJOINING_FILE: &str = "rejoining";
 /// An operator renames the mark of a log in doubt to this, and so accepts the loss for one start.
 const LOG_ACCEPTED_FILE: &str = "log-accepted";
-
-/// What a member has learned about the others since its start, by their addresses.
-#[derive(Default)]
-pub(crate) struct Sightings {
-    /// Those that had no data at a moment at which this member had none.
-    pub(crate) without_data: BTreeSet<String>,
-    /// Those that may know the store: the partners, callers, and members that others have listed.
-    pub(crate) contacts: BTreeSet<String>,
-}
-
-/// The members, as one of them knows them.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Listing {
-    /// The entry that made this membership.
-    since: Option<LogId>,
-    /// The address and the name of each member.
-    members: BTreeMap<u64, (String, Option<String>)>,
-    /// One set, or two during a change.
-    voters: Vec<BTreeSet<u64>>,
-    /// The ID of the member that tells this.
-    author: u64,
-}
 
 impl Listing {
     fn of(node: &RaftNode) -> Self {
@@ -266,7 +243,7 @@ pub(crate) async fn resolve_log_in_doubt(node: &RaftNode) {
             );
         }
         let requests = peers.iter().map(|peer| async move {
-            match peer.request(PeerRequest::LastLogId, node.connection_timeout()).await {
+            match peer.request(PeerRequest::LastLogId, node.network.connection_timeout()).await {
                 Ok(PeerResponse::LastLogId(last)) => Ok(last),
                 Ok(_) | Err(_) => Err(peer.addr()),
             }
@@ -324,7 +301,7 @@ async fn ask_contacts(node: &RaftNode) -> Round {
     let requests = contacts.iter().map(|addr| async move {
         node.network
             .link_to_address(addr)
-            .request(PeerRequest::Who, node.connection_timeout())
+            .request(PeerRequest::Who, node.network.connection_timeout())
             .await
     });
     let responses = futures::future::join_all(requests).await;

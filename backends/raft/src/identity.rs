@@ -1,7 +1,8 @@
 //! The file `owner`: who this member is, and to which store it belongs. (DCS-342)
 
-use crate::config::{RaftConfig, StartError, node_id};
-use crate::formation::REJOINING_FILE;
+use crate::config::{RaftConfig, node_id};
+use crate::disk::REJOINING_FILE;
+use crate::error::StartError;
 use crate::{disk, wire};
 use serde::{Deserialize, Serialize};
 use std::io;

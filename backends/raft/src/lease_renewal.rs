@@ -1,4 +1,4 @@
-//! Renews leases without log entries. (DCS-193, DCS-196)
+//! Decides whether a lease may be renewed without a log entry. `RaftNode` then sends the renewal. (DCS-193, DCS-196)
 //!
 //! Renewals are all that an idle cluster writes. As log entries, each would be a sync on every member's disk.
 //! So the leader sends the renewal to every member instead, and each member notes in memory when the renewal
@@ -13,68 +13,13 @@
 //! applied, and this leader must never have proposed to end this lease in its present state: a proposal whose
 //! outcome is unknown may still be committed.
 
-use crate::node::RaftNode;
-use crate::rpc::{PeerRequest, PeerResponse};
 use crate::state_machine::{LeaseRequest, Reply, StateOperation};
 use crate::state_storage::StateCopy;
-use crate::types::{LogId, Vote};
-use hathi_dcs::boottime;
-use std::time::Duration;
-
-/// Time limit for the members' answers. After it the renewal becomes a log entry.
-const RENEWAL_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// Renews a lease without a log entry, if every member notes the renewal. Only the leader calls this. `None`:
-/// the command must become a log entry.
-pub(crate) async fn renew_without_log_entry(
-    node: &RaftNode,
-    op: &StateOperation,
-) -> Option<(u64, Reply)> {
-    let (StateOperation::KeepAlive { lease: request }
-    | StateOperation::Hold { lease: request, .. }) = op
-    else {
-        return None;
-    };
-    let vote = node.log.vote().filter(|vote| leads(node, vote))?;
-    let now = boottime();
-    let silent = |acked_at| now.since(acked_at) >= node.max_silence_ms();
-    // A learner may be the next leader, too.
-    let others = node.other_members();
-    if !others.is_empty() && node.network.all_acked_at(&others).is_none_or(silent) {
-        return None;
-    }
-    let (applied, reply) = {
-        let mut copy = node.state.copy();
-        // openraft publishes a new membership a moment after it has written it.
-        if copy.membership.log_id() != node.membership().log_id() {
-            return None;
-        }
-        let outcome = reply_if_only_renewal(&copy, node.log.last_log_id(), op)?;
-        copy.record_renewal(request.id, now);
-        outcome
-    };
-    let requests = others.iter().map(|(id, peer)| async move {
-        let response = peer
-            .request(PeerRequest::Keep { vote, applied, lease: request.id }, RENEWAL_TIMEOUT)
-            .await;
-        let is_acked =
-            matches!(response, Ok(PeerResponse::Alive { follows: true, complete: true }));
-        if is_acked {
-            node.network.record_ack(*id, now);
-        }
-        is_acked
-    });
-    let acks = futures::future::join_all(requests).await;
-    (!acks.contains(&false)).then_some((applied, reply))
-}
-
-fn leads(node: &RaftNode, vote: &Vote) -> bool {
-    vote.committed && vote.leader_id.voted_for() == Some(node.id) && node.is_leader()
-}
+use crate::types::LogId;
 
 /// Returns the applied index and the command's reply, if the command changes nothing but the end of the
 /// lease: exactly this lease exists, it holds that key, and nothing on its way could end it.
-fn reply_if_only_renewal(
+pub(crate) fn reply_if_only_renewal(
     copy: &StateCopy,
     last: Option<LogId>,
     op: &StateOperation,

@@ -3,8 +3,8 @@
 //! The whole log is in memory, too, because it is short. Writes are synced before they are acknowledged. They
 //! happen on the raft thread, so a member whose disk hangs neither leads nor votes.
 
-use crate::config::StartError;
 use crate::disk::{self, DiskRecord};
+use crate::error::StartError;
 use crate::reserve;
 use crate::types::{LogEntry, LogId, Raft, Vote};
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};

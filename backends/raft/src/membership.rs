@@ -11,11 +11,10 @@
 use crate::election;
 use crate::node::{RaftNode, VotingPhase};
 use crate::roster::{ROSTER_KEY, Removal, Roster, Seat, unix_seconds};
-use crate::rpc::{Envelope, PeerRequest, PeerResponse};
+use crate::rpc::{Applicant, Envelope, PeerRequest, PeerResponse, TWO_STORES};
 use crate::state_machine::{Condition, Reply, StateOperation};
 use hathi_dcs::{Millis, StoreServer, Voters, boottime, json};
 use openraft::{BasicNode, ChangeMembers};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,17 +25,6 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 const ROLL_CALL_TIMEOUT: Duration = Duration::from_millis(700);
 /// Pause before a step is tried again, and between two looks at a learner that is catching up.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-
-/// Part of a refusal that both sides log.
-pub(crate) const TWO_STORES: &str = "belong to two stores of the same name";
-
-/// What a member wants the store to list about it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Applicant {
-    addr: String,
-    name: String,
-    is_witness: bool,
-}
 
 /// Returns the answer to a request that must not be carried out. `addr` is the sender's.
 pub(crate) fn refuse_request(
@@ -124,7 +112,7 @@ pub(crate) async fn apply_for_seat(node: &RaftNode) {
             let requests = contacts.iter().map(|addr| async {
                 node.network
                     .link_to_address(addr)
-                    .request(PeerRequest::Join(own.clone()), node.connection_timeout())
+                    .request(PeerRequest::Join(own.clone()), node.network.connection_timeout())
                     .await
             });
             for response in futures::future::join_all(requests).await {

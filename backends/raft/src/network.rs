@@ -1,23 +1,21 @@
-//! openraft's network traits, implemented over this crate's connections.
+//! The direct links to the other members, and what is known of each. `Link::request`, in the module `relay`, also takes
+//! a detour.
 
-use crate::relay::Route;
-use crate::rpc::{Caller, Envelope, Peer, PeerRequest, PeerResponse};
-use crate::runtime::MIN_RPC_TIMEOUT;
-use crate::types::{Append, AppendReply, Chunk, ChunkReply, Raft, VoteReply, VoteRequest};
+use crate::rpc::{Caller, Envelope, Peer, PeerRequest, PeerResponse, TWO_STORES};
 use crate::wire::WireError;
 use hathi_dcs::{Millis, boottime};
 use openraft::BasicNode;
-use openraft::error::{InstallSnapshotError, RPCError, RaftError, Unreachable};
 use openraft::metrics::RaftServerMetrics;
-use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 /// Number of addresses after which all connections are forgotten, because some belong to members that are long gone.
 const MAX_PEERS: usize = 256;
+/// Number of requests that a member relays at the same time. They leave room on each connection for its own requests.
+const MAX_RELAYED: usize = 32;
 
 /// The connections to other members, and when each last accepted a message from this member.
 #[derive(Clone)]
@@ -32,10 +30,37 @@ struct Shared {
     addresses: Mutex<HashMap<u64, String>>,
     acks: Mutex<HashMap<u64, Millis>>,
     routes: Mutex<HashMap<u64, Arc<Route>>>,
+    /// The places of the requests that this member passes on for others.
+    relay_places: Semaphore,
     /// The source of the membership. It is set once the engine runs.
     metrics: OnceLock<watch::Receiver<RaftServerMetrics<u64, BasicNode>>>,
     /// Set when another member answers that this one was removed.
     removal: watch::Sender<Option<String>>,
+}
+
+/// A member that has offered to relay.
+#[derive(Clone, Debug)]
+pub(crate) struct Detour {
+    pub(crate) relay: u64,
+    pub(crate) addr: String,
+    /// The end of the offer, on the relay's clock.
+    pub(crate) offer: Millis,
+}
+
+/// The result of the last search.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Finding {
+    pub(crate) detour: Option<Detour>,
+    /// A request that has asked before this time needs no search of its own.
+    pub(crate) valid_until: Millis,
+}
+
+/// What is known of the way to one member.
+#[derive(Default)]
+pub(crate) struct Route {
+    pub(crate) finding: Mutex<Finding>,
+    /// Allows one search at a time.
+    pub(crate) search: tokio::sync::Mutex<()>,
 }
 
 /// The way to one member.
@@ -58,16 +83,9 @@ impl Link {
         Envelope { from: self.network.0.own_id, to: self.to, store_id: self.network.store_id() }
     }
 
-    /// Sends a request, through another member if the direct link is broken. (DCS-390)
-    pub(crate) async fn request(
-        &self,
-        ask: PeerRequest,
-        limit: Duration,
-    ) -> Result<PeerResponse, WireError> {
-        let Some(to) = self.to else { return self.send(ask, limit).await };
-        let route = self.network.0.routes.lock().entry(to).or_default().clone();
-        let response = tokio::time::timeout(limit, route.request(self, to, ask, limit));
-        response.await.unwrap_or(Err(WireError::Timeout))
+    /// Returns the ID of the member and the way to it; `None` for a link to any member at an address.
+    pub(crate) fn route(&self) -> Option<(u64, Arc<Route>)> {
+        self.to.map(|to| (to, self.network.0.routes.lock().entry(to).or_default().clone()))
     }
 
     /// Sends a request over the direct link only.
@@ -86,7 +104,7 @@ impl Link {
                 self.network.0.removal.send_replace(Some(why.clone()));
                 Err(WireError::Refused(why))
             }
-            PeerResponse::No(why) if why.contains(crate::membership::TWO_STORES) => {
+            PeerResponse::No(why) if why.contains(TWO_STORES) => {
                 tracing::error!("raft: {why}");
                 Ok(PeerResponse::No(why))
             }
@@ -127,6 +145,7 @@ impl Network {
             addresses: Mutex::default(),
             acks: Mutex::default(),
             routes: Mutex::default(),
+            relay_places: Semaphore::new(MAX_RELAYED),
             metrics: OnceLock::new(),
             removal: watch::Sender::new(None),
         }))
@@ -154,6 +173,14 @@ impl Network {
 
     pub(crate) fn own_addr(&self) -> &str {
         &self.0.caller.from
+    }
+
+    pub(crate) fn connection_timeout(&self) -> Duration {
+        Duration::from_millis(self.0.caller.timeout_ms)
+    }
+
+    pub(crate) fn relay_places(&self) -> &Semaphore {
+        &self.0.relay_places
     }
 
     pub(crate) fn follow_membership(
@@ -219,88 +246,5 @@ impl Network {
         let mut acked_at: Vec<_> = others.iter().filter_map(|id| acks.get(id).copied()).collect();
         acked_at.sort_unstable();
         acked_at.iter().rev().nth(needed - 1).copied()
-    }
-}
-
-impl RaftNetworkFactory<Raft> for Network {
-    type Network = PeerConnection;
-
-    async fn new_client(&mut self, target: u64, node: &BasicNode) -> PeerConnection {
-        PeerConnection { target, addr: node.addr.clone(), network: self.clone() }
-    }
-}
-
-/// Connection to one member, as openraft uses it.
-pub(crate) struct PeerConnection {
-    target: u64,
-    addr: String,
-    network: Network,
-}
-
-type Failure<E> = RPCError<u64, BasicNode, E>;
-
-impl PeerConnection {
-    async fn request<E: std::error::Error>(
-        &self,
-        request: PeerRequest,
-        option: &RPCOption,
-    ) -> Result<PeerResponse, Failure<E>> {
-        let limit = option.hard_ttl().max(MIN_RPC_TIMEOUT);
-        match self.network.link(self.target, &self.addr).request(request, limit).await {
-            Ok(PeerResponse::No(why)) => {
-                Err(RPCError::Unreachable(Unreachable::new(&WireError::Refused(why))))
-            }
-            Ok(response) => Ok(response),
-            Err(error) => Err(RPCError::Unreachable(Unreachable::new(&error))),
-        }
-    }
-}
-
-fn malformed<E: std::error::Error>() -> Failure<E> {
-    RPCError::Unreachable(Unreachable::new(&WireError::Malformed))
-}
-
-impl RaftNetwork<Raft> for PeerConnection {
-    async fn append_entries(
-        &mut self,
-        rpc: Append,
-        option: RPCOption,
-    ) -> Result<AppendReply, Failure<RaftError<u64>>> {
-        let sent_at = boottime();
-        match self.request(PeerRequest::Append(rpc), &option).await? {
-            PeerResponse::Append(reply) => {
-                if !matches!(reply, AppendReply::HigherVote(_)) {
-                    self.network.record_ack(self.target, sent_at);
-                }
-                Ok(reply)
-            }
-            _ => Err(malformed()),
-        }
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        rpc: Chunk,
-        option: RPCOption,
-    ) -> Result<ChunkReply, Failure<RaftError<u64, InstallSnapshotError>>> {
-        match self.request(PeerRequest::Chunk(rpc), &option).await? {
-            PeerResponse::Chunk(reply) => Ok(reply),
-            _ => Err(malformed()),
-        }
-    }
-
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest,
-        option: RPCOption,
-    ) -> Result<VoteReply, Failure<RaftError<u64>>> {
-        match self.request(PeerRequest::Vote(rpc), &option).await? {
-            PeerResponse::Vote(reply) => Ok(reply),
-            _ => Err(malformed()),
-        }
-    }
-
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(Duration::from_millis(200)))
     }
 }

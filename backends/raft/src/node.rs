@@ -4,19 +4,19 @@
 use crate::config::RaftConfig;
 use crate::credentials::{Credentials, Keyring};
 use crate::disk::DataDir;
-use crate::formation::Sightings;
 use crate::identity::Identity;
+use crate::lease_renewal;
 use crate::log::LogStore;
 use crate::network::{Link, Network};
 use crate::rpc::{PeerRequest, PeerResponse};
 use crate::state_machine::{Command, Reply, RequestId, StateOperation};
 use crate::state_storage::StateStorage;
-use crate::types::{Engine, LogId, Membership};
-use crate::{lease_renewal, membership};
+use crate::types::{Engine, LogId, Membership, Vote};
 use hathi_dcs::{Deadline, Millis, TimerHandle, boottime};
 use openraft::ServerState;
 use openraft::error::{CheckIsLeaderError, RaftError};
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -26,9 +26,12 @@ use tokio::time::error::Elapsed;
 /// Time limit for one request to the leader, before the request is sent again.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Time limit for the members' answers to a renewal. After it the renewal becomes a log entry.
+const RENEWAL_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The way out of a lost majority, for the end of an error.
 const RECOVERY_HINT: &str = "if most machines are permanently lost, see `hathi ctl dcs recover`";
+const JUST_ELECTED: &str = "the store has just elected a leader";
 
 /// Phase of this member, which determines whether it may vote. (DCS-199)
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +49,15 @@ pub(crate) enum VotingPhase {
         newest: Option<LogId>,
     },
     Member,
+}
+
+/// What a member has learned about the others since its start, by their addresses.
+#[derive(Default)]
+pub(crate) struct Sightings {
+    /// Those that had no data at a moment at which this member had none.
+    pub(crate) without_data: BTreeSet<String>,
+    /// Those that may know the store: the partners, callers, and members that others have listed.
+    pub(crate) contacts: BTreeSet<String>,
 }
 
 /// The leader's last heartbeat, as this member saw it, by this member's clock.
@@ -85,8 +97,6 @@ pub(crate) struct RaftNode {
     pub(crate) membership_change: tokio::sync::Mutex<()>,
     /// Shared by the leader's reads and writes. A handover holds it alone, so that the successor's log stays complete.
     pub(crate) handover: tokio::sync::RwLock<()>,
-    /// The places of the requests that this member passes on for others.
-    pub(crate) relay_places: tokio::sync::Semaphore,
     pub(crate) heartbeat: Mutex<LeaderHeartbeat>,
     /// Wakes `election::watch_leader` at once: the leader's connection broke, or a short ttl has shortened its timeout.
     pub(crate) leader_lost: Notify,
@@ -158,10 +168,6 @@ impl RaftNode {
         shortest.map_or(ms, |ttl_ms| self.config.fit_to_ttl(ms, ttl_ms))
     }
 
-    pub(crate) fn connection_timeout(&self) -> Duration {
-        Duration::from_millis(self.config.connection_timeout_ms)
-    }
-
     /// Changes the file `owner`.
     pub(crate) fn change_identity(
         &self,
@@ -217,7 +223,7 @@ impl RaftNode {
     /// Writes a command as the leader, and returns its log index and reply. `Err`: not done, or the outcome
     /// is unknown.
     pub(crate) async fn write_as_leader(&self, command: Command) -> Result<(u64, Reply), String> {
-        if let Some(renewed) = lease_renewal::renew_without_log_entry(self, &command.op).await {
+        if let Some(renewed) = self.renew_without_log_entry(&command.op).await {
             return Ok(renewed);
         }
         match self.run_outside_handover(self.engine.client_write(command)).await {
@@ -228,6 +234,48 @@ impl RaftNode {
                 None => Err("an entry that is no command".to_owned()),
             },
         }
+    }
+
+    /// Renews a lease without a log entry, if every member notes the renewal. Only the leader calls this. `None`:
+    /// the command must become a log entry. See [`lease_renewal`].
+    async fn renew_without_log_entry(&self, op: &StateOperation) -> Option<(u64, Reply)> {
+        let (StateOperation::KeepAlive { lease: request }
+        | StateOperation::Hold { lease: request, .. }) = op
+        else {
+            return None;
+        };
+        let is_own = |vote: &Vote| vote.committed && vote.leader_id.voted_for() == Some(self.id);
+        let vote = self.log.vote().filter(|vote| is_own(vote) && self.is_leader())?;
+        let now = boottime();
+        let silent = |acked_at| now.since(acked_at) >= self.max_silence_ms();
+        // A learner may be the next leader, too.
+        let others = self.other_members();
+        if !others.is_empty() && self.network.all_acked_at(&others).is_none_or(silent) {
+            return None;
+        }
+        let (applied, reply) = {
+            let mut copy = self.state.copy();
+            // openraft publishes a new membership a moment after it has written it.
+            if copy.membership.log_id() != self.membership().log_id() {
+                return None;
+            }
+            let outcome = lease_renewal::reply_if_only_renewal(&copy, self.log.last_log_id(), op)?;
+            copy.record_renewal(request.id, now);
+            outcome
+        };
+        let requests = others.iter().map(|(id, peer)| async move {
+            let response = peer
+                .request(PeerRequest::Keep { vote, applied, lease: request.id }, RENEWAL_TIMEOUT)
+                .await;
+            let is_acked =
+                matches!(response, Ok(PeerResponse::Alive { follows: true, complete: true }));
+            if is_acked {
+                self.network.record_ack(*id, now);
+            }
+            is_acked
+        });
+        let acks = futures::future::join_all(requests).await;
+        (!acks.contains(&false)).then_some((applied, reply))
     }
 
     /// Returns the index up to which a reader must have applied the log, to see everything that was
@@ -252,7 +300,8 @@ impl RaftNode {
         tokio::time::timeout(ATTEMPT_TIMEOUT, work).await
     }
 
-    /// Sends a `Write`, a `Remove` or a `ReadIndex` to the leader, once.
+    /// Sends a request to the leader, once. If this member leads, it answers a `Write` or a `ReadIndex` itself, and
+    /// fails any other request.
     pub(crate) async fn send_to_leader(
         &self,
         request: PeerRequest,
@@ -273,10 +322,10 @@ impl RaftNode {
                     let (index, reply) = self.write_as_leader(command).await?;
                     Ok(PeerResponse::Written { index, reply })
                 }
-                PeerRequest::Remove(server) => {
-                    membership::remove(self, &server).await.map(PeerResponse::Verdict)
+                PeerRequest::ReadIndex => {
+                    self.read_index_as_leader().await.map(PeerResponse::ReadIndex)
                 }
-                _ => self.read_index_as_leader().await.map(PeerResponse::ReadIndex),
+                _ => Err(JUST_ELECTED.to_owned()),
             };
         }
         let peer = self.network.link(leader, &listed.addr);
@@ -289,7 +338,7 @@ impl RaftNode {
             biased;
             response = peer.request(request, limit) => response,
             // A dead leader is not waited for beyond the election.
-            true = has_successor => return Err("the store has just elected a leader".to_owned()),
+            true = has_successor => return Err(JUST_ELECTED.to_owned()),
         };
         match response {
             Ok(PeerResponse::No(why)) => Err(why),

@@ -1,7 +1,8 @@
 //! The thread on which a member runs, and calls to it from the agent's own runtime. (DCS-197)
 
-use crate::config::{RaftConfig, StartError};
+use crate::config::RaftConfig;
 use crate::credentials::{Credentials, Keyring};
+use crate::error::StartError;
 use crate::node::{OwnLeaderKey, RaftNode};
 use crate::state_storage::{StateCopy, StateEvent};
 use hathi_dcs::{DcsError, Deadline, PendingCredentials, boottime};

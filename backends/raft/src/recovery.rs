@@ -7,7 +7,7 @@
 //! That happens at a start, while the engine does not run. A file asks for it, and is deleted last.
 
 use crate::config::RaftConfig;
-use crate::formation::REJOINING_FILE;
+use crate::disk::REJOINING_FILE;
 use crate::identity::Identity;
 use crate::log::LogStore;
 use crate::node::RaftNode;

@@ -11,14 +11,11 @@
 //! had called itself. A relay sends only over its own link, so a request takes two hops at most. A request may arrive
 //! both ways, as any request may be repeated.
 
-use crate::network::Link;
-use crate::node::RaftNode;
-use crate::rpc::{Envelope, PeerRequest, PeerResponse};
+use crate::network::{Detour, Finding, Link, Network, Route};
+use crate::rpc::{PeerRequest, PeerResponse, RelayedRequest};
 use crate::wire::WireError;
 use futures::stream::{FuturesUnordered, StreamExt};
 use hathi_dcs::{Millis, boottime};
-use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -32,48 +29,23 @@ const DETOUR_MS: u64 = 1_000;
 /// Time for which a relay honours its offer, milliseconds. A relay that has stood still for longer must not pass on a
 /// command that the store no longer remembers.
 const OFFER_MS: u64 = 5_000;
-/// Number of requests that a member relays at the same time. They leave room on each connection for its own requests.
-pub(crate) const MAX_RELAYED: usize = 32;
 
-/// A request as its first sender has sent it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct RelayedRequest {
-    pub(crate) envelope: Envelope,
-    /// The address of the first sender.
-    pub(crate) addr: String,
-    /// The address at which the first sender knows the receiver.
-    pub(crate) to_addr: String,
-    pub(crate) ask: PeerRequest,
-}
-
-/// A member that has offered to relay.
-#[derive(Clone, Debug)]
-struct Detour {
-    relay: u64,
-    addr: String,
-    /// The end of the offer, on the relay's clock.
-    offer: Millis,
-}
-
-/// The result of the last search.
-#[derive(Clone, Debug, Default)]
-struct Finding {
-    detour: Option<Detour>,
-    /// A request that has asked before this time needs no search of its own.
-    valid_until: Millis,
-}
-
-/// What is known of the way to one member.
-#[derive(Default)]
-pub(crate) struct Route {
-    finding: Mutex<Finding>,
-    /// Allows one search at a time.
-    search: tokio::sync::Mutex<()>,
+impl Link {
+    /// Sends a request, through another member if the direct link is broken.
+    pub(crate) async fn request(
+        &self,
+        ask: PeerRequest,
+        limit: Duration,
+    ) -> Result<PeerResponse, WireError> {
+        let Some((to, route)) = self.route() else { return self.send(ask, limit).await };
+        let response = timeout(limit, route.request(self, to, ask, limit));
+        response.await.unwrap_or(Err(WireError::Timeout))
+    }
 }
 
 impl Route {
     /// Sends a request to the member `to`, over `link` or around it. The caller limits the time.
-    pub(crate) async fn request(
+    async fn request(
         &self,
         link: &Link,
         to: u64,
@@ -179,8 +151,8 @@ async fn search(link: &Link, to: u64) -> Option<Detour> {
 }
 
 /// Answers `Reaches`: offers to relay if the member `to` answers over this member's own link.
-pub(crate) async fn offer(node: &RaftNode, to: u64, addr: &str) -> PeerResponse {
-    match send_directly(node, Some(to), addr, PeerRequest::Ping, SEARCH_TIMEOUT).await {
+pub(crate) async fn offer(network: &Network, to: u64, addr: &str) -> PeerResponse {
+    match send_directly(network, Some(to), addr, PeerRequest::Ping, SEARCH_TIMEOUT).await {
         Ok(PeerResponse::Pong) => PeerResponse::Reaches(boottime().plus(OFFER_MS)),
         Ok(_) => PeerResponse::No("that member accepts no relayed requests".to_owned()),
         Err(why) => PeerResponse::No(why),
@@ -189,7 +161,7 @@ pub(crate) async fn offer(node: &RaftNode, to: u64, addr: &str) -> PeerResponse 
 
 /// Answers `Relay` of the member `from`.
 pub(crate) async fn forward(
-    node: &RaftNode,
+    network: &Network,
     from: u64,
     offer: Millis,
     request: Box<RelayedRequest>,
@@ -199,8 +171,8 @@ pub(crate) async fn forward(
     }
     let (to, addr) = (request.envelope.to, request.to_addr.clone());
     // The answer must come before the sender takes its connection to this member for dead (`rpc::serve`).
-    let limit = 2 * node.connection_timeout();
-    send_directly(node, to, &addr, PeerRequest::Relayed(request), limit)
+    let limit = 2 * network.connection_timeout();
+    send_directly(network, to, &addr, PeerRequest::Relayed(request), limit)
         .await
         .unwrap_or_else(PeerResponse::No)
 }
@@ -208,15 +180,17 @@ pub(crate) async fn forward(
 /// Sends a request only if this member knows the receiver at the same address as the first sender. Otherwise a member that
 /// has moved would seem to answer at its old address, and a copy of a member could answer for the original. (DCS-342)
 async fn send_directly(
-    node: &RaftNode,
+    network: &Network,
     to: Option<u64>,
     addr: &str,
     ask: PeerRequest,
     limit: Duration,
 ) -> Result<PeerResponse, String> {
-    let _place = node.relay_places.try_acquire().map_err(|_| "it relays too many requests")?;
-    let receiver =
-        node.other_members().into_iter().find(|(id, link)| Some(*id) == to && link.addr() == addr);
+    let _place = network.relay_places().try_acquire().map_err(|_| "it relays too many requests")?;
+    let receiver = network
+        .other_members()
+        .into_iter()
+        .find(|(id, link)| Some(*id) == to && link.addr() == addr);
     let (_, link) = receiver.ok_or("it knows no such member at that address")?;
     link.send(ask, limit).await.map_err(|error| error.to_string())
 }

@@ -1,16 +1,13 @@
 //! Requests to the other members: one connection to each, with many requests on it at once.
 
 use crate::credentials::Keyring;
-use crate::formation::Listing;
-use crate::membership::Applicant;
-use crate::relay::RelayedRequest;
 use crate::state_machine::{Command, Reply};
 use crate::types::{Append, AppendReply, Chunk, ChunkReply, LogId, Vote, VoteReply, VoteRequest};
 use crate::wire::{self, Conn, Hello, WireError};
 use hathi_dcs::{Deadline, Millis, boottime};
 use hathi_tls::TlsClient;
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -20,6 +17,8 @@ use tokio::sync::{mpsc, oneshot};
 const MAX_WAITING_REQUESTS: usize = 256;
 /// Pause after a failed connection, milliseconds. Requests during the pause fail.
 const RECONNECT_PAUSE_MS: u64 = 100;
+/// Part of a refusal that both sides log.
+pub(crate) const TWO_STORES: &str = "belong to two stores of the same name";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum PeerRequest {
@@ -108,6 +107,38 @@ pub(crate) enum PeerResponse {
     Relayed(Box<PeerResponse>),
     /// Refused or failed. After a `Write` the outcome may be unknown: repeat it under the same identity.
     No(String),
+}
+
+/// What a member wants the store to list about it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Applicant {
+    pub(crate) addr: String,
+    pub(crate) name: String,
+    pub(crate) is_witness: bool,
+}
+
+/// The members, as one of them knows them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Listing {
+    /// The entry that made this membership.
+    pub(crate) since: Option<LogId>,
+    /// The address and the name of each member.
+    pub(crate) members: BTreeMap<u64, (String, Option<String>)>,
+    /// One set, or two during a change.
+    pub(crate) voters: Vec<BTreeSet<u64>>,
+    /// The ID of the member that tells this.
+    pub(crate) author: u64,
+}
+
+/// A request as its first sender has sent it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct RelayedRequest {
+    pub(crate) envelope: Envelope,
+    /// The address of the first sender.
+    pub(crate) addr: String,
+    /// The address at which the first sender knows the receiver.
+    pub(crate) to_addr: String,
+    pub(crate) ask: PeerRequest,
 }
 
 /// Sender and receiver of a request. An address proves neither, because it may have passed to another member.

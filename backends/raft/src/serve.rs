@@ -1,10 +1,12 @@
 //! The listening side: admits connections of the other members and of clients. Answers the members' requests;
 //! those of clients go to the module `client_requests`.
 
-use crate::config::{StartError, node_id};
+use crate::config::node_id;
+use crate::error::StartError;
 use crate::node::RaftNode;
-use crate::relay::RelayedRequest;
-use crate::rpc::{Envelope, PeerRequest, PeerResponse, RequestFrame, ResponseFrame};
+use crate::rpc::{
+    Envelope, PeerRequest, PeerResponse, RelayedRequest, RequestFrame, ResponseFrame,
+};
 use crate::types::{AppendReply, VoteReply};
 use crate::wire::{self, Conn, Hello, WireError};
 use crate::{client_requests, election, formation, membership, relay};
@@ -204,8 +206,8 @@ async fn serve_peer(node: Arc<RaftNode>, addr: Arc<str>, mut conn: Conn) -> Wire
                 tokio::spawn(async move {
                     let _permit = permit;
                     let answer = match ask {
-                        PeerRequest::Reaches(to, addr) => relay::offer(&node, to, &addr).await,
-                        PeerRequest::Relay(offer, request) => relay::forward(&node, envelope.from, offer, request).await,
+                        PeerRequest::Reaches(to, addr) => relay::offer(&node.network, to, &addr).await,
+                        PeerRequest::Relay(offer, request) => relay::forward(&node.network, envelope.from, offer, request).await,
                         PeerRequest::Relayed(request) => handle_relayed(&node, *request).await,
                         ask => handle_request(&node, envelope, ask).await,
                     };

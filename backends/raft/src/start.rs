@@ -1,22 +1,22 @@
 //! Starts a member: opens its storage and its port, and spawns its tasks.
 
-use crate::config::{RaftConfig, StartError};
+use crate::config::RaftConfig;
 use crate::credentials::Keyring;
 use crate::disk::DataDir;
-use crate::formation::Sightings;
+use crate::error::StartError;
 use crate::identity::Identity;
 use crate::log::LogStore;
 use crate::network::Network;
-use crate::node::{LeaderHeartbeat, OwnLeaderKey, RaftNode, VotingPhase};
+use crate::node::{LeaderHeartbeat, OwnLeaderKey, RaftNode, Sightings, VotingPhase};
 use crate::rpc::Caller;
 use crate::state_storage::{StateEvent, StateStorage};
 use crate::types::Engine;
-use crate::{election, formation, membership, recovery, relay, serve, wire};
+use crate::{election, formation, membership, recovery, serve, wire};
 use hathi_dcs::{BoottimeTimer, boottime};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use tokio::sync::{Notify, Semaphore, broadcast};
+use tokio::sync::{Notify, broadcast};
 
 impl RaftNode {
     /// Starts the member. Must be called on the runtime on which the member is to run.
@@ -111,7 +111,6 @@ impl RaftNode {
             maintenance_due: Notify::new(),
             membership_change: tokio::sync::Mutex::default(),
             handover: tokio::sync::RwLock::default(),
-            relay_places: Semaphore::new(relay::MAX_RELAYED),
             heartbeat: Mutex::new(LeaderHeartbeat { at: boottime(), leader: None, broken: false }),
             leader_lost: Notify::new(),
             own_leader_key,

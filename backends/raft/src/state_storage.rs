@@ -1,7 +1,7 @@
 //! The state machine behind openraft's storage traits: applies entries, keeps snapshots, sends events.
 
-use crate::config::StartError;
 use crate::disk;
+use crate::error::StartError;
 use crate::roster::{ROSTER_KEY, Roster};
 use crate::state_machine::{Effects, StateMachine};
 use crate::types::{Applied, LogEntry, LogId, Membership, Raft};

@@ -1,7 +1,8 @@
 //! The [`Dcs`] on top of the replicated keys.
 
-use crate::config::{RaftConfig, StartError};
+use crate::config::RaftConfig;
 use crate::credentials::Credentials;
+use crate::error::StartError;
 use crate::raft_thread::RaftThread;
 use crate::roster::ROSTER_KEY;
 use crate::state_machine::{Condition, LeaseRequest, Reply, StateOperation};

@@ -3,11 +3,8 @@
 //! A witness cannot write to its configuration file, so it keeps them in its data directory. They are used in place of each password
 //! of the file that they have replaced; any other password there is a later decision of the operator.
 
-use crate::credentials::{CertificateFiles, Credentials};
 use crate::disk;
-use crate::node::RaftNode;
 use hathi_dcs::Secret;
-use hathi_dcs::sections::RaftSection;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -25,20 +22,8 @@ fn read(data_dir: &Path) -> Option<PasswordRecord> {
     serde_json::from_slice(&disk::read_single_record(&data_dir.join(FILE)).ok()??).ok()
 }
 
-impl Credentials {
-    /// Returns the credentials of a section, with the passwords that a rotation has put in the place of the configured
-    /// ones. Blocks on the disk.
-    pub fn of(raft: &RaftSection) -> Self {
-        let configured = raft.password.iter().chain(&raft.previous_password).cloned().collect();
-        let files = |(cacert, cert)| CertificateFiles { cacert, cert, key: raft.key.clone() };
-        Self {
-            certificate: raft.cacert.clone().zip(raft.cert.clone()).map(files),
-            passwords: after_rotations(configured, &raft.data_dir),
-        }
-    }
-}
-
-fn after_rotations(configured: Vec<Secret>, data_dir: &Path) -> Vec<Secret> {
+/// Returns the passwords that are in force in place of the configured ones. Blocks on the disk.
+pub(crate) fn after_rotations(configured: Vec<Secret>, data_dir: &Path) -> Vec<Secret> {
     let Some(PasswordRecord { in_force, known }) = read(data_dir) else { return configured };
     let mut passwords: Vec<Secret> = Vec::new();
     for password in configured {
@@ -52,34 +37,17 @@ fn after_rotations(configured: Vec<Secret>, data_dir: &Path) -> Vec<Secret> {
     passwords
 }
 
-fn write(data_dir: &Path, earlier: &[Secret], passwords: &[String]) -> std::io::Result<()> {
+/// Records that `passwords` replace `earlier`, and all that were recorded before. Blocks on the disk.
+pub(crate) fn write(
+    data_dir: &Path,
+    earlier: &[Secret],
+    passwords: &[String],
+) -> std::io::Result<()> {
     let mut known = read(data_dir).unwrap_or_default().known;
     known.extend(earlier.iter().map(|secret| secret.expose().to_owned()));
     known.extend(passwords.iter().cloned());
     let record = serde_json::to_vec(&PasswordRecord { in_force: passwords.to_vec(), known })?;
     disk::replace(&data_dir.join(FILE), &disk::record(&record)?)
-}
-
-/// Keeps the passwords, and then puts them in force. Without any it changes nothing.
-///
-/// # Errors
-/// One line for the operator.
-pub(crate) async fn set(node: &RaftNode, passwords: Vec<String>) -> Result<(), String> {
-    if !node.config.is_witness {
-        return Err("it is no witness".to_owned());
-    }
-    if passwords.is_empty() {
-        return Ok(());
-    }
-    let (data_dir, first) = (node.data.path.clone(), node.config.credentials.clone());
-    let credentials =
-        Credentials { passwords: passwords.iter().map(Secret::new).collect(), ..first.clone() };
-    let written = tokio::task::spawn_blocking(move || {
-        let written = write(&data_dir, &first.passwords, &passwords);
-        written.map_err(|why| format!("{}: {why}", data_dir.display()))
-    });
-    written.await.map_err(|why| why.to_string())??;
-    node.set_credentials(credentials).await
 }
 
 #[cfg(test)]

@@ -26,8 +26,9 @@ fn the_storage_keeps_openrafts_contract() {
 }
 
 use super::{Group, soon};
-use crate::config::{RaftConfig, StartError};
+use crate::config::RaftConfig;
 use crate::disk;
+use crate::error::StartError;
 use crate::raft_thread::RaftThread;
 use hathi_dcs::{Dcs, Expect, Freshness, Lsn, Status, Timing};
 use std::path::{Path, PathBuf};

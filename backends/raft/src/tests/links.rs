@@ -1,8 +1,7 @@
 //! Broken links between members, and changes of the store's leader under a short lease.
 
 use super::{Group, scope, soon, undisturbed, until};
-use crate::relay::RelayedRequest;
-use crate::rpc::{Envelope, PeerRequest, PeerResponse};
+use crate::rpc::{Envelope, PeerRequest, PeerResponse, RelayedRequest};
 use crate::{ClientConfig, election};
 use futures::StreamExt;
 use hathi_dcs::{Change, Dcs, Deadline, Expect, Freshness, Lsn, Millis, Status, Timing, boottime};
