@@ -25,7 +25,6 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
-mod address;
 mod ctl;
 mod dcs_url;
 mod document;
@@ -49,7 +48,6 @@ mod options;
 mod parameters;
 mod postgresql;
 mod reader;
-mod secret;
 mod secret_files;
 mod sections;
 mod services;
@@ -61,7 +59,6 @@ mod tests;
 mod yaml;
 mod yaml_traps;
 
-pub use address::{Address, Listen};
 pub use ctl::{CtlConfig, load_ctl};
 pub use dcs_url::DcsUrl;
 pub use document::merge;
@@ -72,6 +69,12 @@ pub use effective_values::{EffectiveValue, effective_values, with_overrides};
 pub use emit::{to_flow_yaml, to_sorted_yaml, to_yaml};
 pub use environment::{Environment, is_config_variable};
 pub use error::{ConfigError, ConfigIssue, IssueSeverity, Origin};
+pub use hathi_dcs::sections::{
+    ConsulConsistency, ConsulSection, ConsulService, EtcdSection, EtcdSrv, KubernetesPort,
+    KubernetesSection, RaftSection, RedisSection, RedisSentinels, RedisTlsSection, RoleLabels,
+    ZooKeeperRight, ZooKeeperSection, ZooKeeperTlsSection,
+};
+pub use hathi_dcs::{Address, Listen, Secret};
 pub use hathi_model::numbers::{BaseUnit, boolean, integer, parse_size, python_text, size_text};
 pub use hathi_model::settings::{
     CrossSiteMode, StandbyCluster, SynchronousMode, WatchdogDriver, WatchdogMode,
@@ -91,12 +94,7 @@ pub use open_doors::open_doors;
 pub use parameters::{AGENT_PARAMETERS, RECOVERY_PARAMETERS, shared_value};
 pub use postgresql::LOGIN_OPTIONS;
 pub use reader::Reader;
-pub use secret::Secret;
-pub use sections::{
-    ConsulConsistency, ConsulSection, ConsulService, DcsSection, EtcdSection, EtcdSrv,
-    KubernetesPort, KubernetesSection, RaftSection, RedisSection, RedisSentinels, RedisTlsSection,
-    ZooKeeperRight, ZooKeeperSection, ZooKeeperTlsSection,
-};
+pub use sections::DcsSection;
 pub use services::{ctl as read_ctl, log as read_log};
 pub use settings::{
     DeltaCopyMode, Parameters, Postgresql, ReplicaMethod, RoleSettings, ServerRole, Settings,

@@ -1,16 +1,13 @@
 //! Requests to the other members: one connection to each, with many requests on it at once.
 
 use crate::credentials::Keyring;
-use crate::formation::Listing;
-use crate::membership::Applicant;
-use crate::relay::RelayedRequest;
 use crate::state_machine::{Command, Reply};
 use crate::types::{Append, AppendReply, Chunk, ChunkReply, LogId, Vote, VoteReply, VoteRequest};
 use crate::wire::{self, Conn, Hello, WireError};
 use hathi_dcs::{Deadline, Millis, boottime};
 use hathi_tls::TlsClient;
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -20,6 +17,8 @@ use tokio::sync::{mpsc, oneshot};
 const MAX_WAITING_REQUESTS: usize = 256;
 /// Pause after a failed connection, milliseconds. Requests during the pause fail.
 const RECONNECT_PAUSE_MS: u64 = 100;
+/// Part of a refusal that both sides log.
+pub(crate) const TWO_STORES: &str = "belong to two stores of the same name";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum PeerRequest {
@@ -85,11 +84,10 @@ pub(crate) enum PeerResponse {
         settled: bool,
         /// The highest term that the answering member knows.
         term: u64,
-        /// The asking member is a voter, as far as the answering member knows. Only the version before reads this.
-        voter: bool,
-        /// `None` from the version before.
+        /// No version reads this, but 0.1.0 refuses an answer without it. (DCS-333)
         #[serde(default)]
-        listing: Option<Listing>,
+        voter: bool,
+        listing: Listing,
     },
     LastLogId(Option<LogId>),
     Written {
@@ -110,6 +108,38 @@ pub(crate) enum PeerResponse {
     No(String),
 }
 
+/// What a member wants the store to list about it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Applicant {
+    pub(crate) addr: String,
+    pub(crate) name: String,
+    pub(crate) is_witness: bool,
+}
+
+/// The members, as one of them knows them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Listing {
+    /// The entry that made this membership.
+    pub(crate) since: Option<LogId>,
+    /// The address and the name of each member.
+    pub(crate) members: BTreeMap<u64, (String, Option<String>)>,
+    /// One set, or two during a change.
+    pub(crate) voters: Vec<BTreeSet<u64>>,
+    /// The ID of the member that tells this.
+    pub(crate) author: u64,
+}
+
+/// A request as its first sender has sent it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct RelayedRequest {
+    pub(crate) envelope: Envelope,
+    /// The address of the first sender.
+    pub(crate) addr: String,
+    /// The address at which the first sender knows the receiver.
+    pub(crate) to_addr: String,
+    pub(crate) ask: PeerRequest,
+}
+
 /// Sender and receiver of a request. An address proves neither, because it may have passed to another member.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Envelope {
@@ -123,9 +153,7 @@ pub(crate) struct Envelope {
 pub(crate) struct RequestFrame<Request = PeerRequest> {
     pub(crate) id: u64,
     pub(crate) ask: Request,
-    /// `None` from the version before.
-    #[serde(default)]
-    pub(crate) envelope: Option<Envelope>,
+    pub(crate) envelope: Envelope,
 }
 
 impl RequestFrame<Option<PeerRequest>> {
@@ -150,7 +178,7 @@ type Waiter = oneshot::Sender<Result<PeerResponse, WireError>>;
 
 struct Pending {
     ask: PeerRequest,
-    envelope: Option<Envelope>,
+    envelope: Envelope,
     waiter: Waiter,
 }
 
@@ -210,7 +238,7 @@ impl Peer {
     pub(crate) async fn request(
         &self,
         ask: PeerRequest,
-        envelope: Option<Envelope>,
+        envelope: Envelope,
         limit: Duration,
     ) -> Result<PeerResponse, WireError> {
         #[cfg(test)]

@@ -1,7 +1,8 @@
 //! The [`Dcs`] on top of the replicated keys.
 
-use crate::config::{RaftConfig, StartError};
+use crate::config::RaftConfig;
 use crate::credentials::Credentials;
+use crate::error::StartError;
 use crate::raft_thread::RaftThread;
 use crate::roster::ROSTER_KEY;
 use crate::state_machine::{Condition, LeaseRequest, Reply, StateOperation};
@@ -9,6 +10,7 @@ use crate::state_storage::{StateCopy, StateEvent};
 use crate::wire;
 use async_trait::async_trait;
 use futures::stream::{self, BoxStream, StreamExt};
+use hathi_dcs::sections::RaftSection;
 use hathi_dcs::{
     Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
     MemberData, MemberName, Millis, PendingCredentials, Renewable, Scope, Status, SyncState,
@@ -405,10 +407,10 @@ impl Dcs for RaftStore {
 }
 
 impl Renewable for RaftStore {
-    type Config = Credentials;
+    type Config = RaftSection;
 
-    fn prepare_credentials(&self, credentials: &Credentials) -> Result<PendingCredentials, String> {
-        self.thread.prepare_credentials(credentials).map_err(|why| why.to_string())
+    fn prepare_credentials(&self, raft: &RaftSection) -> Result<PendingCredentials, String> {
+        self.thread.prepare_credentials(&Credentials::of(raft)).map_err(|why| why.to_string())
     }
 }
 

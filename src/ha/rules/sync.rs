@@ -1,7 +1,7 @@
 //! What the settings and `/sync` say about synchronous replication. (section 12 of docs/spec/ha-loop.md)
 
 use crate::rules::sites::{self, StandbyPlace};
-use hathi_dcs::{ClusterView, MemberName, Stored, SyncState, is_on};
+use hathi_dcs::{ClusterView, MemberName, Stored, SyncState};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::settings::{HaSettings, SynchronousMode};
 
