@@ -6,7 +6,7 @@ use hathi_config::{self as config, Address};
 use hathi_process::owner::{User, act_as, act_as_owner_of, is_root, owner_of};
 use serde_json::{Map, Value, json};
 use std::fs::{File, Permissions};
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
@@ -210,8 +210,7 @@ pub fn write_with_mode(
     mode: u32,
 ) -> anyhow::Result<()> {
     check_output_path(file, force)?;
-    let directory = file.parent().filter(|directory| !directory.as_os_str().is_empty());
-    let directory = directory.unwrap_or(Path::new("."));
+    let directory = hathi_disk::parent(file);
     let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
     let missing: Vec<&Path> = directory.ancestors().take_while(is_missing).collect();
     let create = || -> std::io::Result<File> {
@@ -220,13 +219,10 @@ pub fn write_with_mode(
             // Root's umask must not shut the file's owner out.
             open_directory(new)?.set_permissions(Permissions::from_mode(0o755))?;
         }
-        // Its mode is 0600.
-        let mut new = tempfile::NamedTempFile::new_in(directory)?;
-        new.write_all(text.as_bytes())?;
-        new.as_file().set_permissions(Permissions::from_mode(mode))?;
-        new.as_file().sync_all()?;
+        let mut new = hathi_disk::NewFile::new(file);
         // Another program may have made the file since the check.
-        Ok(if force { new.persist(file)? } else { new.persist_noclobber(file)? })
+        new.may_replace = force;
+        new.commit(text.as_bytes(), mode)
     };
     let write_file = || -> std::io::Result<()> {
         if !is_root() {

@@ -7,7 +7,7 @@
 use crate::config::StartError;
 use crate::reserve;
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -75,27 +75,13 @@ pub(crate) fn parse_record(bytes: &[u8]) -> DiskRecord<'_> {
     }
 }
 
-pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
-}
-
 /// Replaces the content of a file. A crash leaves the old or the new content; on `Ok` the new content is on
 /// disk.
 pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let dir = path.parent().unwrap_or(Path::new("."));
-    let new = path.with_extension("new");
-    reserve::with_space(dir, || {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(FILE_MODE)
-            .open(&new)?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        std::fs::rename(&new, path)
-    })?;
-    sync_dir(dir)
+    let mut new = hathi_disk::NewFile::new(path);
+    // With a fixed name, what a crash has left takes space only until the next write.
+    new.temporary = path.with_extension("new");
+    reserve::with_space(hathi_disk::parent(path), || new.commit(content, FILE_MODE)).map(drop)
 }
 
 /// Reads the payload of a file that consists of one record; `None` if there is no such file.

@@ -223,7 +223,7 @@ fn begin_rejoining(node: &RaftNode, listed: Option<u64>) -> Result<(), String> {
         identity.renew().map(|()| identity.id = listed.unwrap_or(identity.id))
     })?;
     let dir = &node.data.path;
-    let marked = std::fs::write(dir.join(REJOINING_FILE), b"").and_then(|()| disk::sync_dir(dir));
+    let marked = std::fs::write(dir.join(REJOINING_FILE), b"").and_then(|()| hathi_disk::sync(dir));
     marked.map_err(|why| format!("{}: {why}", dir.display()))?;
     *node.phase.lock() = VotingPhase::Rejoining;
     Ok(())
@@ -245,7 +245,7 @@ pub(crate) fn finish_rejoin_if_caught_up(node: &RaftNode, leader: &Vote, commit:
 fn resume_voting(node: &RaftNode, phase: &mut VotingPhase, why: &str) {
     let files = [disk::LOG_IN_DOUBT_FILE, REJOINING_FILE].map(|name| node.data.path.join(name));
     let unmarked = files.iter().filter(|file| file.exists()).try_for_each(std::fs::remove_file);
-    match unmarked.and_then(|()| disk::sync_dir(&node.data.path)) {
+    match unmarked.and_then(|()| hathi_disk::sync(&node.data.path)) {
         Ok(()) => {
             *phase = VotingPhase::Member;
             node.set_obstacle(None);

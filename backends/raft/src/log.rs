@@ -106,7 +106,7 @@ impl LogStore {
                 }
             }
         }
-        disk::sync_dir(dir).map_err(data_dir_error)?;
+        hathi_disk::sync(dir).map_err(data_dir_error)?;
         reserve::refill(dir);
         let inner =
             Inner { dir: dir.to_owned(), file, length: at, live: at, entries, purged, vote };

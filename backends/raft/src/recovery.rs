@@ -106,7 +106,7 @@ pub(crate) async fn finish(
     {
         if file.exists() {
             std::fs::remove_file(file)?;
-            disk::sync_dir(dir)?;
+            hathi_disk::sync(dir)?;
         }
     }
     match applied {

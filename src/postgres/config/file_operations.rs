@@ -5,8 +5,9 @@ use crate::config::postgresql_conf::{
     HEADER, RecoverySettings, access_file, cleaned_auto_conf, is_generated, postgresql_conf,
     recovery_parameters, written_recovery,
 };
-use crate::data_dir::atomic_files::{mode_for, remove, replace, replace_if_changed};
+use crate::data_dir::atomic_files::{mode_for, replace, replace_if_changed};
 use crate::data_dir::{major_version, restore_progress};
+use hathi_disk::remove;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;

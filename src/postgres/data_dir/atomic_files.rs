@@ -1,7 +1,7 @@
 //! Writes files atomically, with the modes of PostgreSQL's own files. (PG-355, PG-356, PG-452)
 
+use hathi_disk::with_path;
 use hathi_process::private_file;
-use rustix::fs::Mode;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -11,20 +11,6 @@ use std::path::{Path, PathBuf};
 /// (PG-355)
 fn group_reads(data_dir: &Path) -> bool {
     std::fs::metadata(data_dir).is_ok_and(|meta| meta.mode() & 0o050 == 0o050)
-}
-
-/// Opens a file with a mode of [`mode_for`]. Inside the data directory PostgreSQL's rule decides, not the umask.
-/// (CFG-565)
-pub fn open_with_mode(
-    options: &mut std::fs::OpenOptions,
-    path: &Path,
-    mode: u32,
-) -> io::Result<std::fs::File> {
-    let file = options.mode(mode).open(path)?;
-    if mode != 0o666 {
-        rustix::fs::fchmod(&file, Mode::from_raw_mode(mode)).map_err(io::Error::from)?;
-    }
-    Ok(file)
 }
 
 /// Returns the mode of a new file: 0600 or 0640 inside the data directory, 0666 minus the umask outside.
@@ -40,11 +26,9 @@ pub fn mode_for(data_dir: &Path, path: &Path) -> u32 {
     }
 }
 
-/// Replaces `path` as a whole: temporary file beside it, fsync, rename, fsync of the directory. Readers get
-/// the old or the new content, also after a crash. If the file may be written, but not its directory, it is
-/// overwritten in place.
+/// As [`hathi_disk::replace`]. If the file may be written, but not its directory, it is overwritten in place.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    match replace_by_rename(path, content, mode) {
+    match hathi_disk::replace(path, content, mode) {
         Err(why) if why.kind() == io::ErrorKind::PermissionDenied && path.is_file() => {
             overwrite(File::options().write(true).open(path)?, content)
         }
@@ -61,16 +45,12 @@ pub fn replace_secret(path: &Path, content: &[u8]) -> io::Result<()> {
     if read.is_ok() && old == content {
         return Ok(());
     }
-    match replace_by_rename(path, content, 0o600) {
+    match hathi_disk::replace(path, content, 0o600) {
         Err(why)
             if why.kind() == io::ErrorKind::PermissionDenied && path.symlink_metadata().is_ok() =>
         {
-            let with_path =
-                |why: io::Error| io::Error::new(why.kind(), format!("{}: {why}", path.display()));
-            overwrite(
-                private_file::open(path, File::options().write(true)).map_err(with_path)?,
-                content,
-            )
+            let file = private_file::open(path, File::options().write(true));
+            overwrite(file.map_err(with_path(path))?, content)
         }
         result => result,
     }
@@ -78,32 +58,6 @@ pub fn replace_secret(path: &Path, content: &[u8]) -> io::Result<()> {
 
 fn overwrite(mut file: File, content: &[u8]) -> io::Result<()> {
     file.set_len(0)?;
-    file.write_all(content)?;
-    file.sync_all()
-}
-
-fn replace_by_rename(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    let directory = path.parent().unwrap_or(Path::new("."));
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let temporary = directory.join(format!(".{name}.{}.hathi", std::process::id()));
-    let result = write_synced(&temporary, content, mode)
-        .and_then(|()| std::fs::rename(&temporary, path))
-        .and_then(|()| std::fs::File::open(directory)?.sync_all());
-    if result.is_err() {
-        // A failed attempt must leave no temporary file.
-        let _ = std::fs::remove_file(&temporary);
-    }
-    result
-}
-
-fn write_synced(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    match std::fs::remove_file(path) {
-        Ok(()) => {}
-        Err(why) if why.kind() == io::ErrorKind::NotFound => {}
-        Err(why) => return Err(why),
-    }
-    let mut file =
-        open_with_mode(std::fs::File::options().write(true).create_new(true), path, mode)?;
     file.write_all(content)?;
     file.sync_all()
 }
@@ -123,21 +77,13 @@ pub fn replace_if_changed(path: &Path, content: &[u8], mode: u32) -> io::Result<
     replace(path, content, mode).map(|()| true)
 }
 
-/// Removes a file, if it exists.
-pub fn remove(path: &Path) -> io::Result<()> {
-    match std::fs::remove_file(path) {
-        Err(why) if why.kind() != io::ErrorKind::NotFound => Err(why),
-        _ => Ok(()),
-    }
-}
-
 /// Creates a missing directory, and checks that files can be created in it. (PG-021)
 pub fn ensure_writable(directory: &Path) -> Result<(), String> {
-    let with_path = |why: io::Error| format!("directory {} : {why}", directory.display());
+    let named = |why: io::Error| format!("directory {} : {why}", directory.display());
     if !directory.is_dir() {
-        std::fs::create_dir_all(directory).map_err(with_path)?;
+        std::fs::create_dir_all(directory).map_err(named)?;
     }
-    tempfile::Builder::new().prefix(".hathi").tempfile_in(directory).map(|_| ()).map_err(with_path)
+    tempfile::Builder::new().prefix(".hathi").tempfile_in(directory).map(|_| ()).map_err(named)
 }
 
 /// Lists a directory. One that does not exist is empty; any other error is returned with the path. (PG-882)
@@ -145,7 +91,7 @@ pub(crate) fn list_if_present(directory: &Path) -> io::Result<Vec<std::fs::DirEn
     match std::fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
         Ok(entries) => Ok(entries),
         Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(why) => Err(io::Error::new(why.kind(), format!("{}: {why}", directory.display()))),
+        Err(why) => Err(with_path(directory)(why)),
     }
 }
 

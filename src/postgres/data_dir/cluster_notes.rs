@@ -8,7 +8,8 @@
 //! The last two lie beside the data directory, because they matter when that is empty.
 
 use crate::config::PostgresSettings;
-use crate::data_dir::atomic_files::{remove, replace_if_changed};
+use crate::data_dir::atomic_files::replace_if_changed;
+use hathi_disk::remove;
 use hathi_model::cluster_notes::{CreationMarks, RecordsNote};
 use std::io;
 use std::path::{Path, PathBuf};

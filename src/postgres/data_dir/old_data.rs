@@ -9,8 +9,9 @@
 //! and is never the old data if it does.
 
 use crate::data_dir::atomic_files::{
-    ensure_writable, linked_directories, mode_for, remove, remove_tree, replace,
+    ensure_writable, linked_directories, mode_for, remove_tree, replace,
 };
+use hathi_disk::{remove, rename, sync_parent};
 use hathi_model::restore::{RestoreMarks, is_plain_word};
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -206,16 +207,6 @@ fn relink(link: &Path, target: &Path) -> io::Result<()> {
     remove(&new)?;
     symlink(target, &new)?;
     rename(&new, link)
-}
-
-/// Renames durably: the order of the steps must survive a power failure.
-fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    let with_path = |why: io::Error| io::Error::other(format!("{}: {why}", from.display()));
-    fs::rename(from, to).and_then(|()| sync_parent(to)).map_err(with_path)
-}
-
-fn sync_parent(path: &Path) -> io::Result<()> {
-    fs::File::open(path.parent().unwrap_or(path))?.sync_all()
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Records in the data directory how far the bootstrap of a restored backup has come. (PG-541)
 
-use crate::data_dir::atomic_files::{remove, replace};
+use crate::data_dir::atomic_files::replace;
+use hathi_disk::remove;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;

@@ -8,13 +8,14 @@ use crate::config::postgresql_conf::{
     RecoverySettings, cleaned_auto_conf, quote, recovery_parameters,
 };
 use crate::config::{CustomBootstrap, PostgresSettings};
-use crate::data_dir::atomic_files::{mode_for, remove, remove_tree, replace};
+use crate::data_dir::atomic_files::{mode_for, remove_tree, replace};
 use crate::data_dir::restore_progress::{self, RestoreStep};
 use crate::data_dir::{major_version, old_data};
 use crate::process::left_behind;
 use crate::replication::bootstrap::Bootstrapper;
 use crate::sql::users::AgentUsers;
 use hathi_dcs::{Deadline, Role, State};
+use hathi_disk::remove;
 use hathi_model::effects::PgError;
 use hathi_model::restore::{RestoreCheck, RestoreTarget, RestoreWork};
 use std::io;

@@ -119,17 +119,14 @@ fn missing_segments(
 }
 
 fn append(path: &Path, piece: &[u8], mode: u32) -> io::Result<()> {
-    let mut file = atomic_files::open_with_mode(
-        std::fs::File::options().append(true).create(true),
-        path,
-        mode,
-    )?;
+    let mut file =
+        hathi_disk::open_with_mode(std::fs::File::options().append(true).create(true), path, mode)?;
     file.write_all(piece)
 }
 
 /// Gives a segment that was copied to its end the name with which [`install_segments`] finds it.
 fn complete_segment(partial: &Path, whole: &Path) -> io::Result<()> {
-    std::fs::File::open(partial)?.sync_all()?;
+    hathi_disk::sync(partial)?;
     std::fs::rename(partial, whole)
 }
 
@@ -147,14 +144,14 @@ pub(super) fn install_segments(data_dir: &Path) -> io::Result<()> {
         atomic_files::replace(&done, b"", atomic_files::mode_for(data_dir, &done))?;
         std::fs::rename(copy, pg_wal.join(&name))?;
     }
-    std::fs::File::open(&pg_wal)?.sync_all()
+    hathi_disk::sync(&pg_wal)
 }
 
 /// Removes what a copy that was cancelled left.
 fn remove_copies(pg_wal: &Path) -> io::Result<()> {
     for suffix in [PARTIAL, SUFFIX] {
         for name in copied_segments(pg_wal, suffix)? {
-            atomic_files::remove(&pg_wal.join(format!("{name}{suffix}")))?;
+            hathi_disk::remove(&pg_wal.join(format!("{name}{suffix}")))?;
         }
     }
     Ok(())

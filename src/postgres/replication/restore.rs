@@ -19,7 +19,7 @@ use crate::config::file_operations::{
 use crate::config::parameter_check::read_parameter;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::config::{CustomBootstrap, PostgresSettings};
-use crate::data_dir::atomic_files::{remove, replace};
+use crate::data_dir::atomic_files::replace;
 use crate::data_dir::restore_progress::{RESTORE_DIR, RestoreStep, socket_option};
 use crate::data_dir::{major_version, restore_progress};
 use crate::observer::resume_below;
@@ -29,6 +29,7 @@ use crate::replication::bootstrap::Bootstrapper;
 use crate::replication::copy_target::PreservedBootstrap;
 use crate::sql::users::{self, AgentUsers};
 use hathi_dcs::{Deadline, State};
+use hathi_disk::remove;
 use hathi_model::effects::PgError;
 use hathi_model::observation::ControlState;
 use hathi_pgclient::Login;

@@ -4,7 +4,8 @@
 //! start with such a mixture, and without `pg_control` it could not. With the mark, the directory counts as empty, and
 //! the member copies again.
 
-use crate::data_dir::atomic_files::{remove, replace};
+use crate::data_dir::atomic_files::replace;
+use hathi_disk::remove;
 use std::io;
 use std::path::Path;
 

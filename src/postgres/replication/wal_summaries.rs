@@ -4,13 +4,14 @@
 //! member that went away before this copy.
 
 use crate::blocking::run_blocking;
-use crate::data_dir::atomic_files::{mode_for, open_with_mode};
+use crate::data_dir::atomic_files::mode_for;
 use crate::data_dir::backup_label::{WalPosition, redo_start};
 use crate::data_dir::major_version;
 use crate::replication::delta::{FIRST_MAJOR, run_file_io};
 use crate::sql::remote::{connect_to_address, decode_hex};
 use crate::state::ServerState;
 use hathi_dcs::{Deadline, Lsn};
+use hathi_disk::open_with_mode;
 use hathi_pgclient::conninfo::ServerAddress;
 use hathi_pgclient::session::{Session, literal};
 use std::io::Write;

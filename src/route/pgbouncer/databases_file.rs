@@ -4,9 +4,9 @@ use crate::cluster_status::Server;
 use crate::settings::PoolSettings;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::path::Path;
 
 const HEADER: &str = ";; Written by `hathi route` at each change of the cluster.\n[databases]\n";
 /// A database that leads to the primary if `*` does. PgBouncer does not show `*`, so only this one tells whether it has
@@ -84,36 +84,22 @@ pub fn replace(path: &Path, text: &str) -> io::Result<bool> {
     if std::fs::read(path).is_ok_and(|old| old == text.as_bytes()) {
         return Ok(false);
     }
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let temporary = path.with_file_name(format!(".{name}.{}.hathi", std::process::id()));
-    let replaced =
-        write_temporary(path, &temporary, text).and_then(|()| std::fs::rename(&temporary, path));
-    if replaced.is_err() {
-        // A failed attempt must leave no temporary file.
-        let _ = std::fs::remove_file(&temporary);
-    }
-    replaced.map(|()| true)
-}
-
-fn write_temporary(path: &Path, temporary: &Path, text: &str) -> io::Result<()> {
-    match std::fs::remove_file(temporary) {
-        Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(why),
-        Ok(()) | Err(_) => {}
-    }
-    let mode_and_owner = match std::fs::metadata(path) {
+    let (mode, user, group) = match std::fs::metadata(path) {
         Ok(old) => (old.mode() & 0o777, old.uid(), old.gid()),
-        Err(_) => std::fs::metadata(directory(path)).map(|dir| (MODE, dir.uid(), dir.gid()))?,
+        Err(_) => {
+            std::fs::metadata(hathi_disk::parent(path)).map(|dir| (MODE, dir.uid(), dir.gid()))?
+        }
     };
-    let mut options = std::fs::OpenOptions::new();
-    let mut file = options.write(true).create_new(true).mode(0o600).open(temporary)?;
+    let mut new = hathi_disk::NewFile::new(path);
+    let file = new.write(text.as_bytes(), 0o600)?;
     let metadata = file.metadata()?;
-    if (metadata.uid(), metadata.gid()) != (mode_and_owner.1, mode_and_owner.2) {
+    if (metadata.uid(), metadata.gid()) != (user, group) {
         // Only root may give a file away. PgBouncer reads it all the same if the group or the mode allows it.
-        let _ = fchown(&file, Some(mode_and_owner.1), Some(mode_and_owner.2))
-            .or_else(|_| fchown(&file, None, Some(mode_and_owner.2)));
+        let _ =
+            fchown(&file, Some(user), Some(group)).or_else(|_| fchown(&file, None, Some(group)));
     }
-    file.set_permissions(std::fs::Permissions::from_mode(mode_and_owner.0))?;
-    file.write_all(text.as_bytes())
+    file.set_permissions(std::fs::Permissions::from_mode(mode))?;
+    new.rename().map(|()| true)
 }
 
 /// Writes the file and its name to the disk. This may take long on a busy one.
@@ -121,13 +107,7 @@ fn write_temporary(path: &Path, temporary: &Path, text: &str) -> io::Result<()> 
 /// # Errors
 /// The disk has a defect, or the file is gone.
 pub fn sync(path: &Path) -> io::Result<()> {
-    std::fs::File::open(path)?.sync_all()?;
-    std::fs::File::open(directory(path))?.sync_all()
-}
-
-fn directory(path: &Path) -> PathBuf {
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    parent.unwrap_or(Path::new(".")).to_owned()
+    hathi_disk::sync(path).and_then(|()| hathi_disk::sync_parent(path))
 }
 
 #[cfg(test)]

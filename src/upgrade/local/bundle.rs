@@ -4,8 +4,9 @@
 //! It is one LZ4 frame: a line of JSON, the [`Manifest`], and then the content of its files. It holds the catalogs, and
 //! with them the hashes of all passwords.
 
-use crate::local::layout::{CLUSTER_ENTRIES, at, entries, tablespaces};
+use crate::local::layout::{CLUSTER_ENTRIES, entries, tablespaces};
 use data_encoding::HEXLOWER;
+use hathi_disk::with_path;
 use hathi_model::upgrade::Bundle;
 use hathi_postgres::data_dir::control_file::{self, ControlFile};
 use hathi_postgres::data_dir::major_version;
@@ -69,7 +70,7 @@ pub fn walk(
         };
         let children = match step() {
             Err(why) if why.kind() == io::ErrorKind::NotFound => continue,
-            children => children.map_err(at(&data_dir.join(&path)))?,
+            children => children.map_err(with_path(&data_dir.join(&path)))?,
         };
         let is_tablespace = path.strip_prefix("pg_tblspc/").is_some_and(|rest| !rest.contains('/'));
         let is_wanted = |(name, child): &&(String, PathBuf)| match path.as_str() {
@@ -106,7 +107,7 @@ impl OldFiles {
 
 pub fn read_control(data_dir: &Path) -> io::Result<ControlFile> {
     let path = data_dir.join("global/pg_control");
-    control_file::parse(&fs::read(&path).map_err(at(&path))?).map_err(io::Error::other)
+    control_file::parse(&fs::read(&path).map_err(with_path(&path))?).map_err(io::Error::other)
 }
 
 /// Returns the path and the size of the WAL segment with the last checkpoint of a stopped cluster.
@@ -171,7 +172,7 @@ pub fn create(new_dir: &Path, old_files: &OldFiles, file: &Path) -> io::Result<B
         .truncate(true)
         .mode(0o600)
         .open(file)
-        .map_err(at(file))?;
+        .map_err(with_path(file))?;
     let mut out = FrameEncoder::with_frame_info(
         FrameInfo::new().block_mode(BlockMode::Linked),
         BufWriter::new(out),
@@ -180,7 +181,7 @@ pub fn create(new_dir: &Path, old_files: &OldFiles, file: &Path) -> io::Result<B
     out.write_all(b"\n")?;
     for (path, bytes) in &manifest.files {
         let path = new_dir.join(path);
-        copy_exactly(&mut File::open(&path)?, &mut out, *bytes).map_err(at(&path))?;
+        copy_exactly(&mut File::open(&path)?, &mut out, *bytes).map_err(with_path(&path))?;
     }
     out.finish()?.flush()?;
     let system_id = control
@@ -246,7 +247,7 @@ pub fn unpack(
 
     let mode = fs::metadata(old_dir)?.mode() & 0o750;
     let create_directory =
-        |path: &Path| fs::DirBuilder::new().mode(mode).create(path).map_err(at(path));
+        |path: &Path| fs::DirBuilder::new().mode(mode).create(path).map_err(with_path(path));
     create_directory(new_dir)?;
     let own_tablespaces: HashMap<_, _> = tablespaces(old_dir)?.into_iter().collect();
     for directory in &manifest.directories {
@@ -267,8 +268,10 @@ pub fn unpack(
     for (path, bytes) in &manifest.files {
         let path = new_dir.join(path);
         let out = OpenOptions::new().write(true).create_new(true).mode(mode & 0o640).open(&path);
-        let mut out = BufWriter::with_capacity(1 << 18, out.map_err(at(&path))?);
-        copy_exactly(&mut input, &mut out, *bytes).and_then(|()| out.flush()).map_err(at(&path))?;
+        let mut out = BufWriter::with_capacity(1 << 18, out.map_err(with_path(&path))?);
+        copy_exactly(&mut input, &mut out, *bytes)
+            .and_then(|()| out.flush())
+            .map_err(with_path(&path))?;
     }
     Ok(())
 }
@@ -300,7 +303,7 @@ fn link_relations(links: &[Link], old_dir: &Path, new_dir: &Path) -> io::Result<
         }
         for (rest, _) in files {
             let from = old_dir.join(format!("{old}{rest}"));
-            fs::hard_link(&from, new_dir.join(format!("{new}{rest}"))).map_err(at(&from))?;
+            fs::hard_link(&from, new_dir.join(format!("{new}{rest}"))).map_err(with_path(&from))?;
         }
     }
     Ok(())

@@ -10,7 +10,8 @@
 //! ```
 //! `DATA` is the old data if `DATA.old-ID` does not exist, and is never the old data if it does.
 
-use hathi_postgres::data_dir::atomic_files::{ensure_writable, remove, remove_tree, replace};
+use hathi_disk::{remove, rename, sync_parent, with_path};
+use hathi_postgres::data_dir::atomic_files::{ensure_writable, remove_tree, replace};
 use hathi_postgres::data_dir::{major_version, old_data};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -62,15 +63,10 @@ pub struct Layout {
     id: String,
 }
 
-/// Adds the path to an error.
-pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
-    move |why| io::Error::new(why.kind(), format!("{}: {why}", path.display()))
-}
-
 /// Returns the entries of a directory, sorted by name.
 pub fn entries(directory: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     let mut all = Vec::new();
-    for entry in fs::read_dir(directory).map_err(at(directory))? {
+    for entry in fs::read_dir(directory).map_err(with_path(directory))? {
         let entry = entry?;
         all.push((entry.file_name().to_string_lossy().into_owned(), entry.path()));
     }
@@ -80,20 +76,21 @@ pub fn entries(directory: &Path) -> io::Result<Vec<(String, PathBuf)>> {
 
 pub fn remove_directory(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
-        Err(why) if why.kind() != ErrorKind::NotFound => Err(at(path)(why)),
+        Err(why) if why.kind() != ErrorKind::NotFound => Err(with_path(path)(why)),
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
 /// Makes a directory and its parents, for the agent's user alone.
 pub fn create_directory(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(at(path))
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(with_path(path))
 }
 
 /// Returns the tablespaces of a data directory, each as its OID and its real directory.
 pub fn tablespaces(data_dir: &Path) -> io::Result<Vec<(String, PathBuf)>> {
-    let resolve =
-        |(oid, link): (String, PathBuf)| Ok((oid, fs::canonicalize(&link).map_err(at(&link))?));
+    let resolve = |(oid, link): (String, PathBuf)| {
+        Ok((oid, fs::canonicalize(&link).map_err(with_path(&link))?))
+    };
     entries(&data_dir.join("pg_tblspc"))?.into_iter().map(resolve).collect()
 }
 
@@ -137,7 +134,7 @@ pub fn copy_own_files(from: &Path, to: &Path) -> io::Result<()> {
     }
     fn copy_if_there(from: &Path, to: &Path, may_link: bool) -> io::Result<()> {
         match copy(from, to, may_link) {
-            Err(why) if why.kind() != ErrorKind::NotFound => Err(at(from)(why)),
+            Err(why) if why.kind() != ErrorKind::NotFound => Err(with_path(from)(why)),
             Ok(()) | Err(_) => Ok(()),
         }
     }
@@ -147,15 +144,6 @@ pub fn copy_own_files(from: &Path, to: &Path) -> io::Result<()> {
     };
     let own = entries(from)?.into_iter().filter(|(name, _)| is_own(name));
     own.into_iter().try_for_each(|(name, path)| copy_if_there(&path, &to.join(name), false))
-}
-
-fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    fs::rename(from, to).map_err(at(from))?;
-    sync_parent(to)
-}
-
-fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(path.parent().unwrap_or(path))?.sync_all()
 }
 
 impl Layout {

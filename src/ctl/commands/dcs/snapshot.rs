@@ -8,7 +8,6 @@ use hathi_process::owner;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// `dcs save`
@@ -98,16 +97,10 @@ impl Snapshot {
 /// Replaces a file as a whole. Its mode is 0600, because `/config` may contain secrets.
 pub(super) fn write_file(file: &Path, content: &impl Serialize) -> Result<(), CtlError> {
     let write = || -> std::io::Result<()> {
-        let text = serde_json::to_string_pretty(content)?;
+        let text = serde_json::to_string_pretty(content)? + "\n";
         let file = std::path::absolute(owner::resolve(file))?;
         let directory = file.parent().unwrap_or(&file);
-        owner::act_as_owner_of(directory, || {
-            // The error of this step would name the temporary file.
-            let mut new = tempfile::NamedTempFile::new_in(directory).map_err(|why| why.kind())?;
-            writeln!(new, "{text}")?;
-            new.as_file().sync_all()?;
-            Ok(new.persist(&file).map(drop)?)
-        })
+        owner::act_as_owner_of(directory, || hathi_disk::replace(&file, text.as_bytes(), 0o600))
     };
     write()
         .map_err(|why| CtlError::refused(format!("{}: cannot be written: {why}", file.display())))

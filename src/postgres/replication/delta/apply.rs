@@ -10,8 +10,9 @@ mod tests;
 use super::incremental_file::{IncrementalFile, PREFIX};
 use super::stage::{CONTROL_FILE, NAME, Stage};
 use super::{PAGE_BYTES, with_path};
-use crate::data_dir::atomic_files::{linked_directories, mode_for, remove, replace};
+use crate::data_dir::atomic_files::{linked_directories, mode_for, replace};
 use crate::data_dir::major_version;
+use hathi_disk::remove;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -62,7 +63,7 @@ struct StageApplier<'a> {
 impl StageApplier<'_> {
     fn run(&mut self) -> io::Result<()> {
         let (stage, data, backup) = (self.stage, self.stage.data_dir(), self.stage.backup());
-        let sync_control = || File::open(data.join("global"))?.sync_all();
+        let sync_control = || hathi_disk::sync(&data.join("global"));
         if !stage.pruned_mark().exists() {
             stage.sync()?;
             self.change(&stage.proved_mark(), |mark| replace(mark, b"", 0o600))?;
@@ -186,8 +187,7 @@ impl StageApplier<'_> {
                 self.change(&old.join(name), |to| match fs::rename(&from, to) {
                     Err(why) if why.kind() == io::ErrorKind::CrossesDevices => {
                         fs::copy(&from, to)?;
-                        File::open(to)?.sync_all()?;
-                        File::open(old)?.sync_all()
+                        hathi_disk::sync(to).and_then(|()| hathi_disk::sync(old))
                     }
                     moved => moved,
                 })?;

@@ -25,6 +25,7 @@ pub mod unused_copy;
 use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
 use hathi_config::DeltaCopyMode;
+use hathi_disk::with_path;
 use std::collections::BTreeSet;
 
 /// First major version with WAL summaries and incremental backups.
@@ -55,9 +56,4 @@ pub(super) async fn run_file_io<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, String> {
     run_blocking(work).await.ok_or("the agent ends")?.map_err(|why| why.to_string())
-}
-
-/// Returns a function that adds the path to an error.
-fn with_path(path: &std::path::Path) -> impl Fn(std::io::Error) -> std::io::Error {
-    move |why| std::io::Error::new(why.kind(), format!("{}: {why}", path.display()))
 }

@@ -13,11 +13,12 @@
 //! that begin like this one.
 
 use super::{incremental_file, with_path};
-use crate::data_dir::atomic_files::{linked_directories, remove, replace};
+use crate::data_dir::atomic_files::{linked_directories, replace};
 use crate::data_dir::backup_label::{WalPosition, redo_start};
 use crate::data_dir::control_file;
 use crate::replication::copy_progress::copied_bytes;
 use hathi_config::size_text;
+use hathi_disk::remove;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;

@@ -3,7 +3,8 @@
 //! If its source dies, the next leader may be older than the copy. The copy has no WAL for pg_rewind, and nothing of its
 //! own. So with the mark a full copy may replace it.
 
-use crate::data_dir::atomic_files::{remove, replace};
+use crate::data_dir::atomic_files::replace;
+use hathi_disk::remove;
 use std::io;
 use std::path::Path;
 

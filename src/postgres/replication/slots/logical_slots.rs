@@ -224,7 +224,7 @@ pub(crate) fn write_slot(data_dir: &Path, name: &str, state: &[u8]) -> std::io::
     std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(mode))?;
     crate::data_dir::atomic_files::replace(&temporary.join("state"), state, mode & 0o666)?;
     std::fs::rename(&temporary, &slot_dir)?;
-    std::fs::File::open(&slots)?.sync_all()
+    hathi_disk::sync(&slots)
 }
 
 #[cfg(test)]
