@@ -3,8 +3,10 @@
 
 use hathi_config::DcsSection;
 use hathi_dcs::PendingCredentials;
+use hathi_disk::on_disk;
 use parking_lot::Mutex;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -151,10 +153,11 @@ impl StoreCredentials {
         if reading != *in_force {
             let (prepare, section) = (self.prepare.clone(), reading.section.clone());
             let has_new_certificate = reading.certificate != in_force.certificate;
-            let prepared = blocking(move || {
-                let prepared = prepare(&section)?;
-                let own = section.certificate_files().1.filter(|_| has_new_certificate);
-                own.into_iter().try_for_each(|file| check_validity(file, SystemTime::now()))?;
+            let prepared = on_disk(move || {
+                let prepared = prepare(&section).map_err(io::Error::other)?;
+                if let Some(file) = section.certificate_files().1.filter(|_| has_new_certificate) {
+                    check_validity(file, SystemTime::now()).map_err(io::Error::other)?;
+                }
                 Ok(prepared)
             });
             pending = Some(prepared.await?);
@@ -164,13 +167,7 @@ impl StoreCredentials {
 }
 
 async fn read(mut section: DcsSection) -> Result<Reading, String> {
-    blocking(move || section.read_secret_files().map(|()| Reading::of(section))).await
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.map_err(|why| why.to_string())?
+    on_disk(move || Ok(section.read_secret_files().map(|()| Reading::of(section)))).await?
 }
 
 /// Refuses a certificate that the store would refuse for its dates. OpenSSL does not check those of its own.

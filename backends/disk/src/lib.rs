@@ -1,5 +1,5 @@
 //! Writes files so that a crash leaves the old or the new content: temporary file, fsync, rename, fsync of the
-//! directory.
+//! directory. All functions block on the disk; [`on_disk`] keeps them away from the event loop.
 //!
 //! Never in here: which mode or owner a file should have.
 
@@ -10,6 +10,14 @@ use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+
+/// Runs work that blocks on the disk beside the event loop. The error, also that of a panic, is a line for the operator.
+pub async fn on_disk<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, String> {
+    let result = tokio::task::spawn_blocking(work).await.map_err(|why| why.to_string())?;
+    result.map_err(|why| why.to_string())
+}
 
 /// Replaces or creates a file, with a mode as for [`open_with_mode`]. On `Ok` the content is on disk.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {

@@ -8,11 +8,11 @@
 //!  leader, pg_wal/NAME ─► pg_wal/NAME.copied ── PostgreSQL is stopped ─► pg_wal/NAME, archive_status/NAME.done
 //! ```
 
-use crate::blocking::run_blocking;
 use crate::data_dir::atomic_files;
 use crate::replication::timeline_history::begin_of_segment;
 use crate::sql::remote::decode_hex;
 use hathi_dcs::{Deadline, Lsn};
+use hathi_disk::on_disk;
 use hathi_pgclient::session::{Session, literal};
 use std::io;
 use std::io::Write;
@@ -43,7 +43,7 @@ pub(super) async fn copy(
     let copied = copy_segments(source, data_dir, required_lsn, oldest).await;
     if copied.is_err() {
         let pg_wal = data_dir.join("pg_wal");
-        write_result(run_blocking(move || remove_copies(&pg_wal)).await)?;
+        on_disk(move || remove_copies(&pg_wal)).await?;
     }
     copied
 }
@@ -63,7 +63,7 @@ async fn copy_segments(
     let segments = missing_segments(segments.collect(), required_lsn, oldest)?;
     let pg_wal = data_dir.join("pg_wal");
     let cleaned = pg_wal.clone();
-    write_result(run_blocking(move || remove_copies(&cleaned)).await)?;
+    on_disk(move || remove_copies(&cleaned)).await?;
     let disk = rustix::fs::statvfs(&pg_wal).map_err(|why| why.to_string())?;
     if disk.f_bavail.saturating_mul(disk.f_frsize) < 4 * MAX_BYTES {
         return Err("there is too little free space for it".to_owned());
@@ -83,17 +83,13 @@ async fn copy_segments(
             let piece = piece.ok_or_else(|| format!("{name} cannot be read"))?;
             begin += PIECE_BYTES;
             let path = path.clone();
-            let written = run_blocking(move || append(&path, &piece, mode)).await;
-            write_result(written).map_err(|why| format!("{name}: {why}"))?;
+            let written = on_disk(move || append(&path, &piece, mode)).await;
+            written.map_err(|why| format!("{name}: {why}"))?;
         }
         let whole = pg_wal.join(format!("{name}{SUFFIX}"));
-        write_result(run_blocking(move || complete_segment(&path, &whole)).await)?;
+        on_disk(move || complete_segment(&path, &whole)).await?;
     }
     Ok(())
-}
-
-fn write_result(written: Option<io::Result<()>>) -> Result<(), String> {
-    written.ok_or("the agent ends")?.map_err(|why| why.to_string())
 }
 
 /// Returns the names and sizes of the segments with the WAL between both positions. The error says what the

@@ -7,11 +7,11 @@ use crate::blocking::run_blocking;
 use crate::data_dir::atomic_files::mode_for;
 use crate::data_dir::backup_label::{WalPosition, redo_start};
 use crate::data_dir::major_version;
-use crate::replication::delta::{FIRST_MAJOR, run_file_io};
+use crate::replication::delta::FIRST_MAJOR;
 use crate::sql::remote::{connect_to_address, decode_hex};
 use crate::state::ServerState;
 use hathi_dcs::{Deadline, Lsn};
-use hathi_disk::open_with_mode;
+use hathi_disk::{on_disk, open_with_mode};
 use hathi_pgclient::conninfo::ServerAddress;
 use hathi_pgclient::session::{Session, literal};
 use std::io::Write;
@@ -100,7 +100,7 @@ async fn copy_one(
     // PostgreSQL uses this name for its own unfinished summary, and overwrites it.
     let partial = path.with_file_name("temp.summary");
     let created = partial.clone();
-    let mut file = run_file_io(move || {
+    let mut file = on_disk(move || {
         std::fs::create_dir_all(data_dir.join("pg_wal/summaries"))?;
         let mode = mode_for(&data_dir, &created);
         open_with_mode(
@@ -113,12 +113,12 @@ async fn copy_one(
     for offset in (0..).step_by(PIECE_BYTES) {
         let piece = read_remote(session, &relative_path, offset, PIECE_BYTES).await?;
         let is_last = piece.len() < PIECE_BYTES;
-        file = run_file_io(move || file.write_all(&piece).map(|()| file)).await?;
+        file = on_disk(move || file.write_all(&piece).map(|()| file)).await?;
         if is_last {
             break;
         }
     }
-    run_file_io(move || {
+    on_disk(move || {
         file.set_modified(UNIX_EPOCH.checked_add(modified).unwrap_or(UNIX_EPOCH))?;
         file.sync_all()?;
         std::fs::rename(partial, path)

@@ -2,8 +2,9 @@
 
 use crate::local::layout::{Layout, remove_directory};
 use crate::local::programs::{Programs, end_processes};
-use crate::local::{LocalUpgrader, QUERY_LIMIT_MS, column, hollow_copy, on_disk};
+use crate::local::{LocalUpgrader, QUERY_LIMIT_MS, column, hollow_copy};
 use hathi_dcs::{ClusterView, Deadline, boottime};
+use hathi_disk::on_disk;
 use hathi_model::upgrade::{Upgrade, UpgradeCheck};
 use hathi_pgclient::session::literal;
 use hathi_postgres::data_dir::{disk_space, major_version};

@@ -5,8 +5,9 @@
 
 use crate::local::bundle::{split_relation, walk};
 use crate::local::layout::{copy_own_files, create_directory, entries};
-use crate::local::{LocalUpgrader, QUERY_LIMIT_MS, WORK_LIMIT_MS, column, on_disk};
+use crate::local::{LocalUpgrader, QUERY_LIMIT_MS, WORK_LIMIT_MS, column};
 use hathi_dcs::Deadline;
+use hathi_disk::on_disk;
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io;

@@ -90,11 +90,3 @@ async fn column(session: &Session, sql: &str) -> Result<Vec<String>, String> {
         session.rows(sql, Deadline::in_ms(QUERY_LIMIT_MS)).await.map_err(|why| why.to_string())?;
     Ok(rows.iter().filter_map(|row| row.try_get(0).ok()?.map(str::to_owned)).collect())
 }
-
-/// Runs work that blocks on the disk beside the event loop.
-async fn on_disk<T: Send + 'static>(
-    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
-) -> Result<T, String> {
-    let result = tokio::task::spawn_blocking(work).await.map_err(|why| why.to_string())?;
-    result.map_err(|why| why.to_string())
-}

@@ -2,10 +2,11 @@
 
 use crate::local::layout::Layout;
 use crate::local::programs::{Programs, end_processes, stop_old_server};
-use crate::local::{LocalUpgrader, QUERY_LIMIT_MS, bundle, on_disk};
+use crate::local::{LocalUpgrader, QUERY_LIMIT_MS, bundle};
 use crate::steps::Node;
 use async_trait::async_trait;
 use hathi_dcs::{Deadline, MemberName, Timeline};
+use hathi_disk::on_disk;
 use hathi_model::effects::{StartMode, StartOutcome};
 use hathi_model::observation::{ControlState, ServerStatus, StandbyStatus};
 use hathi_model::ports::Postgres;

@@ -5,8 +5,9 @@
 
 use crate::local::bundle::{self, OldFiles};
 use crate::local::layout::{copy_own_files, create_directory, entries};
-use crate::local::{LocalUpgrader, QUERY_LIMIT_MS, WORK_LIMIT_MS, on_disk};
+use crate::local::{LocalUpgrader, QUERY_LIMIT_MS, WORK_LIMIT_MS};
 use hathi_dcs::Deadline;
+use hathi_disk::on_disk;
 use hathi_model::upgrade::{Bundle, UpgradeRequest};
 use hathi_pgclient::Login;
 use hathi_pgclient::session::{ConnectTarget, SESSION_OPTIONS, Session};

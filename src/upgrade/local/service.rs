@@ -2,8 +2,9 @@
 //! not wait for a rehearsal or for ANALYZE. (PG-810, PG-840, PG-841)
 
 use crate::local::layout::entries;
-use crate::local::{LocalUpgrader, WORK_LIMIT_MS, column, on_disk};
+use crate::local::{LocalUpgrader, WORK_LIMIT_MS, column};
 use hathi_dcs::{ClusterView, Dcs, Deadline};
+use hathi_disk::on_disk;
 use hathi_model::upgrade::{MemberProgress, Upgrade, UpgradeCheck, UpgradeStep};
 
 /// Time limit in milliseconds for a change of the record.

@@ -3,10 +3,11 @@
 //! The REST API may admit every client, and the bundle has the hashes of all passwords. So a request proves that its
 //! sender knows the password of the replication user, who may read those hashes anyway.
 
-use crate::local::{LocalUpgrader, on_disk};
+use crate::local::LocalUpgrader;
 use async_trait::async_trait;
 use data_encoding::HEXLOWER;
 use hathi_dcs::{ClusterView, Deadline};
+use hathi_disk::on_disk;
 use hathi_model::command::OperatorReply;
 use hathi_model::restore::is_plain_word;
 use hathi_model::upgrade::{Bundle, Upgrade};

@@ -22,7 +22,6 @@ mod source;
 pub mod stage;
 pub mod unused_copy;
 
-use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
 use hathi_config::DeltaCopyMode;
 use hathi_disk::with_path;
@@ -49,11 +48,4 @@ impl PostgresSettings {
             DeltaCopyMode::Required => true,
         }
     }
-}
-
-/// Runs work on files beside the event loop; the error is a line for the operator.
-pub(super) async fn run_file_io<T: Send + 'static>(
-    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
-) -> Result<T, String> {
-    run_blocking(work).await.ok_or("the agent ends")?.map_err(|why| why.to_string())
 }

@@ -10,11 +10,11 @@ use crate::replication::delta::page_lsns::{MAX_PAGES, MAX_RANGES, PageLsnRequest
 use crate::replication::delta::source::DeltaSource;
 use crate::replication::delta::stage::{Stage, check_free, free_bytes};
 use crate::replication::delta::{
-    MAX_WHOLE_FILES, PAGE_BYTES, WholeFiles, apply, page_lsns, relation_files, run_file_io,
-    with_path,
+    MAX_WHOLE_FILES, PAGE_BYTES, WholeFiles, apply, page_lsns, relation_files, with_path,
 };
 use crate::replication::wal_summaries::read_remote;
 use hathi_dcs::{CopyProgress, CopyStep, Deadline, Lsn, boottime};
+use hathi_disk::on_disk;
 use hathi_model::delta_copy::DeltaRequest;
 use std::collections::BTreeMap;
 use std::io;
@@ -87,10 +87,10 @@ impl DeltaCopier {
         start: Lsn,
     ) -> Result<AuditOutcome, String> {
         let measured = stage.clone();
-        let total = run_file_io(move || measure_stage(&measured)).await?;
+        let total = on_disk(move || measure_stage(&measured)).await?;
         let (sender, mut batches) = mpsc::channel::<Batch>(1);
         let read = stage.clone();
-        let reading = run_file_io(move || {
+        let reading = on_disk(move || {
             read_batches(&read, &mut |batch| {
                 sender.blocking_send(batch).map_err(|_| io::ErrorKind::BrokenPipe.into())
             })
@@ -218,7 +218,7 @@ async fn repair_pages(
             return Ok(false);
         }
         let (stage, path) = (stage.clone(), path.to_owned());
-        run_file_io(move || apply::add_repair(&stage, &path, block, &page)).await?;
+        on_disk(move || apply::add_repair(&stage, &path, block, &page)).await?;
     }
     Ok(true)
 }

@@ -12,8 +12,9 @@ use crate::replication::copy_slot::{HeldWal, prepare_copy_slot};
 use crate::replication::delta::copier::plan::DeltaPlan;
 use crate::replication::delta::copier::{DeltaCopier, DeltaFailure};
 use crate::replication::delta::stage::Stage;
-use crate::replication::delta::{FIRST_MAJOR, manifest, run_file_io};
+use crate::replication::delta::{FIRST_MAJOR, manifest};
 use hathi_dcs::{CopyProgress, CopyStep, boottime};
+use hathi_disk::on_disk;
 use hathi_model::delta_copy::{DeltaReason, DeltaRequest};
 use hathi_pgclient::conninfo::Conninfo;
 use std::path::PathBuf;
@@ -44,7 +45,7 @@ impl DeltaCopier {
         let tablespaces: Vec<_> = plan.source.tablespaces.iter().map(here).collect();
         let (new, local, whole) = (stage.clone(), plan.local.clone(), plan.whole.clone());
         let version_dir = plan.source.version_dir.clone();
-        let created = run_file_io(move || {
+        let created = on_disk(move || {
             let directories = new.create(&tablespaces, &version_dir)?;
             manifest::write(&new, &local, &whole).map(|()| directories)
         });
@@ -145,7 +146,7 @@ fn classify_failure(why: String) -> DeltaFailure {
 
 async fn fetched_bytes(stage: &Stage, directories: &[PathBuf]) -> Result<u64, String> {
     let (backup, directories) = (stage.backup(), directories.to_vec());
-    run_file_io(move || Ok(copied_bytes(&backup, &directories))).await
+    on_disk(move || Ok(copied_bytes(&backup, &directories))).await
 }
 
 /// Removes what a delta copy fetched, unless that is half applied. A failure costs only space, and is logged.
@@ -159,7 +160,7 @@ pub(crate) async fn discard_stage(settings: &PostgresSettings) {
     }
     let removed = async {
         left_behind::end("pg_basebackup", vec![target_option(&stage).into()]).await?;
-        run_file_io(move || stage.remove()).await
+        on_disk(move || stage.remove()).await
     };
     if let Err(why) = removed.await {
         tracing::warn!(target: "hathi::postgres", "the files of an earlier delta copy stay: {why}");

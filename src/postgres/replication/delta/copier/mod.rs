@@ -20,11 +20,12 @@ use crate::replication::delta::incremental_file::IncrementalFile;
 use crate::replication::delta::page_lsns::PageLsnClient;
 use crate::replication::delta::source::DeltaSource;
 use crate::replication::delta::stage::Stage;
-use crate::replication::delta::{WholeFiles, apply, conditions, run_file_io, unused_copy};
+use crate::replication::delta::{WholeFiles, apply, conditions, unused_copy};
 use crate::replication::wal_summaries::copy_summaries;
 use crate::state::ServerState;
 use hathi_config::{DeltaCopyMode, size_text};
 use hathi_dcs::{CopyProgress, CopyStep, Deadline, State, boottime};
+use hathi_disk::on_disk;
 use hathi_model::delta_copy::{DeltaReason, DeltaRefusal, DeltaRequest};
 use hathi_model::effects::PgError;
 use hathi_pgclient::conninfo::ServerAddress;
@@ -243,14 +244,14 @@ impl DeltaCopier {
     ) -> Result<WholeFiles, String> {
         let stage = Stage::of(&settings.data_dir);
         let staged = stage.clone();
-        let start = run_file_io(move || staged.start()).await?;
+        let start = on_disk(move || staged.start()).await?;
         conditions::check_start(&plan.local, plan.history.timeline, start)?;
         // The audit ends with a query of this session, which proves that the same server has run all the time.
         let source = DeltaSource::open(settings, &plan.address).await?;
         let truncated =
             source.changes(plan.local.base.lsn, start.lsn, &plan.source).await?.truncated;
         let staged = stage.clone();
-        let truncated = run_file_io(move || {
+        let truncated = on_disk(move || {
             let mut at_risk = WholeFiles::new();
             for (path, length) in truncated {
                 let file = staged.incremental_file(&path);
@@ -271,7 +272,7 @@ impl DeltaCopier {
         if has_unproved {
             let (staged, end) =
                 (stage.clone(), WalPosition { lsn: source.wal_end().await?, ..start });
-            run_file_io(move || staged.demand_replay(end)).await?;
+            on_disk(move || staged.demand_replay(end)).await?;
         }
         if unrepaired.is_empty() {
             copy_summaries(&self.server, &plan.address, &stage.backup()).await;
@@ -292,8 +293,7 @@ impl DeltaCopier {
         let stage = Stage::of(&settings.data_dir);
         let data_dir = settings.data_dir.clone();
         let applied =
-            run_file_io(move || unused_copy::mark(&data_dir).and_then(|()| apply::run(&stage)))
-                .await;
+            on_disk(move || unused_copy::mark(&data_dir).and_then(|()| apply::run(&stage))).await;
         self.data_dir.invalidate_cache();
         applied.map_err(|why| PgError::failed(OPERATION, why))?;
         self.copy_status.set_failure(None);

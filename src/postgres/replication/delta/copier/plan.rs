@@ -11,11 +11,12 @@ use crate::replication::delta::conditions::LocalData;
 use crate::replication::delta::copier::DeltaCopier;
 use crate::replication::delta::source::{DeltaSource, SourceFacts};
 use crate::replication::delta::stage::Stage;
-use crate::replication::delta::{FIRST_MAJOR, WholeFiles, conditions, run_file_io};
+use crate::replication::delta::{FIRST_MAJOR, WholeFiles, conditions};
 use crate::replication::timeline_history;
 use crate::replication::timeline_history::{begin_of_segment, oldest_log};
 use hathi_config::DeltaCopyMode;
 use hathi_dcs::{Deadline, Lsn, State};
+use hathi_disk::on_disk;
 use hathi_model::delta_copy::{DeltaReason, DeltaRequest};
 use hathi_pgclient::conninfo::ServerAddress;
 use std::path::Path;
@@ -53,7 +54,7 @@ impl DeltaCopier {
         }
         let (local, data_dir) = (local?, settings.data_dir.clone());
         let base = local.base;
-        if is_rewound && run_file_io(move || Ok(has_wal_of_divergence(&data_dir, base))).await? {
+        if is_rewound && on_disk(move || Ok(has_wal_of_divergence(&data_dir, base))).await? {
             return Ok(None);
         }
         let history = timelines_of(settings, &address, Deadline::in_ms(LIMIT_MS));
@@ -94,14 +95,14 @@ impl DeltaCopier {
         let data_dir = settings.data_dir.clone();
         // The source leaves out the databases to which this user may not connect.
         facts.total_bytes =
-            facts.total_bytes.max(run_file_io(move || Ok(copied_bytes(&data_dir, &[]))).await?);
+            facts.total_bytes.max(on_disk(move || Ok(copied_bytes(&data_dir, &[]))).await?);
         let changes = source.changes(local.base.lsn, Lsn(u64::MAX), &facts).await?;
         let (changed_bytes, whole) = (changes.bytes, changes.truncated.into_keys().collect());
         if may_choose {
             conditions::check_gain(changed_bytes, facts.total_bytes)?;
         }
         let stage = Stage::of(&settings.data_dir);
-        run_file_io(move || stage.check_space(changed_bytes)).await?;
+        on_disk(move || stage.check_space(changed_bytes)).await?;
         Ok(Some(DeltaPlan { address, local, history, source: facts, changed_bytes, whole }))
     }
 
@@ -110,7 +111,7 @@ impl DeltaCopier {
         settings: &Arc<PostgresSettings>,
     ) -> Result<LocalData, String> {
         let dir = settings.data_dir.clone();
-        let (major, label, rewind) = run_file_io(move || {
+        let (major, label, rewind) = on_disk(move || {
             Ok((major_version(&dir), redo_start(&dir), unfinished_rewind::find(&dir)))
         })
         .await?;
