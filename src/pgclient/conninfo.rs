@@ -3,6 +3,7 @@
 
 use crate::Login;
 use hathi_config::LOGIN_OPTIONS;
+use hathi_dcs::split_host_port;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -47,17 +48,6 @@ impl ServerAddress {
         let port = ports.join(",");
         let is_plain = [&host, &port, &dbname].iter().all(|part| !part.contains(char::is_control));
         (!host.is_empty() && is_plain).then_some(Self { host, port, dbname })
-    }
-}
-
-fn split_host_port(text: &str) -> (&str, Option<&str>) {
-    if let Some((host, rest)) = text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        return (host, rest.strip_prefix(':').filter(|port| !port.is_empty()));
-    }
-    match text.rsplit_once(':') {
-        Some((host, port)) if !port.is_empty() => (host, Some(port)),
-        Some((host, _)) => (host, None),
-        None => (text, None),
     }
 }
 

@@ -224,21 +224,7 @@ fn role_of(view: &ClusterView, config: &Map<String, Value>, member: &Member) -> 
 /// Returns host and port of `postgres://host:port/database`; an IPv6 address without its brackets, a name in small
 /// letters.
 pub fn host_and_port(url: &str) -> Option<(String, u16)> {
-    let (_, rest) = url.split_once("://")?;
-    let authority = rest.split(['/', '?']).next()?;
-    // Takes the first of several hosts, which libpq would try first.
-    let authority = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
-    let authority = authority.split(',').next()?;
-    let (host, port) = match authority.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some((host, port)) => (host, port.strip_prefix(':')),
-        None => match authority.rsplit_once(':') {
-            Some((host, port)) => (host, Some(port)),
-            None => (authority, None),
-        },
-    };
-    if host.is_empty() {
-        return None;
-    }
+    let (host, port) = hathi_dcs::url_host_port(url)?;
     Some((host.to_lowercase(), port.map_or(Some(5432), |port| port.parse().ok())?))
 }
 

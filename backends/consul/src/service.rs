@@ -47,11 +47,8 @@ fn service_name(scope: &str) -> String {
 
 /// Returns host and port of a URL.
 fn host_and_port(url: &str) -> Option<(String, u16)> {
-    let (_, rest) = url.split_once("://")?;
-    let authority = rest.split(['/', '?']).next()?;
-    let address = authority.rsplit('@').next()?;
-    let (host, port) = address.rsplit_once(':')?;
-    Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
+    let (host, port) = hathi_dcs::url_host_port(url)?;
+    Some((host.to_owned(), port?.parse().ok()?))
 }
 
 /// Returns the URL with another path.

@@ -44,6 +44,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 #![warn(missing_docs)]
 
+mod address;
 mod admin;
 #[cfg(feature = "timer")]
 mod boottime_timer;
@@ -67,6 +68,7 @@ pub mod conformance;
 
 #[cfg(feature = "timer")]
 pub use crate::boottime_timer::{BoottimeTimer, TimerHandle};
+pub use address::{split_host_port, url_host_port};
 pub use admin::{EmbeddedStore, ServerStatus};
 pub use credentials::{ActiveCredentials, PendingCredentials, Renewable};
 pub use error::{DcsError, with_causes};

@@ -36,9 +36,8 @@ fn system_lookup(name: String) -> BoxFuture<'static, ResolvedAddresses> {
 /// `host:port` of a URL, unless the host is an address already.
 fn authority_to_resolve(url: &str) -> Option<&str> {
     let (_, authority) = url.split_once("://")?;
-    let (host, _) = authority.rsplit_once(':')?;
-    let literal = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().is_ok();
-    (!literal).then_some(authority)
+    let (host, port) = hathi_dcs::split_host_port(authority);
+    (port.is_some() && host.parse::<IpAddr>().is_err()).then_some(authority)
 }
 
 impl DnsCache {

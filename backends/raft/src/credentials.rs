@@ -172,10 +172,7 @@ pub(crate) struct Keyring {
 
 /// Returns the host of `host:port`.
 pub(crate) fn host_of(addr: &str) -> &str {
-    addr.rsplit_once(':')
-        .map_or(addr, |(host, _)| host)
-        .trim_start_matches('[')
-        .trim_end_matches(']')
+    hathi_dcs::split_host_port(addr).0
 }
 
 impl Keyring {

@@ -112,7 +112,7 @@ async fn relay(client: TcpStream, target: RelayPort) {
 
 impl RelayPort {
     async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
-        let host = self.server.rsplit_once(':').map_or(self.server.as_str(), |(host, _)| host);
+        let (host, _) = hathi_dcs::split_host_port(&self.server);
         let tcp = TcpStream::connect(&self.server).await?;
         tcp.set_nodelay(true)?;
         let credentials = self.credentials.get().map_err(io::Error::other)?;
