@@ -5,7 +5,6 @@ use chrono::{DateTime, Utc};
 use futures::future::BoxFuture;
 use hathi_dcs::{BoottimeTimer, Deadline, Millis, boottime};
 use hathi_model::ports::{Clock, Spawn};
-use std::hash::{BuildHasher, Hasher};
 use tokio::runtime::Handle;
 
 /// Longer waits use a timer of the kernel. For shorter ones a timer of tokio wakes its thread about
@@ -44,12 +43,7 @@ impl Clock for RealClock {
     }
 
     fn random(&self, below: u64) -> u64 {
-        if below == 0 {
-            return 0;
-        }
-        // The system seeds each new state, which is random enough for choosing a member to clone
-        // from.
-        std::collections::hash_map::RandomState::new().build_hasher().finish() % below
+        fastrand::u64(..below.max(1))
     }
 }
 

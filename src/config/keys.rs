@@ -303,29 +303,12 @@ fn method_section(at: &[&str], map: &Map<String, Value>, key: &str) -> bool {
 
 /// The known word that differs from `key` by a typing error.
 fn nearest<'w>(key: &str, words: &[&'w str]) -> Option<&'w str> {
-    let near = |word: &&&str| distance(key, word) <= 1 + key.chars().count() / 5;
-    let best = words.iter().filter(|w| **w != "**").filter(near).min_by_key(|w| distance(key, w));
+    // A client chooses the key, and the work grows with its length.
+    let key: String = key.chars().take(64).collect();
+    let distance = |word: &str| strsim::osa_distance(&key, word);
+    let near = |word: &&&str| distance(word) <= 1 + key.chars().count() / 5;
+    let best = words.iter().filter(|w| **w != "**").filter(near).min_by_key(|w| distance(w));
     best.copied()
-}
-
-/// Levenshtein's distance; two exchanged neighbours count as one change.
-fn distance(one: &str, other: &str) -> usize {
-    let a: Vec<char> = one.chars().take(64).collect();
-    let b: Vec<char> = other.chars().take(64).collect();
-    let mut rows = vec![(0..=b.len()).collect::<Vec<usize>>()];
-    for i in 1..=a.len() {
-        let mut row = vec![i];
-        for j in 1..=b.len() {
-            let replace = rows[i - 1][j - 1] + usize::from(a[i - 1] != b[j - 1]);
-            let mut best = replace.min(rows[i - 1][j] + 1).min(row[j - 1] + 1);
-            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                best = best.min(rows[i - 2][j - 2] + 1);
-            }
-            row.push(best);
-        }
-        rows.push(row);
-    }
-    rows[a.len()][b.len()]
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 use crate::config::FORCED_PARAMETERS;
 use crate::process::spawn::parse_options;
+use crate::sql::remote::decode_hex;
 use hathi_dcs::Deadline;
 use hathi_pgclient::Login;
 use hathi_pgclient::conninfo::Conninfo;
@@ -262,10 +263,7 @@ fn rules(text: &str) -> Vec<String> {
 
 /// Decodes what `encode(…, 'hex')` wrote. Bytes that are no UTF-8 are replaced; they stand in comments.
 fn unhex(digits: &str) -> String {
-    let pairs = digits.as_bytes().chunks_exact(2);
-    let bytes =
-        pairs.filter_map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok());
-    String::from_utf8_lossy(&bytes.collect::<Vec<_>>()).into_owned()
+    String::from_utf8_lossy(&decode_hex(digits).unwrap_or_default()).into_owned()
 }
 
 /// Returns user and password of a `primary_conninfo`.

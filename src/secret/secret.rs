@@ -1,6 +1,7 @@
 //! The one secret of a cluster, from which each node derives the same passwords. (PKG-042, PKG-043)
 
 use crate::SecretError;
+use data_encoding::HEXLOWER;
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
@@ -33,7 +34,7 @@ impl ClusterSecret {
     pub fn generate() -> Result<Self, SecretError> {
         let mut bytes = [0; 16];
         openssl::rand::rand_bytes(&mut bytes)?;
-        Ok(Self(hexadecimal(&bytes)))
+        Ok(Self(HEXLOWER.encode(&bytes)))
     }
 
     /// Reads what [`Self::text`] returned on another node.
@@ -57,7 +58,7 @@ impl ClusterSecret {
 
     /// Derives one password, which reveals neither the secret nor another password.
     pub fn password(&self, purpose: &str) -> String {
-        hexadecimal(&derive(&self.0, purpose)[..16])
+        HEXLOWER.encode(&derive(&self.0, purpose)[..16])
     }
 }
 
@@ -71,7 +72,7 @@ pub fn generate_token() -> Result<String, SecretError> {
 
 /// Returns the public name of a secret or a token, under which a client offers it and the log shows it.
 pub fn credential_name(credential: &str) -> String {
-    hexadecimal(&derive(credential.trim(), "name")[..4])
+    HEXLOWER.encode(&derive(credential.trim(), "name")[..4])
 }
 
 /// Derives 256 bits for one purpose, by HMAC-SHA-256.
@@ -79,8 +80,4 @@ pub(crate) fn derive(key: &str, purpose: &str) -> [u8; 32] {
     let mac =
         Hmac::<Sha256>::new_from_slice(key.as_bytes()).expect("HMAC takes keys of any length");
     mac.chain_update(purpose).finalize().into_bytes().into()
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -13,7 +13,6 @@ use crate::state_machine::StateOperation;
 use crate::types::{LogId, Vote};
 use futures::stream::{FuturesUnordered, StreamExt};
 use hathi_dcs::{BoottimeTimer, Deadline, Millis, boottime};
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +26,7 @@ const HANDOVER_STEP_MS: u64 = 600;
 
 /// Returns a random number from `least` to below `most`.
 fn random_between(least: u64, most: u64) -> u64 {
-    let random = RandomState::new().build_hasher().finish();
-    least + random % most.saturating_sub(least).max(1)
+    least + fastrand::u64(..most.saturating_sub(least).max(1))
 }
 
 /// Notes that this member accepted a message from the leader.

@@ -8,6 +8,8 @@ use base64::engine::general_purpose::STANDARD;
 use hathi_config::{RestConfig, VerifyClient};
 use http::StatusCode;
 use http::header::{AUTHORIZATION, HeaderMap, ORIGIN};
+use ipnet::IpNet;
+use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -78,7 +80,7 @@ pub struct Access {
     /// The base64 texts of which one must follow `Basic `; empty: no login is needed.
     expected_credentials: Vec<String>,
     username: Option<String>,
-    networks: Vec<AddressRange>,
+    networks: Vec<IpNet>,
     names: Vec<String>,
     include_members: bool,
     needs_certificate: bool,
@@ -94,7 +96,7 @@ impl Access {
         let expected_credentials = expected_credentials.collect();
         let (mut networks, mut names) = (Vec::new(), Vec::new());
         for entry in &config.allowlist {
-            match AddressRange::parse(entry) {
+            match parse_network(entry) {
                 Some(network) => networks.push(network),
                 None => names.push(entry.clone()),
             }
@@ -181,7 +183,7 @@ impl Access {
         }
         let Some(&RequestOrigin { address, .. }) = peer else { return false };
         let Some(address) = address else { return true };
-        if self.networks.iter().any(|network| network.contains(address)) {
+        if self.networks.iter().any(|network| network.contains(&address)) {
             return true;
         }
         let mut hosts: BTreeSet<String> = self.names.iter().cloned().collect();
@@ -217,8 +219,8 @@ fn is_cross_site(headers: &HeaderMap) -> bool {
 
 /// Compares in a time that does not depend on where the texts differ. (REST-278)
 fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
-    let differing = a.iter().zip(b).fold(0, |bits, (x, y)| bits | (x ^ y));
-    std::hint::black_box(differing) == 0 && a.len() == b.len()
+    // `memcmp::eq` panics if the lengths differ, which those of digests do not.
+    openssl::memcmp::eq(&Sha256::digest(a), &Sha256::digest(b))
 }
 
 /// Returns the host of a URL like `http://host:port/patroni`; an IPv6 address without its brackets.
@@ -228,37 +230,11 @@ fn host_of(url: &str) -> Option<String> {
     Some(host.trim_start_matches('[').trim_end_matches(']').to_owned())
 }
 
-/// An address or a network; host bits are allowed. (REST-273)
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct AddressRange {
-    address: IpAddr,
-    bits: u32,
-}
-
-impl AddressRange {
-    fn parse(text: &str) -> Option<Self> {
-        let (address, bits) = match text.split_once('/') {
-            Some((address, bits)) => (address, Some(bits.parse().ok()?)),
-            None => (text, None),
-        };
-        let address: IpAddr = address.trim().parse().ok()?;
-        let width = if address.is_ipv4() { 32 } else { 128 };
-        let bits = bits.unwrap_or(width);
-        (bits <= width).then_some(Self { address, bits })
-    }
-
-    fn contains(&self, other: IpAddr) -> bool {
-        match (self.address, other) {
-            (IpAddr::V4(mine), IpAddr::V4(other)) => {
-                let differing = u32::from(mine) ^ u32::from(other);
-                differing.checked_shr(32 - self.bits).unwrap_or(0) == 0
-            }
-            (IpAddr::V6(mine), IpAddr::V6(other)) => {
-                let differing = u128::from(mine) ^ u128::from(other);
-                differing.checked_shr(128 - self.bits).unwrap_or(0) == 0
-            }
-            (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => false,
-        }
+/// Parses an address or a network; host bits are allowed. (REST-273)
+fn parse_network(text: &str) -> Option<IpNet> {
+    match text.split_once('/') {
+        Some((address, bits)) => IpNet::new(address.trim().parse().ok()?, bits.parse().ok()?).ok(),
+        None => text.trim().parse::<IpAddr>().ok().map(IpNet::from),
     }
 }
 
@@ -281,15 +257,15 @@ mod tests {
             ("fd00::/8", "fe12::9", false),
             ("0.0.0.0/0", "::1", false),
         ] {
-            let network = AddressRange::parse(network).expect("a network");
+            let network = parse_network(network).expect("a network");
             assert_eq!(
-                network.contains(address.parse().expect("an address")),
+                network.contains(&address.parse::<IpAddr>().expect("an address")),
                 inside,
                 "{network:?}"
             );
         }
         for name in ["localhost", "10.0.0.0/33", "10.0.0.0/x", "::1/129", ""] {
-            assert_eq!(AddressRange::parse(name), None, "{name}");
+            assert_eq!(parse_network(name), None, "{name}");
         }
     }
 

@@ -129,7 +129,7 @@ pub fn secret() -> anyhow::Result<String> {
     let mut raw = [0_u8; 8];
     let read = std::fs::File::open("/dev/urandom").and_then(|mut f| f.read_exact(&mut raw));
     read.context("/dev/urandom cannot be read")?;
-    Ok(raw.iter().map(|b| format!("{b:02x}")).collect())
+    Ok(data_encoding::HEXLOWER.encode(&raw))
 }
 
 /// Returns a command that appends its output to `log`.

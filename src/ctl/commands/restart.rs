@@ -18,7 +18,6 @@ use hathi_dcs::{Member, timestamp};
 use hathi_rest::restart;
 use http::{Method, StatusCode};
 use serde_json::{Map, Value};
-use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 /// Longest time that a member may work on a restart while it answers other requests. A shutdown checkpoint and a
@@ -124,10 +123,8 @@ async fn ask_schedule(
 
 /// Keeps one member at random, so that repeated calls do not always restart the same one.
 fn keep_random_member(members: &mut Vec<&Member>) {
-    let count = u64::try_from(members.len()).unwrap_or(u64::MAX);
-    let random = RandomState::new().hash_one(0_u8).checked_rem(count).unwrap_or(0);
-    let random_member = members.iter().skip(usize::try_from(random).unwrap_or(0)).take(1).copied();
-    *members = random_member.collect();
+    fastrand::shuffle(members.as_mut_slice());
+    members.truncate(1);
 }
 
 /// Asks whether to restart, now or later. (CTL-083, CTL-152)

@@ -80,9 +80,7 @@ pub(super) fn in_order(mut records: Vec<Record>, mut draw: impl FnMut(u64) -> u6
 
 /// Returns a number from 0 to `most`. Good enough to spread load, not for secrets.
 pub(super) fn random(most: u64) -> u64 {
-    use std::hash::{BuildHasher, Hasher};
-    let number = std::hash::RandomState::new().build_hasher().finish();
-    most.checked_add(1).map_or(number, |choices| number % choices)
+    fastrand::u64(..=most)
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@
 //! the authority that signed it. The answer only shows where the servers are, as DNS itself does. A member
 //! that demands a client certificate gets the configured one.
 
-use super::names::random;
 use crate::EtcdConfig;
 use hathi_dcs::{Deadline, with_causes};
 use hathi_tls::{ClientFiles, HttpsConnector, TlsClient, Verify};
@@ -52,8 +51,8 @@ pub(super) async fn client_urls(
         let why = match timeout(member_timeout, query(&client, base_url)).await {
             Ok(Ok(body)) => match read(&body) {
                 Ok(mut urls) => {
-                    let last = u64::try_from(urls.len()).unwrap_or(1) - 1;
-                    urls.rotate_left(usize::try_from(random(last)).unwrap_or(0));
+                    let first = fastrand::usize(..urls.len().max(1));
+                    urls.rotate_left(first);
                     return Ok(urls);
                 }
                 Err(why) => why,

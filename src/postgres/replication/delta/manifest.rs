@@ -39,7 +39,7 @@ pub fn write(stage: &Stage, local: &LocalData, whole: &WholeFiles) -> io::Result
     append(format!(
         "\n],\n\"WAL-Ranges\": [\n{{\"Timeline\": {timeline}, \"Start-LSN\": \"{lsn}\", \"End-LSN\": \"{lsn}\"}}\n],\n"
     ))?;
-    let checksum: String = checksum.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
+    let checksum = data_encoding::HEXLOWER.encode(&checksum.finalize());
     writeln!(file, "\"Manifest-Checksum\": \"{checksum}\"}}")?;
     file.flush().map_err(with_path(&path))
 }
