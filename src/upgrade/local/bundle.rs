@@ -64,13 +64,13 @@ pub fn walk(
     let mut pending: Vec<String> = CLUSTER_ENTRIES.map(str::to_owned).into();
     while let Some(path) = pending.pop() {
         let mut step = || {
-            let meta = fs::metadata(data_dir.join(&path))?;
-            visit(&path, &meta)?;
+            let meta = fs_err::metadata(data_dir.join(&path))?;
+            visit(&path, &meta).map_err(with_path(&data_dir.join(&path)))?;
             if meta.is_dir() { entries(&data_dir.join(&path)) } else { Ok(Vec::new()) }
         };
         let children = match step() {
             Err(why) if why.kind() == io::ErrorKind::NotFound => continue,
-            children => children.map_err(with_path(&data_dir.join(&path)))?,
+            children => children?,
         };
         let is_tablespace = path.strip_prefix("pg_tblspc/").is_some_and(|rest| !rest.contains('/'));
         let is_wanted = |(name, child): &&(String, PathBuf)| match path.as_str() {
@@ -107,13 +107,13 @@ impl OldFiles {
 
 pub fn read_control(data_dir: &Path) -> io::Result<ControlFile> {
     let path = data_dir.join("global/pg_control");
-    control_file::parse(&fs::read(&path).map_err(with_path(&path))?).map_err(io::Error::other)
+    control_file::parse(&fs_err::read(&path)?).map_err(io::Error::other)
 }
 
 /// Returns the path and the size of the WAL segment with the last checkpoint of a stopped cluster.
 fn last_segment(data_dir: &Path, control: &ControlFile) -> io::Result<(String, u64)> {
     let any = entries(&data_dir.join("pg_wal"))?.into_iter().find(|(name, _)| name.len() == 24);
-    let size = any.map_or(Ok(0), |(_, path)| fs::metadata(path).map(|meta| meta.len()))?;
+    let size = any.map_or(Ok(0), |(_, path)| fs_err::metadata(path).map(|meta| meta.len()))?;
     let lsn = control.checkpoint.0;
     let number = (lsn & 0xFFFF_FFFF)
         .checked_div(size)
@@ -181,14 +181,16 @@ pub fn create(new_dir: &Path, old_files: &OldFiles, file: &Path) -> io::Result<B
     out.write_all(b"\n")?;
     for (path, bytes) in &manifest.files {
         let path = new_dir.join(path);
-        copy_exactly(&mut File::open(&path)?, &mut out, *bytes).map_err(with_path(&path))?;
+        File::open(&path)
+            .and_then(|mut from| copy_exactly(&mut from, &mut out, *bytes))
+            .map_err(with_path(&path))?;
     }
     out.finish()?.flush()?;
     let system_id = control
         .system_id
         .ok_or_else(|| io::Error::other("the new cluster has no system identifier"))?;
     Ok(Bundle {
-        bytes: fs::metadata(file)?.len(),
+        bytes: fs_err::metadata(file)?.len(),
         sha256: sha256(file)?,
         system_id: system_id.as_str().to_owned(),
     })
@@ -203,7 +205,7 @@ fn copy_exactly(from: &mut impl Read, to: &mut impl Write, bytes: u64) -> io::Re
 
 fn sha256(file: &Path) -> io::Result<String> {
     let (mut reader, mut hash) =
-        (BufReader::with_capacity(1 << 16, File::open(file)?), Sha256::new());
+        (BufReader::with_capacity(1 << 16, fs_err::File::open(file)?), Sha256::new());
     loop {
         let length = reader.fill_buf().inspect(|bytes| hash.update(bytes))?.len();
         if length == 0 {
@@ -227,7 +229,7 @@ pub fn unpack(
     if sha256(file)? != expected.sha256 {
         return Err(io::Error::other("the bundle has another hash than the leader has published"));
     }
-    let mut input = BufReader::new(FrameDecoder::new(BufReader::new(File::open(file)?)));
+    let mut input = BufReader::new(FrameDecoder::new(BufReader::new(fs_err::File::open(file)?)));
     let mut line = String::new();
     input.read_line(&mut line)?;
     let manifest: Manifest = serde_json::from_str(&line)?;
@@ -245,7 +247,7 @@ pub fn unpack(
         )));
     }
 
-    let mode = fs::metadata(old_dir)?.mode() & 0o750;
+    let mode = fs_err::metadata(old_dir)?.mode() & 0o750;
     let create_directory =
         |path: &Path| fs::DirBuilder::new().mode(mode).create(path).map_err(with_path(path));
     create_directory(new_dir)?;
@@ -303,7 +305,7 @@ fn link_relations(links: &[Link], old_dir: &Path, new_dir: &Path) -> io::Result<
         }
         for (rest, _) in files {
             let from = old_dir.join(format!("{old}{rest}"));
-            fs::hard_link(&from, new_dir.join(format!("{new}{rest}"))).map_err(with_path(&from))?;
+            fs_err::hard_link(&from, new_dir.join(format!("{new}{rest}")))?;
         }
     }
     Ok(())

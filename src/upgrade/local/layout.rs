@@ -66,7 +66,7 @@ pub struct Layout {
 /// Returns the entries of a directory, sorted by name.
 pub fn entries(directory: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     let mut all = Vec::new();
-    for entry in fs::read_dir(directory).map_err(with_path(directory))? {
+    for entry in fs_err::read_dir(directory)? {
         let entry = entry?;
         all.push((entry.file_name().to_string_lossy().into_owned(), entry.path()));
     }
@@ -75,8 +75,8 @@ pub fn entries(directory: &Path) -> io::Result<Vec<(String, PathBuf)>> {
 }
 
 pub fn remove_directory(path: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(path) {
-        Err(why) if why.kind() != ErrorKind::NotFound => Err(with_path(path)(why)),
+    match fs_err::remove_dir_all(path) {
+        Err(why) if why.kind() != ErrorKind::NotFound => Err(why),
         Ok(()) | Err(_) => Ok(()),
     }
 }
@@ -88,9 +88,7 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
 
 /// Returns the tablespaces of a data directory, each as its OID and its real directory.
 pub fn tablespaces(data_dir: &Path) -> io::Result<Vec<(String, PathBuf)>> {
-    let resolve = |(oid, link): (String, PathBuf)| {
-        Ok((oid, fs::canonicalize(&link).map_err(with_path(&link))?))
-    };
+    let resolve = |(oid, link): (String, PathBuf)| Ok((oid, fs_err::canonicalize(&link)?));
     entries(&data_dir.join("pg_tblspc"))?.into_iter().map(resolve).collect()
 }
 
@@ -109,7 +107,7 @@ fn version_directories(data_dir: &Path, major: u32) -> io::Result<Vec<PathBuf>> 
 /// The WAL directory of a data directory, if it is elsewhere.
 fn linked_wal(data_dir: &Path) -> Option<PathBuf> {
     let link = data_dir.join("pg_wal");
-    link.is_symlink().then(|| fs::canonicalize(link).ok()).flatten()
+    link.is_symlink().then(|| fs_err::canonicalize(link).ok()).flatten()
 }
 
 /// Gives a data directory the files that the operator and the agent keep in another one: the configuration, certificates
@@ -189,17 +187,17 @@ impl Layout {
     pub fn obstacles(&self, to: u32) -> io::Result<Vec<String>> {
         let mut obstacles = Vec::new();
         if self.data.is_symlink() {
-            let real = fs::canonicalize(&self.data)?;
+            let real = fs_err::canonicalize(&self.data)?;
             obstacles.push(format!(
                 "{} is a symbolic link: set postgresql.data_dir to {}",
                 self.data.display(),
                 real.display()
             ));
         }
-        let real = fs::canonicalize(&self.data)?;
+        let real = fs_err::canonicalize(&self.data)?;
         for directory in [Some(real.clone()), linked_wal(&self.data)].into_iter().flatten() {
             let (name, parent) = (directory.display(), directory.parent().unwrap_or(&directory));
-            if fs::metadata(&directory)?.dev() != fs::metadata(parent)?.dev() {
+            if fs_err::metadata(&directory)?.dev() != fs_err::metadata(parent)?.dev() {
                 obstacles.push(format!(
                     "{name} is a mount point: move its content to a directory below it"
                 ));

@@ -113,9 +113,9 @@ impl StageApplier<'_> {
             }
         }
         // A tablespace may also have the directory of another major version.
-        for tablespace in fs::read_dir(backup.join("pg_tblspc"))? {
+        for tablespace in fs_err::read_dir(backup.join("pg_tblspc"))? {
             let tablespace = Path::new("pg_tblspc").join(tablespace?.file_name());
-            for version in fs::read_dir(backup.join(&tablespace))? {
+            for version in fs_err::read_dir(backup.join(&tablespace))? {
                 directories.push(tablespace.join(version?.file_name()));
             }
         }
@@ -126,12 +126,12 @@ impl StageApplier<'_> {
     fn link_tablespaces(&mut self) -> io::Result<()> {
         let (data, backup) = (self.stage.data_dir(), self.stage.backup());
         let own_version = format!("PG_{}_", major_version(data));
-        for tablespace in fs::read_dir(data.join("pg_tblspc"))? {
+        for tablespace in fs_err::read_dir(data.join("pg_tblspc"))? {
             let tablespace = tablespace?;
             if backup.join("pg_tblspc").join(tablespace.file_name()).try_exists()? {
                 continue;
             }
-            for version in fs::read_dir(tablespace.path()).into_iter().flatten() {
+            for version in fs_err::read_dir(tablespace.path()).into_iter().flatten() {
                 let version = version?;
                 if version.file_name().to_string_lossy().starts_with(&own_version) {
                     self.change(&version.path(), remove_any)?;
@@ -153,7 +153,7 @@ impl StageApplier<'_> {
         if !old.try_exists()? {
             return Ok(());
         }
-        for entry in fs::read_dir(old).map_err(with_path(old))? {
+        for entry in fs_err::read_dir(old)? {
             let name = entry?.file_name();
             if name == NAME
                 || name == "lost+found"
@@ -176,7 +176,7 @@ impl StageApplier<'_> {
     fn merge(&mut self, new: &Path, old: &Path) -> io::Result<()> {
         let mode = new.metadata()?.mode();
         self.change(old, |old| fs::DirBuilder::new().recursive(true).mode(mode).create(old))?;
-        for entry in fs::read_dir(new).map_err(with_path(new))? {
+        for entry in fs_err::read_dir(new)? {
             let entry = entry?;
             let (name, from) = (entry.file_name(), entry.path());
             if entry.file_type()?.is_dir() {
@@ -216,7 +216,7 @@ impl StageApplier<'_> {
 
     fn write_top_files(&mut self) -> io::Result<()> {
         let (data, backup) = (self.stage.data_dir(), self.stage.backup());
-        for entry in fs::read_dir(&backup)? {
+        for entry in fs_err::read_dir(&backup)? {
             let name = entry?.file_name();
             // The agent's own records describe the source.
             let is_record = name.to_string_lossy().contains("hathi.");
@@ -231,7 +231,7 @@ impl StageApplier<'_> {
             self.change(&data.join(name), remove)?;
         }
         // PostgreSQL refuses to start from the label of an incremental backup.
-        let label = fs::read_to_string(backup.join("backup_label"))?;
+        let label = fs_err::read_to_string(backup.join("backup_label"))?;
         let label: String = label
             .split_inclusive('\n')
             .filter(|line| !line.starts_with("INCREMENTAL FROM"))

@@ -4,19 +4,17 @@
 
 use super::conditions::LocalData;
 use super::stage::Stage;
-use super::{PAGE_BYTES, WholeFiles, relation_files, with_path};
+use super::{PAGE_BYTES, WholeFiles, relation_files};
 use sha2::{Digest, Sha256};
-use std::fs::File;
 use std::io::{self, BufWriter, Write};
 
 /// Writes the manifest into the stage. Blocks on the disk.
 pub fn write(stage: &Stage, local: &LocalData, whole: &WholeFiles) -> io::Result<()> {
-    let path = stage.manifest();
-    let mut file = BufWriter::new(File::create(&path).map_err(with_path(&path))?);
+    let mut file = BufWriter::new(fs_err::File::create(stage.manifest())?);
     let mut checksum = Sha256::new();
     let mut append = |text: String| {
         checksum.update(&text);
-        file.write_all(text.as_bytes()).map_err(with_path(&path))
+        file.write_all(text.as_bytes())
     };
     let system_id = local.system_id.as_ref().map_or("0", |id| id.as_str());
     append(format!(
@@ -41,5 +39,5 @@ pub fn write(stage: &Stage, local: &LocalData, whole: &WholeFiles) -> io::Result
     ))?;
     let checksum = data_encoding::HEXLOWER.encode(&checksum.finalize());
     writeln!(file, "\"Manifest-Checksum\": \"{checksum}\"}}")?;
-    file.flush().map_err(with_path(&path))
+    file.flush()
 }

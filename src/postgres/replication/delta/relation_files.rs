@@ -1,7 +1,6 @@
 //! Finds the files of tables and indexes in a data directory.
 
-use super::with_path;
-use std::fs::DirEntry;
+use fs_err::DirEntry;
 use std::io;
 use std::path::Path;
 
@@ -44,8 +43,7 @@ fn descend(
     depth: u8,
     visit: &mut dyn FnMut(String, &DirEntry) -> io::Result<()>,
 ) -> io::Result<()> {
-    let full_path = root.join(directory);
-    for entry in std::fs::read_dir(&full_path).map_err(with_path(&full_path))? {
+    for entry in fs_err::read_dir(root.join(directory))? {
         let entry = entry?;
         let Ok(name) = entry.file_name().into_string() else { continue };
         let path = format!("{directory}/{name}");

@@ -142,10 +142,10 @@ impl Stage {
     /// Keeps the copy from accepting readers or a promotion before it has replayed this position. (PG-634)
     pub(super) fn demand_replay(&self, end: WalPosition) -> io::Result<()> {
         let file = self.backup().join(CONTROL_FILE);
-        let mut bytes = std::fs::read(&file).map_err(with_path(&file))?;
+        let mut bytes = fs_err::read(&file)?;
         control_file::raise_min_recovery_end(&mut bytes, end.timeline, end.lsn)
             .map_err(io::Error::other)?;
-        std::fs::write(&file, bytes).map_err(with_path(&file))
+        fs_err::write(&file, bytes)
     }
 
     /// Checks that a stage of this size has room.
@@ -166,10 +166,7 @@ impl Stage {
         for stage_dir in
             tablespaces.filter(|link| !link.ends_with("pg_wal")).chain([self.0.clone()])
         {
-            free.insert(
-                stage_dir.metadata().map_err(with_path(&stage_dir))?.dev(),
-                free_bytes(&stage_dir)?,
-            );
+            free.insert(fs_err::metadata(&stage_dir)?.dev(), free_bytes(&stage_dir)?);
         }
         check_free(&self.0, free.values().sum(), bytes)
     }
@@ -197,7 +194,7 @@ impl Stage {
             self.external_directories().into_iter().chain(linked).chain([self.0.join(NAME)])
         {
             if stage_dir.exists() {
-                std::fs::remove_dir_all(&stage_dir).map_err(with_path(&stage_dir))?;
+                fs_err::remove_dir_all(&stage_dir)?;
             }
         }
         Ok(())
