@@ -33,18 +33,21 @@ use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
 use hathi_model::ports::{Fence, Ports};
 use hathi_model::settings::ConfigSource;
 use hathi_postgres::{self as postgres, LocalPostgres, PostmasterHooks};
+use hathi_process::directory_lock::DirectoryLock;
 use hathi_process::memory_trim;
 use hathi_process::systemd::notify;
 use hathi_rest::client::{ClientSettings, HttpClient};
 use hathi_secret::{Keyring, NodeFile};
 use hathi_upgrade::LocalUpgrader;
 use hathi_watchdog::{KernelWatchdog, LinuxDriver};
+use serde_json::{Map, Value};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{mpsc, oneshot};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::{AbortHandle, JoinHandle};
 
 /// Reason why the agent ended: one line for the operator.
 #[derive(Debug, thiserror::Error)]
@@ -89,18 +92,102 @@ pub async fn run(
     let is_from_patroni_raft =
         startup_checks::check_move_from_patroni_raft(&local, &dynamic, source)
             .map_err(AgentError::Fatal)?;
-    let (settings, _) = config::effective(&local, &dynamic);
     let client = HttpClient::new(&client_settings(&local))?;
     let is_taken = !is_replacement && startup_checks::is_own_address_taken(&local, &client).await;
     // A socket belongs to the runtime it was bound in.
     let server = serving.spawn(api::ApiServer::bind(local.restapi.clone()));
     let server = server.await.map_err(|why| system("REST API")(why.into()))??;
-    let (events, queue) = Events::new();
-
     let data_dir_lock = tokio::select! {
         lock = startup_checks::lock_data_dir(&local.postgresql.data_dir) => lock.map_err(AgentError::Fatal)?,
         () = signals.end() => return Ok(()),
     };
+    let (origin, document) = ((file, environment), (dynamic, source));
+    let (agent, queue) =
+        assemble(local, origin, document, data_dir_lock, &client, server.handle(), log).await?;
+    let Agent { local, ports, postgres, publisher, lease, events, tasks, .. } = &agent;
+
+    // Attaches to a PostgreSQL that runs already: the guard must know it before the agent waits for
+    // the DCS.
+    let began = hathi_dcs::boottime();
+    let observation = ports.postgres.observe(Deadline::in_ms(2_000)).await;
+    publisher.set_observation(&observation, began);
+    let (end_api, serving) = start_services(&agent, server, &serving, is_replacement);
+
+    if !join_cluster(&agent, &mut signals, &observation, source, &client, is_taken).await? {
+        return Ok(());
+    }
+    if is_from_patroni_raft && observation.is_primary {
+        startup_checks::wait_for_member_records(&ports.dcs).await;
+    }
+    if matches!(observation.server, ServerStatus::Standby(_)) {
+        postgres.delta_copier.discard_earlier_fetch().await;
+    }
+    let keeper = lease::run_keeper(ports.clone(), lease.clone(), events.clone());
+    let keeper = start_lease_keeper(tasks.report_panic("lease keeper", keeper))?;
+    let replacement_task = start_member_tasks(&agent, signals, replace_requests);
+    report_readiness(&agent);
+
+    let exit = run_ha_loop(&agent, queue).await;
+
+    replacement_task.abort();
+    notify(&[sd_notify::NotifyState::Stopping]);
+    postgres.callbacks.detach_callbacks().await;
+    startup_checks::wait_for_successor(&ports.dcs, local).await;
+    lease.close();
+    tasks.expect_ends();
+    let _ = end_api.send(());
+    // The API ends within its own grace period, and has delayed nothing before this line.
+    let _ = serving.await;
+    tasks.abort_all();
+    let _ = tokio::task::spawn_blocking(move || keeper.join()).await;
+    if exit == LoopExit::Stopped && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
+        tokio::time::sleep(POD_END_DELAY).await;
+    }
+    match exit {
+        LoopExit::Stopped => Ok(()),
+        LoopExit::Fatal(why) | LoopExit::Left(why) => Err(AgentError::Fatal(why)),
+    }
+}
+
+/// The parts of an agent, which its tasks share.
+struct Agent {
+    /// The configuration at the start; `active_config` follows reloads.
+    local: Local,
+    file: Option<PathBuf>,
+    environment: config::Environment,
+    conn_url: String,
+    active_config: Arc<ActiveConfig>,
+    ports: Ports,
+    postgres: LocalPostgres,
+    peers: Arc<HttpPeers>,
+    upgrader: Arc<LocalUpgrader>,
+    publisher: Arc<Publisher>,
+    snapshot: watch::Receiver<Arc<Snapshot>>,
+    events: Events,
+    lease: Arc<Lease>,
+    heartbeats: Arc<Heartbeats>,
+    systemd_fence: Option<Arc<systemd_watchdog::SystemdFence>>,
+    store_credentials: Arc<hathi_stores::StoreCredentials>,
+    dcs_failures: Arc<DcsFailures>,
+    keyring: Arc<Keyring>,
+    tasks: Arc<BackgroundTasks>,
+}
+
+/// The end at which the HA loop reads [`Events`].
+type EventQueue = futures::channel::mpsc::Receiver<Event>;
+
+/// Starts the guard, opens the store, and connects the parts. PostgreSQL is not touched.
+async fn assemble(
+    local: Local,
+    (file, environment): (Option<PathBuf>, config::Environment),
+    (dynamic, source): (Map<String, Value>, ConfigSource),
+    data_dir_lock: DirectoryLock,
+    client: &HttpClient,
+    api: api::ApiHandle,
+    log: Arc<dyn LogControl>,
+) -> Result<(Agent, EventQueue), AgentError> {
+    let (settings, _) = config::effective(&local, &dynamic);
+    let (events, queue) = Events::new();
     let (fence, guard) = start_guard(&local)?;
     let systemd_fence = systemd_watchdog::SystemdFence::new(fence.clone());
     let fence =
@@ -158,7 +245,7 @@ pub async fn run(
             dcs: dcs.clone(),
             store_credentials: store_credentials.clone(),
             postgres: postgres.clone(),
-            api: server.handle(),
+            api,
             watchdog: watchdog.clone(),
             on_change: Box::new(move |settings, dynamic| {
                 of_changes.change(|snapshot| snapshot.set_settings(settings, dynamic));
@@ -193,20 +280,48 @@ pub async fn run(
         publish: publisher.clone(),
         spawn: Arc::new(TaskSpawner(Handle::current())),
     };
-    // Attaches to a PostgreSQL that runs already: the guard must know it before the agent waits for
-    // the DCS.
-    let began = hathi_dcs::boottime();
-    let observation = ports.postgres.observe(Deadline::in_ms(2_000)).await;
-    publisher.set_observation(&observation, began);
     let of_tasks = publisher.clone();
     let tasks = BackgroundTasks::new(move |problem| problem_monitor::show(&of_tasks, problem));
-    tasks.spawn("store credentials", store_credentials.clone().follow_files());
+    let agent = Agent {
+        local,
+        file,
+        environment,
+        conn_url: ha_settings.conn_url,
+        active_config,
+        ports,
+        postgres,
+        peers,
+        upgrader,
+        publisher,
+        snapshot,
+        events,
+        lease,
+        heartbeats,
+        systemd_fence,
+        store_credentials,
+        dcs_failures,
+        keyring,
+        tasks,
+    };
+    Ok((agent, queue))
+}
+
+/// Starts what works while the agent waits for the DCS: the REST API, its commands, and the reports of problems.
+/// Returns the sender that ends the API, and the API's task.
+fn start_services(
+    agent: &Agent,
+    server: api::ApiServer,
+    serving: &Handle,
+    is_replacement: bool,
+) -> (oneshot::Sender<()>, JoinHandle<()>) {
+    let Agent { active_config, ports, postgres, publisher, snapshot, events, tasks, .. } = agent;
+    tasks.spawn("store credentials", agent.store_credentials.clone().follow_files());
     tasks.spawn(
         "problem monitor",
         problem_monitor::run(
             postgres.clone(),
-            dcs_failures,
-            store_credentials,
+            agent.dcs_failures.clone(),
+            agent.store_credentials.clone(),
             tasks.clone(),
             snapshot.clone(),
             publisher.clone(),
@@ -222,27 +337,20 @@ pub async fn run(
         }
         server.run(snapshots, command, async move { api_ends.await.unwrap_or_default() }).await;
     }));
-    let password_change = PasswordChange {
-        me: local.name.clone(),
-        postgres: postgres.clone(),
-        dcs: dcs.clone(),
-        peers: peers.clone(),
-        publisher: publisher.clone(),
-    };
     let handler = CommandHandler {
         ports: ports.clone(),
-        peers: peers.clone(),
+        peers: agent.peers.clone(),
         events: events.clone(),
         postgres: postgres.clone(),
         publisher: publisher.clone(),
         configuration: active_config.clone(),
-        upgrader: upgrader.clone(),
+        upgrader: agent.upgrader.clone(),
         reload_requests: Arc::default(),
         secrets: Arc::new(SecretService {
-            path: file.clone(),
-            environment: environment.clone(),
-            keyring,
-            dcs: dcs.clone(),
+            path: agent.file.clone(),
+            environment: agent.environment.clone(),
+            keyring: agent.keyring.clone(),
+            dcs: ports.dcs.clone(),
             postgres: postgres.clone(),
             configuration: active_config.clone(),
             turn: Default::default(),
@@ -257,131 +365,164 @@ pub async fn run(
         ),
     );
     tasks.spawn("commands", command_handler::serve(commands, handler));
+    (end_api, serving)
+}
 
+/// Waits for the DCS, checks that this agent and its data may be the member of this name, and claims the name.
+/// `is_taken`: another program answered at this member's address. `Ok(false)`: a signal has ended the wait.
+async fn join_cluster(
+    agent: &Agent,
+    signals: &mut Signals,
+    observation: &Observation,
+    source: ConfigSource,
+    client: &HttpClient,
+    is_taken: bool,
+) -> Result<bool, AgentError> {
+    let Agent { local, ports, postgres, peers, .. } = agent;
     let view = tokio::select! {
-        view = startup_checks::wait_for_dcs(&dcs, &local.postgresql.data_dir) => view,
-        why = dcs.wait_for_removal() => return Err(leave_cluster(&ports, why).await),
-        () = signals.end() => return Ok(()),
+        view = startup_checks::wait_for_dcs(&ports.dcs, &local.postgresql.data_dir) => view,
+        why = ports.dcs.wait_for_removal() => return Err(leave_cluster(ports, why).await),
+        () = signals.end() => return Ok(false),
     };
-    let notice = NamesakeNotice {
-        scope: local.scope.scope().to_owned(),
-        name: local.name.clone(),
-        api_url: local.api_url(),
-    };
-    if let Some(line) =
-        startup_checks::check_duplicate_member(&local, &view, &client, is_taken).await
+    if let Some(line) = startup_checks::check_duplicate_member(local, &view, client, is_taken).await
     {
-        namesakes::announce(&peers, &view, &notice, true).await;
+        namesakes::announce(peers, &view, &namesake_notice(local), true).await;
         // A standby would go on confirming commits under the name. The other agent may also be Patroni, on this server.
         let recorded = view.member(&local.name).and_then(|member| member.data.conn_url.as_ref());
         let is_paused = view.config_value("pause").and_then(config::boolean) == Some(true);
         if matches!(observation.server, ServerStatus::Standby(_))
-            && recorded != Some(&ha_settings.conn_url)
+            && recorded != Some(&agent.conn_url)
             && !is_paused
         {
-            return Err(leave_cluster(&ports, line).await);
+            return Err(leave_cluster(ports, line).await);
         }
         return Err(AgentError::Fatal(line));
     }
-    if let Some(line) = startup_checks::check_identity(&local, &view, &observation, source) {
+    if let Some(line) = startup_checks::check_identity(local, &view, observation, source) {
         return Err(AgentError::Fatal(line));
     }
-    let agent = postgres.data_dir.agent_id();
+    let id = postgres.data_dir.agent_id();
     let claim = tokio::select! {
-        claim = removal::claim_name(&dcs, &local, view, &observation.data_dir, agent) => claim,
-        () = signals.end() => return Ok(()),
+        claim = removal::claim_name(&ports.dcs, local, view, &observation.data_dir, id) => claim,
+        () = signals.end() => return Ok(false),
     };
-    if let Err(why) = claim {
-        return Err(leave_cluster(&ports, why).await);
+    match claim {
+        Ok(()) => Ok(true),
+        Err(why) => Err(leave_cluster(ports, why).await),
     }
-    if is_from_patroni_raft && observation.is_primary {
-        startup_checks::wait_for_member_records(&dcs).await;
+}
+
+fn namesake_notice(local: &Local) -> NamesakeNotice {
+    NamesakeNotice {
+        scope: local.scope.scope().to_owned(),
+        name: local.name.clone(),
+        api_url: local.api_url(),
     }
-    if matches!(observation.server, ServerStatus::Standby(_)) {
-        postgres.delta_copier.discard_earlier_fetch().await;
-    }
-    let keeper = lease::run_keeper(ports.clone(), lease.clone(), events.clone());
-    let keeper = start_lease_keeper(tasks.report_panic("lease keeper", keeper))?;
-    tasks.spawn("heartbeats", heartbeat::run(ports.clone(), heartbeats.clone(), events.clone()));
+}
+
+/// Starts the tasks of an agent that has joined its cluster. Returns the one that replaces the agent on request.
+fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal) -> AbortHandle {
+    let Agent {
+        local,
+        active_config,
+        ports,
+        postgres,
+        peers,
+        publisher,
+        snapshot,
+        events,
+        tasks,
+        ..
+    } = agent;
+    let dcs = &ports.dcs;
+    tasks.spawn(
+        "heartbeats",
+        heartbeat::run(ports.clone(), agent.heartbeats.clone(), events.clone()),
+    );
     tasks.spawn("DCS watch", watch_dcs(dcs.clone(), events.clone()));
-    tasks.spawn("leader events", publish_leaders(dcs.clone(), publisher, active_config.clone()));
+    tasks.spawn(
+        "leader events",
+        publish_leaders(dcs.clone(), publisher.clone(), active_config.clone()),
+    );
     tasks.spawn(
         "reconnection",
         reconnect_standby(dcs.clone(), postgres.clone(), local.name.clone()),
     );
     tasks.spawn(
         "known members",
-        crate::known_members_file::save_changes(data_dir, snapshot.clone()),
+        crate::known_members_file::save_changes(
+            local.postgresql.data_dir.clone(),
+            snapshot.clone(),
+        ),
     );
     tasks.spawn(
         "upgrade service",
-        crate::upgrade_service::run(upgrader, dcs.clone(), snapshot.clone()),
+        crate::upgrade_service::run(agent.upgrader.clone(), dcs.clone(), snapshot.clone()),
     );
+    let password_change = PasswordChange {
+        me: local.name.clone(),
+        postgres: postgres.clone(),
+        dcs: dcs.clone(),
+        peers: peers.clone(),
+        publisher: publisher.clone(),
+    };
     tasks.spawn("password change", password_change.serve());
     tasks.spawn(
         "member addresses",
         crate::member_addresses::follow(dcs.clone(), active_config.clone()),
     );
-    tasks.spawn("signals", signals.serve(events.clone(), active_config));
-    tasks.spawn("namesakes", namesakes::run(peers, notice, snapshot.clone()));
+    tasks.spawn("signals", signals.serve(events.clone(), active_config.clone()));
+    tasks.spawn(
+        "namesakes",
+        namesakes::run(peers.clone(), namesake_notice(local), snapshot.clone()),
+    );
     tasks.spawn("node count", crate::node_count::adjust(dcs.clone(), snapshot.clone()));
-    let removed = removal::wait(&dcs, snapshot.clone());
-    let replacement = Replacement {
-        file,
-        environment,
-        postgres: postgres.clone(),
-        ports: ports.clone(),
-        lease: lease.clone(),
-        events: events.clone(),
-        snapshot,
-    };
-    let replacement_task = tasks.spawn("replacement", replacement.serve(replace_requests));
     tokio::spawn(async {
         tokio::time::sleep(MEMORY_TRIM_DELAY).await;
         let bytes = memory_trim::release_program_text();
         tracing::debug!("{bytes} bytes of program text are only read again when they are needed");
     });
+    let replacement = Replacement {
+        file: agent.file.clone(),
+        environment: agent.environment.clone(),
+        postgres: postgres.clone(),
+        ports: ports.clone(),
+        lease: agent.lease.clone(),
+        events: events.clone(),
+        snapshot: snapshot.clone(),
+    };
+    tasks.spawn("replacement", replacement.serve(replace_requests))
+}
+
+/// Tells systemd and the log that the start is complete, and begins to serve systemd's watchdog.
+fn report_readiness(agent: &Agent) {
+    let Agent { local, ports, lease, tasks, .. } = agent;
     notify(&[sd_notify::NotifyState::Ready]);
-    if let Some(systemd_fence) = systemd_fence {
+    if let Some(systemd_fence) = agent.systemd_fence.clone() {
         let (lease, configuration) = (lease.clone(), ports.configuration.clone());
         let timing = move || configuration.settings().timing;
         tasks.spawn("systemd keepalives", systemd_fence.send_keepalives(lease, timing));
     }
     tracing::info!("starting as the member {} of the cluster {}", local.name, local.scope.scope());
+}
 
+/// Runs the HA loop until it ends by itself, or this member is removed from the cluster.
+async fn run_ha_loop(agent: &Agent, queue: EventQueue) -> LoopExit {
+    let Agent { ports, snapshot, events, lease, heartbeats, .. } = agent;
     let mut ha_loop = std::pin::pin!(hathi_ha::ha_loop::run_loop(
         ports.clone(),
         lease.clone(),
-        heartbeats,
+        heartbeats.clone(),
         events.clone(),
         queue
     ));
-    let exit = tokio::select! {
+    tokio::select! {
         exit = &mut ha_loop => exit,
-        why = removed => {
+        why = removal::wait(&ports.dcs, snapshot.clone()) => {
             events.post(Event::Shutdown);
             ha_loop.await;
-            LoopExit::Fatal(leave_cluster(&ports, why).await.to_string())
+            LoopExit::Fatal(leave_cluster(ports, why).await.to_string())
         }
-    };
-
-    replacement_task.abort();
-    notify(&[sd_notify::NotifyState::Stopping]);
-    postgres.callbacks.detach_callbacks().await;
-    startup_checks::wait_for_successor(&dcs, &local).await;
-    lease.close();
-    tasks.expect_ends();
-    let _ = end_api.send(());
-    // The API ends within its own grace period, and has delayed nothing before this line.
-    let _ = serving.await;
-    tasks.abort_all();
-    let _ = tokio::task::spawn_blocking(move || keeper.join()).await;
-    if exit == LoopExit::Stopped && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
-        tokio::time::sleep(POD_END_DELAY).await;
-    }
-    match exit {
-        LoopExit::Stopped => Ok(()),
-        LoopExit::Fatal(why) | LoopExit::Left(why) => Err(AgentError::Fatal(why)),
     }
 }
 
