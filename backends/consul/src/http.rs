@@ -1,5 +1,5 @@
 //! Thin HTTP client: sends one request to one agent, or to several agents under one deadline. (DCS-038,
-//! DCS-041, DCS-070, DCS-122, DCS-301, DCS-302, DCS-306, chapter 4 of docs/spec/crates.md)
+//! DCS-041, DCS-070, DCS-122, DCS-301, DCS-302, DCS-306, chapter 4 of findings/crates.md)
 
 use crate::ConsulConfig;
 use crate::credentials::Credentials;

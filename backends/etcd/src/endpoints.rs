@@ -1,7 +1,7 @@
 //! Selects the etcd server for each request.
 //!
 //! There is one client per endpoint, and the current endpoint stays in use while it answers. The client
-//! library's own balancing never removes a dead member (section 3 of docs/spec/crates.md). A call tries the
+//! library's own balancing never removes a dead member (section 3 of findings/crates.md). A call tries the
 //! current endpoint for its share of the time left, and then moves on to the next one. Everything that a call
 //! does (connecting, logging in, waiting, trying again) counts against the one deadline of that call
 //! ([`crate::call`]).

@@ -1,5 +1,5 @@
 //! Sends one request to the API servers, one after the other, under one deadline. (DCS-045, DCS-046, DCS-070,
-//! DCS-072, DCS-178, DCS-179, DCS-301, section 7 of docs/spec/crates.md)
+//! DCS-072, DCS-178, DCS-179, DCS-301, section 7 of findings/crates.md)
 //!
 //! A `kube` client knows one address, so there is one client per server. The client's own retries are off,
 //! because this module decides whether a request may be sent twice.

@@ -75,7 +75,7 @@ async fn it_goes_on(a: &dyn Dcs, b: &dyn Dcs, n: u64) {
     tokio::time::sleep(Duration::from_millis(100)).await;
 }
 
-/// Proves DCS-T4 and section 3 of docs/spec/crates.md for one failed member, with the next three
+/// Proves DCS-T4 and section 3 of findings/crates.md for one failed member, with the next three
 /// tests.
 pub async fn one_killed_follower_costs_nothing(harness: &dyn Harness) -> Outcome {
     one_is_hurt(TestStore::faulty(harness).await, &[Fault::KillOne(FaultTarget::Follower)], 8).await
@@ -160,7 +160,7 @@ pub async fn a_late_compare_and_set_is_found_by_reading_again(harness: &dyn Harn
     Ok(())
 }
 
-/// Proves section 1 rule 2 of docs/spec/crates.md: a write that failed during the pause is applied
+/// Proves section 1 rule 2 of findings/crates.md: a write that failed during the pause is applied
 /// after it.
 pub async fn a_write_while_paused_is_found_by_reading_again(harness: &dyn Harness) -> Outcome {
     let case = TestStore::faulty(harness).await;
