@@ -197,11 +197,11 @@ pub fn write(
     write_with_mode(file, text, force, owner, 0o600)
 }
 
-/// Like [`write`], for a file with this mode. Root writes with the rights of the directory's owner, who could otherwise
+/// Like [`write()`], for a file with this mode. Root writes with the rights of the directory's owner, who could otherwise
 /// lead it elsewhere with a symbolic link. (PKG-101)
 ///
 /// # Errors
-/// As for [`write`].
+/// As for [`write()`].
 pub fn write_with_mode(
     file: &Path,
     text: &str,
@@ -247,7 +247,7 @@ pub fn write_with_mode(
     }
 }
 
-/// Takes back a file of [`write`], as far as that is possible.
+/// Takes back a file of [`write()`], as far as that is possible.
 pub fn remove(file: &Path) {
     let _ = act_as_owner_of(file.parent().unwrap_or(file), || std::fs::remove_file(file));
 }

@@ -22,6 +22,7 @@ pub struct GlobalOptions {
     #[arg(short = 'k', long)]
     pub insecure: bool,
     /// Reach the cluster through the REST API of this member only, such as http://host:8008
+    #[allow(rustdoc::bare_urls, reason = "this is the text of --help")]
     #[arg(
         long,
         value_name = "URL",

@@ -65,7 +65,7 @@ impl HasHeader for KeepAliveResponse {
 impl Endpoints {
     /// Sends a request to this endpoint and the next ones, until one answers or the deadline has passed.
     ///
-    /// Sending `request` twice must do no harm. If [`EtcdResponse::repeated`] is set, the caller must consider
+    /// Sending `request` twice must do no harm. If [`EtcdResponse::was_retried`] is set, the caller must consider
     /// that an earlier attempt may have been applied.
     pub async fn call<T, A, F>(
         self: &Arc<Self>,

@@ -8,7 +8,7 @@
 //! ```
 //! `cluster` and `status` are sent at once and whenever they change. While nothing changes, a
 //! comment is sent as a keep-alive. `?select=traffic` asks for the events of
-//! [`traffic`](crate::routes::traffic) instead.
+//! [`traffic`] instead.
 
 use crate::context::ApiContext;
 use crate::pausing_routers::Registration;

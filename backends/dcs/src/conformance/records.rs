@@ -9,7 +9,7 @@ use crate::{
 use serde_json::{Map, Value};
 use std::time::Duration;
 
-/// The values of section 3 of docs/spec/dcs.md, as Patroni 4.1.5 stored them. [R]
+/// The values of section 3 of docs/spec/dcs.md, as Patroni 4.1.5 stored them in a recorded run.
 const MEMBER: &str = r#"{"conn_url":"postgres://127.0.0.1:22433/postgres","api_url":"http://127.0.0.1:22009/patroni","state":"running","role":"replica","version":"4.1.5","tags":{"city":"K\u00f6ln"},"xlog_location":67108864,"replay_lsn":67108864,"receive_lsn":67108864,"replication_state":"streaming","timeline":1}"#;
 const STATUS: &str =
     r#"{"optime":50331744,"slots":{"pg1":50331744,"pg2":50331744},"retain_slots":["pg1","pg2"]}"#;

@@ -1,5 +1,5 @@
 //! Sets `synchronous_standby_names`: writes it, reloads, and waits until every process has been told.
-//! [`commit_wait`](super::commit_wait) proves its effect on commits. (PG-280, PG-282, PG-288)
+//! `commit_wait` proves its effect on commits. (PG-280, PG-282, PG-288)
 
 use crate::config::PostgresSettings;
 use crate::config::files::ConfigFiles;
