@@ -1,5 +1,5 @@
 //! Parses `host:port` as Patroni does: split at the last colon, IPv6 with or without brackets.
-//! (CFG-025)
+//! (CFG-025) Also splits the URLs of members and of stores, which are not checked or decoded here.
 
 use std::fmt;
 
@@ -105,6 +105,23 @@ fn split(text: &str, default_port: Option<u16>) -> Option<(&str, u16)> {
     }
 }
 
+/// Splits `host`, `host:port` or `[IPv6]:port`. The host has no brackets, and an empty port counts as none.
+pub fn split_host_port(text: &str) -> (&str, Option<&str>) {
+    let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+        Some((host, rest)) => (host, rest.strip_prefix(':').unwrap_or_default()),
+        None => text.rsplit_once(':').unwrap_or((text, "")),
+    };
+    (host, Some(port).filter(|port| !port.is_empty()))
+}
+
+/// Returns host and port of a URL, as [`split_host_port`] does; `None` without a scheme or a host. Of several hosts it
+/// takes the first, which libpq would try first.
+pub fn url_host_port(url: &str) -> Option<(&str, Option<&str>)> {
+    let authority = url.split_once("://")?.1.split(['/', '?']).next()?;
+    let first = authority.rsplit('@').next()?.split(',').next()?;
+    Some(split_host_port(first)).filter(|(host, _)| !host.is_empty())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -159,5 +176,21 @@ mod tests {
         assert!(Listen::parse("*:8008", None).unwrap().has_wildcard());
         assert!(!Listen::parse("10.0.0.1", Some(5432)).unwrap().has_wildcard());
         assert_eq!(Listen::parse("10.0.0.1 10.0.0.2:5432", None), None);
+    }
+
+    #[test]
+    fn a_url_has_a_host_and_perhaps_a_port() {
+        for (url, expected) in [
+            ("http://h:1/a:2", Some(("h", Some("1")))),
+            ("http://h?a:2", Some(("h", None))),
+            ("http://h:", Some(("h", None))),
+            ("http://[::1]:1", Some(("::1", Some("1")))),
+            ("http://[::1]", Some(("::1", None))),
+            ("postgres://u:p@a:1,b:2/db", Some(("a", Some("1")))),
+            ("http://:1", None),
+            ("h:1", None),
+        ] {
+            assert_eq!(url_host_port(url), expected, "{url}");
+        }
     }
 }

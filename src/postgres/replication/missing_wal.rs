@@ -8,11 +8,11 @@
 //!  leader, pg_wal/NAME ─► pg_wal/NAME.copied ── PostgreSQL is stopped ─► pg_wal/NAME, archive_status/NAME.done
 //! ```
 
-use crate::blocking::run_blocking;
 use crate::data_dir::atomic_files;
 use crate::replication::timeline_history::begin_of_segment;
 use crate::sql::remote::decode_hex;
 use hathi_dcs::{Deadline, Lsn};
+use hathi_disk::on_disk;
 use hathi_pgclient::session::{Session, literal};
 use std::io;
 use std::io::Write;
@@ -43,7 +43,7 @@ pub(super) async fn copy(
     let copied = copy_segments(source, data_dir, required_lsn, oldest).await;
     if copied.is_err() {
         let pg_wal = data_dir.join("pg_wal");
-        write_result(run_blocking(move || remove_copies(&pg_wal)).await)?;
+        on_disk(move || remove_copies(&pg_wal)).await?;
     }
     copied
 }
@@ -63,7 +63,7 @@ async fn copy_segments(
     let segments = missing_segments(segments.collect(), required_lsn, oldest)?;
     let pg_wal = data_dir.join("pg_wal");
     let cleaned = pg_wal.clone();
-    write_result(run_blocking(move || remove_copies(&cleaned)).await)?;
+    on_disk(move || remove_copies(&cleaned)).await?;
     let disk = rustix::fs::statvfs(&pg_wal).map_err(|why| why.to_string())?;
     if disk.f_bavail.saturating_mul(disk.f_frsize) < 4 * MAX_BYTES {
         return Err("there is too little free space for it".to_owned());
@@ -83,17 +83,13 @@ async fn copy_segments(
             let piece = piece.ok_or_else(|| format!("{name} cannot be read"))?;
             begin += PIECE_BYTES;
             let path = path.clone();
-            let written = run_blocking(move || append(&path, &piece, mode)).await;
-            write_result(written).map_err(|why| format!("{name}: {why}"))?;
+            let written = on_disk(move || append(&path, &piece, mode)).await;
+            written.map_err(|why| format!("{name}: {why}"))?;
         }
         let whole = pg_wal.join(format!("{name}{SUFFIX}"));
-        write_result(run_blocking(move || complete_segment(&path, &whole)).await)?;
+        on_disk(move || complete_segment(&path, &whole)).await?;
     }
     Ok(())
-}
-
-fn write_result(written: Option<io::Result<()>>) -> Result<(), String> {
-    written.ok_or("the agent ends")?.map_err(|why| why.to_string())
 }
 
 /// Returns the names and sizes of the segments with the WAL between both positions. The error says what the
@@ -119,17 +115,14 @@ fn missing_segments(
 }
 
 fn append(path: &Path, piece: &[u8], mode: u32) -> io::Result<()> {
-    let mut file = atomic_files::open_with_mode(
-        std::fs::File::options().append(true).create(true),
-        path,
-        mode,
-    )?;
+    let mut file =
+        hathi_disk::open_with_mode(std::fs::File::options().append(true).create(true), path, mode)?;
     file.write_all(piece)
 }
 
 /// Gives a segment that was copied to its end the name with which [`install_segments`] finds it.
 fn complete_segment(partial: &Path, whole: &Path) -> io::Result<()> {
-    std::fs::File::open(partial)?.sync_all()?;
+    hathi_disk::sync(partial)?;
     std::fs::rename(partial, whole)
 }
 
@@ -147,14 +140,14 @@ pub(super) fn install_segments(data_dir: &Path) -> io::Result<()> {
         atomic_files::replace(&done, b"", atomic_files::mode_for(data_dir, &done))?;
         std::fs::rename(copy, pg_wal.join(&name))?;
     }
-    std::fs::File::open(&pg_wal)?.sync_all()
+    hathi_disk::sync(&pg_wal)
 }
 
 /// Removes what a copy that was cancelled left.
 fn remove_copies(pg_wal: &Path) -> io::Result<()> {
     for suffix in [PARTIAL, SUFFIX] {
         for name in copied_segments(pg_wal, suffix)? {
-            atomic_files::remove(&pg_wal.join(format!("{name}{suffix}")))?;
+            hathi_disk::remove(&pg_wal.join(format!("{name}{suffix}")))?;
         }
     }
     Ok(())
