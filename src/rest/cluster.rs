@@ -27,6 +27,8 @@ document! {
         retain_slots?: Option<Vec<String>>,
         /// With `slots=true`, unless `fast_failover` is off.
         fast_failover?: Option<FastFailoverDocument>,
+        /// With `slots=true`: the store's record of operations such as a restore. Its form may change.
+        operation?: Option<Map<String, Value>>,
     }
 }
 

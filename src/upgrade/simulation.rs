@@ -450,20 +450,9 @@ model_dcs! {
                 false => Ok(world.records().view.clone()),
             }
         }
-        async fn write_config(&self, config: &Map<String, Value>, expect: Expect, _: Deadline) -> Result<Version, DcsError> {
-            self.write("config", json!(config).to_string(), expect).await
-        }
-        async fn write_status(&self, status: &Status, expect: Expect, _: Deadline) -> Result<(), DcsError> {
-            self.write("status", status.to_wire(), expect).await.map(drop)
-        }
-        async fn write_history(&self, history: &History, _: Deadline) -> Result<(), DcsError> {
-            self.write("history", history.to_wire(), Expect::Anything).await.map(drop)
-        }
-        async fn write_initialize(&self, value: &str, expect: Expect, _: Deadline) -> Result<(), DcsError> {
-            self.write("initialize", value.to_owned(), expect).await.map(drop)
-        }
-        async fn write_sync(&self, sync: &SyncState, expect: Expect, _: Deadline) -> Result<Version, DcsError> {
-            self.write("sync", sync.to_wire(), expect).await
+        async fn write(&self, record: Record<'_>, expect: Expect, _: Deadline) -> Result<Version, DcsError> {
+            assert!(!matches!(record, Record::Member(_) | Record::Failsafe(_) | Record::Failover(_)), "{record:?}");
+            Agent::write(self, record.key(), record.to_wire(), expect).await
         }
         async fn delete_sync(&self, _: Expect, _: Deadline) -> Result<(), DcsError> {
             self.write("sync", String::new(), Expect::Anything).await.map(drop)
@@ -475,10 +464,7 @@ model_dcs! {
     rewrite_leader() -> ();
     revoke_leader(Version) -> ();
     release_leader(Option<&Status>) -> ();
-    write_member(&MemberData) -> ();
-    write_failsafe(&Failsafe) -> ();
     delete_initialize() -> ();
-    write_failover(&Failover, Expect) -> Version;
     delete_cluster() -> ();
 }
 

@@ -9,10 +9,9 @@ use futures::channel::{mpsc, oneshot};
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use hathi_dcs::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
-    MemberData, Millis, Status, SyncState, Timing, Version,
+    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Millis, Record, Status,
+    Timing, Version,
 };
-use serde_json::{Map, Value};
 
 impl AgentPorts {
     /// Sends one request and waits for its answer.
@@ -220,83 +219,78 @@ impl Dcs for AgentPorts {
         self.ask(by, "release", move |world, me| world.op_release(me, status)).await
     }
 
-    async fn write_member(&self, data: &MemberData, by: Deadline) -> Result<(), DcsError> {
-        let data = data.clone();
-        self.ask_again(by, "member", move |world, me| world.op_member(me, data.clone())).await
-    }
-
-    async fn write_status(
+    async fn write(
         &self,
-        status: &Status,
+        record: Record<'_>,
         expect: Expect,
         by: Deadline,
-    ) -> Result<(), DcsError> {
-        let status = status.clone();
-        self.ask_again(by, "status", move |world, me| world.op_status(me, status.clone(), expect))
-            .await
-    }
-
-    async fn write_failsafe(&self, failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError> {
-        let failsafe = failsafe.clone();
-        self.ask(by, "failsafe", move |world, _| world.op_failsafe(failsafe)).await
-    }
-
-    async fn write_initialize(
-        &self,
-        value: &str,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<(), DcsError> {
-        let value = value.to_owned();
-        self.ask(by, "initialize", move |world, me| {
-            world.say(me.node, 52, |_| format!("STORE initialize := \"{value}\" ({expect:?})"));
-            world.op_initialize(value, expect)
-        })
-        .await
+    ) -> Result<Version, DcsError> {
+        let unversioned = match record {
+            Record::Config(config) => {
+                let config = config.clone();
+                return self
+                    .ask(by, "config", move |world, _| world.op_config(config, expect))
+                    .await;
+            }
+            Record::Operation(value) => {
+                let value = value.clone();
+                return self
+                    .ask(by, "operation", move |world, _| world.op_operation(value, expect))
+                    .await;
+            }
+            Record::Failover(failover) => {
+                let failover = failover.clone();
+                return self
+                    .ask(by, "failover", move |world, _| world.op_failover(failover, expect))
+                    .await;
+            }
+            Record::Sync(sync) => {
+                let sync = sync.clone();
+                return self
+                    .ask(by, "sync", move |world, me| world.op_sync(me, Some(sync), expect))
+                    .await;
+            }
+            Record::Member(data) => {
+                let data = data.clone();
+                self.ask_again(by, "member", move |world, me| world.op_member(me, data.clone()))
+                    .await
+            }
+            Record::Status(status) => {
+                let status = status.clone();
+                self.ask_again(by, "status", move |world, me| {
+                    world.op_status(me, status.clone(), expect)
+                })
+                .await
+            }
+            Record::Failsafe(failsafe) => {
+                let failsafe = failsafe.clone();
+                self.ask(by, "failsafe", move |world, _| world.op_failsafe(failsafe)).await
+            }
+            Record::Initialize(value) => {
+                let value = value.to_owned();
+                self.ask(by, "initialize", move |world, me| {
+                    world.say(me.node, 52, |_| {
+                        format!("STORE initialize := \"{value}\" ({expect:?})")
+                    });
+                    world.op_initialize(value, expect)
+                })
+                .await
+            }
+            Record::History(history) => {
+                let history = history.clone();
+                self.ask(by, "history", move |world, _| world.op_history(&history)).await
+            }
+        };
+        unversioned.map(|()| Version(0))
     }
 
     async fn delete_initialize(&self, by: Deadline) -> Result<(), DcsError> {
         self.ask(by, "delete initialize", |world, _| world.op_delete_initialize()).await
     }
 
-    async fn write_config(
-        &self,
-        config: &Map<String, Value>,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        let config = config.clone();
-        self.ask(by, "config", move |world, _| world.op_config(config, expect)).await
-    }
-
-    async fn write_failover(
-        &self,
-        failover: &Failover,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        let failover = failover.clone();
-        self.ask(by, "failover", move |world, _| world.op_failover(failover, expect)).await
-    }
-
-    async fn write_sync(
-        &self,
-        sync: &SyncState,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        let sync = sync.clone();
-        self.ask(by, "sync", move |world, me| world.op_sync(me, Some(sync), expect)).await
-    }
-
     async fn delete_sync(&self, expect: Expect, by: Deadline) -> Result<(), DcsError> {
         self.ask(by, "delete sync", move |world, me| world.op_sync(me, None, expect).map(|_| ()))
             .await
-    }
-
-    async fn write_history(&self, history: &History, by: Deadline) -> Result<(), DcsError> {
-        let history = history.clone();
-        self.ask(by, "history", move |world, _| world.op_history(&history)).await
     }
 
     async fn delete_cluster(&self, by: Deadline) -> Result<(), DcsError> {

@@ -135,6 +135,7 @@ impl World {
         store.keep_session(old_session, now, ttl_us);
         store.leader = backup.leader.map(|held| Held { version, session: old_session, ..held });
         (store.initialize, store.config) = (backup.initialize, backup.config);
+        store.operation = backup.operation;
         (store.status, store.status_version) = (backup.status, backup.status_version);
         (store.sync, store.history, store.members) = (backup.sync, backup.history, backup.members);
         (store.failover, store.failsafe) = (backup.failover, backup.failsafe);

@@ -43,6 +43,7 @@ pub struct Store {
     pub slow_ms: u64,
     pub initialize: Option<(String, u64)>,
     pub config: Option<(Map<String, Value>, u64)>,
+    pub operation: Option<(Map<String, Value>, u64)>,
     pub leader: Option<Held>,
     pub status: Status,
     pub status_version: Option<u64>,
@@ -67,6 +68,10 @@ impl Store {
             initialize: self.initialize.as_ref().map(|(value, _)| value.clone()),
             initialize_version: self.initialize.as_ref().map(|(_, version)| Version(*version)),
             config: self.config.as_ref().map(|(value, version)| stored(value.clone(), *version)),
+            operation: self
+                .operation
+                .as_ref()
+                .map(|(value, version)| stored(value.clone(), *version)),
             leader: self
                 .leader
                 .as_ref()
@@ -382,6 +387,18 @@ impl World {
         let version = self.store.revision + 1;
         self.note_section(&value);
         self.store.config = Some((value, version));
+        self.changed(Change::Config);
+        Ok(Version(version))
+    }
+
+    pub fn op_operation(
+        &mut self,
+        value: Map<String, Value>,
+        expect: Expect,
+    ) -> Result<Version, DcsError> {
+        meets(expect, self.store.operation.as_ref().map(|(_, version)| *version), "operation")?;
+        let version = self.store.revision + 1;
+        self.store.operation = Some((value, version));
         self.changed(Change::Config);
         Ok(Version(version))
     }

@@ -1,13 +1,12 @@
 //! Middleware for [`Dcs`]: runs code before and after each call, for example to measure or to check
-//! it. Every method is forwarded to the wrapped backend, also those with a default.
+//! it. Every method that a backend may implement is forwarded to the wrapped one.
 
 use crate::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
-    MemberData, ServerStatus, Status, SyncState, Timing, Version,
+    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Record, ServerStatus, Status,
+    Timing, Version,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
-use serde_json::{Map, Value};
 use std::sync::Arc;
 
 /// Code that runs around each call.
@@ -92,71 +91,32 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
         self.middleware.verdict("release leader", by, self.store.release_leader(status, by)).await
     }
 
-    async fn write_member(&self, data: &MemberData, by: Deadline) -> Result<(), DcsError> {
-        self.middleware.call("write member", by, self.store.write_member(data, by)).await
-    }
-
-    async fn write_status(
+    async fn write(
         &self,
-        status: &Status,
+        record: Record<'_>,
         expect: Expect,
         by: Deadline,
-    ) -> Result<(), DcsError> {
-        self.middleware.call("write status", by, self.store.write_status(status, expect, by)).await
-    }
-
-    async fn write_failsafe(&self, failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError> {
-        self.middleware.call("write failsafe", by, self.store.write_failsafe(failsafe, by)).await
-    }
-
-    async fn write_initialize(
-        &self,
-        value: &str,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<(), DcsError> {
-        let work = self.store.write_initialize(value, expect, by);
-        self.middleware.call("write initialize", by, work).await
+    ) -> Result<Version, DcsError> {
+        let what = match record {
+            Record::Member(_) => "write member",
+            Record::Status(_) => "write status",
+            Record::Failsafe(_) => "write failsafe",
+            Record::Initialize(_) => "write initialize",
+            Record::Config(_) => "write config",
+            Record::Operation(_) => "write operation",
+            Record::Failover(_) => "write failover",
+            Record::Sync(_) => "write sync",
+            Record::History(_) => "write history",
+        };
+        self.middleware.call(what, by, self.store.write(record, expect, by)).await
     }
 
     async fn delete_initialize(&self, by: Deadline) -> Result<(), DcsError> {
         self.middleware.call("delete initialize", by, self.store.delete_initialize(by)).await
     }
 
-    async fn write_config(
-        &self,
-        config: &Map<String, Value>,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.middleware.call("write config", by, self.store.write_config(config, expect, by)).await
-    }
-
-    async fn write_failover(
-        &self,
-        failover: &Failover,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        let work = self.store.write_failover(failover, expect, by);
-        self.middleware.call("write failover", by, work).await
-    }
-
-    async fn write_sync(
-        &self,
-        sync: &SyncState,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.middleware.call("write sync", by, self.store.write_sync(sync, expect, by)).await
-    }
-
     async fn delete_sync(&self, expect: Expect, by: Deadline) -> Result<(), DcsError> {
         self.middleware.call("delete sync", by, self.store.delete_sync(expect, by)).await
-    }
-
-    async fn write_history(&self, history: &History, by: Deadline) -> Result<(), DcsError> {
-        self.middleware.call("write history", by, self.store.write_history(history, by)).await
     }
 
     async fn delete_cluster(&self, by: Deadline) -> Result<(), DcsError> {

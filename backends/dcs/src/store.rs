@@ -1,7 +1,7 @@
 //! The contract between hathi and the DCS.
 
 use crate::{
-    ClusterView, DcsError, Deadline, Failover, Failsafe, History, MemberData, MemberName,
+    ClusterView, DcsError, Deadline, Failover, Failsafe, History, MemberData, MemberName, Record,
     ServerStatus, Status, StoreRecord, SyncState, Timing, Version,
 };
 use async_trait::async_trait;
@@ -39,7 +39,7 @@ pub enum Expect {
 pub enum Change {
     /// `initialize`: a bootstrap began, ended or failed.
     Initialize,
-    /// `config`: the dynamic configuration.
+    /// `config` or `operation`: the dynamic configuration, or the state of an operation. (DCS-731)
     Config,
     /// The leader lock was taken, changed its owner or was released. A renewal is no change.
     Leader,
@@ -68,7 +68,7 @@ impl Change {
     pub fn of(key: &str, before: Option<&str>, after: Option<&str>) -> Option<Self> {
         match key {
             "initialize" => Some(Self::Initialize),
-            "config" => Some(Self::Config),
+            "config" | "operation" => Some(Self::Config),
             "leader" => (before != after).then_some(Self::Leader),
             "status" | "optime/leader" => Some(Self::Status),
             "sync" => Some(Self::Sync),
@@ -168,9 +168,26 @@ pub trait Dcs: Send + std::marker::Sync {
     /// * `NotOwner`: this member did not hold the lock any more; nothing was deleted.
     async fn release_leader(&self, status: Option<&Status>, by: Deadline) -> Result<(), DcsError>;
 
+    /// Writes one record if the expectation is met. A backend implements this method; callers use the `write_` method
+    /// of the record, which states what else the backend must do for that record.
+    ///
+    /// Returns the new version if that method does. For the other records the number has no meaning. Records whose
+    /// method takes no expectation come with [`Expect::Anything`].
+    ///
+    /// # Errors
+    /// * `Conflict`: the expectation was not met.
+    async fn write(
+        &self,
+        record: Record<'_>,
+        expect: Expect,
+        by: Deadline,
+    ) -> Result<Version, DcsError>;
+
     /// Writes this member's record, bound to its lease. If neither has changed, only the lease is
     /// kept alive. (DCS-009, DCS-082)
-    async fn write_member(&self, data: &MemberData, by: Deadline) -> Result<(), DcsError>;
+    async fn write_member(&self, data: &MemberData, by: Deadline) -> Result<(), DcsError> {
+        self.write(Record::Member(data), Expect::Anything, by).await.map(drop)
+    }
 
     /// Writes `status`, unless it equals the value last written or read. A leader expects the version of
     /// [`ClusterView::status_version`], so that a former leader does not replace its successor's positions. A DCS
@@ -183,10 +200,14 @@ pub trait Dcs: Send + std::marker::Sync {
         status: &Status,
         expect: Expect,
         by: Deadline,
-    ) -> Result<(), DcsError>;
+    ) -> Result<(), DcsError> {
+        self.write(Record::Status(status), expect, by).await.map(drop)
+    }
 
     /// Writes `failsafe`, unless it equals the value last written or read. (DCS-011)
-    async fn write_failsafe(&self, failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError>;
+    async fn write_failsafe(&self, failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError> {
+        self.write(Record::Failsafe(failsafe), Expect::Anything, by).await.map(drop)
+    }
 
     /// Writes `initialize`: empty to begin a bootstrap, the system identifier to end it. (DCS-006,
     /// DCS-007)
@@ -198,7 +219,9 @@ pub trait Dcs: Send + std::marker::Sync {
         value: &str,
         expect: Expect,
         by: Deadline,
-    ) -> Result<(), DcsError>;
+    ) -> Result<(), DcsError> {
+        self.write(Record::Initialize(value), expect, by).await.map(drop)
+    }
 
     /// Deletes `initialize` without a condition, so that other members can bootstrap after a failed
     /// attempt. (DCS-008)
@@ -213,7 +236,22 @@ pub trait Dcs: Send + std::marker::Sync {
         config: &Map<String, Value>,
         expect: Expect,
         by: Deadline,
-    ) -> Result<Version, DcsError>;
+    ) -> Result<Version, DcsError> {
+        self.write(Record::Config(config), expect, by).await
+    }
+
+    /// Writes the record of the cluster's operations and returns its new version. (DCS-730)
+    ///
+    /// # Errors
+    /// * `Conflict`: the expectation was not met.
+    async fn write_operation(
+        &self,
+        value: &Map<String, Value>,
+        expect: Expect,
+        by: Deadline,
+    ) -> Result<Version, DcsError> {
+        self.write(Record::Operation(value), expect, by).await
+    }
 
     /// Writes an operator's request and returns its new version. An empty record is written as
     /// `{}`, never deleted. (DCS-014)
@@ -225,7 +263,9 @@ pub trait Dcs: Send + std::marker::Sync {
         failover: &Failover,
         expect: Expect,
         by: Deadline,
-    ) -> Result<Version, DcsError>;
+    ) -> Result<Version, DcsError> {
+        self.write(Record::Failover(failover), expect, by).await
+    }
 
     /// Writes the synchronous standbys and returns the new version. (DCS-012)
     ///
@@ -236,7 +276,9 @@ pub trait Dcs: Send + std::marker::Sync {
         sync: &SyncState,
         expect: Expect,
         by: Deadline,
-    ) -> Result<Version, DcsError>;
+    ) -> Result<Version, DcsError> {
+        self.write(Record::Sync(sync), expect, by).await
+    }
 
     /// Deletes `sync`. (DCS-013)
     ///
@@ -245,7 +287,9 @@ pub trait Dcs: Send + std::marker::Sync {
     async fn delete_sync(&self, expect: Expect, by: Deadline) -> Result<(), DcsError>;
 
     /// Writes the history of the timelines without a condition. (DCS-016)
-    async fn write_history(&self, history: &History, by: Deadline) -> Result<(), DcsError>;
+    async fn write_history(&self, history: &History, by: Deadline) -> Result<(), DcsError> {
+        self.write(Record::History(history), Expect::Anything, by).await.map(drop)
+    }
 
     /// Removes every key of the cluster. (DCS-017)
     async fn delete_cluster(&self, by: Deadline) -> Result<(), DcsError>;

@@ -51,6 +51,10 @@ pub struct ClusterView {
     /// then, which does not mean that the cluster has no configuration. (DCS-053, CFG-494)
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreadable_config: Option<Version>,
+    /// The state of the cluster's operations, which this crate does not interpret; `None` when absent. A value that
+    /// is no object is read as an empty one, so that a compare-and-set can replace it. (DCS-730)
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<Stored<Map<String, Value>>>,
     /// The owner of the leader lock; `None` if the lock is free.
     pub leader: Option<Leader>,
     /// The leader's WAL position and the positions of the slots.
@@ -178,6 +182,10 @@ impl ViewBuilder {
                 let unreadable = view.config.is_none() && !is_empty;
                 view.unreadable_config = unreadable.then_some(version);
             }
+            "operation" => {
+                let value = serde_json::from_str(value).unwrap_or_default();
+                view.operation = Some(Stored { value, version });
+            }
             "leader" => view.leader = Some(Leader { name: MemberName::from(value), version }),
             "status" => {
                 view.status = Status::parse(value);
@@ -280,6 +288,19 @@ mod tests {
             let view = builder.build();
             assert_eq!(view.config.is_some(), is_there, "{value}");
             assert_eq!(view.unreadable_config.is_some(), unreadable, "{value}");
+        }
+    }
+
+    /// Proves DCS-730: every value has a version, and only an object has content.
+    #[test]
+    fn an_unreadable_operation_keeps_its_version() {
+        for (value, keys) in
+            [(r#"{"a":1}"#, 1), ("{}", 0), ("", 0), ("null", 0), ("[1]", 0), ("{", 0)]
+        {
+            let mut builder = ViewBuilder::default();
+            builder.put("operation", value, Version(7));
+            let stored = builder.build().operation.expect("the key is there");
+            assert_eq!((stored.value.len(), stored.version), (keys, Version(7)), "{value}");
         }
     }
 

@@ -3,7 +3,7 @@
 //! Every answer and both watches update this cache. A version never goes back, unless the store itself was
 //! restored to an older state. The flat copy that [`hathi_dcs::Freshness::Watched`] reads is made from it.
 
-use crate::layout::{ClusterObject, LeaderRecord, read};
+use crate::layout::{ClusterObject, LeaderRecord, read, version_of};
 use crate::objects::{Object, WireObject};
 use hathi_dcs::kv::OwnWrites;
 use hathi_dcs::kv::watch_cache::KeyValue;
@@ -247,7 +247,8 @@ impl ObjectCache {
             }
             for record in target.records() {
                 if let Some(value) = read(record, &object.annotations) {
-                    add((*record).to_owned(), value, object.version);
+                    let version = version_of(record, &value, object.version);
+                    add((*record).to_owned(), value, version);
                 }
             }
         }

@@ -6,6 +6,7 @@
 use hathi_dcs::{Failover, Status, SyncState, json};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 pub(crate) type Annotations = BTreeMap<String, String>;
 /// Changes that a patch makes to annotations; `None` removes one.
@@ -14,6 +15,9 @@ pub(crate) type Changes = Vec<(&'static str, Option<String>)>;
 /// Annotation that marks the call that began the bootstrap, until the system identifier is written. It is
 /// needed because all members write the same empty value. Patroni ignores it. (DCS-006, DCS-025)
 pub(crate) const BOOTSTRAP_ANNOTATION: &str = "hathi-bootstrap";
+/// Annotation with the record `operation`. It belongs to the object of `config`, because the control plane may delete
+/// the Endpoints that have no Service. Patroni ignores it. (DCS-152, DCS-732)
+const OPERATION_ANNOTATION: &str = "hathi-operation";
 
 /// The objects of one cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,7 +35,7 @@ impl ClusterObject {
     pub fn of(record: &str) -> Option<Self> {
         match record {
             "leader" | "status" | "failsafe" => Some(Self::Leader),
-            "config" | "initialize" | "history" => Some(Self::Config),
+            "config" | "initialize" | "history" | "operation" => Some(Self::Config),
             "failover" => Some(Self::Failover),
             "sync" => Some(Self::Sync),
             _ => None,
@@ -42,7 +46,7 @@ impl ClusterObject {
     pub fn records(self) -> &'static [&'static str] {
         match self {
             Self::Leader => &["status", "failsafe"],
-            Self::Config => &["config", "initialize", "history"],
+            Self::Config => &["config", "initialize", "history", "operation"],
             Self::Failover => &["failover"],
             Self::Sync => &["sync"],
         }
@@ -94,6 +98,7 @@ pub(crate) fn changes_to_write(record: &str, value: &str) -> Changes {
         }
         "initialize" => vec![("initialize", Some(value.to_owned())), (BOOTSTRAP_ANNOTATION, None)],
         "config" => vec![("config", Some(value.to_owned()))],
+        "operation" => vec![(OPERATION_ANNOTATION, Some(value.to_owned()))],
         "history" => vec![("history", Some(value.to_owned()))],
         "failsafe" => vec![("failsafe", Some(value.to_owned()))],
         _ => Vec::new(),
@@ -108,6 +113,7 @@ pub(crate) fn changes_to_remove(record: &str) -> Changes {
         "failover" => FAILOVER_ANNOTATIONS,
         "initialize" => &["initialize", BOOTSTRAP_ANNOTATION],
         "config" => &["config"],
+        "operation" => &[OPERATION_ANNOTATION],
         "history" => &["history"],
         "failsafe" => &["failsafe"],
         _ => &[],
@@ -151,8 +157,21 @@ pub(crate) fn read(record: &str, annotations: &Annotations) -> Option<String> {
             let map = pick(FAILOVER_ANNOTATIONS);
             Some(Failover::parse(&json::compact(&map)).to_wire())
         }
+        "operation" => annotations.get(OPERATION_ANNOTATION).cloned(),
         other => annotations.get(other).cloned(),
     }
+}
+
+/// Returns the version of a record, which is that of its object. Only `operation` has a digest of its value instead, so
+/// that an edit of the configuration does not refuse the step of an operation. (DCS-732)
+pub(crate) fn version_of(record: &str, value: &str, object_version: u64) -> u64 {
+    if record != "operation" {
+        return object_version;
+    }
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    // The copy of the watch holds a version as a positive `i64`.
+    hasher.finish() >> 1
 }
 
 /// The annotations that describe the owner of the lock. Two equal values mean the same renewal. (DCS-170)
@@ -264,6 +283,7 @@ mod tests {
             ("initialize", "", vec![("initialize", "")]),
             ("initialize", "7711483843506703379", vec![("initialize", "7711483843506703379")]),
             ("config", r#"{"ttl":20}"#, vec![("config", r#"{"ttl":20}"#)]),
+            ("operation", r#"{"a":1}"#, vec![("hathi-operation", r#"{"a":1}"#)]),
             ("history", "[]", vec![("history", "[]")]),
             ("failsafe", r#"{"a":"b"}"#, vec![("failsafe", r#"{"a":"b"}"#)]),
         ] {
@@ -276,7 +296,8 @@ mod tests {
             }
         }
         let empty = Annotations::new();
-        for record in ["status", "sync", "config", "initialize", "history", "failsafe"] {
+        for record in ["status", "sync", "config", "operation", "initialize", "history", "failsafe"]
+        {
             assert_eq!(read(record, &empty), None, "{record}");
         }
     }

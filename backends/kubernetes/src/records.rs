@@ -1,8 +1,8 @@
 //! All records except the lock: annotations of an object, compared by that object's version. (DCS-150,
-//! DCS-151, DCS-180)
+//! DCS-151, DCS-180, DCS-732)
 
 use crate::layout::{
-    BOOTSTRAP_ANNOTATION, ClusterObject, changes_to_remove, changes_to_write, read,
+    BOOTSTRAP_ANNOTATION, ClusterObject, changes_to_remove, changes_to_write, read, version_of,
 };
 use crate::objects::Object;
 use crate::pod::{REVISION_LABEL, is_up_to_date, labels};
@@ -67,7 +67,7 @@ impl KubernetesStore {
                 }
                 // To the API server, a version of 0 would mean no version at all. (INV-25)
                 Expect::Version(Version(0)) => return Err(DcsError::conflict(name)),
-                Expect::Version(Version(version)) => {
+                Expect::Version(Version(version)) if name != "operation" => {
                     let precondition = Precondition::Version(version);
                     match self.patch(target, &changes, None, precondition, false, by).await? {
                         WriteResult::Written(object) => return Ok(object),
@@ -84,14 +84,18 @@ impl KubernetesStore {
                         }
                     }
                 }
-                Expect::Absent => {
+                // The API server cannot check these. So the object is read, and written if it has not changed since.
+                Expect::Absent | Expect::Version(_) => {
                     let stored = self.get(target, false, by).await?;
+                    let version = stored.as_ref().and_then(|object| {
+                        let value = read(name, &object.annotations)?;
+                        Some(Version(version_of(name, &value, object.version)))
+                    });
+                    let is_met = expect == version.map_or(Expect::Absent, Expect::Version);
                     let result = match stored {
-                        None => self.create(target, &changes, None, false, by).await?,
                         Some(object) if may_be_written && same(&object) => return Ok(object),
-                        Some(object) if read(name, &object.annotations).is_some() => {
-                            return Err(DcsError::conflict(name));
-                        }
+                        _ if !is_met => return Err(DcsError::conflict(name)),
+                        None => self.create(target, &changes, None, false, by).await?,
                         Some(object) => {
                             let precondition = Precondition::Version(object.version);
                             self.patch(target, &changes, None, precondition, false, by).await?
@@ -217,7 +221,7 @@ impl Records for KubernetesStore {
         self.own_writes.forget(name);
         match self.write_annotations(name, &value, expect, by).await {
             Ok(object) => {
-                let version = Version(object.version);
+                let version = Version(version_of(name, &value, object.version));
                 self.own_writes.remember(name, KeyValue { value, version: 0, lease: () });
                 Ok(version)
             }

@@ -10,12 +10,10 @@ use crate::wire;
 use async_trait::async_trait;
 use futures::stream::{self, BoxStream, StreamExt};
 use hathi_dcs::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
-    MemberData, MemberName, Millis, PendingCredentials, Renewable, Scope, Status, SyncState,
-    Timing, Version, ViewBuilder, boottime, json,
+    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, MemberName, Millis,
+    PendingCredentials, Record, Renewable, Scope, Status, Timing, Version, ViewBuilder, boottime,
 };
 use parking_lot::Mutex;
-use serde_json::{Map, Value};
 use std::sync::Arc;
 use tokio::sync::broadcast::error::RecvError;
 
@@ -121,6 +119,37 @@ impl RaftStore {
             Reply::Done(index) => Ok(Version(index)),
             Reply::Held(_) | Reply::Refused => Err(DcsError::conflict(key)),
         }
+    }
+
+    async fn put_member(&self, value: String, by: Deadline) -> Result<(), DcsError> {
+        let key = self.key(&format!("members/{}", self.me));
+        let lease = self.lease;
+        let same = self.peek(|copy| {
+            let entry = copy.machine.keys.get(&key);
+            let same = entry.is_some_and(|e| e.value == value && e.lease == Some(lease));
+            same && copy.machine.leases.contains_key(&lease)
+        });
+        let op = if same == Some(true) {
+            let lease_request = self.lease_request();
+            let timing = *self.timing.lock();
+            // Every write is a sync on every member's disk. Half a ttl leaves time for retries.
+            let renewal_interval_ms = (timing.ttl_ms() / 2).min(2 * timing.loop_wait_ms()) * 9 / 10;
+            let last_renewal = self.own_writes.lock().last_renewal;
+            if last_renewal.is_some_and(|(at, ttl)| {
+                ttl == lease_request.ttl_ms && boottime().since(at) < renewal_interval_ms
+            }) {
+                return Ok(());
+            }
+            StateOperation::KeepAlive { lease: lease_request }
+        } else {
+            StateOperation::Put {
+                key,
+                value,
+                cond: Condition::Any,
+                lease: Some(self.lease_request()),
+            }
+        };
+        self.run(op, by).await.map(drop)
     }
 
     async fn delete(&self, key: &str, expect: Expect, by: Deadline) -> Result<(), DcsError> {
@@ -268,104 +297,29 @@ impl Dcs for RaftStore {
         to_lock_result(self.run(op, by).await?)
     }
 
-    async fn write_member(&self, data: &MemberData, by: Deadline) -> Result<(), DcsError> {
-        let (key, value) = (self.key(&format!("members/{}", self.me)), data.to_wire());
-        let lease = self.lease;
-        let same = self.peek(|copy| {
-            let entry = copy.machine.keys.get(&key);
-            let same = entry.is_some_and(|e| e.value == value && e.lease == Some(lease));
-            same && copy.machine.leases.contains_key(&lease)
-        });
-        let op = if same == Some(true) {
-            let lease_request = self.lease_request();
-            let timing = *self.timing.lock();
-            // Every write is a sync on every member's disk. Half a ttl leaves time for retries.
-            let renewal_interval_ms = (timing.ttl_ms() / 2).min(2 * timing.loop_wait_ms()) * 9 / 10;
-            let last_renewal = self.own_writes.lock().last_renewal;
-            if last_renewal.is_some_and(|(at, ttl)| {
-                ttl == lease_request.ttl_ms && boottime().since(at) < renewal_interval_ms
-            }) {
-                return Ok(());
-            }
-            StateOperation::KeepAlive { lease: lease_request }
-        } else {
-            StateOperation::Put {
-                key,
-                value,
-                cond: Condition::Any,
-                lease: Some(self.lease_request()),
-            }
-        };
-        self.run(op, by).await.map(drop)
-    }
-
-    async fn write_status(
+    async fn write(
         &self,
-        status: &Status,
+        record: Record<'_>,
         expect: Expect,
         by: Deadline,
-    ) -> Result<(), DcsError> {
-        let value = status.to_wire();
-        if self.is_stored("status", &value) {
-            return Ok(());
+    ) -> Result<Version, DcsError> {
+        let (key, value) = (record.key(), record.to_wire());
+        match record {
+            Record::Member(_) => self.put_member(value, by).await.map(|()| Version(0)),
+            // DCS-010, DCS-011
+            Record::Status(_) | Record::Failsafe(_) if self.is_stored(key, &value) => {
+                Ok(Version(0))
+            }
+            _ => self.put(key, value, expect, by).await,
         }
-        self.put("status", value, expect, by).await.map(drop)
-    }
-
-    async fn write_failsafe(&self, failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError> {
-        let value = failsafe.to_wire();
-        if self.is_stored("failsafe", &value) {
-            return Ok(());
-        }
-        self.put("failsafe", value, Expect::Anything, by).await.map(drop)
-    }
-
-    async fn write_initialize(
-        &self,
-        value: &str,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<(), DcsError> {
-        self.put("initialize", value.to_owned(), expect, by).await.map(drop)
     }
 
     async fn delete_initialize(&self, by: Deadline) -> Result<(), DcsError> {
         self.delete("initialize", Expect::Anything, by).await
     }
 
-    async fn write_config(
-        &self,
-        config: &Map<String, Value>,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.put("config", json::compact(config), expect, by).await
-    }
-
-    async fn write_failover(
-        &self,
-        failover: &Failover,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.put("failover", failover.to_wire(), expect, by).await
-    }
-
-    async fn write_sync(
-        &self,
-        sync: &SyncState,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.put("sync", sync.to_wire(), expect, by).await
-    }
-
     async fn delete_sync(&self, expect: Expect, by: Deadline) -> Result<(), DcsError> {
         self.delete("sync", expect, by).await
-    }
-
-    async fn write_history(&self, history: &History, by: Deadline) -> Result<(), DcsError> {
-        self.put("history", history.to_wire(), Expect::Anything, by).await.map(drop)
     }
 
     async fn delete_cluster(&self, by: Deadline) -> Result<(), DcsError> {

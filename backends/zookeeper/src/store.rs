@@ -22,7 +22,7 @@ pub(crate) type Keys = BTreeMap<String, Entry>;
 
 /// The leader comes first: a client that reads that the lock is free then also reads what was written before
 /// that.
-const RECORD_NAMES: [&str; 9] = [
+const RECORD_NAMES: [&str; 10] = [
     "leader",
     "status",
     "optime/leader",
@@ -32,6 +32,7 @@ const RECORD_NAMES: [&str; 9] = [
     "failover",
     "history",
     "failsafe",
+    "operation",
 ];
 
 /// Converts bytes of the store to text. Invalid UTF-8 is unusable anyway, and is read as such. (DCS-050)

@@ -37,7 +37,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         .boxed()
 }
 
-/// Returns the document with what the DCS knows of slots and of fast failover. (REST-531)
+/// Returns the document with what the DCS knows of slots, of fast failover and of operations. (REST-531)
 fn with_slots(snapshot: &Snapshot, view: &ClusterView) -> ClusterDocument {
     let mut document = snapshot.cluster_document(view);
     for (entry, member) in document.members.iter_mut().zip(&view.members) {
@@ -47,5 +47,6 @@ fn with_slots(snapshot: &Snapshot, view: &ClusterView) -> ClusterDocument {
     document.slots = Some(slots.collect());
     document.retain_slots = Some(view.status.retain_slots.clone());
     document.fast_failover = FastFailoverDocument::of(view);
+    document.operation = view.operation.as_ref().map(|stored| stored.value.clone());
     document
 }

@@ -9,8 +9,8 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use hathi_dcs::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
-    Lsn, MemberData, Status, SyncState, Timing, Version, ViewBuilder,
+    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Lsn, Record, Status, Timing,
+    Version, ViewBuilder,
 };
 use hathi_model::fast_failover::Obstacle;
 use hathi_rest::cluster::{ClusterDocument, FastFailoverDocument, Lag};
@@ -117,6 +117,45 @@ impl RestStore {
         }
     }
 
+    /// Replaces the configuration by `PUT /config`. The API has no compare-and-set, so a change of another client
+    /// is noticed only if it came before this call.
+    async fn put_config(
+        &self,
+        config: &Map<String, Value>,
+        expect: Expect,
+        by: Deadline,
+    ) -> Result<Version, DcsError> {
+        let now = self.read("config", by).await?;
+        let is_expected = match expect {
+            Expect::Anything => true,
+            Expect::Absent => now.is_null(),
+            Expect::Version(version) => version_of(&now) == version,
+        };
+        if !is_expected {
+            return Err(DcsError::conflict("config"));
+        }
+        let document = Value::Object(config.clone());
+        match self.send(Method::PUT, "config", Some(&document), by).await? {
+            (StatusCode::OK, _) => Ok(version_of(&document)),
+            (StatusCode::CONFLICT, _) => Err(DcsError::conflict("config")),
+            (status, body) => Err(DcsError::Refused {
+                store: self.base.clone(),
+                why: format!("PUT /config: {status}: {body}"),
+            }),
+        }
+    }
+
+    /// Deletes a scheduled switchover. Requests for a switchover go to a member as such.
+    async fn delete_switchover(&self, by: Deadline) -> Result<Version, DcsError> {
+        match self.send(Method::DELETE, "switchover", None, by).await? {
+            (StatusCode::OK | StatusCode::NOT_FOUND, _) => Ok(Version(0)),
+            (status, body) => Err(DcsError::Refused {
+                store: self.base.clone(),
+                why: format!("{status}: {body}"),
+            }),
+        }
+    }
+
     fn unsupported(&self, what: &str) -> DcsError {
         DcsError::NotRetriable {
             store: NAME.to_owned(),
@@ -138,6 +177,9 @@ fn view_of(
     }
     if !config.is_null() {
         builder.put("config", &config.to_string(), version_of(config));
+    }
+    if let Some(operation) = &cluster.operation {
+        builder.put("operation", &json!(operation).to_string(), Version(0));
     }
     builder.put("history", &history.to_string(), Version(0));
     let lsn = |text: &Option<String>| text.as_deref().and_then(Lsn::parse);
@@ -285,83 +327,35 @@ impl Dcs for RestStore {
         Err(self.unsupported("the leader lock"))
     }
 
-    async fn write_member(&self, _: &MemberData, _: Deadline) -> Result<(), DcsError> {
-        Err(self.unsupported("a member's record"))
-    }
-
-    async fn write_status(&self, _: &Status, _: Expect, _: Deadline) -> Result<(), DcsError> {
-        Err(self.unsupported("the status"))
-    }
-
-    async fn write_failsafe(&self, _: &Failsafe, _: Deadline) -> Result<(), DcsError> {
-        Err(self.unsupported("the failsafe record"))
-    }
-
-    async fn write_initialize(&self, _: &str, _: Expect, _: Deadline) -> Result<(), DcsError> {
-        Err(self.unsupported("the initialize key"))
+    async fn write(
+        &self,
+        record: Record<'_>,
+        expect: Expect,
+        by: Deadline,
+    ) -> Result<Version, DcsError> {
+        let what = match record {
+            Record::Config(config) => return self.put_config(config, expect, by).await,
+            Record::Failover(failover) if failover.is_empty() => {
+                return self.delete_switchover(by).await;
+            }
+            Record::Failover(_) => "a request past the members",
+            Record::Member(_) => "a member's record",
+            Record::Status(_) => "the status",
+            Record::Failsafe(_) => "the failsafe record",
+            Record::Initialize(_) => "the initialize key",
+            Record::Operation(_) => "the record of the operations",
+            Record::Sync(_) => "the record of the synchronous standbys",
+            Record::History(_) => "the history",
+        };
+        Err(self.unsupported(what))
     }
 
     async fn delete_initialize(&self, _: Deadline) -> Result<(), DcsError> {
         Err(self.unsupported("the initialize key"))
     }
 
-    /// Replaces the configuration by `PUT /config`. The API has no compare-and-set, so a change of another client
-    /// is noticed only if it came before this call.
-    async fn write_config(
-        &self,
-        config: &Map<String, Value>,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        let now = self.read("config", by).await?;
-        let is_expected = match expect {
-            Expect::Anything => true,
-            Expect::Absent => now.is_null(),
-            Expect::Version(version) => version_of(&now) == version,
-        };
-        if !is_expected {
-            return Err(DcsError::conflict("config"));
-        }
-        let document = Value::Object(config.clone());
-        match self.send(Method::PUT, "config", Some(&document), by).await? {
-            (StatusCode::OK, _) => Ok(version_of(&document)),
-            (StatusCode::CONFLICT, _) => Err(DcsError::conflict("config")),
-            (status, body) => Err(DcsError::Refused {
-                store: self.base.clone(),
-                why: format!("PUT /config: {status}: {body}"),
-            }),
-        }
-    }
-
-    /// Deletes a scheduled switchover. Requests for a switchover go to a member as such.
-    async fn write_failover(
-        &self,
-        failover: &Failover,
-        _: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        if !failover.is_empty() {
-            return Err(self.unsupported("a request past the members"));
-        }
-        match self.send(Method::DELETE, "switchover", None, by).await? {
-            (StatusCode::OK | StatusCode::NOT_FOUND, _) => Ok(Version(0)),
-            (status, body) => Err(DcsError::Refused {
-                store: self.base.clone(),
-                why: format!("{status}: {body}"),
-            }),
-        }
-    }
-
-    async fn write_sync(&self, _: &SyncState, _: Expect, _: Deadline) -> Result<Version, DcsError> {
-        Err(self.unsupported("the record of the synchronous standbys"))
-    }
-
     async fn delete_sync(&self, _: Expect, _: Deadline) -> Result<(), DcsError> {
         Err(self.unsupported("the record of the synchronous standbys"))
-    }
-
-    async fn write_history(&self, _: &History, _: Deadline) -> Result<(), DcsError> {
-        Err(self.unsupported("the history"))
     }
 
     async fn delete_cluster(&self, _: Deadline) -> Result<(), DcsError> {
@@ -391,6 +385,17 @@ mod tests {
         let own: StatusDocument =
             serde_json::from_value(json!({"patroni": {"name": "p2"}})).unwrap();
         view_of(cluster, &config, &json!([]), &own)
+    }
+
+    /// Proves DCS-734.
+    #[test]
+    fn the_record_of_the_operations_is_in_the_view() {
+        for operation in [None, json!({"id": "a"}).as_object().cloned()] {
+            let cluster = ClusterDocument { operation: operation.clone(), ..Default::default() };
+            let cluster = serde_json::from_value(json!(cluster)).unwrap();
+            let view = view_of(cluster, &Value::Null, &json!([]), &StatusDocument::default());
+            assert_eq!(view.operation.map(|stored| stored.value), operation);
+        }
     }
 
     /// Proves CTL-600 (through the REST API).

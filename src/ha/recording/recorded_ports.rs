@@ -6,9 +6,8 @@ use chrono::{DateTime, Utc};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
 use hathi_dcs::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
-    MemberData, MemberName, Millis, Role, State, Status, SyncState as SyncRecord, Timeline, Timing,
-    Version,
+    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, MemberName, Millis, Record,
+    Role, State, Status, Timeline, Timing, Version,
 };
 use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
@@ -268,16 +267,9 @@ recorded_port! {
         rewrite_leader(by: Deadline) -> Result<(), DcsError>;
         revoke_leader(version: Version, by: Deadline) -> Result<(), DcsError>;
         release_leader(status: Option<&Status>, by: Deadline) -> Result<(), DcsError>;
-        write_member(data: &MemberData, by: Deadline) -> Result<(), DcsError>;
-        write_status(status: &Status, expect: Expect, by: Deadline) -> Result<(), DcsError>;
-        write_failsafe(failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError>;
-        write_initialize(value: &str, expect: Expect, by: Deadline) -> Result<(), DcsError>;
+        write(record: Record<'_>, expect: Expect, by: Deadline) -> Result<Version, DcsError>;
         delete_initialize(by: Deadline) -> Result<(), DcsError>;
-        write_config(config: &Map<String, Value>, expect: Expect, by: Deadline) -> Result<Version, DcsError>;
-        write_failover(failover: &Failover, expect: Expect, by: Deadline) -> Result<Version, DcsError>;
-        write_sync(sync: &SyncRecord, expect: Expect, by: Deadline) -> Result<Version, DcsError>;
         delete_sync(expect: Expect, by: Deadline) -> Result<(), DcsError>;
-        write_history(history: &History, by: Deadline) -> Result<(), DcsError>;
         delete_cluster(by: Deadline) -> Result<(), DcsError>;
     }
     done {

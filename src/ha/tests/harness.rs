@@ -888,81 +888,56 @@ impl Dcs for TestPorts {
         Ok(())
     }
 
-    async fn write_member(&self, data: &MemberData, _: Deadline) -> Result<(), DcsError> {
-        self.note(format!("member {}", data.to_wire()));
-        Ok(())
-    }
-
-    async fn write_status(&self, status: &Status, _: Expect, _: Deadline) -> Result<(), DcsError> {
-        self.note(format!("status {}", status.to_wire()));
-        Ok(())
-    }
-
-    async fn write_failsafe(&self, map: &Failsafe, _: Deadline) -> Result<(), DcsError> {
-        self.note(format!("failsafe {}", map.to_wire()));
-        Ok(())
-    }
-
-    async fn write_initialize(
+    async fn write(
         &self,
-        value: &str,
+        record: Record<'_>,
         expect: Expect,
         _: Deadline,
-    ) -> Result<(), DcsError> {
-        self.note(format!("initialize {value:?} {expect:?}"));
-        self.with(|script| {
-            script.initialize.clone()?;
-            script.view.initialize = Some(value.to_owned());
-            script.view.initialize_version = Some(Version(9));
-            Ok(())
-        })
+    ) -> Result<Version, DcsError> {
+        let wire = record.to_wire();
+        match record {
+            Record::Member(_) => self.note(format!("member {wire}")),
+            Record::Config(_) => self.note("config"),
+            Record::Status(_)
+            | Record::Failsafe(_)
+            | Record::Operation(_)
+            | Record::Failover(_)
+            | Record::History(_) => {
+                self.note(format!("{} {wire}", record.key()));
+            }
+            Record::Initialize(value) => {
+                self.note(format!("initialize {value:?} {expect:?}"));
+                return self.with(|script| {
+                    script.initialize.clone()?;
+                    script.view.initialize = Some(value.to_owned());
+                    script.view.initialize_version = Some(Version(9));
+                    Ok(Version(9))
+                });
+            }
+            Record::Sync(sync) => {
+                self.note(format!("sync {wire} {expect:?}"));
+                return self.with(|script| {
+                    script.sync.clone()?;
+                    if script.sync_conflicts > 0 {
+                        script.sync_conflicts -= 1;
+                        if let Some(leader) = script.led_since.take() {
+                            script.view.leader = Some(leader);
+                        }
+                        return Err(DcsError::conflict("sync"));
+                    }
+                    let version =
+                        Version(script.view.sync.as_ref().map_or(1, |old| old.version.0 + 1));
+                    script.view.sync = Some(Stored { value: sync.clone(), version });
+                    Ok(version)
+                });
+            }
+        }
+        Ok(Version(2))
     }
 
     async fn delete_initialize(&self, _: Deadline) -> Result<(), DcsError> {
         self.note("delete initialize");
         Ok(())
-    }
-
-    async fn write_config(
-        &self,
-        _: &Map<String, Value>,
-        _: Expect,
-        _: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.note("config");
-        Ok(Version(2))
-    }
-
-    async fn write_failover(
-        &self,
-        failover: &Failover,
-        _: Expect,
-        _: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.note(format!("failover {}", failover.to_wire()));
-        Ok(Version(2))
-    }
-
-    async fn write_sync(
-        &self,
-        sync: &hathi_dcs::SyncState,
-        expect: Expect,
-        _: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.note(format!("sync {} {expect:?}", sync.to_wire()));
-        self.with(|script| {
-            script.sync.clone()?;
-            if script.sync_conflicts > 0 {
-                script.sync_conflicts -= 1;
-                if let Some(leader) = script.led_since.take() {
-                    script.view.leader = Some(leader);
-                }
-                return Err(DcsError::conflict("sync"));
-            }
-            let version = Version(script.view.sync.as_ref().map_or(1, |old| old.version.0 + 1));
-            script.view.sync = Some(Stored { value: sync.clone(), version });
-            Ok(version)
-        })
     }
 
     async fn delete_sync(&self, expect: Expect, _: Deadline) -> Result<(), DcsError> {
@@ -972,11 +947,6 @@ impl Dcs for TestPorts {
             script.view.sync = None;
             Ok(())
         })
-    }
-
-    async fn write_history(&self, history: &History, _: Deadline) -> Result<(), DcsError> {
-        self.note(format!("history {}", history.to_wire()));
-        Ok(())
     }
 
     async fn delete_cluster(&self, _: Deadline) -> Result<(), DcsError> {

@@ -20,6 +20,8 @@ const HISTORY: &str =
     r#"[[1,50332136,"no recovery target specified","2026-11-23T20:36:24.035490+00:00","pg2"]]"#;
 const FAILSAFE: &str = r#"{"pg1":"http://h:1/patroni","pg2":"http://h:2/patroni"}"#;
 const CONFIG: &str = r#"{"ttl":20,"loop_wait":2,"retry_timeout":3,"postgresql":{"parameters":{"b":1,"a":"\u00e4"}}}"#;
+/// Patroni has no such record.
+const OPERATION: &str = r#"{"id":"r1","checks":{"pg2":null,"pg1":"\u00e4"}}"#;
 const SYSTEM_ID: &str = "7711467298858918990";
 
 fn config(text: &str) -> Map<String, Value> {
@@ -34,6 +36,7 @@ pub(super) async fn write_all(dcs: &dyn Dcs) {
     let what = "a healthy store";
     dcs.write_initialize(SYSTEM_ID, Expect::Absent, soon()).await.expect(what);
     dcs.write_config(&config(CONFIG), Expect::Absent, soon()).await.expect(what);
+    dcs.write_operation(&config(OPERATION), Expect::Absent, soon()).await.expect(what);
     dcs.acquire_leader(soon()).await.expect(what);
     dcs.write_member(&MemberData::parse(MEMBER), soon()).await.expect(what);
     dcs.write_status(&Status::parse(STATUS), Expect::Anything, soon()).await.expect(what);
@@ -53,7 +56,7 @@ pub async fn an_empty_store_is_the_empty_view(harness: &dyn Harness) -> Outcome 
     Ok(())
 }
 
-/// Proves DCS-001, DCS-007, DCS-009, DCS-010, DCS-011, DCS-012, DCS-014, DCS-015 and DCS-016 (every
+/// Proves DCS-001, DCS-007, DCS-009, DCS-010, DCS-011, DCS-012, DCS-014, DCS-015, DCS-016 and DCS-730 (every
 /// record is read as it was written).
 pub async fn every_record_comes_back(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
@@ -63,6 +66,7 @@ pub async fn every_record_comes_back(harness: &dyn Harness) -> Outcome {
     for view in [latest(&*b).await, latest(&*a).await, own] {
         assert_eq!(view.initialize.as_deref(), Some(SYSTEM_ID));
         assert_eq!(view.config.map(|stored| stored.value), Some(config(CONFIG)));
+        assert_eq!(view.operation.map(|stored| stored.value), Some(config(OPERATION)));
         assert_eq!(view.leader.map(|leader| leader.name), Some("pg2".into()));
         assert_eq!(view.members.len(), 1);
         assert_eq!(view.members[0].name, "pg2".into());
@@ -84,6 +88,7 @@ pub async fn the_bytes_are_patronis(harness: &dyn Harness) -> Outcome {
     for (key, bytes) in [
         ("initialize", SYSTEM_ID),
         ("config", CONFIG),
+        ("operation", OPERATION),
         ("leader", "pg2"),
         ("members/pg2", MEMBER),
         ("status", STATUS),
@@ -105,7 +110,7 @@ pub async fn the_bytes_are_patronis(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Runs one compare-and-set on the record under test, so that all three records go through the same
+/// Runs one compare-and-set on the record under test, so that all four records go through the same
 /// checks.
 async fn set(
     dcs: &dyn Dcs,
@@ -115,6 +120,9 @@ async fn set(
 ) -> Result<Version, crate::DcsError> {
     match what {
         "config" => dcs.write_config(&config(&format!("{{\"n\":{n}}}")), expect, soon()).await,
+        "operation" => {
+            dcs.write_operation(&config(&format!("{{\"n\":{n}}}")), expect, soon()).await
+        }
         "failover" => {
             let candidate = Some(format!("m{n}").as_str().into());
             dcs.write_failover(&Failover { candidate, ..Failover::default() }, expect, soon()).await
@@ -129,16 +137,17 @@ async fn set(
 fn version_of(view: &ClusterView, what: &str) -> Option<Version> {
     match what {
         "config" => view.config.as_ref().map(|stored| stored.version),
+        "operation" => view.operation.as_ref().map(|stored| stored.version),
         "failover" => view.failover.as_ref().map(|stored| stored.version),
         _ => view.sync.as_ref().map(|stored| stored.version),
     }
 }
 
-/// Proves DCS-T6, DCS-012, DCS-013, DCS-014, DCS-015, DCS-320, INV-25.
+/// Proves DCS-T6, DCS-012, DCS-013, DCS-014, DCS-015, DCS-320, DCS-730, INV-25.
 pub async fn compare_and_set_compares(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
-    for what in ["config", "failover", "sync"] {
+    for what in ["config", "operation", "failover", "sync"] {
         for absent in [Version(0), Version(1)] {
             let answer = set(&*a, what, 1, Expect::Version(absent)).await;
             assert_conflict(&format!("{what}: {absent:?} of a missing key"), answer);
@@ -215,6 +224,27 @@ pub async fn one_of_many_writers_wins_a_version(harness: &dyn Harness) -> Outcom
         assert_eq!(sync.value.quorum, round * 100 + winners[0] as u64, "the winner's value");
         assert_eq!(answers[winners[0]].as_ref().ok(), Some(&sync.version));
         version = sync.version;
+    }
+    Ok(())
+}
+
+/// Proves DCS-730, DCS-732: an unreadable `operation` can be replaced by its version. Of many writers with one version
+/// exactly one succeeds, also if the records beside it were written since.
+pub async fn an_operation_has_a_version_of_its_own(harness: &dyn Harness) -> Outcome {
+    let case = TestStore::healthy(harness).await;
+    let (a, b) = case.pair().await;
+    case.store.put_raw("operation", "[ not: json").await?;
+    let mut stored = latest(&*a).await.operation.expect("the key is there");
+    assert_eq!(stored.value, Map::new());
+    for round in 1..4_u64 {
+        set(&*b, "config", round, Expect::Anything).await.expect("a healthy store");
+        let expect = Expect::Version(stored.version);
+        let race = [&a, &b, &a, &b].into_iter().zip(0_u64..);
+        let race = race.map(|(member, n)| set(&**member, "operation", round * 10 + n, expect));
+        let answers = futures::future::join_all(race).await;
+        let winners: Vec<_> = answers.iter().flatten().collect();
+        stored = latest(&*a).await.operation.expect("written");
+        assert_eq!(winners, [&stored.version], "round {round}: {answers:?}");
     }
     Ok(())
 }
@@ -374,7 +404,7 @@ pub async fn the_reason_of_a_refusal_is_in_the_next_view(harness: &dyn Harness) 
     Ok(())
 }
 
-/// Proves DCS-017.
+/// Proves DCS-017, DCS-733 (the removal).
 pub async fn delete_cluster_leaves_nothing(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = (case.member("pg2").await, case.member("b").await);

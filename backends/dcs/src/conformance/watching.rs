@@ -112,6 +112,22 @@ pub(super) async fn standing(writer: &dyn Dcs, wakes: &mut Wakes) {
     while tokio::time::timeout(quiet, wakes.next()).await.is_ok() {}
 }
 
+/// Proves DCS-731.
+pub async fn an_operation_wakes_as_the_configuration_does(harness: &dyn Harness) -> Outcome {
+    let case = TestStore::healthy(harness).await;
+    let (a, b) = case.pair().await;
+    let mut wakes = b.watch();
+    standing(&*a, &mut wakes).await;
+    let version = a.write_operation(&Map::new(), Expect::Absent, soon()).await.expect("absent");
+    assert!(woken_by(&mut wakes, &Change::Config).await, "it did not wake");
+    until("the watched view has the record", || async {
+        let view = b.load(Freshness::Watched, soon()).await.expect("a healthy store");
+        view.operation.filter(|stored| stored.version == version).map(drop)
+    })
+    .await;
+    Ok(())
+}
+
 /// Proves DCS-T9, DCS-018, DCS-304, HA-300: every record of the matrix wakes the members, whether
 /// another member wrote it or this one.
 ///

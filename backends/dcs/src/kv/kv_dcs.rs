@@ -3,13 +3,11 @@
 use crate::kv::watch_task::WatchTask;
 use crate::kv::{KvStore, UNKNOWN_REVISION};
 use crate::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
-    MemberData, PendingCredentials, Renewable, ServerStatus, Status, SyncState, Timing, Version,
-    json,
+    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, PendingCredentials, Record,
+    Renewable, ServerStatus, Status, Timing, Version,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
-use serde_json::{Map, Value};
 use std::sync::{Arc, OnceLock};
 
 /// One cluster in a flat store, as seen by one member.
@@ -56,20 +54,6 @@ impl<S: KvStore> KvDcs<S> {
             }
         });
         Ok(view)
-    }
-
-    /// Writes the value, unless the key already has it. (DCS-010, DCS-011)
-    async fn set_if_new(
-        &self,
-        name: &str,
-        value: String,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<(), DcsError> {
-        if self.store.own_writes().cached_entry(name).is_some_and(|entry| entry.value == value) {
-            return Ok(());
-        }
-        self.record_refusal(self.store.set(name, value, expect, by).await).map(drop)
     }
 }
 
@@ -143,73 +127,35 @@ impl<S: KvStore> Dcs for KvDcs<S> {
         self.record_refusal(self.store.release(status, by).await)
     }
 
-    async fn write_member(&self, data: &MemberData, by: Deadline) -> Result<(), DcsError> {
-        self.store.set_member(data.to_wire(), by).await
-    }
-
-    async fn write_status(
+    async fn write(
         &self,
-        status: &Status,
+        record: Record<'_>,
         expect: Expect,
         by: Deadline,
-    ) -> Result<(), DcsError> {
-        self.set_if_new("status", status.to_wire(), expect, by).await
-    }
-
-    async fn write_failsafe(&self, failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError> {
-        self.set_if_new("failsafe", failsafe.to_wire(), Expect::Anything, by).await
-    }
-
-    async fn write_initialize(
-        &self,
-        value: &str,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<(), DcsError> {
-        if value.is_empty() && expect == Expect::Absent {
-            return self.record_refusal(self.store.begin_bootstrap(by).await);
-        }
-        self.record_refusal(self.store.set("initialize", value.to_owned(), expect, by).await)
-            .map(drop)
+    ) -> Result<Version, DcsError> {
+        let (key, value) = (record.key(), record.to_wire());
+        let is_stored =
+            || self.store.own_writes().cached_entry(key).is_some_and(|entry| entry.value == value);
+        let written = match record {
+            Record::Member(_) => {
+                return self.store.set_member(value, by).await.map(|()| Version(0));
+            }
+            // DCS-010, DCS-011
+            Record::Status(_) | Record::Failsafe(_) if is_stored() => Ok(Version(0)),
+            Record::Initialize("") if expect == Expect::Absent => {
+                self.store.begin_bootstrap(by).await.map(|()| Version(0))
+            }
+            _ => self.store.set(key, value, expect, by).await,
+        };
+        self.record_refusal(written)
     }
 
     async fn delete_initialize(&self, by: Deadline) -> Result<(), DcsError> {
         self.store.delete("initialize", Expect::Anything, by).await
     }
 
-    async fn write_config(
-        &self,
-        config: &Map<String, Value>,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.record_refusal(self.store.set("config", json::compact(config), expect, by).await)
-    }
-
-    async fn write_failover(
-        &self,
-        failover: &Failover,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.record_refusal(self.store.set("failover", failover.to_wire(), expect, by).await)
-    }
-
-    async fn write_sync(
-        &self,
-        sync: &SyncState,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.record_refusal(self.store.set("sync", sync.to_wire(), expect, by).await)
-    }
-
     async fn delete_sync(&self, expect: Expect, by: Deadline) -> Result<(), DcsError> {
         self.record_refusal(self.store.delete("sync", expect, by).await)
-    }
-
-    async fn write_history(&self, history: &History, by: Deadline) -> Result<(), DcsError> {
-        self.store.set("history", history.to_wire(), Expect::Anything, by).await.map(drop)
     }
 
     async fn delete_cluster(&self, by: Deadline) -> Result<(), DcsError> {

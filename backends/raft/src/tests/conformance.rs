@@ -10,10 +10,9 @@ use hathi_dcs::conformance::{
     run_all, run_some, table,
 };
 use hathi_dcs::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
-    MemberData, Status, SyncState, Timing, Version,
+    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Record, Status, Timing,
+    Version,
 };
-use serde_json::{Map, Value};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -305,69 +304,26 @@ impl Dcs for MemberAndTool {
         self.member.release_leader(status, by).await
     }
 
-    async fn write_member(&self, data: &MemberData, by: Deadline) -> Result<(), DcsError> {
-        self.member.write_member(data, by).await
-    }
-
-    async fn write_status(
+    async fn write(
         &self,
-        status: &Status,
+        record: Record<'_>,
         expect: Expect,
         by: Deadline,
-    ) -> Result<(), DcsError> {
-        self.member.write_status(status, expect, by).await
-    }
-
-    async fn write_failsafe(&self, failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError> {
-        self.member.write_failsafe(failsafe, by).await
-    }
-
-    async fn write_initialize(
-        &self,
-        value: &str,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<(), DcsError> {
-        self.tool.write_initialize(value, expect, by).await
+    ) -> Result<Version, DcsError> {
+        match record {
+            Record::Member(_) | Record::Status(_) | Record::Failsafe(_) => {
+                self.member.write(record, expect, by).await
+            }
+            _ => self.tool.write(record, expect, by).await,
+        }
     }
 
     async fn delete_initialize(&self, by: Deadline) -> Result<(), DcsError> {
         self.tool.delete_initialize(by).await
     }
 
-    async fn write_config(
-        &self,
-        config: &Map<String, Value>,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.tool.write_config(config, expect, by).await
-    }
-
-    async fn write_failover(
-        &self,
-        failover: &Failover,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.tool.write_failover(failover, expect, by).await
-    }
-
-    async fn write_sync(
-        &self,
-        sync: &SyncState,
-        expect: Expect,
-        by: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.tool.write_sync(sync, expect, by).await
-    }
-
     async fn delete_sync(&self, expect: Expect, by: Deadline) -> Result<(), DcsError> {
         self.tool.delete_sync(expect, by).await
-    }
-
-    async fn write_history(&self, history: &History, by: Deadline) -> Result<(), DcsError> {
-        self.tool.write_history(history, by).await
     }
 
     async fn delete_cluster(&self, by: Deadline) -> Result<(), DcsError> {

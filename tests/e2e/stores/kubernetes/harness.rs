@@ -159,6 +159,7 @@ impl ServerKind for RealKubernetes {
             "sync" => ("sync", json!({"quorum": value})),
             "failover" => ("failover", json!({"scheduled_at": value})),
             "config" | "history" | "initialize" => ("config", json!({key: value})),
+            "operation" => ("config", json!({"hathi-operation": value})),
             _ => match key.strip_prefix("members/") {
                 Some(name) if !name.contains('/') => {
                     kubernetes.make_pod(namespace, name, &labels(SCOPE));
