@@ -3,7 +3,7 @@
 use super::confirm;
 use crate::connection::{Cluster, Context, dcs_error};
 use crate::outcome::{CtlError, Outcome};
-use hathi_dcs::{ClusterView, Expect, History, timestamp};
+use hathi_dcs::{ClusterView, DcsError, Expect, History, timestamp};
 use hathi_process::owner;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,9 @@ pub(super) struct Snapshot {
     saved_at: String,
     pub initialize: String,
     pub config: Map<String, Value>,
+    /// `None`: the DCS had no such record, or an earlier version wrote the file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<Map<String, Value>>,
     /// As the DCS has it.
     history: String,
 }
@@ -52,6 +55,7 @@ impl Snapshot {
             saved_at: timestamp::utc(chrono::Utc::now().timestamp()),
             initialize: view.initialize.clone().unwrap_or_default(),
             config: config.value.clone(),
+            operation: view.operation.as_ref().map(|stored| stored.value.clone()),
             history: view.history.to_wire(),
         })
     }
@@ -78,6 +82,13 @@ impl Snapshot {
             dcs.write_initialize(&self.initialize, Expect::Absent, cluster.deadline())
                 .await
                 .map_err(dcs_error)?;
+        }
+        // A record that the DCS has is newer than any copy, and stays. (DCS-733)
+        if let Some(operation) = &self.operation {
+            match dcs.write_operation(operation, Expect::Absent, cluster.deadline()).await {
+                Ok(_) | Err(DcsError::Conflict { .. }) => {}
+                Err(error) => return Err(dcs_error(error)),
+            }
         }
         dcs.write_config(&self.config, Expect::Anything, cluster.deadline())
             .await
