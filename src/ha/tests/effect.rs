@@ -34,6 +34,7 @@ pub enum Effect {
     WriteInitialize(Text, Expect),
     DeleteInitialize,
     WriteConfig,
+    WriteOperation(Text),
     WriteFailover(Text),
     WriteSync(Text, Expect),
     DeleteSync(Expect),

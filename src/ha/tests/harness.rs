@@ -883,81 +883,54 @@ impl Dcs for TestPorts {
         Ok(())
     }
 
-    async fn write_member(&self, data: &MemberData, _: Deadline) -> Result<(), DcsError> {
-        self.note(Effect::WriteMember(leak(data.to_wire())));
-        Ok(())
-    }
-
-    async fn write_status(&self, status: &Status, _: Expect, _: Deadline) -> Result<(), DcsError> {
-        self.note(Effect::WriteStatus(leak(status.to_wire())));
-        Ok(())
-    }
-
-    async fn write_failsafe(&self, map: &Failsafe, _: Deadline) -> Result<(), DcsError> {
-        self.note(Effect::WriteFailsafe(leak(map.to_wire())));
-        Ok(())
-    }
-
-    async fn write_initialize(
+    async fn write(
         &self,
-        value: &str,
+        record: Record<'_>,
         expect: Expect,
         _: Deadline,
-    ) -> Result<(), DcsError> {
-        self.note(Effect::WriteInitialize(leak(value), expect));
-        self.with(|script| {
-            script.initialize.clone()?;
-            script.view.initialize = Some(value.to_owned());
-            script.view.initialize_version = Some(Version(9));
-            Ok(())
-        })
+    ) -> Result<Version, DcsError> {
+        let wire = || leak(record.to_wire());
+        match record {
+            Record::Member(_) => self.note(Effect::WriteMember(wire())),
+            Record::Status(_) => self.note(Effect::WriteStatus(wire())),
+            Record::Failsafe(_) => self.note(Effect::WriteFailsafe(wire())),
+            Record::Config(_) => self.note(Effect::WriteConfig),
+            Record::Operation(_) => self.note(Effect::WriteOperation(wire())),
+            Record::Failover(_) => self.note(Effect::WriteFailover(wire())),
+            Record::History(_) => self.note(Effect::WriteHistory(wire())),
+            Record::Initialize(value) => {
+                self.note(Effect::WriteInitialize(wire(), expect));
+                return self.with(|script| {
+                    script.initialize.clone()?;
+                    script.view.initialize = Some(value.to_owned());
+                    script.view.initialize_version = Some(Version(9));
+                    Ok(Version(9))
+                });
+            }
+            Record::Sync(sync) => {
+                self.note(Effect::WriteSync(wire(), expect));
+                return self.with(|script| {
+                    script.sync.clone()?;
+                    if script.sync_conflicts > 0 {
+                        script.sync_conflicts -= 1;
+                        if let Some(leader) = script.led_since.take() {
+                            script.view.leader = Some(leader);
+                        }
+                        return Err(DcsError::conflict("sync"));
+                    }
+                    let version =
+                        Version(script.view.sync.as_ref().map_or(1, |old| old.version.0 + 1));
+                    script.view.sync = Some(Stored { value: sync.clone(), version });
+                    Ok(version)
+                });
+            }
+        }
+        Ok(Version(2))
     }
 
     async fn delete_initialize(&self, _: Deadline) -> Result<(), DcsError> {
         self.note(Effect::DeleteInitialize);
         Ok(())
-    }
-
-    async fn write_config(
-        &self,
-        _: &Map<String, Value>,
-        _: Expect,
-        _: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.note(Effect::WriteConfig);
-        Ok(Version(2))
-    }
-
-    async fn write_failover(
-        &self,
-        failover: &Failover,
-        _: Expect,
-        _: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.note(Effect::WriteFailover(leak(failover.to_wire())));
-        Ok(Version(2))
-    }
-
-    async fn write_sync(
-        &self,
-        sync: &hathi_dcs::SyncState,
-        expect: Expect,
-        _: Deadline,
-    ) -> Result<Version, DcsError> {
-        self.note(Effect::WriteSync(leak(sync.to_wire()), expect));
-        self.with(|script| {
-            script.sync.clone()?;
-            if script.sync_conflicts > 0 {
-                script.sync_conflicts -= 1;
-                if let Some(leader) = script.led_since.take() {
-                    script.view.leader = Some(leader);
-                }
-                return Err(DcsError::conflict("sync"));
-            }
-            let version = Version(script.view.sync.as_ref().map_or(1, |old| old.version.0 + 1));
-            script.view.sync = Some(Stored { value: sync.clone(), version });
-            Ok(version)
-        })
     }
 
     async fn delete_sync(&self, expect: Expect, _: Deadline) -> Result<(), DcsError> {
@@ -967,11 +940,6 @@ impl Dcs for TestPorts {
             script.view.sync = None;
             Ok(())
         })
-    }
-
-    async fn write_history(&self, history: &History, _: Deadline) -> Result<(), DcsError> {
-        self.note(Effect::WriteHistory(leak(history.to_wire())));
-        Ok(())
     }
 
     async fn delete_cluster(&self, _: Deadline) -> Result<(), DcsError> {
