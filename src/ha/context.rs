@@ -10,6 +10,7 @@ use crate::rules::schedule::{self, ScheduleState};
 use crate::rules::sync::{active_record, is_same_name};
 use crate::rules::target_timeline;
 use chrono::{DateTime, FixedOffset};
+use crate::rules::leader_trace::find_leader_trace;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, Freshness, Lsn, Member, MemberName, Millis, Role,
 };
@@ -78,6 +79,18 @@ impl Cycle<'_> {
     /// begin.
     pub fn dcs_deadline(&self) -> Deadline {
         self.deadline(self.settings.timing.retry_timeout_ms())
+    }
+
+    /// Returns the same deadline for a write by which the next cycle decides, whatever becomes of it.
+    pub fn begin_write(&mut self) -> Deadline {
+        self.distrust_cache();
+        self.dcs_deadline()
+    }
+
+    /// Makes the next cycle read the DCS itself, because the copy that the watch keeps may be older than what this cycle
+    /// has written or read.
+    pub fn distrust_cache(&mut self) {
+        self.loop_state.needs_latest_view = true;
     }
 
     /// Deadline for anything else that this cycle waits for: at most `limit_ms` milliseconds away,
@@ -152,7 +165,6 @@ impl Cycle<'_> {
     /// keep the other members from leading until it expires. (HA-326)
     async fn release_stale_key(&mut self) -> Lock {
         self.add_reason("HA-326", "releasing a leader lock in my name that I gave up before");
-        self.loop_state.needs_latest_view = true;
         let by = self.dcs_deadline();
         // If the DCS does not receive this, the next cycle asks again, and the lock expires.
         let released = self.lease.release(self.ports, None, by).await;
@@ -188,7 +200,6 @@ impl Cycle<'_> {
         }
         let previous_view = self.view.clone();
         let renewal = self.lease.renew(self.ports, self.dcs_deadline()).await;
-        self.loop_state.needs_latest_view = true;
         match renewal {
             Ok(()) => {
                 self.add_reason("HA-305", "the DCS confirms that the leader lock is mine");
@@ -200,7 +211,8 @@ impl Cycle<'_> {
                     self.lease.end_locally();
                     return Lock::Unseen { until: None };
                 }
-                if !self.has_no_other_leader_since(&previous_view) {
+                if self.view.leader_name() != Some(self.my_name())
+ || find_leader_trace(&previous_view, &self.view).is_some() {
                     self.add_reason(
                         "HA-305",
                         "another member may have led before I got the lock back",
@@ -242,14 +254,6 @@ impl Cycle<'_> {
         }
     }
 
-    /// True if there was no other leader since `previous_view`. A leader updates `/status`, and a promotion
-    /// appends to `/history`; neither changed.
-    fn has_no_other_leader_since(&self, previous_view: &ClusterView) -> bool {
-        self.view.leader_name() == Some(self.my_name())
-            && self.view.history == previous_view.history
-            && self.view.status == previous_view.status
-    }
-
     /// The lock according to the last confirmation of the lease.
     pub fn confirmed_lock(&self) -> Lock {
         match self.lease.until(self.now()) {
@@ -266,7 +270,6 @@ impl Cycle<'_> {
             // election. The next cycle reads who owns it. (HA-305, INV-17)
             self.add_reason("HA-305", "the lease ran out before the lock could be confirmed");
             self.lock = Lock::Unseen { until: None };
-            self.loop_state.needs_latest_view = true;
             return false;
         }
         match self.lease.renew(self.ports, self.dcs_deadline()).await {
@@ -287,20 +290,6 @@ impl Cycle<'_> {
         }
     }
 
-    /// Releases the leader lock. If the DCS does not receive the release, the lock expires: the lease is given up
-    /// already.
-    pub async fn release_lock(&mut self) {
-        let _ = self.lease.release(self.ports, None, self.dcs_deadline()).await;
-        self.loop_state.needs_latest_view = true;
-    }
-
-    /// Releases the leader lock because another member should have it. This member stays out of
-    /// elections for a ttl. (HA-083)
-    pub async fn release_lock_and_abstain(&mut self) {
-        self.release_lock().await;
-        self.loop_state.election.abstain_from(self.now());
-    }
-
     /// Repeats the observation of PostgreSQL.
     pub async fn observe_again(&mut self) {
         let by = self.deadline(OBSERVATION_LIMIT_MS);
@@ -311,21 +300,17 @@ impl Cycle<'_> {
     /// Reads the DCS again, not its cached copy. False: it did not answer, and the view is
     /// unchanged.
     pub async fn reload_view(&mut self) -> bool {
+        self.distrust_cache();
         let dcs_requested = self.now();
-        match self.ports.dcs.load(Freshness::Latest, self.dcs_deadline()).await {
-            Ok(view) => {
-                self.observed_at =
-                    ObservedAt { dcs_requested, dcs_answered: self.now(), ..self.observed_at };
-                let view = Arc::new(view);
-                self.loop_state.on_view(&view, self.now());
-                self.view = apply_failsafe_promise(self.ports, view, &self.settings.me);
-                true
-            }
-            Err(_) => {
-                self.loop_state.needs_latest_view = true;
-                false
-            }
-        }
+        let Ok(view) = self.ports.dcs.load(Freshness::Latest, self.dcs_deadline()).await else {
+            return false;
+        };
+        self.observed_at =
+            ObservedAt { dcs_requested, dcs_answered: self.now(), ..self.observed_at };
+        let view = Arc::new(view);
+        self.loop_state.on_view(&view, self.now());
+        self.view = apply_failsafe_promise(self.ports, view, &self.settings.me);
+        true
     }
 
     /// True if a lease with this end requires an action by now: asking the members in failsafe
@@ -358,8 +343,6 @@ impl Cycle<'_> {
         let mut view = (*self.view).clone();
         view.sync = record.map(|(value, version)| hathi_dcs::Stored { value, version });
         self.view = Arc::new(view);
-        // The copy that the watch keeps may be older.
-        self.loop_state.needs_latest_view = true;
     }
 
     /// The WAL position of this server that a successor is compared with.

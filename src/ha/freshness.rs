@@ -1,12 +1,13 @@
 //! Checks that an observation is recent enough for a step that cannot be undone. (HA-325)
 //!
 //! A cycle may wait for longer than another member's whole time as the leader, so an observation
-//! has an age. These steps need a recent one: to acquire or release the leader lock, to promote, to
-//! start a primary or to stop a healthy one, to rewind, and to remove data. An older observation is
+//! has an age. The tables of `cycle::perform` say which actions need a recent one. A situation asks by itself only
+//! before a step that is not its last, such as the request for the leader lock. An older observation is
 //! repeated once and must be unchanged. Otherwise the cycle ends here, and the next one decides
 //! anew. So a slow DCS delays such a step by one read, and never prevents it for good.
 
 use crate::context::Cycle;
+use crate::rules::leader_trace::{LeaderTrace, find_leader_trace};
 use hathi_dcs::{ClusterView, Millis, Timeline, Timing};
 use hathi_model::decision::Decision;
 use hathi_model::observation::{Observation, ServerStatus};
@@ -24,7 +25,6 @@ pub async fn ensure_fresh(cycle: &mut Cycle<'_>) -> Option<Decision> {
         Ok(()) => None,
         Err(why) => {
             cycle.add_reason("HA-325", why);
-            cycle.loop_state.needs_latest_view = true;
             let at = cycle.now();
             Some(Decision::line(format!("looking again: {why}")).again_at(at))
         }
@@ -63,7 +63,8 @@ pub fn check_same_cluster(before: &ClusterView, now: &ClusterView) -> Result<(),
     if before.leader_name() != now.leader_name() {
         return Err("the leader key changed");
     }
-    if before.initialize != now.initialize || before.history != now.history {
+    let trace = find_leader_trace(before, now);
+    if before.initialize != now.initialize || trace == Some(LeaderTrace::History) {
         return Err("the cluster went on");
     }
     let version = |view: &ClusterView| view.config.as_ref().map(|config| config.version);
@@ -79,7 +80,7 @@ pub fn check_same_cluster(before: &ClusterView, now: &ClusterView) -> Result<(),
     if before.failsafe != now.failsafe {
         return Err("/failsafe changed");
     }
-    if now.leader.is_none() && before.status != now.status {
+    if now.leader.is_none() && trace.is_some() {
         return Err("another member led meanwhile");
     }
     Ok(())

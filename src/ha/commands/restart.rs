@@ -34,44 +34,31 @@ fn unsatisfied_condition(
     }
 }
 
-/// Restarts PostgreSQL now, unless the cycle already decided on something else, which goes first.
+/// Asks for a restart now. `next_task`: the name of the task that this cycle has started, which goes first.
 ///
 /// # Errors
-/// The unchanged decision, and the refusal for the operator.
+/// The refusal for the operator.
 pub async fn start_now(
     cycle: &mut Cycle<'_>,
     conditions: &RestartConditions,
-    decision: Decision,
-) -> Result<Decision, (Decision, OperatorReply)> {
+    next_task: Option<&'static str>,
+) -> Result<Decision, OperatorReply> {
     if let Some(why) = unsatisfied_condition(cycle, conditions) {
         cycle.add_reason("REST-220", why);
-        return Err((
-            decision,
-            OperatorReply::new(503, "restart conditions are not satisfied")
-                .with_reasons([why.to_owned()]),
-        ));
+        let refusal = OperatorReply::new(503, "restart conditions are not satisfied");
+        return Err(refusal.with_reasons([why.to_owned()]));
     }
-    let busy = match (&decision.start, cycle.loop_state.task) {
-        (Some(task), _) => Some(task.name()),
-        (None, Some(running)) => Some(running.name),
-        (None, None) => None,
-    };
-    if let Some(name) = busy {
-        return Err((decision, OperatorReply::new(503, format!("{name} already in progress"))));
+    if let Some(name) = next_task.or(cycle.loop_state.task.map(|task| task.name)) {
+        return Err(OperatorReply::new(503, format!("{name} already in progress")));
     }
-    if decision.exit.is_some() {
-        return Err((decision, failure_reply("the agent ends")));
-    }
-    match prepare_task(cycle, conditions).await {
-        Ok(task) => Ok(Decision::task("restart in progress", task)),
-        Err(why) => Err((decision, failure_reply(why))),
-    }
+    let task = prepare_task(cycle, conditions).await.map_err(failure_reply)?;
+    Ok(Decision::task("restart in progress", task))
 }
 
 /// Starts a scheduled restart that is due. It needs a cluster with a leader, and a cycle without
 /// another task. (HA-078)
 pub async fn start_if_due(cycle: &mut Cycle<'_>, decision: Decision) -> Decision {
-    if decision.start.is_some() || decision.exit.is_some() {
+    if !matches!(decision.action, Action::Wait) {
         return decision;
     }
     let Some(scheduled) = cycle.loop_state.scheduled_restart.clone() else { return decision };
@@ -123,8 +110,7 @@ pub async fn start_if_due(cycle: &mut Cycle<'_>, decision: Decision) -> Decision
     }
 }
 
-/// Decides whether PostgreSQL may be restarted, and in which role. Sets what the next cycles need
-/// to judge the start. (HA-054, HA-058)
+/// Decides whether PostgreSQL may be restarted, and in which role. (HA-058)
 async fn prepare_task(
     cycle: &mut Cycle<'_>,
     conditions: &RestartConditions,
@@ -139,15 +125,8 @@ async fn prepare_task(
         ));
     }
     let how = choose_start_mode(cycle).await?;
-    // The confirmation of the lock may have taken long, and so may the earlier steps of this cycle.
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return Err(decision.line);
-    }
     let timeout = conditions.timeout.unwrap_or(cycle.settings.primary_start_timeout);
-    let timeout_ms = u64::from(timeout) * 1000;
-    cycle.loop_state.recovery.is_start_pending = true;
-    cycle.loop_state.recovery.start_timeout_ms = Some(timeout_ms);
-    Ok(Task::Restart { how, timeout_ms })
+    Ok(Task::Restart { how, timeout_ms: u64::from(timeout) * 1000 })
 }
 
 async fn choose_start_mode(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
@@ -234,7 +213,8 @@ async fn start_in_pause(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
     }
 }
 
-fn failure_reply(why: impl Into<String>) -> OperatorReply {
+/// Returns the answer to a restart that has failed, or has not begun, for this reason.
+pub fn failure_reply(why: impl Into<String>) -> OperatorReply {
     OperatorReply::new(503, "restart failed").with_reasons([why.into()])
 }
 

@@ -91,7 +91,7 @@ pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
         Some(_) | None => {
             cycle.add_reason("HA-153", "the lease ends and the DCS does not answer");
             let line = "demoting self because DCS is not accessible and I was a leader";
-            Decision::task(line, Task::Demote(Demotion::Offline { until }))
+            Decision::demote(line, DemotionCause::LeaseEnds { until })
         }
     }
 }

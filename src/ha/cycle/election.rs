@@ -2,6 +2,7 @@
 //! (section 8 of docs/spec/ha-loop.md)
 
 use crate::context::Cycle;
+use crate::rules::leader_trace::{LeaderTrace, find_leader_trace};
 use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary, is_disk_dead};
 use crate::cycle::{config_source, gate, standby_cluster};
 use crate::freshness;
@@ -94,14 +95,12 @@ pub async fn acquire_lock(cycle: &mut Cycle<'_>) -> Decision {
         Err(DcsError::NotOwner { holder }) => {
             let holder = holder.as_ref().map_or("another member", MemberName::as_str);
             cycle.add_reason("HA-081", format!("{holder} was faster"));
-            cycle.loop_state.needs_latest_view = true;
             let at = cycle.now();
             Decision::line("following the new leader, which acquired the lock first").again_at(at)
         }
         Err(error) => {
             // This member may own the lock now: the next cycle asks. (DCS-025)
             cycle.add_reason("HA-080", format!("the race has no known outcome: {error}"));
-            cycle.loop_state.needs_latest_view = true;
             cycle.lock = Lock::Unseen { until: None };
             let at = cycle.now().plus(200);
             Decision::line("the leader race has no known outcome").again_at(at)
@@ -112,9 +111,8 @@ pub async fn acquire_lock(cycle: &mut Cycle<'_>) -> Decision {
 /// A view older than this is read again before the lock is acquired.
 const MAX_VIEW_AGE_MS: u64 = 100;
 
-/// Reads the DCS again if asking the members took long, and checks that no member led meanwhile.
-/// That takes up to two seconds. The leader lock alone does not show a leader that came and went,
-/// and what it wrote would be lost. (INV-8, INV-17)
+/// Reads the DCS again if asking the members took long, which is up to two seconds. Checks that no member led
+/// meanwhile, and that the request and the voters of this election are the same. (INV-8, INV-17)
 async fn is_view_unchanged(cycle: &mut Cycle<'_>) -> bool {
     if cycle.now().since(cycle.observed_at.dcs_requested) <= MAX_VIEW_AGE_MS {
         return true;
@@ -122,8 +120,7 @@ async fn is_view_unchanged(cycle: &mut Cycle<'_>) -> bool {
     let before = cycle.view.clone();
     cycle.reload_view().await
         && cycle.view.leader.is_none()
-        && cycle.view.history == before.history
-        && cycle.view.status == before.status
+        && find_leader_trace(&before, &cycle.view).is_none()
         && cycle.view.failover == before.failover
         && cycle.view.sync == before.sync
 }
@@ -152,21 +149,21 @@ async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
         return Decision::line("acquired the leader lock, and the DCS cannot be read now")
             .again_at(at);
     }
-    let has_history_changed =
-        |race_view: &Arc<ClusterView>| race_view.history != cycle.view.history;
+    // A late write of `/status` may be this primary's own.
+    let has_history_changed = |race_view: &Arc<ClusterView>| {
+        find_leader_trace(race_view, &cycle.view) == Some(LeaderTrace::History)
+    };
     if cycle.pg.is_primary
         && !cycle.settings.pause
         && cycle.loop_state.election.race_view.as_ref().is_some_and(has_history_changed)
     {
         cycle.add_reason("HA-325", "another member led while this primary waited for the lock");
-        cycle.loop_state.rewind.request_check();
         let line = "demoting self: the cluster went on without me";
-        return Decision::task(line, Task::Demote(Demotion::Immediate));
+        return Decision::demote(line, DemotionCause::Superseded);
     }
     if cycle.pg.is_primary {
         clear_request(cycle).await;
     }
-    cycle.loop_state.needs_latest_view = true;
     if cycle.is_standby_cluster() {
         return standby_cluster::run_standby_leader(cycle).await; // HA-112
     }
@@ -175,11 +172,11 @@ async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
 }
 
 /// Clears the request by which this member was elected. A newer one stays: the next cycle handles it. (HA-080)
-fn clear_request(cycle: &Cycle<'_>) -> BoxFuture<'static, ()> {
+fn clear_request(cycle: &mut Cycle<'_>) -> BoxFuture<'static, ()> {
     let Some(stored) = cycle.view.pending_failover().cloned() else {
         return std::future::ready(()).boxed();
     };
-    let (dcs, by) = (cycle.ports.dcs.clone(), cycle.dcs_deadline());
+    let (dcs, by) = (cycle.ports.dcs.clone(), cycle.begin_write());
     let request = stored.value;
     // In pause the candidate is remembered until it is a primary. (HA-061)
     let remainder =
@@ -198,9 +195,8 @@ fn clear_request(cycle: &Cycle<'_>) -> BoxFuture<'static, ()> {
 /// gains nothing else. (HA-082, HA-307)
 async fn on_race_refused(cycle: &mut Cycle<'_>, why: &str) -> Decision {
     if cycle.pg.is_primary && !is_mutated(Mutation::KeepAfterLoss) {
-        cycle.loop_state.rewind.request_check();
         let line = format!("demoting self: {why}");
-        return Decision::task(line, Task::Demote(Demotion::LostLock));
+        return Decision::demote(line, DemotionCause::NoLock);
     }
     let at = next_attempt_at(cycle);
     if cycle.settings.standby_cluster.is_some() && !cycle.pg.is_primary {
@@ -439,11 +435,10 @@ async fn withdraw_candidacy(cycle: &mut Cycle<'_>) {
         return;
     }
     cycle.add_reason("HA-075", "the request that names me is withdrawn: I may not lead");
-    let by = cycle.dcs_deadline();
+    let by = cycle.begin_write();
     if let Err(error) = request::clear(cycle.ports, &cycle.view, by).await {
         cycle.add_reason("HA-075", format!("/failover was not cleaned: {error}"));
     }
-    cycle.loop_state.needs_latest_view = true;
 }
 
 /// Asks the last leader whether it still runs as a primary, because a DCS can take the lock from a

@@ -39,9 +39,8 @@ pub struct FollowPlan {
 pub async fn follow(cycle: &mut Cycle<'_>, leader: &MemberName) -> Decision {
     if cycle.pg.may_become_primary() && !is_mutated(Mutation::KeepAfterLoss) {
         cycle.add_reason("HA-065", format!("a primary without the lock; {leader} holds it"));
-        cycle.loop_state.rewind.request_check();
         let line = format!("demoting self because {leader} holds the leader lock");
-        return Decision::task(line, Task::Demote(Demotion::LostLock));
+        return Decision::demote(line, DemotionCause::NoLock);
     }
     if cycle.settings.standby_cluster.is_some() && cycle.upstream(leader).is_none() {
         cycle.add_reason(
@@ -254,10 +253,6 @@ async fn handle_missing_wal(
                 && !cycle.settings.pause
                 && !cycle.pg.tries_delta_copy =>
         {
-            if let Some(decision) = freshness::ensure_fresh(cycle).await {
-                return Some(decision);
-            }
-            cycle.loop_state.follower.forget_missing_wal();
             let task =
                 Task::Reinitialize { follow: source.clone(), source, why: ReinitReason::WalIsGone };
             Some(Decision::task("reinitializing because the WAL that I need is gone", task))
@@ -308,9 +303,6 @@ async fn try_delta_copy(cycle: &mut Cycle<'_>, leader: Option<&MemberName>) -> O
         return None;
     }
     let leader = cycle.upstream(leader?)?;
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return Some(decision);
-    }
     let why = cycle
         .pg
         .copy_failure

@@ -258,14 +258,10 @@ pub async fn confirm_claim(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     };
     if !cycle.pg.is_primary {
-        return Some(release_lock(cycle, &why).await);
-    }
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return Some(decision);
+        return Some(give_up_lock(cycle, &why, ReleaseCause::FailedGate));
     }
     cycle.add_reason("HA-372", format!("the leader lock has my name, but {why}"));
-    cycle.loop_state.rewind.request_check();
-    Some(Decision::task(format!("demoting self: {why}"), Task::Demote(Demotion::Immediate)))
+    Some(Decision::demote(format!("demoting self: {why}"), DemotionCause::FailedGate))
 }
 
 /// Returns the evidence that the cluster has had a later timeline than this member. An election may still choose it, if
@@ -290,12 +286,12 @@ pub async fn check_before_start(
     }
     // The replay would create the tablespace again in the empty mount point.
     if cycle.pg.storage.missing_tablespace.is_some() {
-        return Some(keep_server_down(cycle).await);
+        return Some(keep_server_down(cycle));
     }
     if cycle.pg.storage.is_unread {
         if cycle.holds_lock() && leader::is_promotion_overdue(cycle).await {
-            cycle.loop_state.election.abstain_from(cycle.now());
-            return Some(release_lock(cycle, "my disk does not answer").await);
+            let why = "my disk does not answer";
+            return Some(give_up_lock(cycle, why, ReleaseCause::DiskUnresponsive));
         }
         let line =
             "not starting PostgreSQL: the disk of its WAL or of a tablespace does not answer";
@@ -323,20 +319,20 @@ pub async fn check_before_start(
             return None;
         }
         cycle.loop_state.gate.ineligible = Some(why);
-        return Some(keep_server_down(cycle).await);
+        return Some(keep_server_down(cycle));
     }
     if !cycle.holds_lock() || cycle.loop_state.gate.is_admitted {
         return None;
     }
     let why = evidence.newer_primary.or_else(|| outdated_timeline_reason(cycle))?;
-    Some(release_lock(cycle, &why).await)
+    Some(give_up_lock(cycle, &why, ReleaseCause::FailedGate))
 }
 
 /// Keeps PostgreSQL down, without the leader lock.
-async fn keep_server_down(cycle: &mut Cycle<'_>) -> Decision {
+fn keep_server_down(cycle: &mut Cycle<'_>) -> Decision {
     let why = cycle.loop_state.gate.ineligible.clone().unwrap_or_default();
     if cycle.holds_lock() {
-        return release_lock(cycle, &why).await;
+        return give_up_lock(cycle, &why, ReleaseCause::FailedGate);
     }
     cycle.add_reason("HA-373", why.clone());
     cycle.ports.watchdog.disable();
@@ -344,17 +340,8 @@ async fn keep_server_down(cycle: &mut Cycle<'_>) -> Decision {
         .again_at(cycle.now().plus(KEEP_DOWN_POLL_MS))
 }
 
-/// Releases the lock of a member that accepts no writes. An election follows, in which it takes part like any other.
-async fn release_lock(cycle: &mut Cycle<'_>, why: &str) -> Decision {
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return decision;
-    }
+/// Gives up the lock of a member that accepts no writes. An election follows.
+fn give_up_lock(cycle: &mut Cycle<'_>, why: &str, cause: ReleaseCause) -> Decision {
     cycle.add_reason("HA-372", format!("the leader lock has my name, but {why}"));
-    cycle.ports.watchdog.disable();
-    if !cycle.pg.alive {
-        cycle.ports.postgres.set_role(Role::Demoted);
-        cycle.ports.postgres.report_demotion(); // PG-089
-    }
-    cycle.release_lock().await;
-    Decision::line(format!("released leader key: {why}")).again_at(cycle.now())
+    Decision::release(format!("released leader key: {why}"), cause)
 }

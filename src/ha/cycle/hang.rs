@@ -71,9 +71,8 @@ pub async fn replace_hung_server(cycle: &mut Cycle<'_>) -> Option<Decision> {
         kill_server(cycle);
         return Some(Decision::line("stopping PostgreSQL, which hangs, to start it again"));
     }
-    cycle.loop_state.rewind.request_check();
     let line = "demoting self because PostgreSQL hangs";
-    Some(Decision::task(line, Task::Demote(Demotion::Immediate)))
+    Some(Decision::demote(line, DemotionCause::Hung))
 }
 
 /// Ends the leader's server if a planned stop waits for it in vain. The task then goes on. An operator's failover does
@@ -117,10 +116,11 @@ pub async fn supervise_stop(cycle: &mut Cycle<'_>, task: RunningTask) {
         "PostgreSQL does not answer or does not stop, so it is stopped immediately",
     );
     // The candidate of a switchover is elected without a comparison, which is safe only after a clean stop.
-    if is_switchover
-        && request::clear(cycle.ports, &cycle.view, cycle.dcs_deadline()).await.is_err()
-    {
-        return;
+    if is_switchover {
+        let by = cycle.begin_write();
+        if request::clear(cycle.ports, &cycle.view, by).await.is_err() {
+            return;
+        }
     }
     kill_server(cycle);
 }

@@ -2,6 +2,7 @@
 //! docs/spec/ha-loop.md)
 
 use crate::context::Cycle;
+use crate::rules::leader_trace::find_leader_trace;
 use crate::cycle::{config_source, gate, hang, standby_cluster};
 use crate::failsafe;
 use crate::freshness;
@@ -29,12 +30,11 @@ pub fn on_lock_lost(cycle: &mut Cycle<'_>, holder: Option<MemberName>) -> Decisi
     }
     let owner = holder.as_ref().map_or("no member that is known", MemberName::as_str);
     cycle.add_reason("HA-063", format!("the lock belongs to {owner}"));
-    cycle.loop_state.rewind.request_check();
     if is_mutated(Mutation::KeepAfterLoss) {
         return Decision::line("kept on purpose");
     }
     let line = "demoted self because failed to update leader lock in DCS";
-    Decision::task(line, Task::Demote(Demotion::LostLock))
+    Decision::demote(line, DemotionCause::NoLock)
 }
 
 /// Runs the steps of the leader while PostgreSQL runs. (HA-062)
@@ -44,9 +44,8 @@ pub async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
     }
     if let Some(successor) = sync::standby_fence::successor(cycle) {
         cycle.add_reason("HA-414", format!("/sync names {successor} as the leader"));
-        cycle.loop_state.rewind.request_check();
         let line = format!("demoting self: {successor} has taken over");
-        return Decision::task(line, Task::Demote(Demotion::Immediate));
+        return Decision::demote(line, DemotionCause::Superseded);
     }
     write_status(cycle).await;
     if !cycle.is_lease_running_out() {
@@ -86,10 +85,8 @@ async fn demote_on_dead_disk(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if !on_leader::can_any_member_take_over(cycle).await {
         return None;
     }
-    cycle.lease.end_locally();
-    cycle.loop_state.rewind.request_check();
     let line = "demoting self because the disk of the data directory does not answer";
-    Some(Decision::task(line, Task::Demote(Demotion::LostLock)))
+    Some(Decision::demote(line, DemotionCause::DiskUnresponsive))
 }
 
 /// True if a write to the data directory has taken longer than the operator allows. (HA-314)
@@ -152,7 +149,7 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
         return decision;
     }
     if let Err(why) = arm_watchdog(cycle) {
-        return on_watchdog_failure(cycle, &why).await;
+        return on_watchdog_failure(cycle, &why);
     }
     if cycle.is_lease_running_out() {
         return end_cycle_early(cycle);
@@ -191,8 +188,8 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
             // The lock dates from before a restart of this agent. (CFG-494)
             Some(why) => {
                 cycle.add_reason("CFG-494", why);
-                cycle.release_lock_and_abstain().await;
-                Decision::line("released leader key: the configuration of the cluster is not known")
+                let line = "released leader key: the configuration of the cluster is not known";
+                Decision::release(line, ReleaseCause::UnknownConfiguration)
             }
             None => promote(cycle).await,
         },
@@ -219,44 +216,37 @@ pub fn arm_watchdog(cycle: &Cycle<'_>) -> Result<(), String> {
 
 /// Demotes a primary, or releases the leader lock, because a required watchdog does not work.
 /// (HA-100 step 1)
-async fn on_watchdog_failure(cycle: &mut Cycle<'_>, why: &str) -> Decision {
+fn on_watchdog_failure(cycle: &mut Cycle<'_>, why: &str) -> Decision {
     cycle.add_reason("HA-100", format!("the watchdog is required and does not work: {why}"));
     if cycle.pg.is_primary {
-        cycle.loop_state.rewind.request_check();
         let line = "Demoting self because watchdog could not be activated";
-        return Decision::task(line, Task::Demote(Demotion::Immediate));
+        return Decision::demote(line, DemotionCause::CannotFence);
     }
-    cycle.release_lock_and_abstain().await;
-    Decision::line("Not promoting self because watchdog could not be activated")
+    let line = "Not promoting self because watchdog could not be activated";
+    Decision::release(line, ReleaseCause::CannotFence)
 }
 
-/// True if another member led after this member was found eligible. Only the owner of the leader
-/// lock writes `/status` and `/history`, so a difference dates from before this member owned the
-/// lock. (INV-8, INV-17)
-fn has_leader_changed_since_race(cycle: &Cycle<'_>) -> bool {
-    cycle.loop_state.election.race_view.as_ref().is_some_and(|race_view| {
-        race_view.status != cycle.view.status || race_view.history != cycle.view.history
-    })
-}
-
+/// Promotes the standby that owns the leader lock, if every check here passes. No other function asks for a promotion.
+/// (HA-100, HA-101)
 async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     if !cycle.ports.promises.suspend_promises(cycle.now()) {
         // The lock may be the late result of an election from before the promise. (HA-103)
         cycle.add_reason("HA-103", "I promised a primary without the DCS not to lead");
-        cycle.release_lock().await;
-        return Decision::line("released leader key: another member goes on as the leader");
+        let line = "released leader key: another member goes on as the leader";
+        return Decision::release(line, ReleaseCause::Promised);
     }
     if let Some(why) = cycle.ports.fence.failure_reason() {
         cycle.add_reason("HA-091", format!("the guard does not work: {why}"));
-        cycle.release_lock_and_abstain().await;
-        return Decision::line("released leader key: PostgreSQL could not be fenced here");
+        let line = "released leader key: PostgreSQL could not be fenced here";
+        return Decision::release(line, ReleaseCause::CannotFence);
     }
-    if has_leader_changed_since_race(cycle) || failsafe::is_self_outside_map(cycle) {
+    // A trace since the race dates from before this member owned the lock.
+    let race_view = cycle.loop_state.election.race_view.as_ref();
+    let trace = race_view.and_then(|before| find_leader_trace(before, &cycle.view));
+    if trace.is_some() || failsafe::is_self_outside_map(cycle) {
         cycle.add_reason("HA-080", "another member led after I was found eligible");
-        cycle.loop_state.election.race_view = None;
-        cycle.release_lock().await;
-        return Decision::line("released leader key: the cluster went on without me")
-            .again_at(cycle.now());
+        let line = "released leader key: the cluster went on without me";
+        return Decision::release(line, ReleaseCause::Superseded);
     }
     if let Some(decision) = leave_dead_timeline(cycle) {
         return decision;
@@ -271,8 +261,8 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
             return Decision::line(line).again_at(cycle.now().plus(500));
         }
         PromotionReadiness::RepeatElection => {
-            cycle.release_lock().await;
-            return Decision::line("released leader key: the synchronous members changed");
+            let line = "released leader key: the synchronous members changed";
+            return Decision::release(line, ReleaseCause::VotersChanged);
         }
     }
     if let Err(error) = cycle.set_first_synchronized_slots().await {
@@ -280,15 +270,10 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
         let line = "postponing promotion because the failover slots are not prepared";
         return Decision::line(line).again_at(cycle.now().plus(500));
     }
-    // The preparation may have taken long.
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return decision;
-    }
-    if cycle.lease.until(cycle.now()).is_none() {
+    if !cycle.holds_lock() {
         return Decision::line("the lease ended before the promotion");
     }
     warn_of_unsafe_slots(cycle);
-    cycle.loop_state.leader.checkpoint = PromotionCheckpoint::Due;
     let me = cycle.my_name().clone();
     let line = format!("promoted self to leader by acquiring session lock; I am ({me})");
     Decision::task(line, Task::Promote)
@@ -320,14 +305,9 @@ async fn abandon_slow_promotion(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if !is_promotion_overdue(cycle).await {
         return None;
     }
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return Some(decision);
-    }
     cycle.add_reason("HA-387", "my promotion makes no progress, and another member can take over");
-    cycle.loop_state.election.abstain_from(cycle.now());
-    cycle.loop_state.progress.has_abandoned_promotion = true;
     let line = "demoting self because the promotion takes too long";
-    Some(Decision::task(line, Task::Demote(Demotion::Immediate)))
+    Some(Decision::demote(line, DemotionCause::PromotionTimedOut))
 }
 
 /// Time without progress after which the archive is taken to have no more WAL for a promotion, in milliseconds. PostgreSQL
@@ -433,7 +413,9 @@ async fn write_history(cycle: &mut Cycle<'_>, timeline: Timeline) {
 
 /// Decides whether the running task goes on, and enforces the end of the lease while the task
 /// controls PostgreSQL. (HA-160 … HA-164)
-pub async fn supervise_task(cycle: &mut Cycle<'_>, task: RunningTask, line: Decision) -> Decision {
+pub async fn supervise_task(cycle: &mut Cycle<'_>, task: RunningTask) -> Decision {
+    let line = Decision::line(format!("{} in progress", task.name));
+    hang::supervise_stop(cycle, task).await;
     let until = match &cycle.lock {
         Lock::Mine { until } => Some(*until),
         Lock::Unseen { until } => *until,

@@ -10,7 +10,7 @@
 //! Two agents may both find no record and write one. Then the later write decides, unless the other agent has a lease.
 
 use crate::context::Cycle;
-use crate::cycle::{follower, outdated_dcs};
+use crate::cycle::{follower, leader, outdated_dcs, pause};
 use crate::lease::LockStatus;
 use crate::loop_state::name::{NameClaim, Sighting};
 use crate::member_record::{Writer, record_writer};
@@ -171,12 +171,11 @@ pub async fn stand_by(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let again = cycle.now().plus(STAND_BY_POLL_MS);
     let line = format!("standing by: {why}");
     let is_standby = matches!(cycle.pg.server, ServerStatus::Standby(_));
-    let decision = if cycle.loop_state.task.is_some() {
-        cycle.supervise_task().await
+    let decision = if let Some(task) = cycle.loop_state.task {
+        leader::supervise_task(cycle, task).await
     } else if cycle.settings.pause {
         // The operator controls PostgreSQL, but a standby can stop confirming commits by a reload. (HA-134)
-        cycle.ports.fence.disarm();
-        cycle.ports.watchdog.disable();
+        pause::disarm(cycle);
         if is_standby && must_not_stream {
             follower::stop_streaming(
                 cycle,
@@ -187,8 +186,7 @@ pub async fn stand_by(cycle: &mut Cycle<'_>) -> Option<Decision> {
         }
         Decision::line(format!("PAUSE: {line}"))
     } else if cycle.pg.alive && (must_not_stream || cycle.pg.may_become_primary()) {
-        cycle.loop_state.rewind.request_check();
-        Decision::task(format!("stopping PostgreSQL: {why}"), Task::Demote(Demotion::LostLock))
+        Decision::demote(format!("stopping PostgreSQL: {why}"), DemotionCause::NoLock)
     } else {
         Decision::line(line)
     };

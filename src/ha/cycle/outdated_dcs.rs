@@ -34,11 +34,12 @@ const RETRY_MS: u64 = 200;
 const REVOKE_LIMIT_MS: u64 = 1_500;
 const RECLAIM_LIMIT_MS: u64 = 5_000;
 
-/// Compares the DCS with what this member has seen before, and acts on outdated records. `None`: the cycle goes on.
-pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
+/// Compares the DCS with what this member has seen before, and notes the result in the loop state. False: the view looked
+/// outdated and a second read has changed it, so this cycle must not decide by it.
+pub async fn observe(cycle: &mut Cycle<'_>) -> bool {
     let (now, ttl_ms) = (cycle.now(), cycle.settings.timing.ttl_ms());
     cycle.loop_state.records.replaced.take_if(|(at, _)| now.since(*at) > ttl_ms);
-    let mut note = own_note(cycle)?;
+    let Some(mut note) = own_note(cycle) else { return true };
     if !cycle.loop_state.records.is_witness()
         && outdated_records::detect(&note, &cycle.view, false).is_some()
     {
@@ -48,10 +49,7 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
             || before.leader_name() != cycle.view.leader_name()
             || outdated_records::detect(&note, &cycle.view, false).is_none()
         {
-            cycle.loop_state.needs_latest_view = true;
-            return Some(
-                Decision::line("looking again: the DCS has changed").again_at(cycle.now()),
-            );
+            return false;
         }
     }
     judge_records(cycle, &mut note);
@@ -59,11 +57,13 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if cycle.loop_state.task.is_none() && cycle.pg.storage.records.as_ref() != Some(&note) {
         cycle.ports.postgres.note_records(&note);
     }
-    let timeline = note.timeline;
     cycle.loop_state.records.note = Some(note);
-    if cycle.loop_state.task.is_some() || !cycle.loop_state.records.is_outdated() {
-        return None;
-    }
+    true
+}
+
+/// Acts on outdated records. `None`: the cycle goes on.
+pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    let timeline = own_note(cycle)?.timeline;
     match (cycle.lock.clone(), cycle.pg.server.clone()) {
         (Lock::Mine { .. }, _) => on_own_lock(cycle).await,
         (Lock::Unseen { .. }, _) => None,
@@ -76,7 +76,7 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
 }
 
-/// True if the view is older than what this member has seen before. For the steps that come before [`decide`].
+/// True if the view is older than what this member has seen before. For the steps that come before [`observe`].
 pub fn is_view_outdated(cycle: &mut Cycle<'_>) -> bool {
     let was_outdated = cycle.loop_state.records.is_witness();
     own_note(cycle)
@@ -188,9 +188,7 @@ async fn on_own_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     cycle.add_reason("HA-453", "the leader lock in my name is one of the old records");
-    cycle.ports.watchdog.disable();
-    cycle.release_lock().await;
-    Some(Decision::line("released leader key: it is from the past").again_at(cycle.now()))
+    Some(Decision::release("released leader key: it is from the past", ReleaseCause::OutdatedLock))
 }
 
 /// Gets the leader lock back for the running primary of the cluster's last timeline. Its guard still has the deadline of
@@ -203,9 +201,8 @@ async fn reclaim_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     if let Some(why) = gate::check_running_server(cycle).await {
         cycle.add_reason("HA-452", format!("the records of the DCS are old, but {why}"));
-        cycle.loop_state.rewind.request_check();
         let line = format!("demoting self: {why}");
-        return Some(Decision::task(line, Task::Demote(Demotion::LostLock)));
+        return Some(Decision::demote(line, DemotionCause::NoLock));
     }
     // The old lock's owner may have renewed or released it while the members were asked.
     let has_same_records = |cycle: &Cycle<'_>| {
@@ -222,7 +219,6 @@ async fn reclaim_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
             cycle.add_reason("HA-452", format!("it was not deleted: {error}"));
         }
         if !cycle.reload_view().await || !cycle.view.is_unlocked() {
-            cycle.loop_state.needs_latest_view = true;
             let line = Decision::line("taking the leader lock back from the old records");
             return (cycle.now() < limit).then(|| line.again_at(cycle.now().plus(RETRY_MS)));
         }
@@ -239,7 +235,6 @@ pub async fn replace_records(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     let error = write_records(cycle, &outdated).await.err()?;
     cycle.add_failure("HA-453", format!("the old records were not replaced: {error}"));
-    cycle.loop_state.needs_latest_view = true;
     let line = "I own the leader lock, and the old records are not replaced yet";
     Some(Decision::line(line).again_at(cycle.now().plus(RETRY_MS)))
 }
@@ -247,7 +242,7 @@ pub async fn replace_records(cycle: &mut Cycle<'_>) -> Option<Decision> {
 async fn write_records(cycle: &mut Cycle<'_>, outdated: &Outdated) -> Result<(), DcsError> {
     let request = cycle.view.pending_failover().map(|request| request.version);
     if let Some(version) = request.filter(|version| Some(*version) == outdated.request) {
-        let (empty, by) = (Failover::default(), cycle.dcs_deadline());
+        let (empty, by) = (Failover::default(), cycle.begin_write());
         cycle.ports.dcs.write_failover(&empty, Expect::Version(version), by).await?;
         cycle.reload_view().await;
     }

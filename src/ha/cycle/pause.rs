@@ -1,12 +1,11 @@
 //! Pause: the operator controls PostgreSQL, and the agent does not. (section 14 of
 //! docs/spec/ha-loop.md)
 //!
-//! The steps are those of a normal cycle; each function here has what remains of one step. Nothing
-//! is started, stopped, demoted or promoted, except for a failover to a candidate that an operator
-//! named. (INV-27)
+//! The situations are those of a normal cycle; each function here has what remains of one. Nothing is started, stopped,
+//! demoted or promoted, except for a failover to a candidate that an operator named. `perform` enforces that. (INV-27)
 
 use crate::context::Cycle;
-use crate::cycle::{dcs_outage, election, follower, leader, recovery, standby_cluster};
+use crate::cycle::{election, follower, leader, recovery, standby_cluster};
 use crate::failsafe;
 use crate::freshness;
 use crate::loop_state::rewind::RewindState;
@@ -18,17 +17,10 @@ use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
 use hathi_model::task::{Demotion, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
-/// Runs one cycle in a pause.
-pub async fn run_paused(cycle: &mut Cycle<'_>) -> Decision {
-    cycle.loop_state.pause.was_paused = true;
-    // HA-004, HA-130: the operator is responsible for PostgreSQL.
+/// Disarms the guard and the watchdog, because the operator is responsible for PostgreSQL. (HA-004, HA-130)
+pub fn disarm(cycle: &Cycle<'_>) {
     cycle.ports.fence.disarm();
     cycle.ports.watchdog.disable();
-    let decision = decide(cycle).await;
-    // A renewal during the cycle may have armed them again.
-    cycle.ports.fence.disarm();
-    cycle.ports.watchdog.disable();
-    Decision { line: format!("PAUSE: {}", decision.line), ..decision }
 }
 
 /// Runs first in the first cycle after a pause. What the operator did meanwhile is unknown, so all
@@ -41,7 +33,7 @@ pub async fn on_pause_ended(cycle: &mut Cycle<'_>) {
     cycle.loop_state.follower.forget_leader_timeline();
     cycle.loop_state.leader.checked_timeline = Timeline(0);
     cycle.loop_state.recovery.ran_single_user = false;
-    cycle.loop_state.needs_latest_view = true;
+    cycle.distrust_cache();
     if cycle.holds_lock() {
         cycle.add_reason(
             "HA-138",
@@ -79,23 +71,8 @@ async fn detect_unobserved_promotion(cycle: &mut Cycle<'_>) {
     }
 }
 
-async fn decide(cycle: &mut Cycle<'_>) -> Decision {
-    if let Some(task) = cycle.loop_state.task {
-        return Decision::line(format!("{} in progress", task.name)); // HA-009, HA-162
-    }
-    if let Lock::Unseen { .. } = cycle.lock {
-        return dcs_outage::on_dcs_unreachable(cycle).await;
-    }
-    cycle.restore_missing_keys().await; // HA-007, HA-008
-    if let Some(decision) = on_missing_data(cycle).await {
-        return decision;
-    }
-    if let Some(decision) = on_foreign_data(cycle).await {
-        return decision;
-    }
-    if !cycle.pg.alive {
-        return on_server_down(cycle).await;
-    }
+/// Decides while PostgreSQL runs.
+pub async fn on_server_running(cycle: &mut Cycle<'_>) -> Decision {
     cycle.loop_state.pause.owes_restart = false;
     cycle.loop_state.recovery.is_start_pending = false;
     if let ServerStatus::Starting = cycle.pg.server {
@@ -103,10 +80,11 @@ async fn decide(cycle: &mut Cycle<'_>) -> Decision {
     }
     let me = cycle.my_name().clone();
     match cycle.lock.clone() {
-        Lock::Mine { .. } if cycle.pg.is_primary => run_as_leader(cycle).await,
+        Lock::Mine { .. } if cycle.pg.is_primary => leader::run_as_leader(cycle).await,
         Lock::Mine { .. } => on_standby_with_lock(cycle).await,
         Lock::Free => match check_may_lead(cycle).await {
-            Ok(()) => take_lock_in_pause(cycle).await,
+            // An operator has named this member, or it led before. (HA-133)
+            Ok(()) => election::acquire_lock(cycle).await,
             Err((rule, why)) => {
                 cycle.add_reason(rule, why);
                 Decision::line(format!("no action. I am ({me})"))
@@ -124,38 +102,12 @@ async fn decide(cycle: &mut Cycle<'_>) -> Decision {
             Decision::line(format!("no action. I am ({me})"))
         }
         Lock::Other { holder } if cycle.pg.is_primary => on_second_primary(cycle, &holder).await,
-        Lock::Other { holder } => {
-            let decision = follower::follow(cycle, &holder).await;
-            suppress_restart(cycle, decision)
-        }
-    }
-}
-
-/// Takes the leader lock, because an operator named this member or it led before. A requested
-/// promotion is done. If a standby leader would have to be stopped for a change, the change waits.
-/// (HA-133, HA-134; the simulator, seeds 637, 1051)
-async fn take_lock_in_pause(cycle: &mut Cycle<'_>) -> Decision {
-    let decision = election::acquire_lock(cycle).await;
-    match &decision.start {
-        Some(Task::Promote) | None => decision,
-        Some(_) => suppress_restart(cycle, decision),
-    }
-}
-
-/// Allows a change of the upstream by a reload, and drops a task that would restart PostgreSQL.
-/// (HA-134)
-fn suppress_restart(cycle: &mut Cycle<'_>, decision: Decision) -> Decision {
-    match decision {
-        Decision { start: Some(task), line, .. } => {
-            cycle.add_reason("HA-134", format!("in pause not done: {}", task.name()));
-            Decision::line(format!("not done in pause: {line}"))
-        }
-        decision @ Decision { start: None, .. } => decision,
+        Lock::Other { holder } => follower::follow(cycle, &holder).await,
     }
 }
 
 /// Releases the leader lock if there is no usable data directory; creates none. (HA-013, HA-135)
-async fn on_missing_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
+pub fn on_missing_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let what = match &cycle.pg.data_dir {
         DataDirContent::Present => return None,
         DataDirContent::Empty => "running with an empty data directory".to_owned(),
@@ -166,15 +118,14 @@ async fn on_missing_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
         cycle.pg.role = Role::Uninitialized;
     }
     if cycle.holds_lock() {
-        return Some(
-            release_lock(cycle, "HA-013", "released leader key: there is no data here").await,
-        );
+        let line = "released leader key: there is no data here";
+        return Some(give_up_lock(cycle, "HA-013", line, ReleaseCause::NoData));
     }
     Some(Decision::line(what))
 }
 
 /// Releases the leader lock if the data directory belongs to another cluster. (HA-035, HA-037)
-async fn on_foreign_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
+pub fn on_foreign_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let Some(mine) = cycle.pg.system_id.clone() else {
         cycle.add_reason("HA-035", "the system identifier of the data directory cannot be read");
         return Some(Decision::line("system ID is invalid: consider doing reinitialize"));
@@ -182,16 +133,15 @@ async fn on_foreign_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let theirs = cycle.view.system_id().filter(|theirs| *theirs != mine)?;
     cycle.add_reason("HA-037", format!("my system identifier is {mine}, the cluster's {theirs}"));
     if cycle.holds_lock() {
-        return Some(
-            release_lock(cycle, "HA-037", "released leader key: another cluster's data").await,
-        );
+        let line = "released leader key: another cluster's data";
+        return Some(give_up_lock(cycle, "HA-037", line, ReleaseCause::NoData));
     }
     None
 }
 
 /// Leaves a stopped PostgreSQL alone, because the operator who stopped it will start it. One
 /// exception: a server that a requested failover stopped is started as a standby. (HA-040)
-async fn on_server_down(cycle: &mut Cycle<'_>) -> Decision {
+pub async fn on_server_down(cycle: &mut Cycle<'_>) -> Decision {
     if cycle.pg.state.implies_crash() {
         cycle.ports.postgres.set_state(State::Stopped);
         cycle.pg.state = State::Stopped;
@@ -199,7 +149,7 @@ async fn on_server_down(cycle: &mut Cycle<'_>) -> Decision {
     cycle.ports.postgres.report_demotion(); // PG-089
     if cycle.holds_lock() {
         let line = "removed leader lock because postgres is not running";
-        return release_lock(cycle, "HA-040", line).await;
+        return give_up_lock(cycle, "HA-040", line, ReleaseCause::Paused);
     }
     let led_by_another = match cycle.lock {
         Lock::Other { .. } => true,
@@ -212,19 +162,6 @@ async fn on_server_down(cycle: &mut Cycle<'_>) -> Decision {
     }
     cycle.loop_state.recovery.is_start_pending = false;
     Decision::line("postgres is not running")
-}
-
-/// Runs the steps of the leader. Only a failover to a named candidate stops this primary in a
-/// pause. (HA-062)
-async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
-    let decision = leader::run_as_leader(cycle).await;
-    match decision.start {
-        Some(Task::Demote(Demotion::Graceful)) => {
-            cycle.loop_state.pause.owes_restart = true;
-            decision
-        }
-        Some(_) | None => suppress_restart(cycle, decision),
-    }
 }
 
 /// Handles a standby that owns the leader lock: finishes a promotion that an operator asked for,
@@ -252,10 +189,7 @@ async fn on_standby_with_lock(cycle: &mut Cycle<'_>) -> Decision {
         failsafe::write_map(cycle).await;
         let me = cycle.my_name().clone();
         return match &cycle.pg.server {
-            ServerStatus::Standby(_) => {
-                let decision = standby_cluster::run_standby_leader(cycle).await;
-                suppress_restart(cycle, decision)
-            }
+            ServerStatus::Standby(_) => standby_cluster::run_standby_leader(cycle).await,
             ServerStatus::Primary { .. }
             | ServerStatus::Down
             | ServerStatus::Starting
@@ -264,7 +198,7 @@ async fn on_standby_with_lock(cycle: &mut Cycle<'_>) -> Decision {
             }
         };
     }
-    release_lock(cycle, "HA-131", "released leader key voluntarily").await
+    give_up_lock(cycle, "HA-131", "released leader key voluntarily", ReleaseCause::Paused)
 }
 
 /// Leaves a second primary alone while another member owns the leader lock. (HA-134)
@@ -297,7 +231,7 @@ async fn check_may_lead(cycle: &mut Cycle<'_>) -> Result<(), election::RaceRefus
             }
             Some(candidate) if cycle.pg.is_primary && cycle.view.member(candidate).is_none() => {
                 cycle.add_reason("HA-075", format!("{candidate} is not there any more"));
-                let by = cycle.dcs_deadline();
+                let by = cycle.begin_write();
                 // The next cycle repeats it.
                 let _ = request::clear(cycle.ports, &cycle.view, by).await;
             }
@@ -325,11 +259,7 @@ async fn check_may_lead(cycle: &mut Cycle<'_>) -> Result<(), election::RaceRefus
     }
 }
 
-async fn release_lock(cycle: &mut Cycle<'_>, rule: &'static str, line: &str) -> Decision {
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return decision;
-    }
+fn give_up_lock(cycle: &mut Cycle<'_>, rule: &'static str, line: &str, cause: ReleaseCause) -> Decision {
     cycle.add_reason(rule, line);
-    cycle.release_lock().await;
-    Decision::line(line)
+    Decision::release(line, cause)
 }

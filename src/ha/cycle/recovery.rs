@@ -13,11 +13,10 @@ use hathi_model::delta_copy::PendingStep;
 use hathi_model::observation::{ControlData, ControlState};
 use hathi_model::task::{ReinitReason, Task};
 
-/// Judges a start in the first cycle after it. `None`: PostgreSQL runs, or there was no start to
-/// judge. (HA-054)
-pub async fn judge_start(cycle: &mut Cycle<'_>) -> Option<Decision> {
-    cycle.loop_state.recovery.is_start_pending = false;
+/// Judges a start in the first cycle after it. `None`: PostgreSQL runs, or has to be rewound first. (HA-054)
+pub fn judge_start(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if cycle.pg.alive || cycle.loop_state.rewind == RewindState::Needed {
+        cycle.loop_state.recovery.is_start_pending = false;
         cycle.loop_state.recovery.ran_single_user = false;
         if cycle.loop_state.rewind == RewindState::Succeeded {
             cycle.loop_state.rewind = RewindState::Unchecked;
@@ -25,27 +24,20 @@ pub async fn judge_start(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     cycle.add_reason("HA-054", "PostgreSQL does not run after it was started");
+    if cycle.holds_lock() {
+        let line = "removed leader key after trying and failing to start postgres";
+        return Some(Decision::release(line, ReleaseCause::StartFailed));
+    }
+    cycle.loop_state.recovery.is_start_pending = false;
     cycle.ports.watchdog.disable();
-    let at = cycle.now();
-    if !cycle.holds_lock() {
-        cycle.ports.postgres.report_demotion(); // PG-089
-        return Some(Decision::line("failed to start postgres").again_at(at));
-    }
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        cycle.loop_state.recovery.is_start_pending = true;
-        return Some(decision);
-    }
-    cycle.ports.postgres.set_role(Role::Demoted);
     cycle.ports.postgres.report_demotion(); // PG-089
-    cycle.release_lock().await;
-    let line = "removed leader key after trying and failing to start postgres";
-    Some(Decision::line(line).again_at(at))
+    Some(Decision::line("failed to start postgres").again_at(cycle.now()))
 }
 
 /// Decides what to do while PostgreSQL does not run. (HA-041 … HA-049)
 pub async fn on_server_down(cycle: &mut Cycle<'_>) -> Decision {
     let decision = recover_server(cycle).await;
-    let will_start = matches!(decision.start, Some(Task::Follow { .. }));
+    let will_start = matches!(decision.action, Action::Start(Task::Follow { .. }));
     match cycle.lock {
         // Another member leads, or may in a moment, and no start follows that would run the
         // callbacks. (PG-089)
@@ -72,7 +64,7 @@ async fn recover_server(cycle: &mut Cycle<'_>) -> Decision {
         cycle.loop_state.gate.on_server_ended();
     }
     if cycle.loop_state.recovery.must_release_lock && cycle.holds_lock() {
-        return release_lock_for_failover(cycle, "stopped the crash recovery to fail over").await; // HA-160
+        return Decision::release("stopped the crash recovery to fail over", ReleaseCause::Crashed); // HA-160
     }
     cycle.loop_state.recovery.must_release_lock = false;
     let by = Deadline(cycle.now().plus(2_000));
@@ -107,7 +99,6 @@ async fn recover_server(cycle: &mut Cycle<'_>) -> Decision {
     {
         cycle.add_reason("HA-045", "I own the lock; the promotion comes after the start");
         cycle.loop_state.rewind = RewindState::Unchecked;
-        cycle.loop_state.recovery.is_start_pending = true;
         let task = Task::Follow { upstream: None, restart: false };
         return Decision::task("starting as readonly because i had the session lock", task);
     }
@@ -128,12 +119,12 @@ async fn fail_over(cycle: &mut Cycle<'_>, crashed: bool) -> Option<Decision> {
     {
         cycle.add_reason("HA-042", "primary_start_timeout is 0 and another member can take over");
         let line = "stopped PostgreSQL to fail over after a crash";
-        return Some(release_lock_for_failover(cycle, line).await);
+        return Some(Decision::release(line, ReleaseCause::Crashed));
     }
     if has_crashed_too_often(cycle) && on_leader::can_any_member_take_over(cycle).await {
         cycle.add_reason("HA-313", "it crashed too often, and another member can take over");
         let line = "stopped PostgreSQL to fail over after several crashes";
-        return Some(release_lock_for_failover(cycle, line).await);
+        return Some(Decision::release(line, ReleaseCause::Crashed));
     }
     None
 }
@@ -173,15 +164,7 @@ async fn start_in_place(
         cycle.add_reason("HA-100", format!("the watchdog is required and does not work: {why}"));
         return None;
     }
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return Some(decision);
-    }
     cycle.add_reason("HA-043", "a crashed primary with the lock starts in place");
-    cycle.loop_state.recovery.is_start_pending = true;
-    if settings.primary_restart_limit > 0 {
-        let now = cycle.now();
-        cycle.loop_state.recovery.record_crash(now);
-    }
     let by = cycle.now().plus(u64::from(settings.primary_start_timeout) * 1000);
     Some(Decision::task("starting primary after failure", Task::StartAsPrimary { by }))
 }
@@ -193,27 +176,6 @@ fn has_crashed_too_often(cycle: &mut Cycle<'_>) -> bool {
     let window = u64::from(cycle.settings.primary_start_timeout) * 1000;
     let now = cycle.now();
     cycle.loop_state.recovery.count_crashes(now, window) >= limit && limit > 0
-}
-
-/// Releases the leader lock. PostgreSQL is dead, so nothing is written here any more. (INV-23)
-async fn release_lock_for_failover(cycle: &mut Cycle<'_>, line: &str) -> Decision {
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return decision;
-    }
-    cycle.ports.watchdog.disable();
-    cycle.ports.postgres.set_role(Role::Demoted);
-    cycle.ports.postgres.report_demotion(); // PG-089
-    let status = cycle.view.status.clone();
-    let by = cycle.dcs_deadline();
-    let released = cycle.lease.release(cycle.ports, Some(&status), by).await;
-    cycle.loop_state.needs_latest_view = true;
-    cycle.loop_state.recovery.on_lock_released(cycle.now());
-    // The next cycle decides what this member does without the lock.
-    match released {
-        Ok(()) => Decision::line(line).again_at(cycle.now()),
-        Err(error) => Decision::line(format!("the leader lock was not released: {error}"))
-            .again_at(cycle.now().plus(200)),
-    }
 }
 
 /// Keeps PostgreSQL down after this member released the lock for another one. Crash recovery and a
@@ -250,7 +212,6 @@ async fn start_single_user_recovery(
         }
     }
     cycle.add_reason("HA-044", "the server was not shut down cleanly");
-    cycle.loop_state.recovery.ran_single_user = true;
     Some(Decision::task("doing crash recovery in a single user mode", Task::SingleUser))
 }
 
@@ -304,9 +265,6 @@ pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
             return Decision::line(format!("waiting for {} after a rewind", leader.name))
                 .again_at(cycle.now().plus(1_000));
         }
-        if let Some(decision) = freshness::ensure_fresh(cycle).await {
-            return decision;
-        }
         let fallback = cycle.settings.reinitialize_without_wal.then(|| leader.clone());
         return Decision::task(
             "looking for the WAL that I need after a rewind",
@@ -315,7 +273,6 @@ pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
     }
     let upstream = upstream.filter(|_| is_checked);
     cycle.add_reason("HA-049", "starting as a standby");
-    cycle.loop_state.recovery.is_start_pending = true;
     Decision::task(line, Task::Follow { upstream, restart: false })
 }
 

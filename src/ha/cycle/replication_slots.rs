@@ -143,7 +143,7 @@ impl Cycle<'_> {
         };
         self.loop_state.slot_maintenance.announces_copy = announces;
         // The view of the next cycle has to be newer than the record that this one writes.
-        self.loop_state.needs_latest_view = true;
+        self.distrust_cache();
         if let Some(first) = &first {
             let why = format!("the leader's logical slots are copied after {first} is ready");
             self.add_reason("PG-458", why);

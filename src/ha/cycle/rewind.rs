@@ -43,11 +43,11 @@ pub async fn rewind_if_needed(
         RewindState::Needed
             if cycle.pg.is_unused_copy && !source.remote && !cycle.settings.pause =>
         {
-            return Some(replace_unused_copy(cycle, source).await);
+            return Some(replace_unused_copy(cycle, source));
         }
         RewindState::Needed if is_backing_off => return None,
         RewindState::Needed => {}
-        RewindState::Failed => return on_rewind_failed(cycle, source).await,
+        RewindState::Failed => return on_rewind_failed(cycle, source),
         RewindState::OtherHistory => return Some(on_other_history(cycle, source, running).await),
         RewindState::Unchecked
         | RewindState::Check
@@ -87,9 +87,6 @@ pub async fn rewind_if_needed(
             let line = format!("Waiting for checkpoint on {name} before rewind");
             return Some(Decision::line(line).again_at(cycle.now().plus(500)));
         }
-        if let Some(decision) = freshness::ensure_fresh(cycle).await {
-            return Some(decision);
-        }
         cycle.add_reason("HA-047", format!("rewinding to {name}"));
         let delta_copy = cycle.pg.tries_delta_copy && !source.remote && !cycle.settings.pause;
         let task = Task::Rewind { source, stop_first: running, delta_copy };
@@ -99,9 +96,6 @@ pub async fn rewind_if_needed(
     if cycle.settings.standby_cluster.is_none()
         && cycle.settings.remove_data_directory_on_diverged_timelines
     {
-        if let Some(decision) = freshness::ensure_fresh(cycle).await {
-            return Some(decision);
-        }
         cycle.add_reason("PG-161", "diverged, and pg_rewind is not possible here");
         let task =
             Task::Reinitialize { follow: source.clone(), source, why: ReinitReason::Diverged };
@@ -139,10 +133,7 @@ async fn preserve_data(cycle: &mut Cycle<'_>, why: String, running: bool) -> Dec
 }
 
 /// Copies again if a delta copy is ahead of the leader that followed its source. It has no WAL for pg_rewind. (PG-641)
-async fn replace_unused_copy(cycle: &mut Cycle<'_>, source: Upstream) -> Decision {
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return decision;
-    }
+fn replace_unused_copy(cycle: &mut Cycle<'_>, source: Upstream) -> Decision {
     cycle.add_reason("PG-641", "the delta copy is of a leader whose last WAL is lost");
     let task = Task::Reinitialize { follow: source.clone(), source, why: ReinitReason::Diverged };
     Decision::task("reinitializing due to diverged timelines", task)
@@ -182,9 +173,6 @@ async fn on_other_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool
         }
         return Decision::line(line);
     }
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return decision;
-    }
     let task = Task::Reinitialize { follow: source.clone(), source, why: ReinitReason::Diverged };
     Decision::task("reinitializing due to diverged timelines", task)
 }
@@ -198,26 +186,22 @@ async fn hand_over_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if !may_hand_over || !on_leader::can_any_member_take_over(cycle).await {
         return None;
     }
-    cycle.loop_state.leader.has_handed_over_lock = true;
     cycle.add_reason("PG-147", "I cannot follow the remote member, but another member can");
-    cycle.release_lock_and_abstain().await;
-    Some(Decision::line("released leader key: my timeline diverged from the remote member's"))
+    let line = "released leader key: my timeline diverged from the remote member's";
+    Some(Decision::release(line, ReleaseCause::Diverged))
 }
 
-async fn on_rewind_failed(cycle: &mut Cycle<'_>, source: Upstream) -> Option<Decision> {
+fn on_rewind_failed(cycle: &mut Cycle<'_>, source: Upstream) -> Option<Decision> {
     let remove = cycle.settings.remove_data_directory_on_rewind_failure
         || cycle.settings.remove_data_directory_on_diverged_timelines;
     // The first round may have met a failure of some seconds. (HA-386)
     if !remove || cycle.loop_state.rewind_attempts.rounds.attempts() < 2 {
         return None;
     }
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return Some(decision);
-    }
     cycle.add_reason("PG-160", "pg_rewind failed, and the configuration says to start over");
-    cycle.loop_state.rewind = RewindState::Unchecked;
     // The owner of the lock keeps what it has. (INV-20)
     if cycle.holds_lock() {
+        cycle.loop_state.rewind = RewindState::Unchecked;
         return None;
     }
     let task =

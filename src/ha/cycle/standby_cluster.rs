@@ -41,15 +41,11 @@ pub async fn run_standby_leader(cycle: &mut Cycle<'_>) -> Decision {
     let me = cycle.my_name().clone();
     match &cycle.pg.server {
         ServerStatus::Primary { .. } => {
-            if let Some(decision) = freshness::ensure_fresh(cycle).await {
-                return decision;
-            }
             cycle.add_reason("HA-116", "a primary in a standby cluster");
             cycle.lease.disable_fencing(cycle.ports, false);
             cycle.loop_state.leader.is_standby_leader = false;
-            cycle.loop_state.rewind.request_check();
             let line = "cannot be a real primary in standby cluster";
-            Decision::task(line, Task::Demote(Demotion::Cluster))
+            Decision::demote(line, DemotionCause::StandbyCluster)
         }
         ServerStatus::Standby(_) => {
             cycle.lease.disable_fencing(cycle.ports, true);
@@ -98,7 +94,7 @@ async fn clear_primary_records(cycle: &mut Cycle<'_>) {
         return;
     }
     if let Some(stored) = record {
-        let by = cycle.dcs_deadline();
+        let by = cycle.begin_write();
         match cycle.ports.dcs.delete_sync(Expect::Version(stored.version), by).await {
             Ok(()) => {
                 cycle.add_reason("HA-117", "/sync from the time as a primary cluster is deleted");

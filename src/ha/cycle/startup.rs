@@ -9,6 +9,7 @@ use crate::upstream::{clone_source, is_promotion_pending, remote_primary};
 use hathi_dcs::{DcsError, Expect, Millis, Role, State, Version};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::delta_copy::PendingStep;
+use hathi_model::event::LoopExit;
 use hathi_model::observation::{DataDirContent, ServerStatus};
 use hathi_model::task::{Demotion, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -35,9 +36,8 @@ pub async fn on_server_starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
         // It would be writable in a moment, and has no lease for that.
         Lock::Lost { .. } | Lock::Free | Lock::Other { .. } if starts_as_primary => {
             cycle.add_reason("HA-057", "the lock was lost while starting");
-            cycle.loop_state.rewind.request_check();
             let line = "demoting self because leader lock was lost while starting";
-            return Some(Decision::task(line, Task::Demote(Demotion::LostLock)));
+            return Some(Decision::demote(line, DemotionCause::NoLock));
         }
         // Crash recovery and replay would show progress. This server waits for WAL that its
         // upstream does not have: the steps of a running standby find out what to do. (HA-351)
@@ -83,7 +83,7 @@ pub async fn on_server_starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
         }
         cycle.add_reason("HA-058", format!("not ready after {timeout_ms} ms"));
         let line = "demoting self because PostgreSQL takes too long to start";
-        return Some(Decision::task(line, Task::Demote(Demotion::Immediate)));
+        return Some(Decision::demote(line, DemotionCause::StartTimedOut));
     }
     Some(Decision::line("still starting up; no other member can take over"))
 }
@@ -97,22 +97,17 @@ pub async fn on_empty_data_dir(cycle: &mut Cycle<'_>) -> Option<Decision> {
         DataDirContent::Inaccessible(why) => Some(why.clone()),
     };
     if cycle.pg.alive {
-        return Some(stop_without_data(cycle).await);
+        return Some(stop_without_data(cycle));
     }
     cycle.ports.watchdog.disable(); // HA-013
     if cycle.pg.role != Role::Uninitialized {
         cycle.ports.postgres.set_role(Role::Uninitialized);
     }
     if cycle.holds_lock() {
-        if let Some(decision) = freshness::ensure_fresh(cycle).await {
-            return Some(decision);
-        }
         cycle.add_reason("HA-013", "I hold the lock and have no data directory");
         cycle.ports.postgres.report_demotion(); // PG-089
-        cycle.release_lock().await;
-        return Some(Decision::line(
-            "released leader key voluntarily as data dir empty or missing",
-        ));
+        let line = "released leader key voluntarily as data dir empty or missing";
+        return Some(Decision::release(line, ReleaseCause::NoData));
     }
     if let Some(why) = inaccessible {
         return Some(Decision::line(format!("the data directory cannot be read: {why}")));
@@ -122,13 +117,10 @@ pub async fn on_empty_data_dir(cycle: &mut Cycle<'_>) -> Option<Decision> {
 
 /// Stops a server whose data directory is gone or cannot be read. Clients can still write to the files
 /// that it has open, so the leader lock is released after that. (HA-013, INV-23, PG-354)
-async fn stop_without_data(cycle: &mut Cycle<'_>) -> Decision {
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return decision;
-    }
+fn stop_without_data(cycle: &mut Cycle<'_>) -> Decision {
     cycle.add_reason("HA-013", "PostgreSQL runs, and its data directory is gone or unreadable");
-    let how = if cycle.holds_lock() { Demotion::Immediate } else { Demotion::LostLock };
-    Decision::task("stopping PostgreSQL, whose data directory is gone", Task::Demote(how))
+    let cause = DemotionCause::NoData { holds_lock: cycle.holds_lock() };
+    Decision::demote("stopping PostgreSQL, whose data directory is gone", cause)
 }
 
 async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
@@ -141,9 +133,6 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
                 "waiting for {leader} to publish the address of its PostgreSQL"
             ));
         };
-        if let Some(decision) = freshness::ensure_fresh(cycle).await {
-            return decision;
-        }
         let follow = cycle.upstream(&leader).unwrap_or_else(|| source.clone());
         cycle.add_reason("HA-030", format!("empty data directory, leader {leader}"));
         let line = format!("trying to bootstrap {}", source.as_origin(&cycle.view));
@@ -152,7 +141,6 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
     if cycle.pg.pending_step == Some(PendingStep::ApplyDelta) {
         // These may be the last data of the cluster.
         cycle.add_reason("PG-635", "a delta copy is half applied, and the rest needs no leader");
-        cycle.loop_state.has_joined = true;
         return Decision::task("finishing a delta copy", Task::CloneWithoutLeader);
     }
     let wait_decision = wait_for_bootstrap(cycle);
@@ -164,7 +152,7 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
             AbandonedBootstrap::CertainAt(at) => return wait_decision.again_at(at),
             AbandonedBootstrap::Since(_) | AbandonedBootstrap::No => return wait_decision,
         },
-        None | Some(_) => return copy_without_leader(cycle).await.unwrap_or(wait_decision),
+        None | Some(_) => return copy_without_leader(cycle).unwrap_or(wait_decision),
     };
     if let Err(why) = creation::check(cycle) {
         cycle.add_reason("HA-456", why.clone());
@@ -176,7 +164,7 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
         cycle.add_reason("CFG-494", why);
         return Decision::line(format!("not creating a cluster: {why}"));
     }
-    let by = cycle.dcs_deadline();
+    let by = cycle.begin_write();
     match cycle.ports.dcs.write_initialize("", expect, by).await {
         Ok(()) => {
             cycle.add_reason(
@@ -187,9 +175,6 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
             if !cycle.reload_view().await || !cycle.view.is_bootstrapping() {
                 return Decision::line("acquired the initialize key, and cannot read it");
             }
-            if let Some(decision) = freshness::ensure_fresh(cycle).await {
-                return decision;
-            }
             if let Some(remote) = remote_primary(cycle) {
                 cycle.add_reason("HA-030", "the cluster begins as a copy of the remote member");
                 let line = "trying to bootstrap a new standby leader";
@@ -198,11 +183,9 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
             Decision::task("trying to bootstrap a new cluster", Task::Bootstrap)
         }
         Err(DcsError::Conflict { .. }) => {
-            cycle.loop_state.needs_latest_view = true;
             Decision::line("another member creates the cluster")
         }
         Err(error) => {
-            cycle.loop_state.needs_latest_view = true;
             Decision::line(format!("the race for initialize has no known outcome: {error}"))
         }
     }
@@ -211,20 +194,14 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
 /// Restores the data directory from a backup while there is no leader and this member does not
 /// create the cluster. The server starts as a standby, and an election decides whether it may lead.
 /// `None`: no replica method without a leader is configured. (HA-030, PG-122)
-async fn copy_without_leader(cycle: &mut Cycle<'_>) -> Option<Decision> {
+fn copy_without_leader(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if !cycle.settings.copies_without_leader {
         return None;
-    }
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return Some(decision);
     }
     cycle.add_reason(
         "HA-030",
         "empty data directory, no leader, a replica method that needs no leader",
     );
-    // The restored data belongs to this cluster, even if the cluster has no identifier yet.
-    // (HA-038)
-    cycle.loop_state.has_joined = true;
     Some(Decision::task("trying to bootstrap without leader", Task::CloneWithoutLeader))
 }
 
@@ -306,10 +283,11 @@ pub async fn check_system_identifier(cycle: &mut Cycle<'_>) -> Option<Decision> 
         Some(theirs) if theirs == mine || is_mutated(Mutation::IgnoreSystemId) => None,
         Some(theirs) => {
             cycle.add_reason("HA-036", format!("{mine} is not {theirs}"));
-            Some(Decision::exit(format!(
+            let line = format!(
                 "the data directory belongs to another cluster: its system identifier is {mine}, \
                  the cluster's is {theirs}; check scope and data_dir"
-            )))
+            );
+            Some(Decision::exit(line.clone(), LoopExit::Fatal(line)))
         }
         None if cycle.view.leader.is_some() || cycle.loop_state.has_joined => None,
         None => claim_system_identifier(cycle, mine.as_str()).await,
@@ -324,21 +302,17 @@ async fn claim_system_identifier(cycle: &mut Cycle<'_>, mine: &str) -> Option<De
         && cycle.settings.standby_cluster.is_none()
     {
         cycle.add_reason("HA-038", "a standby cannot give the cluster its identifier");
-        return Some(Decision {
-            exit: Some(hathi_model::event::LoopExit::Left(
-                "the cluster has no system identifier yet and PostgreSQL runs here as a standby; \
-                 start the agent of its primary first"
-                    .into(),
-            )),
-            ..Decision::line("standby of a cluster that does not exist")
-        });
+        let why = "the cluster has no system identifier yet and PostgreSQL runs here as a standby; \
+                   start the agent of its primary first";
+        let line = "standby of a cluster that does not exist";
+        return Some(Decision::exit(line, LoopExit::Left(why.into())));
     }
     // The empty value may be that of another member's bootstrap, which may end at any moment.
     let expect = match cycle.view.initialize {
         None => Expect::Absent,
         Some(_) => cycle.view.initialize_version.map_or(Expect::Anything, Expect::Version),
     };
-    let by = cycle.dcs_deadline();
+    let by = cycle.begin_write();
     match cycle.ports.dcs.write_initialize(mine, expect, by).await {
         Ok(()) => {
             cycle.add_reason("HA-038", "gave the cluster my system identifier");
@@ -346,7 +320,6 @@ async fn claim_system_identifier(cycle: &mut Cycle<'_>, mine: &str) -> Option<De
             None
         }
         Err(error) => {
-            cycle.loop_state.needs_latest_view = true;
             Some(Decision::line(format!("initialize could not be written: {error}")))
         }
     }

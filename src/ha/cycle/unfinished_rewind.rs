@@ -75,7 +75,11 @@ pub async fn repair(cycle: &mut Cycle<'_>) -> Option<Decision> {
     cycle.loop_state.recovery.is_start_pending = false;
     cycle.ports.postgres.report_demotion(); // PG-089
     let leader = match cycle.lock.clone() {
-        Lock::Mine { .. } => return Some(release_lock(cycle).await),
+        // The leader of a standby cluster keeps the lock during a rewind. Another member may have usable data.
+        Lock::Mine { .. } => {
+            let line = "released leader key: pg_rewind did not finish here";
+            return Some(Decision::release(line, ReleaseCause::UnfinishedRewind));
+        }
         Lock::Other { holder } => Some(holder),
         Lock::Lost { holder } => holder,
         Lock::Free | Lock::Unseen { .. } => None,
@@ -102,13 +106,13 @@ pub async fn repair(cycle: &mut Cycle<'_>) -> Option<Decision> {
             let running = cycle.pg.alive;
             rewind::rewind_if_needed(cycle, &[source], running).await.unwrap_or(wait)
         }
-        Repair::FullCopy(why) => reinitialize(cycle, why).await,
+        Repair::FullCopy(why) => reinitialize(cycle, why),
     })
 }
 
 /// Replaces the data directory by a copy of the leader. A standby cluster in which no other member
 /// runs copies the remote primary: otherwise it would never have a leader again.
-async fn reinitialize(cycle: &mut Cycle<'_>, why: &'static str) -> Decision {
+fn reinitialize(cycle: &mut Cycle<'_>, why: &'static str) -> Decision {
     let me = cycle.my_name().clone();
     let others = cycle.view.members.iter().filter(|member| member.name != me);
     let alone = !others.into_iter().any(|member| member.data.state == Some(State::Running));
@@ -119,25 +123,11 @@ async fn reinitialize(cycle: &mut Cycle<'_>, why: &'static str) -> Decision {
     let Some(source) = source else {
         return Decision::line("waiting for a leader to copy: pg_rewind did not finish here");
     };
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return decision;
-    }
     cycle.add_reason("PG-160", format!("a new copy: {why}"));
     let leader = cycle.view.leader_name().and_then(|leader| cycle.upstream(leader));
     let follow = leader.unwrap_or_else(|| source.clone());
     let task = Task::Reinitialize { source, follow, why: ReinitReason::RewindFailed };
     Decision::task("reinitializing after an unfinished pg_rewind", task)
-}
-
-/// Releases the leader lock, which the leader of a standby cluster keeps during a rewind: another member
-/// may have usable data, and the owner of the lock removes none. (INV-20)
-async fn release_lock(cycle: &mut Cycle<'_>) -> Decision {
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return decision;
-    }
-    cycle.release_lock_and_abstain().await;
-    let at = cycle.now();
-    Decision::line("released leader key: pg_rewind did not finish here").again_at(at)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! What a member remembers of the time without a leader, and of its own races.
 
 use crate::rules::race_backoff::{LeaderlessStatus, POSITION_INTERVAL_MS};
+use crate::rules::leader_trace::find_leader_trace;
 use hathi_dcs::{ClusterView, Lsn, Millis, Version};
 use hathi_model::observation::StandbyStatus;
 use serde::{Deserialize, Serialize};
@@ -36,8 +37,9 @@ pub struct ElectionState {
 impl ElectionState {
     /// Ends the waits that a new view makes needless. `before`: the view that was read last.
     pub fn on_view(&mut self, view: &ClusterView, before: Option<&ClusterView>) {
-        // Only a leader writes these records. It may have come and gone between the two reads.
-        let was_led = before.is_some_and(|it| it.status != view.status || it.sync != view.sync);
+        // A leader that was never promoted may have written nothing but `/sync`.
+        let was_led =
+            before.is_some_and(|it| find_leader_trace(it, view).is_some() || it.sync != view.sync);
         self.leaderless.take_if(|_| view.leader.is_some() || was_led);
         self.idle_initialize.take_if(|_| view.leader.is_some() || !view.is_bootstrapping());
     }

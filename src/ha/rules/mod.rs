@@ -9,6 +9,7 @@ pub mod election_votes;
 pub mod eligibility;
 pub mod failover_slots;
 pub mod fencing;
+pub mod leader_trace;
 pub mod outdated_records;
 pub mod progress;
 pub mod race_backoff;

@@ -164,11 +164,10 @@ async fn name_candidate(
     since: Millis,
 ) -> bool {
     let request = Failover { candidate: Some(best.clone()), site: None, ..stored.value.clone() };
-    let by = cycle.dcs_deadline();
+    let by = cycle.begin_write();
     match cycle.ports.dcs.write_failover(&request, Expect::Version(stored.version), by).await {
         Ok(version) => {
             cycle.loop_state.switchover.slot_wait = Some((version, since));
-            cycle.loop_state.needs_latest_view = true;
             add_slot_reason(cycle, format!("{best} takes over: it has the most failover slots"));
             let at = cycle.now();
             cycle.wake_at(at);

@@ -56,17 +56,12 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
         if !failover_slots::may_begin_switchover(cycle, &stored, target).await {
             return None;
         }
-        if let Some(decision) = freshness::ensure_fresh(cycle).await {
-            return Some(decision);
-        }
         cycle.add_reason("HA-070", format!("{target} can take over"));
-        cycle.loop_state.rewind.request_check();
-        cycle.loop_state.switchover.demoted_for = Some(version);
         let line = match request.leader {
             Some(_) => "switchover: demoting myself",
             None => "manual failover: demoting myself",
         };
-        return Some(Decision::task(line, Task::Demote(Demotion::Graceful)));
+        return Some(Decision::demote(line, DemotionCause::Requested(version)));
     }
     let why = format!("no member can take over ({})", search.reasons());
     reject_request(cycle, "HA-070", &why).await
@@ -86,11 +81,10 @@ pub async fn find_requested_candidate(
 /// Deletes the request, and lets the cycle go on.
 async fn reject_request(cycle: &mut Cycle<'_>, rule: &'static str, why: &str) -> Option<Decision> {
     cycle.add_reason(rule, why);
-    let by = cycle.dcs_deadline();
+    let by = cycle.begin_write();
     if let Err(error) = request::clear(cycle.ports, &cycle.view, by).await {
         cycle.add_reason(rule, format!("/failover was not emptied: {error}"));
     }
-    cycle.loop_state.needs_latest_view = true;
     None
 }
 

@@ -110,7 +110,6 @@ async fn write_sole_record(cycle: &mut Cycle<'_>) -> bool {
     let is_written = proof::stands_alone(&cycle.view, cycle.my_name());
     if !is_written && let Err(error) = write_record(cycle, &mine).await {
         cycle.add_reason("HA-099", format!("/sync was not written: {error}"));
-        cycle.loop_state.needs_latest_view = true;
         return false;
     }
     true
@@ -140,7 +139,6 @@ async fn take_over_voters(cycle: &mut Cycle<'_>) -> bool {
     };
     if let Err(error) = write_record(cycle, &record).await {
         cycle.add_reason("HA-099", format!("/sync was not written: {error}"));
-        cycle.loop_state.needs_latest_view = true;
         return false;
     }
     true

@@ -89,13 +89,11 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
                     if !cycle.reload_view().await
                         || cycle.view.leader_name() != Some(cycle.my_name())
                     {
-                        cycle.loop_state.needs_latest_view = true;
                         return Some(cycle.now().plus(500));
                     }
                 }
                 Err(error) => {
                     cycle.add_reason("HA-213", format!("/sync was not written: {error}"));
-                    cycle.loop_state.needs_latest_view = true;
                     return Some(cycle.now().plus(500));
                 }
             },
@@ -174,7 +172,7 @@ pub(crate) async fn write_record(
         Some(stored) => Expect::Version(stored.version),
         None => Expect::Absent,
     };
-    let by = cycle.dcs_deadline();
+    let by = cycle.begin_write();
     let version = cycle.ports.dcs.write_sync(record, expect, by).await?;
     cycle.add_reason("HA-098", format!("/sync is now {}", record.to_wire()));
     cycle.set_sync_record(Some((record.clone(), version)));
@@ -233,10 +231,9 @@ pub(super) async fn disable_synchronous_mode(cycle: &mut Cycle<'_>) -> Option<Mi
             );
             return again;
         }
-        let by = cycle.dcs_deadline();
+        let by = cycle.begin_write();
         if let Err(error) = cycle.ports.dcs.delete_sync(Expect::Version(stored.version), by).await {
             cycle.add_reason("HA-196", format!("/sync was not deleted: {error}"));
-            cycle.loop_state.needs_latest_view = true;
             return again;
         }
         cycle.add_reason("HA-196", "synchronous mode is off: /sync is deleted");

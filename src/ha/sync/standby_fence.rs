@@ -163,7 +163,7 @@ pub fn withdraw_if_over(cycle: &mut Cycle<'_>) {
         return;
     }
     cycle.loop_state.fence.detachment = None;
-    cycle.loop_state.needs_latest_view = true;
+    cycle.distrust_cache();
     cycle.wake_at(cycle.now());
 }
 
