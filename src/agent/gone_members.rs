@@ -83,7 +83,7 @@ mod tests {
         };
         assert_eq!(problems("members/db-2", "{}"), []);
         assert!(problems("config", "{}")[0].advice.contains("`hathi ctl dcs remove db-2`"));
-        assert_eq!(problems("config", r#"{"removed_members":{"db-2":{"at":""}}}"#), []);
+        assert_eq!(problems("operation", r#"{"removed_members":{"db-2":{"at":""}}}"#), []);
     }
 
     /// Proves HA-391 (Kubernetes).

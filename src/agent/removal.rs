@@ -1,11 +1,12 @@
-//! Learns from `/config` that an operator has removed this member. The embedded store tells that by itself.
+//! Learns from the key `operation` that an operator has removed this member. The embedded store tells that by itself.
 //! (HA-711, HA-712)
 
 use crate::startup_checks;
 use hathi_api::Snapshot;
 use hathi_config::Local;
-use hathi_dcs::{AgentId, ClusterView, Dcs, Deadline, Expect, MemberName, Removal};
+use hathi_dcs::{AgentId, ClusterView, Dcs, Deadline, MemberName, Removal};
 use hathi_model::observation::DataDirContent;
+use hathi_model::operation::Operations;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -45,15 +46,18 @@ pub async fn claim_name(
     agent: Option<AgentId>,
 ) -> Result<(), String> {
     let name = &local.name;
-    while let Some((removal, stored)) = view.removal(name).zip(view.config.clone()) {
+    while let Some(removal) = view.removal(name) {
         if !is_new_node(&view, &removal, data_dir, agent.as_ref()) {
             return Err(describe(name, &removal));
         }
-        let mut config = stored.value;
-        Removal::delete(&mut config, name);
-        let (expect, by) = (Expect::Version(stored.version), Deadline::in_ms(WRITE_LIMIT_MS));
-        match dcs.write_config(&config, expect, by).await {
-            Ok(_) => {
+        let deleted = Operations::update(&**dcs, Deadline::in_ms(WRITE_LIMIT_MS), |all, view| {
+            // A later removal is meant for this node.
+            Ok(view.removal(name).as_ref() == Some(&removal)
+                && Removal::delete(&mut all.removed, name))
+        });
+        match deleted.await {
+            Ok(false) => {}
+            Ok(true) => {
                 tracing::info!(
                     "joining as a new {name}; the last one was removed at {}",
                     removal.at
@@ -70,7 +74,7 @@ pub async fn claim_name(
 
 /// Completes with the line for the operator when this member is removed, from whichever store.
 pub async fn wait(dcs: &Arc<dyn Dcs>, mut snapshots: watch::Receiver<Arc<Snapshot>>) -> String {
-    let from_config = async {
+    let from_view = async {
         while snapshots.changed().await.is_ok() {
             let snapshot = snapshots.borrow_and_update().clone();
             if let Some((view, _)) = &snapshot.view
@@ -83,7 +87,7 @@ pub async fn wait(dcs: &Arc<dyn Dcs>, mut snapshots: watch::Receiver<Arc<Snapsho
     };
     tokio::select! {
         why = dcs.wait_for_removal() => why,
-        why = from_config => why,
+        why = from_view => why,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use hathi_api::Snapshot;
 use hathi_dcs::{Dcs, Freshness, State, boottime};
-use hathi_model::upgrade::{LAST_KEY, PENDING_KEY};
+use hathi_model::operation::OperationKind;
 use hathi_upgrade::LocalUpgrader;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,8 @@ pub async fn run(
             continue;
         };
         served_at = Some(*read_at);
-        if [PENDING_KEY, LAST_KEY].into_iter().all(|key| view.config_value(key).is_none()) {
+        let fields = [OperationKind::Upgrade.name(), OperationKind::Upgrade.decided_field()];
+        if fields.into_iter().all(|field| view.operation_value(field).is_none()) {
             continue;
         }
         let pg = &snapshot.postgres;

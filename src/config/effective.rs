@@ -15,9 +15,8 @@ use super::{
 use hathi_dcs::Timing;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::FastFailoverMode;
-use hathi_model::restore::Restore;
+use hathi_model::operation::legacy;
 use hathi_model::settings::{CrossSiteMode, IgnoredSlot, PermanentSlot, SynchronousSettings};
-use hathi_model::upgrade::Upgrade;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
@@ -64,7 +63,7 @@ pub(super) fn apply(
     let findings = IssueCollector::forgiving(origins);
     let document = Value::Object(dynamic.clone());
     let settings = settings(&Reader::at(&findings, base, &document), section);
-    keys::dynamic().check(&findings, base, dynamic);
+    keys::dynamic().check(&findings, base, &legacy::settings(dynamic.clone()));
     (settings, findings.into_issues())
 }
 
@@ -105,9 +104,6 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
             }
         }
     }
-    // Only checked: the HA loop reads them from its view, with the version for a compare-and-set.
-    record(&root.get("restore"), "restore", Restore::parse);
-    record(&root.get("upgrade"), "upgrade", Upgrade::parse);
     let default = ClusterSettings::default();
     let cluster = ClusterSettings {
         maximum_lag_on_failover: root
@@ -167,25 +163,12 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         slots,
         slot_names,
         slot_errors,
-        last_restore: record(&root.get("restored"), "restore", Restore::parse),
-        last_upgrade: record(&root.get("upgraded"), "upgrade", Upgrade::parse).map(Into::into),
         ignore_slots,
         standby_cluster,
         postgresql: read_merged_section(&postgresql, local),
     };
-    // The view of the cluster applies this one. (CFG-740)
-    record(&root.get("removed_members"), "dcs remove", |entries| entries.as_object().map(drop));
     settings.postgresql.remote_replica_methods = standby_methods.unwrap_or_default();
     settings
-}
-
-/// Reads the record that this command of `hathi ctl` has written. (CFG-546, PG-801)
-fn record<T>(reader: &Reader<'_>, command: &str, parse: fn(&Value) -> Option<T>) -> Option<T> {
-    let record = parse(reader.raw()?);
-    if record.is_none() {
-        reader.warn(format!("is not a record of `hathi ctl {command}`, and is ignored: remove it"));
-    }
-    record
 }
 
 /// The greatest `router_pause_timeout` in milliseconds. An operator's request waits twice as long for its outcome.

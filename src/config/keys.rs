@@ -89,7 +89,7 @@ member_slots_ttl unknown_slots_ttl slots.** permanent_slots.** permanent_replica
 standby_cluster.host standby_cluster.port standby_cluster.restore_command
 standby_cluster.primary_slot_name standby_cluster.create_replica_methods
 standby_cluster.archive_cleanup_command standby_cluster.recovery_min_apply_delay
-postgresql.use_slots restore.** restored.** upgrade.** upgraded.** removed_members.**
+postgresql.use_slots
 ";
 
 const USER_KEYS: &str = "username password sslmode sslcert sslkey sslpassword sslrootcert sslcrl \

@@ -33,10 +33,6 @@ pub struct Settings {
     pub slot_names: Vec<String>,
     /// What is wrong with the invalid entries of `slots`; one line each. (PG-269)
     pub slot_errors: Vec<String>,
-    /// The last restore of the whole cluster. (CFG-546)
-    pub last_restore: Option<hathi_model::restore::Restore>,
-    /// The last major upgrade of the cluster. (PG-801)
-    pub last_upgrade: Option<std::sync::Arc<hathi_model::upgrade::Upgrade>>,
     /// Slots that hathi must not touch: those of `ignore_slots`, and those whose declaration cannot be read, because
     /// it is unknown whether the existing slot matches the declaration. (CFG-276, CFG-494)
     pub ignore_slots: Vec<IgnoredSlot>,

@@ -101,6 +101,7 @@ impl LoopState {
     }
 
     /// Forgets all positions, timelines and verdicts, as a new agent process would: they are those of other data.
+    /// A scheduled restart stays, so that its own rule reports why it is dropped. (HA-509)
     pub fn forget_cluster(&mut self) {
         let Self {
             view,
@@ -109,6 +110,7 @@ impl LoopState {
             last_seen,
             name,
             command,
+            scheduled_restart,
             restore,
             upgrade_idle_since,
             ..
@@ -120,6 +122,7 @@ impl LoopState {
             last_seen,
             name,
             command,
+            scheduled_restart,
             restore,
             upgrade_idle_since,
             ..Self::default()

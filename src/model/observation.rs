@@ -2,6 +2,7 @@
 
 use crate::cluster_notes::{CreationMarks, RecordsNote};
 use crate::delta_copy::PendingStep;
+use crate::operation::Operations;
 use crate::restore::RestoreMarks;
 use crate::slots::Slot;
 use crate::testing::mutation::{Mutation, is_mutated};
@@ -110,6 +111,9 @@ pub struct StorageStatus {
     pub kept_data: Option<DivergedData>,
     /// The newest records of the DCS that an agent has seen with these data. (HA-450)
     pub records: Option<RecordsNote>,
+    /// The copy of the key `operation` that an agent has made with these data. (HA-503)
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operations: Option<std::sync::Arc<Operations>>,
     pub creation: CreationMarks,
     /// The directory of a tablespace that is not there. (PG-651)
     pub missing_tablespace: Option<String>,

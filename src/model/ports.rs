@@ -10,6 +10,7 @@ use crate::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopProgress
 use crate::handover::AnnouncedHandover;
 use crate::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
 use crate::observation::{ControlData, DivergedData, Observation};
+use crate::operation::Operations;
 use crate::peers::{FailsafeReply, FailsafeRequest, Probe, Promise};
 use crate::restore::{RestoreCheck, RestoreTarget, RestoreWork};
 use crate::settings::HaSettings;
@@ -242,6 +243,10 @@ pub trait Postgres: Send + Sync {
 
     /// Notes in the data directory which records of the DCS this member has seen, in the same way. (HA-450)
     fn note_records(&self, note: &RecordsNote);
+
+    /// Notes the last restore and upgrade and the removed members, in the same way. A copy that begins afterwards is
+    /// checked against them, also if there is no data directory for the note. (HA-503)
+    fn note_operations(&self, _operations: &Operations) {}
 
     /// Notes beside the data directory that the cluster has data, and removes the permit for a new one, in the same way.
     /// (HA-456)

@@ -1,32 +1,18 @@
-//! The restore of the whole cluster to a point in time: its record in `/config`, and the work of a member. (HA-395)
-//!
-//! ```text
-//!  /config.restore    checking ──► running ──► failed        until here, removing the key undoes everything
-//!                                     │ the backup is recovered: one write moves the record
-//!  /config.restored                   └──► starting ──► done
-//! ```
-//! `restored` stays, because a member that was down may return with its old data at any time.
+//! The restore of the whole cluster to a point in time: its record, and the work of a member. (HA-395)
 
+use crate::operation::{self, Operation, OperationKind, OperationRecord, OperationStep};
 use chrono::{DateTime, Utc};
-use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Expect, MemberName, Timeline};
+use hathi_dcs::{ClusterView, MemberName, Timeline};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::Value;
 use std::collections::BTreeMap;
-
-/// The key of a restore that has not replaced the cluster's data.
-pub const PENDING_KEY: &str = "restore";
-/// The key of the last restore that has.
-pub const LAST_KEY: &str = "restored";
-
-/// `waits_for` in the record of a member that keeps its PostgreSQL down for a restore.
-pub const WAITS_FOR_RESTORE: &str = "the restore of the cluster";
 
 /// One restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restore {
     /// Part of the names of the directories with the old data.
     pub id: String,
-    pub step: RestoreStep,
+    pub step: OperationStep,
     /// The member that restores the backup, and leads afterwards.
     pub member: MemberName,
     /// The system identifier of the data that are replaced.
@@ -42,22 +28,9 @@ pub struct Restore {
     /// The timelines that restores have ended, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub abandoned: Vec<AbandonedTimeline>,
-}
-
-/// The progress of a restore.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum RestoreStep {
-    /// The members check whether they can take part. The cluster runs as usual.
-    Checking,
-    /// All servers stop, and one member restores the backup.
-    Running,
-    /// The backup was not recovered, and why. The cluster goes on with its old data.
-    Failed(String),
-    /// The restored server starts; the other members wait.
-    Starting,
-    /// The restored server has become the primary.
-    Done,
+    /// Why the backup was not recovered, in the step `failed`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
 }
 
 /// The request of the operator.
@@ -115,12 +88,13 @@ pub fn is_plain_word(text: &str) -> bool {
 impl Restore {
     /// The restore that has not replaced the cluster's data.
     pub fn pending(view: &ClusterView) -> Option<Self> {
-        Self::parse(view.config_value(PENDING_KEY)?)
+        Self::parse(operation::pending_value(view, Self::KIND)?).filter(|it| !it.step.is_decided())
     }
 
     /// The last restore that has replaced the cluster's data.
     pub fn last(view: &ClusterView) -> Option<Self> {
-        Self::parse(view.config_value(LAST_KEY)?)
+        let value = view.operation_value(Self::KIND.decided_field())?;
+        Self::parse(value).filter(|it| it.step.is_decided())
     }
 
     /// Reads a record; `None` if it is damaged.
@@ -130,55 +104,21 @@ impl Restore {
             words.into_iter().flatten().chain([&restore.id]).all(|word| is_plain_word(word))
         })
     }
-
-    /// Writes the record under the key of its step, if `/config` is still that of `view`.
-    ///
-    /// # Errors
-    /// Those of [`Dcs::write_config`].
-    pub async fn write(
-        &self,
-        dcs: &dyn Dcs,
-        view: &ClusterView,
-        by: Deadline,
-    ) -> Result<(), DcsError> {
-        let record = serde_json::to_value(self).unwrap_or_default();
-        change_config(dcs, view, by, |config| {
-            let key = match self.step {
-                RestoreStep::Checking | RestoreStep::Running | RestoreStep::Failed(_) => {
-                    PENDING_KEY
-                }
-                RestoreStep::Starting => {
-                    config.remove(PENDING_KEY);
-                    LAST_KEY
-                }
-                RestoreStep::Done => LAST_KEY,
-            };
-            config.insert(key.to_owned(), record);
-        })
-        .await
-    }
-
-    /// Removes the pending restore, if `/config` is still that of `view`. The members undo their parts.
-    ///
-    /// # Errors
-    /// Those of [`Dcs::write_config`].
-    pub async fn withdraw(dcs: &dyn Dcs, view: &ClusterView, by: Deadline) -> Result<(), DcsError> {
-        change_config(dcs, view, by, |config| drop(config.remove(PENDING_KEY))).await
-    }
 }
 
-async fn change_config(
-    dcs: &dyn Dcs,
-    view: &ClusterView,
-    by: Deadline,
-    change: impl FnOnce(&mut Map<String, Value>),
-) -> Result<(), DcsError> {
-    let (mut config, expect) = match &view.config {
-        Some(stored) => (stored.value.clone(), Expect::Version(stored.version)),
-        None => (Map::new(), Expect::Absent),
-    };
-    change(&mut config);
-    dcs.write_config(&config, expect, by).await.map(drop)
+impl OperationRecord for Restore {
+    const KIND: OperationKind = OperationKind::Restore;
+
+    fn of(operation: &Operation) -> Option<&Self> {
+        match operation {
+            Operation::Restore(record) => Some(record),
+            Operation::Upgrade(_) => None,
+        }
+    }
+
+    fn into_operation(self) -> Operation {
+        Operation::Restore(self)
+    }
 }
 
 /// What the disk of a member says about restores. (PG-681)

@@ -1,6 +1,7 @@
 //! Implements the HA core's port [`Postgres`] for [`LocalPostgres`].
 
 use crate::callbacks::CallbackAction;
+use crate::data_dir::cluster_notes::{OPERATIONS_FILE, RECORDS_FILE};
 use crate::server::LocalPostgres;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -11,6 +12,7 @@ use hathi_model::effects::{
     CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
 };
 use hathi_model::observation::{ControlData, DivergedData, Observation};
+use hathi_model::operation::Operations;
 use hathi_model::ports::Postgres;
 use hathi_model::restore::{RestoreCheck, RestoreTarget, RestoreWork};
 use hathi_model::slots::{SlotFiles, SlotPlan};
@@ -40,7 +42,12 @@ impl Postgres for LocalPostgres {
     }
 
     fn note_records(&self, note: &RecordsNote) {
-        self.data_dir.write_records_note(note.clone());
+        self.data_dir.write_records_note(RECORDS_FILE, note.clone());
+    }
+
+    fn note_operations(&self, operations: &Operations) {
+        self.server.active_settings.set_operations(operations.clone());
+        self.data_dir.write_records_note(OPERATIONS_FILE, operations.clone());
     }
 
     fn note_cluster_seen(&self) {

@@ -4,6 +4,7 @@
 use crate::config::PostgresSettings;
 use crate::data_dir::major_version;
 use crate::data_dir::preflight::major_of;
+use hathi_model::upgrade::Upgrade;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -59,10 +60,13 @@ fn with_major(path: &str, major: u32) -> String {
 }
 
 /// Returns the directory of the programs for the data directory as it is now. It is `configured`, unless the cluster was
-/// upgraded by `hathi ctl upgrade` and `configured` has another version.
-pub(crate) fn for_data(settings: &PostgresSettings, configured: Option<&Path>) -> Option<PathBuf> {
+/// upgraded by `hathi ctl upgrade` and `configured` has another version. `last`: the last such upgrade.
+pub(crate) fn for_data(
+    settings: &PostgresSettings,
+    configured: Option<&Path>,
+    last: Option<&Upgrade>,
+) -> Option<PathBuf> {
     let noted = std::fs::read_to_string(settings.data_dir.join(PROGRAMS_FILE)).ok();
-    let last = settings.last_upgrade.as_ref();
     let major = match major_version(&settings.data_dir) {
         0 => last.map(|upgrade| upgrade.major()),
         major => (noted.is_some() || last.is_some()).then_some(major),
@@ -107,7 +111,7 @@ mod tests {
             std::fs::set_permissions(program, PermissionsExt::from_mode(0o755)).unwrap();
         }
         let settings = PostgresSettings::new("a", "s", dir.path(), 5432);
-        let chosen = |configured: &str| for_data(&settings, Some(&at(configured)));
+        let chosen = |configured: &str| for_data(&settings, Some(&at(configured)), None);
         std::fs::write(at("PG_VERSION"), "36\n").unwrap();
         assert_eq!(chosen("old"), Some(at("old")), "a wrong bin_dir stays an error");
         std::fs::write(at(PROGRAMS_FILE), at("new").to_str().unwrap()).unwrap();

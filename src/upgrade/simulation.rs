@@ -9,9 +9,10 @@ use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use futures::stream::{BoxStream, StreamExt};
 use hathi_dcs::*;
+use hathi_model::operation::OperationStep;
 use hathi_model::upgrade::*;
 use parking_lot::{Mutex, MutexGuard};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,6 +56,8 @@ enum Fault {
     /// The lease of the leader ends while it goes on working.
     ExpireLock,
     Cancel,
+    /// An operator writes a `/config` with the record of the beginning.
+    ReplaceConfig,
 }
 
 #[derive(Debug)]
@@ -107,11 +110,15 @@ impl World {
         self.cached.borrow_mut().get_or_insert_with(read).clone()
     }
 
-    fn change_config(&mut self, change: impl FnOnce(&mut Map<String, Value>)) {
-        let mut config =
-            self.records().view.config.clone().map(|stored| stored.value).unwrap_or_default();
-        change(&mut config);
-        self.put("config", Value::Object(config).to_string(), Expect::Anything).unwrap();
+    /// Sets a field of the key `operation`, or removes it.
+    fn set_record(&mut self, field: &str, record: Option<&Upgrade>) {
+        let stored = self.records().view.operation.clone();
+        let mut fields = stored.map(|stored| stored.value).unwrap_or_default();
+        match record {
+            Some(record) => fields.insert(field.to_owned(), json!(record)),
+            None => fields.remove(field),
+        };
+        self.put("operation", json!(fields).to_string(), Expect::Anything).unwrap();
     }
 
     fn free_lock(&mut self) {
@@ -191,10 +198,10 @@ impl World {
         if machine.has_lease {
             // The service of the leader.
             if let Some(mut last) =
-                self.records().last.clone().filter(|last| last.step < UpgradeStep::Done)
+                self.records().last.clone().filter(|last| last.step < OperationStep::Done)
             {
-                last.step = UpgradeStep::Done;
-                self.change_config(|config| drop(config.insert(LAST_KEY.into(), json!(last))));
+                last.step = OperationStep::Done;
+                self.set_record("upgraded", Some(&last));
             }
         }
     }
@@ -503,7 +510,7 @@ fn first_world(variant: Variant) -> World {
         ..UpgradeRequest::default()
     };
     let mut upgrade = Upgrade::new("1".into(), "a".into(), OLD.into(), request);
-    upgrade.step = UpgradeStep::Running;
+    upgrade.step = OperationStep::Running;
     for (i, name) in NAMES.into_iter().enumerate() {
         let is_behind =
             i == 2 && matches!(variant, Variant::IncompleteStandby | Variant::AbsentStandby);
@@ -525,7 +532,7 @@ fn first_world(variant: Variant) -> World {
         .put("sync", r#"{"leader":"a","quorum":1,"sync_standby":"b,c"}"#.into(), Expect::Anything)
         .unwrap();
     world.acquire(0).unwrap();
-    world.change_config(|config| drop(config.insert(PENDING_KEY.into(), json!(upgrade))));
+    world.set_record("upgrade", Some(&upgrade));
     world
 }
 
@@ -594,8 +601,19 @@ fn simulate(variant: Variant, fault: Fault, after: u32) -> (bool, bool) {
                                 (false, DOWN_ROUNDS);
                         }
                         Fault::ExpireLock => world.free_lock(),
-                        Fault::Cancel => {
-                            world.change_config(|config| drop(config.remove(PENDING_KEY)))
+                        Fault::Cancel => world.set_record("upgrade", None),
+                        Fault::ReplaceConfig => {
+                            let mut saved = first_world(variant)
+                                .records()
+                                .view
+                                .operation
+                                .clone()
+                                .unwrap()
+                                .value;
+                            saved.insert("ttl".into(), json!(30));
+                            world
+                                .put("config", json!(saved).to_string(), Expect::Anything)
+                                .unwrap();
                         }
                         Fault::Fail => {}
                     }
@@ -619,16 +637,16 @@ fn simulate(variant: Variant, fault: Fault, after: u32) -> (bool, bool) {
                 if let Some(mut last) = records
                     .last
                     .as_ref()
-                    .filter(|it| it.step == UpgradeStep::Done && !is_operator_done)
+                    .filter(|it| it.step == OperationStep::Done && !is_operator_done)
                     .cloned()
                 {
                     is_operator_done = true;
                     last.request.held_back = None;
                     if variant == Variant::RolledBack {
                         (last.is_rolled_back, last.step, last.leader, last.progress) =
-                            (true, UpgradeStep::Starting, "c".into(), BTreeMap::new());
+                            (true, OperationStep::Starting, "c".into(), BTreeMap::new());
                     }
-                    world.change_config(|config| drop(config.insert(LAST_KEY.into(), json!(last))));
+                    world.set_record("upgraded", Some(&last));
                 }
                 drop(world);
                 tasks[i] = tasks[i].take().or_else(|| cycle(&agents[i]));
@@ -649,7 +667,7 @@ fn simulate(variant: Variant, fault: Fault, after: u32) -> (bool, bool) {
                     })
             };
             let is_over =
-                world.records().pending.as_ref().is_none_or(|it| it.step == UpgradeStep::Failed)
+                world.records().pending.as_ref().is_none_or(|it| it.step == OperationStep::Failed)
                     && (is_operator_done || !world.was_decided)
                     && world.machines.iter().filter(|it| it.has_lease).count() == 1;
             if is_over && tasks.iter().all(Option::is_none) && world.machines.iter().all(is_settled)
@@ -689,6 +707,14 @@ fn every_fault_at_every_step(variant: Variant) {
         outcomes[0] > 50 && (outcomes[1] > 50 || !is_possible),
         "{outcomes:?} went back and went on"
     );
+}
+
+/// Proves HA-500: whenever `/config` is replaced, the upgrade goes on to its end (a02).
+#[test]
+fn with_an_operator_who_replaces_the_configuration() {
+    let runs = (0..).map(|after| simulate(Variant::Plain, Fault::ReplaceConfig, after));
+    let outcomes: Vec<_> = runs.take_while(|(has_come, _)| *has_come).collect();
+    assert!(outcomes.len() > 20 && outcomes.iter().all(|(_, was_decided)| *was_decided));
 }
 
 #[test]

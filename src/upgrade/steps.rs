@@ -2,9 +2,8 @@
 
 use async_trait::async_trait;
 use hathi_dcs::{ClusterView, DcsError, Expect, Freshness, History, MemberName, Status, SyncState};
-use hathi_model::upgrade::{
-    Bundle, Checkpoint, MemberProgress, Upgrade, UpgradeHost, UpgradeStep, UpgradeWork,
-};
+use hathi_model::operation::{self, OperationStep};
+use hathi_model::upgrade::{Bundle, Checkpoint, MemberProgress, Upgrade, UpgradeHost, UpgradeWork};
 
 /// The new primary waits so often for its standbys, and so many milliseconds each time, before it admits clients.
 const ATTACH_POLLS: u32 = 1_000;
@@ -71,7 +70,7 @@ pub async fn run(
     host: &dyn UpgradeHost,
     node: &dyn Node,
 ) -> Result<(), String> {
-    let running = Upgrade::pending(view).filter(|upgrade| upgrade.step == UpgradeStep::Running);
+    let running = Upgrade::pending(view).filter(|upgrade| upgrade.step == OperationStep::Running);
     let upgrade = match work {
         UpgradeWork::Undo(id) => return undo(id, host, node).await,
         UpgradeWork::Stop => return stop(host).await,
@@ -138,8 +137,8 @@ impl Steps<'_> {
     /// Changes the record, unless the upgrade has failed or was rolled back since `view`.
     async fn update(&self, change: impl Fn(&mut Upgrade) + Send + Sync) -> Result<(), String> {
         let (dcs, by) = (self.host.dcs(), self.host.dcs_deadline());
-        let updated = Upgrade::update(dcs, &self.upgrade.id, by, |upgrade, _| {
-            let is_same = upgrade.step != UpgradeStep::Failed
+        let updated = operation::update(dcs, &self.upgrade.id, by, |upgrade: &mut Upgrade, _| {
+            let is_same = upgrade.step != OperationStep::Failed
                 && upgrade.is_decided() == self.upgrade.is_decided()
                 && upgrade.is_rolled_back == self.upgrade.is_rolled_back;
             is_same
@@ -155,7 +154,7 @@ impl Steps<'_> {
 
     async fn abort(&self, why: &str) -> Result<(), String> {
         self.update(|upgrade| {
-            upgrade.step = UpgradeStep::Failed;
+            upgrade.step = OperationStep::Failed;
             upgrade.notes = vec![why.to_owned()];
         })
         .await
@@ -213,7 +212,7 @@ impl Steps<'_> {
 
     /// The one write that decides. (PG-831)
     async fn decide(&self) -> Result<(), String> {
-        self.update(|upgrade| upgrade.step = UpgradeStep::Starting).await
+        self.update(|upgrade| upgrade.step = OperationStep::Starting).await
     }
 
     /// `/initialize` comes last, because it shows that the rest is done. (PG-832)
@@ -273,19 +272,19 @@ impl Steps<'_> {
     async fn start_primary(&self) -> Result<(), String> {
         let advance = |step| self.update(move |upgrade| upgrade.step = upgrade.step.max(step));
         let started = async {
-            if self.upgrade.step == UpgradeStep::Starting {
+            if self.upgrade.step == OperationStep::Starting {
                 self.run_archive_hook().await;
             }
             self.host.prepare_primary()?;
             self.node.start_primary().await?;
-            advance(UpgradeStep::Connecting).await?;
+            advance(OperationStep::Connecting).await?;
             self.wait_for_standbys().await;
             Ok(())
         };
         let started = started.await;
         let admitted = self.node.admit_clients().await;
         self.host.resume_routers().await;
-        started.and(admitted).and(advance(UpgradeStep::Analyzing).await)
+        started.and(admitted).and(advance(OperationStep::Analyzing).await)
     }
 
     async fn wait_for_standbys(&self) {
@@ -319,7 +318,7 @@ impl Steps<'_> {
     async fn replace(&self) -> Result<(), String> {
         let (upgrade, node) = (self.upgrade, self.node);
         if !upgrade.is_rolled_back
-            && upgrade.step < UpgradeStep::Finished
+            && upgrade.step < OperationStep::Finished
             && self.is_complete().await
         {
             node.begin(upgrade).await?;

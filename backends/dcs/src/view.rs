@@ -93,11 +93,11 @@ impl ClusterView {
         let has_record = |name: &MemberName| {
             self.members.iter().any(|member| member.name.slot_name() == name.slot_name())
         };
-        let of_config = self.removals().map(|(name, _)| name).filter(|name| !has_record(name));
-        self.store.iter().flat_map(|store| store.removed.clone()).chain(of_config).collect()
+        let of_key = self.removals().map(|(name, _)| name).filter(|name| !has_record(name));
+        self.store.iter().flat_map(|store| store.removed.clone()).chain(of_key).collect()
     }
 
-    /// The entry of `/config` that removes the member of this name. (HA-710)
+    /// The entry that removes the member of this name. (HA-710)
     pub fn removal(&self, name: &MemberName) -> Option<Removal> {
         let mut removals = self.removals();
         removals
@@ -105,12 +105,24 @@ impl ClusterView {
             .map(|(_, removal)| removal)
     }
 
-    /// The entries of `/config` that are in force. That of the leader waits, so that no edit stops the primary.
+    /// The entries that are in force. That of the leader waits, so that no removal stops the primary.
     fn removals(&self) -> impl Iterator<Item = (MemberName, Removal)> {
-        let all = self.config.iter().flat_map(|config| Removal::all(&config.value));
+        let entries = self.operation_value(Removal::KEY).and_then(Value::as_object);
+        let all = entries.into_iter().flat_map(Removal::all);
         all.filter(|(name, _)| {
             self.leader_name().is_none_or(|leader| leader.slot_name() != name.slot_name())
         })
+    }
+
+    /// True if the key `operation` exists and is readable.
+    pub fn has_operation_key(&self) -> bool {
+        self.operation.as_ref().is_some_and(|stored| !stored.value.is_empty())
+    }
+
+    /// A field of the key `operation`. Without that key it is the one in `/config`, where version 0.1.0 keeps it. (HA-505)
+    pub fn operation_value(&self, field: &str) -> Option<&Value> {
+        let stored = if self.has_operation_key() { &self.operation } else { &self.config };
+        stored.as_ref()?.value.get(field)
     }
 
     /// The member of this name, if it has a record.

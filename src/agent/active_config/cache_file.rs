@@ -2,6 +2,7 @@
 
 use super::{ActiveConfig, ActiveState};
 use hathi_config::Local;
+use hathi_model::operation::legacy;
 use hathi_model::settings::ConfigSource;
 use hathi_postgres::data_dir::atomic_files::replace;
 use serde_json::{Map, Value};
@@ -65,7 +66,7 @@ impl ActiveConfig {
                 state.dynamic.clone()
             };
             // An empty DCS gets this copy, perhaps from data that were set aside. (HA-398)
-            document.retain(|key, _| !hathi_model::records::PENDING_KEYS.contains(&key.as_str()));
+            document.retain(|key, _| !legacy::PENDING_KEYS.contains(&key.as_str()));
             let path = data_dir.join(DYNAMIC_CONFIG_FILE);
             if let Err(why) = replace(&path, Value::Object(document).to_string().as_bytes(), 0o600)
             {

@@ -16,6 +16,7 @@ use crate::connection::{Cluster, Context, dcs_error};
 use crate::outcome::{CtlError, Outcome};
 use check::ConfigCheck;
 use hathi_dcs::{ClusterView, DcsError, Expect, Stored};
+use hathi_model::operation::legacy;
 use hathi_rest::config_patch::apply_patch;
 use serde_json::{Map, Value};
 
@@ -55,31 +56,33 @@ pub async fn run(
     context.refuse_citus_group(arguments.group)?;
     let cluster =
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
-    let mut before =
+    let mut stored =
         stored_config(&cluster, cluster.load_view().await?, arguments.replace.is_some())?;
+    let mut before = legacy::settings(stored.value.clone());
     let check = ConfigCheck::new(context, &cluster.name);
-    let mut after = match changes::apply_arguments(arguments, &before.value).await? {
+    let edited = match changes::apply_arguments(arguments, &before).await? {
         Some(after) => after,
         None => {
             let check = (!arguments.force).then_some(&check);
-            editor::edit(context.console, &cluster.name, &before.value, check).await?
+            editor::edit(context.console, &cluster.name, &before, check).await?
         }
     };
+    let mut after = legacy::settings(edited);
     let mut is_merged = false;
     loop {
-        match confirm_change(context, arguments, &check, &before.value, &after).await {
+        match confirm_change(context, arguments, &check, &before, &after).await {
             Ok(true) => {}
-            Ok(false) | Err(CtlError::Aborted) if is_merged && after != before.value => {
+            Ok(false) | Err(CtlError::Aborted) if is_merged && after != before => {
                 return Err(conflict_error());
             }
             Ok(false) => {
                 context.console.set_json_field("changed", false);
-                context.console.set_json_field("config", before.value);
+                context.console.set_json_field("config", before);
                 return Ok(Outcome::Done);
             }
             Err(error) => return Err(error),
         }
-        match write_config(&cluster, &before, &after).await? {
+        match write_config(&cluster, &stored, &after).await? {
             WriteOutcome::Stored => {
                 context.console.print_line("Configuration changed");
                 context.console.set_json_field("changed", true);
@@ -93,9 +96,10 @@ pub async fn run(
                 return Ok(Outcome::Unknown);
             }
             WriteOutcome::Conflict(now) => {
-                after = merge_concurrent_change(context, arguments, &before.value, &after, &now)
-                    .await?;
-                before = now;
+                let other = legacy::settings(now.value.clone());
+                after =
+                    merge_concurrent_change(context, arguments, &before, &after, &other).await?;
+                (stored, before) = (now, other);
                 is_merged = true;
             }
         }
@@ -178,15 +182,16 @@ async fn write_config(
     before: &Stored<Map<String, Value>>,
     after: &Map<String, Value>,
 ) -> Result<WriteOutcome, CtlError> {
-    let expect = Expect::Version(before.version);
-    let error = match cluster.dcs.write_config(after, expect, cluster.deadline()).await {
+    let (expect, after) =
+        (Expect::Version(before.version), legacy::to_store(after.clone(), &before.value));
+    let error = match cluster.dcs.write_config(&after, expect, cluster.deadline()).await {
         Ok(_) => return Ok(WriteOutcome::Stored),
         Err(error @ (DcsError::Conflict { .. } | DcsError::Unreachable { .. })) => error,
         Err(error) => return Err(dcs_error(error)),
     };
     let Ok(view) = cluster.load_view().await else { return Ok(WriteOutcome::Unknown(error)) };
     let now = stored_config(cluster, view, false)?;
-    if now.value == *after {
+    if now.value == after {
         // The write took effect without an answer, or another client made the same change.
         return Ok(WriteOutcome::Stored);
     }
@@ -207,20 +212,20 @@ async fn merge_concurrent_change(
     arguments: &EditConfigArguments,
     before: &Map<String, Value>,
     after: &Map<String, Value>,
-    now: &Stored<Map<String, Value>>,
+    now: &Map<String, Value>,
 ) -> Result<Map<String, Value>, CtlError> {
     let console = context.console;
     console.print_line("Another client changed the configuration meanwhile:");
-    difference::print_difference(console, before, &now.value).await;
+    difference::print_difference(console, before, now).await;
     if arguments.force || console.is_json() {
         return Err(conflict_error());
     }
-    let (own, other) = (changes::patch(before, after), changes::patch(before, &now.value));
+    let (own, other) = (changes::patch(before, after), changes::patch(before, now));
     let collisions = changes::collisions(&own, &other);
     if !collisions.is_empty() {
         let text = "Both changes set a different value, and yours would replace the other";
         console.print_line(format!("{text}: {}", collisions.join(", ")));
     }
     console.print_line("With your changes:");
-    Ok(apply_patch(&now.value, &own).unwrap_or_else(|| now.value.clone()))
+    Ok(apply_patch(now, &own).unwrap_or_else(|| now.clone()))
 }

@@ -1,26 +1,16 @@
 //! Restores the whole cluster to a point in time. (CTL-580 … CTL-584)
-//!
-//! The command writes the request to `/config` and watches; the agents do the work. So it may end at any moment.
 
-use crate::connection::{Cluster, ClusterChanges, Context, dcs_error};
-use crate::console::Console;
+use crate::connection::Context;
 use crate::model::cluster_health::{streaming_problems, working_leader};
 use crate::model::{dynamic_settings, schedule};
+use crate::operations::driver::{Driver, OperationRequest};
 use crate::outcome::{CtlError, Outcome};
 use chrono::Utc;
-use hathi_dcs::{ClusterView, DcsError, MemberName, State};
-use hathi_model::restore::{
-    Restore, RestoreCheck, RestoreStep, RestoreTarget, WAITS_FOR_RESTORE, is_plain_word,
-};
-use hathi_model::upgrade::{Upgrade, UpgradeStep};
+use hathi_dcs::{ClusterView, MemberName, State};
+use hathi_model::operation::{OperationKind, OperationStep, Operations};
+use hathi_model::restore::{Restore, RestoreCheck, RestoreTarget, is_plain_word};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::time::Instant;
-
-/// Longest time between two reads of the DCS, if its watch reports nothing.
-const MAX_READ_INTERVAL: Duration = Duration::from_secs(2);
-/// Attempts of a write to `/config`, to which the members write, too.
-const WRITE_ATTEMPTS: usize = 20;
 
 /// `restore`
 #[derive(Clone, Debug, clap::Args)]
@@ -67,25 +57,18 @@ fn parse_timeline(text: &str) -> Result<String, &'static str> {
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &RestoreArguments) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(None)?;
-    if context.api_url.is_some() {
-        return Err(CtlError::refused(
-            "the REST API cannot restore a cluster: name its DCS with -c or -d, in place of --api-url",
-        ));
-    }
-    let console = context.console;
     let target = requested_target(arguments)?;
-    let name = context.cluster_name(arguments.cluster_name.as_deref())?;
-    let cluster = context.connect(&name).await?;
-    let view = cluster.load_view().await?;
+    let name = arguments.cluster_name.as_deref();
+    let driver = Driver::connect(context, OperationKind::Restore, name, arguments.force).await?;
+    let view = driver.cluster.load_view().await?;
     if arguments.cancel {
-        return cancel(console, &cluster, &view).await;
+        return cancel(&driver, &view).await;
     }
     let is_requested =
         |restore: &Restore| target.as_ref().is_none_or(|it| is_same(it, &restore.target));
     let pending = Restore::pending(&view);
     let id = match (&pending, Restore::last(&view), &target) {
-        (Some(restore @ Restore { step: RestoreStep::Running, .. }), _, _) => {
+        (Some(restore @ Restore { step: OperationStep::Running, .. }), _, _) => {
             if !is_requested(restore) {
                 return Err(CtlError::refused(format!(
                     "a restore to {} is under way: watch it with `hathi ctl restore`, or end it with --cancel",
@@ -94,21 +77,27 @@ pub async fn run(context: &Context<'_>, arguments: &RestoreArguments) -> Result<
             }
             restore.id.clone()
         }
-        (Some(Restore { step: RestoreStep::Failed(_), id, .. }), _, None) => id.clone(),
+        (Some(Restore { step: OperationStep::Failed, id, .. }), _, None) => id.clone(),
         (_, Some(last), _) if is_requested(&last) && !arguments.again => {
             if target.is_some() {
-                console.print_line("The last restore has this target; --again would repeat it.");
+                driver
+                    .console
+                    .print_line("The last restore has this target; --again would repeat it.");
             }
             last.id
         }
-        (_, _, Some(target)) => begin(console, &cluster, arguments, target.clone()).await?,
+        (_, _, Some(target)) => {
+            let request = RestoreRequest { member: arguments.member.as_deref(), target };
+            let Some(id) = driver.begin(&request).await? else { return Ok(Outcome::Done) };
+            id
+        }
         (_, _, None) => {
             return Err(CtlError::Usage(
                 "no restore is under way: name a point in time with --time, or a method with --method".into(),
             ));
         }
     };
-    watch(console, &cluster, &id).await
+    watch(&driver, &id).await
 }
 
 /// `None`: the operator only wants to watch.
@@ -143,31 +132,28 @@ fn describe(target: &RestoreTarget) -> String {
 }
 
 /// Refuses a cluster in which the members would not do their parts. (CTL-581)
-fn check_cluster(view: &ClusterView) -> Result<(), CtlError> {
+fn check_cluster(view: &ClusterView) -> Result<(), String> {
     let why = if view.config.is_none() || view.system_id().is_none() {
         "the DCS has no such cluster: check its name; bootstrap.method makes a new cluster from a backup"
     } else if dynamic_settings::is_paused(view) {
         "the cluster is paused: run `hathi ctl resume` first"
     } else if dynamic_settings::is_standby_cluster(view) {
         "this is a standby cluster: restore the cluster that it follows, or run `hathi ctl promote-cluster` first"
-    } else if Restore::pending(view).is_some_and(|other| other.step == RestoreStep::Running) {
-        "another restore has begun: watch it with `hathi ctl restore`"
-    } else if Upgrade::pending(view).or(Upgrade::last(view)).is_some_and(|it| {
-        matches!(it.step, UpgradeStep::Running | UpgradeStep::Starting | UpgradeStep::Connecting)
-    }) {
-        "an upgrade is under way: see `hathi ctl upgrade`"
+    } else if let Some(why) = Operations::of(view).obstacle(OperationKind::Restore) {
+        why
     } else {
         return Ok(());
     };
-    Err(CtlError::refused(why))
+    Err(why.to_owned())
 }
 
 /// Makes the record of a new restore.
 fn new_restore(
+    id: String,
     view: &ClusterView,
     member: Option<&str>,
     mut target: RestoreTarget,
-) -> Result<Restore, CtlError> {
+) -> Result<Restore, String> {
     let may_lead = || view.members.iter().find(|member| !member.data.nofailover());
     let chosen = match member {
         Some(name) => view.member(&name.into()),
@@ -175,60 +161,28 @@ fn new_restore(
     };
     let Some(chosen) = chosen else {
         let who = member.unwrap_or("a member that may lead");
-        return Err(CtlError::refused(format!(
-            "no agent of {who} runs: start it, or see `hathi ctl list`"
-        )));
+        return Err(format!("no agent of {who} runs: start it, or see `hathi ctl list`"));
     };
     let abandoned = Restore::last(view).map(|last| last.abandoned).unwrap_or_default();
     // The latest timeline leaves out what an earlier restore has discarded. (CTL-583)
     let then = abandoned.iter().find(|old| target.time.is_some_and(|time| time < old.until));
     target.timeline = target.timeline.or(then.map(|old| old.timeline.to_string()));
     Ok(Restore {
-        id: Utc::now().format("%Y%m%dT%H%M%S%3f").to_string(),
-        step: RestoreStep::Checking,
+        id,
+        step: OperationStep::Checking,
         member: chosen.name.clone(),
         system_id: view.initialize.clone().unwrap_or_default(),
         old_timeline: view.members.iter().filter_map(|member| member.data.timeline).max(),
         target,
         checks: BTreeMap::new(),
         abandoned,
+        failure: None,
     })
 }
 
-/// Changes the pending restore by a compare-and-set. `change` returns the new record; `None` removes it.
-async fn update(
-    cluster: &Cluster,
-    change: impl Fn(&ClusterView) -> Result<Option<Restore>, CtlError>,
-) -> Result<(), CtlError> {
-    let mut attempts = 0;
-    loop {
-        attempts += 1;
-        let view = cluster.load_view().await?;
-        let written = match change(&view)? {
-            Some(restore) => restore.write(&*cluster.dcs, &view, cluster.deadline()).await,
-            None => Restore::withdraw(&*cluster.dcs, &view, cluster.deadline()).await,
-        };
-        match written {
-            Err(DcsError::Conflict { .. }) if attempts < WRITE_ATTEMPTS => {}
-            Err(error @ DcsError::Unreachable { .. }) => {
-                return Err(CtlError::refused(format!(
-                    "{error}; the request may have arrived: run the command again"
-                )));
-            }
-            written => return written.map_err(dcs_error),
-        }
-    }
-}
-
-fn own_restore(view: &ClusterView, id: &str) -> Result<Restore, CtlError> {
-    let own = Restore::pending(view).filter(|restore| restore.id == id);
-    own.ok_or_else(|| CtlError::refused("another command has cancelled or replaced this restore"))
-}
-
-/// Returns the restore if every member that has a record is ready for it. (CTL-581)
-fn ready_restore(view: &ClusterView, id: &str) -> Result<Restore, CtlError> {
+/// Checks that every member that has a record is ready for the restore. (CTL-581)
+fn check_ready(restore: &Restore, view: &ClusterView) -> Result<(), String> {
     check_cluster(view)?;
-    let restore = own_restore(view, id)?;
     for name in view.members.iter().map(|member| &member.name).chain([&restore.member]) {
         let why = match restore.checks.get(name) {
             Some(RestoreCheck::Ready { .. }) => continue,
@@ -237,59 +191,48 @@ fn ready_restore(view: &ClusterView, id: &str) -> Result<Restore, CtlError> {
                 "it does not answer; stop or update a Patroni or an older hathi there, or delete the Pod of a lost member"
             }
         };
-        return Err(CtlError::refused(format!("{name} cannot take part in the restore: {why}")));
+        return Err(format!("{name} cannot take part in the restore: {why}"));
     }
-    Ok(restore)
+    Ok(())
 }
 
-/// Lets the members check, shows the plan, asks, and starts the restore. Returns its id. (CTL-580)
-async fn begin(
-    console: &Console,
-    cluster: &Cluster,
-    arguments: &RestoreArguments,
-    target: RestoreTarget,
-) -> Result<String, CtlError> {
-    let mut changes = ClusterChanges::of([cluster]);
-    let view = cluster.load_view().await?;
-    check_cluster(&view)?;
-    let new = new_restore(&view, arguments.member.as_deref(), target)?;
-    let id = &new.id;
-    update(cluster, |view| check_cluster(view).map(|()| Some(new.clone()))).await?;
-    let started = async {
-        // The record of a dead agent is gone by then, also in a store that is late.
-        let timing = dynamic_settings::timing(&view);
-        let end = Instant::now() + Duration::from_millis(2 * timing.ttl_ms());
-        let view = loop {
-            let view = cluster.load_view().await?;
-            let checks = own_restore(&view, id)?.checks;
-            if view.members.iter().all(|it| checks.contains_key(&it.name)) || Instant::now() >= end
-            {
-                break view;
-            }
-            changes.next(end.min(Instant::now() + MAX_READ_INTERVAL)).await;
-        };
-        print_plan(console, &cluster.name, &ready_restore(&view, id)?);
-        if !arguments.force
-            && !console.confirm("Are you sure you want to restore the cluster?").await?
-        {
-            return Err(CtlError::refused("Aborted restore"));
-        }
-        let run = |restore| Some(Restore { step: RestoreStep::Running, ..restore });
-        update(cluster, |view| ready_restore(view, id).map(run)).await
-    };
-    if let Err(error) = started.await {
-        // A check that stays behind has no effect.
-        let is_check = |view: &ClusterView| match own_restore(view, id)?.step {
-            RestoreStep::Checking => Ok(None),
-            _ => Err(CtlError::Aborted),
-        };
-        let _ = update(cluster, is_check).await;
-        return Err(error);
+/// The request for a new restore. (CTL-580)
+struct RestoreRequest<'a> {
+    member: Option<&'a str>,
+    target: &'a RestoreTarget,
+}
+
+impl OperationRequest for RestoreRequest<'_> {
+    type Record = Restore;
+
+    fn new_record(&self, id: String, view: &ClusterView) -> Result<Restore, String> {
+        check_cluster(view)?;
+        new_restore(id, view, self.member, self.target.clone())
     }
-    console.print_line(
-        "The restore has begun. It goes on if this command ends; `hathi ctl restore` watches it.",
-    );
-    Ok(new.id)
+
+    fn awaited_checks(restore: &Restore, view: &ClusterView, waited: Duration) -> Option<String> {
+        // The record of a dead agent is gone by then, also in a store that is late.
+        let limit = Duration::from_millis(2 * dynamic_settings::timing(view).ttl_ms());
+        let is_awaited = view.members.iter().any(|it| !restore.checks.contains_key(&it.name));
+        (is_awaited && waited < limit).then(String::new)
+    }
+
+    fn show_plan(
+        &self,
+        driver: &Driver<'_>,
+        restore: &Restore,
+        view: &ClusterView,
+    ) -> Result<bool, CtlError> {
+        check_ready(restore, view).map_err(CtlError::refused)?;
+        print_plan(driver, restore);
+        Ok(true)
+    }
+
+    fn start(restore: &mut Restore, view: &ClusterView) -> Result<(), String> {
+        check_ready(restore, view)?;
+        restore.step = OperationStep::Running;
+        Ok(())
+    }
 }
 
 fn old_data(restore: &Restore) -> impl Iterator<Item = (&MemberName, String)> {
@@ -299,8 +242,8 @@ fn old_data(restore: &Restore) -> impl Iterator<Item = (&MemberName, String)> {
     })
 }
 
-fn print_plan(console: &Console, cluster: &str, restore: &Restore) {
-    let member = &restore.member;
+fn print_plan(driver: &Driver<'_>, restore: &Restore) {
+    let (console, cluster, member) = (driver.console, &driver.cluster.name, &restore.member);
     let method = match restore.checks.get(member) {
         Some(RestoreCheck::Ready { method: Some(method), .. }) => method,
         Some(_) | None => "METHOD",
@@ -323,11 +266,7 @@ fn print_plan(console: &Console, cluster: &str, restore: &Restore) {
 }
 
 /// Removes a restore that has not replaced the data. (CTL-584)
-async fn cancel(
-    console: &Console,
-    cluster: &Cluster,
-    view: &ClusterView,
-) -> Result<Outcome, CtlError> {
+async fn cancel(driver: &Driver<'_>, view: &ClusterView) -> Result<Outcome, CtlError> {
     let Some(restore) = Restore::pending(view) else {
         return Err(CtlError::refused(match Restore::last(view) {
             Some(last) => format!(
@@ -337,21 +276,21 @@ async fn cancel(
             None => "no restore is under way".to_owned(),
         }));
     };
-    let late = |_| CtlError::refused("the restore has ended meanwhile: see `hathi ctl restore`");
-    update(cluster, |view| own_restore(view, &restore.id).map(|_| None).map_err(late)).await?;
-    console.print_line("The restore is cancelled: the cluster goes on with its old data.");
-    Ok(Outcome::Done)
+    driver.cancel(&restore.id).await.map(|()| Outcome::Done)
 }
 
 /// Returns what a restore waits for; `None`: it has ended.
-fn progress(view: &ClusterView, restore: &Restore) -> Option<String> {
+fn progress(restore: &Restore, view: &ClusterView) -> Option<String> {
     let name = &restore.member;
     let state = view.member(name).map(|member| member.data.state);
-    let awake =
-        view.members.iter().filter(|it| it.data.waits_for.as_deref() != Some(WAITS_FOR_RESTORE));
+    let awake = view
+        .members
+        .iter()
+        .filter(|it| OperationKind::awaited_by(&it.data) != Some(OperationKind::Restore));
     let awake: Vec<&str> = awake.map(|member| member.name.as_str()).collect();
-    Some(match (&restore.step, state) {
-        (RestoreStep::Done, _) => match working_leader(view) {
+    Some(match (restore.step, state) {
+        (OperationStep::Failed, _) => return None,
+        (OperationStep::Done, _) => match working_leader(view) {
             Ok(leader) => {
                 let mut view = view.clone();
                 view.members
@@ -363,7 +302,7 @@ fn progress(view: &ClusterView, restore: &Restore) -> Option<String> {
         (_, None) => {
             format!("the agent of {name} does not run: start it, or restore on another member")
         }
-        (RestoreStep::Starting, _) => format!("{name} starts the restored server"),
+        (OperationStep::Starting, _) => format!("{name} starts the restored server"),
         (_, Some(Some(State::CustomBootstrap))) => format!("{name} restores the backup"),
         (_, Some(Some(State::BootstrapStarting))) => format!("{name} replays the WAL"),
         (_, _) if awake.is_empty() => {
@@ -373,34 +312,17 @@ fn progress(view: &ClusterView, restore: &Restore) -> Option<String> {
     })
 }
 
-/// Prints the progress until the standbys stream. A restore may take hours, so only each read has a time limit. (CTL-582)
-async fn watch(console: &Console, cluster: &Cluster, id: &str) -> Result<Outcome, CtlError> {
-    let mut changes = ClusterChanges::of([cluster]);
-    let mut printed = String::new();
-    let restore = loop {
-        let line = match cluster.load_view().await {
-            Ok(view) => {
-                let last = Restore::last(&view).filter(|last| last.id == id);
-                let restore = last.map_or_else(|| own_restore(&view, id), Ok)?;
-                if let RestoreStep::Failed(why) = &restore.step {
-                    return Err(CtlError::refused(format!(
-                        "the restore failed on {}, and the cluster goes on with its old data: {why}",
-                        restore.member
-                    )));
-                }
-                match progress(&view, &restore) {
-                    Some(line) => line,
-                    None => break restore,
-                }
-            }
-            Err(error) => error.to_string(),
-        };
-        if line != printed {
-            console.print_line(format!("{} {line}", schedule::message_timestamp()));
-            printed = line;
-        }
-        changes.next(Instant::now() + MAX_READ_INTERVAL).await;
-    };
+/// Prints the progress until the standbys stream. (CTL-582)
+async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
+    let (restore, _) = driver.wait(id, progress).await?;
+    if restore.step == OperationStep::Failed {
+        return Err(CtlError::refused(format!(
+            "the restore failed on {}, and the cluster goes on with its old data: {}",
+            restore.member,
+            restore.failure.unwrap_or_default()
+        )));
+    }
+    let (console, cluster) = (driver.console, &driver.cluster);
     console.print_line(format!(
         "Success: cluster {} is restored to {}",
         cluster.name,
@@ -421,10 +343,11 @@ mod tests {
     use hathi_dcs::{Version, ViewBuilder};
     use serde_json::{Value, json};
 
-    fn view(config: &Value) -> ClusterView {
+    fn view(config: &Value, operation: &Value) -> ClusterView {
         let mut builder = ViewBuilder::default();
         builder.put("initialize", "7711467298858918990", Version(1));
         builder.put("config", &config.to_string(), Version(1));
+        builder.put("operation", &operation.to_string(), Version(1));
         builder.put("members/a", r#"{"tags":{"nofailover":true}}"#, Version(1));
         builder.put("members/b", "{}", Version(1));
         builder.build()
@@ -434,23 +357,20 @@ mod tests {
     #[test]
     fn every_member_must_be_ready() {
         let ready = json!({"ready": {"old_data": []}});
-        let config = |checks: Value| json!({"id": "x", "step": "checking", "member": "b", "system_id": "1", "checks": checks});
-        let all = config(json!({"a": ready, "b": ready}));
-        assert!(ready_restore(&view(&json!({"restore": all})), "x").is_ok());
-        for (config, expected) in [
-            (json!({"restore": all, "pause": true}), "paused"),
-            (json!({"restore": all, "standby_cluster": {"host": "far"}}), "standby cluster"),
-            (
-                json!({"restore": config(json!({"b": ready}))}),
-                "a cannot take part in the restore: it does not",
-            ),
-            (
-                json!({"restore": config(json!({"a": ready, "b": {"refused": "no room"}}))}),
-                "no room",
-            ),
-            (json!({}), "cancelled"),
+        let check = |config: &Value, checks: &Value| {
+            let record = json!({"id": "x", "step": "checking", "member": "b", "system_id": "1", "checks": checks});
+            let view = view(config, &json!({"restore": record}));
+            check_ready(&Restore::pending(&view).unwrap(), &view)
+        };
+        let all = json!({"a": ready, "b": ready});
+        assert_eq!(check(&json!({}), &all), Ok(()));
+        for (config, checks, expected) in [
+            (json!({"pause": true}), all.clone(), "paused"),
+            (json!({"standby_cluster": {"host": "far"}}), all, "standby cluster"),
+            (json!({}), json!({"b": ready}), "a cannot take part in the restore: it does not"),
+            (json!({}), json!({"a": ready, "b": {"refused": "no room"}}), "no room"),
         ] {
-            let why = ready_restore(&view(&config), "x").unwrap_err().to_string();
+            let why = check(&config, &checks).unwrap_err();
             assert!(why.contains(expected), "{why}");
         }
     }
@@ -463,7 +383,7 @@ mod tests {
             {"timeline": 5, "until": "2026-08-01T14:00:00Z"},
         ]);
         let last = json!({"id": "x", "step": "done", "member": "b", "system_id": "1", "abandoned": abandoned});
-        let view = view(&json!({"restored": last}));
+        let view = view(&json!({}), &json!({"restored": last}));
         for (hour, given, expected) in [
             (11, None, Some("2")),
             (13, None, Some("5")),
@@ -473,7 +393,7 @@ mod tests {
             let time = format!("2026-08-01T{hour}:00:00Z").parse().ok();
             let target =
                 RestoreTarget { time, timeline: given.map(Into::into), ..RestoreTarget::default() };
-            let restore = new_restore(&view, None, target.clone()).unwrap();
+            let restore = new_restore("y".into(), &view, None, target.clone()).unwrap();
             assert_eq!(
                 (restore.target.timeline.as_deref(), restore.member.as_str()),
                 (expected, "b")

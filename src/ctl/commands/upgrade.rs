@@ -1,25 +1,16 @@
 //! Upgrades the cluster to another major version of PostgreSQL. (CTL-610 … CTL-614)
-//!
-//! The command writes the request to `/config` and watches; the agents do the work. So it may end at any moment.
 
-use crate::connection::{Cluster, ClusterChanges, Context, dcs_error};
-use crate::console::Console;
+use crate::connection::Context;
 use crate::model::cluster_health::{streaming_problems, working_leader};
-use crate::model::{dynamic_settings, schedule};
+use crate::model::dynamic_settings;
+use crate::operations::driver::{Driver, OperationRequest};
 use crate::outcome::{CtlError, Outcome};
-use chrono::Utc;
-use hathi_dcs::{ClusterView, DcsError, MemberName};
-use hathi_model::restore::Restore;
-use hathi_model::upgrade::{
-    MemberProgress, OLDEST_TARGET, PENDING_KEY, UpdateError, Upgrade, UpgradeRequest, UpgradeStep,
-    WAITS_FOR_UPGRADE,
-};
+use hathi_dcs::{ClusterView, MemberName};
+use hathi_model::operation::{OperationKind, OperationStep, Operations};
+use hathi_model::upgrade::{MemberProgress, OLDEST_TARGET, Upgrade, UpgradeRequest};
 use serde_json::json;
 use std::time::Duration;
-use tokio::time::Instant;
 
-/// Longest time between two reads of the DCS, if its watch reports nothing.
-const MAX_READ_INTERVAL: Duration = Duration::from_secs(2);
 /// Time in which a member must have begun its check. An agent does so when the watch of the DCS wakes it.
 const ANSWER_LIMIT: Duration = Duration::from_secs(15);
 /// Bytes of WAL by which a standby may be behind. Writes are down while it replays them.
@@ -77,43 +68,38 @@ fn parse_directory(text: &str) -> Result<String, &'static str> {
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &UpgradeArguments) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(None)?;
-    if context.api_url.is_some() {
-        return Err(CtlError::refused(
-            "the REST API cannot upgrade a cluster: name its DCS with -c or -d, in place of --api-url",
-        ));
-    }
-    let name = context.cluster_name(arguments.cluster_name.as_deref())?;
-    let cluster = context.connect(&name).await?;
-    let view = cluster.load_view().await?;
-    let command =
-        Command { console: context.console, cluster: &cluster, is_forced: arguments.force };
+    let name = arguments.cluster_name.as_deref();
+    let driver = &Driver::connect(context, OperationKind::Upgrade, name, arguments.force).await?;
+    let view = driver.cluster.load_view().await?;
     let (pending, last) = (Upgrade::pending(&view), Upgrade::last(&view));
     let none = || CtlError::refused("this cluster has no upgrade to work on: begin one with --to");
     if arguments.cancel {
-        return command.cancel(&pending.ok_or_else(|| match last {
-            Some(_) => CtlError::refused("the upgrade is decided: only --rollback to a member that was held back undoes it"),
+        let pending = pending.ok_or_else(|| match last {
+            Some(_) => CtlError::refused(
+                "the upgrade is decided: only --rollback to a member that was held back undoes it",
+            ),
             None => none(),
-        })?).await;
+        })?;
+        return driver.cancel(&pending.id).await.map(|()| Outcome::Done);
     }
     if arguments.finish || arguments.rollback {
         let last = last.ok_or_else(none)?;
         return if arguments.finish {
-            command.finish(&last).await
+            finish(driver, &last).await
         } else {
-            command.roll_back(&last).await
+            roll_back(driver, &last).await
         };
     }
     let is_requested = |upgrade: &Upgrade| {
         arguments.to.is_none_or(|to| to == upgrade.request.to) && !arguments.check
     };
-    let running = pending.clone().filter(|it| it.step == UpgradeStep::Running);
+    let running = pending.clone().filter(|it| it.step == OperationStep::Running);
     let made = running
         .or(last.filter(|it| !it.is_rolled_back || arguments.to.is_none()))
         .filter(is_requested);
     match (made, arguments.to) {
-        (_, None) if pending.is_some() => command.watch(&pending.ok_or_else(none)?.id).await,
-        (Some(upgrade), _) => command.watch(&upgrade.id).await,
+        (_, None) if pending.is_some() => watch(driver, &pending.ok_or_else(none)?.id).await,
+        (Some(upgrade), _) => watch(driver, &upgrade.id).await,
         (None, None) => Err(none()),
         (None, Some(to)) => {
             let request = UpgradeRequest {
@@ -124,7 +110,10 @@ pub async fn run(context: &Context<'_>, arguments: &UpgradeArguments) -> Result<
                 archive_hook: arguments.archive_hook.clone(),
                 backup_hook: arguments.backup_hook.clone(),
             };
-            command.begin(request, arguments.check).await
+            match driver.begin(&NewUpgrade { request, only_checks: arguments.check }).await? {
+                Some(id) => watch(driver, &id).await,
+                None => Ok(Outcome::Done),
+            }
         }
     }
 }
@@ -142,20 +131,9 @@ fn check_cluster(view: &ClusterView, held_back: Option<&MemberName>) -> Result<M
             view.pending_failover().is_some(),
             "a switchover is pending: wait for it, or run `hathi ctl flush`",
         ),
-        (
-            Restore::pending(view).is_some(),
-            "a restore is under way or has failed: see `hathi ctl restore`",
-        ),
-        (
-            Upgrade::pending(view).is_some_and(|other| other.step == UpgradeStep::Running),
-            "another upgrade is under way: watch it with `hathi ctl upgrade`",
-        ),
-        (
-            Upgrade::last(view).is_some_and(|last| last.step != UpgradeStep::Finished),
-            "the last upgrade is not finished: run `hathi ctl upgrade --finish` first",
-        ),
     ];
-    if let Some((_, why)) = refusals.into_iter().find(|(applies, _)| *applies) {
+    let refusal = refusals.into_iter().find(|(applies, _)| *applies).map(|(_, why)| why);
+    if let Some(why) = refusal.or(Operations::of(view).obstacle(OperationKind::Upgrade)) {
         return Err(why.to_owned());
     }
     let end = leader.data.xlog_location.unwrap_or_default();
@@ -214,9 +192,9 @@ fn check_rollback(
     let record = view.member(member).filter(|_| upgrade.request.held_back.as_ref() == Some(member));
     match record.map(|it| &it.data) {
         None => Err(format!("{member} is not held back any more, or its agent does not run")),
-        Some(data) if data.waits_for.as_deref() != Some(WAITS_FOR_UPGRADE) => Err(format!(
-            "{member} does not wait with the old version's data: only a backup has them"
-        )),
+        Some(data) if OperationKind::awaited_by(data) != Some(OperationKind::Upgrade) => Err(
+            format!("{member} does not wait with the old version's data: only a backup has them"),
+        ),
         Some(data) if data.nofailover() => {
             Err(format!("the tags of {member} forbid it to lead: change them first"))
         }
@@ -229,257 +207,160 @@ fn first_problem(view: &ClusterView) -> Option<String> {
     working_leader(view).err().or_else(|| streaming_problems(view).into_iter().next())
 }
 
-fn to_error(error: UpdateError) -> CtlError {
-    match error {
-        UpdateError::Refused(why) => CtlError::refused(why),
-        UpdateError::Dcs(error @ DcsError::Unreachable { .. }) => CtlError::refused(format!(
-            "{error}; the request may have arrived: see `hathi ctl upgrade`"
-        )),
-        UpdateError::Dcs(error) => dcs_error(error),
-    }
+/// The request for a new upgrade. (CTL-610)
+struct NewUpgrade {
+    request: UpgradeRequest,
+    only_checks: bool,
 }
 
-struct Command<'a> {
-    console: &'a Console,
-    cluster: &'a Cluster,
-    is_forced: bool,
-}
+impl OperationRequest for NewUpgrade {
+    type Record = Upgrade;
 
-impl Command<'_> {
-    async fn update(
+    fn new_record(&self, id: String, view: &ClusterView) -> Result<Upgrade, String> {
+        if view.config.is_none() {
+            return Err("the DCS has no such cluster: check its name and the namespace".into());
+        }
+        let leader = check_cluster(view, self.request.held_back.as_ref())?;
+        let system_id = view.initialize.clone().unwrap_or_default();
+        Ok(Upgrade::new(id, leader, system_id, self.request.clone()))
+    }
+
+    fn awaited_checks(upgrade: &Upgrade, view: &ClusterView, waited: Duration) -> Option<String> {
+        let is_awaited = |name: &MemberName| match upgrade.checks.get(name) {
+            Some(check) => !check.is_complete(),
+            None => waited < ANSWER_LIMIT,
+        };
+        view.members.iter().any(|member| is_awaited(&member.name)).then(|| upgrade.describe_step())
+    }
+
+    fn show_plan(
         &self,
-        id: &str,
-        change: impl Fn(&mut Upgrade, &ClusterView) -> Result<(), String> + Send + Sync,
-    ) -> Result<Upgrade, CtlError> {
-        Upgrade::update(&*self.cluster.dcs, id, self.cluster.deadline(), change)
-            .await
-            .map_err(to_error)
-    }
-
-    async fn confirm(&self, question: &str) -> Result<(), CtlError> {
-        match self.is_forced || self.console.confirm(question).await? {
-            true => Ok(()),
-            false => Err(CtlError::refused("Aborted upgrade")),
-        }
-    }
-
-    /// Prints each new line of `progress` until it returns none. Only each read has a time limit, because the work may take
-    /// hours.
-    async fn wait(
-        &self,
-        id: &str,
-        progress: impl Fn(&Upgrade, &ClusterView) -> Option<String>,
-    ) -> Result<(Upgrade, ClusterView), CtlError> {
-        let (mut changes, mut printed) = (ClusterChanges::of([self.cluster]), String::new());
-        loop {
-            let line = match self.cluster.load_view().await {
-                Ok(view) => {
-                    let upgrade = Upgrade::find(&view, id);
-                    let upgrade = upgrade.ok_or_else(|| {
-                        CtlError::refused("another command has cancelled or replaced this upgrade")
-                    })?;
-                    match progress(&upgrade, &view) {
-                        Some(line) => line,
-                        None => return Ok((upgrade, view)),
-                    }
-                }
-                Err(error) => error.to_string(),
-            };
-            if line != printed {
-                self.console.print_line(format!("{} {line}", schedule::message_timestamp()));
-                printed = line;
-            }
-            changes.next(Instant::now() + MAX_READ_INTERVAL).await;
-        }
-    }
-
-    /// Removes the pending record if `is_meant` accepts it, and returns whether it did.
-    async fn withdraw(&self, is_meant: impl Fn(&Upgrade) -> bool + Sync) -> Result<bool, CtlError> {
-        let removed = self.cluster.change_config(|config, view| {
-            Ok(Upgrade::pending(view).is_some_and(|it| is_meant(&it))
-                && config.shift_remove(PENDING_KEY).is_some())
-        });
-        removed.await
-    }
-
-    /// Lets the members check, shows the plan, asks, and starts the upgrade. (CTL-610)
-    async fn begin(&self, request: UpgradeRequest, only_checks: bool) -> Result<Outcome, CtlError> {
-        let id = Utc::now().format("%Y%m%dT%H%M%S%3f").to_string();
-        self.cluster
-            .change_config(|config, view| {
-                let leader =
-                    check_cluster(view, request.held_back.as_ref()).map_err(CtlError::refused)?;
-                let system_id = view.initialize.clone().unwrap_or_default();
-                config.insert(
-                    PENDING_KEY.into(),
-                    json!(Upgrade::new(id.clone(), leader, system_id, request.clone())),
-                );
-                Ok(true)
-            })
-            .await?;
-        let started = self.check_and_start(&id, only_checks).await;
-        if !matches!(started, Ok(true)) {
-            // A check that stays behind has no effect.
-            let _ = self.withdraw(|it| it.id == id && it.step == UpgradeStep::Checking).await;
-            return started.map(|_| Outcome::Done);
-        }
-        self.console.print_line("The upgrade has begun. It goes on if this command ends; `hathi ctl upgrade` watches it.");
-        self.watch(&id).await
-    }
-
-    async fn check_and_start(&self, id: &str, only_checks: bool) -> Result<bool, CtlError> {
-        let answer_by = Instant::now() + ANSWER_LIMIT;
-        let (upgrade, view) = self
-            .wait(id, |upgrade, view| {
-                let is_awaited = |name: &MemberName| match upgrade.checks.get(name) {
-                    Some(check) => !check.is_complete(),
-                    None => Instant::now() < answer_by,
-                };
-                view.members
-                    .iter()
-                    .any(|member| is_awaited(&member.name))
-                    .then(|| upgrade.describe_step())
-            })
-            .await?;
-        let found = obstacles(&upgrade, &view);
-        self.console.set_json_field("upgrade", json!(upgrade));
+        driver: &Driver<'_>,
+        upgrade: &Upgrade,
+        view: &ClusterView,
+    ) -> Result<bool, CtlError> {
+        let found = obstacles(upgrade, view);
+        driver.console.set_json_field("upgrade", json!(upgrade));
         if !found.is_empty() {
-            found.iter().for_each(|obstacle| self.console.print_line(format!("  {obstacle}")));
+            found.iter().for_each(|obstacle| driver.console.print_line(format!("  {obstacle}")));
             return Err(CtlError::refused(
                 "the cluster cannot be upgraded until the above is fixed; nothing was changed",
             ));
         }
-        self.print_plan(&upgrade);
-        if only_checks {
-            self.console.print_line("Success: no obstacle was found; nothing was changed");
-            return Ok(false);
+        print_plan(driver, upgrade);
+        if self.only_checks {
+            driver.console.print_line("Success: no obstacle was found; nothing was changed");
         }
-        self.confirm("Are you sure you want to upgrade the cluster?").await?;
-        self.update(id, |upgrade, view| {
-            if check_cluster(view, upgrade.request.held_back.as_ref())? != upgrade.leader {
-                return Err("the leader has changed since the check: run the command again".into());
+        Ok(!self.only_checks)
+    }
+
+    fn start(upgrade: &mut Upgrade, view: &ClusterView) -> Result<(), String> {
+        if check_cluster(view, upgrade.request.held_back.as_ref())? != upgrade.leader {
+            return Err("the leader has changed since the check: run the command again".into());
+        }
+        obstacles(upgrade, view).into_iter().next().map_or(Ok(()), Err)?;
+        upgrade.checks.retain(|name, _| view.member(name).is_some());
+        upgrade.step = OperationStep::Running;
+        Ok(())
+    }
+}
+
+fn print_plan(driver: &Driver<'_>, upgrade: &Upgrade) {
+    let (leader, request) = (&upgrade.leader, &upgrade.request);
+    let predicted_ms =
+        upgrade.checks.get(leader).and_then(|check| check.predicted_ms).unwrap_or_default();
+    let held_back = request.held_back.iter().map(|name| {
+        format!("     {name} keeps the old version, and stops, until --finish or --rollback.")
+    });
+    let programs =
+        upgrade.checks.iter().map(|(name, check)| format!("  {name} will use {}", check.bin_dir));
+    let lines = [
+        format!("Plan: upgrade cluster {} from PostgreSQL {} to {}", driver.cluster.name, upgrade.from(), request.to),
+        format!("  1. The routers pause their clients. {leader} stops PostgreSQL, and runs pg_upgrade."),
+        "  2. The standbys build the new version from their own files. They answer reads except during one restart.".into(),
+    ];
+    let rest = [
+        "  3. The upgrade is decided. Until then any failure returns the cluster to the old version.".into(),
+        format!("  4. {leader} starts, and admits clients when the standbys stream. A member that is down is copied when it returns."),
+    ];
+    let time = format!("Predicted time without writes: {:.1} s", predicted_ms as f64 / 1000.0);
+    for line in lines.into_iter().chain(held_back).chain(rest).chain(programs).chain([time]) {
+        driver.console.print_line(line);
+    }
+}
+
+/// Prints the progress until the cluster is upgraded, or serves with the old version again. (CTL-612)
+async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
+    let (upgrade, _) = driver
+        .wait(id, |upgrade: &Upgrade, view| match upgrade.step {
+            OperationStep::Failed => {
+                working_leader(view).err().map(|_| "the cluster returns to the old version".into())
             }
-            obstacles(upgrade, view).into_iter().next().map_or(Ok(()), Err)?;
-            upgrade.checks.retain(|name, _| view.member(name).is_some());
-            upgrade.step = UpgradeStep::Running;
-            Ok(())
+            OperationStep::Done | OperationStep::Finished => None,
+            _ => Some(upgrade.describe_step()),
         })
-        .await
-        .map(|_| true)
-    }
-
-    fn print_plan(&self, upgrade: &Upgrade) {
-        let (leader, request) = (&upgrade.leader, &upgrade.request);
-        let predicted_ms =
-            upgrade.checks.get(leader).and_then(|check| check.predicted_ms).unwrap_or_default();
-        let held_back = request.held_back.iter().map(|name| {
-            format!("     {name} keeps the old version, and stops, until --finish or --rollback.")
-        });
-        let programs = upgrade
-            .checks
-            .iter()
-            .map(|(name, check)| format!("  {name} will use {}", check.bin_dir));
-        let lines = [
-            format!("Plan: upgrade cluster {} from PostgreSQL {} to {}", self.cluster.name, upgrade.from(), request.to),
-            format!("  1. The routers pause their clients. {leader} stops PostgreSQL, and runs pg_upgrade."),
-            "  2. The standbys build the new version from their own files. They answer reads except during one restart.".into(),
-        ];
-        let rest = [
-            "  3. The upgrade is decided. Until then any failure returns the cluster to the old version.".into(),
-            format!("  4. {leader} starts, and admits clients when the standbys stream. A member that is down is copied when it returns."),
-        ];
-        let time = format!("Predicted time without writes: {:.1} s", predicted_ms as f64 / 1000.0);
-        for line in lines.into_iter().chain(held_back).chain(rest).chain(programs).chain([time]) {
-            self.console.print_line(line);
-        }
-    }
-
-    /// Prints the progress until the cluster is upgraded, or serves with the old version again. (CTL-612)
-    async fn watch(&self, id: &str) -> Result<Outcome, CtlError> {
-        let (upgrade, _) = self
-            .wait(id, |upgrade, view| match upgrade.step {
-                UpgradeStep::Failed => working_leader(view)
-                    .err()
-                    .map(|_| "the cluster returns to the old version".into()),
-                UpgradeStep::Done | UpgradeStep::Finished => None,
-                _ => Some(upgrade.describe_step()),
-            })
-            .await?;
-        self.console.set_json_field("upgrade", json!(upgrade));
-        if upgrade.step == UpgradeStep::Failed {
-            let why = upgrade.notes.join("; ");
-            return Err(CtlError::refused(format!(
-                "the upgrade failed, and the cluster goes on with the old version: {why}"
-            )));
-        }
-        self.console.print_line(format!(
-            "Success: cluster {} runs PostgreSQL {}",
-            self.cluster.name,
-            upgrade.major()
-        ));
-        if upgrade.step == UpgradeStep::Done {
-            upgrade.notes.iter().for_each(|note| self.console.print_line(note));
-            if let Some(member) = &upgrade.request.held_back {
-                self.console.print_line(format!(
-                    "{member} is stopped with the old version, and the primary keeps all WAL for it. --rollback returns to it."
-                ));
-            }
-            self.console.print_line(
-                "When you have checked the data, remove the old data directories: hathi ctl upgrade --finish",
-            );
-        }
-        Ok(Outcome::Done)
-    }
-
-    /// (CTL-613)
-    async fn cancel(&self, pending: &Upgrade) -> Result<Outcome, CtlError> {
-        if !self.withdraw(|it| it.id == pending.id).await? {
-            return Err(CtlError::refused(
-                "the upgrade was decided or has ended meanwhile: see `hathi ctl upgrade`",
-            ));
-        }
-        self.console
-            .print_line("The upgrade is cancelled: the cluster goes on with the old version.");
-        Ok(Outcome::Done)
-    }
-
-    /// The bundle is removed with the old data, so the member that was held back joins first. (CTL-613)
-    async fn finish(&self, last: &Upgrade) -> Result<Outcome, CtlError> {
-        if last.step < UpgradeStep::Done {
-            return Err(CtlError::refused(
-                "the upgrade is not done yet: watch it with `hathi ctl upgrade`",
-            ));
-        }
-        // Before the way back is given up.
-        let mut others = self.cluster.load_view().await?;
-        others.members.retain(|it| Some(&it.name) != last.request.held_back.as_ref());
-        if let Some(problem) = last.request.held_back.as_ref().and_then(|_| first_problem(&others))
-        {
-            return Err(CtlError::refused(format!(
-                "{problem}: fix that first; nothing was changed"
-            )));
-        }
-        self.confirm(
-            "The old data are removed on all members, and no way back remains. Are you sure?",
-        )
         .await?;
-        let change = async |change: fn(&mut Upgrade)| {
-            let updated = self.update(&last.id, |upgrade, _| {
-                let is_same = upgrade.is_rolled_back == last.is_rolled_back;
-                is_same
-                    .then(|| change(upgrade))
-                    .ok_or_else(|| "the upgrade was rolled back meanwhile".into())
-            });
-            updated.await
-        };
-        change(|upgrade| upgrade.request.held_back = None).await?;
-        self.wait(&last.id, |_, view| {
+    driver.console.set_json_field("upgrade", json!(upgrade));
+    if upgrade.step == OperationStep::Failed {
+        let why = upgrade.notes.join("; ");
+        return Err(CtlError::refused(format!(
+            "the upgrade failed, and the cluster goes on with the old version: {why}"
+        )));
+    }
+    driver.console.print_line(format!(
+        "Success: cluster {} runs PostgreSQL {}",
+        driver.cluster.name,
+        upgrade.major()
+    ));
+    if upgrade.step == OperationStep::Done {
+        upgrade.notes.iter().for_each(|note| driver.console.print_line(note));
+        if let Some(member) = &upgrade.request.held_back {
+            driver.console.print_line(format!(
+                "{member} is stopped with the old version, and the primary keeps all WAL for it. --rollback returns to it."
+            ));
+        }
+        driver.console.print_line(
+            "When you have checked the data, remove the old data directories: hathi ctl upgrade --finish",
+        );
+    }
+    Ok(Outcome::Done)
+}
+
+/// The bundle is removed with the old data, so the member that was held back joins first. (CTL-613)
+async fn finish(driver: &Driver<'_>, last: &Upgrade) -> Result<Outcome, CtlError> {
+    if last.step < OperationStep::Done {
+        return Err(CtlError::refused(
+            "the upgrade is not done yet: watch it with `hathi ctl upgrade`",
+        ));
+    }
+    // Before the way back is given up.
+    let mut others = driver.cluster.load_view().await?;
+    others.members.retain(|it| Some(&it.name) != last.request.held_back.as_ref());
+    if let Some(problem) = last.request.held_back.as_ref().and_then(|_| first_problem(&others)) {
+        return Err(CtlError::refused(format!("{problem}: fix that first; nothing was changed")));
+    }
+    driver
+        .confirm("The old data are removed on all members, and no way back remains. Are you sure?")
+        .await?;
+    let change = async |change: fn(&mut Upgrade)| {
+        let updated = driver.update(&last.id, |upgrade: &mut Upgrade, _| {
+            let is_same = upgrade.is_rolled_back == last.is_rolled_back;
+            is_same
+                .then(|| change(upgrade))
+                .ok_or_else(|| "the upgrade was rolled back meanwhile".into())
+        });
+        updated.await
+    };
+    change(|upgrade| upgrade.request.held_back = None).await?;
+    driver
+        .wait(&last.id, |_: &Upgrade, view| {
             first_problem(view)
                 .map(|problem| format!("waiting until all members stream: {problem}"))
         })
         .await?;
-        change(|upgrade| upgrade.step = UpgradeStep::Finished).await?;
-        self.wait(&last.id, |upgrade, view| {
+    change(|upgrade| upgrade.step = OperationStep::Finished).await?;
+    driver
+        .wait(&last.id, |upgrade: &Upgrade, view| {
             let member = view
                 .members
                 .iter()
@@ -487,35 +368,37 @@ impl Command<'_> {
             Some(format!("{} removes its old data", member.name))
         })
         .await?;
-        self.console.print_line("Success: the old data are removed; a member that is down removes its own when it returns");
-        Ok(Outcome::Done)
-    }
+    driver.console.print_line(
+        "Success: the old data are removed; a member that is down removes its own when it returns",
+    );
+    Ok(Outcome::Done)
+}
 
-    /// (CTL-614)
-    async fn roll_back(&self, last: &Upgrade) -> Result<Outcome, CtlError> {
-        if last.is_rolled_back {
-            return self.watch(&last.id).await;
-        }
-        let Some(member) = &last.request.held_back else {
-            return Err(CtlError::refused(
-                "no member is held back: only a backup has the old version's data",
-            ));
-        };
-        self.console.print_line(format!(
-            "{member} becomes the primary with PostgreSQL {}. All writes since the upgrade are lost, and the other members are copied.",
-            last.from()
+/// (CTL-614)
+async fn roll_back(driver: &Driver<'_>, last: &Upgrade) -> Result<Outcome, CtlError> {
+    if last.is_rolled_back {
+        return watch(driver, &last.id).await;
+    }
+    let Some(member) = &last.request.held_back else {
+        return Err(CtlError::refused(
+            "no member is held back: only a backup has the old version's data",
         ));
-        self.confirm("Are you sure you want to roll the upgrade back?").await?;
-        self.update(&last.id, |upgrade, view| {
+    };
+    driver.console.print_line(format!(
+        "{member} becomes the primary with PostgreSQL {}. All writes since the upgrade are lost, and the other members are copied.",
+        last.from()
+    ));
+    driver.confirm("Are you sure you want to roll the upgrade back?").await?;
+    driver
+        .update(&last.id, |upgrade: &mut Upgrade, view| {
             check_rollback(upgrade, view, member)?;
             (upgrade.is_rolled_back, upgrade.step, upgrade.leader) =
-                (true, UpgradeStep::Starting, member.clone());
+                (true, OperationStep::Starting, member.clone());
             (upgrade.request.held_back, upgrade.progress, upgrade.notes) = Default::default();
             Ok(())
         })
         .await?;
-        self.watch(&last.id).await
-    }
+    watch(driver, &last.id).await
 }
 
 #[cfg(test)]
@@ -571,9 +454,13 @@ mod tests {
         let check = |record: serde_json::Value| {
             check_rollback(&upgrade, &view(&[("members/c", &record.to_string())]), &"c".into())
         };
-        assert_eq!(check(json!({"state": "stopped", "waits_for": WAITS_FOR_UPGRADE})), Ok(()));
+        assert_eq!(
+            check(json!({"state": "stopped", "waits_for": OperationKind::Upgrade.waits_for()})),
+            Ok(())
+        );
         assert!(check(json!({"state": "running"})).unwrap_err().contains("only a backup"));
-        let tagged = json!({"waits_for": WAITS_FOR_UPGRADE, "tags": {"nofailover": true}});
+        let tagged =
+            json!({"waits_for": OperationKind::Upgrade.waits_for(), "tags": {"nofailover": true}});
         assert!(check(tagged).unwrap_err().contains("forbid it to lead"));
     }
 

@@ -150,7 +150,7 @@ mod tests {
                 ),
             )
         };
-        let removed = ("config", Some(json!({"removed_members": {"p4": {"at": ""}}})));
+        let removed = ("operation", Some(json!({"removed_members": {"p4": {"at": ""}}})));
         for (changes, this_node, waits) in [
             (vec![], Some("p2"), false),
             (vec![], Some("p4"), true),

@@ -4,8 +4,8 @@ use super::finding::{Check, Finding};
 use super::member::MemberFacts;
 use crate::model::cluster_health::pending_restarts;
 use hathi_dcs::{ClusterView, MemberName};
+use hathi_model::operation::OperationKind;
 use hathi_model::problem::ProblemKind;
-use hathi_model::upgrade::WAITS_FOR_UPGRADE;
 use std::collections::BTreeMap;
 
 /// Judges all servers of the cluster of this name.
@@ -17,9 +17,8 @@ pub fn check_servers(cluster: &str, view: &ClusterView, members: &[MemberFacts])
     let expected = view.initialize.as_deref().filter(|id| !id.is_empty());
     let foreign_members = ids.filter(|(_, id)| expected.is_some_and(|expected| expected != *id));
     findings.extend(foreign_members.map(|(name, id)| {
-        if view
-            .member(name)
-            .is_some_and(|it| it.data.waits_for.as_deref() == Some(WAITS_FOR_UPGRADE))
+        if view.member(name).and_then(|it| OperationKind::awaited_by(&it.data))
+            == Some(OperationKind::Upgrade)
         {
             let what = "it has the data of the other major version, and waits for the upgrade";
             return Finding::warning(Check::Postgresql, name, what, "see hathi ctl upgrade");

@@ -6,7 +6,7 @@
 use crate::model::copy_progress;
 use crate::model::dynamic_settings::{self, is_standby_cluster, is_synchronous};
 use hathi_dcs::{ClusterView, Member, MemberName, Role, State, StoreRecord};
-use hathi_model::upgrade::WAITS_FOR_UPGRADE;
+use hathi_model::operation::OperationKind;
 use std::collections::BTreeSet;
 
 /// Returns the leader if its PostgreSQL does its work: it accepts writes, or leads a standby cluster.
@@ -53,9 +53,9 @@ pub fn streaming_problems(view: &ClusterView) -> Vec<String> {
             let state = data.state.map_or("unknown", State::as_str);
             let state = data.replication_state.as_deref().unwrap_or(state);
             let progress = data.copy_progress.as_ref().map(copy_progress::describe);
-            let is_upgrading = data.waits_for.as_deref() == Some(WAITS_FOR_UPGRADE);
-            let progress =
-                progress.or(is_upgrading.then(|| format!("waits for {WAITS_FOR_UPGRADE}")));
+            let upgrade =
+                OperationKind::awaited_by(data).filter(|it| *it == OperationKind::Upgrade);
+            let progress = progress.or(upgrade.map(|it| format!("waits for {}", it.waits_for())));
             let progress = progress.map(|text| format!(", {text}")).unwrap_or_default();
             return Some(format!("{name} does not stream (state: {state}{progress})"));
         }

@@ -70,6 +70,9 @@ pub fn check_same_cluster(before: &ClusterView, now: &ClusterView) -> Result<(),
     if version(before) != version(now) {
         return Err("/config changed");
     }
+    if before.operation != now.operation {
+        return Err("/operation changed");
+    }
     if before.failover != now.failover {
         return Err("/failover changed");
     }

@@ -15,6 +15,7 @@ pub mod gate;
 pub mod hang;
 pub mod leader;
 pub mod name;
+mod operation_key;
 mod outdated_dcs;
 pub mod pause;
 pub mod recovery;

@@ -8,16 +8,15 @@
 //!  starting   resets the records of the DCS, leads             wait
 //!  done                                                        set their data aside, and copy the leader's
 //! ```
-//! The progress is in `/config` and on the disk, so an agent that was killed goes on where it was.
+//! The progress is in the key `operation` and on the disk, so an agent that was killed goes on where it was.
 
 use crate::cycle::context::Cycle;
-use crate::cycle::{dcs_outage, freshness, leader};
+use crate::cycle::{dcs_outage, freshness, leader, operation_key};
 use hathi_dcs::{MemberName, State, Timeline};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::{DataDirContent, Observation};
-use hathi_model::restore::{
-    AbandonedTimeline, Restore, RestoreCheck, RestoreStep, RestoreWork, WAITS_FOR_RESTORE,
-};
+use hathi_model::operation::{self, OperationKind, OperationStep};
+use hathi_model::restore::{AbandonedTimeline, Restore, RestoreCheck, RestoreWork};
 use hathi_model::task::{Demotion, Task, TaskKind};
 
 /// Time limit in milliseconds for the check of the directories.
@@ -59,7 +58,7 @@ fn part_of<'a>(
         });
     }
     let last = last?;
-    if last.step == RestoreStep::Starting && last.member != *me {
+    if last.step == OperationStep::Starting && last.member != *me {
         return Some(Part::Wait(last));
     }
     // Data with another identifier come from a later major upgrade, or are not the cluster's at all.
@@ -72,6 +71,8 @@ fn part_of<'a>(
 
 /// Decides for a member that has a part in a restore. `None`: it has none, and the cycle goes on as usual.
 pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    // The first step of a cycle that reads the records of an operation.
+    operation_key::reconcile(cycle).await;
     let (pending, last) = (Restore::pending(&cycle.view), Restore::last(&cycle.view));
     let has_restore_task = cycle.loop_state.task.is_some_and(|task| task.kind == TaskKind::Restore);
     cycle.loop_state.restore.has_part = false;
@@ -80,7 +81,7 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     let (me, pg) = (cycle.my_name().clone(), cycle.pg.clone());
-    let running = pending.as_ref().filter(|pending| pending.step == RestoreStep::Running);
+    let running = pending.as_ref().filter(|pending| pending.step == OperationStep::Running);
     let part = part_of(&me, &pg, running, last.as_ref());
     let recovers = matches!(part, Some(Part::Recover(_)));
     if !recovers {
@@ -100,11 +101,11 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
         }
     }
     let Some(part) = part else {
-        if let Some(last) = last.filter(|last| last.step == RestoreStep::Starting)
+        if let Some(last) = last.filter(|last| last.step == OperationStep::Starting)
             && cycle.holds_lock()
             && pg.is_primary
         {
-            write(cycle, &Restore { step: RestoreStep::Done, ..last }).await;
+            write(cycle, &last, |it| it.step = OperationStep::Done).await;
         }
         return None;
     };
@@ -118,7 +119,7 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
 /// Adds the result of this member's check to a restore that waits for it. (HA-395)
 async fn answer_check(cycle: &mut Cycle<'_>, restore: &Restore) {
     let me = cycle.my_name().clone();
-    if restore.step != RestoreStep::Checking || restore.checks.contains_key(&me) {
+    if restore.step != OperationStep::Checking || restore.checks.contains_key(&me) {
         return;
     }
     let restores = restore.member == me;
@@ -132,17 +133,21 @@ async fn answer_check(cycle: &mut Cycle<'_>, restore: &Restore) {
             .check_restore(&restore.id, target, cycle.deadline(CHECK_LIMIT_MS))
             .await
     };
-    let mut restore = restore.clone();
-    restore.checks.insert(me, check);
-    write(cycle, &restore).await;
+    write(cycle, restore, |it| it.checks.extend([(me.clone(), check.clone())])).await;
 }
 
-/// Writes the record. The next cycle repeats a write that failed; after a conflict the other write starts that cycle.
-async fn write(cycle: &mut Cycle<'_>, restore: &Restore) {
+/// Changes the record, unless it has left the step of `seen`. The next cycle repeats a write that failed.
+async fn write(cycle: &mut Cycle<'_>, seen: &Restore, change: impl Fn(&mut Restore) + Send + Sync) {
     cycle.loop_state.needs_latest_view = true;
-    match restore.write(&*cycle.ports.dcs, &cycle.view, cycle.dcs_deadline()).await {
-        Ok(()) => cycle.wake_at(cycle.now()),
-        Err(error) => cycle.add_reason("HA-395", format!("/config was not written: {error}")),
+    let (ports, by) = (cycle.ports, cycle.dcs_deadline());
+    let written = operation::update(&*ports.dcs, &seen.id, by, |restore: &mut Restore, _| {
+        (restore.step == seen.step)
+            .then(|| change(restore))
+            .ok_or_else(|| "the restore has gone on meanwhile".to_owned())
+    });
+    match written.await {
+        Ok(_) => cycle.wake_at(cycle.now()),
+        Err(error) => cycle.add_reason("HA-395", format!("/operation was not written: {error}")),
     }
 }
 
@@ -213,25 +218,25 @@ fn stop_server(cycle: &mut Cycle<'_>, part: Part<'_>) -> Decision {
     }
     if let (Part::Recover(restore) | Part::Wait(restore), Lock::Other { holder }) =
         (part, &cycle.lock)
-        && restore.step == RestoreStep::Running
+        && restore.step == OperationStep::Running
     {
         return Decision::line(format!("waiting for {holder} to stop for the restore"));
     }
     Decision::task(line, Task::StopForRestore)
 }
 
-/// Recovers the backup once every server is down, and writes the result to `/config`. (HA-396 … HA-398)
+/// Recovers the backup once every server is down, and writes the result to the record. (HA-396 … HA-398)
 async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
-    let mut next = restore.clone();
     if let Some(why) = cycle.loop_state.restore.failure.clone() {
-        let line = format!("the restore failed: {why}");
-        next.step = RestoreStep::Failed(why);
-        write(cycle, &next).await;
-        return Decision::line(line);
+        let fail =
+            |it: &mut Restore| (it.step, it.failure) = (OperationStep::Failed, Some(why.clone()));
+        write(cycle, restore, fail).await;
+        return Decision::line(format!("the restore failed: {why}"));
     }
     // The view also has a primary that goes on in failsafe mode, without a lock or a record. (HA-103)
     let others = cycle.view.members.iter().filter(|member| member.name != *cycle.my_name());
-    let mut awake = others.filter(|it| it.data.waits_for.as_deref() != Some(WAITS_FOR_RESTORE));
+    let mut awake =
+        others.filter(|it| OperationKind::awaited_by(&it.data) != Some(OperationKind::Restore));
     if let Some(name) = cycle.view.leader_name().or(awake.next().map(|member| &member.name)) {
         return Decision::line(format!("waiting for {name} to stop for the restore"));
     }
@@ -239,18 +244,21 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
         && cycle.pg.storage.restore.origin.as_ref() == Some(&restore.id);
     if !is_recovered {
         cycle.add_reason("HA-396", "all servers are down");
-        let work = RestoreWork::Recover { id: next.id, target: next.target };
+        let work = RestoreWork::Recover { id: restore.id.clone(), target: restore.target.clone() };
         return Decision::task("restoring the cluster from a backup", Task::Restore(work));
     }
-    next.step = RestoreStep::Starting;
-    next.abandoned.push(AbandonedTimeline {
+    let abandoned = AbandonedTimeline {
         timeline: cycle
             .view
             .history
             .cluster_timeline()
             .max(restore.old_timeline.unwrap_or(Timeline(1))),
         until: cycle.ports.clock.wall(),
-    });
-    write(cycle, &next).await;
+    };
+    let decide = |it: &mut Restore| {
+        it.step = OperationStep::Starting;
+        it.abandoned.push(abandoned);
+    };
+    write(cycle, restore, decide).await;
     Decision::line("the backup is recovered")
 }

@@ -18,6 +18,7 @@ use hathi_model::effects::{
 use hathi_model::handover::AnnouncedHandover;
 use hathi_model::heartbeat::{Heartbeat, Ping};
 use hathi_model::observation::{ControlData, DivergedData, Observation};
+use hathi_model::operation::Operations;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Probe, Promise};
 use hathi_model::ports::*;
 use hathi_model::restore::{RestoreCheck, RestoreTarget, RestoreWork};
@@ -350,6 +351,7 @@ recorded_port! {
         set_target_timeline(timeline: Option<Timeline>);
         note_kept_data(data: Option<&DivergedData>);
         note_records(note: &RecordsNote);
+        note_operations(operations: &Operations);
         note_cluster_seen();
         set_state(state: State);
         report_role_change();

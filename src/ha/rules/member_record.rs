@@ -8,6 +8,7 @@ use hathi_dcs::{Deadline, Freshness, MemberData, Millis, Role};
 use hathi_model::command::ScheduledRestart;
 use hathi_model::fast_failover::Obstacle;
 use hathi_model::observation::{Observation, ServerStatus};
+use hathi_model::operation::OperationKind;
 use hathi_model::ports::Ports;
 use hathi_model::settings::{EMULATED_VERSION, HaSettings};
 use hathi_model::task::TaskKind;
@@ -40,6 +41,7 @@ pub fn build_record(
         failover_slots: pg.replication.failover.ready.clone(),
         copy_progress: pg.copy_progress,
         agent: settings.agent.clone(),
+        reads_operation: settings.agent.is_some(),
         ..MemberData::default()
     };
     if !(with_positions && pg.state.can_report_lsn()) {
@@ -71,9 +73,9 @@ pub fn build_record(
 /// Returns what prevents PostgreSQL from starting or from streaming. (HA-350, HA-351, HA-377)
 fn waits_for(pg: &Observation, loop_state: &LoopState) -> Option<&'static str> {
     if loop_state.restore.has_part && !pg.alive {
-        Some(hathi_model::restore::WAITS_FOR_RESTORE)
+        Some(OperationKind::Restore.waits_for())
     } else if loop_state.upgrade_idle_since.is_some() && !pg.alive {
-        Some(hathi_model::upgrade::WAITS_FOR_UPGRADE)
+        Some(OperationKind::Upgrade.waits_for())
     } else if pg.unfinished_rewind.is_some() {
         Some("a rewind or a new copy: pg_rewind did not finish here")
     } else if pg.is_start_stuck() {

@@ -1013,6 +1013,10 @@ impl Postgres for TestPorts {
         self.with(|script| script.pg.storage.records = Some(note.clone()));
     }
 
+    fn note_operations(&self, operations: &hathi_model::operation::Operations) {
+        self.with(|script| script.pg.storage.operations = Some(Arc::new(operations.clone())));
+    }
+
     fn note_cluster_seen(&self) {
         self.with(|script| {
             let marks = &mut script.pg.storage.creation;

@@ -1,12 +1,5 @@
-//! The upgrade of the cluster to another major version of PostgreSQL: its record in `/config`, the rule that gives each
-//! member its next work, and the port of the crate that does the work. (PG-801)
-//!
-//! ```text
-//!  /config.upgrade     checking ──► running ──► failed       until here, removing the key undoes everything
-//!                                      │ every member has the new version: one write moves the record
-//!  /config.upgraded                    └──► starting ──► connecting ──► analyzing ──► done ──► finished
-//! ```
-//! `upgraded` stays, because a member that was down may return with its old data at any time.
+//! The upgrade of the cluster to another major version of PostgreSQL: its record, the rule that gives each member its next
+//! work, and the port of the crate that does the work. (PG-801)
 
 mod port;
 mod work;
@@ -14,34 +7,22 @@ mod work;
 pub use port::{NoUpgrader, UpgradeHost, Upgrader};
 pub use work::{MemberFacts, UpgradeWork, next_work};
 
+use crate::operation::{self, Operation, OperationKind, OperationRecord, OperationStep};
 use crate::restore::is_plain_word;
-use hathi_dcs::{
-    ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Lsn, MemberName, Timeline,
-};
+use hathi_dcs::{ClusterView, Lsn, MemberName, Timeline};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// The key of an upgrade that is not decided.
-pub const PENDING_KEY: &str = "upgrade";
-/// The key of the last upgrade that was.
-pub const LAST_KEY: &str = "upgraded";
-
-/// What the record of a member says while an upgrade keeps its server down.
-pub const WAITS_FOR_UPGRADE: &str = "the upgrade of the cluster";
-
 /// The oldest version to which a cluster can be upgraded. An older pg_upgrade gives the tablespaces other OIDs.
 pub const OLDEST_TARGET: u32 = 15;
-
-/// Attempts of a write to `/config`, to which all members write at the same time.
-const WRITE_ATTEMPTS: usize = 100;
 
 /// One upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upgrade {
     /// Part of the names of the directories that it makes.
     pub id: String,
-    pub step: UpgradeStep,
+    pub step: OperationStep,
     /// The member that runs pg_upgrade; after a rollback, the member that was held back.
     pub leader: MemberName,
     /// The system identifier of the old version's data.
@@ -85,27 +66,6 @@ pub struct UpgradeRequest {
     /// A command for the leader when the cluster serves again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_hook: Option<String>,
-}
-
-/// The steps of an upgrade, in their order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum UpgradeStep {
-    /// The members check and rehearse. The cluster runs as usual.
-    Checking,
-    /// The primary stops, and every member makes its new data directory.
-    Running,
-    /// The cluster goes on with the old version.
-    Failed,
-    /// The upgrade is decided, and the new primary starts.
-    Starting,
-    /// The new primary admits only its standbys.
-    Connecting,
-    /// The cluster serves, and the leader collects statistics.
-    Analyzing,
-    Done,
-    /// The members remove the old data.
-    Finished,
 }
 
 /// The progress of one member, in its order.
@@ -163,23 +123,12 @@ pub struct Bundle {
     pub system_id: String,
 }
 
-/// The reason why a record was not changed.
-#[derive(Debug, thiserror::Error)]
-pub enum UpdateError {
-    /// The record is gone, or does not allow the change any more.
-    #[error("{0}")]
-    Refused(String),
-    /// The change may have been written: read the record again.
-    #[error(transparent)]
-    Dcs(#[from] DcsError),
-}
-
 impl Upgrade {
     /// Returns a new upgrade, for the members to check.
     pub fn new(id: String, leader: MemberName, system_id: String, request: UpgradeRequest) -> Self {
         Self {
             id,
-            step: UpgradeStep::Checking,
+            step: OperationStep::Checking,
             leader,
             system_id,
             request,
@@ -194,17 +143,12 @@ impl Upgrade {
 
     /// The upgrade that is not decided.
     pub fn pending(view: &ClusterView) -> Option<Self> {
-        Self::parse(view.config_value(PENDING_KEY)?).filter(|it| !it.is_decided())
+        Self::parse(operation::pending_value(view, Self::KIND)?).filter(|it| !it.is_decided())
     }
 
     /// The last upgrade that was decided.
     pub fn last(view: &ClusterView) -> Option<Self> {
-        Self::parse(view.config_value(LAST_KEY)?).filter(Self::is_decided)
-    }
-
-    /// The upgrade with this id, under either key.
-    pub fn find(view: &ClusterView, id: &str) -> Option<Self> {
-        Self::last(view).into_iter().chain(Self::pending(view)).find(|upgrade| upgrade.id == id)
+        Self::parse(view.operation_value(Self::KIND.decided_field())?).filter(Self::is_decided)
     }
 
     /// Reads a record; `None` if it is damaged.
@@ -215,7 +159,7 @@ impl Upgrade {
     }
 
     pub fn is_decided(&self) -> bool {
-        self.step >= UpgradeStep::Starting
+        self.step.is_decided()
     }
 
     /// The old major version; 0 until the leader has checked.
@@ -260,29 +204,29 @@ impl Upgrade {
         };
         let leader = &self.leader;
         match self.step {
-            UpgradeStep::Checking => "the members check and rehearse".into(),
-            UpgradeStep::Running if self.checkpoint.is_none() => {
+            OperationStep::Checking => "the members check and rehearse".into(),
+            OperationStep::Running if self.checkpoint.is_none() => {
                 format!("{leader} prepares, and stops PostgreSQL")
             }
-            UpgradeStep::Running if self.bundle.is_none() => format!("{leader} runs pg_upgrade"),
-            UpgradeStep::Running => match list(&mut self.unready_members()) {
+            OperationStep::Running if self.bundle.is_none() => format!("{leader} runs pg_upgrade"),
+            OperationStep::Running => match list(&mut self.unready_members()) {
                 names if names.is_empty() => format!("{leader} decides"),
                 names => format!("waiting for the new data directory of {names}"),
             },
-            UpgradeStep::Failed => format!("failed, and undone: {}", self.notes.join("; ")),
-            UpgradeStep::Starting => format!("{leader} starts PostgreSQL {}", self.major()),
-            UpgradeStep::Connecting => "the standbys connect to the new primary".into(),
-            UpgradeStep::Analyzing => {
+            OperationStep::Failed => format!("failed, and undone: {}", self.notes.join("; ")),
+            OperationStep::Starting => format!("{leader} starts PostgreSQL {}", self.major()),
+            OperationStep::Connecting => "the standbys connect to the new primary".into(),
+            OperationStep::Analyzing => {
                 "the cluster serves; the leader collects statistics and runs any backup hook".into()
             }
-            UpgradeStep::Done if self.is_rolled_back => {
+            OperationStep::Done if self.is_rolled_back => {
                 "rolled back; --finish removes the discarded data".into()
             }
-            UpgradeStep::Done => match &self.request.held_back {
+            OperationStep::Done => match &self.request.held_back {
                 Some(member) => format!("done; {member} is held back until --finish"),
                 None => "done; --finish removes the old data".into(),
             },
-            UpgradeStep::Finished => "finished".into(),
+            OperationStep::Finished => "finished".into(),
         }
     }
 
@@ -291,39 +235,21 @@ impl Upgrade {
         let upgrade = Self::pending(view).or_else(|| Self::last(view))?;
         let line =
             format!("Upgrade to PostgreSQL {}: {}", upgrade.request.to, upgrade.describe_step());
-        (upgrade.step != UpgradeStep::Finished).then_some(line)
+        (upgrade.step != OperationStep::Finished).then_some(line)
+    }
+}
+
+impl OperationRecord for Upgrade {
+    const KIND: OperationKind = OperationKind::Upgrade;
+
+    fn of(operation: &Operation) -> Option<&Self> {
+        match operation {
+            Operation::Upgrade(record) => Some(record),
+            Operation::Restore(_) => None,
+        }
     }
 
-    /// Changes the record with this id by a compare-and-set, and moves it to the key of its step. `change` gets the
-    /// present record and view, and may be called several times. Returns the new record.
-    ///
-    /// # Errors
-    /// See [`UpdateError`]. An error of `change` refuses the update.
-    pub async fn update(
-        dcs: &dyn Dcs,
-        id: &str,
-        by: Deadline,
-        change: impl Fn(&mut Self, &ClusterView) -> Result<(), String> + Send + Sync,
-    ) -> Result<Self, UpdateError> {
-        let mut attempts = 0;
-        loop {
-            attempts += 1;
-            let view = dcs.load(Freshness::Latest, by).await?;
-            let (Some(mut upgrade), Some(stored)) = (Self::find(&view, id), &view.config) else {
-                return Err(UpdateError::Refused("the upgrade was cancelled".into()));
-            };
-            let was_decided = upgrade.is_decided();
-            change(&mut upgrade, &view).map_err(UpdateError::Refused)?;
-            let mut config = stored.value.clone();
-            if upgrade.is_decided() && !was_decided {
-                config.shift_remove(PENDING_KEY);
-            }
-            let key = if upgrade.is_decided() { LAST_KEY } else { PENDING_KEY };
-            config.insert(key.to_owned(), serde_json::to_value(&upgrade).unwrap_or_default());
-            match dcs.write_config(&config, Expect::Version(stored.version), by).await {
-                Err(DcsError::Conflict { .. }) if attempts < WRITE_ATTEMPTS => {}
-                written => return written.map(|_| upgrade).map_err(UpdateError::Dcs),
-            }
-        }
+    fn into_operation(self) -> Operation {
+        Operation::Upgrade(self)
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! It reads only the DCS and the member's disk, so an agent that was killed goes on where it was.
 
-use crate::upgrade::{MemberProgress, Upgrade, UpgradeStep};
+use crate::operation::OperationStep;
+use crate::upgrade::{MemberProgress, Upgrade};
 use hathi_dcs::{ClusterView, MemberName, Role};
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +38,7 @@ pub enum UpgradeWork {
     CatchUp,
     /// Builds the new data directory from the bundle, and restarts the standby on it.
     UpgradeStandby,
-    /// Moves the record to `upgraded`.
+    /// Writes the decision.
     Decide,
     /// Marks the upgrade as failed, for this reason.
     Abort(String),
@@ -59,7 +60,7 @@ pub enum UpgradeWork {
 
 /// Returns the next work of a member. `None`: it has no part in an upgrade now, and its cycle goes on as usual.
 pub fn next_work(view: &ClusterView, me: &MemberFacts<'_>) -> Option<UpgradeWork> {
-    let running = Upgrade::pending(view).filter(|upgrade| upgrade.step == UpgradeStep::Running);
+    let running = Upgrade::pending(view).filter(|upgrade| upgrade.step == OperationStep::Running);
     let last = Upgrade::last(view);
     if let Some(id) = me.begun
         && running.as_ref().is_none_or(|running| running.id != id)
@@ -127,7 +128,7 @@ fn after_decision(
         let has_primary =
             view.leader_member().is_some_and(|it| it.data.role == Some(Role::Primary))
                 && view.initialize.as_deref() == Some(current)
-                && upgrade.step >= UpgradeStep::Analyzing;
+                && upgrade.step >= OperationStep::Analyzing;
         return match (
             me.is_alive || me.holds_lock,
             upgrade.request.held_back.as_ref() == Some(me.name),
@@ -142,7 +143,7 @@ fn after_decision(
     }
     let is_leader = upgrade.leader == *me.name;
     // Only one member is known to have all the old data, and the records cannot show that until it serves.
-    if upgrade.is_rolled_back && upgrade.step < UpgradeStep::Analyzing && !is_leader {
+    if upgrade.is_rolled_back && upgrade.step < OperationStep::Analyzing && !is_leader {
         return wait("waiting for the member that was held back");
     }
     if are_records_outdated {
@@ -158,17 +159,17 @@ fn after_decision(
     }
     let is_unattached = upgrade.unattached_members().any(|name| name == me.name) && me.is_alive;
     match upgrade.step {
-        UpgradeStep::Starting | UpgradeStep::Connecting if is_leader => {
+        OperationStep::Starting | OperationStep::Connecting if is_leader => {
             (me.holds_lock && !me.is_standby).then_some(UpgradeWork::StartPrimary)
         }
-        UpgradeStep::Connecting if is_unattached => Some(UpgradeWork::Attach),
+        OperationStep::Connecting if is_unattached => Some(UpgradeWork::Attach),
         // The ordinary cycle would ask the new primary, which admits no client yet.
-        UpgradeStep::Starting | UpgradeStep::Connecting => wait("waiting for the new primary"),
-        UpgradeStep::Checking
-        | UpgradeStep::Running
-        | UpgradeStep::Failed
-        | UpgradeStep::Analyzing
-        | UpgradeStep::Done
-        | UpgradeStep::Finished => None,
+        OperationStep::Starting | OperationStep::Connecting => wait("waiting for the new primary"),
+        OperationStep::Checking
+        | OperationStep::Running
+        | OperationStep::Failed
+        | OperationStep::Analyzing
+        | OperationStep::Done
+        | OperationStep::Finished => None,
     }
 }

@@ -6,8 +6,11 @@ use crate::config::known_passwords::{AgentUser, KnownPasswords, passwords_file};
 use crate::config::last_start::{RECORD_FILE, StartMemory, StartedConfiguration, record_file};
 use crate::config::{PostgresSettings, role_of_settings};
 use crate::data_dir::atomic_files::replace_if_changed;
+use crate::data_dir::cluster_notes::first_operations;
 use crate::programs;
 use hathi_dcs::Role;
+use hathi_model::operation::Operations;
+use hathi_model::upgrade::Upgrade;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeSet;
 use std::ops::Deref;
@@ -20,6 +23,8 @@ pub struct ActiveSettings {
     last_start: Mutex<StartMemory>,
     /// `postgresql.bin_dir`. The settings in use have the programs of the data instead. (PG-825)
     configured_bin_dir: Option<std::path::PathBuf>,
+    /// The last restore and upgrade of the cluster. They outlast an empty data directory. (PG-681, PG-825)
+    operations: Mutex<Arc<Operations>>,
     /// The passwords that the settings in use contain. (PG-591)
     passwords: Mutex<KnownPasswords>,
     /// The users whose configured password is not in force yet. (PG-590)
@@ -43,8 +48,10 @@ impl ActiveSettings {
     /// Reads the records of an earlier agent. Blocks on the disk.
     pub(crate) fn load(settings: Arc<PostgresSettings>, role: Role) -> Self {
         let configured_bin_dir = settings.bin_dir.clone();
-        let settings =
-            with_programs(&settings, programs::for_data(&settings, configured_bin_dir.as_deref()));
+        let operations = first_operations(&settings.data_dir);
+        let bin_dir =
+            programs::for_data(&settings, configured_bin_dir.as_deref(), operations.last());
+        let settings = with_programs(&settings, bin_dir);
         let passwords = KnownPasswords::load(&settings);
         let last_start = StartMemory::load(settings, role_of_settings(role));
         Self {
@@ -53,6 +60,7 @@ impl ActiveSettings {
             passwords: Mutex::new(passwords),
             last_start: Mutex::new(last_start),
             configured_bin_dir,
+            operations: Mutex::new(Arc::new(operations)),
             files: tokio::sync::Mutex::default(),
         }
     }
@@ -72,14 +80,26 @@ impl ActiveSettings {
         });
     }
 
+    pub(crate) fn operations(&self) -> Arc<Operations> {
+        self.operations.lock().clone()
+    }
+
+    /// Replaces the last operations. An agent that has started without a note of an upgrade selects its programs anew.
+    pub(crate) fn set_operations(self: &Arc<Self>, operations: Operations) {
+        let is_upgraded = operations.last::<Upgrade>().is_some();
+        let before = std::mem::replace(&mut *self.operations.lock(), Arc::new(operations));
+        if is_upgraded && before.last::<Upgrade>().is_none() {
+            let active = self.clone();
+            tokio::spawn(async move { active.select_programs().await });
+        }
+    }
+
     /// Uses the programs of the data that are in the data directory now, or that a copy will bring. (PG-825)
     pub(crate) async fn select_programs(&self) {
         let (settings, configured) = (self.current(), self.configured_bin_dir.clone());
-        let Some(bin_dir) =
-            run_blocking(move || programs::for_data(&settings, configured.as_deref())).await
-        else {
-            return;
-        };
+        let operations = self.operations();
+        let find = move || programs::for_data(&settings, configured.as_deref(), operations.last());
+        let Some(bin_dir) = run_blocking(find).await else { return };
         self.change_start_memory(|memory| {
             memory.configure(with_programs(&memory.all_roles, bin_dir))
         });

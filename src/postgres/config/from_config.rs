@@ -16,8 +16,13 @@ impl PostgresSettings {
     /// programs of its data. Blocks on the disk. (PG-825)
     pub fn from_config(local: &config::Local, settings: &config::Settings) -> Self {
         let configured = Self::with_members(local, settings, &BTreeSet::new());
+        let operations = crate::data_dir::cluster_notes::first_operations(&configured.data_dir);
         Self {
-            bin_dir: crate::programs::for_data(&configured, configured.bin_dir.as_deref()),
+            bin_dir: crate::programs::for_data(
+                &configured,
+                configured.bin_dir.as_deref(),
+                operations.last(),
+            ),
             ..configured
         }
     }
@@ -77,8 +82,6 @@ impl PostgresSettings {
                 && settings.synchronous.strict,
             bootstrap: local.bootstrap.clone().unwrap_or_default(),
             server_output: None,
-            last_restore: settings.last_restore.clone(),
-            last_upgrade: settings.last_upgrade.clone(),
         }
     }
 }

@@ -72,10 +72,6 @@ pub struct PostgresSettings {
     /// File for the output of the postmaster before its logging collector starts; `None`: the agent's own
     /// standard output and error, as in Patroni. (PG-023)
     pub server_output: Option<PathBuf>,
-    /// The last restore of the whole cluster. (PG-681)
-    pub last_restore: Option<hathi_model::restore::Restore>,
-    /// The last major upgrade of the cluster. (PG-825)
-    pub last_upgrade: Option<Arc<hathi_model::upgrade::Upgrade>>,
 }
 
 impl Deref for PostgresSettings {
@@ -157,8 +153,6 @@ impl PostgresSettings {
             waits_after_start: false,
             bootstrap: BootstrapSection::default(),
             server_output: None,
-            last_restore: None,
-            last_upgrade: None,
         }
     }
 

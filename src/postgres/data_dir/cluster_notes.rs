@@ -1,7 +1,8 @@
-//! The files in which a member remembers its cluster. Every function here blocks on the disk. (HA-450, HA-456)
+//! The files in which a member remembers its cluster. Every function here blocks on the disk. (HA-450, HA-456, HA-503)
 //!
 //! ```text
 //!  DATA/pgsql_tmp.hathi.records   the newest records of the DCS that this member has seen
+//!  DATA/pgsql_tmp.hathi.operation the last restore and upgrade, and the removed members
 //!  DATA_cluster.seen              the name of the cluster, once it is known to have data
 //!  DATA_cluster.create            an operator's permit for a new cluster, unless bootstrap.permit_file names another file
 //! ```
@@ -9,22 +10,32 @@
 
 use crate::config::PostgresSettings;
 use crate::data_dir::atomic_files::{remove, replace_if_changed};
-use hathi_model::cluster_notes::{CreationMarks, RecordsNote};
+use hathi_model::cluster_notes::CreationMarks;
+use hathi_model::operation::Operations;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// PostgreSQL's tools leave out files with this prefix, so no copy and no backup has the note.
-const RECORDS_FILE: &str = "pgsql_tmp.hathi.records";
+/// PostgreSQL's tools leave out files with this prefix, so no copy and no backup has these notes.
+pub(crate) const RECORDS_FILE: &str = "pgsql_tmp.hathi.records";
+pub(crate) const OPERATIONS_FILE: &str = "pgsql_tmp.hathi.operation";
 
-/// Returns the note; `None` if it is missing or damaged.
-pub(crate) fn read_records(data_dir: &Path) -> Option<RecordsNote> {
-    serde_json::from_slice(&std::fs::read(data_dir.join(RECORDS_FILE)).ok()?).ok()
+/// Returns a note; `None` if it is missing or damaged.
+pub(crate) fn read_note<T: DeserializeOwned>(data_dir: &Path, file: &str) -> Option<T> {
+    serde_json::from_slice(&std::fs::read(data_dir.join(file)).ok()?).ok()
 }
 
-/// Writes the note, but not into a directory that has been emptied since the cycle.
-pub(crate) fn write_records(data_dir: &Path, note: &RecordsNote) -> io::Result<()> {
+/// Returns the operations that are known before the DCS answers. Version 0.1.0 has left them in its copy of `/config`.
+pub(crate) fn first_operations(data_dir: &Path) -> Operations {
+    let files = [OPERATIONS_FILE, "patroni.dynamic.json"];
+    files.into_iter().find_map(|file| read_note(data_dir, file)).unwrap_or_default()
+}
+
+/// Writes a note durably, but not into a directory that has been emptied since the cycle.
+pub(crate) fn write_note(data_dir: &Path, file: &str, note: &impl Serialize) -> io::Result<()> {
     if data_dir.join("global/pg_control").exists() {
-        replace_if_changed(&data_dir.join(RECORDS_FILE), &serde_json::to_vec(note)?, 0o600)?;
+        replace_if_changed(&data_dir.join(file), &serde_json::to_vec(note)?, 0o600)?;
     }
     Ok(())
 }
@@ -112,6 +123,22 @@ mod tests {
             assert_eq!(state(&files), (true, needs_permit, false));
         }
         assert!(root.path().join("data_cluster.seen").exists() && !data.exists());
+    }
+
+    /// Proves HA-503 (the file), HA-505 (the copy of version 0.1.0).
+    #[test]
+    fn the_note_of_the_operations_replaces_the_copy_of_config() {
+        let data = tempfile::tempdir().unwrap();
+        let record =
+            r#"{"ttl":30,"restored":{"id":"1","step":"done","member":"a","system_id":"7"}}"#;
+        std::fs::write(data.path().join("patroni.dynamic.json"), record).unwrap();
+        let (none, old) = (Operations::default(), first_operations(data.path()));
+        assert_ne!(old, none);
+        write_note(data.path(), OPERATIONS_FILE, &none).unwrap();
+        assert_eq!(first_operations(data.path()), old, "a directory without data gets no note");
+        std::fs::create_dir_all(data.path().join("global/pg_control")).unwrap();
+        write_note(data.path(), OPERATIONS_FILE, &none).unwrap();
+        assert_eq!(first_operations(data.path()), none);
     }
 
     /// Proves PG-882 (the mark of a cluster with data).

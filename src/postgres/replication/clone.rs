@@ -25,6 +25,8 @@ use crate::state::ServerState;
 use hathi_config::DeltaCopyMode;
 use hathi_dcs::{Deadline, Role, State, boottime};
 use hathi_model::effects::{CloneMethod, PgError};
+use hathi_model::restore::Restore;
+use hathi_model::upgrade::Upgrade;
 use hathi_model::upstream::Upstream;
 use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
 use hathi_pgclient::session::ConnectTarget;
@@ -62,7 +64,7 @@ impl Cloner {
         self.end_earlier_tools(OPERATION).await?;
         self.server.set_state(State::CreatingReplica);
         self.server.set_role(Role::Replica);
-        if self.server.settings().last_upgrade.is_some() {
+        if self.server.active_settings.operations().last::<Upgrade>().is_some() {
             self.server.active_settings.select_programs().await;
         }
         let settings = self.server.settings();
@@ -121,7 +123,9 @@ impl Cloner {
         };
         let mut last = PgError::failed(OPERATION, "no method is configured");
         // Until there is a new backup, only the leader has the restored or upgraded data. (PG-681, PG-835)
-        let may_be_outdated = settings.last_restore.is_some() || settings.last_upgrade.is_some();
+        let operations = self.server.active_settings.operations();
+        let may_be_outdated =
+            operations.last::<Restore>().is_some() || operations.last::<Upgrade>().is_some();
         let last_resort =
             (may_be_outdated && !methods.contains(&basebackup)).then_some(&basebackup);
         for method in methods.iter().chain(last_resort) {
@@ -155,12 +159,13 @@ impl Cloner {
                 match result {
                     Ok(()) if may_be_outdated => {
                         let (settings, is_remote) = (settings.clone(), source.remote);
+                        let operations = operations.clone();
                         try_blocking(OPERATION, move || {
                             let data_dir = &settings.data_dir;
-                            settings.last_upgrade.iter().try_for_each(|last| {
+                            operations.last::<Upgrade>().into_iter().try_for_each(|last| {
                                 old_data::accept_upgraded_copy(data_dir, last)
                             })?;
-                            settings.last_restore.iter().try_for_each(|last| {
+                            operations.last::<Restore>().into_iter().try_for_each(|last| {
                                 old_data::accept_copy(data_dir, last, is_remote)
                             })
                         })

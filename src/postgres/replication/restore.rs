@@ -21,7 +21,7 @@ use crate::config::postgresql_conf::RecoverySettings;
 use crate::config::{CustomBootstrap, PostgresSettings};
 use crate::data_dir::atomic_files::{remove, replace};
 use crate::data_dir::restore_progress::{RESTORE_DIR, RestoreStep, socket_option};
-use crate::data_dir::{major_version, restore_progress};
+use crate::data_dir::{cluster_notes, major_version, restore_progress};
 use crate::observer::resume_below;
 use crate::process::subprocess::{SubprocessOptions, command_line};
 use crate::process::supervisor::wait_for_exit;
@@ -118,8 +118,9 @@ impl Bootstrapper {
         }
         let task_settings = settings.clone();
         try_blocking(OPERATION, move || {
-            // This dynamic configuration is that of the cluster that was backed up.
+            // This dynamic configuration and these operations are those of the cluster that was backed up.
             remove(&task_settings.data_dir.join("patroni.dynamic.json"))?;
+            remove(&task_settings.data_dir.join(cluster_notes::OPERATIONS_FILE))?;
             restore_copies(&task_settings)?;
             remove_generated(&task_settings)?;
             ensure_access_file(&task_settings)?;

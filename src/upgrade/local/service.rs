@@ -4,7 +4,8 @@
 use crate::local::layout::entries;
 use crate::local::{LocalUpgrader, WORK_LIMIT_MS, column, on_disk};
 use hathi_dcs::{ClusterView, Dcs, Deadline};
-use hathi_model::upgrade::{MemberProgress, Upgrade, UpgradeCheck, UpgradeStep};
+use hathi_model::operation::{self, OperationStep};
+use hathi_model::upgrade::{MemberProgress, Upgrade, UpgradeCheck};
 
 /// Time limit in milliseconds for a change of the record.
 const UPDATE_LIMIT_MS: u64 = 30_000;
@@ -28,15 +29,19 @@ impl LocalUpgrader {
     ) -> Result<(), String> {
         let me = self.postgres.settings().name.clone();
         let update = async |id: &str, change: &(dyn Fn(&mut Upgrade) + Sync)| {
-            let updated =
-                Upgrade::update(dcs, id, Deadline::in_ms(UPDATE_LIMIT_MS), |upgrade, _| {
+            let updated = operation::update(
+                dcs,
+                id,
+                Deadline::in_ms(UPDATE_LIMIT_MS),
+                |upgrade: &mut Upgrade, _| {
                     change(upgrade);
                     Ok(())
-                });
+                },
+            );
             updated.await.map(drop).map_err(|why| why.to_string())
         };
         let is_unchecked = |it: &Upgrade| {
-            it.step == UpgradeStep::Checking
+            it.step == OperationStep::Checking
                 && !it.checks.get(&me).is_some_and(UpgradeCheck::is_complete)
         };
         if let Some(upgrade) = Upgrade::pending(view).filter(is_unchecked) {
@@ -53,23 +58,24 @@ impl LocalUpgrader {
             return answer(self.check(&upgrade, view).await).await;
         }
         let Some(upgrade) = Upgrade::last(view) else { return Ok(()) };
-        if upgrade.step < UpgradeStep::Done
+        if upgrade.step < OperationStep::Done
             && is_serving
             && view.initialize.as_deref() == Some(upgrade.system_ids().0)
         {
             let is_same = |it: &Upgrade| {
-                it.is_rolled_back == upgrade.is_rolled_back && it.step < UpgradeStep::Done
+                it.is_rolled_back == upgrade.is_rolled_back && it.step < OperationStep::Done
             };
-            if upgrade.step < UpgradeStep::Analyzing {
+            if upgrade.step < OperationStep::Analyzing {
                 // Its first leader was lost, or it was rolled back. The other members wait for this step.
-                let is_hook_due = upgrade.step == UpgradeStep::Starting && !upgrade.is_rolled_back;
+                let is_hook_due =
+                    upgrade.step == OperationStep::Starting && !upgrade.is_rolled_back;
                 let hook = upgrade.request.archive_hook.as_ref().filter(|_| is_hook_due);
                 let note = hook.map(|_| {
                     "Check that WAL is archived: the archive hook may not have run.".to_owned()
                 });
                 let advance = |it: &mut Upgrade| {
-                    if is_same(it) && it.step < UpgradeStep::Analyzing {
-                        it.step = UpgradeStep::Analyzing;
+                    if is_same(it) && it.step < OperationStep::Analyzing {
+                        it.step = OperationStep::Analyzing;
                         it.notes.extend(note.clone());
                     }
                 };
@@ -78,13 +84,13 @@ impl LocalUpgrader {
             let notes = self.conclude(&upgrade).await;
             let conclude = |it: &mut Upgrade| {
                 if is_same(it) {
-                    it.step = UpgradeStep::Done;
+                    it.step = OperationStep::Done;
                     it.notes.extend(notes.clone());
                 }
             };
             return update(&upgrade.id, &conclude).await;
         }
-        if upgrade.step == UpgradeStep::Finished
+        if upgrade.step == OperationStep::Finished
             && !upgrade.has_reached(&me, MemberProgress::Cleaned)
         {
             let (layout, current) = (self.layout(&upgrade.id), upgrade.system_ids().0.to_owned());
@@ -160,7 +166,7 @@ impl LocalUpgrader {
             notes.extend(column(&self.connect(Some(database)).await?, OUTDATED_EXTENSIONS).await?);
         }
         notes.extend(column(&self.connect(None).await?, DISABLED_SUBSCRIPTIONS).await?);
-        // The record is part of `/config`, and must stay small.
+        // Every cycle reads the record, so it must stay small.
         notes.truncate(20);
         for (target, database) in targets
             .iter()

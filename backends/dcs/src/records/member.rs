@@ -181,6 +181,9 @@ pub struct MemberData {
     /// Only hathi writes this: the agent that has written the record. (HA-440)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent: Option<AgentId>,
+    /// Only hathi writes this, after version 0.1.0: the member reads the key `operation`. (HA-507)
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub reads_operation: bool,
     /// Only hathi writes this, on Kubernetes: the revision of the StatefulSet from which the Pod was made. (HA-474)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<String>,
@@ -241,6 +244,7 @@ impl MemberData {
                 .get("fast_failover")
                 .and_then(|value| FastFailoverRecord::deserialize(value).ok()),
             agent: map.get("agent").and_then(|value| AgentId::deserialize(value).ok()),
+            reads_operation: map.get("reads_operation").and_then(Value::as_bool).unwrap_or(false),
             revision: text_of(map.get("revision")),
             tags: match map.remove("tags") {
                 Some(Value::Object(tags)) => tags,

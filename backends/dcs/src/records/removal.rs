@@ -1,6 +1,5 @@
-//! The key `removed_members` of `/config`: the members that an operator has removed from a cluster with an external store.
-//!
-//! It is part of `/config`, because every store has that record, and Patroni leaves unknown keys there alone.
+//! The field `removed_members` of the key `operation`: the members that an operator has removed from a cluster with an
+//! external store.
 
 use crate::MemberName;
 use serde::{Deserialize, Serialize};
@@ -18,35 +17,26 @@ pub struct Removal {
 }
 
 impl Removal {
-    /// The name of the key in `/config`.
+    /// The name of the field. Its value has the entries, by the name of the member.
     pub const KEY: &str = "removed_members";
 
     /// Lists the entries. One that is unreadable removes no member.
-    pub fn all(config: &Map<String, Value>) -> impl Iterator<Item = (MemberName, Self)> {
-        let entries = config.get(Self::KEY).and_then(Value::as_object).into_iter().flatten();
-        entries.filter_map(|(name, entry)| {
+    pub fn all(entries: &Map<String, Value>) -> impl Iterator<Item = (MemberName, Self)> {
+        entries.iter().filter_map(|(name, entry)| {
             Some((MemberName::from(name.as_str()), Self::deserialize(entry).ok()?))
         })
     }
 
     /// Adds this entry.
-    pub fn insert(&self, config: &mut Map<String, Value>, name: &MemberName) {
-        let mut entries =
-            config.get(Self::KEY).and_then(Value::as_object).cloned().unwrap_or_default();
+    pub fn insert(&self, entries: &mut Map<String, Value>, name: &MemberName) {
         entries.insert(name.to_string(), json!(self));
-        config.insert(Self::KEY.to_owned(), entries.into());
     }
 
-    /// Deletes the entry of this member, and the key with its last entry. Returns whether there was one.
-    pub fn delete(config: &mut Map<String, Value>, name: &MemberName) -> bool {
-        let Some(Value::Object(entries)) = config.get_mut(Self::KEY) else { return false };
+    /// Deletes the entry of this member. Returns whether there was one.
+    pub fn delete(entries: &mut Map<String, Value>, name: &MemberName) -> bool {
         let before = entries.len();
         entries.retain(|other, _| MemberName::from(other.as_str()).slot_name() != name.slot_name());
-        let left = entries.len();
-        if left == 0 {
-            config.shift_remove(Self::KEY);
-        }
-        left < before
+        entries.len() < before
     }
 }
 
@@ -57,9 +47,9 @@ mod tests {
 
     const OF_HATHI: &str = r#"{"agent":{"volume":"v","mount":"m"}}"#;
 
-    fn view(config: &Map<String, Value>, leader: &str, record: &str) -> ClusterView {
+    fn view(entries: &Map<String, Value>, leader: &str, record: &str) -> ClusterView {
         let mut builder = ViewBuilder::default();
-        builder.put("config", &json!(config).to_string(), Version(1));
+        builder.put("operation", &json!({"removed_members": entries}).to_string(), Version(1));
         builder.put("leader", leader, Version(1)).put("members/db-2", record, Version(1));
         builder.build()
     }
@@ -67,20 +57,20 @@ mod tests {
     /// Proves CFG-740, HA-710.
     #[test]
     fn a_removed_member_is_left_out_unless_it_leads_or_runs_patroni() {
-        let (mut config, name) = (Map::new(), MemberName::from("db-2"));
+        let (mut entries, name) = (Map::new(), MemberName::from("db-2"));
         // Of a member without a record, an operator may know only the name of its slot.
-        Removal::default().insert(&mut config, &"db_2".into());
+        Removal::default().insert(&mut entries, &"db_2".into());
         for (leader, record, is_out) in
             [("db-1", OF_HATHI, true), ("db-2", OF_HATHI, false), ("db-1", "{}", false)]
         {
-            let view = view(&config, leader, record);
+            let view = view(&entries, leader, record);
             assert_eq!(view.member(&name).is_none(), is_out, "{leader} {record}");
             assert_eq!(view.is_removed("db_2"), is_out, "{leader} {record}");
             assert_eq!(view.removal(&name).is_some(), leader != "db-2");
         }
-        assert!(!Removal::delete(&mut config, &"db-3".into()));
-        assert!(Removal::delete(&mut config, &name) && config.is_empty());
-        config.insert(Removal::KEY.to_owned(), json!({"db-2": null}));
-        assert!(view(&config, "db-1", OF_HATHI).member(&name).is_some());
+        assert!(!Removal::delete(&mut entries, &"db-3".into()));
+        assert!(Removal::delete(&mut entries, &name) && entries.is_empty());
+        entries.insert("db-2".to_owned(), Value::Null);
+        assert!(view(&entries, "db-1", OF_HATHI).member(&name).is_some());
     }
 }

@@ -1,14 +1,15 @@
 //! Removes a node from the cluster. (CTL-571, CTL-710 … CTL-714)
 //!
 //! The embedded store keeps a list of its members, and removes one itself. With any other store the removal is one write
-//! of `/config`, on which the agents act.
+//! of the key `operation`, on which the agents act.
 
 use super::{confirm, members};
-use crate::connection::{Cluster, Context};
+use crate::connection::{Cluster, Context, dcs_error};
 use crate::model::dynamic_settings;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::{DcsSection, node_count};
 use hathi_dcs::{ClusterView, Deadline, Member, MemberName, Removal, Role, State, timestamp};
+use hathi_model::operation::{Operations, UpdateError, legacy};
 use http::Method;
 use std::time::Duration;
 
@@ -46,8 +47,31 @@ pub async fn run(
     } else if matches!(context.config.dcs, Some(DcsSection::Raft(_))) {
         members::remove(context, cluster, &arguments.name, arguments.force).await
     } else {
-        remove_by_config(context, cluster, name, arguments).await
+        remove_by_record(context, cluster, name, arguments).await
     }
+}
+
+async fn change_removals(
+    cluster: &Cluster,
+    change: impl Fn(&mut Operations, &ClusterView) -> Result<(), String> + Send + Sync,
+) -> Result<(), CtlError> {
+    let changed = Operations::update(&*cluster.dcs, cluster.deadline(), |all, view| {
+        change(all, view).and_then(|()| legacy::check_members(view)).map_err(UpdateError::Refused)
+    });
+    changed.await.map_err(|error| match error {
+        UpdateError::Dcs(error) => dcs_error(error),
+        refusal => CtlError::refused(refusal.to_string()),
+    })
+}
+
+/// Lowers a `synchronous_node_count` that hathi has chosen. It follows the removal, because before it the leader would
+/// raise the count again. A command that ends between the two writes does this when it is repeated. (CFG-606, CTL-710)
+async fn lower_node_count(cluster: &Cluster, name: &MemberName) -> Result<(), CtlError> {
+    let lowered = cluster.change_config(|config, view| {
+        node_count::lower_after_removal(config, view, name);
+        Ok(view.config.as_ref().is_some_and(|stored| stored.value != *config))
+    });
+    lowered.await.map(drop)
 }
 
 async fn undo(
@@ -55,24 +79,24 @@ async fn undo(
     cluster: &Cluster,
     name: &MemberName,
 ) -> Result<Outcome, CtlError> {
-    let change = cluster.change_config(|config, view| {
-        if Removal::delete(config, name) {
-            return Ok(true);
+    let change = change_removals(cluster, |all, view| {
+        if Removal::delete(&mut all.removed, name) {
+            return Ok(());
         }
         if view.store.as_ref().is_some_and(|store| store.removed.contains(name)) {
-            return Err(CtlError::refused(format!(
+            return Err(format!(
                 "{name} was removed from the embedded store; to make it a member again, empty its raft.data_dir, and \
                  start it"
-            )));
+            ));
         }
-        Err(CtlError::refused(format!("{name} is not a removed member; nothing was changed")))
+        Err(format!("{name} is not a removed member; nothing was changed"))
     });
     change.await?;
     context.console.print_line(format!("{name} may join again; start its agent"));
     Ok(Outcome::Done)
 }
 
-async fn remove_by_config(
+async fn remove_by_record(
     context: &Context<'_>,
     cluster: &Cluster,
     name: MemberName,
@@ -80,6 +104,7 @@ async fn remove_by_config(
 ) -> Result<Outcome, CtlError> {
     let (console, view) = (context.console, cluster.load_view().await?);
     if view.removed_members().iter().any(|other| other.slot_name() == name.slot_name()) {
+        lower_node_count(cluster, &name).await?;
         console.print_line(format!("{name} is removed already"));
         return Ok(Outcome::Done);
     }
@@ -96,15 +121,16 @@ async fn remove_by_config(
     };
     confirm(context, arguments.force, &format!("{effect}. Remove {name}?")).await?;
     let at = timestamp::utc(chrono::Utc::now().timestamp());
-    let change = cluster.change_config(|config, view| {
+    let change = change_removals(cluster, |all, view| {
         // The answer took time.
-        let member = check_removal(view, &name, true).map_err(CtlError::refused)?;
+        let member = check_removal(view, &name, true)?;
         let volume = member.filter(|it| has_no_data(it)).and_then(|it| it.data.agent.clone());
-        Removal { at: at.clone(), volume: volume.map(|agent| agent.volume) }.insert(config, &name);
-        node_count::lower_after_removal(config, view, &name);
-        Ok(true)
+        let removal = Removal { at: at.clone(), volume: volume.map(|agent| agent.volume) };
+        removal.insert(&mut all.removed, &name);
+        Ok(())
     });
     change.await?;
+    lower_node_count(cluster, &name).await?;
     if let Some(member) = running
         && !wait_for_end(context, member).await
     {

@@ -4,6 +4,7 @@ use super::confirm;
 use crate::connection::{Cluster, Context, dcs_error};
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{ClusterView, Expect, History, timestamp};
+use hathi_model::operation::{Operations, legacy};
 use hathi_process::owner;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -165,10 +166,16 @@ pub async fn restore(
     snapshot.check_fits(cluster, &view)?;
     let present = view.config.map(|config| config.value).unwrap_or_default();
     keep_momentary_keys(&mut snapshot.config, &present);
+    // Work that was under way must not begin again, and a removed name may belong to a new member by now. (CFG-740)
+    snapshot.operation = snapshot.operation.take().map(|saved| {
+        let mut saved = Operations::from(saved).without_pending();
+        saved.removed.clear();
+        saved.into()
+    });
     crate::commands::edit_config::difference::print_difference(
         context.console,
-        &present,
-        &snapshot.config,
+        &legacy::settings(present),
+        &legacy::settings(snapshot.config.clone()),
     )
     .await;
     confirm(
@@ -188,16 +195,16 @@ pub async fn restore(
     Ok(Outcome::Done)
 }
 
-/// Keeps the keys that tell the state of the cluster, and are no settings. The file's `restored` serves if the DCS has
-/// none. (HA-399)
+/// Keeps the keys that tell the state of the cluster, and are no settings. The `restored` of a file from version
+/// 0.1.0 serves if the DCS has none. (HA-399, HA-505)
 fn keep_momentary_keys(saved: &mut Map<String, Value>, present: &Map<String, Value>) {
     saved.retain(|key, _| {
         // A removed name may belong to a new member by now. (CFG-740)
         key != "pause"
             && key != hathi_dcs::Removal::KEY
-            && !hathi_model::records::PENDING_KEYS.contains(&key.as_str())
+            && !legacy::PENDING_KEYS.contains(&key.as_str())
     });
-    let keys = ["pause"].into_iter().chain(hathi_model::records::ALL_KEYS);
+    let keys = ["pause"].into_iter().chain(legacy::ALL_KEYS);
     let state = keys.filter_map(|key| present.get_key_value(key));
     saved.extend(state.map(|(key, value)| (key.clone(), value.clone())));
 }

@@ -26,7 +26,6 @@ pub async fn apply_arguments(
         Some(file) => read_document("--replace", file).await?,
         None => before.clone(),
     };
-    hathi_model::records::keep_records(&mut document, before);
     if let Some(file) = apply {
         merge(&mut document, read_document("--apply", file).await?);
     }

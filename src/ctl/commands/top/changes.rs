@@ -2,7 +2,7 @@
 
 use crate::model::dynamic_settings::is_paused;
 use hathi_dcs::{ClusterView, Member, State};
-use hathi_model::records::ALL_KEYS;
+use hathi_model::operation::legacy::ALL_KEYS;
 use hathi_model::upgrade::Upgrade;
 use std::collections::BTreeMap;
 

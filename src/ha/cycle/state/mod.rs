@@ -54,6 +54,6 @@ pub struct SlotMaintenance {
 pub struct RestoreState {
     /// The restore decided the last cycle, and keeps PostgreSQL down.
     pub has_part: bool,
-    /// Why the backup was not recovered, until `/config` has that.
+    /// Why the backup was not recovered, until its record has that.
     pub failure: Option<String>,
 }

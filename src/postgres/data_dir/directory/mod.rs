@@ -23,6 +23,7 @@ use hathi_model::delta_copy::PendingStep;
 use hathi_model::observation::{
     ControlData, ControlState, DataDirContent, DivergedData, UnfinishedRewind,
 };
+use hathi_model::operation::Operations;
 use hathi_model::restore::RestoreMarks;
 use hathi_process::ProcessId;
 use hathi_process::directory_lock::{DirectoryLock, InUse};
@@ -63,6 +64,7 @@ pub(crate) struct DataDirState {
     pub has_tablespaces: bool,
     pub kept_data: Option<DivergedData>,
     pub records: Option<RecordsNote>,
+    pub operations: Option<Arc<Operations>>,
     pub creation: CreationMarks,
     pub restore: RestoreMarks,
     pub begun_upgrade: Option<String>,
@@ -89,6 +91,7 @@ impl DataDirState {
             has_tablespaces: false,
             kept_data: None,
             records: None,
+            operations: None,
             creation: CreationMarks::default(),
             restore: RestoreMarks::default(),
             begun_upgrade: None,
@@ -385,7 +388,8 @@ fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlF
         major: major_version(data_dir),
         has_tablespaces: storage::has_tablespaces(data_dir),
         kept_data: storage::read_diverged_data_note(data_dir),
-        records: cluster_notes::read_records(data_dir),
+        records: cluster_notes::read_note(data_dir, cluster_notes::RECORDS_FILE),
+        operations: cluster_notes::read_note(data_dir, cluster_notes::OPERATIONS_FILE),
         creation: CreationMarks::default(),
         restore: old_data::read_marks(data_dir),
         begun_upgrade: old_data::begun_upgrade(data_dir).map(|(id, _)| id),

@@ -9,8 +9,8 @@ use crate::data_dir::cluster_notes::{self, CreationFiles};
 use crate::data_dir::directory::{DataDirState, DataDirectory};
 use crate::replication::wal_end;
 use hathi_dcs::{Deadline, Timeline};
-use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::observation::{DivergedData, ServerStatus, StorageStatus};
+use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -76,6 +76,7 @@ impl DataDirectory {
             missing_tablespace: missing.flatten().map(|path| path.display().to_string()),
             kept_data: disk.kept_data.clone(),
             records: disk.records.clone(),
+            operations: disk.operations.clone(),
             creation: disk.creation.clone(),
             restore: disk.restore.clone(),
             begun_upgrade: disk.begun_upgrade.clone(),
@@ -126,11 +127,15 @@ impl DataDirectory {
         });
     }
 
-    /// Writes the note about the records of the DCS in the background. (HA-450)
-    pub(crate) fn write_records_note(self: &Arc<Self>, note: RecordsNote) {
+    /// Writes a note about the records of the DCS in the background. (HA-450, HA-503)
+    pub(crate) fn write_records_note(
+        self: &Arc<Self>,
+        file: &'static str,
+        note: impl Serialize + Send + 'static,
+    ) {
         let data_dir = self.server.settings().data_dir.clone();
         self.write_cluster_note(move || {
-            cluster_notes::write_records(&data_dir, &note)
+            cluster_notes::write_note(&data_dir, file, &note)
                 .map_err(|why| format!("{}: {why}", data_dir.display()))
         });
     }

@@ -1,0 +1,212 @@
+//! Drives a restore or an upgrade: request, wait for the checks, show the plan, confirm, watch, cancel. (CTL-580, CTL-610)
+//!
+//! The command writes the record and watches; the agents do the work. So it may end at any moment.
+
+use crate::connection::{Cluster, ClusterChanges, Context, dcs_error};
+use crate::console::Console;
+use crate::model::schedule;
+use crate::outcome::CtlError;
+use chrono::Utc;
+use hathi_dcs::{ClusterView, DcsError};
+use hathi_model::operation::{
+    self, OperationKind, OperationRecord, OperationStep, Operations, UpdateError, legacy,
+};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Longest time between two reads of the DCS, if its watch reports nothing.
+const MAX_READ_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The request of an operator, with what is particular to the beginning of its kind of operation.
+pub trait OperationRequest: Sync {
+    type Record: OperationRecord;
+
+    /// Returns the record for the members to check, or why the cluster is refused.
+    fn new_record(&self, id: String, view: &ClusterView) -> Result<Self::Record, String>;
+
+    /// Returns the line to print while checks are awaited, which may be empty. `None`: none is awaited any more.
+    fn awaited_checks(
+        record: &Self::Record,
+        view: &ClusterView,
+        waited: Duration,
+    ) -> Option<String>;
+
+    /// Prints the plan, or fails with the obstacles. False: the operator has only asked for the checks.
+    fn show_plan(
+        &self,
+        driver: &Driver<'_>,
+        record: &Self::Record,
+        view: &ClusterView,
+    ) -> Result<bool, CtlError>;
+
+    /// Sets the step `running`, if the cluster is still as the plan needs it.
+    fn start(record: &mut Self::Record, view: &ClusterView) -> Result<(), String>;
+}
+
+/// One run of `hathi ctl restore` or `hathi ctl upgrade`.
+pub struct Driver<'a> {
+    pub console: &'a Console,
+    pub cluster: Cluster,
+    kind: OperationKind,
+    is_forced: bool,
+}
+
+impl<'a> Driver<'a> {
+    /// Connects to the DCS of the cluster. `is_forced`: the operator is not asked.
+    pub async fn connect(
+        context: &Context<'a>,
+        kind: OperationKind,
+        cluster_name: Option<&str>,
+        is_forced: bool,
+    ) -> Result<Self, CtlError> {
+        context.refuse_citus_group(None)?;
+        if context.api_url.is_some() {
+            return Err(CtlError::refused(format!(
+                "the REST API cannot {} a cluster: name its DCS with -c or -d, in place of --api-url",
+                kind.name()
+            )));
+        }
+        let cluster = context.connect(&context.cluster_name(cluster_name)?).await?;
+        Ok(Self { console: context.console, cluster, kind, is_forced })
+    }
+
+    /// Lets the members check, shows the plan, asks, and starts the operation. Returns its id; `None`: the operator has
+    /// only asked for the checks.
+    pub async fn begin<R: OperationRequest>(
+        &self,
+        request: &R,
+    ) -> Result<Option<String>, CtlError> {
+        let time = Utc::now().format("%Y%m%dT%H%M%S%3f").to_string();
+        let requested =
+            Operations::update(&*self.cluster.dcs, self.cluster.deadline(), |all, view| {
+                let id = all.next_id(time.clone());
+                let record = request.new_record(id.clone(), view).map_err(UpdateError::Refused)?;
+                legacy::check_members(view).map_err(UpdateError::Refused)?;
+                all.begin(record).map(|()| id)
+            });
+        let id = requested.await.map_err(|error| self.to_error(error))?;
+        let started = self.check_and_start(request, &id).await;
+        if !matches!(started, Ok(true)) {
+            // A check that stays behind has no effect.
+            let _ = self.withdraw(&id, OperationStep::Checking).await;
+            return started.map(|_| None);
+        }
+        self.console.print_line(format!(
+            "The {0} has begun. It goes on if this command ends; `hathi ctl {0}` watches it.",
+            self.kind.name()
+        ));
+        Ok(Some(id))
+    }
+
+    async fn check_and_start<R: OperationRequest>(
+        &self,
+        request: &R,
+        id: &str,
+    ) -> Result<bool, CtlError> {
+        let began = Instant::now();
+        let awaited = |record: &R::Record, view: &ClusterView| {
+            R::awaited_checks(record, view, began.elapsed())
+        };
+        let (record, view) = self.wait(id, awaited).await?;
+        if !request.show_plan(self, &record, &view)? {
+            return Ok(false);
+        }
+        self.confirm(&format!("Are you sure you want to {} the cluster?", self.kind.name()))
+            .await?;
+        self.update(id, R::start).await.map(|()| true)
+    }
+
+    /// Asks the operator, unless the command is forced.
+    pub async fn confirm(&self, question: &str) -> Result<(), CtlError> {
+        if self.is_forced || self.console.confirm(question).await? {
+            return Ok(());
+        }
+        Err(CtlError::refused(format!("Aborted {}", self.kind.name())))
+    }
+
+    /// Changes the record, unless a member would not notice it. (HA-507)
+    pub async fn update<R: OperationRecord>(
+        &self,
+        id: &str,
+        change: impl Fn(&mut R, &ClusterView) -> Result<(), String> + Send + Sync,
+    ) -> Result<(), CtlError> {
+        let checked = |record: &mut R, view: &ClusterView| {
+            legacy::check_members(view).and_then(|()| change(record, view))
+        };
+        let updated = operation::update(&*self.cluster.dcs, id, self.cluster.deadline(), checked);
+        updated.await.map(drop).map_err(|error| self.to_error(error))
+    }
+
+    /// Prints each new line of `progress` until it returns none. Only each read has a time limit, because the work may take
+    /// hours. (CTL-582, CTL-612)
+    pub async fn wait<R: OperationRecord>(
+        &self,
+        id: &str,
+        progress: impl Fn(&R, &ClusterView) -> Option<String>,
+    ) -> Result<(R, ClusterView), CtlError> {
+        let (mut changes, mut printed) = (ClusterChanges::of([&self.cluster]), String::new());
+        loop {
+            let line = match self.cluster.load_view().await {
+                Ok(view) => {
+                    let record = Operations::of(&view).find::<R>(id).cloned();
+                    let record = record.ok_or_else(|| self.replaced())?;
+                    match progress(&record, &view) {
+                        Some(line) => line,
+                        None => return Ok((record, view)),
+                    }
+                }
+                Err(error) => error.to_string(),
+            };
+            if line != printed && !line.is_empty() {
+                self.console.print_line(format!("{} {line}", schedule::message_timestamp()));
+                printed = line;
+            }
+            changes.next(Instant::now() + MAX_READ_INTERVAL).await;
+        }
+    }
+
+    /// Removes an operation that is not decided. (CTL-584, CTL-613)
+    pub async fn cancel(&self, id: &str) -> Result<(), CtlError> {
+        let (too_late, remains) = match self.kind {
+            OperationKind::Restore => ("has ended", "its old data"),
+            OperationKind::Upgrade => ("was decided or has ended", "the old version"),
+        };
+        let name = self.kind.name();
+        self.withdraw(id, OperationStep::Failed).await.map_err(|error| match error {
+            UpdateError::Gone(_) => CtlError::refused(format!(
+                "the {name} {too_late} meanwhile: see `hathi ctl {name}`"
+            )),
+            error => self.to_error(error),
+        })?;
+        self.console
+            .print_line(format!("The {name} is cancelled: the cluster goes on with {remains}."));
+        Ok(())
+    }
+
+    async fn withdraw(&self, id: &str, latest: OperationStep) -> Result<(), UpdateError> {
+        let (dcs, by, kind) = (&*self.cluster.dcs, self.cluster.deadline(), self.kind);
+        Operations::update(dcs, by, |all, _| all.withdraw(kind, id, latest)).await
+    }
+
+    fn replaced(&self) -> CtlError {
+        let name = self.kind.name();
+        CtlError::refused(format!("another command has cancelled or replaced this {name}"))
+    }
+
+    fn to_error(&self, error: UpdateError) -> CtlError {
+        let advice = match self.kind {
+            OperationKind::Restore => "run the command again",
+            OperationKind::Upgrade => "see `hathi ctl upgrade`",
+        };
+        match error {
+            UpdateError::Gone(OperationKind::Restore) => self.replaced(),
+            UpdateError::Dcs(error @ DcsError::Unreachable { .. }) => {
+                CtlError::refused(format!("{error}; the request may have arrived: {advice}"))
+            }
+            UpdateError::Dcs(error) => dcs_error(error),
+            error @ (UpdateError::Gone(_) | UpdateError::Refused(_)) => {
+                CtlError::refused(error.to_string())
+            }
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Keeps the key `operation` and this member's copy of it up to date with each other. (HA-503 … HA-505, HA-508)
+//!
+//! A DCS that has forgotten a restore or an upgrade would let old data run, and would take the new data for old ones. So
+//! the later record counts, wherever it is. That comes before every situation, because no member may be able to lead
+//! until the record is back.
+
+use crate::cycle::context::Cycle;
+use hathi_dcs::{ClusterView, Expect, Stored, SystemId, Version};
+use hathi_model::decision::Lock;
+use hathi_model::operation::{Operations, legacy};
+use hathi_model::restore::Restore;
+use hathi_model::upgrade::Upgrade;
+use std::sync::Arc;
+
+/// Gives the cycle's view the latest records that are known here, and writes them where they are missing.
+pub async fn reconcile(cycle: &mut Cycle<'_>) {
+    let (none, copy) = (Operations::default(), cycle.pg.storage.operations.clone());
+    let mut known = Operations::of(&cycle.view);
+    if copy.is_none() && known == none {
+        return;
+    }
+    let own = copy
+        .as_deref()
+        .filter(|copy| is_of_cluster(copy, &cycle.view, cycle.pg.system_id.as_ref()))
+        .unwrap_or(&none);
+    let has_key = cycle.view.has_operation_key();
+    let is_behind = add_copy(&mut known, own, &cycle.view);
+    let must_write = match cycle.lock {
+        Lock::Mine { .. } => is_behind || (!has_key && known != none),
+        // The demotion of a primary must not wait for a write.
+        Lock::Free | Lock::Other { .. } => is_behind && !cycle.pg.is_primary,
+        Lock::Lost { .. } | Lock::Unseen { .. } => false,
+    };
+    let ports = cycle.ports;
+    if must_write {
+        cycle.add_reason("HA-504", "/operation is absent, or older than the records known here");
+        cycle.loop_state.needs_latest_view = true;
+        let by = cycle.dcs_deadline();
+        // The next cycle repeats it.
+        let _ = Operations::update(&*ports.dcs, by, |all, view| Ok(add_copy(all, own, view))).await;
+    } else if has_key
+        && cycle.holds_lock()
+        && let Some(version) = cycle.view.config.as_ref().map(|config| config.version)
+        && let Some(config) = legacy::corrected_config(&cycle.view, &known)
+    {
+        cycle.add_reason("HA-508", "the records in /config are not those of /operation");
+        cycle.loop_state.needs_latest_view = true;
+        let by = cycle.dcs_deadline();
+        let _ = ports.dcs.write_config(&config, Expect::Version(version), by).await;
+    }
+    if is_behind {
+        let view = Arc::make_mut(&mut cycle.view);
+        let version = view.operation.as_ref().map_or(Version(0), |stored| stored.version);
+        view.operation = Some(Stored { value: known.clone().into(), version });
+    }
+    let mut note = known.without_pending();
+    if !has_key {
+        // A member of the earlier version may still undo a removal in `/config`, unseen.
+        note.removed.clone_from(&own.removed);
+    }
+    // A task may be replacing the data directory.
+    if cycle.loop_state.task.is_none() && note != *copy.as_deref().unwrap_or(&none) {
+        ports.postgres.note_operations(&note);
+    }
+}
+
+/// Adds a member's copy to the records of this view. Returns whether they lacked an operation or one of its steps.
+fn add_copy(records: &mut Operations, copy: &Operations, view: &ClusterView) -> bool {
+    // Removals have no order, so the copy serves only if the key is lost.
+    if !view.has_operation_key() && !copy.removed.is_empty() {
+        records.removed.clone_from(&copy.removed);
+    }
+    records.catch_up(copy)
+}
+
+/// False for the copy in a data directory of another cluster.
+fn is_of_cluster(copy: &Operations, view: &ClusterView, own_id: Option<&SystemId>) -> bool {
+    let Some(id) = view.system_id() else { return true };
+    let upgraded = copy.last::<Upgrade>().map(Upgrade::system_ids);
+    own_id == Some(&id)
+        || copy.last::<Restore>().is_some_and(|restore| restore.system_id == id.as_str())
+        || upgraded.is_some_and(|(current, outdated)| [current, outdated].contains(&id.as_str()))
+}

@@ -1,0 +1,191 @@
+use super::OperationStep::*;
+use super::*;
+use hathi_dcs::{Version, ViewBuilder};
+use serde_json::json;
+
+const STEPS: [OperationStep; 8] =
+    [Checking, Running, Failed, Starting, Connecting, Analyzing, Done, Finished];
+
+/// A record that both kinds can read.
+fn record(id: &str, step: OperationStep) -> Value {
+    let bundle = json!({"bytes": 1, "sha256": "", "system_id": "2"});
+    json!({"id": id, "step": step, "member": "a", "leader": "a", "system_id": "1", "to": 17, "bundle": bundle})
+}
+
+fn map(value: &Value) -> Map<String, Value> {
+    value.as_object().cloned().unwrap()
+}
+
+fn operations(value: &Value) -> Operations {
+    map(value).into()
+}
+
+fn view(keys: &[(&str, &Value)]) -> ClusterView {
+    let mut builder = ViewBuilder::default();
+    for (key, value) in keys {
+        builder.put(key, &value.to_string(), Version(1));
+    }
+    builder.build()
+}
+
+/// Proves HA-501.
+#[test]
+fn only_these_moves_are_legal() {
+    let moves = |kind, is_rolled_back: [bool; 2]| {
+        let at = |step, is_rolled_back: bool| {
+            let mut value = record("1", step);
+            value["is_rolled_back"] = json!(is_rolled_back);
+            Operation::parse(kind, &value).unwrap()
+        };
+        let pairs = STEPS.into_iter().flat_map(|from| STEPS.map(|to| (from, to)));
+        let legal = pairs.filter(|(from, to)| {
+            let (before, after) = (at(*from, is_rolled_back[0]), at(*to, is_rolled_back[1]));
+            let is_legal = is_legal_move(&before, &after);
+            assert!(is_legal || before != after, "a member could not add its progress");
+            assert!(!is_legal || before.position() <= after.position());
+            is_legal && before != after
+        });
+        legal.collect::<Vec<_>>()
+    };
+    assert_eq!(
+        moves(OperationKind::Restore, [false, false]),
+        [(Checking, Running), (Running, Failed), (Running, Starting), (Starting, Done)]
+    );
+    assert_eq!(
+        moves(OperationKind::Upgrade, [false, false]),
+        [
+            (Checking, Running),
+            (Running, Failed),
+            (Running, Starting),
+            (Starting, Connecting),
+            (Starting, Analyzing),
+            (Connecting, Analyzing),
+            (Analyzing, Done),
+            (Done, Finished),
+        ]
+    );
+    assert_eq!(
+        moves(OperationKind::Upgrade, [false, true]),
+        [Starting, Connecting, Analyzing, Done].map(|from| (from, Starting))
+    );
+    assert!(moves(OperationKind::Upgrade, [true, false]).is_empty());
+}
+
+/// Proves HA-500: the decision empties the one place, and nothing that runs is replaced or undone.
+#[test]
+fn one_operation_runs_at_a_time() {
+    let restore = Restore::parse(&record("3", Checking)).unwrap();
+    let upgrade = Upgrade::parse(&record("3", Checking)).unwrap();
+    for (field, step, may_restore, may_upgrade) in [
+        ("restore", Checking, true, false),
+        ("restore", Running, false, false),
+        ("restore", Failed, true, false),
+        ("restored", Starting, true, true),
+        ("upgrade", Checking, true, true),
+        ("upgrade", Running, false, false),
+        ("upgraded", Connecting, false, false),
+        ("upgraded", Done, true, false),
+        ("upgraded", Finished, true, true),
+    ] {
+        let all = operations(&json!({ field: record("2", step) }));
+        assert_eq!(all.clone().begin(restore.clone()).is_ok(), may_restore, "{field} {step:?}");
+        assert_eq!(all.clone().begin(upgrade.clone()).is_ok(), may_upgrade, "{field} {step:?}");
+    }
+
+    let mut all =
+        operations(&json!({"restore": record("2", Running), "upgraded": record("1", Done)}));
+    let rollback = all.advance("1", |it: &mut Upgrade| {
+        (it.is_rolled_back, it.step) = (true, Starting);
+        Ok(())
+    });
+    assert!(rollback.unwrap_err().to_string().contains("a restore is under way"));
+    assert!(all.withdraw(OperationKind::Restore, "2", Checking).is_err());
+    let decided = all.advance("2", |it: &mut Restore| {
+        it.step = Starting;
+        Ok(())
+    });
+    assert_eq!((decided.ok().as_ref(), &all.pending), (all.last::<Restore>(), &None));
+    assert!(all.withdraw(OperationKind::Restore, "2", Failed).is_err());
+    assert_eq!(serde_json::from_value::<Operations>(json!(all)).unwrap(), all);
+}
+
+/// Proves HA-504.
+#[test]
+fn the_later_record_counts() {
+    let copy = operations(&json!({"restored": record("2", Starting)}));
+    for (stored, expected) in [
+        (json!({}), Some(json!({}))),
+        (json!({"restored": {"id": "3", "step": "unknown"}}), Some(json!({}))),
+        (json!({"restored": record("1", Done), "restore": record("2", Running)}), Some(json!({}))),
+        (
+            json!({"restore": record("3", Checking)}),
+            Some(json!({"restore": record("3", Checking)})),
+        ),
+        (json!({"restored": record("2", Done)}), None),
+        (json!({"restored": record("3", Starting)}), None),
+    ] {
+        let mut all = operations(&stored);
+        assert_eq!(all.catch_up(&copy), expected.is_some(), "{stored}");
+        let expected = expected.map_or(stored, |mut rest| {
+            rest["restored"] = record("2", Starting);
+            rest
+        });
+        assert_eq!(all, operations(&expected));
+    }
+    assert_eq!([copy.next_id("3".into()), copy.next_id("1".into())], ["3", "2x"]);
+}
+
+/// Proves HA-505 and CFG-546. A configuration that was saved before the last restore stopped every member (a01).
+#[test]
+fn the_records_in_config_count_until_the_key_exists() {
+    let config = json!({"restored": record("1", Done), "removed_members": {"b": {"at": ""}}});
+    for key in [None, Some(json!("damaged"))] {
+        let keys = [("config", &config)].into_iter().chain(key.iter().map(|it| ("operation", it)));
+        assert_eq!(Operations::of(&view(&keys.collect::<Vec<_>>())), operations(&config));
+    }
+    let none = json!(Operations::default());
+    for key in [none, json!({"restored": record("2", Done)})] {
+        let view = view(&[("config", &config), ("operation", &key)]);
+        assert_eq!(Operations::of(&view), operations(&key));
+        assert_eq!(Restore::last(&view).as_ref(), operations(&key).last::<Restore>());
+        assert!(view.removed_members().is_empty());
+    }
+    for (step, counts) in [(Checking, false), (Running, true), (Failed, false)] {
+        let view = view(&[("config", &json!({"upgrade": record("1", step)}))]);
+        assert_eq!(Upgrade::pending(&view).is_some(), counts, "{step:?}");
+    }
+}
+
+/// Proves HA-506: neither a saved record (a01) nor a document without any (a02) changes what is stored.
+#[test]
+fn a_document_of_an_operator_changes_only_settings() {
+    let stored = map(&json!({"ttl": 1, "restored": 2, "upgrade": 2}));
+    for document in [json!({"ttl": 3}), json!({"ttl": 3, "restored": 1, "restore": 1})] {
+        let new = legacy::to_store(map(&document), &stored);
+        assert_eq!(new, map(&json!({"ttl": 3, "restored": 2, "upgrade": 2})));
+        assert_eq!(legacy::settings(new), map(&json!({"ttl": 3})));
+    }
+}
+
+/// Proves HA-507 and HA-508.
+#[test]
+fn a_member_of_the_earlier_version_finds_the_last_records() {
+    let current = operations(&json!({"restored": record("2", Done)}));
+    let last = json!(current.last::<Restore>());
+    let agent = json!({"volume": "v", "mount": "m"});
+    let (earlier, later) =
+        (json!({"agent": agent}), json!({"agent": agent, "reads_operation": true}));
+    for (member, config, expected) in [
+        (&later, json!({"ttl": 1}), None),
+        (&json!({}), json!({"ttl": 1}), None),
+        (&earlier, json!({"ttl": 1}), Some(json!({"ttl": 1, "restored": last}))),
+        (&earlier, json!({"restored": record("2", Done)}), None),
+        (&later, json!({"restored": record("1", Done)}), Some(json!({"restored": last}))),
+        (&later, json!({"ttl": 1, "restore": record("2", Running)}), Some(json!({"ttl": 1}))),
+        (&later, json!({"removed_members": {"c": {}}}), Some(json!({"removed_members": {}}))),
+    ] {
+        let view = view(&[("config", &config), ("members/b", member)]);
+        assert_eq!(legacy::corrected_config(&view, &current), expected.as_ref().map(map));
+        assert_eq!(legacy::check_members(&view).is_err(), *member == earlier);
+    }
+}
