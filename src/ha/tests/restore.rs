@@ -2,19 +2,22 @@
 
 use crate::tests::harness::{Scenario, TestWorld, down, member};
 use hathi_dcs::{MemberName, Stored, Version};
+use hathi_model::command::{RestartConditions, ScheduledRestart};
 use hathi_model::observation::DataDirContent;
+use hathi_model::operation::{OperationKind, Operations};
 use hathi_model::peers::FailsafeRequest;
-use hathi_model::restore::{RestoreTarget, RestoreWork, WAITS_FOR_RESTORE};
+use hathi_model::restore::{RestoreTarget, RestoreWork};
 use hathi_model::task::{Task, TaskOutcome};
 use serde_json::json;
+use std::sync::Arc;
 
-/// Puts the restore `x` of this member's data into `/config`.
+/// Puts the restore `x` of this member's data into the key `operation`.
 fn record(world: &mut TestWorld, step: &str, member: &str) {
     let key = if matches!(step, "starting" | "done") { "restored" } else { "restore" };
     let system_id = world.pg.system_id.as_ref().map(|id| id.as_str());
     let record = json!({"id": "x", "step": step, "member": member, "system_id": system_id});
     let value = [(key.to_owned(), record)].into_iter().collect();
-    world.view.config = Some(Stored { value, version: Version(77) });
+    world.view.operation = Some(Stored { value, version: Version(77) });
 }
 
 /// A cluster in which every server is down.
@@ -22,8 +25,10 @@ fn stopped(step: &str, restoring: &str) -> Scenario {
     Scenario::leaderless().set(|world| {
         down(&mut world.pg);
         record(world, step, restoring);
-        world.view.members =
-            vec![member("b", &json!({"waits_for": WAITS_FOR_RESTORE}).to_string())];
+        world.view.members = vec![member(
+            "b",
+            &json!({"waits_for": OperationKind::Restore.waits_for()}).to_string(),
+        )];
     })
 }
 
@@ -78,7 +83,7 @@ fn a_restore_that_was_begun_is_kept_or_undone() {
     let begun = |world: &mut TestWorld| world.pg.storage.restore.begun = Some("x".into());
     let came = stopped("starting", "a").set(begun).cycle();
     assert_eq!(came.task, Some(Task::Restore(RestoreWork::Finish)));
-    let came = stopped("running", "a").set(begun).set(|world| world.view.config = None).cycle();
+    let came = stopped("running", "a").set(begun).set(|world| world.view.operation = None).cycle();
     assert_eq!(came.task, Some(Task::Restore(RestoreWork::Undo { id: "x".into() })));
 
     let mut refused =
@@ -102,11 +107,92 @@ fn old_data_neither_lead_nor_follow() {
     let not_old: [fn(&mut TestWorld); 4] = [
         |world| world.pg.storage.restore.origin = Some("x".into()),
         |world| world.pg.storage.restore.is_unread = true,
-        |world| world.view.config.as_mut().unwrap().value["restored"]["system_id"] = json!("1"),
-        |world| world.view.config.as_mut().unwrap().value["restored"]["id"] = json!("../x"),
+        |world| world.view.operation.as_mut().unwrap().value["restored"]["system_id"] = json!("1"),
+        |world| world.view.operation.as_mut().unwrap().value["restored"]["id"] = json!("../x"),
     ];
     for change in not_old {
         let came = Scenario::leader().set(done).set(change).cycle();
         assert!(came.task.is_none() && came.line.starts_with("no action"), "{came:?}");
     }
+}
+
+/// Moves the records to `/config`, as version 0.1.0 or a saved document has them.
+fn move_to_config(world: &mut TestWorld) {
+    world.view.config = world.view.operation.take();
+}
+
+/// Makes the data those of the restore `y`, which has followed `x`.
+fn restore_again(world: &mut TestWorld) {
+    record(world, "done", "a");
+    world.view.operation.as_mut().unwrap().value["restored"]["id"] = json!("y");
+    world.pg.storage.restore.origin = Some("y".into());
+}
+
+/// Proves HA-505: old data stop also before the import, and only the leader imports.
+#[test]
+fn the_records_in_config_are_imported() {
+    let earlier = |world: &mut TestWorld| {
+        record(world, "done", "b");
+        move_to_config(world);
+    };
+    let came = Scenario::replica().set(earlier).cycle();
+    assert!(came.task == Some(Task::StopForRestore) && !came.did("operation"), "{came:?}");
+    let restored = |world: &mut TestWorld| world.pg.storage.restore.origin = Some("x".into());
+    let came = Scenario::leader().set(earlier).set(restored).cycle();
+    assert!(came.task.is_none() && came.did(r#"operation {"restored":{"id":"x""#), "{came:?}");
+    assert!(!Scenario::leader().cycle().did("operation"), "there is nothing to import");
+}
+
+/// Proves HA-505 and HA-508: a `/config` with the record of an earlier restore stops no member (a01), and is corrected.
+#[test]
+fn a_saved_configuration_stops_nothing() {
+    let saved = |world: &mut TestWorld| {
+        record(world, "done", "a");
+        move_to_config(world);
+        restore_again(world);
+    };
+    let came = Scenario::leader().set(saved).cycle();
+    assert!(came.task.is_none() && came.did("config") && !came.did("operation"), "{came:?}");
+    let came = Scenario::replica().set(saved).cycle();
+    assert!(came.task != Some(Task::StopForRestore) && !came.did("config"), "{came:?}");
+}
+
+/// Proves HA-503 and HA-504: the copy on the disk corrects a DCS that is empty or has gone back, for new and old data.
+#[test]
+fn a_dcs_that_has_forgotten_a_restore_is_corrected() {
+    let losses: [fn(&mut TestWorld); 3] = [
+        |world| world.view.operation = None,
+        |world| record(world, "done", "a"),
+        |world| record(world, "running", "a"),
+    ];
+    for lose in losses {
+        let mut leader = Scenario::leader().set(restore_again);
+        assert!(!leader.cycle().did("operation"));
+        let came = leader.set(lose).cycle();
+        assert!(came.task.is_none() && came.did(r#"operation {"restored":{"id":"y""#), "{came:?}");
+
+        let mut old = Scenario::replica().set(|world| {
+            restore_again(world);
+            world.pg.storage.restore.origin = Some("x".into());
+            let copy = Operations::of(&world.view);
+            world.pg.storage.operations = Some(Arc::new(copy));
+            lose(world);
+        });
+        assert_eq!(old.cycle().task, Some(Task::StopForRestore));
+    }
+}
+
+/// Proves HA-509.
+#[test]
+fn a_scheduled_restart_outlasts_a_restore() {
+    let mut scene = stopped("running", "b").remember(|loop_state| {
+        loop_state.scheduled_restart = Some(ScheduledRestart {
+            at: "2999-01-01T00:00:00+00:00".parse().unwrap(),
+            conditions: RestartConditions::default(),
+            request: Default::default(),
+            postmaster_start_time: None,
+        });
+    });
+    assert_eq!(scene.cycle().line, "waiting for b to restore the cluster");
+    assert!(scene.loop_state.scheduled_restart.is_some());
 }

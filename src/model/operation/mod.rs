@@ -7,7 +7,7 @@
 //!                                 starting ──► connecting ──► analyzing ──► done ──► finished  an upgrade
 //! ```
 //! The last decided operation of each kind stays, because a member that was down may return with its old data at any
-//! time. [`is_legal_move`] lists the moves, and [`Operations::update`] is the only function that writes them.
+//! time. `is_legal_move` lists the moves, and [`Operations::update`] is the only function that writes them.
 
 pub mod legacy;
 #[cfg(test)]

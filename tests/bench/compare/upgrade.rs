@@ -37,8 +37,11 @@ pub async fn compare() {
             writers.accepts_after(Instant::now()).await.expect("a write");
             let written = writers.stop().await;
             let gap = check::longest_gap(&written.accepted, began, written.until).as_secs_f64();
-            let record =
-                &cluster.get(leader, "/config").await.expect("an answer").json()["upgraded"];
+            let record = &cluster
+                .get(leader, "/cluster?slots=true")
+                .await
+                .expect("an answer")
+                .json()["operation"]["upgraded"];
             let number = |value: &serde_json::Value| value.as_f64().expect("a number");
             let predicted =
                 number(&record["checks"][&cluster.nodes[leader].name]["predicted_ms"]) / 1e3;

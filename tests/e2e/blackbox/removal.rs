@@ -90,7 +90,8 @@ async fn a_node_is_removed_taken_back_and_replaced(store: Store) {
     cluster.start_agent(LEAVING);
     assert_eq!(cluster.healthy().await, 0);
     wait_for_traces(&cluster, "1").await;
-    assert!(!cluster.run_ctl(0, "show-config").await.1.contains("removed_members"));
+    let all = super::restore::operations(&cluster, 0).await.expect("an answer");
+    assert_eq!(all["removed_members"], serde_json::json!({}));
 }
 
 macro_rules! on_stores {

@@ -76,6 +76,11 @@ async fn all_have_rows(cluster: &Cluster, rows: &str) -> usize {
     leader
 }
 
+/// Returns the key `operation`, as a member has last read it.
+pub(super) async fn operations(cluster: &Cluster, i: usize) -> Result<Value, String> {
+    Ok(cluster.get(i, "/cluster?slots=true").await?.json()["operation"].clone())
+}
+
 /// Changes `/config`, again after a conflict with a member's write.
 async fn patch_config(cluster: &Cluster, i: usize, change: Value) {
     let patch = || async {
@@ -127,6 +132,7 @@ async fn cluster_with_backup(store: Store) -> (Cluster, usize, [String; 2]) {
 
 /// Proves CTL-580, CTL-582, CTL-583, HA-396, HA-397 and HA-399: the cluster is restored while its former leader is down,
 /// keeps its configuration and its old data, and is then restored to a time that the first restore has discarded.
+/// Proves HA-506: a configuration that was saved between the two, with the record of the first, changes only settings.
 async fn back_and_forth(store: Store) {
     let (mut cluster, absent, [first, second]) = cluster_with_backup(store).await;
     cluster.stop_agent(absent).await;
@@ -161,9 +167,23 @@ async fn back_and_forth(store: Store) {
 
     restore(&cluster, &format!("--time {first} --force")).await;
     runs_of_method(&cluster, 1).await;
+    let mut saved = cluster.get(leader, "/config").await.expect("an answer").json();
+    saved["restored"] = operations(&cluster, leader).await.expect("an answer")["restored"].clone();
+    assert_eq!(saved["restored"]["step"], "done");
+    saved["postgresql"]["parameters"]["work_mem"] = json!("9MB");
     let name = &cluster.nodes[absent].name;
     restore(&cluster, &format!("--time {second} --member {name} --force")).await;
     assert_eq!(all_have_rows(&cluster, "1 2").await, absent, "{}", cluster.report());
+
+    let answer = cluster.send(leader, "PUT", "/config", saved).await.expect("an answer");
+    assert!(answer.status == 200 && answer.json().get("restored").is_none(), "{}", answer.body);
+    let is_applied = || async {
+        let size = sql::value(cluster.nodes[absent].pg(), "SHOW work_mem").await?;
+        if size == "9MB" { Ok(()) } else { Err(size) }
+    };
+    cluster.wait("the saved settings", is_applied).await;
+    insert(&cluster, absent, 9).await;
+    assert_eq!(all_have_rows(&cluster, "1 2 9").await, absent, "{}", cluster.report());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -210,8 +230,8 @@ async fn a_restore_that_is_killed_at_each_step_is_finished() {
     cluster.freeze_node(standby);
     let checking = start_command(&cluster, &arguments);
     let has_record = || async {
-        let config = cluster.get(leader, "/config").await?.json();
-        if config["restore"]["step"] == "checking" { Ok(()) } else { Err(config.to_string()) }
+        let all = operations(&cluster, leader).await?;
+        if all["restore"]["step"] == "checking" { Ok(()) } else { Err(all.to_string()) }
     };
     cluster.wait("the check", has_record).await;
     kill(checking);

@@ -2,6 +2,7 @@
 
 use super::backup_tools::{attempt, execute, make_directory, run, words, write_program};
 use super::options;
+use super::restore::operations;
 use hathi_test_support::fast_failover::looks_armed;
 use hathi_test_support::process::Process;
 use hathi_test_support::wait::PATIENCE;
@@ -9,7 +10,7 @@ use hathi_test_support::writers::TABLE;
 use hathi_test_support::{Cluster, ClusterOptions, Store, Writers, postgresql, sql, yaml};
 use serde_json::json;
 use std::path::PathBuf;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 const ETCD: Store = Store::Etcd { members: 1 };
 
@@ -179,6 +180,18 @@ async fn promote_and_write(cluster: &Cluster, from: usize) {
     }
 }
 
+/// Replaces `/config` through this node again and again, and counts the changes that were stored. Never ends.
+async fn replace_config(cluster: &Cluster, i: usize, stored: &mut u32) {
+    let mut config = cluster.get(i, "/config").await.expect("an answer").json();
+    loop {
+        config["max_timelines_history"] = json!(1000 + *stored);
+        let answer = cluster.send(i, "PUT", "/config", config.clone()).await;
+        *stored += u32::from(answer.is_ok_and(|it| it.status == 200));
+        tokio::time::sleep(Duration::from_millis(300)).await;
+    }
+}
+
+/// Proves HA-500: an operator replaces `/config` meanwhile.
 /// Proves CTL-610, CTL-612, PG-801, PG-810, PG-813, PG-820, PG-821, PG-825, PG-831, PG-832, PG-834, PG-840 and PG-841.
 /// Proves PG-842: the check changes nothing, the upgrade loses no row and copies no standby, and agents that start again find the
 /// new programs. A standby can take over afterwards.
@@ -193,7 +206,12 @@ async fn under_writers(store: Store, from: u32, to: u32) {
     cluster.wait("an armed cluster", || looks_armed(&cluster)).await;
     let writers = Writers::start(&cluster).await;
 
-    let printed = upgrade(&cluster, to, "").await;
+    let mut changes = 0;
+    let printed = tokio::select! {
+        printed = upgrade(&cluster, to, "") => printed,
+        () = replace_config(&cluster, standby, &mut changes) => unreachable!("it never ends"),
+    };
+    assert!(changes > 0, "{}", cluster.report());
     assert!(
         printed.contains("Predicted time without writes") && printed.contains("Take a full backup"),
         "{printed}"
@@ -584,8 +602,8 @@ async fn obstacles_are_named_before_the_stop() {
     );
     assert_eq!((cluster.nodes[leader].postmaster(), leftovers(&cluster)), (postmaster, Vec::new()));
     let has_no_record = || async {
-        let config = cluster.get(leader, "/config").await?.json();
-        config.get("upgrade").map_or(Ok(()), |record| Err(record.to_string()))
+        let all = operations(&cluster, leader).await?;
+        all.get("upgrade").map_or(Ok(()), |record| Err(record.to_string()))
     };
     cluster.wait("the end of the record", has_no_record).await;
     let stranger = cluster
