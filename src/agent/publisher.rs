@@ -5,8 +5,7 @@ use chrono::Utc;
 use hathi_api::{AgentMetrics, Snapshot};
 use hathi_config::LogControl;
 use hathi_dcs::{ClusterView, Dcs, Deadline, Freshness, Millis, Version, boottime};
-use hathi_ha::events::Events;
-use hathi_ha::recording::decision_log::DecisionLog;
+use hathi_ha::{DecisionLog, Events};
 use hathi_model::decision::DecisionEntry;
 use hathi_model::event::Event;
 use hathi_model::heartbeat::HeartbeatEvent;
@@ -86,8 +85,8 @@ impl Publisher {
                 ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => None,
             };
             [
-                ("cluster", Value::from(snapshot.scope.as_str())),
-                ("member", snapshot.me.as_str().into()),
+                ("cluster", Value::from(snapshot.settings.scope.as_str())),
+                ("member", snapshot.settings.me.as_str().into()),
                 ("role", snapshot.postgres.role.as_str().into()),
                 ("timeline", timeline.map(|timeline| timeline.0).into()),
             ]
@@ -254,8 +253,8 @@ fn log_decision(decision: &DecisionEntry) {
         number = decision.number,
         took_ms = decision.took_ms,
         woken_by = decision.woken_by.join(", "),
-        ended = decision.ended.as_deref(),
-        lock = decision.lock,
+        ended = decision.ended.as_ref().map(ToString::to_string),
+        lock = decision.describe_lock(),
         role = %decision.role,
         state = %decision.state,
         started = decision.started.as_deref(),
@@ -264,14 +263,10 @@ fn log_decision(decision: &DecisionEntry) {
     );
 }
 
-/// Rules whose reasons are logged as warnings, whatever else the cycle did. Each text is logged
-/// once, as long as it applies.
-const WARNING_RULES: [&str; 9] =
-    ["HA-340", "HA-350", "HA-351", "HA-400", "PG-271", "PG-274", "PG-456", "PG-571", "PG-572"];
-
 impl Publisher {
+    /// Logs each warning once, for as long as it applies.
     fn log_warnings(&self, reasons: &[Reason]) {
-        let warnings = reasons.iter().filter(|reason| WARNING_RULES.contains(&reason.rule));
+        let warnings = reasons.iter().filter(|reason| reason.is_warning);
         let now: Vec<String> = warnings.map(|reason| reason.why.clone()).collect();
         let mut logged = self.logged_warnings.lock();
         for line in now.iter().filter(|line| !logged.contains(line)) {
@@ -300,8 +295,9 @@ impl Publish for Publisher {
             *last = read_at.unwrap_or(*last).max(*last);
             is_new
         };
+        let status = Arc::new(status);
         self.change(|snapshot| {
-            snapshot.set_loop_status(&status);
+            snapshot.set_loop_status(status.clone());
             snapshot.config_hash = config_hash.unwrap_or(snapshot.config_hash);
             if is_new_read {
                 snapshot.dcs_last_seen = Utc::now().timestamp();

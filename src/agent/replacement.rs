@@ -8,8 +8,7 @@
 
 use hathi_api::{Snapshot, inherited};
 use hathi_dcs::{Deadline, Freshness, Millis, boottime};
-use hathi_ha::events::Events;
-use hathi_ha::lease::Lease;
+use hathi_ha::{Events, Lease};
 use hathi_model::ports::Ports;
 use hathi_postgres::LocalPostgres;
 use hathi_process::systemd::notify;
@@ -38,9 +37,9 @@ pub fn is_replacement() -> bool {
 }
 
 /// Waits for the first cycle, before which the API would deny that this member leads. `first_due`:
-/// [`Snapshot::next_cycle`] of the first snapshot. (PKG-023)
+/// `next_cycle` in the status of the first snapshot. (PKG-023)
 pub async fn first_cycle(mut snapshot: watch::Receiver<Arc<Snapshot>>, first_due: Millis) {
-    let done = snapshot.wait_for(|snapshot| snapshot.next_cycle != first_due);
+    let done = snapshot.wait_for(|snapshot| snapshot.status.next_cycle != first_due);
     let _ = tokio::time::timeout(FIRST_CYCLE_LIMIT, done).await;
 }
 
@@ -115,7 +114,7 @@ impl Replacement {
     /// Waits until the keeper's last renewal is recent. A renewal from here could follow a release, and bring the lock back.
     async fn await_renewal(&self) -> Result<(), String> {
         let timing = self.ports.configuration.settings().timing;
-        let fresh_ms = hathi_ha::lease::lease_duration_ms(timing) * 4 / 5;
+        let fresh_ms = hathi_ha::lease_duration_ms(timing) * 4 / 5;
         loop {
             let now = boottime();
             let until = self.lease.confirmed_until(now).ok_or("the lease is not renewed")?;
@@ -130,11 +129,11 @@ impl Replacement {
     fn check_idle(&self) -> Result<(), String> {
         let snapshot = self.snapshot.borrow();
         let work = [
-            snapshot.task,
+            snapshot.status.task,
             self.postgres.callbacks.has_callbacks().then_some("a callback runs"),
             self.events.is_shutdown().then_some("the agent stops"),
             self.events.has_commands().then_some("a command waits"),
-            snapshot.scheduled_restart.is_some().then_some("a restart is scheduled"),
+            snapshot.status.scheduled_restart.is_some().then_some("a restart is scheduled"),
             (!snapshot.awaited_passwords.is_empty()).then_some("a password is being changed"),
         ];
         work.into_iter().flatten().next().map_or(Ok(()), |work| Err(work.to_owned()))

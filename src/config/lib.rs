@@ -25,7 +25,6 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
-mod address;
 mod ctl;
 mod dcs_url;
 mod document;
@@ -44,13 +43,11 @@ mod local;
 mod log_control;
 mod masking;
 pub mod node_count;
-mod numbers;
 mod open_doors;
 mod options;
 mod parameters;
 mod postgresql;
 mod reader;
-mod secret;
 mod secret_files;
 mod sections;
 mod services;
@@ -62,18 +59,26 @@ mod tests;
 mod yaml;
 mod yaml_traps;
 
-pub use address::{Address, Listen};
 pub use ctl::{CtlConfig, load_ctl};
 pub use dcs_url::DcsUrl;
 pub use document::merge;
 pub use dynamic_check::{check_dynamic, parse_yaml};
 pub use edit::with_value;
-pub use effective::{effective, read_dynamic};
+pub use effective::effective;
 pub use effective_values::{EffectiveValue, effective_values, with_overrides};
 pub use emit::{to_flow_yaml, to_sorted_yaml, to_yaml};
 pub use environment::{Environment, is_config_variable};
 pub use error::{ConfigError, ConfigIssue, IssueSeverity, Origin};
-pub use hathi_model::settings::{CrossSiteMode, SynchronousMode, WatchdogDriver, WatchdogMode};
+pub use hathi_dcs::sections::{
+    ConsulConsistency, ConsulSection, ConsulService, EtcdSection, EtcdSrv, KubernetesPort,
+    KubernetesSection, RaftSection, RedisSection, RedisSentinels, RedisTlsSection, RoleLabels,
+    ZooKeeperRight, ZooKeeperSection, ZooKeeperTlsSection,
+};
+pub use hathi_dcs::{Address, Listen, Secret};
+pub use hathi_model::numbers::{BaseUnit, boolean, integer, parse_size, python_text, size_text};
+pub use hathi_model::settings::{
+    CrossSiteMode, StandbyCluster, SynchronousMode, WatchdogDriver, WatchdogMode,
+};
 pub use load::{
     NamedPaths, WitnessConfig, has_yaml_extension, load, load_program, load_witness, merged,
     named_paths,
@@ -85,20 +90,13 @@ pub use local::{
 };
 pub use log_control::LogControl;
 pub use masking::{MASK, is_secret_variable, masked};
-pub use numbers::{BaseUnit, boolean, integer, parse_size, python_text, size_text};
 pub use open_doors::open_doors;
 pub use parameters::{AGENT_PARAMETERS, RECOVERY_PARAMETERS, shared_value};
 pub use postgresql::LOGIN_OPTIONS;
 pub use reader::Reader;
-pub use secret::Secret;
-pub use sections::{
-    ConsulConsistency, ConsulSection, ConsulService, DcsSection, EtcdSection, EtcdSrv,
-    KubernetesPort, KubernetesSection, RaftSection, RedisSection, RedisSentinels, RedisTlsSection,
-    ZooKeeperRight, ZooKeeperSection, ZooKeeperTlsSection,
-};
+pub use sections::DcsSection;
 pub use services::{ctl as read_ctl, log as read_log};
 pub use settings::{
     DeltaCopyMode, Parameters, Postgresql, ReplicaMethod, RoleSettings, ServerRole, Settings,
-    StandbyCluster,
 };
 pub use stores::ALL_STORES;

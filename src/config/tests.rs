@@ -4,6 +4,7 @@ mod effective_values;
 mod key_tables;
 mod patroni_peer;
 mod reference;
+mod sizes;
 mod sources;
 
 use super::*;
@@ -540,9 +541,8 @@ fn kubernetes_objects() {
     assert!(warnings.is_empty(), "{warnings:?}");
     let DcsSection::Kubernetes(found) = local.dcs else { panic!("not kubernetes") };
     assert_eq!((found.namespace.as_str(), found.labels["tier"].as_str()), ("default", "1"));
-    assert_eq!((found.scope_label.as_str(), found.role_label.as_str()), ("cluster-name", "role"));
-    let values =
-        [found.leader_label_value, found.follower_label_value, found.standby_leader_label_value];
+    assert_eq!((found.scope_label.as_str(), found.roles.label.as_str()), ("cluster-name", "role"));
+    let values = [found.roles.leader, found.roles.follower, found.roles.standby_leader];
     assert_eq!(values, ["primary", "replica", "primary"]);
     assert_eq!((found.use_endpoints, found.bypass_api_service), (false, false));
     assert_eq!((found.ports.len(), found.ports[0].port, &found.pod_ip), (1, 5432, &None));
@@ -1070,7 +1070,7 @@ fn dynamic_values() {
                "slots": {"s": {"type": "physical"}}}),
     );
     assert_eq!(got.synchronous.mode, SynchronousMode::Off);
-    assert_eq!(got.standby_cluster.unwrap().port, Some(5433));
+    assert_eq!(got.standby_cluster.as_ref().unwrap().port, Some(5433));
     assert!(got.slots.contains_key("s"));
 }
 
@@ -1157,7 +1157,7 @@ fn an_entry_that_cannot_be_read_costs_nothing_else() {
         merge(document.as_object_mut().unwrap(), bad.as_object().unwrap().clone());
         let (got, warnings) = settings(json!({}), document);
         assert!(got.cluster.pause && got.cluster.failsafe_mode, "{bad}");
-        assert_eq!(got.standby_cluster.unwrap().host.as_deref(), Some("far"), "{bad}");
+        assert_eq!(got.standby_cluster.as_ref().unwrap().host.as_deref(), Some("far"), "{bad}");
         let named = warnings.iter().any(|line| line.contains(path));
         assert!(named, "{bad}: {warnings:?}");
     }

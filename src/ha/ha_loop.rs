@@ -2,11 +2,11 @@
 //! asks for. (section 2 of docs/design.md, section 19 of docs/spec/ha-loop.md)
 
 use crate::commands::restart;
-use crate::cycle::state::leader::PromotionCheckpoint;
 use crate::events::Events;
 use crate::heartbeat::Heartbeats;
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
+use crate::loop_state::leader::PromotionCheckpoint;
 use crate::recording::decision_log::{CycleStart, WakeReasons, build_entry};
 use crate::recording::recorded_cycle;
 use crate::rules::fencing::can_disarm_fence;
@@ -508,10 +508,9 @@ fn publish_status(
     (observed_at, next_cycle): (Millis, Millis),
 ) {
     let is_serving = postgres.state == State::Running;
-    let demoting = loop_state.task.is_some_and(|task| {
-        task.kind == TaskKind::Demote
-            && !(is_serving && task.name == hathi_model::task::PLANNED_DEMOTION)
-    });
+    let demoting = loop_state
+        .task
+        .is_some_and(|task| task.kind == TaskKind::Demote && !(is_serving && task.is_handover));
     let view = loop_state.view.as_ref().map(|(view, _)| view);
     let abandoned_timeline = view
         .and_then(|view| timeline_origin::abandoned_timeline(&loop_state.origin, view, &postgres));
@@ -524,6 +523,7 @@ fn publish_status(
         line: decision.line.clone(),
         reasons,
         demoting,
+        is_handing_over: loop_state.task.is_some_and(|task| task.is_handover),
         is_upgrading: loop_state.upgrade_idle_since.is_some(),
         next_cycle,
         checkpoint_pending: loop_state.leader.checkpoint != PromotionCheckpoint::Done,
@@ -549,8 +549,8 @@ fn publish_status(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cycle::state::rewind::RewindState;
     use crate::events::MAX_WAITING_COMMANDS;
+    use crate::loop_state::rewind::RewindState;
     use hathi_model::command::MemberCommand;
     use hathi_model::observation::ServerStatus;
 

@@ -11,12 +11,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use hathi_dcs::{Deadline, Lsn, MemberName, Millis, Role, State, Timeline, Timing};
-use hathi_ha::events::Events;
-use hathi_ha::failsafe::promise::PromiseGuard;
-use hathi_ha::ha_loop;
-use hathi_ha::heartbeat::{self, Heartbeats};
-use hathi_ha::lease::{self, Lease};
-use hathi_ha::rules::timeline_origin;
+use hathi_ha::{Events, Heartbeats, Lease, PromiseGuard};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::event::Event;
 use hathi_model::fast_failover::FastFailoverMode;
@@ -24,7 +19,7 @@ use hathi_model::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
 use hathi_model::peers::{PeerIdentity, PeerStatus, Probe};
 use hathi_model::ports::{Clock, Configuration, Fence, Peers, Ports, Promises, Publish, Spawn};
-use hathi_model::settings::{HaSettings, SynchronousSettings};
+use hathi_model::settings::HaSettings;
 use hathi_model::status::LoopStatus;
 use hathi_watchdog::KernelWatchdog;
 use serde_json::{Map, Value};
@@ -39,36 +34,11 @@ pub struct AgentPorts {
 
 pub fn base_settings() -> HaSettings {
     HaSettings {
-        me: MemberName::from(""),
-        agent: None,
-        former_agents: Vec::new(),
-        member_records_stay: false,
-        scope: "herd".into(),
-        site: None,
-        timing: Timing::default(),
         cluster: ClusterSettings { check_timeline: true, ..ClusterSettings::default() },
-        config_source: Default::default(),
         may_bootstrap: true,
-        copies_without_leader: false,
         remove_data_directory_on_rewind_failure: true,
         remove_data_directory_on_diverged_timelines: true,
-        tags: Map::new(),
-        nofailover: false,
-        failover_priority: 1,
-        replicatefrom: None,
-        nostream: false,
-        conn_url: String::new(),
-        api_url: String::new(),
-        proxy_url: None,
-        synchronous: SynchronousSettings::default(),
-        nosync: false,
-        sync_priority: 1,
-        standby_cluster: None,
-        short_ttl: false,
-        primary_disk_timeout_ms: 0,
-        reinitialize_without_wal: false,
-        slots: Default::default(),
-        ignore_slots: Vec::new(),
+        ..HaSettings::new(MemberName::from(""), "herd".into())
     }
 }
 
@@ -236,16 +206,16 @@ impl World {
             return self.spawned.push((process, loops.boxed()));
         }
         let ports = agent_ports.ports_with(watchdog);
-        let keeper = lease::run_keeper(ports.clone(), lease.clone(), events.clone());
+        let keeper = hathi_ha::run_keeper(ports.clone(), lease.clone(), events.clone());
         let (world, part) = (self.shared(), Part::Keeper);
         let keeper = StalledPart { world, process, part, work: keeper.boxed() };
         self.spawned.push((process, keeper.boxed()));
         self.spawned.push((
             process,
-            heartbeat::run(ports.clone(), heartbeats.clone(), events.clone()).boxed(),
+            hathi_ha::run_heartbeats(ports.clone(), heartbeats.clone(), events.clone()).boxed(),
         ));
         let work = async move {
-            let exit = ha_loop::run_loop(ports, lease, heartbeats, events, reader).await;
+            let exit = hathi_ha::run_loop(ports, lease, heartbeats, events, reader).await;
             agent_ports.world().agent_exited(process, &exit);
         };
         let world = self.shared();
@@ -355,10 +325,7 @@ impl World {
         Probe::Answered(PeerStatus {
             in_recovery: server.recovering,
             lsn,
-            timeline: timeline_origin::shared_timeline(
-                Timeline(self.wal.timeline(data.tip)),
-                abandoned,
-            ),
+            timeline: hathi_ha::shared_timeline(Timeline(self.wal.timeline(data.tip)), abandoned),
             ..status
         })
     }

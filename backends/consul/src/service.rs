@@ -4,9 +4,9 @@
 //! The catalogue is only for clients. No decision depends on it, and a failed registration is repeated with
 //! the next member record.
 
-use crate::ServiceConfig;
 use crate::http::{Agents, ConsulRequest};
 use crate::session::{Sessions, seconds};
+use hathi_dcs::sections::ConsulService;
 use hathi_dcs::{Deadline, MemberData, MemberName, Role, State};
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -47,11 +47,8 @@ fn service_name(scope: &str) -> String {
 
 /// Returns host and port of a URL.
 fn host_and_port(url: &str) -> Option<(String, u16)> {
-    let (_, rest) = url.split_once("://")?;
-    let authority = rest.split(['/', '?']).next()?;
-    let address = authority.rsplit('@').next()?;
-    let (host, port) = address.rsplit_once(':')?;
-    Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
+    let (host, port) = hathi_dcs::url_host_port(url)?;
+    Some((host.to_owned(), port?.parse().ok()?))
 }
 
 /// Returns the URL with another path.
@@ -74,7 +71,7 @@ impl Service {
     /// is.
     fn required_action(
         &self,
-        config: &ServiceConfig,
+        config: &ConsulService,
         sessions: &Sessions,
         member: &MemberData,
     ) -> Option<ServiceAction> {

@@ -16,7 +16,7 @@ mod strict;
 pub mod table;
 pub mod watching;
 
-use crate::{Dcs, DcsError, Deadline, Timing, boottime, middleware};
+use crate::{Address, Dcs, DcsError, Deadline, Timing, boottime, middleware};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -218,6 +218,7 @@ tests! {
     records::a_former_leader_replaces_no_status,
     records::initialize_is_a_race,
     records::one_of_many_writers_wins_a_version,
+    records::an_operation_has_a_version_of_its_own,
     records::garbage_does_not_prevent_a_view,
     records::a_watched_view_has_my_own_writes,
     records::a_starting_watch_hides_none_of_my_writes,
@@ -226,6 +227,7 @@ tests! {
     records::delete_cluster_leaves_nothing,
     records::a_member_record_lives_on_the_lease,
     watching::every_record_wakes,
+    watching::an_operation_wakes_as_the_configuration_does,
     watching::equal_values_are_not_written,
     watching::every_stream_of_a_handle_wakes,
     watching::an_expired_lock_wakes,
@@ -394,6 +396,12 @@ impl TestStore {
     pub fn gone_ms(&self) -> u64 {
         self.timing.ttl_ms() + self.store.slack_ms()
     }
+}
+
+/// Returns the addresses of servers that are given as `host:port`, or as URLs without a path.
+pub fn addresses(servers: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<Address> {
+    let parse = |text: &str| Address::parse(text.rsplit('/').next()?, None);
+    servers.into_iter().map(|server| parse(server.as_ref()).expect("host:port")).collect()
 }
 
 /// A deadline so generous that a healthy store on a busy machine never misses it.

@@ -4,8 +4,10 @@
 //! can be replaced by another node by node. A password becomes the pre-shared key of TLS 1.3; a recorded handshake
 //! lets a guess be tested, which is why the key is stretched.
 
-use crate::config::StartError;
-use hathi_dcs::PendingCredentials;
+use crate::error::StartError;
+use crate::witness_passwords;
+use hathi_dcs::sections::RaftSection;
+use hathi_dcs::{PendingCredentials, Secret};
 use hathi_tls::{
     ClientCheck, ClientFiles, FileError, ServerFiles, TlsClient, TlsFile, TlsServer, Verify, fill,
 };
@@ -22,21 +24,11 @@ use tokio::sync::watch;
 const STRETCH_ROUNDS: usize = 100_000;
 
 /// The credentials of a member or a client. Without any, the password is the empty one.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Credentials {
     pub certificate: Option<CertificateFiles>,
     /// `raft.password`, and during a change `raft.previous_password`.
-    pub passwords: Vec<String>,
-}
-
-impl std::fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut fields = f.debug_struct("Credentials");
-        fields
-            .field("certificate", &self.certificate)
-            .field("passwords", &self.passwords.len())
-            .finish()
-    }
+    pub passwords: Vec<Secret>,
 }
 
 /// PEM files. A certificate counts if one of these authorities signed it for the host of a member.
@@ -49,6 +41,17 @@ pub struct CertificateFiles {
 }
 
 impl Credentials {
+    /// Returns the credentials of a section, with the passwords that a rotation has put in the place of the configured
+    /// ones. Blocks on the disk.
+    pub fn of(raft: &RaftSection) -> Self {
+        let configured = raft.password.iter().chain(&raft.previous_password).cloned().collect();
+        let files = |(cacert, cert)| CertificateFiles { cacert, cert, key: raft.key.clone() };
+        Self {
+            certificate: raft.cacert.clone().zip(raft.cert.clone()).map(files),
+            passwords: witness_passwords::after_rotations(configured, &raft.data_dir),
+        }
+    }
+
     /// Checks that the files can be used. Blocks on them.
     ///
     /// # Errors
@@ -62,7 +65,10 @@ impl Credentials {
         if self.certificate.is_none() && self.passwords.is_empty() {
             return Ok(vec![SharedKey::stretch("", cluster)?]);
         }
-        self.passwords.iter().map(|password| SharedKey::stretch(password, cluster)).collect()
+        self.passwords
+            .iter()
+            .map(|password| SharedKey::stretch(password.expose(), cluster))
+            .collect()
     }
 }
 
@@ -172,10 +178,7 @@ pub(crate) struct Keyring {
 
 /// Returns the host of `host:port`.
 pub(crate) fn host_of(addr: &str) -> &str {
-    addr.rsplit_once(':')
-        .map_or(addr, |(host, _)| host)
-        .trim_start_matches('[')
-        .trim_end_matches(']')
+    hathi_dcs::split_host_port(addr).0
 }
 
 impl Keyring {

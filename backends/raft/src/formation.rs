@@ -20,16 +20,16 @@
 //!   has told where its log ends, and then helps to elect one that has the most. (DCS-334)
 //! * If a majority of the members lost their disks, the cluster waits for the operator: see the module `recovery`.
 
-use crate::config::{StartError, node_id};
-use crate::disk;
+use crate::config::node_id;
+use crate::disk::{self, REJOINING_FILE};
+use crate::error::StartError;
 use crate::log::LogStore;
 use crate::node::{RaftNode, VotingPhase};
-use crate::rpc::{PeerRequest, PeerResponse};
+use crate::rpc::{Listing, PeerRequest, PeerResponse};
 use crate::state_storage::StateStorage;
 use crate::types::{LogId, Vote};
 use hathi_dcs::boottime;
 use openraft::BasicNode;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
@@ -40,31 +40,8 @@ const BEGIN_TIMEOUT_MS: u64 = 2_000;
 /// Time within which the members of an existing store call one that they miss, milliseconds.
 const CALL_TIMEOUT_MS: u64 = 700;
 
-pub(crate) const REJOINING_FILE: &str = "rejoining";
 /// An operator renames the mark of a log in doubt to this, and so accepts the loss for one start.
 const LOG_ACCEPTED_FILE: &str = "log-accepted";
-
-/// What a member has learned about the others since its start, by their addresses.
-#[derive(Default)]
-pub(crate) struct Sightings {
-    /// Those that had no data at a moment at which this member had none.
-    pub(crate) without_data: BTreeSet<String>,
-    /// Those that may know the store: the partners, callers, and members that others have listed.
-    pub(crate) contacts: BTreeSet<String>,
-}
-
-/// The members, as one of them knows them.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Listing {
-    /// The entry that made this membership.
-    since: Option<LogId>,
-    /// The address and the name of each member.
-    members: BTreeMap<u64, (String, Option<String>)>,
-    /// One set, or two during a change.
-    voters: Vec<BTreeSet<u64>>,
-    /// The ID of the member that tells this.
-    author: u64,
-}
 
 impl Listing {
     fn of(node: &RaftNode) -> Self {
@@ -75,18 +52,6 @@ impl Listing {
             .map(|(id, it)| (*id, (it.addr.clone(), copy.roster.name(*id).map(str::to_owned))));
         let voters = membership.membership().get_joint_config().clone();
         Self { since: *membership.log_id(), members: members.collect(), voters, author: node.id }
-    }
-
-    /// Returns the members of a store of the version before, which are those of the configuration.
-    fn configured(node: &RaftNode, author: &str) -> Self {
-        let members: BTreeMap<_, _> =
-            node.config.members().map(|addr| (node_id(addr), (addr.clone(), None))).collect();
-        Self {
-            since: None,
-            voters: vec![members.keys().copied().collect()],
-            members,
-            author: node_id(author),
-        }
     }
 
     /// Returns the ID under which this node is listed. Another name at its address is another node, which may be
@@ -157,7 +122,7 @@ pub(crate) fn initial_phase(dir: &Path, log: &LogStore) -> VotingPhase {
 }
 
 /// Tells a member without data what this member knows about the cluster. No other member asks this.
-pub(crate) fn describe_cluster(node: &RaftNode, sender: u64, addr: &str) -> PeerResponse {
+pub(crate) fn describe_cluster(node: &RaftNode, addr: &str) -> PeerResponse {
     let phase = *node.phase.lock();
     let history = log_has_history(&node.log) || phase == VotingPhase::Rejoining;
     // The sender would begin a cluster with this member, beside the one that this member is about to begin.
@@ -174,8 +139,8 @@ pub(crate) fn describe_cluster(node: &RaftNode, sender: u64, addr: &str) -> Peer
         history,
         settled: phase == VotingPhase::Member,
         term: node.log.vote().map_or(0, |vote| vote.leader_id.term),
-        voter: node.other_voters().contains(&sender),
-        listing: Some(Listing::of(node)),
+        voter: false,
+        listing: Listing::of(node),
     }
 }
 
@@ -223,7 +188,7 @@ fn begin_rejoining(node: &RaftNode, listed: Option<u64>) -> Result<(), String> {
         identity.renew().map(|()| identity.id = listed.unwrap_or(identity.id))
     })?;
     let dir = &node.data.path;
-    let marked = std::fs::write(dir.join(REJOINING_FILE), b"").and_then(|()| disk::sync_dir(dir));
+    let marked = std::fs::write(dir.join(REJOINING_FILE), b"").and_then(|()| hathi_disk::sync(dir));
     marked.map_err(|why| format!("{}: {why}", dir.display()))?;
     *node.phase.lock() = VotingPhase::Rejoining;
     Ok(())
@@ -245,7 +210,7 @@ pub(crate) fn finish_rejoin_if_caught_up(node: &RaftNode, leader: &Vote, commit:
 fn resume_voting(node: &RaftNode, phase: &mut VotingPhase, why: &str) {
     let files = [disk::LOG_IN_DOUBT_FILE, REJOINING_FILE].map(|name| node.data.path.join(name));
     let unmarked = files.iter().filter(|file| file.exists()).try_for_each(std::fs::remove_file);
-    match unmarked.and_then(|()| disk::sync_dir(&node.data.path)) {
+    match unmarked.and_then(|()| hathi_disk::sync(&node.data.path)) {
         Ok(()) => {
             *phase = VotingPhase::Member;
             node.set_obstacle(None);
@@ -266,7 +231,7 @@ pub(crate) async fn resolve_log_in_doubt(node: &RaftNode) {
             );
         }
         let requests = peers.iter().map(|peer| async move {
-            match peer.request(PeerRequest::LastLogId, node.connection_timeout()).await {
+            match peer.request(PeerRequest::LastLogId, node.network.connection_timeout()).await {
                 Ok(PeerResponse::LastLogId(last)) => Ok(last),
                 Ok(_) | Err(_) => Err(peer.addr()),
             }
@@ -324,7 +289,7 @@ async fn ask_contacts(node: &RaftNode) -> Round {
     let requests = contacts.iter().map(|addr| async move {
         node.network
             .link_to_address(addr)
-            .request(PeerRequest::Who, node.connection_timeout())
+            .request(PeerRequest::Who, node.network.connection_timeout())
             .await
     });
     let responses = futures::future::join_all(requests).await;
@@ -337,7 +302,6 @@ async fn ask_contacts(node: &RaftNode) -> Round {
             }
             Ok(PeerResponse::Who { history: true, settled, term, voter: _, listing }) => {
                 round.has_history = true;
-                let listing = listing.unwrap_or_else(|| Listing::configured(node, addr));
                 let listed = listing.members.values().map(|(addr, _)| addr.clone());
                 sightings.contacts.extend(listed.filter(|addr| *addr != node.config.self_addr));
                 if settled {

@@ -3,8 +3,8 @@
 //! The whole log is in memory, too, because it is short. Writes are synced before they are acknowledged. They
 //! happen on the raft thread, so a member whose disk hangs neither leads nor votes.
 
-use crate::config::StartError;
 use crate::disk::{self, DiskRecord};
+use crate::error::StartError;
 use crate::reserve;
 use crate::types::{LogEntry, LogId, Raft, Vote};
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
@@ -106,7 +106,7 @@ impl LogStore {
                 }
             }
         }
-        disk::sync_dir(dir).map_err(data_dir_error)?;
+        hathi_disk::sync(dir).map_err(data_dir_error)?;
         reserve::refill(dir);
         let inner =
             Inner { dir: dir.to_owned(), file, length: at, live: at, entries, purged, vote };

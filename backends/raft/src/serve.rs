@@ -1,10 +1,12 @@
 //! The listening side: admits connections of the other members and of clients. Answers the members' requests;
 //! those of clients go to the module `client_requests`.
 
-use crate::config::{StartError, node_id};
+use crate::config::node_id;
+use crate::error::StartError;
 use crate::node::RaftNode;
-use crate::relay::RelayedRequest;
-use crate::rpc::{Envelope, PeerRequest, PeerResponse, RequestFrame, ResponseFrame};
+use crate::rpc::{
+    Envelope, PeerRequest, PeerResponse, RelayedRequest, RequestFrame, ResponseFrame,
+};
 use crate::types::{AppendReply, VoteReply};
 use crate::wire::{self, Conn, Hello, WireError};
 use crate::{client_requests, election, formation, membership, relay};
@@ -182,12 +184,11 @@ async fn serve_peer(node: Arc<RaftNode>, addr: Arc<str>, mut conn: Conn) -> Wire
                     Ok(frame) => frame,
                     Err(error) => break error,
                 };
-                let envelope = envelope.unwrap_or(Envelope { from: peer, to: None, store_id: None });
                 peer = envelope.from;
                 let inline_response = match &ask {
                     None => Some(PeerResponse::No("this member does not know the request".to_owned())),
                     // Its sender does not know yet who it is.
-                    Some(PeerRequest::Who) => Some(formation::describe_cluster(&node, peer, &addr)),
+                    Some(PeerRequest::Who) => Some(formation::describe_cluster(&node, &addr)),
                     Some(ask) => membership::refuse_request(&node, envelope, &addr)
                         .or_else(|| handle_heartbeat(&node, envelope, ask)),
                 };
@@ -204,8 +205,8 @@ async fn serve_peer(node: Arc<RaftNode>, addr: Arc<str>, mut conn: Conn) -> Wire
                 tokio::spawn(async move {
                     let _permit = permit;
                     let answer = match ask {
-                        PeerRequest::Reaches(to, addr) => relay::offer(&node, to, &addr).await,
-                        PeerRequest::Relay(offer, request) => relay::forward(&node, envelope.from, offer, request).await,
+                        PeerRequest::Reaches(to, addr) => relay::offer(&node.network, to, &addr).await,
+                        PeerRequest::Relay(offer, request) => relay::forward(&node.network, envelope.from, offer, request).await,
                         PeerRequest::Relayed(request) => handle_relayed(&node, *request).await,
                         ask => handle_request(&node, envelope, ask).await,
                     };

@@ -8,7 +8,7 @@
 //! ```
 //! `cluster` and `status` are sent at once and whenever they change. While nothing changes, a
 //! comment is sent as a keep-alive. `?select=traffic` asks for the events of
-//! [`traffic`](crate::routes::traffic) instead.
+//! [`traffic`] instead.
 
 use crate::context::ApiContext;
 use crate::pausing_routers::Registration;
@@ -24,7 +24,7 @@ use bytes::Bytes;
 use futures::Stream;
 use futures::stream;
 use hathi_dcs::{Millis, boottime};
-use hathi_ha::switchover::completed::CompletedHandover;
+use hathi_ha::CompletedHandover;
 use hathi_model::decision::DecisionEntry;
 use hathi_rest::python_json;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
@@ -257,17 +257,17 @@ pub fn event(out: &mut String, name: &str, data: &str) {
 fn status_summary(rendered: &RenderedResponses, now: Millis) -> serde_json::Value {
     let (snapshot, pg_status) = (&rendered.snapshot, &rendered.pg_status);
     json!({
-        "name": snapshot.me.as_str(),
-        "scope": snapshot.scope,
+        "name": snapshot.settings.me.as_str(),
+        "scope": snapshot.settings.scope,
         "state": pg_status.state_text(),
         "role": pg_status.role.as_str(),
         "timeline": pg_status.timeline.0,
         "leads": snapshot.holds_lease(now),
-        "demoting": snapshot.demoting,
+        "demoting": snapshot.status.demoting,
         "pause": snapshot.shows_pause(now),
         "failsafe_mode_is_active": snapshot.failsafe_active(now),
         "store_answers": snapshot.valid_view(now).is_some(),
-        "task": snapshot.task,
+        "task": snapshot.status.task,
         "problems": snapshot.problems,
         "pending_restart": !snapshot.postgres.pending_restart.is_empty(),
     })
@@ -278,10 +278,10 @@ fn decision_summary(decision: &DecisionEntry) -> serde_json::Value {
         "number": decision.number,
         "at": decision.at,
         "line": decision.line,
-        "lock": decision.lock,
+        "lock": decision.describe_lock(),
         "role": decision.role,
         "reasons": decision.reasons,
         "started": decision.started,
-        "ended": decision.ended,
+        "ended": decision.ended.as_ref().map(ToString::to_string),
     })
 }

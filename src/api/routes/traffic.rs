@@ -18,8 +18,7 @@ use crate::snapshot::Snapshot;
 use bytes::Bytes;
 use futures::{Stream, stream};
 use hathi_dcs::{Lsn, Millis, boottime};
-use hathi_ha::rules::timeline_origin;
-use hathi_ha::switchover::completed::{CompletedHandover, HandoverMember};
+use hathi_ha::{CompletedHandover, HandoverMember};
 use hathi_rest::cluster::host_and_port;
 use hathi_rest::python_json;
 use hathi_rest::traffic::{
@@ -102,16 +101,15 @@ fn document_without_lag(
     let query = Query::default();
     let http_metrics = &context.http_metrics;
     let input = HealthInput { query: &query, snapshot, pg_status, now, http_metrics };
-    let (host, port) = host_and_port(&snapshot.conn_url).unzip();
-    let timeline =
-        timeline_origin::shared_timeline(pg_status.timeline, snapshot.abandoned_timeline);
+    let (host, port) = host_and_port(&snapshot.settings.conn_url).unzip();
+    let timeline = hathi_ha::shared_timeline(pg_status.timeline, snapshot.status.abandoned_timeline);
     let members = snapshot.last_view.iter().flat_map(|view| &view.members).map(|member| {
         let (host, port) = member.data.conn_url.as_deref().and_then(host_and_port).unzip();
         ListedMember { name: member.name.clone(), host, port, api_url: member.data.api_url.clone() }
     });
     TrafficDocument {
-        name: snapshot.me.clone(),
-        scope: snapshot.scope.clone(),
+        name: snapshot.settings.me.clone(),
+        scope: snapshot.settings.scope.clone(),
         host,
         port,
         writes: check(HealthCheck::Primary, &input),

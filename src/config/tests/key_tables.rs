@@ -260,15 +260,14 @@ fn keys_of_kubernetes() {
         }
     };
     let values = |it: &KubernetesSection| {
-        let texts =
-            [&it.leader_label_value, &it.follower_label_value, &it.standby_leader_label_value];
-        format!("{texts:?} {:?}", it.tmp_role_label)
+        let texts = [&it.roles.leader, &it.roles.follower, &it.roles.standby_leader];
+        format!("{texts:?} {:?}", it.roles.tmp_label)
     };
     let rows: &[Row<KubernetesSection>] = &[
         // CFG-332
         (
             "scope_label: cluster, role_label: duty",
-            |it| format!("{} {}", it.scope_label, it.role_label),
+            |it| format!("{} {}", it.scope_label, it.roles.label),
             "cluster-name role",
             "cluster duty",
         ),
@@ -624,7 +623,7 @@ fn keys_of_the_dynamic_document() {
         // CFG-490
         ("primary_restart_limit: 2", |it| shown(it.cluster.primary_restart_limit), "0", "2"),
         // CFG-491
-        ("primary_disk_timeout: 9", |it| shown(it.primary_disk_timeout), "0", "9"),
+        ("primary_disk_timeout: 9", |it| shown(it.primary_disk_timeout_ms), "0", "9000"),
         // CFG-499: seconds with fractions, ten at most.
         // Proves CFG-590, CFG-591.
         ("fast_failover: on", |it| it.cluster.fast_failover.as_str().to_owned(), "off", "on"),

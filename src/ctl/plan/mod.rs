@@ -13,14 +13,11 @@ use crate::model::dynamic_settings;
 use futures::future::{join, join_all};
 use hathi_config::size_text;
 use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State, Timeline};
-use hathi_ha::rules::eligibility;
-use hathi_ha::rules::sites::SitePreference;
-use hathi_ha::switchover::request::{OTHER_SITE, is_in_site, overrule_gate};
-use hathi_ha::sync;
+use hathi_ha::{OTHER_SITE, SitePreference, is_in_site, overrule_gate};
 use hathi_model::command::SwitchoverRequest;
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_rest::client::HttpAnswer;
-use hathi_rest::decision::{ALL_DECISIONS_PATH, DecisionDocument};
+use hathi_rest::decision::{ALL_DECISIONS_PATH, DecisionDocument, parse_log};
 use hathi_rest::status::{StatusDocument, parse_probe};
 use http::Method;
 use serde::Serialize;
@@ -113,8 +110,8 @@ struct MemberReport {
     probe: Probe,
     /// False if its receivers and slots are unknown.
     has_status: bool,
-    /// Receivers of its WAL, members or not, such as `audit (streaming)`.
-    receivers: Vec<String>,
+    /// Receivers of its WAL, members or not: the name and the state of each.
+    receivers: Vec<(String, String)>,
     /// Its slots that belong to no member and are not declared. (REST-479)
     unknown_slots: Vec<String>,
     /// Empty for members that keep no decisions.
@@ -141,9 +138,7 @@ async fn fetch_report(context: &Context<'_>, member: &Member) -> MemberReport {
         has_status,
         receivers: receivers(&document),
         unknown_slots: document.unknown_slots,
-        decisions: decisions
-            .and_then(|answer| serde_json::from_slice(&answer.body).ok())
-            .unwrap_or_default(),
+        decisions: decisions.and_then(|answer| parse_log(&answer.body)).unwrap_or_default(),
     }
 }
 
@@ -185,13 +180,14 @@ pub fn refusals_by_records(view: &ClusterView) -> Vec<(MemberName, Option<String
 }
 
 /// Returns all receivers of a member's WAL, by its status document.
-fn receivers(status: &StatusDocument) -> Vec<String> {
+fn receivers(status: &StatusDocument) -> Vec<(String, String)> {
     let text = |connection: &Value, key: &str| {
         connection.get(key).and_then(Value::as_str).unwrap_or("unknown").to_owned()
     };
-    let named = status.replication.iter().map(|connection| {
-        format!("{} ({})", text(connection, "application_name"), text(connection, "state"))
-    });
+    let named = status
+        .replication
+        .iter()
+        .map(|connection| (text(connection, "application_name"), text(connection, "state")));
     named.collect()
 }
 
@@ -235,12 +231,12 @@ struct Plan {
 impl Plan {
     fn new(view: &ClusterView, operation: PlannedOperation<'_>, reports: &[MemberReport]) -> Self {
         let leader = view.leader_name();
-        let is_member = |receiver: &str| {
-            let name = receiver.rsplit_once(" (").map_or(receiver, |(name, _)| name);
+        let is_member = |name: &str| {
             view.members.iter().any(|member| member.name.as_str().eq_ignore_ascii_case(name))
         };
         let of_leader = reports.iter().find(|report| Some(&report.name) == leader);
-        let receivers = of_leader.map(|report| report.receivers.clone()).unwrap_or_default();
+        let receivers = of_leader.into_iter().flat_map(|report| &report.receivers);
+        let others = receivers.filter(|(name, _)| !is_member(name));
         let mut plan = Self {
             action: "restart",
             leader: leader.cloned(),
@@ -249,7 +245,7 @@ impl Plan {
             synchronous_standbys: synchronous_standbys(view).into_iter().cloned().collect(),
             permanent_slots: permanent_slots(view),
             unknown_slots: of_leader.map(|report| report.unknown_slots.clone()).unwrap_or_default(),
-            other_receivers: receivers.into_iter().filter(|name| !is_member(name)).collect(),
+            other_receivers: others.map(|(name, state)| format!("{name} ({state})")).collect(),
             is_leader_silent: leader.is_some() && of_leader.is_none_or(|report| !report.has_status),
             earlier_write_stops: Vec::new(),
         };
@@ -411,7 +407,7 @@ fn candidates(
     };
     let of_leader = reports.iter().find(|report| Some(&report.name) == view.leader_name());
     let head = of_leader.and_then(lsn_of).unwrap_or(view.status.optime);
-    let settings = dynamic_settings::read(view).cluster;
+    let settings = dynamic_settings::read(view);
     // Without a leader there is no position that the members must have reached.
     let maximum_lag = if view.is_unlocked() { u64::MAX } else { settings.maximum_lag_on_failover };
     let timeline = match settings.check_timeline {
@@ -438,9 +434,10 @@ fn candidates(
             let probe =
                 if is_forced { &overrule_gate(report.probe.clone(), view) } else { &report.probe };
             let is_lag_harmless = !dynamic_settings::is_standby_cluster(view)
-                && record.is_some_and(|record| sync::is_lag_harmless(view, &record.value, name));
+                && record
+                    .is_some_and(|record| hathi_ha::is_lag_harmless(view, &record.value, name));
             let maximum_lag = if is_lag_harmless { u64::MAX } else { maximum_lag }; // HA-461
-            eligibility::can_take_over(probe, head, maximum_lag, timeline).err()
+            hathi_ha::can_take_over(probe, head, maximum_lag, timeline).err()
         };
         let lag = lsn_of(report).map(|Lsn(lsn)| head.0.saturating_sub(lsn));
         let lacks_failover_slots = missing_failover_slots(view, name);
@@ -480,10 +477,10 @@ fn next_leaders(
 
 /// Returns the permanent slots of the configuration, without those of members. (PG-269)
 pub fn permanent_slots(view: &ClusterView) -> Vec<String> {
-    let slots = dynamic_settings::read(view).slot_names;
+    let settings = dynamic_settings::read(view);
     let is_members =
         |slot: &&String| view.members.iter().any(|member| member.name.slot_name() == **slot);
-    slots.iter().filter(|slot| !is_members(slot)).cloned().collect()
+    settings.slot_names.iter().filter(|slot| !is_members(slot)).cloned().collect()
 }
 
 #[cfg(test)]
@@ -518,7 +515,7 @@ mod tests {
                 ..PeerStatus::default()
             }),
             has_status: true,
-            receivers: vec!["b (streaming)".into(), "audit (streaming)".into()],
+            receivers: ["b", "audit"].map(|name| (name.to_owned(), "streaming".to_owned())).into(),
             unknown_slots: Vec::new(),
             decisions: Vec::new(),
         };

@@ -1,12 +1,14 @@
 //! Another member is the leader, and this one follows it. (HA-065, HA-125)
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use crate::cycle::rewind::rewind_if_needed;
-use crate::cycle::state::follower::FOLLOW_CHECK_MS;
-use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{freshness, standby_cluster};
+use crate::cycle::standby_cluster;
+use crate::freshness;
 use crate::loop_state::LoopState;
-use crate::rules::{cascade, target_timeline};
+use crate::loop_state::follower::FOLLOW_CHECK_MS;
+use crate::loop_state::rewind::RewindState;
+use crate::rules::target_timeline;
+use crate::upstream::choose_upstream;
 use hathi_dcs::{Deadline, MemberName, Role};
 use hathi_model::decision::Decision;
 use hathi_model::observation::ServerStatus;
@@ -74,6 +76,8 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
         return Decision::line(line).again_at(again);
     }
     let is_other_role = cycle.pg.role != plan.role;
+    // Only a new standby leader has something to report although its upstream stays.
+    let is_idle = !(is_other_role && plan.role == Role::StandbyLeader);
     if is_other_role && !cycle.pg.is_primary {
         cycle.ports.postgres.set_role(plan.role);
         cycle.pg.role = plan.role;
@@ -88,7 +92,8 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
     if let Some(decision) = rewind_if_needed(cycle, &plan.sources, true).await {
         return decision;
     }
-    if cycle.loop_state.rewind == RewindState::NotNeeded && target_timeline::blocks_streaming(cycle)
+    if cycle.loop_state.rewind == RewindState::NotNeeded
+        && target_timeline::blocks_streaming(cycle.loop_state.target_timeline.wanted, &cycle.pg)
     {
         cycle.add_reason("HA-380", "my recovery target is another timeline than the leader's");
         let task = Task::Follow { upstream: plan.upstream, restart: true };
@@ -96,18 +101,19 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
     }
     let Some(upstream) = plan.upstream else {
         return if cycle.settings.nostream {
-            stop_streaming(cycle, ("HA-125", "nostream"), plan.line).await
+            stop_streaming(cycle, ("HA-125", "nostream"), Decision::line(plan.line).idle(is_idle))
+                .await
         } else {
-            Decision::line(plan.line)
+            Decision::line(plan.line).idle(is_idle)
         };
     };
     let by = Deadline(cycle.now().plus(2_000));
     match cycle.ports.postgres.follow_change(Some(&upstream), by).await {
         FollowChange::Nothing => {
-            if is_other_role && plan.role == Role::StandbyLeader {
+            if !is_idle {
                 cycle.ports.postgres.report_role_change();
             }
-            let line = Decision::line(plan.line);
+            let line = Decision::line(plan.line).idle(is_idle);
             match &cycle.pg.server {
                 ServerStatus::Standby(standby) if !standby.streaming && !standby.from_archive => {
                     recheck_stalled_streaming(cycle);
@@ -163,6 +169,7 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
                             format!("following a different leader ({upstream_name})")
                         }
                     });
+                    let line = line.idle(is_idle && plan.role == Role::StandbyLeader);
                     schedule_after_reload(cycle, line, Some(&upstream))
                 }
                 Err(error) => Decision::line(format!("could not follow {upstream_name}: {error}")),
@@ -204,15 +211,15 @@ fn schedule_after_reload(
 pub async fn stop_streaming(
     cycle: &mut Cycle<'_>,
     (rule, why): (&'static str, &'static str),
-    line: String,
+    line: Decision,
 ) -> Decision {
     let by = Deadline(cycle.now().plus(2_000));
     match cycle.ports.postgres.follow_change(None, by).await {
-        FollowChange::Nothing => Decision::line(line),
+        FollowChange::Nothing => line,
         FollowChange::Reload => {
             cycle.add_reason(rule, format!("{why}: following no upstream"));
             match cycle.ports.postgres.follow_by_reload(None, by).await {
-                Ok(()) => schedule_after_reload(cycle, Decision::line(line), None),
+                Ok(()) => schedule_after_reload(cycle, line, None),
                 Err(error) => Decision::line(format!("could not stop streaming: {error}")),
             }
         }
@@ -222,16 +229,6 @@ pub async fn stop_streaming(
             Decision::task("changing primary_conninfo and restarting", task)
         }
     }
-}
-
-/// The member that `replicatefrom` names while WAL can come from it, else the leader. `None`: `nostream` is set, or the address is unknown.
-pub fn choose_upstream(cycle: &Cycle<'_>, leader: &MemberName) -> Option<Upstream> {
-    if cycle.settings.nostream {
-        return None;
-    }
-    cascade::upstream(&cycle.view, cycle.my_name(), cycle.settings.replicatefrom.as_ref())
-        .and_then(|member| cycle.upstream(&member.name))
-        .or_else(|| cycle.upstream(leader))
 }
 
 /// Handles a standby whose next WAL the upstream has removed; it would ask for that WAL for ever.

@@ -1,12 +1,13 @@
 //! This member owns the leader lock, or just lost it. (sections 7, 9 and 10 of
 //! docs/spec/ha-loop.md)
 
-use crate::cycle::context::Cycle;
-use crate::cycle::state::leader::PromotionCheckpoint;
-use crate::cycle::{config_source, freshness, gate, hang, standby_cluster};
+use crate::context::Cycle;
+use crate::cycle::{config_source, gate, hang, standby_cluster};
 use crate::failsafe;
-use crate::lease::DemotionMargins;
+use crate::freshness;
 use crate::loop_state::RunningTask;
+use crate::loop_state::leader::PromotionCheckpoint;
+use crate::rules::fencing::DemotionMargins;
 use crate::rules::{retained_rows, slots, target_timeline, timeline_history, timeline_origin};
 use crate::switchover::on_leader;
 use crate::sync;
@@ -63,7 +64,7 @@ pub async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = hang::replace_hung_server(cycle).await {
         return decision;
     }
-    if standby_cluster::is_in_force(cycle) {
+    if cycle.is_standby_cluster() {
         return standby_cluster::run_standby_leader(cycle).await;
     }
     warn_of_slow_stop(cycle);
@@ -171,7 +172,8 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
             if !cycle.is_lease_running_out() {
                 write_history(cycle, timeline).await;
             }
-            let line = Decision::line(format!("no action. I am ({me}), the leader with the lock"));
+            let line = Decision::line(format!("no action. I am ({me}), the leader with the lock"))
+                .idle(true);
             match again {
                 Some(at) => line.again_at(at),
                 None => line,
@@ -335,8 +337,8 @@ const REPLAY_STALL_LIMIT_MS: u64 = 10_000;
 /// Restarts a standby that aims at a timeline whose beginning it does not reach, so that it is promoted from its own.
 /// (HA-381)
 fn leave_dead_timeline(cycle: &mut Cycle<'_>) -> Option<Decision> {
-    target_timeline::update(cycle);
-    if !target_timeline::blocks_promotion(cycle)
+    cycle.update_target_timeline();
+    if !target_timeline::blocks_promotion(cycle.loop_state.target_timeline.wanted, &cycle.pg)
         || cycle.settings.pause
         || cycle.pg.may_become_primary()
     {
@@ -365,7 +367,7 @@ fn warn_of_unsafe_slots(cycle: &mut Cycle<'_>) {
             "the logical slots {slots} may lack rows of the system catalogs, because the former leader did not \
              keep them for this member yet: if decoding fails, create the slots again and copy the tables anew"
         );
-        cycle.add_reason("PG-274", why);
+        cycle.add_warning("PG-274", why);
     }
 }
 
@@ -397,7 +399,12 @@ fn start_promotion_checkpoint(cycle: &mut Cycle<'_>) {
 
 /// Writes `/history` if it lacks the timeline of this primary. (HA-120)
 async fn write_history(cycle: &mut Cycle<'_>, timeline: Timeline) {
-    let corrected = timeline_origin::corrected_history(cycle, timeline);
+    let corrected = timeline_origin::corrected_history(
+        &cycle.loop_state.origin,
+        &cycle.view,
+        cycle.my_name(),
+        timeline,
+    );
     let stale = corrected.is_some() || timeline_history::is_stale(&cycle.view.history, timeline);
     if timeline == Timeline(0) || !stale {
         return;

@@ -4,7 +4,7 @@
 //! the later record counts, wherever it is. That comes before every situation, because no member may be able to lead
 //! until the record is back.
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use hathi_dcs::{ClusterView, Expect, Stored, SystemId, Version};
 use hathi_model::decision::Lock;
 use hathi_model::operation::{Operations, legacy};

@@ -1,6 +1,6 @@
 //! The end of a cycle: the replication slots of this server. (HA-016)
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use crate::rules::failover_slots::{first_synchronized_slots, is_usable};
 use crate::rules::slot_copies::{self, CopyTurn};
 use crate::rules::{retained_rows, slots};
@@ -16,7 +16,7 @@ const COPY_POLL_MS: u64 = 2_000;
 impl Cycle<'_> {
     /// Brings the replication slots of this server up to date. Copying logical slots that a standby
     /// lacks is a task, which is returned. (HA-016)
-    pub async fn maintain_slots(&mut self) -> Option<Task> {
+    pub(super) async fn maintain_slots(&mut self) -> Option<Task> {
         let announced = std::mem::take(&mut self.loop_state.slot_maintenance.announces_copy);
         if self.pg.state != State::Running {
             return None;
@@ -44,9 +44,7 @@ impl Cycle<'_> {
         if !are_unknown_judged {
             self.loop_state.slot_maintenance.judged_postmaster = postmaster_start;
         }
-        for (rule, why) in std::mem::take(&mut plan.remarks) {
-            self.add_reason(rule, why);
-        }
+        self.reasons.append(&mut plan.remarks);
         if self.settings.pause {
             plan.slots.unwanted.clear(); // HA-137
         }
@@ -101,7 +99,7 @@ impl Cycle<'_> {
     ///
     /// # Errors
     /// The list may not be in force, so the promotion has to wait.
-    pub async fn set_first_synchronized_slots(&mut self) -> Result<(), PgError> {
+    pub(super) async fn set_first_synchronized_slots(&mut self) -> Result<(), PgError> {
         let Some(mut slots) = first_synchronized_slots(&self.settings, &self.view, &self.pg) else {
             return Ok(());
         };

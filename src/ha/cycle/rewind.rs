@@ -1,9 +1,10 @@
 //! Rewind: checks whether the data here can follow the leader, and decides what to do if they diverged. (HA-047,
 //! PG-144 … PG-161)
 
-use crate::cycle::context::Cycle;
-use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{follower, freshness};
+use crate::context::Cycle;
+use crate::cycle::follower;
+use crate::freshness;
+use crate::loop_state::rewind::RewindState;
 use crate::rules::divergence::{Divergence, compare_histories};
 use crate::rules::timeline_origin;
 use crate::switchover::on_leader;
@@ -127,7 +128,12 @@ async fn preserve_data(cycle: &mut Cycle<'_>, why: String, running: bool) -> Dec
     cycle.loop_state.rewind = RewindState::Check;
     let line = "not following: I have commits that the leader has lost".to_owned();
     if running {
-        return follower::stop_streaming(cycle, ("HA-382", "my data are kept"), line).await;
+        return follower::stop_streaming(
+            cycle,
+            ("HA-382", "my data are kept"),
+            Decision::line(line),
+        )
+        .await;
     }
     Decision::line(line)
 }
@@ -167,8 +173,12 @@ async fn on_other_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool
         }
         let line = "not following: my timeline diverged from the leader's; reinitialize me";
         if running {
-            return follower::stop_streaming(cycle, ("PG-147", "another history"), line.into())
-                .await;
+            return follower::stop_streaming(
+                cycle,
+                ("PG-147", "another history"),
+                Decision::line(line),
+            )
+            .await;
         }
         return Decision::line(line);
     }
@@ -241,7 +251,7 @@ async fn check_divergence(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
         Some(end) => local.lsn = local.lsn.max(end.lsn),
         None => history.position = None,
     }
-    let has_foreign_origin = timeline_origin::has_foreign_origin(cycle, &local, source, &history);
+    let has_foreign_origin = has_two_origins(cycle, &local, source, &history);
     let has_forked = has_foreign_origin || has_other_switch_points(cycle, &local, &history).await;
     let shares_numbers = "we share the numbers of our timelines, not their history";
     let (divergence, rule) =
@@ -333,7 +343,7 @@ pub async fn is_earlier_state_of_leader(cycle: &mut Cycle<'_>) -> Option<bool> {
         checkpoint_end: None,
     };
     let is_shared = compare_histories(&local, &history).0 == Divergence::None
-        && !timeline_origin::has_foreign_origin(cycle, &local, &source, &history)
+        && !has_two_origins(cycle, &local, &source, &history)
         && !has_other_switch_points(cycle, &local, &history).await;
     Some(is_shared)
 }
@@ -348,4 +358,18 @@ async fn fetch_source_history(cycle: &mut Cycle<'_>, source: &Upstream) -> Optio
             None
         }
     }
+}
+
+/// True if the timeline that this server received from one primary was also begun by another. (PG-147)
+fn has_two_origins(
+    cycle: &mut Cycle<'_>,
+    local: &LocalEnd,
+    source: &Upstream,
+    history: &SourceHistory,
+) -> bool {
+    let (origin, me) = (&cycle.loop_state.origin, cycle.my_name());
+    let found = timeline_origin::find_two_origins(origin, &cycle.view, me, local, source, history);
+    let Some((originator, other)) = found else { return false };
+    cycle.add_reason("PG-147", format!("{other} began the timeline that I got from {originator}"));
+    true
 }

@@ -3,9 +3,11 @@
 //! No server may start in it, whatever its control file says. It is rewound again or copied anew, also if
 //! the options that protect diverged data are off: it does not hold the member's own data any more.
 
-use crate::cycle::context::Cycle;
-use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{freshness, rewind, standby_cluster, startup};
+use crate::context::Cycle;
+use crate::cycle::{rewind, standby_cluster};
+use crate::freshness;
+use crate::loop_state::rewind::RewindState;
+use crate::upstream::{clone_source, is_promotion_pending, remote_primary};
 use hathi_dcs::{Deadline, State};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::UnfinishedRewind;
@@ -69,7 +71,7 @@ pub async fn repair(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     let why =
         format!("a rewind to {} did not finish: no server can use my data", unfinished.source);
-    cycle.add_reason("HA-350", why);
+    cycle.add_warning("HA-350", why);
     cycle.loop_state.recovery.is_start_pending = false;
     cycle.ports.postgres.report_demotion(); // PG-089
     let leader = match cycle.lock.clone() {
@@ -111,8 +113,8 @@ async fn reinitialize(cycle: &mut Cycle<'_>, why: &'static str) -> Decision {
     let others = cycle.view.members.iter().filter(|member| member.name != me);
     let alone = !others.into_iter().any(|member| member.data.state == Some(State::Running));
     let source = match cycle.view.leader_name() {
-        Some(_) => startup::clone_source(cycle).filter(|_| !startup::is_promotion_pending(cycle)),
-        None => standby_cluster::remote_primary(cycle).filter(|_| alone),
+        Some(_) => clone_source(cycle).filter(|_| !is_promotion_pending(cycle)),
+        None => remote_primary(cycle).filter(|_| alone),
     };
     let Some(source) = source else {
         return Decision::line("waiting for a leader to copy: pg_rewind did not finish here");

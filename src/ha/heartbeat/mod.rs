@@ -21,13 +21,12 @@ mod standby;
 use crate::events::Events;
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
-use crate::sync;
 use futures::channel::oneshot;
-use hathi_dcs::{ClusterView, FastFailoverRecord, MemberName, Millis};
+use hathi_dcs::{ClusterView, MemberName, Millis};
 use hathi_model::event::Event;
-use hathi_model::fast_failover::{FastFailoverMode, Obstacle, check_armed};
+use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use hathi_model::heartbeat::{Detachment, Heartbeat, Ping};
-use hathi_model::observation::{Observation, SynchronousCommit};
+use hathi_model::observation::Observation;
 use hathi_model::ports::Ports;
 use hathi_model::settings::HaSettings;
 use parking_lot::Mutex;
@@ -39,23 +38,6 @@ const ROUNDS: u64 = 5;
 
 fn round_ms(ports: &Ports) -> u64 {
     ports.configuration.settings().fast_failover_timeout_ms / ROUNDS
-}
-
-/// Returns what this member writes into its record about fast failover. (HA-420)
-pub fn own_record(settings: &HaSettings, pg: &Observation) -> Option<FastFailoverRecord> {
-    let obstacles = [
-        (settings.pause || settings.pause_is_unclear, Obstacle::Pause),
-        (settings.standby_cluster.is_some(), Obstacle::StandbyCluster),
-        (!sync::is_requested(settings), Obstacle::Asynchronous),
-        (
-            pg.is_primary && pg.replication.commit == SynchronousCommit::Local,
-            Obstacle::SynchronousCommit,
-        ),
-        (settings.primary_race_backoff > 0, Obstacle::RaceBackoff),
-    ];
-    let obstacle =
-        obstacles.iter().find(|(applies, _)| *applies).map(|(_, it)| it.as_str().to_owned());
-    (settings.fast_failover != FastFailoverMode::Off).then_some(FastFailoverRecord { obstacle })
 }
 
 /// What the cycles, the REST API and [`run`] share.
@@ -224,6 +206,7 @@ pub async fn run(ports: Ports, heartbeats: Arc<Heartbeats>, events: Events) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::effect::Effects;
     use crate::tests::harness::Scenario;
     use futures::FutureExt;
 
@@ -241,7 +224,7 @@ mod tests {
         for has_ended in [false, true] {
             let mut scene = scene().remember(|state| state.fence.has_no_heartbeats = has_ended);
             let came = scene.cycle();
-            let is_shown = came.done.iter().any(|done| done.contains("no_heartbeats"));
+            let is_shown = came.done.publishes("no_heartbeats");
             assert_eq!(is_shown, has_ended, "{came:?}");
         }
     }
@@ -263,7 +246,7 @@ mod tests {
                 })
                 .remember(|state| state.fence.is_ping_refused = seen);
             let came = scene.cycle();
-            let is_shown = came.done.iter().any(|done| done.contains("ping_refused"));
+            let is_shown = came.done.publishes("ping_refused");
             assert_eq!(is_shown, is_refused, "{came:?}");
         }
     }

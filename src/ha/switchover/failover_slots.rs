@@ -5,9 +5,9 @@
 //! when the copy began, which can take minutes. So the leader waits for a while, and goes on
 //! leading meanwhile, and the standbys copy the slots at once.
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use crate::rules::failover_slots::{describe_with_consumers, lacks_slots_of_leader};
-use crate::rules::schedule::{self, ScheduleState};
+use crate::rules::schedule::ScheduleState;
 use crate::switchover::request;
 use hathi_dcs::{ClusterView, Deadline, Expect, Failover, MemberName, Millis, State, Stored};
 use hathi_model::ports::Ports;
@@ -81,7 +81,7 @@ pub fn must_copy_now(cycle: &mut Cycle<'_>) -> bool {
         return false;
     }
     let is_due = match stored.value.scheduled_at {
-        Some(at) => schedule::state(cycle, &at) == ScheduleState::Now,
+        Some(at) => cycle.schedule_state(&at) == ScheduleState::Now,
         None => true,
     };
     if is_due {
@@ -92,7 +92,7 @@ pub fn must_copy_now(cycle: &mut Cycle<'_>) -> bool {
 }
 
 fn add_slot_reason(cycle: &mut Cycle<'_>, why: String) {
-    cycle.add_reason("PG-572", why);
+    cycle.add_warning("PG-572", why);
 }
 
 /// Returns the longest delay for this request. A manual failover is urgent, and a scheduled

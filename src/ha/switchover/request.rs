@@ -1,16 +1,18 @@
 //! The operator's request for another leader: the checks before it is written, the choice of a
 //! candidate, and the reply. (REST-190, HA-070, HA-076)
 
-use crate::failsafe::promise::describe_promise;
+use crate::peers::{self, PROBE_LIMIT_MS};
+use crate::promise::describe_promise;
 use crate::rules::eligibility;
+use crate::rules::sync;
 use crate::switchover::{completed, failover_slots};
-use crate::{peers, sync};
 use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{
     Change, ClusterView, DcsError, Deadline, Expect, Failover, Freshness, Lsn, Member, MemberName,
     SyncState, Timeline,
 };
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use hathi_model::effects::WalReceivers;
 use hathi_model::handover::HandoverTimes;
@@ -145,9 +147,6 @@ pub fn overrule_gate(probe: Probe, view: &ClusterView) -> Probe {
         unreachable @ Probe::Unreachable(_) => unreachable,
     }
 }
-
-/// The time in which a member has to answer, in milliseconds. (HA-026)
-pub const PROBE_LIMIT_MS: u64 = 2_000;
 
 /// Returns the member, or else the site, that an operator named as the successor of this leader.
 fn named_successor<'a>(
@@ -296,7 +295,7 @@ fn synchronous_refusal(
 /// leader at the time of the request, for [`await_outcome`]. (REST-190, checks 10 … 20)
 ///
 /// # Errors
-/// The reply for the operator: a refusal, or "it is scheduled".
+/// The refusal for the operator.
 pub async fn submit(
     ports: &Ports,
     request: &SwitchoverRequest,
@@ -311,7 +310,7 @@ pub async fn submit(
             return Err(OperatorReply::new(503, format!("the DCS does not answer: {error}")));
         }
     };
-    let paused = view.config_value("pause").and_then(serde_json::Value::as_bool).unwrap_or(false);
+    let paused = ClusterSettings::stored(&view).pause;
     if failover.scheduled_at.is_some() && paused {
         return Err(OperatorReply::new(400, "Can't schedule switchover in the paused state"));
     }
@@ -381,9 +380,6 @@ pub async fn submit(
         }
     }
     match ports.dcs.write_failover(failover, Expect::Anything, by).await {
-        Ok(_) if failover.scheduled_at.is_some() => {
-            Err(OperatorReply::new(202, "Switchover scheduled"))
-        }
         Ok(_) => Ok(leader),
         Err(error) => {
             let text = "failed to write failover key into DCS";
@@ -392,14 +388,17 @@ pub async fn submit(
     }
 }
 
-/// Waits for the outcome of the request. Changes in the DCS wake it, so it does not poll.
-/// (REST-192, REST-464)
+/// Waits for the outcome of the request. Changes in the DCS wake it, so it does not poll. A scheduled
+/// request is answered at once. (REST-192, REST-464)
 pub async fn await_outcome(
     ports: &Ports,
     request: &SwitchoverRequest,
     old_leader: Option<MemberName>,
     by: Deadline,
 ) -> OperatorReply {
+    if request.failover.scheduled_at.is_some() {
+        return OperatorReply::new(202, "Switchover scheduled");
+    }
     let mut changes = ports.dcs.watch();
     let started_at = ports.clock.now();
     let noun = request.title();

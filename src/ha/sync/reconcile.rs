@@ -2,14 +2,13 @@
 //! state. It makes one change after the other, and each leaves a safe state. (HA-098, HA-196,
 //! HA-201 … HA-214)
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
+use crate::loop_state::sync::SyncTracking;
+use crate::rules::sync::{is_configured, is_requested};
 use crate::sync::quorum::{QuorumFacts, QuorumState};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::{PLACEHOLDER, StandbyNames};
-use crate::sync::state::SyncTracking;
-use crate::sync::{
-    candidates, is_configured, is_requested, proof, standby_fence, unknown_standbys,
-};
+use crate::sync::{candidates, proof, standby_fence, unknown_standbys};
 use hathi_dcs::{DcsError, Expect, Lsn, Millis, SyncState};
 use hathi_model::observation::ServerStatus;
 use hathi_model::settings::HaSettings;
@@ -38,7 +37,7 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
         // Scripts search for these words.
         let line = "No active replication connections from Patroni members and synchronous_mode_strict is \
                     requested: commits wait for a standby";
-        cycle.add_reason("HA-400", line);
+        cycle.add_warning("HA-400", line);
     }
     let started_at = cycle.now();
     let timing = cycle.settings.timing;

@@ -9,8 +9,8 @@
 //! the alias in its own member record, and commits then wait for the alias. Patroni members do not
 //! know aliases.
 
-use crate::cycle::context::Cycle;
-use crate::sync::is_same_name;
+use crate::context::Cycle;
+use crate::rules::sync::is_same_name;
 use hathi_dcs::MemberName;
 use hathi_model::observation::{Observation, WalSender};
 
@@ -67,6 +67,6 @@ pub fn report_namesakes(cycle: &mut Cycle<'_>) {
         }
     }
     for line in lines {
-        cycle.add_reason("HA-340", line);
+        cycle.add_warning("HA-340", line);
     }
 }

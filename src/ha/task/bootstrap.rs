@@ -1,7 +1,7 @@
 //! Creates the cluster, or the first member of a standby cluster. (HA-030 … HA-032)
 
 use crate::lease::lease_duration_ms;
-use crate::rules::member_record;
+use crate::member_record;
 use crate::sync;
 use crate::task::context::{TaskContext, dcs_deadline, start_deadline};
 use crate::task::stop::{immediate_stop, stop_server};
@@ -120,7 +120,7 @@ async fn stop_bootstrapped_server(context: &TaskContext) {
     let ports = &context.ports;
     let retry = ports.configuration.settings().timing.retry_timeout_ms();
     let immediate_at = Some(ports.clock.now().plus(retry));
-    stop_server(ports, StopRequest { immediate_at, ..immediate_stop() }).await;
+    let _ = stop_server(ports, StopRequest { immediate_at, ..immediate_stop() }).await;
 }
 
 async fn clear_bootstrap(context: &TaskContext) {

@@ -4,18 +4,20 @@
 //! and hands a report to the next cycle. Only the HA loop and its cycles write
 //! [`crate::loop_state::LoopState`].
 
+pub mod announcement;
 mod bootstrap;
+mod cluster_demotion;
 pub mod context;
 mod delta_copy;
 pub mod demotion;
 mod reinitialize;
+mod restart;
 mod restore;
 mod rewind;
 pub mod stop;
 mod upgrade;
 
-use crate::commands::restart;
-use crate::rules::member_record;
+use crate::member_record;
 use crate::task::context::{TaskContext, start_deadline, start_server, task_outcome};
 use crate::task::stop::{fast_stop_without_successor, stop_server};
 use hathi_dcs::{Deadline, Role, State};
@@ -99,7 +101,7 @@ async fn follow(context: &TaskContext, upstream: Option<Upstream>, restart: bool
         member_record::withdraw_from_sync(ports).await; // HA-197
         ports.postgres.set_state(State::Restarting);
         let how = StopRequest { checkpoint: true, ..fast_stop_without_successor() };
-        if let Some(why) = stop_server(ports, how).await {
+        if let Err(why) = stop_server(ports, how).await {
             ports.postgres.set_state(State::RestartFailed);
             return TaskOutcome::Failed(why);
         }

@@ -1,6 +1,6 @@
 //! Copies the data of another member: into an empty data directory, or in place of the existing data.
 
-use crate::rules::member_record;
+use crate::member_record;
 use crate::task::context::{TaskContext, start_deadline, start_server};
 use crate::task::stop::{immediate_stop, stop_server};
 use hathi_dcs::{Role, State};
@@ -43,7 +43,7 @@ pub async fn reinitialize(
     let retry = ports.configuration.settings().timing.retry_timeout_ms();
     let immediate_at = Some(ports.clock.now().plus(retry));
     let stop = StopRequest { immediate_at, ..immediate_stop() };
-    if let Some(why) = stop_server(ports, stop).await {
+    if let Err(why) = stop_server(ports, stop).await {
         return TaskOutcome::Failed(why);
     }
     let by = match why {

@@ -2,6 +2,7 @@
 //! answers. (REST-190 … REST-192, REST-462 … REST-464)
 
 use crate::switchover::request::{await_outcome, submit};
+use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, WALL, replica_at, running, unreachable};
 use chrono::DateTime;
 use hathi_dcs::{Deadline, Failover, Leader, MemberName, Millis, Stored, Version};
@@ -36,6 +37,19 @@ fn answered(
 
 fn refused(change: impl FnOnce(&mut TestWorld), asks: &SwitchoverRequest) -> (u16, String) {
     answered(&Scenario::replica().set(change), asks).expect_err("refused")
+}
+
+/// Proves REST-190 (a pause) and CFG-024: the check reads `pause` as the HA loop does.
+#[test]
+fn a_pause_in_any_spelling_needs_a_candidate() {
+    let specific = "Switchover is possible only to a specific candidate in a paused state";
+    for pause in [json!("on"), json!("True"), json!("yes"), json!(1)] {
+        let value = Map::from_iter([("pause".to_owned(), pause.clone())]);
+        let config = Some(Stored { value, version: Version(1) });
+        let got =
+            refused(|script| script.view.config = config, &asked(true, Some("b"), None, false));
+        assert_eq!(got, (400, specific.to_owned()), "{pause}");
+    }
 }
 
 /// Proves REST-190 (rows 10 to 18), REST-457 (a DCS outage).
@@ -106,12 +120,14 @@ fn what_is_written() {
     let scene = Scenario::replica().set(|script| script.probes = [("c", replica_at(1))].into());
     let said = answered(&scene, &asked(true, Some("b"), Some("c"), false));
     assert_eq!(said, Ok(Some("b".into())), "the leader of that moment");
-    assert_eq!(scene.done(), [r#"failover {"leader":"b","member":"c"}"#]);
+    assert_eq!(scene.done(), [WriteFailover(r#"{"leader":"b","member":"c"}"#)]);
     let scene = Scenario::replica();
-    let said = answered(&scene, &asked(true, Some("b"), None, true));
-    assert_eq!(said, Err((202, "Switchover scheduled".into())));
-    let at = "2027-01-15T08:01:00+00:00";
-    assert_eq!(scene.done(), [format!(r#"failover {{"leader":"b","scheduled_at":"{at}"}}"#)]);
+    let scheduled = asked(true, Some("b"), None, true);
+    let leader = answered(&scene, &scheduled).expect("accepted");
+    let reply = futures::executor::block_on(await_outcome(&scene.ports(), &scheduled, leader, BY));
+    assert_eq!((reply.status, reply.text.as_str()), (202, "Switchover scheduled"));
+    let record = r#"{"leader":"b","scheduled_at":"2027-01-15T08:01:00+00:00"}"#;
+    assert_eq!(scene.done(), [WriteFailover(record)]);
 }
 
 /// Proves REST-192 (the answers), REST-362, REST-464 (no waiting if the result is there already).

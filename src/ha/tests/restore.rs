@@ -1,5 +1,6 @@
 //! The part of a member in a restore of the whole cluster. This member is `a`.
 
+use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, down, member};
 use hathi_dcs::{MemberName, Stored, Version};
 use hathi_model::command::{RestartConditions, ScheduledRestart};
@@ -100,7 +101,7 @@ fn old_data_neither_lead_nor_follow() {
         assert_eq!(scene.set(done).cycle().task, Some(Task::StopForRestore));
     }
     let came = stopped("done", "b").cycle();
-    assert!(came.task.is_none() && !came.did("acquire"), "{came:?}");
+    assert!(came.task.is_none() && !came.did(Acquire), "{came:?}");
     let came = Scenario::replica().set(done).set(|world| down(&mut world.pg)).cycle();
     assert_eq!(came.task, Some(Task::Restore(RestoreWork::SetAside { id: "x".into() })));
 
@@ -136,11 +137,21 @@ fn the_records_in_config_are_imported() {
         move_to_config(world);
     };
     let came = Scenario::replica().set(earlier).cycle();
-    assert!(came.task == Some(Task::StopForRestore) && !came.did("operation"), "{came:?}");
+    assert!(
+        came.task == Some(Task::StopForRestore) && !came.did(like!(WriteOperation(_))),
+        "{came:?}"
+    );
     let restored = |world: &mut TestWorld| world.pg.storage.restore.origin = Some("x".into());
     let came = Scenario::leader().set(earlier).set(restored).cycle();
-    assert!(came.task.is_none() && came.did(r#"operation {"restored":{"id":"x""#), "{came:?}");
-    assert!(!Scenario::leader().cycle().did("operation"), "there is nothing to import");
+    assert!(
+        came.task.is_none()
+            && came.did(like!(WriteOperation(json) if json.contains(r#""id":"x""#))),
+        "{came:?}"
+    );
+    assert!(
+        !Scenario::leader().cycle().did(like!(WriteOperation(_))),
+        "there is nothing to import"
+    );
 }
 
 /// Proves HA-505 and HA-508: a `/config` with the record of an earlier restore stops no member (a01), and is corrected.
@@ -152,9 +163,12 @@ fn a_saved_configuration_stops_nothing() {
         restore_again(world);
     };
     let came = Scenario::leader().set(saved).cycle();
-    assert!(came.task.is_none() && came.did("config") && !came.did("operation"), "{came:?}");
+    assert!(
+        came.task.is_none() && came.did(WriteConfig) && !came.did(like!(WriteOperation(_))),
+        "{came:?}"
+    );
     let came = Scenario::replica().set(saved).cycle();
-    assert!(came.task != Some(Task::StopForRestore) && !came.did("config"), "{came:?}");
+    assert!(came.task != Some(Task::StopForRestore) && !came.did(WriteConfig), "{came:?}");
 }
 
 /// Proves HA-503 and HA-504: the copy on the disk corrects a DCS that is empty or has gone back, for new and old data.
@@ -167,9 +181,13 @@ fn a_dcs_that_has_forgotten_a_restore_is_corrected() {
     ];
     for lose in losses {
         let mut leader = Scenario::leader().set(restore_again);
-        assert!(!leader.cycle().did("operation"));
+        assert!(!leader.cycle().did(like!(WriteOperation(_))));
         let came = leader.set(lose).cycle();
-        assert!(came.task.is_none() && came.did(r#"operation {"restored":{"id":"y""#), "{came:?}");
+        assert!(
+            came.task.is_none()
+                && came.did(like!(WriteOperation(json) if json.contains(r#""id":"y""#))),
+            "{came:?}"
+        );
 
         let mut old = Scenario::replica().set(|world| {
             restore_again(world);

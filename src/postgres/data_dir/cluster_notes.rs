@@ -9,7 +9,8 @@
 //! The last two lie beside the data directory, because they matter when that is empty.
 
 use crate::config::PostgresSettings;
-use crate::data_dir::atomic_files::{remove, replace_if_changed};
+use crate::data_dir::atomic_files::replace_if_changed;
+use hathi_disk::remove;
 use hathi_model::cluster_notes::CreationMarks;
 use hathi_model::operation::Operations;
 use serde::Serialize;

@@ -3,13 +3,12 @@
 use super::confirm;
 use crate::connection::{Cluster, Context, dcs_error};
 use crate::outcome::{CtlError, Outcome};
-use hathi_dcs::{ClusterView, Expect, History, timestamp};
+use hathi_dcs::{ClusterView, DcsError, Expect, History, timestamp};
 use hathi_model::operation::{Operations, legacy};
 use hathi_process::owner;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// `dcs save`
@@ -36,6 +35,9 @@ pub(super) struct Snapshot {
     saved_at: String,
     pub initialize: String,
     pub config: Map<String, Value>,
+    /// `None`: the DCS had no such record, or an earlier version wrote the file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<Map<String, Value>>,
     /// As the DCS has it.
     history: String,
 }
@@ -53,6 +55,7 @@ impl Snapshot {
             saved_at: timestamp::utc(chrono::Utc::now().timestamp()),
             initialize: view.initialize.clone().unwrap_or_default(),
             config: config.value.clone(),
+            operation: view.operation.as_ref().map(|stored| stored.value.clone()),
             history: view.history.to_wire(),
         })
     }
@@ -80,6 +83,13 @@ impl Snapshot {
                 .await
                 .map_err(dcs_error)?;
         }
+        // A record that the DCS has is newer than any copy, and stays. (DCS-733)
+        if let Some(operation) = &self.operation {
+            match dcs.write_operation(operation, Expect::Absent, cluster.deadline()).await {
+                Ok(_) | Err(DcsError::Conflict { .. }) => {}
+                Err(error) => return Err(dcs_error(error)),
+            }
+        }
         dcs.write_config(&self.config, Expect::Anything, cluster.deadline())
             .await
             .map_err(dcs_error)?;
@@ -99,16 +109,10 @@ impl Snapshot {
 /// Replaces a file as a whole. Its mode is 0600, because `/config` may contain secrets.
 pub(super) fn write_file(file: &Path, content: &impl Serialize) -> Result<(), CtlError> {
     let write = || -> std::io::Result<()> {
-        let text = serde_json::to_string_pretty(content)?;
+        let text = serde_json::to_string_pretty(content)? + "\n";
         let file = std::path::absolute(owner::resolve(file))?;
         let directory = file.parent().unwrap_or(&file);
-        owner::act_as_owner_of(directory, || {
-            // The error of this step would name the temporary file.
-            let mut new = tempfile::NamedTempFile::new_in(directory).map_err(|why| why.kind())?;
-            writeln!(new, "{text}")?;
-            new.as_file().sync_all()?;
-            Ok(new.persist(&file).map(drop)?)
-        })
+        owner::act_as_owner_of(directory, || hathi_disk::replace(&file, text.as_bytes(), 0o600))
     };
     write()
         .map_err(|why| CtlError::refused(format!("{}: cannot be written: {why}", file.display())))

@@ -7,7 +7,7 @@
 //!                           the stage     servers     ┃
 //!       the old data are unchanged and usable         ┃    without pg_control: no server starts
 //! ```
-//! PostgreSQL's list of changed blocks has been wrong in released versions (docs/upstream/postgresql.md). So it only
+//! PostgreSQL's list of changed blocks has been wrong in released versions (findings/upstream/postgresql.md). So it only
 //! chooses what is sent, and the audit checks each page that was not. No step keeps a list of all files or pages in
 //! memory.
 
@@ -22,9 +22,9 @@ mod source;
 pub mod stage;
 pub mod unused_copy;
 
-use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
 use hathi_config::DeltaCopyMode;
+use hathi_disk::with_path;
 use std::collections::BTreeSet;
 
 /// First major version with WAL summaries and incremental backups.
@@ -48,16 +48,4 @@ impl PostgresSettings {
             DeltaCopyMode::Required => true,
         }
     }
-}
-
-/// Runs work on files beside the event loop; the error is a line for the operator.
-pub(super) async fn run_file_io<T: Send + 'static>(
-    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
-) -> Result<T, String> {
-    run_blocking(work).await.ok_or("the agent ends")?.map_err(|why| why.to_string())
-}
-
-/// Returns a function that adds the path to an error.
-fn with_path(path: &std::path::Path) -> impl Fn(std::io::Error) -> std::io::Error {
-    move |why| std::io::Error::new(why.kind(), format!("{}: {why}", path.display()))
 }

@@ -1,0 +1,32 @@
+//! What the owner of the leader lock remembers.
+
+use hathi_dcs::Timeline;
+use serde::{Deserialize, Serialize};
+
+/// The state of the checkpoint after a promotion. Until it is done, no member may rewind to this one. (PG-065)
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PromotionCheckpoint {
+    #[default]
+    Done,
+    Due,
+    Running,
+}
+
+/// The state of the leader, or of the leader of a standby cluster.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct LeaderState {
+    /// A cycle requests the checkpoint, and the HA loop runs it.
+    pub checkpoint: PromotionCheckpoint,
+    /// The reason for the next row of `/history`; `None` unless this member acquired the lock as a standby. (HA-390)
+    #[serde(default)]
+    pub election_cause: Option<String>,
+    /// The timeline for which it was checked whether this primary has made that checkpoint.
+    pub checked_timeline: Timeline,
+    /// A cycle has begun to end the hung server, which still exists. (HA-470)
+    #[serde(default)]
+    pub is_killing_server: bool,
+    /// This member owned the lock as a standby leader, and no guard is armed for it. (HA-110)
+    pub is_standby_leader: bool,
+    /// This member released the leader lock because it cannot follow the remote primary. (PG-147)
+    pub has_handed_over_lock: bool,
+}

@@ -1,0 +1,47 @@
+//! The parts of the loop state that are only a few plain fields.
+
+use crate::rules::slot_copies::AwaitedMember;
+use hathi_dcs::Version;
+use serde::{Deserialize, Serialize};
+
+/// The values that a cycle acts on, or reports, only when they change.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct LastSeen {
+    /// The version of `/config` that was applied or refused last. (HA-019)
+    pub config_version: Option<Version>,
+    /// Every member of the last view supports a short ttl, and one is in force. (HA-324)
+    pub short_ttl: bool,
+    /// The choice between delta and full copy that a decision has shown last. (PG-636)
+    pub copy_choice: Option<String>,
+    /// The duration of the fast stop for which a warning was given, in milliseconds. (HA-321)
+    pub slow_stop_ms: Option<u64>,
+}
+
+/// The state of a pause.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct PauseState {
+    /// The last cycle ran in a pause.
+    pub was_paused: bool,
+    /// A failover requested in a pause stopped this primary; it is started again as a replica. (HA-040)
+    pub owes_restart: bool,
+}
+
+/// The state of the last step of a cycle, which brings the replication slots up to date.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct SlotMaintenance {
+    /// The member record says that this standby is about to copy logical slots. (PG-458)
+    pub announces_copy: bool,
+    /// The member that copies first, and since when this standby waits for it. (PG-458)
+    pub awaited_member: AwaitedMember,
+    /// The start time of the postmaster whose unknown slots were judged last. (PG-267)
+    pub judged_postmaster: Option<String>,
+}
+
+/// The part of this member in a restore of the cluster. (HA-395)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreState {
+    /// The restore decided the last cycle, and keeps PostgreSQL down.
+    pub has_part: bool,
+    /// Why the backup was not recovered, until its record has that.
+    pub failure: Option<String>,
+}

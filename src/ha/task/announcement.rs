@@ -1,0 +1,155 @@
+//! The part of a handover during which PostgreSQL still serves its clients: the checkpoint, the announcement, and
+//! the wait for the routers that pause their clients. (REST-500, REST-503)
+
+use crate::rules::fencing::DemotionMargins;
+use crate::switchover::request;
+use crate::task::context::TaskContext;
+use futures::FutureExt;
+use hathi_dcs::{Deadline, HandoverAnnouncement, Lsn, Millis, timestamp};
+use hathi_model::effects::{StopMode, StopRequest, WalReceivers};
+use hathi_model::handover::{AnnouncedHandover, HandoverStep};
+
+/// The reason for a handover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HandoverReason {
+    Switchover,
+    /// An operator's failover, while the leader is healthy.
+    Failover,
+    /// The agent of the leader ends.
+    Shutdown,
+}
+
+impl HandoverReason {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Switchover => "switchover",
+            Self::Failover => "failover",
+            Self::Shutdown => "shutdown",
+        }
+    }
+}
+
+/// If the preparation took longer than this, the members are asked again whether one can take over.
+const MAX_CHECK_AGE_MS: u64 = 1_000;
+
+/// Prepares the stop of this leader, with a checkpoint unless its agent ends, and tells the routers that it comes. `immediate_at`: the time at which the stop
+/// becomes immediate. Returns that time, moved by the wait for the routers.
+///
+/// # Errors
+/// No member can take over any more. PostgreSQL serves its clients as before.
+pub async fn prepare(
+    context: &TaskContext,
+    reason: HandoverReason,
+    immediate_at: Option<Millis>,
+) -> Result<Option<Millis>, String> {
+    let ports = &context.ports;
+    let settings = ports.configuration.settings();
+    let (started_at, wall) = (ports.clock.now(), ports.clock.wall());
+    let announcement = HandoverAnnouncement {
+        id: format!("{}-{}", wall.timestamp_millis(), settings.me),
+        reason: reason.as_str().to_owned(),
+        at: timestamp::iso(&wall.fixed_offset()),
+    };
+    context.handover.begin(announcement.clone(), started_at);
+    let successors = request::successors(&settings, &context.view);
+    let to = match &successors {
+        WalReceivers::Successors(names) if names.len() == 1 => names.first().cloned(),
+        WalReceivers::Successors(_) | WalReceivers::All | WalReceivers::None => None,
+    };
+    let how = StopRequest {
+        mode: StopMode::Fast,
+        checkpoint: true,
+        prepared: false,
+        immediate_at,
+        wait_for: successors,
+    };
+    // Where the whole cluster is stopped, the standbys are gone during a checkpoint, and would lack what clients
+    // write meanwhile. (PG-049)
+    if reason != HandoverReason::Shutdown {
+        run_while_lease_renewed(context, ports.postgres.prepare_stop(&how)).await;
+    }
+    // Only now: a checkpoint may take minutes, and clients would wait for it.
+    let HandoverAnnouncement { id, at, reason: why } = announcement;
+    let announced = AnnouncedHandover { id, at, reason: why, from: settings.me.clone(), to };
+    ports.routers.announce(Some(&announced));
+    let announced_at = ports.clock.now();
+    context.handover.on_announced(announced_at);
+    match reason {
+        HandoverReason::Switchover | HandoverReason::Shutdown => {
+            wait_for_routers(context, &announced, settings.router_pause_timeout_ms).await;
+        }
+        HandoverReason::Failover => {}
+    }
+    let paused_at = ports.clock.now();
+    context.handover.on_step_ended(HandoverStep::RoutersPaused, paused_at);
+    let is_old =
+        reason != HandoverReason::Shutdown && paused_at.since(started_at) > MAX_CHECK_AGE_MS;
+    // A primary whose lease ends has to stop, with a successor or without. (The simulator, seed 9170)
+    let has_successor = request::has_caught_up_member(ports, &context.view, Lsn(0));
+    if is_old && run_while_lease_renewed(context, has_successor).await == Some(false) {
+        ports.routers.announce(None);
+        return Err("no member can take over any more".into());
+    }
+    Ok(immediate_at.map(|at| at.plus(paused_at.since(announced_at))))
+}
+
+/// Time in milliseconds that the routers have before an upgrade. Writes are down for seconds then, so it does not depend on
+/// `router_pause_timeout`.
+const UPGRADE_PAUSE_LIMIT_MS: u64 = 3_000;
+
+/// Prepares the stop of this leader for a major upgrade, which routers see as a handover to itself. (PG-820)
+pub async fn prepare_upgrade(context: &TaskContext, how: &StopRequest) {
+    let ports = &context.ports;
+    run_while_lease_renewed(context, ports.postgres.prepare_stop(how)).await;
+    let (wall, me) = (ports.clock.wall(), ports.configuration.settings().me.clone());
+    let announced = AnnouncedHandover {
+        id: format!("{}-{me}", wall.timestamp_millis()),
+        at: timestamp::iso(&wall.fixed_offset()),
+        reason: "upgrade".into(),
+        from: me.clone(),
+        to: Some(me),
+    };
+    ports.routers.announce(Some(&announced));
+    wait_for_routers(context, &announced, UPGRADE_PAUSE_LIMIT_MS).await;
+}
+
+/// Runs `work` while the keeper renews the lease. Without a renewal it is dropped when the rest of the lease is needed
+/// for a fast stop, and the result is `None`.
+async fn run_while_lease_renewed<T>(
+    context: &TaskContext,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let ports = &context.ports;
+    let demotion_ms = DemotionMargins::of(ports.configuration.settings().timing).demote;
+    let mut work = std::pin::pin!(work.fuse());
+    while let Some(until) = context.lease.until(ports.clock.now()) {
+        let due = until.minus(demotion_ms);
+        if ports.clock.now() >= due {
+            break;
+        }
+        let mut late = ports.clock.sleep_until(due).fuse();
+        futures::select_biased! {
+            result = work => return Some(result),
+            () = late => {}
+        }
+    }
+    None
+}
+
+/// Waits until the routers have paused their clients, `limit_ms` milliseconds at most. The keeper renews the lease
+/// meanwhile. If it cannot, the wait ends while there is time for a fast stop. (CFG-499)
+async fn wait_for_routers(context: &TaskContext, announced: &AnnouncedHandover, limit_ms: u64) {
+    let ports = &context.ports;
+    let settings = ports.configuration.settings();
+    if limit_ms == 0 || settings.pause || settings.standby_cluster.is_some() {
+        return;
+    }
+    let end = ports.clock.now().plus(limit_ms);
+    let demotion_ms = DemotionMargins::of(settings.timing).demote;
+    while let Some(until) = context.lease.until(ports.clock.now()) {
+        let by = end.min(until.minus(demotion_ms));
+        if ports.clock.now() >= by || ports.routers.paused(&announced.id, Deadline(by)).await {
+            return;
+        }
+    }
+}
