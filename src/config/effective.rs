@@ -6,8 +6,7 @@ use super::postgresql::{local_or_dynamic, read_merged_section, replica_methods};
 use super::reader::{IssueCollector, Reader};
 use super::{ConfigIssue, Local, Origin, Settings, keys};
 use hathi_model::cluster_settings::ClusterSettings;
-use hathi_model::restore::Restore;
-use hathi_model::upgrade::Upgrade;
+use hathi_model::operation::legacy;
 use serde_json::{Map, Value};
 
 /// Returns the settings in force for this dynamic document. (CFG-030 … CFG-039)
@@ -44,7 +43,7 @@ pub(super) fn apply(
     let findings = IssueCollector::forgiving(origins);
     let document = Value::Object(dynamic.clone());
     let settings = settings(&Reader::at(&findings, base, &document), section);
-    keys::dynamic().check(&findings, base, dynamic);
+    keys::dynamic().check(&findings, base, &legacy::settings(dynamic.clone()));
     (settings, findings.into_issues())
 }
 
@@ -54,18 +53,11 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         postgresql.map();
     }
     let cluster = ClusterSettings::read(root);
-    // Only checked: the HA loop reads them from its view, with the version for a compare-and-set.
-    record(&root.get("restore"), "restore", Restore::parse);
-    record(&root.get("upgrade"), "upgrade", Upgrade::parse);
     let mut settings = Settings {
         timing: cluster.requested_timing.within_patroni_limits(),
         cluster,
-        last_restore: record(&root.get("restored"), "restore", Restore::parse),
-        last_upgrade: record(&root.get("upgraded"), "upgrade", Upgrade::parse).map(Into::into),
         postgresql: read_merged_section(&postgresql, local),
     };
-    // The view of the cluster applies this one. (CFG-740)
-    record(&root.get("removed_members"), "dcs remove", |entries| entries.as_object().map(drop));
     let remote = root.get("standby_cluster");
     let section_of = |name: &str| local_or_dynamic(local, &postgresql, name);
     let methods = replica_methods(&remote.get("create_replica_methods"), &section_of);
@@ -73,13 +65,4 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         settings.postgresql.remote_replica_methods = methods;
     }
     settings
-}
-
-/// Reads the record that this command of `hathi ctl` has written. (CFG-546, PG-801)
-fn record<T>(reader: &Reader<'_>, command: &str, parse: fn(&Value) -> Option<T>) -> Option<T> {
-    let record = parse(reader.raw()?);
-    if record.is_none() {
-        reader.warn(format!("is not a record of `hathi ctl {command}`, and is ignored: remove it"));
-    }
-    record
 }

@@ -78,9 +78,6 @@ postgresql.callbacks.on_stop postgresql.callbacks.on_restart postgresql.callback
 postgresql.callbacks.on_role_change postgresql.pre_promote postgresql.before_stop
 ";
 
-/// The keys of the dynamic document that are no settings.
-const RECORD_KEYS: &str = "restore.** restored.** upgrade.** upgraded.** removed_members.**";
-
 const USER_KEYS: &str = "username password sslmode sslcert sslkey sslpassword sslrootcert sslcrl \
                     sslcrldir gssencmode channel_binding sslnegotiation";
 
@@ -142,7 +139,7 @@ fn paths(tables: &[&'static str]) -> Vec<Vec<&'static str>> {
 
 /// The keys that only the dynamic document may contain. A mapping may have any entries. (section 9)
 fn cluster_paths() -> Vec<Vec<&'static str>> {
-    let mut all = paths(&[RECORD_KEYS]);
+    let mut all = Vec::new();
     for key in cluster_settings::KEYS {
         let below = (key.default)().is_object().then_some("**");
         for &name in key.names {

@@ -19,10 +19,6 @@ pub struct Settings {
     pub timing: Timing,
     /// The settings of the whole cluster. They are read as fields of this struct: `settings.pause`.
     pub cluster: ClusterSettings,
-    /// The last restore of the whole cluster. (CFG-546)
-    pub last_restore: Option<hathi_model::restore::Restore>,
-    /// The last major upgrade of the cluster. (PG-801)
-    pub last_upgrade: Option<std::sync::Arc<hathi_model::upgrade::Upgrade>>,
     pub postgresql: Postgresql,
 }
 

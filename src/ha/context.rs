@@ -6,11 +6,11 @@ use crate::lease::{Lease, LockStatus, min_step_ms};
 use crate::loop_state::LoopState;
 use crate::promise;
 use crate::rules::fencing::{self, DemotionMargins};
+use crate::rules::leader_trace::find_leader_trace;
 use crate::rules::schedule::{self, ScheduleState};
 use crate::rules::sync::{active_record, is_same_name};
 use crate::rules::target_timeline;
 use chrono::{DateTime, FixedOffset};
-use crate::rules::leader_trace::find_leader_trace;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, Freshness, Lsn, Member, MemberName, Millis, Role,
 };
@@ -212,7 +212,8 @@ impl Cycle<'_> {
                     return Lock::Unseen { until: None };
                 }
                 if self.view.leader_name() != Some(self.my_name())
- || find_leader_trace(&previous_view, &self.view).is_some() {
+                    || find_leader_trace(&previous_view, &self.view).is_some()
+                {
                     self.add_reason(
                         "HA-305",
                         "another member may have led before I got the lock back",

@@ -7,9 +7,9 @@
 //! anew. So a slow DCS delays such a step by one read, and never prevents it for good.
 
 use crate::context::Cycle;
+use crate::decision::Decision;
 use crate::rules::leader_trace::{LeaderTrace, find_leader_trace};
 use hathi_dcs::{ClusterView, Millis, Timeline, Timing};
-use hathi_model::decision::Decision;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -70,6 +70,9 @@ pub fn check_same_cluster(before: &ClusterView, now: &ClusterView) -> Result<(),
     let version = |view: &ClusterView| view.config.as_ref().map(|config| config.version);
     if version(before) != version(now) {
         return Err("/config changed");
+    }
+    if before.operation != now.operation {
+        return Err("/operation changed");
     }
     if before.failover != now.failover {
         return Err("/failover changed");

@@ -2,6 +2,8 @@
 //! asks for. (section 2 of docs/design.md, section 19 of docs/spec/ha-loop.md)
 
 use crate::commands::restart;
+use crate::cycle::CycleResult;
+use crate::cycle::perform::Outcome;
 use crate::events::Events;
 use crate::heartbeat::Heartbeats;
 use crate::lease::Lease;
@@ -22,7 +24,7 @@ use futures::channel::{mpsc, oneshot};
 use futures::stream::{FusedStream, StreamExt};
 use hathi_dcs::{Change, Deadline, MemberName, Millis, State};
 use hathi_model::command::{CommandReply, OperatorReply, PendingCommand};
-use hathi_model::decision::{CycleResult, Decision, DecisionEntry};
+use hathi_model::decision::DecisionEntry;
 use hathi_model::event::{Event, LoopExit};
 use hathi_model::observation::Observation;
 use hathi_model::ports::Ports;
@@ -124,11 +126,11 @@ pub async fn run_loop(
             .publish
             .keeps_decisions()
             .then(|| build_entry(began, ports.clock.now(), &wake_reasons, &result, recording));
-        let CycleResult { mut decision, pg, view, reasons, command_reply: reply, lock: _ } = result;
+        let CycleResult { mut outcome, pg, view, reasons, command_reply: reply, .. } = result;
         if let (Some(command), Some(reply)) = (command, reply) {
             background.reply(command, reply);
         }
-        if let Some(task) = decision.start.take() {
+        if let Some(task) = outcome.start.take() {
             start_task(
                 &ports,
                 &lease,
@@ -136,7 +138,7 @@ pub async fn run_loop(
                 &mut background,
                 view.clone(),
                 task,
-                &mut decision,
+                &mut outcome,
             );
         }
         if loop_state.leader.checkpoint == PromotionCheckpoint::Running
@@ -152,14 +154,14 @@ pub async fn run_loop(
             ports.fence.disarm();
             ports.watchdog.disable();
         }
-        next = next_cycle_at(&ports, &lease, &decision, started);
+        next = next_cycle_at(&ports, &lease, &outcome, started);
         // A command that waits for the end of a task is woken by that end.
         if background.postponed.is_none() && sender.has_commands() {
             why.urgency = Urgency::Now;
         }
         let times = (started, next);
-        publish_status(&ports, &lease, &loop_state, &decision, (pg, reasons, entry), times);
-        if let Some(exit) = decision.exit {
+        publish_status(&ports, &lease, &loop_state, &outcome, (pg, reasons, entry), times);
+        if let Some(exit) = outcome.exit {
             return shutdown::stop_after_fatal_error(&ports, &lease, &mut loop_state, exit).await;
         }
     }
@@ -389,7 +391,7 @@ pub(super) fn start_task(
     background: &mut BackgroundWork,
     view: Option<Arc<hathi_dcs::ClusterView>>,
     task: Task,
-    decision: &mut Decision,
+    outcome: &mut Outcome,
 ) {
     let now = ports.clock.now();
     let kind = task.kind();
@@ -399,8 +401,8 @@ pub(super) fn start_task(
         && !task.is_operator_request()
         && now < failed.until
     {
-        decision.line.push_str(&format!(" (waiting after a failure: {})", failed.why));
-        decision.again_at = Some(failed.until);
+        outcome.line.push_str(&format!(" (waiting after a failure: {})", failed.why));
+        outcome.again_at = Some(failed.until);
         loop_state.recovery.is_start_pending = false;
         return;
     }
@@ -414,8 +416,8 @@ pub(super) fn start_task(
     if let Some(backoff) = backoff {
         let due = backoff.next_allowed_at(1);
         if now < due {
-            decision.line.push_str(" (waiting: it was done a moment ago, and did not help)");
-            decision.again_at = Some(decision.again_at.map_or(due, |at| at.min(due)));
+            outcome.line.push_str(" (waiting: it was done a moment ago, and did not help)");
+            outcome.again_at = Some(outcome.again_at.map_or(due, |at| at.min(due)));
             return;
         }
         backoff.record_attempt(now);
@@ -482,13 +484,13 @@ fn spawn_checkpoint(ports: &Ports) -> oneshot::Receiver<bool> {
 pub(super) fn next_cycle_at(
     ports: &Ports,
     lease: &Lease,
-    decision: &Decision,
+    outcome: &Outcome,
     started: Millis,
 ) -> Millis {
     let settings = ports.configuration.settings();
     let now = ports.clock.now();
     let mut next = started.plus(settings.timing.loop_wait_ms());
-    if let Some(again) = decision.again_at {
+    if let Some(again) = outcome.again_at {
         next = next.min(again);
     }
     if let Some(until) = lease.until(now) {
@@ -503,7 +505,7 @@ fn publish_status(
     ports: &Ports,
     lease: &Lease,
     loop_state: &LoopState,
-    decision: &Decision,
+    outcome: &Outcome,
     (postgres, reasons, entry): (Observation, Vec<Reason>, Option<DecisionEntry>),
     (observed_at, next_cycle): (Millis, Millis),
 ) {
@@ -520,7 +522,7 @@ fn publish_status(
         observed_at,
         leader_until: lease.until(ports.clock.now()),
         task: loop_state.task.map(|task| task.name),
-        line: decision.line.clone(),
+        line: outcome.line.clone(),
         reasons,
         demoting,
         is_handing_over: loop_state.task.is_some_and(|task| task.is_handover),

@@ -16,28 +16,16 @@
 //!  lease: the keeper renews the leader lock beside all this, while the HA loop makes progress
 //! ```
 //!
-//! To read the core, begin with `Cycle::decide` in `cycle`. It goes through these situations in
-//! this order, and the first one that applies decides:
+//! To read the core, begin with docs/cycle.md, `cycle/situation.rs` and `cycle/perform.rs`. They say when this member
+//! promotes, demotes and releases the leader lock. `cycle/decide.rs` names the file of each situation. These files serve
+//! several situations:
 //!
 //! ```text
-//!  cycle ─┬─ restore          the whole cluster is restored from a backup
-//!         ├─ outdated_dcs     the DCS is older than the members, or empty
-//!         ├─ pause            the operator controls PostgreSQL, the agent does not
-//!         ├─ leader           a task runs: it goes on, or is cancelled because the lock was lost
-//!         ├─ dcs_outage       the DCS does not answer (failsafe: go on if all members agree)
-//!         ├─ startup          PostgreSQL is starting; the data directory is empty or foreign
-//!         ├─ recovery         PostgreSQL is down
-//!         ├─ leader           this member owns the leader lock
-//!         ├─ election         no member owns it
-//!         └─ follower         another member owns it
-//!
-//!  used by several of them:
-//!            rewind           the data here diverged from the leader's
-//!            gate             the checks before a member becomes a primary
-//!            creation         a member that knows of data creates no cluster unasked
-//!            standby_cluster  the cluster follows another one
-//!            freshness        an irreversible step needs a recent observation
-//!            config_source    a member that does not know the configuration must not lead
+//!  rewind           the data here diverged from the leader's
+//!  gate             the checks before a member becomes a primary
+//!  creation         a member that knows of data creates no cluster unasked
+//!  standby_cluster  the cluster follows another one
+//!  config_source    a member that does not know the configuration must not lead
 //! ```
 //!
 //! A module uses only the rows below its own. `tests/e2e/layers.rs` holds the sources to this drawing.
@@ -52,7 +40,7 @@
 //! failsafe    freshness    upstream
 //! context     member_record
 //! lease       loop_state   promise
-//! events      rules
+//! decision    events       rules
 //! ```
 //!
 //! | Folder or file | Holds |
@@ -73,6 +61,7 @@
 //! | `member_record` | what this member publishes about itself |
 //! | `lease` | the lease of the leader lock, and the keeper that renews it |
 //! | `loop_state` | what one cycle leaves to the next, in one part for each situation |
+//! | `decision` | what a situation asks for: the `Action`, and every cause of a demotion or of a release of the lock |
 //! | `events` | the queue into the loop |
 //! | `rules` | small decisions from facts alone: eligibility, divergence, slots, schedules, backoffs |
 //!
@@ -83,6 +72,7 @@
 mod commands;
 mod context;
 mod cycle;
+mod decision;
 mod events;
 mod failsafe;
 mod freshness;

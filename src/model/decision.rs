@@ -1,14 +1,9 @@
-//! The conclusions of a cycle: the state of the leader lock, the decision, and its entry in the decision log.
+//! The conclusions of a cycle: the state of the leader lock, and its entry in the decision log.
 
-use crate::command::CommandReply;
-use crate::event::LoopExit;
-use crate::observation::Observation;
 use crate::status::Reason;
-use crate::task::{Task, TaskReport};
-use crate::testing::branch_coverage;
+use crate::task::TaskReport;
 use chrono::{DateTime, Utc};
-use hathi_dcs::{ClusterView, MemberName, Millis};
-use hathi_dcs::{Role, State};
+use hathi_dcs::{MemberName, Millis, Role, State};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -39,66 +34,6 @@ pub enum LockState {
     /// The DCS does not confirm the lock of this member, whose lease has not ended.
     Unconfirmed,
     Unseen,
-}
-
-/// The outcome of one cycle.
-#[derive(Debug)]
-pub struct Decision {
-    /// The status line, in Patroni's words where Patroni has one.
-    pub line: String,
-    /// The status line says no more than that nothing was to be done.
-    pub is_idle: bool,
-    /// The long work that the HA loop starts now.
-    pub start: Option<Task>,
-    /// Ends the HA loop, and with it the agent.
-    pub exit: Option<LoopExit>,
-    /// Start of the next cycle, if `loop_wait` would start it later.
-    pub again_at: Option<Millis>,
-}
-
-impl Decision {
-    /// Nothing but a status line.
-    #[cfg_attr(feature = "mutations", track_caller)]
-    pub fn line(line: impl Into<String>) -> Self {
-        branch_coverage::mark_reached();
-        Self { line: line.into(), is_idle: false, start: None, exit: None, again_at: None }
-    }
-
-    /// Starts a task.
-    #[cfg_attr(feature = "mutations", track_caller)]
-    pub fn task(line: impl Into<String>, task: Task) -> Self {
-        Self { start: Some(task), ..Self::line(line) }
-    }
-
-    /// Ends the agent with an error that an operator must resolve.
-    #[cfg_attr(feature = "mutations", track_caller)]
-    pub fn exit(line: impl Into<String>) -> Self {
-        let line = line.into();
-        Self { exit: Some(LoopExit::Fatal(line.clone())), ..Self::line(line) }
-    }
-
-    /// Sets [`Self::is_idle`].
-    pub fn idle(self, is_idle: bool) -> Self {
-        Self { is_idle, ..self }
-    }
-
-    /// Starts the next cycle at this moment at the latest.
-    pub fn again_at(mut self, at: Millis) -> Self {
-        self.again_at = Some(self.again_at.map_or(at, |other| other.min(at)));
-        self
-    }
-}
-
-/// The result of one cycle, which the HA loop publishes and acts on.
-pub struct CycleResult {
-    pub decision: Decision,
-    /// As the cycle saw it last.
-    pub lock: Lock,
-    pub pg: Observation,
-    pub view: Option<Arc<ClusterView>>,
-    pub reasons: Vec<Reason>,
-    /// The answer to an operator's command, if this cycle handled one.
-    pub command_reply: Option<CommandReply>,
 }
 
 /// The times of the observations by which a cycle decides.
@@ -153,6 +88,8 @@ pub struct DecisionEntry {
     pub woken_by: Vec<String>,
     /// The task that ended before this cycle, and its result.
     pub ended: Option<TaskReport>,
+    /// The name of the situation that has decided, as docs/cycle.md lists it.
+    pub situation: String,
     pub lock: LockState,
     /// The other member that holds the lock.
     pub lock_holder: Option<MemberName>,

@@ -30,6 +30,8 @@ document! {
         copy_failure?: Option<String>,
         /// Why that task has made no copy, and has left the data directory as it was.
         data_kept?: Option<String>,
+        /// The situation that has decided the cycle, such as `Leader` or `Election`.
+        situation?: String,
         /// The leader lock in words, such as `mine` or `held by a`.
         lock: String,
         /// The leader lock for programs: `free`, `mine`, `other`, `lost`, `unconfirmed` or `unseen`.
@@ -113,6 +115,7 @@ impl From<&DecisionEntry> for DecisionDocument {
             copy_failure,
             data_kept,
             lock,
+            situation: entry.situation,
             lock_state: Some(entry.lock),
             lock_holder: entry.lock_holder.as_ref().map(ToString::to_string),
             role: entry.role.as_str().to_owned(),
@@ -164,6 +167,7 @@ mod tests {
                 took_ms: 0,
                 woken_by: Vec::new(),
                 ended: Some(TaskReport { kind, outcome }),
+                situation: String::new(),
                 lock,
                 lock_holder: holder.map(MemberName::from),
                 role: Role::Replica,

@@ -16,6 +16,7 @@ pub fn add(decision_log: &DecisionLog, number: u64, line: &str) {
         took_ms: 3,
         woken_by: vec!["DCS: leader".into()],
         ended: None,
+        situation: "Leader".into(),
         lock: LockState::Free,
         lock_holder: None,
         role: Role::Replica,

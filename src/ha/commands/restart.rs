@@ -2,12 +2,13 @@
 //! REST-220)
 
 use crate::context::Cycle;
+use crate::decision::{Action, Decision};
 use crate::freshness;
 use crate::rules::schedule::ScheduleState;
 use crate::upstream::{choose_upstream, remote_primary};
 use hathi_dcs::Deadline;
 use hathi_model::command::{OperatorReply, RestartConditions};
-use hathi_model::decision::{Decision, Lock};
+use hathi_model::decision::Lock;
 use hathi_model::effects::StartMode;
 use hathi_model::observation::ControlState;
 use hathi_model::task::{Task, TaskOutcome};

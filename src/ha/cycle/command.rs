@@ -1,42 +1,78 @@
 //! The operator's command of a cycle, and its place before or after the decision.
 
 use crate::commands::reinitialize::{ReinitDecision, reinitialize};
-use crate::commands::{reply_now, restart, schedule_restart};
+use crate::commands::{refuse, refuse_during, reply_now, restart, schedule_restart};
 use crate::context::Cycle;
-use hathi_model::command::{CommandReply, MemberCommand};
-use hathi_model::decision::Decision;
+use crate::cycle::decide::{Findings, decide, first_situation};
+use crate::cycle::operation::Part;
+use crate::cycle::perform::{Outcome, perform};
+use crate::cycle::situation::Situation;
+use hathi_model::command::{CommandReply, MemberCommand, OperatorReply, RestartConditions};
+use hathi_model::task::Task;
 
 /// Decides, and carries out the operator's command if there is one.
-pub async fn decide_with_command(cycle: &mut Cycle<'_>) -> (Decision, Option<CommandReply>) {
+pub async fn decide_with_command(
+    cycle: &mut Cycle<'_>,
+    findings: &Findings,
+) -> (Situation, Outcome, Option<CommandReply>) {
+    if findings.is_name_taken || findings.part.is_some() {
+        let (situation, outcome) = decide(cycle, findings).await;
+        let reply = match findings.part {
+            None => refuse(cycle, &outcome.line),
+            Some(Part::Restore(_)) => refuse_during(cycle, "restore"),
+            Some(Part::Upgrade(_)) => refuse_during(cycle, "upgrade"),
+        };
+        return (situation, outcome, reply);
+    }
     let command = cycle.loop_state.command.take();
-    match &command {
-        None => (cycle.decide().await, None),
-        Some(MemberCommand::Restart(conditions)) => {
-            let decision = cycle.decide().await;
-            match restart::start_now(cycle, conditions, decision).await {
-                Ok(decision) => (decision, Some(CommandReply::WhenDone)),
-                Err((decision, answer)) => (decision, Some(CommandReply::Now(answer))),
-            }
-        }
+    let mut reply = match &command {
+        None | Some(MemberCommand::Restart(_)) => None,
         Some(MemberCommand::ScheduleRestart { at, conditions, request }) => {
-            let reply = schedule_restart(cycle, at, conditions, request);
-            (cycle.decide().await, reply)
+            schedule_restart(cycle, at, conditions, request)
         }
-        Some(MemberCommand::CancelRestart) => {
-            let reply = match cycle.loop_state.scheduled_restart.take() {
-                Some(_) => reply_now(200, "scheduled restart deleted"),
-                None => reply_now(404, "no restarts are scheduled"),
-            };
-            (cycle.decide().await, reply)
-        }
+        Some(MemberCommand::CancelRestart) => match cycle.loop_state.scheduled_restart.take() {
+            Some(_) => reply_now(200, "scheduled restart deleted"),
+            None => reply_now(404, "no restarts are scheduled"),
+        },
         Some(MemberCommand::Reinitialize { force, from_leader, full }) => {
             match reinitialize(cycle, *force, *from_leader, *full).await {
                 ReinitDecision::Started(decision) => {
-                    (decision, reply_now(200, "reinitialize started"))
+                    let outcome = perform(cycle, decision).await;
+                    if outcome.start.is_some() {
+                        let reply = reply_now(200, "reinitialize started");
+                        return (first_situation(cycle, findings), outcome, reply);
+                    }
+                    reply_now(503, outcome.line)
                 }
-                ReinitDecision::Refused(why) => (cycle.decide().await, reply_now(503, why)),
-                ReinitDecision::AfterTask => (cycle.decide().await, Some(CommandReply::Again)),
+                ReinitDecision::Refused(why) => reply_now(503, why),
+                ReinitDecision::AfterTask => Some(CommandReply::Again),
             }
         }
+    };
+    let (situation, mut outcome) = decide(cycle, findings).await;
+    if let Some(MemberCommand::Restart(conditions)) = &command {
+        reply = Some(match restart_after(cycle, conditions, &outcome).await {
+            Ok(restart) => {
+                outcome = restart;
+                CommandReply::WhenDone
+            }
+            Err(refusal) => CommandReply::Now(refusal),
+        });
     }
+    (situation, outcome, reply)
+}
+
+/// Starts a restart, unless the cycle's own outcome goes first.
+async fn restart_after(
+    cycle: &mut Cycle<'_>,
+    conditions: &RestartConditions,
+    first: &Outcome,
+) -> Result<Outcome, OperatorReply> {
+    if first.exit.is_some() {
+        return Err(restart::failure_reply("the agent ends"));
+    }
+    let decision = restart::start_now(cycle, conditions, first.start.as_ref().map(Task::name));
+    let decision = decision.await?;
+    let outcome = perform(cycle, decision).await;
+    if outcome.start.is_some() { Ok(outcome) } else { Err(restart::failure_reply(outcome.line)) }
 }

@@ -3,11 +3,11 @@
 
 use crate::context::Cycle;
 use crate::cycle::leader::{self, OnLockLoss, effect_of_lock_loss};
+use crate::decision::{Decision, DemotionCause};
 use crate::failsafe;
 use crate::rules::fencing::DemotionMargins;
-use hathi_model::decision::{Decision, Lock};
+use hathi_model::decision::Lock;
 use hathi_model::observation::ServerStatus;
-use hathi_model::task::{Demotion, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::sync::Arc;
 

@@ -2,13 +2,14 @@
 //! (section 8 of docs/spec/ha-loop.md)
 
 use crate::context::Cycle;
-use crate::rules::leader_trace::{LeaderTrace, find_leader_trace};
 use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary, is_disk_dead};
 use crate::cycle::{config_source, gate, standby_cluster};
+use crate::decision::{Decision, DemotionCause};
 use crate::freshness;
 use crate::peers::PROBE_LIMIT_MS;
 use crate::rules::election_votes::{Proof, SyncConstraint, VoteCount};
 use crate::rules::eligibility::{Ineligible, LocalCandidate, RaceCriteria};
+use crate::rules::leader_trace::{LeaderTrace, find_leader_trace};
 use crate::rules::schedule::ScheduleState;
 use crate::rules::sites::SitePreference;
 use crate::rules::sync::{self, active_record};
@@ -22,10 +23,10 @@ use futures::stream::StreamExt;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, Expect, Failover, Lsn, MemberName, Millis, Timeline,
 };
-use hathi_model::decision::{Decision, Lock};
+use hathi_model::decision::Lock;
 use hathi_model::observation::{ServerStatus, SynchronousCommit};
 use hathi_model::peers::Probe;
-use hathi_model::task::{Demotion, Task};
+use hathi_model::task::Task;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -3,16 +3,15 @@
 use crate::context::Cycle;
 use crate::cycle::rewind::rewind_if_needed;
 use crate::cycle::standby_cluster;
-use crate::freshness;
+use crate::decision::{Decision, DemotionCause};
 use crate::loop_state::LoopState;
 use crate::loop_state::follower::FOLLOW_CHECK_MS;
 use crate::loop_state::rewind::RewindState;
 use crate::rules::target_timeline;
 use crate::upstream::choose_upstream;
 use hathi_dcs::{Deadline, MemberName, Role};
-use hathi_model::decision::Decision;
 use hathi_model::observation::ServerStatus;
-use hathi_model::task::{Demotion, ReinitReason, Task};
+use hathi_model::task::{ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::{FollowChange, Upstream};
 

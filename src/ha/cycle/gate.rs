@@ -10,17 +10,16 @@
 
 use crate::context::Cycle;
 use crate::cycle::leader;
-use crate::freshness;
+use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::peers::{self, PROBE_LIMIT_MS};
 use crate::rules::eligibility;
 use crate::rules::sync;
 use crate::switchover::request::is_manual_failover;
 use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, MemberName, Role, Timeline};
-use hathi_model::decision::{Decision, Lock};
+use hathi_model::decision::Lock;
 use hathi_model::observation::{ControlData, DataDirContent, ServerStatus, WalEnd};
 use hathi_model::peers::Probe;
-use hathi_model::task::{Demotion, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Time until a member that the gate keeps down looks again.

@@ -4,17 +4,17 @@
 //! lock is released only when the server is gone.
 
 use crate::context::{Cycle, OBSERVATION_LIMIT_MS};
+use crate::decision::{Decision, DemotionCause};
 use crate::freshness;
 use crate::loop_state::RunningTask;
 use crate::switchover::{on_leader, request};
 use crate::task::demotion::FAILOVER_STEP_MS;
 use crate::task::stop::immediate_stop;
 use hathi_dcs::{Deadline, State};
-use hathi_model::decision::Decision;
 use hathi_model::observation::HangStatus;
 use hathi_model::ports::Ports;
 use hathi_model::settings::HaSettings;
-use hathi_model::task::{Demotion, Task, TaskKind};
+use hathi_model::task::TaskKind;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// The silence after which a server counts as crashed, in milliseconds. A machine that stands still as a whole keeps its

@@ -2,24 +2,24 @@
 //! docs/spec/ha-loop.md)
 
 use crate::context::Cycle;
-use crate::rules::leader_trace::find_leader_trace;
 use crate::cycle::{config_source, gate, hang, standby_cluster};
+use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::failsafe;
-use crate::freshness;
 use crate::loop_state::RunningTask;
 use crate::loop_state::leader::PromotionCheckpoint;
 use crate::rules::fencing::DemotionMargins;
+use crate::rules::leader_trace::find_leader_trace;
 use crate::rules::{retained_rows, slots, target_timeline, timeline_history, timeline_origin};
 use crate::switchover::on_leader;
 use crate::sync;
 use crate::sync::promotion::PromotionReadiness;
 use crate::task::stop::{fast_stop_within_lease, immediate_stop};
 use hathi_dcs::{Deadline, Expect, MemberName, Role, Timeline};
-use hathi_model::decision::{Decision, Lock};
+use hathi_model::decision::Lock;
 use hathi_model::effects::StopRequest;
 use hathi_model::observation::ServerStatus;
 use hathi_model::settings::HaSettings;
-use hathi_model::task::{Demotion, Task, TaskKind};
+use hathi_model::task::{Task, TaskKind};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Demotes a primary whose leader lock is gone according to the DCS, with or without a new owner.
@@ -140,6 +140,29 @@ pub async fn write_status(cycle: &mut Cycle<'_>) {
         if let Err(error) = cycle.ports.dcs.write_status(&status, expect, by).await {
             cycle.add_reason("HA-066", format!("status was not written: {error}"));
         }
+    }
+}
+
+/// Writes the system identifier and `/config` again if they are missing in the DCS. (HA-007, HA-008)
+pub async fn write_missing_records(cycle: &mut Cycle<'_>) {
+    if cycle.view.system_id().is_none()
+        && let Some(mine) = cycle.pg.system_id.clone()
+    {
+        cycle.add_reason("HA-007", "initialize does not hold a system identifier");
+        let expect = match cycle.view.initialize {
+            None => Expect::Absent,
+            Some(_) => Expect::Anything,
+        };
+        // The next cycle repeats it.
+        let by = cycle.begin_write();
+        let _ = cycle.ports.dcs.write_initialize(mine.as_str(), expect, by).await;
+    }
+    let absent = cycle.view.config.as_ref().is_none_or(|config| config.value.is_empty());
+    let dynamic = cycle.ports.configuration.dynamic();
+    if absent && !dynamic.is_empty() && config_source::unknown_reason(cycle).is_none() {
+        cycle.add_reason("HA-008", "/config is absent, empty, or cannot be read");
+        let by = cycle.begin_write();
+        let _ = cycle.ports.dcs.write_config(&dynamic, Expect::Anything, by).await;
     }
 }
 

@@ -1,49 +1,67 @@
 //! One cycle of the HA loop: observe, decide, act. (section 2 of docs/spec/ha-loop.md)
 //!
-//! [`Cycle::decide`] has the steps in the order of the specification. Each step either ends the
-//! cycle with a status line or passes on to the next step. A cycle never waits for PostgreSQL's
-//! long work: it returns a [`Task`], which runs beside the cycles.
+//! `situation` names what the cycle has to deal with, `decide` calls the file of that situation, and `perform` carries out
+//! the action that it asks for. A cycle never waits for PostgreSQL's long work: it returns a [`Task`], which runs beside
+//! the cycles.
 
 mod command;
-pub mod config_source;
+mod config_source;
 mod creation;
-pub mod dcs_outage;
-pub mod election;
-pub mod follower;
-pub mod gate;
+mod dcs_outage;
+mod decide;
+mod election;
+mod follower;
+mod gate;
 pub mod hang;
-pub mod leader;
-pub mod name;
+mod leader;
+mod name;
+mod operation;
 mod outdated_dcs;
-pub mod pause;
-pub mod recovery;
-pub mod replication_slots;
-pub mod restore;
-pub mod rewind;
-pub mod standby_cluster;
-pub mod startup;
-pub mod unfinished_rewind;
+mod pause;
+pub mod perform;
+mod recovery;
+mod replication_slots;
+mod restore;
+mod rewind;
+mod situation;
+mod standby_cluster;
+mod startup;
+mod unfinished_rewind;
 mod upgrade;
 
-use crate::commands;
 use crate::context::{Cycle, OBSERVATION_LIMIT_MS, apply_failsafe_promise, bounded_deadline};
-use crate::freshness;
-use crate::member_record;
-use crate::rules::{fencing, progress, slots, timeline_origin};
-use hathi_model::decision::{CycleResult, Decision, Lock, ObservedAt};
-
-use crate::commands::restart;
-
+use crate::cycle::decide::Findings;
+use crate::cycle::perform::Outcome;
+use crate::cycle::situation::Situation;
+use crate::decision::Decision;
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
-use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, State};
+use crate::rules::{fencing, progress, slots, timeline_origin};
+use crate::{commands, freshness, member_record};
+use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness};
+use hathi_model::command::CommandReply;
+use hathi_model::decision::{Lock, ObservedAt};
 use hathi_model::observation::Observation;
 use hathi_model::ports::Ports;
 use hathi_model::settings::ConfigSource;
 use hathi_model::status::Reason;
 use hathi_model::task::{Task, TaskKind};
-use hathi_model::testing::mutation::{Mutation, hidden, is_mutated};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::sync::Arc;
+
+/// The result of one cycle, which the HA loop publishes and acts on.
+pub struct CycleResult {
+    /// The situation that has decided.
+    pub situation: Situation,
+    pub outcome: Outcome,
+    /// As the cycle saw it last.
+    pub lock: Lock,
+    pub pg: Observation,
+    pub view: Option<Arc<ClusterView>>,
+    pub reasons: Vec<Reason>,
+    /// The answer to an operator's command, if this cycle handled one.
+    pub command_reply: Option<CommandReply>,
+}
 
 /// Runs one cycle. `urgent`: something happened, so the DCS is read instead of its cached copy.
 pub async fn run_cycle(
@@ -155,28 +173,14 @@ async fn run_with_view(
         cycle.update_target_timeline();
     }
     standby_cluster::update(&mut cycle);
-    let (decision, reply) = if let Some(decision) = name::stand_by(&mut cycle).await {
-        let reply = commands::refuse(&mut cycle, &decision.line);
-        (decision, reply)
-    } else if let Some(decision) = restore::decide(&mut cycle).await {
-        (decision, commands::refuse_during(&mut cycle, "restore"))
-    } else if let Some(decision) = upgrade::decide(&mut cycle).await {
-        (decision, commands::refuse_during(&mut cycle, "upgrade"))
-    } else {
-        command::decide_with_command(&mut cycle).await
-    };
-    update_progress(&mut cycle, &decision);
+    let findings = decide::examine_view(&mut cycle).await;
+    let (situation, mut outcome, reply) = command::decide_with_command(&mut cycle, &findings).await;
+    update_progress(&mut cycle, &outcome);
     crate::sync::standby_fence::withdraw_if_over(&mut cycle);
-    let decision = cycle.finish(decision).await;
-    cycle.update_race_claim(&decision);
-    CycleResult {
-        decision,
-        lock: cycle.lock,
-        pg: cycle.pg,
-        view: Some(cycle.view),
-        reasons: cycle.reasons,
-        command_reply: reply,
-    }
+    cycle.finish(&mut outcome).await;
+    cycle.update_race_claim(&outcome);
+    let view = Some(cycle.view.clone());
+    cycle.conclude((situation, outcome), view, reply)
 }
 
 /// Runs the cycle when the DCS could not be read. (section 13)
@@ -207,27 +211,13 @@ async fn run_without_dcs(
     };
     let reply = commands::refuse_without_dcs(&mut cycle);
     cycle.add_reason("HA-001", format!("the DCS could not be read: {error}"));
-    let decision = if cycle.settings.pause {
-        pause::run_paused(&mut cycle).await
-    } else if cycle.loop_state.task.is_some() {
+    if !cycle.settings.pause {
         dcs_outage::extend_lease_during_task(&mut cycle).await;
-        cycle.supervise_task().await
-    } else {
-        dcs_outage::on_dcs_unreachable(&mut cycle).await
-    };
-    let decision = match cycle.wake {
-        Some(at) => decision.again_at(at),
-        None => decision,
-    };
-    cycle.loop_state.needs_latest_view = true;
-    CycleResult {
-        decision,
-        lock: cycle.lock,
-        pg: cycle.pg,
-        view,
-        reasons: cycle.reasons,
-        command_reply: reply,
     }
+    let decided = decide::decide(&mut cycle, &Findings::default()).await;
+    // In failsafe mode the lock counts as this member's again.
+    cycle.distrust_cache();
+    cycle.conclude(decided, view, reply)
 }
 
 /// Applies a changed `/config` before anything is decided. (HA-002, HA-019)
@@ -280,75 +270,27 @@ fn agree_on_ttl(
 }
 
 impl Cycle<'_> {
-    /// Decides. The steps are those of section 2 of the specification, in the same order.
-    async fn decide(&mut self) -> Decision {
-        if is_mutated(Mutation::HiddenInput) {
-            self.add_reason("INV-32", format!("turn {} of this program", hidden()));
+    /// Returns the result for the HA loop. `view`: `None` if the DCS has never been read.
+    fn conclude(
+        mut self,
+        (situation, mut outcome): (Situation, Outcome),
+        view: Option<Arc<ClusterView>>,
+        command_reply: Option<CommandReply>,
+    ) -> CycleResult {
+        if matches!(self.lock, Lock::Lost { .. } | Lock::Unseen { .. }) {
+            self.distrust_cache();
         }
-        creation::observe(self); // HA-456
-        if let Some(decision) = outdated_dcs::decide(self).await {
-            return decision; // HA-451
-        }
-        if self.settings.pause {
-            return pause::run_paused(self).await;
-        }
-        if self.loop_state.pause.was_paused {
-            pause::on_pause_ended(self).await; // HA-005
-        }
-        if self.loop_state.task.is_some() {
-            return self.supervise_task().await; // HA-009
-        }
-        if let Lock::Unseen { .. } = self.lock {
-            return dcs_outage::on_dcs_unreachable(self).await;
-        }
-        self.restore_missing_keys().await; // HA-007, HA-008
-        if let Some(decision) = unfinished_rewind::repair(self).await {
-            return decision; // HA-350
-        }
-        if self.pg.alive && is_starting(self.pg.state) {
-            if let Some(decision) = startup::on_server_starting(self).await {
-                return decision; // HA-010
-            }
-        } else {
-            self.loop_state.recovery.start_timeout_ms = None; // HA-056
-        }
-        if self.loop_state.recovery.is_start_pending
-            && let Some(decision) = recovery::judge_start(self).await
-        {
-            return decision; // HA-012
-        }
-        if let Some(decision) = startup::on_empty_data_dir(self).await {
-            return decision; // HA-013
-        }
-        if let Some(decision) = startup::check_system_identifier(self).await {
-            return decision; // HA-014
-        }
-        if !self.pg.alive {
-            return recovery::on_server_down(self).await; // HA-015
-        }
-        let decision = match self.lock.clone() {
-            Lock::Mine { .. } => {
-                let decision = leader::run_as_leader(self).await;
-                restart::start_if_due(self, decision).await
-            }
-            Lock::Free => election::run_election(self).await,
-            Lock::Lost { holder } => leader::on_lock_lost(self, holder),
-            Lock::Other { holder } => {
-                let decision = follower::follow(self, &holder).await;
-                restart::start_if_due(self, decision).await
-            }
-            Lock::Unseen { .. } => dcs_outage::on_dcs_unreachable(self).await,
-        };
-        self.loop_state.has_joined = true;
-        decision
+        outcome.again_at = outcome.again_at.into_iter().chain(self.wake).min();
+        let Self { lock, pg, reasons, .. } = self;
+        CycleResult { situation, outcome, lock, pg, view, reasons, command_reply }
     }
 
     /// Updates what this member may promise to others. A member that neither owns the leader lock
     /// nor may own it unknowingly can give failsafe promises again. A primary that owns the lock is
     /// bound by none. (HA-018, HA-157)
-    fn update_race_claim(&mut self, decision: &Decision) {
+    fn update_race_claim(&mut self, outcome: &Outcome) {
         let running = self.loop_state.task.map(|task| task.kind);
-        let next_kind = decision.start.as_ref().map(Task::kind);
+        let next_kind = outcome.start.as_ref().map(Task::kind);
         let concerns_primary =
             running.into_iter().chain(next_kind).any(TaskKind::concerns_a_primary);
         match &self.lock {
@@ -370,77 +312,30 @@ impl Cycle<'_> {
         }
     }
 
-    /// Supervises the running task: goes on, or cancels the task because the lock was lost. (HA-160
-    /// … HA-164)
-    async fn supervise_task(&mut self) -> Decision {
-        let Some(task) = self.loop_state.task else { return Decision::line("no task") };
-        let line = Decision::line(format!("{} in progress", task.name));
-        hang::supervise_stop(self, task).await;
-        leader::supervise_task(self, task, line).await
-    }
-
-    /// Writes the system identifier and `/config` again if they are missing in the DCS. Only the
-    /// owner of the leader lock does. (HA-007, HA-008)
-    async fn restore_missing_keys(&mut self) {
-        if !self.holds_lock() {
-            return;
-        }
-        if self.view.system_id().is_none()
-            && let Some(mine) = self.pg.system_id.clone()
-        {
-            self.add_reason("HA-007", "initialize does not hold a system identifier");
-            let expect = match self.view.initialize {
-                None => hathi_dcs::Expect::Absent,
-                Some(_) => hathi_dcs::Expect::Anything,
-            };
-            // The next cycle repeats it.
-            let by = self.dcs_deadline();
-            let _ = self.ports.dcs.write_initialize(mine.as_str(), expect, by).await;
-        }
-        let absent = self.view.config.as_ref().is_none_or(|config| config.value.is_empty());
-        let dynamic = self.ports.configuration.dynamic();
-        if absent && !dynamic.is_empty() && config_source::unknown_reason(self).is_none() {
-            self.add_reason("HA-008", "/config is absent, empty, or cannot be read");
-            let by = self.dcs_deadline();
-            let _ = self.ports.dcs.write_config(&dynamic, hathi_dcs::Expect::Anything, by).await;
-            self.loop_state.needs_latest_view = true;
-        }
-    }
-
     /// Ends the cycle: first the replication slots, then the member record. (HA-016, HA-018)
-    async fn finish(&mut self, mut decision: Decision) -> Decision {
+    async fn finish(&mut self, outcome: &mut Outcome) {
         if self.loop_state.last_seen.copy_choice != self.pg.copy_choice {
             self.loop_state.last_seen.copy_choice.clone_from(&self.pg.copy_choice);
             if let Some(choice) = self.pg.copy_choice.clone() {
                 self.add_reason("PG-636", choice);
             }
         }
-        if let Some(at) = self.wake {
-            decision = decision.again_at(at);
-        }
-        if self.is_lease_running_out() && decision.start.is_none() {
-            return decision.again_at(self.now());
+        if self.is_lease_running_out() && outcome.start.is_none() {
+            return self.wake_at(self.now());
         }
         let idle = self.loop_state.task.is_none()
-            && decision.start.is_none()
-            && decision.exit.is_none()
+            && outcome.start.is_none()
+            && outcome.exit.is_none()
             && self.loop_state.name.is_held();
         // In an upgrade the positions in `/status` may be those of the other version.
         if !idle || !self.pg.alive || self.loop_state.upgrade_idle_since.is_some() {
             self.loop_state.slot_maintenance.announces_copy = false;
-        } else {
-            decision.start = self.maintain_slots().await;
-            if let Some(at) = self.wake {
-                decision = decision.again_at(at);
-            }
+        } else if let Some(copy) = self.maintain_slots().await {
+            outcome.start = perform::perform(self, Decision::task(copy.name(), copy)).await.start;
         }
-        if decision.start.is_some() {
-            // A slow DCS must not delay the task. The task starts now, and the next cycle publishes
-            // the record. (HA-317)
-            return decision.again_at(self.now());
-        }
-        if self.is_lease_running_out() {
-            return decision.again_at(self.now());
+        // A slow DCS must not delay a task. It starts now, and the next cycle publishes the record. (HA-317)
+        if outcome.start.is_some() || self.is_lease_running_out() {
+            return self.wake_at(self.now());
         }
         if self.view.member(self.my_name()).is_none() {
             self.loop_state.published_record = None; // HA-006
@@ -460,31 +355,11 @@ impl Cycle<'_> {
             by,
         )
         .await;
-        decision
     }
 }
 
-fn is_starting(state: State) -> bool {
-    match state {
-        State::Starting | State::BootstrapStarting => true,
-        State::Initdb
-        | State::InitdbFailed
-        | State::CustomBootstrap
-        | State::CustomBootstrapFailed
-        | State::CreatingReplica
-        | State::Running
-        | State::StartFailed
-        | State::Restarting
-        | State::RestartFailed
-        | State::Stopping
-        | State::Stopped
-        | State::StopFailed
-        | State::Crashed => false,
-    }
-}
-
-/// Tells the watch over progress how this cycle has ended. (HA-385)
-fn update_progress(cycle: &mut Cycle<'_>, decision: &Decision) {
+/// Brings the watch over progress up to date. (HA-385)
+fn update_progress(cycle: &mut Cycle<'_>, outcome: &Outcome) {
     let end = progress::CycleEnd {
         settings: &cycle.settings,
         pg: &cycle.pg,
@@ -493,5 +368,6 @@ fn update_progress(cycle: &mut Cycle<'_>, decision: &Decision) {
         task: cycle.loop_state.task.map(|task| (task.kind, task.since)),
         now: cycle.now(),
     };
-    progress::update(&mut cycle.loop_state.progress, end, decision);
+    let line = Some(outcome.line.as_str()).filter(|_| !outcome.is_idle);
+    progress::update(&mut cycle.loop_state.progress, end, line);
 }

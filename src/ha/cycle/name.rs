@@ -11,6 +11,7 @@
 
 use crate::context::Cycle;
 use crate::cycle::{follower, leader, outdated_dcs, pause};
+use crate::decision::{Decision, DemotionCause};
 use crate::lease::LockStatus;
 use crate::loop_state::name::{NameClaim, Sighting};
 use crate::member_record::{Writer, record_writer};
@@ -18,9 +19,9 @@ use crate::peers::{self, PROBE_LIMIT_MS};
 use crate::rules::sync;
 use futures::stream::StreamExt;
 use hathi_dcs::{AgentId, MemberData, Role, State};
-use hathi_model::decision::{Decision, Lock};
+use hathi_model::decision::Lock;
 use hathi_model::observation::{DataDirContent, ServerStatus};
-use hathi_model::task::{Demotion, Task, TaskKind};
+use hathi_model::task::TaskKind;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Time until an agent that does not have its name looks again. A change of the record in its name starts no cycle.

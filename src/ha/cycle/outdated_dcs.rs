@@ -11,6 +11,7 @@
 use crate::context::Cycle;
 use crate::cycle::election::{self, RaceRefusal};
 use crate::cycle::gate;
+use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::loop_state::records::Outdated;
 use crate::loop_state::rewind::RewindState;
 use crate::peers::{self, PROBE_LIMIT_MS};
@@ -22,10 +23,9 @@ use crate::sync::reconcile;
 use futures::stream::StreamExt;
 use hathi_dcs::{DcsError, Expect, Failover, Lsn, MemberName, Role, SyncState, Timeline};
 use hathi_model::cluster_notes::RecordsNote;
-use hathi_model::decision::{Decision, Lock};
+use hathi_model::decision::Lock;
 use hathi_model::observation::{DataDirContent, DivergedData, ServerStatus};
 use hathi_model::peers::Probe;
-use hathi_model::task::{Demotion, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Times in milliseconds: until a write is tried again, the limit for the deletion of an old lock, and how long a primary

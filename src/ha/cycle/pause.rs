@@ -6,15 +6,14 @@
 
 use crate::context::Cycle;
 use crate::cycle::{election, follower, leader, recovery, standby_cluster};
+use crate::decision::{Decision, ReleaseCause};
 use crate::failsafe;
-use crate::freshness;
 use crate::loop_state::rewind::RewindState;
 use crate::loop_state::small_parts::PauseState;
 use crate::switchover::request;
 use hathi_dcs::{Role, State, Timeline};
-use hathi_model::decision::{Decision, Lock};
+use hathi_model::decision::Lock;
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
-use hathi_model::task::{Demotion, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Disarms the guard and the watchdog, because the operator is responsible for PostgreSQL. (HA-004, HA-130)
@@ -259,7 +258,12 @@ async fn check_may_lead(cycle: &mut Cycle<'_>) -> Result<(), election::RaceRefus
     }
 }
 
-fn give_up_lock(cycle: &mut Cycle<'_>, rule: &'static str, line: &str, cause: ReleaseCause) -> Decision {
+fn give_up_lock(
+    cycle: &mut Cycle<'_>,
+    rule: &'static str,
+    line: &str,
+    cause: ReleaseCause,
+) -> Decision {
     cycle.add_reason(rule, line);
     Decision::release(line, cause)
 }

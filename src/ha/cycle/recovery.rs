@@ -3,12 +3,12 @@
 use crate::context::Cycle;
 use crate::cycle::rewind::{is_earlier_state_of_leader, rewind_if_needed};
 use crate::cycle::{gate, leader, standby_cluster, unfinished_rewind};
-use crate::freshness;
+use crate::decision::{Action, Decision, ReleaseCause};
 use crate::loop_state::rewind::RewindState;
 use crate::rules::timeline_origin;
 use crate::switchover::on_leader;
 use hathi_dcs::{Deadline, Role, State, Timeline};
-use hathi_model::decision::{Decision, Lock};
+use hathi_model::decision::Lock;
 use hathi_model::delta_copy::PendingStep;
 use hathi_model::observation::{ControlData, ControlState};
 use hathi_model::task::{ReinitReason, Task};

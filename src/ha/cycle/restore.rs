@@ -1,5 +1,4 @@
-//! The part of a member in the restore of the whole cluster. It comes before every other situation, a pause included.
-//! (HA-395 … HA-399)
+//! The part of a member in the restore of the whole cluster. (HA-395 … HA-399)
 //!
 //! ```text
 //!  step       the member that restores                         the other members
@@ -8,71 +7,71 @@
 //!  starting   resets the records of the DCS, leads             wait
 //!  done                                                        set their data aside, and copy the leader's
 //! ```
-//! The progress is in `/config` and on the disk, so an agent that was killed goes on where it was.
+//! The progress is in the key `operation` and on the disk, so an agent that was killed goes on where it was.
 
 use crate::context::Cycle;
-use crate::cycle::{dcs_outage, leader};
-use crate::freshness;
+use crate::cycle::leader;
+use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use hathi_dcs::{MemberName, State, Timeline};
-use hathi_model::decision::{Decision, Lock};
+use hathi_model::decision::Lock;
 use hathi_model::observation::{DataDirContent, Observation};
-use hathi_model::restore::{
-    AbandonedTimeline, Restore, RestoreCheck, RestoreStep, RestoreWork, WAITS_FOR_RESTORE,
-};
-use hathi_model::task::{Demotion, Task, TaskKind};
+use hathi_model::operation::{self, OperationKind, OperationStep};
+use hathi_model::restore::{AbandonedTimeline, Restore, RestoreCheck, RestoreWork};
+use hathi_model::task::{Task, TaskKind};
 
 /// Time limit in milliseconds for the check of the directories.
 const CHECK_LIMIT_MS: u64 = 2_000;
 
 /// The part of this member. PostgreSQL must be down for each.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Part<'a> {
+#[derive(Debug)]
+pub enum Part {
     /// It restores the backup.
-    Recover(&'a Restore),
+    Recover(Restore),
     /// Its backup has become the cluster's data.
     Finish,
     /// It has begun this restore, which failed or was cancelled.
-    Undo(&'a str),
+    Undo(String),
     /// Another member restores the backup, or starts the restored server.
-    Wait(&'a Restore),
+    Wait(Restore),
     /// Its data are from before this restore.
-    Replace(&'a Restore),
+    Replace(Restore),
 }
 
-fn part_of<'a>(
+fn part_of(
     me: &MemberName,
-    pg: &'a Observation,
-    running: Option<&'a Restore>,
-    last: Option<&'a Restore>,
-) -> Option<Part<'a>> {
+    pg: &Observation,
+    running: Option<&Restore>,
+    last: Option<&Restore>,
+) -> Option<Part> {
     let marks = &pg.storage.restore;
     if let Some(id) = &marks.begun
         && running.is_none_or(|running| running.id != *id)
     {
         let is_kept = last.is_some_and(|last| last.id == *id);
-        return Some(if is_kept { Part::Finish } else { Part::Undo(id) });
+        return Some(if is_kept { Part::Finish } else { Part::Undo(id.clone()) });
     }
     if let Some(running) = running {
         return Some(if running.member == *me {
-            Part::Recover(running)
+            Part::Recover(running.clone())
         } else {
-            Part::Wait(running)
+            Part::Wait(running.clone())
         });
     }
     let last = last?;
-    if last.step == RestoreStep::Starting && last.member != *me {
-        return Some(Part::Wait(last));
+    if last.step == OperationStep::Starting && last.member != *me {
+        return Some(Part::Wait(last.clone()));
     }
     // Data with another identifier come from a later major upgrade, or are not the cluster's at all.
     let is_old = pg.data_dir == DataDirContent::Present
         && pg.system_id.as_ref().is_some_and(|id| id.as_str() == last.system_id)
         && marks.origin.as_ref() != Some(&last.id)
         && !marks.is_unread;
-    is_old.then_some(Part::Replace(last))
+    is_old.then(|| Part::Replace(last.clone()))
 }
 
-/// Decides for a member that has a part in a restore. `None`: it has none, and the cycle goes on as usual.
-pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
+/// Returns the part of this member in a restore. Also answers a check, cancels a task that has become useless, and notes
+/// the end of a restore.
+pub async fn find_part(cycle: &mut Cycle<'_>) -> Option<Part> {
     let (pending, last) = (Restore::pending(&cycle.view), Restore::last(&cycle.view));
     let has_restore_task = cycle.loop_state.task.is_some_and(|task| task.kind == TaskKind::Restore);
     cycle.loop_state.restore.has_part = false;
@@ -81,7 +80,7 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     let (me, pg) = (cycle.my_name().clone(), cycle.pg.clone());
-    let running = pending.as_ref().filter(|pending| pending.step == RestoreStep::Running);
+    let running = pending.as_ref().filter(|pending| pending.step == OperationStep::Running);
     let part = part_of(&me, &pg, running, last.as_ref());
     let recovers = matches!(part, Some(Part::Recover(_)));
     if !recovers {
@@ -100,26 +99,21 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
             leader::cancel_task(cycle, task);
         }
     }
-    let Some(part) = part else {
-        if let Some(last) = last.filter(|last| last.step == RestoreStep::Starting)
-            && cycle.holds_lock()
-            && pg.is_primary
-        {
-            write(cycle, &Restore { step: RestoreStep::Done, ..last }).await;
-        }
-        return None;
-    };
-    let decision = play_part(cycle, part).await;
-    cycle.loop_state.restore.has_part = true;
-    // The gate has compared data and records of different histories.
-    cycle.loop_state.gate.ineligible = None;
-    Some(decision)
+    if let Some(last) = last.filter(|last| last.step == OperationStep::Starting)
+        && part.is_none()
+        && cycle.holds_lock()
+        && pg.is_primary
+    {
+        write(cycle, &last, |it| it.step = OperationStep::Done).await;
+    }
+    cycle.loop_state.restore.has_part = part.is_some();
+    part
 }
 
 /// Adds the result of this member's check to a restore that waits for it. (HA-395)
 async fn answer_check(cycle: &mut Cycle<'_>, restore: &Restore) {
     let me = cycle.my_name().clone();
-    if restore.step != RestoreStep::Checking || restore.checks.contains_key(&me) {
+    if restore.step != OperationStep::Checking || restore.checks.contains_key(&me) {
         return;
     }
     let restores = restore.member == me;
@@ -133,30 +127,25 @@ async fn answer_check(cycle: &mut Cycle<'_>, restore: &Restore) {
             .check_restore(&restore.id, target, cycle.deadline(CHECK_LIMIT_MS))
             .await
     };
-    let mut restore = restore.clone();
-    restore.checks.insert(me, check);
-    write(cycle, &restore).await;
+    write(cycle, restore, |it| it.checks.extend([(me.clone(), check.clone())])).await;
 }
 
-/// Writes the record. The next cycle repeats a write that failed; after a conflict the other write starts that cycle.
-async fn write(cycle: &mut Cycle<'_>, restore: &Restore) {
-    cycle.loop_state.needs_latest_view = true;
-    match restore.write(&*cycle.ports.dcs, &cycle.view, cycle.dcs_deadline()).await {
-        Ok(()) => cycle.wake_at(cycle.now()),
-        Err(error) => cycle.add_reason("HA-395", format!("/config was not written: {error}")),
+/// Changes the record, unless it has left the step of `seen`. The next cycle repeats a write that failed.
+async fn write(cycle: &mut Cycle<'_>, seen: &Restore, change: impl Fn(&mut Restore) + Send + Sync) {
+    let (ports, by) = (cycle.ports, cycle.begin_write());
+    let written = operation::update(&*ports.dcs, &seen.id, by, |restore: &mut Restore, _| {
+        (restore.step == seen.step)
+            .then(|| change(restore))
+            .ok_or_else(|| "the restore has gone on meanwhile".to_owned())
+    });
+    match written.await {
+        Ok(_) => cycle.wake_at(cycle.now()),
+        Err(error) => cycle.add_reason("HA-395", format!("/operation was not written: {error}")),
     }
 }
 
-async fn play_part(cycle: &mut Cycle<'_>, part: Part<'_>) -> Decision {
-    if cycle.loop_state.task.is_some() {
-        return cycle.supervise_task().await;
-    }
-    if let Lock::Unseen { .. } = cycle.lock {
-        return dcs_outage::on_dcs_unreachable(cycle).await;
-    }
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return decision;
-    }
+/// Decides the next step of this member's part.
+pub async fn decide(cycle: &mut Cycle<'_>, part: &Part) -> Decision {
     if cycle.pg.alive {
         return stop_server(cycle, part);
     }
@@ -166,8 +155,7 @@ async fn play_part(cycle: &mut Cycle<'_>, part: Part<'_>) -> Decision {
     }
     cycle.ports.postgres.report_demotion(); // PG-089
     if cycle.holds_lock() {
-        cycle.release_lock().await;
-        return Decision::line("released leader key for the restore").again_at(cycle.now());
+        return Decision::release("released leader key for the restore", ReleaseCause::Restore);
     }
     cycle.loop_state.forget_cluster();
     cycle.ports.postgres.set_target_timeline(None);
@@ -180,7 +168,7 @@ async fn play_part(cycle: &mut Cycle<'_>, part: Part<'_>) -> Decision {
         }
         Part::Undo(id) => {
             cycle.add_reason("HA-398", format!("the restore {id} failed or was cancelled"));
-            start("putting the old data back", RestoreWork::Undo { id: id.to_owned() })
+            start("putting the old data back", RestoreWork::Undo { id: id.clone() })
         }
         Part::Wait(restore) => {
             Decision::line(format!("waiting for {} to restore the cluster", restore.member))
@@ -206,33 +194,33 @@ async fn play_part(cycle: &mut Cycle<'_>, part: Part<'_>) -> Decision {
 
 /// Stops PostgreSQL. A standby first receives all WAL of the leader, so that a restore that is undone loses no commit.
 /// (HA-396)
-fn stop_server(cycle: &mut Cycle<'_>, part: Part<'_>) -> Decision {
+fn stop_server(cycle: &mut Cycle<'_>, part: &Part) -> Decision {
     cycle.add_reason("HA-396", "PostgreSQL must not run here during the restore");
     let line = "stopping PostgreSQL for the restore";
     if cycle.pg.may_become_primary() && !cycle.holds_lock() {
-        return Decision::task(line, Task::Demote(Demotion::LostLock));
+        return Decision::demote(line, DemotionCause::Restore);
     }
     if let (Part::Recover(restore) | Part::Wait(restore), Lock::Other { holder }) =
         (part, &cycle.lock)
-        && restore.step == RestoreStep::Running
+        && restore.step == OperationStep::Running
     {
         return Decision::line(format!("waiting for {holder} to stop for the restore"));
     }
     Decision::task(line, Task::StopForRestore)
 }
 
-/// Recovers the backup once every server is down, and writes the result to `/config`. (HA-396 … HA-398)
+/// Recovers the backup once every server is down, and writes the result to the record. (HA-396 … HA-398)
 async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
-    let mut next = restore.clone();
     if let Some(why) = cycle.loop_state.restore.failure.clone() {
-        let line = format!("the restore failed: {why}");
-        next.step = RestoreStep::Failed(why);
-        write(cycle, &next).await;
-        return Decision::line(line);
+        let fail =
+            |it: &mut Restore| (it.step, it.failure) = (OperationStep::Failed, Some(why.clone()));
+        write(cycle, restore, fail).await;
+        return Decision::line(format!("the restore failed: {why}"));
     }
     // The view also has a primary that goes on in failsafe mode, without a lock or a record. (HA-103)
     let others = cycle.view.members.iter().filter(|member| member.name != *cycle.my_name());
-    let mut awake = others.filter(|it| it.data.waits_for.as_deref() != Some(WAITS_FOR_RESTORE));
+    let mut awake =
+        others.filter(|it| OperationKind::awaited_by(&it.data) != Some(OperationKind::Restore));
     if let Some(name) = cycle.view.leader_name().or(awake.next().map(|member| &member.name)) {
         return Decision::line(format!("waiting for {name} to stop for the restore"));
     }
@@ -240,18 +228,21 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
         && cycle.pg.storage.restore.origin.as_ref() == Some(&restore.id);
     if !is_recovered {
         cycle.add_reason("HA-396", "all servers are down");
-        let work = RestoreWork::Recover { id: next.id, target: next.target };
+        let work = RestoreWork::Recover { id: restore.id.clone(), target: restore.target.clone() };
         return Decision::task("restoring the cluster from a backup", Task::Restore(work));
     }
-    next.step = RestoreStep::Starting;
-    next.abandoned.push(AbandonedTimeline {
+    let abandoned = AbandonedTimeline {
         timeline: cycle
             .view
             .history
             .cluster_timeline()
             .max(restore.old_timeline.unwrap_or(Timeline(1))),
         until: cycle.ports.clock.wall(),
-    });
-    write(cycle, &next).await;
+    };
+    let decide = |it: &mut Restore| {
+        it.step = OperationStep::Starting;
+        it.abandoned.push(abandoned);
+    };
+    write(cycle, restore, decide).await;
     Decision::line("the backup is recovered")
 }

@@ -3,13 +3,12 @@
 
 use crate::context::Cycle;
 use crate::cycle::follower;
-use crate::freshness;
+use crate::decision::{Decision, ReleaseCause};
 use crate::loop_state::rewind::RewindState;
 use crate::rules::divergence::{Divergence, compare_histories};
 use crate::rules::timeline_origin;
 use crate::switchover::on_leader;
 use hathi_dcs::{Deadline, Role};
-use hathi_model::decision::Decision;
 use hathi_model::observation::{ServerStatus, WalEnd};
 use hathi_model::task::{ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};

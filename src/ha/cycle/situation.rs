@@ -148,7 +148,10 @@ mod tests {
             (|it| it.lock = Lock::Other { holder: "b".into() }, &[Follower]),
             (|it| (it.lock, it.has_task) = (UNSEEN, true), &[TaskRuns, DcsOutage]),
             (|it| (it.is_name_taken, it.has_task) = (true, true), &[NameTaken, TaskRuns, Leader]),
-            (|it| (it.is_dcs_outdated, it.is_paused) = (true, true), &[OutdatedDcs, Paused, Leader]),
+            (
+                |it| (it.is_dcs_outdated, it.is_paused) = (true, true),
+                &[OutdatedDcs, Paused, Leader],
+            ),
             (|it| (it.is_dcs_outdated, it.has_task) = (true, true), &[TaskRuns, Leader]),
             (|it| (it.has_operation_part, it.is_paused) = (true, true), &[Operation, Leader]),
             (|it| (it.has_operation_part, it.is_dcs_outdated) = (true, true), &[Operation, Leader]),

@@ -4,13 +4,12 @@
 use crate::context::Cycle;
 use crate::cycle::follower;
 use crate::cycle::follower::FollowPlan;
-use crate::freshness;
+use crate::decision::{Decision, DemotionCause};
 use crate::rules::timeline_history;
 use crate::upstream::remote_primary;
 use hathi_dcs::{Deadline, Expect, MemberName, Role, Timeline};
-use hathi_model::decision::{Decision, Lock};
+use hathi_model::decision::Lock;
 use hathi_model::observation::ServerStatus;
-use hathi_model::task::{Demotion, Task};
 use hathi_model::upstream::{FollowChange, Upstream};
 
 /// Notes whether PostgreSQL may still stream from the remote primary. (HA-113)

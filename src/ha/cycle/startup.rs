@@ -3,15 +3,16 @@
 
 use crate::context::Cycle;
 use crate::cycle::{config_source, creation, hang};
+use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::freshness;
 use crate::switchover::on_leader;
 use crate::upstream::{clone_source, is_promotion_pending, remote_primary};
 use hathi_dcs::{DcsError, Expect, Millis, Role, State, Version};
-use hathi_model::decision::{Decision, Lock};
+use hathi_model::decision::Lock;
 use hathi_model::delta_copy::PendingStep;
 use hathi_model::event::LoopExit;
 use hathi_model::observation::{DataDirContent, ServerStatus};
-use hathi_model::task::{Demotion, Task};
+use hathi_model::task::Task;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Time until a starting server is observed again.
@@ -182,9 +183,7 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
             }
             Decision::task("trying to bootstrap a new cluster", Task::Bootstrap)
         }
-        Err(DcsError::Conflict { .. }) => {
-            Decision::line("another member creates the cluster")
-        }
+        Err(DcsError::Conflict { .. }) => Decision::line("another member creates the cluster"),
         Err(error) => {
             Decision::line(format!("the race for initialize has no known outcome: {error}"))
         }
@@ -319,8 +318,6 @@ async fn claim_system_identifier(cycle: &mut Cycle<'_>, mine: &str) -> Option<De
             cycle.reload_view().await;
             None
         }
-        Err(error) => {
-            Some(Decision::line(format!("initialize could not be written: {error}")))
-        }
+        Err(error) => Some(Decision::line(format!("initialize could not be written: {error}"))),
     }
 }

@@ -5,11 +5,11 @@
 
 use crate::context::Cycle;
 use crate::cycle::{rewind, standby_cluster};
-use crate::freshness;
+use crate::decision::{Decision, ReleaseCause};
 use crate::loop_state::rewind::RewindState;
 use crate::upstream::{clone_source, is_promotion_pending, remote_primary};
 use hathi_dcs::{Deadline, State};
-use hathi_model::decision::{Decision, Lock};
+use hathi_model::decision::Lock;
 use hathi_model::observation::UnfinishedRewind;
 use hathi_model::task::{ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};

@@ -1,22 +1,19 @@
-//! The part of a member in a major upgrade. It comes before every other situation but a restore, a pause included.
-//! (PG-830)
+//! The part of a member in a major upgrade. (PG-830)
 //!
 //! [`next_work`] is the rule, and the port `Upgrader` does the work.
 
 use crate::context::Cycle;
-use crate::cycle::dcs_outage;
-use crate::freshness;
+use crate::decision::Decision;
 use hathi_dcs::Role;
 use hathi_model::cluster_notes::RecordsNote;
-use hathi_model::decision::{Decision, Lock};
 use hathi_model::task::{Task, TaskKind};
 use hathi_model::upgrade::{MemberFacts, UpgradeWork, next_work};
 
 /// Time in milliseconds until a leader that waits looks at its time limit again.
 const WAIT_POLL_MS: u64 = 1_000;
 
-/// Decides for a member that has a part in an upgrade. `None`: it has none, and the cycle goes on as usual.
-pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
+/// Returns this member's next work in an upgrade, and cancels work that has become useless. `None`: it has no part.
+pub fn find_work(cycle: &mut Cycle<'_>) -> Option<UpgradeWork> {
     let is_working =
         cycle.loop_state.task.is_some_and(|task| matches!(task.kind, TaskKind::Upgrade { .. }));
     let (now, idle_since) = (cycle.now(), cycle.loop_state.upgrade_idle_since);
@@ -35,8 +32,6 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     cycle.loop_state.upgrade_idle_since = idle_since.filter(|_| !is_working).or(Some(now));
-    // The gate has compared data and records of different clusters.
-    cycle.loop_state.gate.ineligible = None;
     if let (Some(UpgradeWork::Undo(_)), Some(task)) = (&work, cycle.loop_state.task)
         && matches!(task.kind, TaskKind::Upgrade { is_cancellable: true, .. })
     {
@@ -44,23 +39,17 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
         // Not `cancel_task`, after which a lost lock would stop no server.
         cycle.ports.postgres.cancel();
     }
-    let Some(work) = work.filter(|_| cycle.loop_state.task.is_none()) else {
-        return Some(cycle.supervise_task().await);
-    };
-    if let Lock::Unseen { .. } = cycle.lock {
-        return Some(dcs_outage::on_dcs_unreachable(cycle).await);
-    }
-    if let Some(decision) = freshness::ensure_fresh(cycle).await {
-        return Some(decision);
-    }
+    Some(work.unwrap_or(UpgradeWork::Wait("waiting for the last step of the upgrade".into())))
+}
+
+/// Starts that work, or waits.
+pub fn decide(cycle: &mut Cycle<'_>, work: UpgradeWork) -> Decision {
     cycle.loop_state.forget_cluster();
     cycle.ports.postgres.set_target_timeline(None);
     if cycle.pg.is_primary && !cycle.holds_lock() {
         cycle.add_reason("PG-830", "a primary without the lock");
-        return Some(Decision::task(
-            "stopping PostgreSQL",
-            Task::Upgrade { work: UpgradeWork::Stop, primary: false },
-        ));
+        let task = Task::Upgrade { work: UpgradeWork::Stop, primary: false };
+        return Decision::task("stopping PostgreSQL", task);
     }
     if let UpgradeWork::Wait(why) = work {
         // A rollback resets the records, which the member that was held back must not take for their loss. (HA-450)
@@ -69,7 +58,8 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
             cycle.ports.postgres.note_records(&blank);
         }
         let line = Decision::line(why);
-        return Some(if cycle.holds_lock() { line.again_at(now.plus(WAIT_POLL_MS)) } else { line });
+        let again = cycle.now().plus(WAIT_POLL_MS);
+        return if cycle.holds_lock() { line.again_at(again) } else { line };
     }
     cycle.add_reason("PG-830", format!("the next step of the upgrade is {work:?}"));
     let may_run_primary = matches!(
@@ -77,5 +67,5 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
         UpgradeWork::UpgradePrimary | UpgradeWork::StartPrimary | UpgradeWork::Undo(_)
     );
     let primary = may_run_primary && cycle.holds_lock();
-    Some(Decision::task("upgrading PostgreSQL", Task::Upgrade { work, primary }))
+    Decision::task("upgrading PostgreSQL", Task::Upgrade { work, primary })
 }

@@ -1,7 +1,7 @@
 //! What a member remembers of the time without a leader, and of its own races.
 
-use crate::rules::race_backoff::{LeaderlessStatus, POSITION_INTERVAL_MS};
 use crate::rules::leader_trace::find_leader_trace;
+use crate::rules::race_backoff::{LeaderlessStatus, POSITION_INTERVAL_MS};
 use hathi_dcs::{ClusterView, Lsn, Millis, Version};
 use hathi_model::observation::StandbyStatus;
 use serde::{Deserialize, Serialize};

@@ -118,6 +118,7 @@ impl LoopState {
     }
 
     /// Forgets all positions, timelines and verdicts, as a new agent process would: they are those of other data.
+    /// A scheduled restart stays, so that its own rule reports why it is dropped. (HA-509)
     pub fn forget_cluster(&mut self) {
         let Self {
             view,
@@ -126,6 +127,7 @@ impl LoopState {
             last_seen,
             name,
             command,
+            scheduled_restart,
             restore,
             upgrade_idle_since,
             ..
@@ -137,6 +139,7 @@ impl LoopState {
             last_seen,
             name,
             command,
+            scheduled_restart,
             restore,
             upgrade_idle_since,
             ..Self::default()

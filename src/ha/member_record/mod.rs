@@ -9,6 +9,7 @@ use hathi_dcs::{ClusterView, Deadline, FastFailoverRecord, Freshness, MemberData
 use hathi_model::command::ScheduledRestart;
 use hathi_model::fast_failover::{FastFailoverMode, Obstacle};
 use hathi_model::observation::{Observation, ServerStatus, SynchronousCommit};
+use hathi_model::operation::OperationKind;
 use hathi_model::ports::Ports;
 use hathi_model::settings::{EMULATED_VERSION, HaSettings};
 use hathi_model::task::TaskKind;
@@ -42,6 +43,7 @@ pub fn build_record(
         failover_slots: pg.replication.failover.ready.clone(),
         copy_progress: pg.copy_progress,
         agent: settings.agent.clone(),
+        reads_operation: settings.agent.is_some(),
         ..MemberData::default()
     };
     if !(with_positions && pg.state.can_report_lsn()) {
@@ -125,9 +127,9 @@ fn fast_failover_record(settings: &HaSettings, pg: &Observation) -> Option<FastF
 /// Returns what prevents PostgreSQL from starting or from streaming. (HA-350, HA-351, HA-377)
 fn waits_for(pg: &Observation, loop_state: &LoopState) -> Option<&'static str> {
     if loop_state.restore.has_part && !pg.alive {
-        Some(hathi_model::restore::WAITS_FOR_RESTORE)
+        Some(OperationKind::Restore.waits_for())
     } else if loop_state.upgrade_idle_since.is_some() && !pg.alive {
-        Some(hathi_model::upgrade::WAITS_FOR_UPGRADE)
+        Some(OperationKind::Upgrade.waits_for())
     } else if pg.unfinished_rewind.is_some() {
         Some("a rewind or a new copy: pg_rewind did not finish here")
     } else if pg.is_start_stuck() {

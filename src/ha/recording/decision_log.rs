@@ -4,9 +4,10 @@
 //! Limited in number and in bytes. Equal cycles in a row are one entry, so that a quiet night does
 //! not push out the failover before it.
 
+use crate::cycle::CycleResult;
 use chrono::{DateTime, Utc};
 use hathi_dcs::{Change, Millis};
-use hathi_model::decision::{CycleResult, DecisionEntry, Lock, LockState, Recording};
+use hathi_model::decision::{DecisionEntry, Lock, LockState, Recording};
 use hathi_model::event::Event;
 use hathi_model::observation::Observation;
 use hathi_model::task::TaskReport;
@@ -110,10 +111,11 @@ pub fn build_entry(
         lock_holder,
         role: pg.role,
         state: pg.state,
-        line: result.decision.line.clone(),
+        situation: format!("{:?}", result.situation),
+        line: result.outcome.line.clone(),
         reasons: result.reasons.clone(),
-        started: result.decision.start.as_ref().map(|task| task.name().to_owned()),
-        exit: result.decision.exit.as_ref().map(|exit| format!("{exit:?}")),
+        started: result.outcome.start.as_ref().map(|task| task.name().to_owned()),
+        exit: result.outcome.exit.as_ref().map(|exit| format!("{exit:?}")),
         recording,
     }
 }

@@ -20,9 +20,9 @@ mod serde_help;
 
 pub use crate::recording::recorded_lease::RecordedLease;
 pub use crate::recording::replay::{RecordedCall, ReplayError, ReplayedCycle, replay};
-use hathi_model::decision::{CycleResult, Recording};
+use hathi_model::decision::Recording;
 
-use crate::cycle::run_cycle;
+use crate::cycle::{CycleResult, run_cycle};
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
 use crate::recording::call_log::CallLog;
@@ -35,7 +35,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The version of the format, which includes the layout of [`LoopState`]. A replay reads only its own.
-const FORMAT: u32 = 11;
+const FORMAT: u32 = 12;
 
 /// The greatest size of a recording, in bytes. A longer one is dropped, because the memory of the
 /// agent is limited.
@@ -56,11 +56,11 @@ pub struct RecordedResult {
 impl RecordedResult {
     pub(super) fn of(result: &CycleResult, loop_state: &LoopState) -> Self {
         Self {
-            line: result.decision.line.clone(),
+            line: result.outcome.line.clone(),
             reasons: result.reasons.clone(),
-            task: result.decision.start.clone(),
-            exit: result.decision.exit.clone(),
-            again_at: result.decision.again_at,
+            task: result.outcome.start.clone(),
+            exit: result.outcome.exit.clone(),
+            again_at: result.outcome.again_at,
             loop_state: serde_help::digest(loop_state),
         }
     }

@@ -4,7 +4,7 @@
 //! covers the causes that are not known yet.
 
 use hathi_dcs::{Lsn, Millis};
-use hathi_model::decision::{Decision, Lock};
+use hathi_model::decision::Lock;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_model::settings::HaSettings;
@@ -146,7 +146,8 @@ fn wait_target(settings: &HaSettings, pg: &Observation, lock: &Lock) -> Option<W
 }
 
 /// Brings the watch up to date at the end of a cycle that has read the DCS.
-pub fn update(monitor: &mut ProgressMonitor, end: CycleEnd<'_>, decision: &Decision) {
+/// `line`: its status line, unless that says no more than that nothing was to be done.
+pub fn update(monitor: &mut ProgressMonitor, end: CycleEnd<'_>, line: Option<&str>) {
     let CycleEnd { settings, pg, lock, optime, task, now } = end;
     let Some(target) =
         wait_target(settings, pg, lock).filter(|_| !is_mutated(Mutation::WaitsInSilence))
@@ -186,8 +187,8 @@ pub fn update(monitor: &mut ProgressMonitor, end: CycleEnd<'_>, decision: &Decis
             WaitTarget::Wal => "this member has not streamed",
         };
         let mut text = format!("{what} for {} s", waited_ms / 1000);
-        if !decision.is_idle {
-            text += &format!("; {}", decision.line.lines().next().unwrap_or_default());
+        if let Some(line) = line {
+            text += &format!("; {}", line.lines().next().unwrap_or_default());
         }
         if let Some(why) = monitor.failure.as_ref().filter(|why| !text.contains(why.as_str())) {
             text += &format!("; the last failure: {why}");

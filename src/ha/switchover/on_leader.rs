@@ -2,13 +2,11 @@
 //! (section 11.1 of docs/spec/ha-loop.md)
 
 use crate::context::Cycle;
-use crate::freshness;
+use crate::decision::{Decision, DemotionCause};
 use crate::rules::schedule::ScheduleState;
 use crate::switchover::request::CandidateSearch;
 use crate::switchover::{failover_slots, request};
 use hathi_dcs::Failover;
-use hathi_model::decision::Decision;
-use hathi_model::task::{Demotion, Task};
 
 /// Why a switchover is refused. It promises that no commit is lost, which needs a clean stop. (HA-472)
 const NO_CLEAN_STOP: &str =

@@ -7,11 +7,11 @@
 //! of these steps, except for the ttl after which the primary's own fencing has acted.
 
 use crate::context::Cycle;
+use crate::decision::Decision;
 use crate::peers;
 use crate::rules::sync::{active_record, is_same_name};
 use futures::stream::{BoxStream, StreamExt};
 use hathi_dcs::{MemberName, Stored, SyncState, Timeline};
-use hathi_model::decision::Decision;
 use hathi_model::fast_failover::FastFailoverMode;
 use hathi_model::heartbeat::{Detachment, Heartbeat};
 use hathi_model::observation::{ServerStatus, WalEnd};

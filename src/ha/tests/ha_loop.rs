@@ -1,5 +1,6 @@
 //! The HA loop around a cycle, and the time limit of a cycle. (sections 2, 3 and 13 of docs/spec/ha-loop.md)
 
+use crate::cycle::perform::Outcome;
 use crate::events::Events;
 use crate::ha_loop;
 use crate::tests::effect::*;
@@ -7,7 +8,6 @@ use crate::tests::harness::running_task;
 use crate::tests::harness::{Scenario, TestWorld, replica_at, running, standby, unreachable};
 use futures::FutureExt;
 use hathi_dcs::{Lsn, Millis, Role, SystemId, Timeline};
-use hathi_model::decision::Decision;
 use hathi_model::event::{Event, LoopExit};
 use hathi_model::observation::ServerStatus;
 use hathi_model::peers::PeerStatus;
@@ -58,9 +58,8 @@ fn a_cycle_ends_when_its_time_is_up() {
 fn the_start_of_the_next_cycle() {
     let now = Millis(1_000_000);
     let after = |scene: &Scenario, started: u64, again: Option<u64>| {
-        let mut decision = Decision::line("x");
-        decision.again_at = again.map(Millis);
-        ha_loop::next_cycle_at(&scene.ports(), scene.lease(), &decision, Millis(started)).since(now)
+        let outcome = Outcome { again_at: again.map(Millis), ..Outcome::default() };
+        ha_loop::next_cycle_at(&scene.ports(), scene.lease(), &outcome, Millis(started)).since(now)
     };
     let replica = Scenario::replica();
     assert_eq!(after(&replica, 1_000_000, None), 10_000);
@@ -192,7 +191,7 @@ fn useless_repetitions_become_rare() {
             let scene = Scenario::replica().later(second * 1000);
             let mut loop_state = crate::loop_state::LoopState::default();
             let (ports, lease, mut came) =
-                (scene.ports(), scene.shared_lease(), Decision::line("x"));
+                (scene.ports(), scene.shared_lease(), Outcome::default());
             ha_loop::start_task(
                 &ports,
                 &lease,

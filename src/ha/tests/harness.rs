@@ -604,15 +604,12 @@ impl Scenario {
         self.came(result)
     }
 
-    fn came(
-        &self,
-        result: hathi_model::decision::CycleResult,
-    ) -> (CycleOutcome, Option<CommandReply>) {
+    fn came(&self, result: crate::cycle::CycleResult) -> (CycleOutcome, Option<CommandReply>) {
         let came = CycleOutcome {
-            line: result.decision.line,
-            task: result.decision.start,
-            exit: result.decision.exit.is_some(),
-            again_at: result.decision.again_at,
+            line: result.outcome.line,
+            task: result.outcome.start,
+            exit: result.outcome.exit.is_some(),
+            again_at: result.outcome.again_at,
             rules: result.reasons.iter().map(|reason| reason.rule).collect(),
             reasons: result.reasons.iter().map(|reason| reason.why.clone()).collect(),
             done: self.test_ports.with(|script| script.done.clone()),
@@ -974,6 +971,10 @@ impl Postgres for TestPorts {
 
     fn note_records(&self, note: &hathi_model::cluster_notes::RecordsNote) {
         self.with(|script| script.pg.storage.records = Some(note.clone()));
+    }
+
+    fn note_operations(&self, operations: &hathi_model::operation::Operations) {
+        self.with(|script| script.pg.storage.operations = Some(Arc::new(operations.clone())));
     }
 
     fn note_cluster_seen(&self) {

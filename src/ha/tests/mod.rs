@@ -20,6 +20,7 @@ pub mod harness;
 mod life_of_a_server;
 mod name;
 mod outdated_dcs;
+pub mod page;
 mod pause;
 mod recordings;
 mod requests;

@@ -100,6 +100,7 @@ fn decision(number: u64, line: &str) -> DecisionEntry {
         took_ms: 1,
         woken_by: vec!["time".into()],
         ended: None,
+        situation: "Leader".into(),
         lock: LockState::Mine,
         lock_holder: None,
         role: Role::Primary,
