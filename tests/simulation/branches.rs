@@ -69,7 +69,8 @@ fn is_branch(line: &str) -> bool {
 /// True for the files and lines that define the marks. They are no branches.
 fn is_the_marker(file: &str, line: &str) -> bool {
     const MARKERS: [&str; 2] = ["branch_coverage::mark_reached()", "self.add_reason(rule, why)"];
-    ["context.rs", "decision.rs"].contains(&file) && MARKERS.iter().any(|marker| line.contains(marker))
+    ["context.rs", "decision.rs"].contains(&file)
+        && MARKERS.iter().any(|marker| line.contains(marker))
 }
 
 fn share() -> (usize, usize, Vec<String>) {

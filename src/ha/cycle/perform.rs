@@ -5,7 +5,7 @@
 //!                    │ no: "not done in pause"   │ no: "looking again"
 //! ```
 //! An action that is refused leaves the loop state as it was, so the next cycle can come to the same decision.
-//! docs/cycle.md shows the tables of this file, and a test holds the page to them.
+//! docs/cycle.md shows the tables of the demotions and of the releases, and a test holds the page to them.
 
 use crate::context::Cycle;
 use crate::decision::{Action, Decision, DemotionCause, ReleaseCause};
@@ -146,7 +146,13 @@ pub async fn perform(cycle: &mut Cycle<'_>, decision: Decision) -> Outcome {
 async fn find_refusal(cycle: &mut Cycle<'_>, decision: &Decision) -> Option<Decision> {
     let (name, (age, in_pause)) = match &decision.action {
         Action::Wait | Action::Exit(_) => return None,
-        Action::Release(_) => return freshness::ensure_fresh(cycle).await,
+        Action::Release(_) => {
+            // However long the release is delayed, it is no reason to reset a machine that accepts no writes.
+            if !(cycle.pg.alive && cycle.pg.may_become_primary()) {
+                cycle.ports.watchdog.disable();
+            }
+            return freshness::ensure_fresh(cycle).await;
+        }
         Action::Demote(cause) => {
             let (how, age, in_pause) = demotion_rule(*cause);
             (Task::Demote(how).name(), (age, in_pause))
@@ -174,9 +180,6 @@ async fn find_refusal(cycle: &mut Cycle<'_>, decision: &Decision) -> Option<Deci
 async fn release(cycle: &mut Cycle<'_>, cause: ReleaseCause, line: &mut String) {
     use AfterRelease::{Abstains, IsDemoted, IsDemotedAndAbstains};
     let (ports, after) = (cycle.ports, release_rule(cause));
-    if !(cycle.pg.alive && cycle.pg.may_become_primary()) {
-        ports.watchdog.disable();
-    }
     if !cycle.pg.alive && matches!(after, IsDemoted | IsDemotedAndAbstains) {
         ports.postgres.set_role(Role::Demoted);
         ports.postgres.report_demotion(); // PG-089
@@ -212,6 +215,10 @@ fn demote(cycle: &mut Cycle<'_>, cause: DemotionCause) -> Task {
         DemotionCause::Requested(version) => {
             cycle.loop_state.switchover.demoted_for = Some(version);
             cycle.loop_state.pause.owes_restart = cycle.settings.pause;
+        }
+        DemotionCause::StandbyCluster => {
+            cycle.lease.disable_fencing(cycle.ports, false);
+            cycle.loop_state.leader.is_standby_leader = false;
         }
         DemotionCause::PromotionTimedOut => {
             cycle.loop_state.election.abstain_from(cycle.now());

@@ -41,8 +41,6 @@ pub async fn run_standby_leader(cycle: &mut Cycle<'_>) -> Decision {
     match &cycle.pg.server {
         ServerStatus::Primary { .. } => {
             cycle.add_reason("HA-116", "a primary in a standby cluster");
-            cycle.lease.disable_fencing(cycle.ports, false);
-            cycle.loop_state.leader.is_standby_leader = false;
             let line = "cannot be a real primary in standby cluster";
             Decision::demote(line, DemotionCause::StandbyCluster)
         }

@@ -354,6 +354,10 @@ fn the_section_appears_under_a_primary() {
     let mut scene = former_primary();
     let came = scene.cycle();
     assert!(matches!(came.task, Some(Task::Demote(Demotion::Cluster))), "{came:?}");
+    let (kind, outcome) =
+        (hathi_model::task::TaskKind::Demote, hathi_model::task::TaskOutcome::Done);
+    let now = scene.now();
+    scene.loop_state.on_task_ended(&hathi_model::task::TaskReport { kind, outcome }, now);
     assert_eq!(scene.loop_state.rewind, RewindState::Check);
     let came = replica()
         .set(|script| {
