@@ -75,9 +75,9 @@ pub struct WalEnd {
     pub timeline: Timeline,
     /// The end of the last whole record.
     pub lsn: Lsn,
-    /// The same, or the end of the last page of a record that is cut off. A primary sends such pages, too, so no other
-    /// server has had more than this from it.
-    pub reach: Lsn,
+    /// The furthest position that this server can have sent to another: `lsn`, or the end of the last page of a record
+    /// that is cut off, because a primary sends such pages, too.
+    pub max_sent_lsn: Lsn,
 }
 
 /// The newest history file in `pg_wal`, if it is of a later timeline than the data. It may have come from an archive,
@@ -96,7 +96,7 @@ pub struct DivergedData {
     pub leader: MemberName,
     /// The evidence, for the operator.
     pub why: String,
-    /// They may be the only copy of confirmed commits, so only an operator has them replaced.
+    /// The data may be the only copy of confirmed commits, so only an operator has them replaced.
     pub is_kept: bool,
 }
 
@@ -105,8 +105,8 @@ pub struct DivergedData {
 pub struct StorageStatus {
     /// Only while the server is down or starting. `None` also for a copy in which no server has run yet.
     pub wal_end: Option<WalEnd>,
-    /// A disk was too slow for `wal_end` or `missing_tablespace`; a later observation may have them.
-    pub is_unread: bool,
+    /// The read of `wal_end` or `missing_tablespace` took too long; a later observation may have them.
+    pub has_timed_out: bool,
     /// The note that these data must be kept. (HA-382)
     pub kept_data: Option<DivergedData>,
     /// The newest records of the DCS that an agent has seen with these data. (HA-450)
@@ -221,13 +221,15 @@ impl Observation {
     /// The timeline and the end of the WAL here, from the server or else from its files; `None`: unknown.
     pub fn wal_end(&self) -> Option<WalEnd> {
         match &self.server {
-            &ServerStatus::Primary { timeline, lsn } => Some(WalEnd { timeline, lsn, reach: lsn }),
+            &ServerStatus::Primary { timeline, lsn } => {
+                Some(WalEnd { timeline, lsn, max_sent_lsn: lsn })
+            }
             ServerStatus::Standby(standby) => {
                 let (timeline, lsn) = (standby.timeline, standby.lsn());
                 Some(WalEnd {
                     timeline,
                     lsn,
-                    reach: standby.on_disk.map_or(lsn, |end| end.reach.max(lsn)),
+                    max_sent_lsn: standby.on_disk.map_or(lsn, |end| end.max_sent_lsn.max(lsn)),
                 })
             }
             ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => {
@@ -273,14 +275,14 @@ pub struct FailoverSlots {
     /// `sync_replication_slots` is off here, so this standby gets no copies from PostgreSQL.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_copying_off: bool,
-    /// On a primary all that a consumer can use, on a standby those that would survive its
+    /// On a primary all slots that a consumer can use, on a standby those that would survive its
     /// promotion.
     pub ready: Vec<String>,
     /// `synchronized_standby_slots` in force: consumers of failover slots receive nothing that the
     /// standbys with these slots do not have.
     pub waits_for: Vec<String>,
     /// An operator set `synchronized_standby_slots`, so the agent does not change it. (PG-571)
-    pub is_users: bool,
+    pub is_set_by_operator: bool,
 }
 
 /// The event that a commit waits for, according to `synchronous_commit`. (HA-097)

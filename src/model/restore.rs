@@ -129,7 +129,7 @@ pub struct RestoreMarks {
     /// The restore from which the data descend.
     pub origin: Option<String>,
     /// The file with `origin` could not be read.
-    pub is_unread: bool,
+    pub is_unreadable: bool,
 }
 
 /// The work on the data directory, while PostgreSQL is down. Each can be repeated after an interruption.

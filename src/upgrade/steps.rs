@@ -5,7 +5,7 @@ use hathi_dcs::{ClusterView, DcsError, Expect, Freshness, History, MemberName, S
 use hathi_model::operation::{self, OperationStep};
 use hathi_model::upgrade::{Bundle, Checkpoint, MemberProgress, Upgrade, UpgradeHost, UpgradeWork};
 
-/// The new primary waits so often for its standbys, and so many milliseconds each time, before it admits clients.
+/// Number and interval (in milliseconds) of the polls with which the new primary waits for its standbys before it admits clients.
 const ATTACH_POLLS: u32 = 1_000;
 const ATTACH_POLL_MS: u64 = 10;
 
@@ -250,7 +250,7 @@ impl Steps<'_> {
         if matches!(reset, Ok(true)) && upgrade.is_rolled_back {
             self.run_archive_hook().await;
         }
-        // The lock of any other member would spare it the election.
+        // Only the upgrade's leader may keep the lock; any other member must win an election.
         if host.holds_lock() && (upgrade.leader != host.name() || matches!(reset, Ok(false))) {
             host.release_lock().await;
         }

@@ -192,7 +192,7 @@ impl World {
             on_disk: (!server.received).then_some(WalEnd {
                 timeline: Timeline(self.wal.timeline(tip)),
                 lsn,
-                reach: lsn,
+                max_sent_lsn: lsn,
             }),
             streaming: server.streaming,
             from_archive: false,
@@ -220,7 +220,7 @@ impl World {
             LaterTimeline { timeline: Timeline(self.wal.timeline(newest)), fork }
         });
         StorageStatus {
-            wal_end: has_own_wal.then_some(WalEnd { timeline, lsn, reach: lsn }),
+            wal_end: has_own_wal.then_some(WalEnd { timeline, lsn, max_sent_lsn: lsn }),
             kept_data: data.kept.clone(),
             records: data.records.clone(),
             creation,

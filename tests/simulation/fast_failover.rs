@@ -1,6 +1,6 @@
 //! Fast failover: heartbeats, revocations, receivers that outlive a reload, and the faults that they are for.
 //!
-//! The invariants F1 to F6 of the design all end in one: a deposed primary confirms no commit (INV-44), which
+//! Fast failover has to keep these invariants: a deposed primary confirms no commit (INV-44), which
 //! `check_foreign_record` checks, and no confirmed commit is lost (INV-6, INV-7).
 
 use crate::agent::AgentPorts;

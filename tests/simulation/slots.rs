@@ -340,7 +340,7 @@ impl World {
         FailoverSlots {
             ready: ready.map(|(name, _)| name.clone()).collect(),
             waits_for: waits_for.cloned().collect(),
-            is_users: false,
+            is_set_by_operator: false,
             is_copying_off: false,
         }
     }

@@ -11,6 +11,7 @@
 use crate::context::Cycle;
 use crate::cycle::leader;
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
+use crate::loop_state::gate::WalLoss;
 use crate::peers::{self, PROBE_LIMIT_MS};
 use crate::rules::eligibility;
 use crate::rules::sync;
@@ -40,15 +41,16 @@ pub fn judge_own_data(cycle: &mut Cycle<'_>) {
     let end = cycle.pg.wal_end();
     let is_leader = cycle.holds_lock() && matches!(cycle.pg.server, ServerStatus::Primary { .. });
     let gate = &mut cycle.loop_state.gate;
-    let is_other = |checked_end: WalEnd| Some(checked_end) != end && !cycle.pg.storage.is_unread;
-    gate.lost_wal.take_if(|(checked_end, _)| cycle.pg.alive || is_other(*checked_end));
+    let is_other =
+        |checked_end: WalEnd| Some(checked_end) != end && !cycle.pg.storage.has_timed_out;
+    gate.lost_wal.take_if(|loss| cycle.pg.alive || is_other(loss.end));
     // During a task the server may be the one that is being stopped, or that of a restore.
     let settled_end = end.filter(|_| cycle.loop_state.task.is_none());
     if cycle.pg.data_dir != DataDirContent::Present && cycle.pg.alive {
         gate.hidden_wal = settled_end.or(gate.hidden_wal);
     } else if let Some(end) = settled_end {
         gate.hidden_wal.take_if(|hidden| {
-            is_leader || (end.timeline, end.reach) >= (hidden.timeline, hidden.lsn)
+            is_leader || (end.timeline, end.max_sent_lsn) >= (hidden.timeline, hidden.lsn)
         });
     }
     let own_timeline = end.filter(|_| is_leader).map(|end| end.timeline).unwrap_or_default();
@@ -79,8 +81,10 @@ fn own_ineligibility(cycle: &Cycle<'_>) -> Option<String> {
     if let Some(path) = &cycle.pg.storage.missing_tablespace {
         return Some(format!("the directory {path} of a tablespace is missing or empty"));
     }
-    // A new leader writes `/status` before `/history`, so beside one the evidence is only a reason to ask it.
-    let loss = gate.lost_wal.as_ref().filter(|_| !is_led_by_another(cycle)).map(|(_, why)| why);
+    // A new leader writes `/status` before `/history`, so its position can look like WAL that this member has lost. While
+    // another member leads, a `WalLoss` is therefore only a reason to ask that leader for its history.
+    let loss =
+        gate.lost_wal.as_ref().filter(|_| !is_led_by_another(cycle)).map(|loss| &loss.evidence);
     let diverged = gate.diverged.as_ref().filter(|_| !is_last_leader_of_records(cycle));
     if let Some(why) = loss.or(diverged.map(|data| &data.why)) {
         return Some(why.clone());
@@ -107,8 +111,11 @@ fn own_ineligibility(cycle: &Cycle<'_>) -> Option<String> {
     let is_voter = sync::active_record(&cycle.settings, view).is_some_and(|record| {
         record.value.voters.iter().any(|voter| sync::is_same_name(voter, me))
     });
-    let confirmed =
-        view.status.slots.get(&me.slot_name()).filter(|lsn| is_voter && **lsn > end.reach)?;
+    let confirmed = view
+        .status
+        .slots
+        .get(&me.slot_name())
+        .filter(|lsn| is_voter && **lsn > end.max_sent_lsn)?;
     Some(format!("I have confirmed WAL up to {confirmed}, and my WAL ends at {}", end.lsn))
 }
 
@@ -170,7 +177,7 @@ fn wal_loss_in_dcs(view: &ClusterView, me: &MemberName, end: WalEnd) -> Option<S
     };
     let row = view.history.entries.iter().find(|row| row.timeline == end.timeline);
     let dcs_lsn = if wrote_status { view.status.optime } else { row?.switch_lsn };
-    (dcs_lsn > end.reach).then(|| {
+    (dcs_lsn > end.max_sent_lsn).then(|| {
         format!(
             "the DCS knows my timeline {} up to {dcs_lsn}, and my WAL ends at {}",
             end.timeline, end.lsn
@@ -200,7 +207,7 @@ async fn probe_members(cycle: &mut Cycle<'_>) -> PeerEvidence {
             // cannot tell whose timeline it has is no reason to stop a primary.
             let status = if is_primary { probe.running().ok() } else { probe.status() };
             let status = status.filter(|status| !status.is_diverged && status.in_recovery)?;
-            (status.timeline == end.timeline && status.lsn > end.reach).then(|| {
+            (status.timeline == end.timeline && status.lsn > end.max_sent_lsn).then(|| {
                 format!(
                     "{peer} has timeline {} up to {}, and my WAL ends at {}",
                     end.timeline, status.lsn, end.lsn
@@ -287,7 +294,7 @@ pub async fn check_before_start(
     if cycle.pg.storage.missing_tablespace.is_some() {
         return Some(keep_server_down(cycle));
     }
-    if cycle.pg.storage.is_unread {
+    if cycle.pg.storage.has_timed_out {
         if cycle.holds_lock() && leader::is_promotion_overdue(cycle).await {
             let why = "my disk does not answer";
             return Some(give_up_lock(cycle, why, ReleaseCause::DiskUnresponsive));
@@ -302,7 +309,7 @@ pub async fn check_before_start(
     }
     let end = cycle.pg.storage.wal_end?;
     let mut evidence = PeerEvidence::default();
-    let mut loss = cycle.loop_state.gate.lost_wal.take().map(|(_, why)| why);
+    let mut loss = cycle.loop_state.gate.lost_wal.take().map(|loss| loss.evidence);
     loss = loss.or_else(|| wal_loss_in_dcs(&cycle.view, cycle.my_name(), end));
     loss = loss.or_else(|| hidden_wal_reason(cycle));
     let served = cycle.loop_state.gate.cluster_timeline;
@@ -313,7 +320,7 @@ pub async fn check_before_start(
         loss = evidence.lost_wal;
     }
     if let Some(why) = loss {
-        cycle.loop_state.gate.lost_wal = Some((end, why.clone()));
+        cycle.loop_state.gate.lost_wal = Some(WalLoss { end, evidence: why.clone() });
         if is_led_by_another(cycle) {
             return None;
         }

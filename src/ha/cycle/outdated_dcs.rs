@@ -99,7 +99,7 @@ fn own_note(cycle: &mut Cycle<'_>) -> Option<RecordsNote> {
         }
         return None;
     }
-    let system_id = pg.system_id.as_ref().filter(|_| !pg.storage.restore.is_unread)?;
+    let system_id = pg.system_id.as_ref().filter(|_| !pg.storage.restore.is_unreadable)?;
     let restore = pg.storage.restore.origin.as_deref().unwrap_or_default();
     let owner = format!("{}/{}/{system_id}/{restore}", settings.scope, settings.me);
     let known =

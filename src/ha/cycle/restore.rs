@@ -65,7 +65,7 @@ fn part_of(
     let is_old = pg.data_dir == DataDirContent::Present
         && pg.system_id.as_ref().is_some_and(|id| id.as_str() == last.system_id)
         && marks.origin.as_ref() != Some(&last.id)
-        && !marks.is_unread;
+        && !marks.is_unreadable;
     is_old.then(|| Part::Replace(last.clone()))
 }
 

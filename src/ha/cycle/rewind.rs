@@ -313,7 +313,7 @@ async fn has_other_switch_points(
 /// True if this stopped primary has lost WAL, and the leader has all that is left. It then recovers as a standby, and
 /// streams the rest. `None`: the leader cannot tell yet. (HA-373)
 pub async fn is_earlier_state_of_leader(cycle: &mut Cycle<'_>) -> Option<bool> {
-    let lost = cycle.loop_state.gate.lost_wal.as_ref().map(|(end, _)| *end);
+    let lost = cycle.loop_state.gate.lost_wal.as_ref().map(|loss| loss.end);
     let leader = cycle.view.leader_name().filter(|leader| *leader != cycle.my_name());
     let (Some(end), Some(leader)) = (lost, leader) else { return Some(false) };
     let source = cycle.upstream(leader)?;
@@ -321,7 +321,7 @@ pub async fn is_earlier_state_of_leader(cycle: &mut Cycle<'_>) -> Option<bool> {
         fetch_source_history(cycle, &source).await.filter(|history| !history.in_recovery)?;
     let local = LocalEnd {
         timeline: end.timeline,
-        lsn: end.reach,
+        lsn: end.max_sent_lsn,
         was_primary: false,
         checkpoint_end: None,
     };

@@ -105,7 +105,7 @@ fn stop_after_ms(settings: &HaSettings) -> u64 {
 /// Stops PostgreSQL, which probably has a successor. To the cycles this looks like a crash after the end of the lease.
 ///
 /// The stop is immediate, and `synchronous_standby_names` stays as it is: with an empty one every waiting commit would
-/// succeed (F6). A fast stop would wait for the standbys, and would archive the segment in which the timelines part.
+/// succeed. A fast stop would wait for the standbys, and would archive the segment in which the timelines part.
 /// Like the guard's stop, it does not wait for the script `before_stop`. (HA-425)
 async fn step_down(ports: &Ports, heartbeats: &Heartbeats) {
     ports.publish.report(HeartbeatEvent::SteppedDown);

@@ -17,15 +17,15 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 struct Silence {
     /// Rounds in a row in which the agent did not answer.
     unanswered: u64,
-    /// Those of them since the last sign of life: a connection to PostgreSQL, or a write of the lock.
+    /// Unanswered rounds since the last sign of life: a connection to PostgreSQL, or a write of the lock.
     rounds: u64,
     /// The lock as it was when `rounds` began to count.
     lock: Option<Leader>,
     /// The DCS has answered after the last round. A standby that was cut off from everything thus needs one more round, in
     /// which it may find the primary again.
     has_read_lock: bool,
-    /// The lock is gone, or would be.
-    is_settled: bool,
+    /// This standby or another one has revoked the lock. In `observe` mode: this standby would have.
+    has_revoked: bool,
 }
 
 /// Runs as long as the cluster is armed under this primary. `revoked_at`: the time of this member's last revocation.
@@ -59,7 +59,7 @@ pub async fn watch_primary(
         let may_revoke = revoked_at.is_none_or(|at| end.0.since(at) >= ttl_ms);
         // Another member's primary relies on a failsafe promise for as long as it binds. (HA-103)
         let is_bound = || ports.promises.current_promise(end.0).is_some();
-        if silence.rounds + 1 >= ROUNDS && !silence.is_settled && may_revoke && !is_bound() {
+        if silence.rounds + 1 >= ROUNDS && !silence.has_revoked && may_revoke && !is_bound() {
             *revoked_at =
                 revoke_if_unchanged(ports, primary, &mut silence, is_agreed).await.or(*revoked_at);
         }
@@ -139,7 +139,7 @@ async fn revoke_if_unchanged(
     let has_read_before = std::mem::take(&mut silence.has_read_lock);
     let view = ports.dcs.load(Freshness::Latest, deadline()).await.ok()?;
     let Some(lock) = view.leader.clone().filter(|lock| lock.name == *primary) else {
-        silence.is_settled = true;
+        silence.has_revoked = true;
         return None;
     };
     if silence.lock.as_ref() != Some(&lock) {
@@ -154,12 +154,12 @@ async fn revoke_if_unchanged(
         (FastFailoverMode::On, FastFailoverMode::On) => {
             ports.dcs.revoke_leader(lock.version, deadline()).await.ok()?;
             ports.publish.report(HeartbeatEvent::Revoked(lock.name));
-            silence.is_settled = true;
+            silence.has_revoked = true;
             Some(ports.clock.now())
         }
         (FastFailoverMode::Off | FastFailoverMode::Observe | FastFailoverMode::On, _) => {
             ports.publish.report(HeartbeatEvent::WouldRevoke(lock.name));
-            silence.is_settled = true;
+            silence.has_revoked = true;
             None
         }
     }

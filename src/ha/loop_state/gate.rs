@@ -7,6 +7,15 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::{LocalEnd, SourceHistory, Upstream};
 use serde::{Deserialize, Serialize};
 
+/// The finding that a stopped primary once had more WAL than it has now. (HA-373)
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WalLoss {
+    /// The end of the WAL that is left. The finding holds only for data with this end.
+    pub end: WalEnd,
+    /// The sentence for the operator.
+    pub evidence: String,
+}
+
 /// What a member remembers of its own right to lead. (HA-371 … HA-373)
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GateState {
@@ -14,8 +23,8 @@ pub struct GateState {
     pub is_admitted: bool,
     /// Why the data here keep this member from leading, as of the last cycle.
     pub ineligible: Option<String>,
-    /// The stopped primary whose WAL has this end has lost WAL, and the evidence. The witness may go away.
-    pub lost_wal: Option<(WalEnd, String)>,
+    /// Kept between cycles, because the member whose answer showed the loss may go away.
+    pub lost_wal: Option<WalLoss>,
     /// The end of the WAL of a server whose directory was hidden or moved, until the data here have as much. (HA-446)
     pub hidden_wal: Option<WalEnd>,
     pub diverged: Option<DivergedData>,

@@ -26,7 +26,7 @@ pub fn wanted_synchronized_slots(
 ) -> Option<BTreeSet<String>> {
     let failover = &pg.replication.failover;
     let leads = view.leader_name() == Some(&settings.me);
-    if !leads || failover.is_users || !matches!(pg.server, ServerStatus::Primary { .. }) {
+    if !leads || failover.is_set_by_operator || !matches!(pg.server, ServerStatus::Primary { .. }) {
         return None;
     }
     let wanted = if failover.ready.is_empty() {
@@ -48,7 +48,8 @@ pub fn first_synchronized_slots(
     pg: &Observation,
 ) -> Option<BTreeSet<String>> {
     let failover = &pg.replication.failover;
-    let is_needed = settings.use_slots && !failover.is_users && !failover.ready.is_empty();
+    let is_needed =
+        settings.use_slots && !failover.is_set_by_operator && !failover.ready.is_empty();
     is_needed.then(|| slots_of_successors(settings, view, pg).collect())
 }
 
@@ -87,7 +88,7 @@ fn slots_of_successors<'a>(
 pub fn unused_slots_of_users_list(pg: &Observation) -> Vec<&str> {
     let failover = &pg.replication.failover;
     let is_primary = matches!(pg.server, ServerStatus::Primary { .. });
-    if !is_primary || !failover.is_users || failover.ready.is_empty() {
+    if !is_primary || !failover.is_set_by_operator || failover.ready.is_empty() {
         return Vec::new();
     }
     let is_used = |name: &str| pg.slots.iter().any(|slot| slot.name == name && slot.active);

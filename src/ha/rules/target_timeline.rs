@@ -112,7 +112,7 @@ mod tests {
     /// Proves HA-380, HA-381.
     #[test]
     fn the_target_is_named_only_where_latest_is_wrong() {
-        let end = Some(WalEnd { timeline: Timeline(4), lsn: Lsn(500), reach: Lsn(500) });
+        let end = Some(WalEnd { timeline: Timeline(4), lsn: Lsn(500), max_sent_lsn: Lsn(500) });
         let forks =
             |at: Option<u64>| Some(LaterTimeline { timeline: Timeline(6), fork: at.map(Lsn) });
         for (leadership, later, highest, expected) in [

@@ -406,7 +406,7 @@ pub async fn await_outcome(
     // possible in between, so a failure must be seen twice.
     let mut times_empty = 0;
     let mut waits_for = None;
-    // The old leader's record tells them until it is a standby.
+    // The old leader's record lists its failover slots only until that member is a standby.
     let mut slots = Vec::new();
     // The time at which the new leader was first seen.
     let mut taken_at = None;

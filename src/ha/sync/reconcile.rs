@@ -221,7 +221,7 @@ pub(super) async fn disable_synchronous_mode(cycle: &mut Cycle<'_>) -> Option<Mi
     if let Some(stored) = cycle.view.sync.clone()
         && stored.value.leader.is_some()
     {
-        // A revocation that is still on its way would start an election without a fence. (HA-426, F5)
+        // A revocation that is still on its way would start an election without a fence. (HA-426)
         if cycle.pg.is_primary
             && let Err(error) = cycle.lease.rewrite(cycle.ports, cycle.dcs_deadline()).await
         {

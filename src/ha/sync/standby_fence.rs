@@ -24,7 +24,7 @@ const VOTERS_LIMIT_MS: u64 = 1_000;
 const DETACH_LIMIT_MS: u64 = 3_000;
 
 /// Returns `/sync` and its leader, if that is another member which may still confirm commits under it. The record counts
-/// even if `/config` has the mode off, because that member may not know. (F5)
+/// even if `/config` has the mode off, because that member may not have seen the change.
 fn former_primary(cycle: &Cycle<'_>) -> Option<(MemberName, Stored<SyncState>)> {
     // Under a record without voters, only the word of its leader is a fence. (HA-460)
     let binds = active_record(&cycle.settings, &cycle.view).is_some();
@@ -168,7 +168,7 @@ pub fn withdraw_if_over(cycle: &mut Cycle<'_>) {
 }
 
 /// Returns the member that has written `/sync` after the lock of this primary was revoked. That member may have confirmed
-/// commits, and may have lost the lock since, which a renewal then takes back. (HA-414, F4)
+/// commits, and may have lost the lock since, which a renewal then takes back. (HA-414)
 pub fn successor(cycle: &Cycle<'_>) -> Option<MemberName> {
     let (settings, ServerStatus::Primary { timeline, .. }) = (&cycle.settings, &cycle.pg.server)
     else {

@@ -102,7 +102,11 @@ fn consumers_wait_for_possible_successors() {
             },
             Some("c"),
         ),
-        ("an operator set the list", |script| script.pg.replication.failover.is_users = true, None),
+        (
+            "an operator set the list",
+            |script| script.pg.replication.failover.is_set_by_operator = true,
+            None,
+        ),
     ];
     for (why, change, expected) in table {
         assert_eq!(listed(change).as_deref(), expected, "{why}");
@@ -151,7 +155,7 @@ fn the_first_list_precedes_the_promotion() {
 fn a_list_of_an_operator_is_checked() {
     let came = |names: &[&str]| {
         let mut scene = with_consumer(Scenario::leader()).set(|script| {
-            script.pg.replication.failover.is_users = true;
+            script.pg.replication.failover.is_set_by_operator = true;
             script.pg.replication.failover.waits_for = strings(names);
         });
         scene.cycle()

@@ -9,9 +9,9 @@ use hathi_model::settings::SynchronousMode;
 use hathi_model::task::{Demotion, Task};
 
 /// A crashed leader that had published the position 1000, and whose WAL now ends here.
-fn crashed_at(lsn: u64, reach: u64) -> Scenario {
+fn crashed_at(lsn: u64, max_sent: u64) -> Scenario {
     Scenario::crashed_leader().set(|script| {
-        let end = WalEnd { timeline: Timeline(1), lsn: Lsn(lsn), reach: Lsn(reach) };
+        let end = WalEnd { timeline: Timeline(1), lsn: Lsn(lsn), max_sent_lsn: Lsn(max_sent) };
         script.pg.storage.wal_end = Some(end);
         script.probes.clear();
     })

@@ -214,7 +214,7 @@ fn a_vacant_name_is_taken_when_no_commit_depends_on_it() {
 }
 
 fn wal_ends(timeline: u32, lsn: u64) -> impl FnOnce(&mut TestWorld) {
-    let end = WalEnd { timeline: Timeline(timeline), lsn: Lsn(lsn), reach: Lsn(lsn) };
+    let end = WalEnd { timeline: Timeline(timeline), lsn: Lsn(lsn), max_sent_lsn: Lsn(lsn) };
     move |script| {
         script.pg.storage.wal_end = Some(end);
         script.probes.clear();

@@ -107,7 +107,7 @@ fn old_data_neither_lead_nor_follow() {
 
     let not_old: [fn(&mut TestWorld); 4] = [
         |world| world.pg.storage.restore.origin = Some("x".into()),
-        |world| world.pg.storage.restore.is_unread = true,
+        |world| world.pg.storage.restore.is_unreadable = true,
         |world| world.view.operation.as_mut().unwrap().value["restored"]["system_id"] = json!("1"),
         |world| world.view.operation.as_mut().unwrap().value["restored"]["id"] = json!("../x"),
     ];

@@ -193,7 +193,7 @@ fn what_a_demotion_does() {
     assert_eq!(steps(&done), [Stop(Fast, None), demoted, Release, demoted]);
     // The checkpoint may still be on its way to the members when it is written. They are asked again while
     // the archiver hangs. Another member leads from then on, so the scripts run before the server is gone.
-    // (F7, PG-089)
+    // (PG-089)
     let hanging = Scenario::leader().set(|script| {
         script.probes = [("b", replica_at(999))].into();
         script.stop = vec![shut_down(), StopProgress::Stopped];

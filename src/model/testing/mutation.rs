@@ -116,13 +116,13 @@ pub enum Mutation {
     FollowingNeedsRewindLogin,
     /// Always recovers towards the highest timeline of the archive. (HA-380)
     ArchiveChoosesTimeline,
-    /// A candidate is promoted although no fence set has detached. (HA-411, F1)
+    /// A candidate is promoted although no fence set has detached. (HA-411)
     PromotesUnfenced,
     /// A standby counts as detached after a reload, which leaves its receiver running. (PG-700)
     ReloadDetaches,
     /// The votes from before the acquisition of the lock are not asked for again. (HA-412)
     FenceIsNotConfirmed,
-    /// A detached standby follows its former primary without a new read. (HA-413, F2)
+    /// A detached standby follows its former primary without a new read. (HA-413)
     AttachesByOldView,
     /// Believes records that are older than those which the member has seen. (HA-451)
     BelievesOldRecords,
@@ -132,7 +132,7 @@ pub enum Mutation {
     OldRecordsJustifyRewind,
     /// Creates a cluster whenever the DCS has none. (HA-456)
     CreatesSecondCluster,
-    /// A primary takes over a `/sync` that its successor wrote. (HA-414, F4)
+    /// A primary takes over a `/sync` that its successor wrote. (HA-414)
     OverwritesSuccessor,
     /// A primary that is cut from its standbys does not write its lock. (HA-422)
     NeverObjects,

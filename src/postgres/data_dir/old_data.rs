@@ -75,7 +75,7 @@ pub(crate) fn read_marks(data_dir: &Path) -> RestoreMarks {
     let origin = fs::read_to_string(data_dir.join(ORIGIN_FILE));
     RestoreMarks {
         begun: fs::read_to_string(begun_file(data_dir)).ok().filter(|id| is_plain_word(id)),
-        is_unread: origin.as_ref().is_err_and(|why| why.kind() != ErrorKind::NotFound),
+        is_unreadable: origin.as_ref().is_err_and(|why| why.kind() != ErrorKind::NotFound),
         origin: origin.ok(),
     }
 }

@@ -269,7 +269,8 @@ impl Observer {
         };
         self.slots.mark_safe_slots(&mut slots);
         let failover = &mut replication.failover;
-        failover.is_users = self.config_files.is_operators_list(settings, &failover.waits_for);
+        failover.is_set_by_operator =
+            self.config_files.is_operators_list(settings, &failover.waits_for);
         let bootstrapping = self.server.is_bootstrapping();
         let control = disk.control.as_ref();
         let creating = bootstrapping || published.state == State::CreatingReplica;

@@ -35,11 +35,11 @@ pub(super) async fn prepare_copy_slot(
     source: &ServerAddress,
     held_wal: HeldWal,
 ) -> Option<String> {
-    let is_users = settings.basebackup.iter().any(|(option, _)| {
+    let is_set_by_operator = settings.basebackup.iter().any(|(option, _)| {
         ["slot", "no-slot", "create-slot"].iter().any(|name| option.starts_with(name))
     });
     // The slots of a remote primary belong to another cluster.
-    if !settings.use_slots || is_users || settings.standby_cluster.is_some() {
+    if !settings.use_slots || is_set_by_operator || settings.standby_cluster.is_some() {
         return None;
     }
     let (name, by) = (settings.name.slot_name(), Deadline::in_ms(LIMIT_MS));

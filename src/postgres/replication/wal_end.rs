@@ -83,16 +83,16 @@ fn walk(wal: &Path, timelines: &[(Timeline, Lsn)], from: Lsn) -> Option<WalEnd> 
     let mut numbers = (first + 1..first + count).rev();
     let mut at = numbers.find_map(|number| pages.first_record(number * size)).unwrap_or(from.0);
     let mut previous = None;
-    let (mut end, mut reach) = (at, at);
+    let (mut end, mut max_sent) = (at, at);
     loop {
-        match pages.read_record(at, previous, &mut reach) {
+        match pages.read_record(at, previous, &mut max_sent) {
             Step::Record { begin, next } => (previous, at, end) = (Some(begin), next, next),
             Step::Overwritten { next } => at = next,
             Step::End => break,
         }
     }
     let (timeline, _) = pages.open(end.saturating_sub(1) / size * size)?;
-    Some(WalEnd { timeline, lsn: Lsn(end), reach: Lsn(reach.max(end)) })
+    Some(WalEnd { timeline, lsn: Lsn(end), max_sent_lsn: Lsn(max_sent.max(end)) })
 }
 
 /// What is at a position of the WAL.
@@ -181,9 +181,9 @@ impl Pages<'_> {
         None
     }
 
-    /// Reads the record at `at`. `previous`: the position of the one before it. `reach` is raised to the end of each page that
+    /// Reads the record at `at`. `previous`: the position of the one before it. `max_sent` is raised to the end of each page that
     /// the record fills.
-    fn read_record(&mut self, at: u64, previous: Option<u64>, reach: &mut u64) -> Step {
+    fn read_record(&mut self, at: u64, previous: Option<u64>, max_sent: &mut u64) -> Step {
         let mut header = [0_u8; HEADER_BYTES];
         let (mut position, mut begin, mut length, mut done, mut crc) = (at, at, 0, 0, crc32c(&[]));
         while done == 0 || done < length {
@@ -220,7 +220,7 @@ impl Pages<'_> {
                 return Step::End;
             }
             if done < length {
-                *reach = position;
+                *max_sent = position;
             }
         }
         // The checksum covers the body, and then the header up to the checksum itself.

@@ -157,7 +157,7 @@ pub fn parse(row: &SimpleQueryRow, known: Option<&MonitoringRow>) -> Option<Moni
     let failover = FailoverSlots {
         ready: usable.filter_map(|slot| Some(slot.get("name")?.as_str()?.to_owned())).collect(),
         waits_for: slot_names(&owned("synchronized_slots")),
-        is_users: false,
+        is_set_by_operator: false,
         is_copying_off: text("syncs_slots") == Some("off"),
     };
     let names = owned("sync_names");

@@ -72,7 +72,7 @@ impl DataDirectory {
             Some(None)
         };
         let mut status = StorageStatus {
-            is_unread: missing.is_none(),
+            has_timed_out: missing.is_none(),
             missing_tablespace: missing.flatten().map(|path| path.display().to_string()),
             kept_data: disk.kept_data.clone(),
             records: disk.records.clone(),
@@ -105,7 +105,7 @@ impl DataDirectory {
                     (end, wal_end::later_timeline(wal, end.map_or(own, |end| end.timeline)))
                 });
                 let read = read.await;
-                status.is_unread |= read.is_none();
+                status.has_timed_out |= read.is_none();
                 (status.wal_end, status.later_timeline) = read.unwrap_or_default();
             }
             (_, _) => {}

@@ -140,7 +140,7 @@ impl Monitor {
             .await
             .ok_or_else(late)?;
         if let Some(end) =
-            end_on_disk.filter(|end| end.timeline >= own && end.reach >= standby.lsn())
+            end_on_disk.filter(|end| end.timeline >= own && end.max_sent_lsn >= standby.lsn())
         {
             (standby.timeline, standby.on_disk) = (end.timeline, Some(end));
         }
