@@ -360,7 +360,8 @@ impl Cycle<'_> {
 
     /// The address of a member's PostgreSQL; `None` if its record has none, or if this member must not stream from it.
     pub fn upstream(&self, name: &MemberName) -> Option<Upstream> {
-        let data = &self.view.member(name).filter(|member| !self.is_fenced_off(member))?.data;
+        let data =
+            &self.view.member(name).filter(|member| !self.must_not_stream_from(member))?.data;
         let conn_url = data.conn_url.clone()?;
         let alias = data.namesakes.iter().any(|namesake| is_same_name(namesake, self.my_name()));
         Some(Upstream { name: name.clone(), conn_url, remote: false, alias, lacks_slot: false })
@@ -397,7 +398,7 @@ impl Cycle<'_> {
 
     /// True if this standby must not stream from the member: it has promised so, or the member is a primary that `/sync` shows
     /// as replaced. Such a primary may even own the lock, until its next cycle. (HA-413)
-    fn is_fenced_off(&self, member: &Member) -> bool {
+    fn must_not_stream_from(&self, member: &Member) -> bool {
         let is_replaced = active_record(&self.settings, &self.view)
             .and_then(|record| record.value.leader.as_ref())
             .is_some_and(|leader| !is_same_name(leader, &member.name));
@@ -407,7 +408,7 @@ impl Cycle<'_> {
             .timeline
             .zip(self.pg.wal_end())
             .is_some_and(|(its, mine)| its <= mine.timeline);
-        (self.loop_state.fence.is_detached_from(&member.name)
+        (self.loop_state.detach.is_detached_from(&member.name)
             && !is_mutated(Mutation::AttachesByOldView))
             || (is_replaced && is_old && member.data.role == Some(Role::Primary))
     }

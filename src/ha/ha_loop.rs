@@ -115,9 +115,9 @@ pub async fn run_loop(
         if let Some(part) = background.handover.take_update() {
             loop_state.switchover.handover = Some(part);
         }
-        loop_state.fence.silent_primary = heartbeats.silent_primary();
-        loop_state.fence.has_no_heartbeats = heartbeats.has_ended();
-        loop_state.fence.is_ping_refused = heartbeats.is_ping_refused();
+        loop_state.detach.silent_primary = heartbeats.silent_primary();
+        loop_state.detach.has_no_heartbeats = heartbeats.has_ended();
+        loop_state.detach.is_ping_refused = heartbeats.is_ping_refused();
         let urgent = std::mem::replace(&mut why.urgency, Urgency::None) == Urgency::Now;
         let urgent = urgent || command.is_some();
         let (result, recording) = recorded_cycle(&ports, &lease, &mut loop_state, urgent).await;

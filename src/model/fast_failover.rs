@@ -141,14 +141,14 @@ pub fn check_armed(view: &ClusterView) -> Result<&Member, NotArmed> {
         return refuse(Obstacle::Switchover);
     }
     let record = view.sync.as_ref().map(|stored| &stored.value);
-    let has_fence_set = record
+    let has_blocking_set = record
         .filter(|record| record.leader.as_ref() == Some(&primary.name))
         .is_some_and(|record| {
-            record.is_fence_set(|voter| {
+            record.is_blocking_set(|voter| {
                 view.members.iter().any(|it| it.name.as_str().eq_ignore_ascii_case(voter.as_str()))
             })
         });
-    if has_fence_set { Ok(primary) } else { refuse(Obstacle::NoSynchronousStandby) }
+    if has_blocking_set { Ok(primary) } else { refuse(Obstacle::NoSynchronousStandby) }
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// `CountUnconfirmed` is not in the list, because 10,000 seeds do not find it: a standby that was counted too
 /// early would have to become leader in the moment before it confirms. `KeepsALateKey` is not found by the
 /// default seeds: the key is free for an instant after a release, and a renewal would have to arrive in that
-/// instant. The decision has a test of its own (HA-326). So have `FenceIsNotConfirmed` and `AttachesByOldView`: a primary
+/// instant. The decision has a test of its own (HA-326). So have `DetachmentIsNotConfirmed` and `AttachesByOldView`: a primary
 /// would have to get its lock back and lose it again, without writing `/status` in between.
 const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::PromoteWithoutLock, true, 1),
@@ -77,7 +77,7 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::ArchiveChoosesTimeline, true, 253),
     (Mutation::WaitsInSilence, true, 106),
     (Mutation::StandbysOfAnySite, true, 9),
-    (Mutation::PromotesUnfenced, true, 964),
+    (Mutation::PromotesUndetached, true, 964),
     (Mutation::ReloadDetaches, true, 57),
     (Mutation::OverwritesSuccessor, true, 1),
     (Mutation::NeverObjects, true, 18),

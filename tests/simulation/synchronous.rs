@@ -239,9 +239,10 @@ impl World {
         }
         // The guard trusts a revoked lease to its end. To the other members the lease has expired.
         let revoked = self.watched.revoked_lease;
-        // Patroni's members do not detach, and an operator's failover waits for no fence. (HA-411)
-        let is_unfenced = self.is_mixed() || self.watched.confirmed.manual;
-        if is_unfenced && revoked.is_some_and(|(owner, until)| owner == node && self.now_us < until)
+        // Patroni's members do not detach, and an operator's failover waits for no detachment. (HA-411)
+        let skips_detachment = self.is_mixed() || self.watched.confirmed.manual;
+        if skips_detachment
+            && revoked.is_some_and(|(owner, until)| owner == node && self.now_us < until)
         {
             return self.count("commits confirmed under a revoked lease");
         }

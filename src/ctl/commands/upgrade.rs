@@ -150,8 +150,9 @@ fn check_cluster(view: &ClusterView, held_back: Option<&MemberName>) -> Result<M
         if view.member(name).is_none() || *name == leader.name {
             return Err(format!("--hold-back: {name} is not a standby of this cluster"));
         }
-        // Without a fence set the other voters confirm every commit.
-        if view.sync.as_ref().is_some_and(|sync| sync.value.is_fence_set(|voter| voter == name)) {
+        // Without a blocking set the other voters confirm every commit.
+        if view.sync.as_ref().is_some_and(|sync| sync.value.is_blocking_set(|voter| voter == name))
+        {
             return Err(format!(
                 "commits need {name} as a synchronous standby: hold another member back"
             ));

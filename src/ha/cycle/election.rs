@@ -15,7 +15,7 @@ use crate::rules::sites::SitePreference;
 use crate::rules::sync::{self, active_record};
 use crate::rules::{eligibility, race_backoff, timeline_origin};
 use crate::switchover::request;
-use crate::sync::{standby_fence, witness};
+use crate::sync::{detachment, witness};
 use crate::{failsafe, peers};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -37,15 +37,15 @@ pub async fn run_election(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = postpone_race(cycle) {
         return decision;
     }
-    if let Some(decision) = standby_fence::detach(cycle).await {
+    if let Some(decision) = detachment::detach(cycle).await {
         return decision;
     }
     if let Err((rule, why)) = check_eligibility(cycle).await {
         cycle.add_reason(rule, why.clone());
         return on_race_refused(cycle, &why).await;
     }
-    let is_fence_waived = gate::is_overruled(cycle) || is_leaderless_for_ttl(cycle);
-    if let Err(why) = standby_fence::check_before_race(cycle, is_fence_waived).await {
+    let is_detachment_waived = gate::is_overruled(cycle) || is_leaderless_for_ttl(cycle);
+    if let Err(why) = detachment::check_before_race(cycle, is_detachment_waived).await {
         cycle.add_failure("HA-411", why);
         let at = next_attempt_at(cycle);
         return Decision::line("postponing the leader race until the standbys have detached")
@@ -63,7 +63,7 @@ pub async fn run_election(cycle: &mut Cycle<'_>) -> Decision {
 /// attempts after that come soon.
 fn next_attempt_at(cycle: &Cycle<'_>) -> Millis {
     let now = cycle.now();
-    now.plus(cycle.loop_state.fence.detached_at.map_or(1_000, |at| (now.since(at) / 2).min(1_000)))
+    now.plus(cycle.loop_state.detach.detached_at.map_or(1_000, |at| (now.since(at) / 2).min(1_000)))
 }
 
 /// Acquires the leader lock, and becomes the leader if that succeeds. (HA-080, HA-081)
@@ -568,8 +568,8 @@ async fn compare_with_peers(
     let failsafe_map = failsafe::failsafe_members(cycle);
     let may_have_promised = failsafe::may_have_promised(cycle);
     let mut members = peers::known_members(cycle);
-    // A silent primary would only be waited for. The fence does not need its answer. (HA-424)
-    if let Some(silent) = &cycle.loop_state.fence.silent_primary
+    // A silent primary would only be waited for. The detachment of its standbys makes its answer needless. (HA-424)
+    if let Some(silent) = &cycle.loop_state.detach.silent_primary
         && constraint.as_ref().is_some_and(|constraint| constraint.is_leader(silent))
         && !(may_have_promised && failsafe_map.contains_key(silent))
     {

@@ -42,7 +42,7 @@ pub async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = gate::confirm_claim(cycle).await {
         return decision;
     }
-    if let Some(successor) = sync::standby_fence::successor(cycle) {
+    if let Some(successor) = sync::detachment::successor(cycle) {
         cycle.add_reason("HA-414", format!("/sync names {successor} as the leader"));
         let line = format!("demoting self: {successor} has taken over");
         return Decision::demote(line, DemotionCause::Superseded);

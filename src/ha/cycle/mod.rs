@@ -176,7 +176,7 @@ async fn run_with_view(
     let findings = decide::examine_view(&mut cycle).await;
     let (situation, mut outcome, reply) = command::decide_with_command(&mut cycle, &findings).await;
     update_progress(&mut cycle, &outcome);
-    crate::sync::standby_fence::withdraw_if_over(&mut cycle);
+    crate::sync::detachment::withdraw_if_over(&mut cycle);
     cycle.finish(&mut outcome).await;
     cycle.update_race_claim(&outcome);
     let view = Some(cycle.view.clone());

@@ -6,10 +6,10 @@
 //!     ▼                                                        ▼
 //!  the others agree, and the lock is as it was             rewrites its lock, which defeats a revocation
 //!     ▼                                                        │ the DCS does not answer either
-//!  revokes the lock ─► election, with the fence                ▼
+//!  revokes the lock ─► election, with detachment               ▼
 //!                                                          turns its clients away, and then stops
 //! ```
-//! All this only decides *when* the lock is free. [`standby_fence`](crate::sync::standby_fence) makes the election safe, so
+//! All this only decides *when* the lock is free. [`detachment`](crate::sync::detachment) makes the election safe, so
 //! a mistake here costs a needless failover, and no confirmed commit.
 //!
 //! Both sides count rounds, not time, so that a member which stood still itself begins at zero. They run beside the cycles,
@@ -103,7 +103,7 @@ impl Heartbeats {
         let mut state = self.state.lock();
         let makes_primary = loop_state.task.is_some_and(|task| task.kind.concerns_a_primary());
         state.is_read_only = !(makes_primary || pg.alive && pg.may_become_primary());
-        state.detachment.clone_from(&loop_state.fence.detachment);
+        state.detachment.clone_from(&loop_state.detach.detachment);
         let view = loop_state.view.as_ref().map(|(view, _)| view);
         if settings.fast_failover == FastFailoverMode::Off || settings.pause {
             state.armed_view = None;
@@ -222,7 +222,7 @@ mod tests {
         drop(running);
         assert!(heartbeats.has_ended() && queue.try_recv().is_ok());
         for has_ended in [false, true] {
-            let mut scene = scene().remember(|state| state.fence.has_no_heartbeats = has_ended);
+            let mut scene = scene().remember(|state| state.detach.has_no_heartbeats = has_ended);
             let came = scene.cycle();
             let is_shown = came.done.publishes("no_heartbeats");
             assert_eq!(is_shown, has_ended, "{came:?}");
@@ -244,7 +244,7 @@ mod tests {
                     script.settings.synchronous.mode =
                         hathi_model::settings::SynchronousMode::Quorum
                 })
-                .remember(|state| state.fence.is_ping_refused = seen);
+                .remember(|state| state.detach.is_ping_refused = seen);
             let came = scene.cycle();
             let is_shown = came.done.publishes("ping_refused");
             assert_eq!(is_shown, is_refused, "{came:?}");

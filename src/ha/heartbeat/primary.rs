@@ -39,7 +39,7 @@ pub async fn watch_standbys(
         let may_be_revoked = lease.until(now).is_some()
             && lease.failsafe_until(now).is_none()
             && armed_at < silent_since
-            && view.sync.as_ref().is_some_and(|record| record.value.is_fence_set(is_silent));
+            && view.sync.as_ref().is_some_and(|record| record.value.is_blocking_set(is_silent));
         // The lease of an agent whose cycles hang has to end. (HA-303)
         let may_object =
             !lease.is_stuck(now, settings.timing) && !is_mutated(Mutation::NeverObjects);

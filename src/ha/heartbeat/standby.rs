@@ -110,7 +110,7 @@ async fn run_round(
     is_agreed(view, &me, &others) || is_mutated(Mutation::RevokesAlone)
 }
 
-/// True if every member that answers finds the primary silent, and these members include a fence set. Without one no
+/// True if every member that answers finds the primary silent, and these members include a blocking set. Without one no
 /// election could follow.
 fn is_agreed(
     view: &ClusterView,
@@ -122,7 +122,7 @@ fn is_agreed(
         is_same_name(voter, me) || answers().any(|(name, _)| is_same_name(name, voter))
     };
     answers().all(|(_, answer)| answer.silent_primary.as_ref() == view.leader_name())
-        && view.sync.as_ref().is_some_and(|record| record.value.is_fence_set(agrees))
+        && view.sync.as_ref().is_some_and(|record| record.value.is_blocking_set(agrees))
 }
 
 /// Reads the lock, and revokes it if two reads with a round between them have shown no objection. Returns the time of a

@@ -4,9 +4,9 @@
 //! several parts is one method here. No part knows the cycle: its methods get what they need as arguments. A field with a
 //! rule is private to its part.
 
+pub mod detach;
 pub mod election;
 pub mod failsafe;
-pub mod fence;
 pub mod follower;
 pub mod gate;
 pub mod leader;
@@ -18,9 +18,9 @@ pub mod small_parts;
 pub mod switchover;
 pub mod sync;
 
+use crate::loop_state::detach::DetachState;
 use crate::loop_state::election::ElectionState;
 use crate::loop_state::failsafe::FailsafeState;
-use crate::loop_state::fence::FenceState;
 use crate::loop_state::follower::FollowerState;
 use crate::loop_state::gate::GateState;
 use crate::loop_state::leader::LeaderState;
@@ -99,7 +99,7 @@ pub struct LoopState {
     pub switchover: SwitchoverState,
     pub failsafe: FailsafeState,
     pub sync: SyncTracking,
-    pub fence: FenceState,
+    pub detach: DetachState,
     pub slots: SlotState,
     pub slot_maintenance: SlotMaintenance,
     pub origin: OriginState,

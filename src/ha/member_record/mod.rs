@@ -192,14 +192,16 @@ pub async fn publish(
         || loop_state.task.is_some_and(|task| task.kind == TaskKind::CopySlots);
     let is_recent = |at: Millis| now.since(at) < settings.timing.ttl_ms();
     if let Some(record) =
-        data.fast_failover.as_mut().filter(|_| loop_state.fence.detached_at.is_some_and(is_recent))
+        data.fast_failover.as_mut().filter(|_| loop_state.detach.detached_at.is_some_and(is_recent))
     {
         record.obstacle.get_or_insert(Obstacle::RecentFailover.as_str().to_owned());
     }
-    if let Some(record) = data.fast_failover.as_mut().filter(|_| loop_state.fence.is_ping_refused) {
+    if let Some(record) = data.fast_failover.as_mut().filter(|_| loop_state.detach.is_ping_refused)
+    {
         record.obstacle.get_or_insert(Obstacle::PingRefused.as_str().to_owned());
     }
-    if let Some(record) = data.fast_failover.as_mut().filter(|_| loop_state.fence.has_no_heartbeats)
+    if let Some(record) =
+        data.fast_failover.as_mut().filter(|_| loop_state.detach.has_no_heartbeats)
     {
         record.obstacle = Some(Obstacle::NoHeartbeats.as_str().to_owned());
     }

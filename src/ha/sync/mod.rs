@@ -15,11 +15,12 @@
 //! proof             what may be written while commits may not wait for the names
 //! promotion         /sync, before a standby becomes a primary
 //! witness           members that may not lead help another one to: with their WAL, or with the end of it
-//! standby_fence     the standbys detach from a primary that may still run, before another member is promoted
+//! detachment        the standbys detach from a primary that may still run, before another member is promoted
 //! unknown_standbys  connections under a member's name that are not the member's
 //! ```
 
 pub(crate) mod candidates;
+pub mod detachment;
 mod member_set;
 mod priority;
 pub mod promotion;
@@ -27,7 +28,6 @@ mod proof;
 mod quorum;
 pub mod reconcile;
 mod snapshot;
-pub mod standby_fence;
 pub mod standby_names;
 pub mod unknown_standbys;
 pub mod witness;

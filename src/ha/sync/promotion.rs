@@ -6,7 +6,7 @@ use crate::sync::member_set::MemberSet;
 use crate::sync::quorum::{QuorumStep, handover};
 use crate::sync::reconcile::{apply_names, disable_synchronous_mode, initial_names, write_record};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
-use crate::sync::{proof, standby_fence};
+use crate::sync::{detachment, proof};
 use hathi_dcs::{Lsn, SyncState};
 use hathi_model::settings::SynchronousMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -17,7 +17,7 @@ pub enum PromotionReadiness {
     Ready,
     /// Not ready; the next cycle tries again.
     Postponed,
-    /// The `/sync` by which this member won is not in force any more, or its fence does not hold: the election must be
+    /// The `/sync` by which this member won is not in force any more, or a detachment has ended: the election must be
     /// repeated.
     RepeatElection,
 }
@@ -27,7 +27,7 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
     if is_mutated(Mutation::PromoteUnprepared) {
         return PromotionReadiness::Ready;
     }
-    if let Err(why) = standby_fence::confirm(cycle).await {
+    if let Err(why) = detachment::confirm(cycle).await {
         cycle.add_reason("HA-412", why);
         return PromotionReadiness::RepeatElection;
     }

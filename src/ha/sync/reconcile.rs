@@ -8,7 +8,7 @@ use crate::rules::sync::{is_configured, is_requested};
 use crate::sync::quorum::{QuorumFacts, QuorumState};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::{PLACEHOLDER, StandbyNames};
-use crate::sync::{candidates, proof, standby_fence, unknown_standbys};
+use crate::sync::{candidates, detachment, proof, unknown_standbys};
 use hathi_dcs::{DcsError, Expect, Lsn, Millis, SyncState};
 use hathi_model::observation::ServerStatus;
 use hathi_model::settings::HaSettings;
@@ -55,7 +55,7 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
     let mut read_once = false;
     for _ in 0..MAX_CHANGES {
         let ServerStatus::Primary { lsn, .. } = cycle.pg.server else { return None };
-        if standby_fence::successor(cycle).is_some() {
+        if detachment::successor(cycle).is_some() {
             return Some(cycle.now());
         }
         record_wal_mark(cycle, lsn);
@@ -221,7 +221,7 @@ pub(super) async fn disable_synchronous_mode(cycle: &mut Cycle<'_>) -> Option<Mi
     if let Some(stored) = cycle.view.sync.clone()
         && stored.value.leader.is_some()
     {
-        // A revocation that is still on its way would start an election without a fence. (HA-426)
+        // A revocation that is still on its way would start an election in which no standby detaches. (HA-426)
         if cycle.pg.is_primary
             && let Err(error) = cycle.lease.rewrite(cycle.ports, cycle.dcs_deadline()).await
         {

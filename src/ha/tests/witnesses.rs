@@ -41,10 +41,10 @@ fn a_member_outside_sync_leads_if_the_voter_may_not() {
     for mode in [Priority, Quorum] {
         let came = race(&mut after_death(mode, &["c"], 0, 1000).set(forbid_c));
         assert!(came.did(Acquire), "{mode:?}: {came:?}");
-        let mut unfenced = after_death(mode, &["c"], 0, 1000)
+        let mut attached = after_death(mode, &["c"], 0, 1000)
             .set(forbid_c)
             .set(|script| drop(script.heartbeats.insert("c", Heartbeat::default())));
-        let came = race(&mut unfenced);
+        let came = race(&mut attached);
         assert!(came.fired("HA-411") && !came.did(Acquire), "{mode:?}: {came:?}");
     }
     let came = race(&mut after_death(Priority, &["c"], 0, 900));

@@ -116,12 +116,12 @@ pub enum Mutation {
     FollowingNeedsRewindLogin,
     /// Always recovers towards the highest timeline of the archive. (HA-380)
     ArchiveChoosesTimeline,
-    /// A candidate is promoted although no fence set has detached. (HA-411)
-    PromotesUnfenced,
+    /// A candidate is promoted although no blocking set has detached. (HA-411)
+    PromotesUndetached,
     /// A standby counts as detached after a reload, which leaves its receiver running. (PG-700)
     ReloadDetaches,
     /// The votes from before the acquisition of the lock are not asked for again. (HA-412)
-    FenceIsNotConfirmed,
+    DetachmentIsNotConfirmed,
     /// A detached standby follows its former primary without a new read. (HA-413)
     AttachesByOldView,
     /// Believes records that are older than those which the member has seen. (HA-451)

@@ -191,6 +191,6 @@ fn locked_catalogs_do_not_delay_a_fast_failover() {
 
         let (new, took) = lose_primary(test).await;
         assert_eq!(new, upstream);
-        assert!(took < TTL, "the fence was waived after {took:?}");
+        assert!(took < TTL, "the detachment was waived after {took:?}");
     });
 }

@@ -59,9 +59,9 @@ impl SyncState {
         json::compact(&map)
     }
 
-    /// True if the voters that are selected form a *fence set*: without them the leader confirms no commit. That is
+    /// True if the voters that are selected form a *blocking set*: without them the leader confirms no commit. That is
     /// one voter in priority mode, and `quorum` + 1 voters in quorum mode. (HA-411)
-    pub fn is_fence_set(&self, is_selected: impl Fn(&MemberName) -> bool) -> bool {
+    pub fn is_blocking_set(&self, is_selected: impl Fn(&MemberName) -> bool) -> bool {
         self.voters.iter().filter(|voter| is_selected(voter)).count() as u64 > self.quorum
     }
 

@@ -1,4 +1,4 @@
-//! The fence by the standbys, cycle by cycle: a follows b, whose lock is gone. (HA-410 … HA-414, HA-424, HA-426)
+//! The detachment of the standbys, cycle by cycle: a follows b, whose lock is gone. (HA-410 … HA-414, HA-424, HA-426)
 
 use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, replica_at};
@@ -54,12 +54,12 @@ fn a_standby_detaches_from_a_primary_that_may_run() {
     let mut scene = lost_primary(detached("b", 1, 1000))
         .set(|script| script.detach = Err(PgError::failed("detach", "held")));
     let came = scene.cycle();
-    assert!(came.fired("HA-411") && scene.loop_state.fence.detachment.is_none(), "{came:?}");
+    assert!(came.fired("HA-411") && scene.loop_state.detach.detachment.is_none(), "{came:?}");
 }
 
 /// Proves HA-411: only voters count that have detached from this primary, and are not ahead.
 #[test]
-fn the_race_needs_a_detached_fence_set() {
+fn the_race_needs_a_detached_blocking_set() {
     for (of_c, races) in [
         (detached("b", 1, 1000), true),
         (detached("b", 1, 999), true),
@@ -78,7 +78,7 @@ fn the_race_needs_a_detached_fence_set() {
 
 /// Proves HA-411 (the exceptions, and a `/sync` that has outlived its mode).
 #[test]
-fn a_ttl_or_an_operator_replaces_the_fence() {
+fn a_ttl_or_an_operator_replaces_the_detachment() {
     let mut scene =
         after_detaching(Heartbeat::default()).set(|script| script.settings.synchronous.mode = Off);
     assert!(scene.cycle().fired("HA-411"));
@@ -92,7 +92,7 @@ fn a_ttl_or_an_operator_replaces_the_fence() {
 
 /// Proves HA-412: a voter that has returned to the primary before the acquisition ends the attempt.
 #[test]
-fn the_fence_is_confirmed_with_the_lock() {
+fn the_detachment_is_confirmed_with_the_lock() {
     let mut scene = after_detaching(detached("b", 1, 1000)).meanwhile(like!(Acquire), |script| {
         script.heartbeats = [("c", Heartbeat::default())].into()
     });
@@ -115,10 +115,10 @@ fn a_detached_standby_returns_only_after_a_new_read() {
     };
     let mut scene = led_by(after_detaching(Heartbeat::default()), "c")
         .set(|script| script.settings.replicatefrom = Some("b".into()));
-    assert!(!scene.cycle().did(Follow(Some("b"))) && scene.loop_state.fence.detachment.is_some());
+    assert!(!scene.cycle().did(Follow(Some("b"))) && scene.loop_state.detach.detachment.is_some());
 
     let mut scene = led_by(scene, "b");
-    assert!(!scene.cycle().did(like!(Follow(_))) && scene.loop_state.fence.detachment.is_none());
+    assert!(!scene.cycle().did(like!(Follow(_))) && scene.loop_state.detach.detachment.is_none());
     assert!(scene.loop_state.needs_latest_view && scene.cycle().did(Follow(Some("b"))));
 
     let mut scene = scene.set(|script| script.view.sync = Some(recorded("c", &["a", "b"], 1, 8)));
@@ -151,7 +151,7 @@ fn no_election_waits_for_a_silent_primary() {
     for (silent, has_ended) in [(Some("b".into()), true), (None, false)] {
         let mut scene =
             after_detaching(detached("b", 1, 1000)).set(|script| script.silent = vec!["b"]);
-        scene.loop_state.fence.silent_primary = silent;
+        scene.loop_state.detach.silent_primary = silent;
         assert_eq!(scene.cycle_at_once().is_some(), has_ended);
     }
 }

@@ -1,4 +1,4 @@
-//! Fences a primary through its standbys: one whose standbys have detached can confirm no commit. (HA-410 … HA-414)
+//! Detaches the standbys from a former primary, so that it can confirm no commit. (HA-410 … HA-414)
 //!
 //! ```text
 //!  the lock is free ─► detach ─► the usual election ─► check ─► acquire ─► check again ─► write /sync ─► promote
@@ -26,7 +26,7 @@ const DETACH_LIMIT_MS: u64 = 3_000;
 /// Returns `/sync` and its leader, if that is another member which may still confirm commits under it. The record counts
 /// even if `/config` has the mode off, because that member may not have seen the change.
 fn former_primary(cycle: &Cycle<'_>) -> Option<(MemberName, Stored<SyncState>)> {
-    // Under a record without voters, only the word of its leader is a fence. (HA-460)
+    // Under a record without voters, only its leader's own answer shows that it confirms no commit. (HA-460)
     let binds = active_record(&cycle.settings, &cycle.view).is_some();
     let record = cycle.view.sync.as_ref().filter(|it| binds || !it.value.voters.is_empty())?;
     let primary =
@@ -44,7 +44,7 @@ fn ask(
     is_selected: impl Fn(&MemberName) -> bool,
     limit_ms: u64,
 ) -> BoxStream<'static, (MemberName, Option<Heartbeat>)> {
-    let silent = cycle.loop_state.fence.silent_primary.as_ref();
+    let silent = cycle.loop_state.detach.silent_primary.as_ref();
     let members = peers::known_members(cycle).into_iter();
     let members = members.filter(|(name, _)| is_selected(name) && Some(name) != silent);
     cycle.ports.peers.heartbeats(members.collect(), None, cycle.deadline(limit_ms))
@@ -55,11 +55,11 @@ fn ask(
 pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let (primary, _) = former_primary(cycle).filter(|(_, it)| !it.value.voters.is_empty())?;
     if !matches!(cycle.pg.server, ServerStatus::Standby(_))
-        || cycle.loop_state.fence.is_detached_from(&primary)
+        || cycle.loop_state.detach.is_detached_from(&primary)
     {
         return None;
     }
-    // A member with a lease takes its lock back in a moment, and one that has stopped needs no fence.
+    // A member with a lease takes its lock back in a moment, and one that has stopped confirms no commit anyway.
     let answer = ask(cycle, |name| *name == primary, PRIMARY_LIMIT_MS).next().await;
     if answer
         .and_then(|(_, answer)| answer)
@@ -81,28 +81,29 @@ pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let (timeline, lsn, now) = (standby.timeline, standby.lsn(), cycle.now());
     cycle.add_reason("HA-410", format!("{primary} may still run; my WAL ends at {lsn}"));
     let line = format!("detached from {primary} before the leader race");
-    cycle.loop_state.fence.detachment = Some(Detachment { from: primary, timeline, lsn });
-    cycle.loop_state.fence.detached_at = Some(now);
+    cycle.loop_state.detach.detachment = Some(Detachment { from: primary, timeline, lsn });
+    cycle.loop_state.detach.detached_at = Some(now);
     Some(Decision::line(line).again_at(now))
 }
 
-/// Checks the fence before this member asks for the leader lock. `is_waived`: this election needs no fence. (HA-411)
+/// Checks that a blocking set has detached, before this member asks for the leader lock. `is_waived`: this election needs
+/// no detachment. (HA-411)
 ///
 /// # Errors
-/// Why it has to wait.
+/// Why this member has to wait.
 pub async fn check_before_race(cycle: &mut Cycle<'_>, is_waived: bool) -> Result<(), String> {
     let version = cycle.view.sync.as_ref().map(|record| record.version);
-    cycle.loop_state.fence.waived_for = version.filter(|_| is_waived);
+    cycle.loop_state.detach.waived_for = version.filter(|_| is_waived);
     check(cycle).await
 }
 
-/// Checks the fence again with the leader lock. Between the first check and the acquisition the former primary may have
+/// Checks the detachments again with the leader lock. Between the first check and the acquisition the former primary may have
 /// had the lock back, and its standbys with it. (HA-412)
 ///
 /// # Errors
 /// Why the election has to be repeated.
 pub async fn confirm(cycle: &mut Cycle<'_>) -> Result<(), String> {
-    if is_mutated(Mutation::FenceIsNotConfirmed) { Ok(()) } else { check(cycle).await }
+    if is_mutated(Mutation::DetachmentIsNotConfirmed) { Ok(()) } else { check(cycle).await }
 }
 
 async fn check(cycle: &mut Cycle<'_>) -> Result<(), String> {
@@ -111,31 +112,32 @@ async fn check(cycle: &mut Cycle<'_>) -> Result<(), String> {
     };
     // A primary has been compared with the others by the gate, and has no promotion to wait for.
     let Some(end) = cycle.pg.wal_end().filter(|_| !cycle.pg.is_primary) else { return Ok(()) };
-    if cycle.loop_state.fence.waived_for == Some(version) || is_mutated(Mutation::PromotesUnfenced)
+    if cycle.loop_state.detach.waived_for == Some(version)
+        || is_mutated(Mutation::PromotesUndetached)
     {
         return Ok(());
     }
     let mut detached = Vec::from_iter(
-        cycle.loop_state.fence.is_detached_from(&primary).then(|| cycle.my_name().clone()),
+        cycle.loop_state.detach.is_detached_from(&primary).then(|| cycle.my_name().clone()),
     );
-    let is_fenced = |detached: &[MemberName]| {
-        record.is_fence_set(|voter| detached.iter().any(|name| is_same_name(name, voter)))
+    let is_blocked = |detached: &[MemberName]| {
+        record.is_blocking_set(|voter| detached.iter().any(|name| is_same_name(name, voter)))
     };
-    if is_fenced(&detached) {
+    if is_blocked(&detached) {
         return Ok(());
     }
     let mut answers = ask(cycle, |name| record.names(name), VOTERS_LIMIT_MS);
     while let Some((name, answer)) = answers.next().await {
         let Some(answer) = answer else { continue };
         if name == primary && !answer.has_lease && !answer.may_write {
-            cycle.loop_state.fence.waived_for = Some(version);
+            cycle.loop_state.detach.waived_for = Some(version);
             return Ok(());
         }
         let is_behind = |it: &Detachment| it.from == primary && !is_ahead(it, end);
         if answer.cannot_detach || answer.detachment.as_ref().is_some_and(is_behind) {
             detached.push(name);
         }
-        if is_fenced(&detached) {
+        if is_blocked(&detached) {
             return Ok(());
         }
     }
@@ -156,13 +158,13 @@ fn is_ahead(detachment: &Detachment, mine: WalEnd) -> bool {
 /// Takes the promise back at the end of a cycle, if the former primary has the lock again or has been replaced. The next
 /// cycle reads the DCS after that, and so sees every candidate that has relied on the promise with the lock. (HA-413)
 pub fn withdraw_if_over(cycle: &mut Cycle<'_>) {
-    let Some(Detachment { from, .. }) = &cycle.loop_state.fence.detachment else { return };
+    let Some(Detachment { from, .. }) = &cycle.loop_state.detach.detachment else { return };
     let is_named =
         cycle.view.sync.as_ref().is_some_and(|record| record.value.leader.as_ref() == Some(from));
     if is_named && cycle.view.leader_name() != Some(from) {
         return;
     }
-    cycle.loop_state.fence.detachment = None;
+    cycle.loop_state.detach.detachment = None;
     cycle.distrust_cache();
     cycle.wake_at(cycle.now());
 }

@@ -1,13 +1,13 @@
-//! What a standby remembers of the fence around a former primary. (HA-410 … HA-414)
+//! What a standby remembers of its detachment from a former primary. (HA-410 … HA-414)
 
 use hathi_dcs::{MemberName, Millis, Version};
 use hathi_model::heartbeat::Detachment;
 use serde::{Deserialize, Serialize};
 
-/// The part of the loop state about the fence.
+/// The part of the loop state about detachment and heartbeats.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct FenceState {
-    /// The promise of this standby. Other members see it from the end of the cycle that sets it to the end of the cycle
+pub struct DetachState {
+    /// The promise of this standby not to stream from the former primary. Other members see it from the end of the cycle that sets it to the end of the cycle
     /// that takes it back.
     pub detachment: Option<Detachment>,
     /// Time at which this standby last detached.
@@ -19,11 +19,11 @@ pub struct FenceState {
     /// The primary does not count the pings of this member, so the cluster is not armed. (HA-700)
     #[serde(default)]
     pub is_ping_refused: bool,
-    /// The version of `/sync` under which the last election needed no fence.
+    /// The version of `/sync` under which the last election needed no detachment.
     pub waived_for: Option<Version>,
 }
 
-impl FenceState {
+impl DetachState {
     /// True if this standby has promised not to stream from the member.
     pub fn is_detached_from(&self, member: &MemberName) -> bool {
         self.detachment.as_ref().is_some_and(|detachment| detachment.from == *member)
