@@ -30,12 +30,12 @@ impl LocalPostgres {
         {
             add(ProblemKind::Unresponsive, format!("PostgreSQL does not answer: {why}"));
         }
-        let held_back: Vec<String> =
-            self.server.active_settings.start_memory().held_parameters().into_keys().collect();
+        let reverted: Vec<String> =
+            self.server.active_settings.start_memory().reverted_parameters().into_keys().collect();
         // While a start is repeated, it is not known yet whether the earlier values help.
-        if !held_back.is_empty() && observation.state == State::Running {
+        if !reverted.is_empty() && observation.state == State::Running {
             let what = "PostgreSQL did not start as configured, and runs with earlier values of";
-            add(ProblemKind::Parameters, format!("{what} {}", held_back.join(", ")));
+            add(ProblemKind::Parameters, format!("{what} {}", reverted.join(", ")));
         }
         if let Some(why) = self.parameter_checker.failure() {
             add(ProblemKind::Configuration, format!("changes wait, because {why}"));

@@ -120,7 +120,7 @@ impl LocalPostgres {
         }
     }
 
-    /// Returns the settings in use: the configured ones, except for those that are held back. (PG-544)
+    /// Returns the settings in use: the configured ones, except for those that are reverted. (PG-544)
     pub fn settings(&self) -> Arc<PostgresSettings> {
         self.server.settings()
     }

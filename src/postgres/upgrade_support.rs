@@ -64,7 +64,7 @@ impl LocalPostgres {
         self.supervisor.session.close();
         self.callbacks.expect_start();
         self.server.set_state(State::Starting);
-        self.config_files.is_gate_closed.store(true, Ordering::Release);
+        self.config_files.has_client_lockout.store(true, Ordering::Release);
         let settings = self.server.settings();
         let launched = self
             .starter
@@ -84,13 +84,13 @@ impl LocalPostgres {
         Err(self.starter.record_exit_during_start())
     }
 
-    /// Lets clients in, and waits until the agent can log in. Without a running server it only forgets the gate.
+    /// Lets clients in, and waits until the agent can log in. Without a running server it only forgets the lockout.
     ///
     /// # Errors
     /// pg_hba.conf cannot be written; every later write of the configuration tries again.
     pub async fn admit_clients(&self, by: Deadline) -> Result<(), PgError> {
         let _busy = self.server.mark_busy();
-        self.config_files.is_gate_closed.store(false, Ordering::Release);
+        self.config_files.has_client_lockout.store(false, Ordering::Release);
         let Some(postmaster) = self.supervisor.find_postmaster().await else { return Ok(()) };
         self.server.mark_settings_due();
         self.config_files.rewrite_configuration().await?;

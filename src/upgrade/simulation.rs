@@ -40,7 +40,7 @@ struct Machine {
     new: Option<Data>,
     begun: Option<String>,
     is_alive: bool,
-    is_gated: bool,
+    has_lockout: bool,
     has_bundle: bool,
     has_lease: bool,
     down_rounds: u32,
@@ -194,7 +194,7 @@ impl World {
         let commits =
             source.filter(|_| !machine.has_lease).map_or(data.commits, |source| source.commits);
         machine.data = Some(Data { commits, is_standby: !machine.has_lease, ..data });
-        (machine.is_alive, machine.is_gated) = (true, false);
+        (machine.is_alive, machine.has_lockout) = (true, false);
         if machine.has_lease {
             // The service of the leader.
             if let Some(mut last) =
@@ -346,14 +346,14 @@ impl Node for Agent<'_> {
     async fn start_primary(&self) -> Result<(), String> {
         self.on_machine("start the primary", |machine| {
             if !machine.is_alive && machine.data.is_some_and(|data| !data.is_standby) {
-                (machine.is_alive, machine.is_gated) = (true, true);
+                (machine.is_alive, machine.has_lockout) = (true, true);
             }
         })
         .await
     }
 
     async fn admit_clients(&self) -> Result<(), String> {
-        self.on_machine("admit clients", |machine| machine.is_gated = false).await
+        self.on_machine("admit clients", |machine| machine.has_lockout = false).await
     }
 
     async fn undo(&self, _: &str) -> Result<(), String> {
@@ -617,7 +617,7 @@ fn simulate(variant: Variant, fault: Fault, after: u32) -> (bool, bool) {
                     }
                     continue;
                 }
-                if machine.is_alive && !machine.is_gated && round % 4 == 0 {
+                if machine.is_alive && !machine.has_lockout && round % 4 == 0 {
                     world.commit(i);
                 }
                 if let Some(mut last) = records
@@ -645,7 +645,7 @@ fn simulate(variant: Variant, fault: Fault, after: u32) -> (bool, bool) {
                 if world.was_decided && variant != Variant::RolledBack { NEW } else { OLD };
             let is_settled = |it: &Machine| {
                 it.is_alive
-                    && !it.is_gated
+                    && !it.has_lockout
                     && it.begun.is_none()
                     && it.data.is_some_and(|data| {
                         data.system_id == expected

@@ -214,7 +214,7 @@ impl ActiveSettings {
     }
 
     pub(crate) async fn save_last_start(&self) {
-        // Otherwise an older record could overwrite a newer one, and hold back values that were released.
+        // Otherwise an older record could overwrite a newer one, and revert values that were released.
         let _writing = self.files.lock().await;
         let record = self.last_start.lock().record();
         let path = record_file(&self.current());

@@ -21,7 +21,7 @@ pub(crate) const RESTORE_COMMAND: &str = "restore_command";
 
 /// Parameters that always have the configured value: the agent manages them, or needs them to find the
 /// server.
-const NEVER_HELD_BACK: [&str; 4] =
+const NEVER_REVERTED: [&str; 4] =
     ["synchronous_standby_names", "listen_addresses", "port", "cluster_name"];
 
 /// Returns the path of this member's record.
@@ -86,7 +86,7 @@ impl AccessFile {
     /// Returns the lines of the file on the disk, without the header of generated files. Blocks on the disk.
     pub fn read_lines(self, settings: &PostgresSettings) -> Vec<String> {
         let text = std::fs::read_to_string(self.path(settings)).unwrap_or_default();
-        let text = crate::config::client_gate::without_gate(&text);
+        let text = crate::config::client_lockout::without_lockout(&text);
         text.strip_prefix(HEADER).unwrap_or(text).lines().map(str::to_owned).collect()
     }
 }
@@ -150,28 +150,28 @@ impl StartedConfiguration {
 
 /// A parameter that is configured and not in force; `None`: not set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldParameter {
+pub struct RevertedParameter {
     pub configured: Option<String>,
     pub used: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct HeldLines {
+pub(super) struct RevertedLines {
     configured: Vec<String>,
     used: Vec<String>,
 }
 
 /// The configured values that are not in force, with the ones that are used instead.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldBack {
-    pub(super) parameters: BTreeMap<String, HeldParameter>,
-    pub(super) access: BTreeMap<AccessFile, HeldLines>,
+pub struct RevertedValues {
+    pub(super) parameters: BTreeMap<String, RevertedParameter>,
+    pub(super) access: BTreeMap<AccessFile, RevertedLines>,
     /// The configured `restore_command`, if it is left out. The next agent tries it again.
     #[serde(skip)]
     restore_command: Option<String>,
 }
 
-impl HeldBack {
+impl RevertedValues {
     /// Leaves out the `restore_command` of these settings, too.
     pub fn and_restore_command(self, settings: &PostgresSettings) -> Self {
         Self { restore_command: settings.recovery_conf.get(RESTORE_COMMAND).cloned(), ..self }
@@ -181,24 +181,24 @@ impl HeldBack {
     pub(super) fn between(configured: &PostgresSettings, started: &StartedConfiguration) -> Self {
         let names: BTreeSet<&String> =
             configured.parameters.keys().chain(started.parameters.keys()).collect();
-        let mut held_back = Self::default();
+        let mut reverted = Self::default();
         for name in names {
-            let change = HeldParameter {
+            let change = RevertedParameter {
                 configured: configured.parameters.get(name).cloned(),
                 used: started.parameters.get(name).cloned(),
             };
-            if change.configured != change.used && !NEVER_HELD_BACK.contains(&name.as_str()) {
-                held_back.parameters.insert(name.clone(), change);
+            if change.configured != change.used && !NEVER_REVERTED.contains(&name.as_str()) {
+                reverted.parameters.insert(name.clone(), change);
             }
         }
         for (file, used) in &started.access {
-            held_back.hold_back_lines(*file, configured, used.clone());
+            reverted.revert_lines(*file, configured, used.clone());
         }
-        held_back
+        reverted
     }
 
     /// Uses other lines for this file, if it is one that the configuration writes.
-    fn hold_back_lines(
+    fn revert_lines(
         &mut self,
         file: AccessFile,
         configured: &PostgresSettings,
@@ -213,7 +213,7 @@ impl HeldBack {
             // Without any line the agent would not write the file.
             used.push(String::new());
         }
-        self.access.insert(file, HeldLines { configured, used });
+        self.access.insert(file, RevertedLines { configured, used });
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -223,15 +223,15 @@ impl HeldBack {
     /// Releases values whose configuration has changed. One changed parameter releases all of them, because
     /// PostgreSQL refused them together and the cause is not known.
     fn release_changed(&mut self, configured: &PostgresSettings) {
-        let is_same = |(name, parameter): (&String, &HeldParameter)| {
+        let is_same = |(name, parameter): (&String, &RevertedParameter)| {
             configured.parameters.get(name) == parameter.configured.as_ref()
         };
         if !self.parameters.iter().all(is_same) {
             self.parameters.clear();
         }
-        self.access.retain(|file, held_back| *file.configured(configured) == held_back.configured);
+        self.access.retain(|file, reverted| *file.configured(configured) == reverted.configured);
         self.restore_command
-            .take_if(|held_back| configured.recovery_conf.get(RESTORE_COMMAND) != Some(held_back));
+            .take_if(|reverted| configured.recovery_conf.get(RESTORE_COMMAND) != Some(reverted));
     }
 
     fn apply(&self, settings: &mut PostgresSettings) {
@@ -239,8 +239,8 @@ impl HeldBack {
             settings.parameters.remove(name);
             settings.parameters.extend(parameter.used.clone().map(|value| (name.clone(), value)));
         }
-        for (file, held_back) in &self.access {
-            file.configure(settings, held_back.used.clone());
+        for (file, reverted) in &self.access {
+            file.configure(settings, reverted.used.clone());
         }
         if self.restore_command.is_some() {
             settings.recovery_conf.remove(RESTORE_COMMAND);
@@ -253,7 +253,7 @@ impl HeldBack {
             Some(value) => format!("{value:?}"),
             None => "the default".to_owned(),
         };
-        let describe = |(name, parameter): (&String, &HeldParameter)| {
+        let describe = |(name, parameter): (&String, &RevertedParameter)| {
             format!(
                 "{name}: {} (in force: {})",
                 format_value(&parameter.configured),
@@ -277,7 +277,7 @@ pub(super) struct StartRecord {
     member: String,
     started: Option<StartedConfiguration>,
     #[serde(rename = "held")]
-    held_back: HeldBack,
+    reverted: RevertedValues,
 }
 
 /// The configuration of the last start, and the settings that follow from it.
@@ -290,7 +290,7 @@ pub struct StartMemory {
     pub(super) started: Option<StartedConfiguration>,
     /// The configuration of the start in progress.
     pub(super) start_in_progress: Option<StartedConfiguration>,
-    pub(super) held_back: HeldBack,
+    pub(super) reverted: RevertedValues,
     /// True if this agent has asked the server about the access files.
     pub(super) access_checked: bool,
 }
@@ -303,13 +303,13 @@ impl StartMemory {
         let record = serde_json::from_slice::<StartRecord>(&text).ok().filter(|record| {
             record.scope == configured.scope && record.member == configured.name.as_str()
         });
-        let (started, mut held_back) =
-            record.map(|it| (it.started, it.held_back)).unwrap_or_default();
-        held_back.release_changed(&configured);
-        if !held_back.is_empty() {
+        let (started, mut reverted) =
+            record.map(|it| (it.started, it.reverted)).unwrap_or_default();
+        reverted.release_changed(&configured);
+        if !reverted.is_empty() {
             tracing::warn!(
                 target: "hathi::postgres",
-                "still not in force, because PostgreSQL refused it: {}", held_back.text(&configured)
+                "still not in force, because PostgreSQL refused it: {}", reverted.text(&configured)
             );
         }
         Self {
@@ -318,18 +318,18 @@ impl StartMemory {
             configured,
             started,
             start_in_progress: None,
-            held_back,
+            reverted,
             access_checked: false,
         }
     }
 
-    /// Returns the configured settings, with the last good values for those that are held back.
+    /// Returns the configured settings, with the last good values for those that are reverted.
     pub fn settings(&self) -> Arc<PostgresSettings> {
-        if self.held_back.is_empty() {
+        if self.reverted.is_empty() {
             return self.configured.clone();
         }
         let mut settings = (*self.configured).clone();
-        self.held_back.apply(&mut settings);
+        self.reverted.apply(&mut settings);
         Arc::new(settings)
     }
 
@@ -351,30 +351,30 @@ impl StartMemory {
 
     fn configure_role(&mut self) {
         self.configured = self.all_roles.in_role(self.role);
-        self.held_back.release_changed(&self.configured);
+        self.reverted.release_changed(&self.configured);
     }
 
     /// Uses the configured parameters again, because a restart was requested. Lines that the server refused
-    /// stay held back.
+    /// stay reverted.
     pub fn use_configured_parameters(&mut self) {
-        self.held_back.parameters.clear();
-        self.held_back.restore_command = None;
+        self.reverted.parameters.clear();
+        self.reverted.restore_command = None;
     }
 
-    /// Returns what has to be held back to start with the values of the last start. `None`: there are none,
+    /// Returns what has to be reverted to start with the values of the last start. `None`: there are none,
     /// or they are in use already.
-    pub fn changes_since_start(&self) -> Option<HeldBack> {
-        let mut held_back = HeldBack::between(&self.configured, self.started.as_ref()?);
-        held_back.restore_command.clone_from(&self.held_back.restore_command);
-        (!held_back.is_empty() && held_back != self.held_back).then_some(held_back)
+    pub fn changes_since_start(&self) -> Option<RevertedValues> {
+        let mut reverted = RevertedValues::between(&self.configured, self.started.as_ref()?);
+        reverted.restore_command.clone_from(&self.reverted.restore_command);
+        (!reverted.is_empty() && reverted != self.reverted).then_some(reverted)
     }
 
-    pub fn held_back(&self) -> HeldBack {
-        self.held_back.clone()
+    pub fn reverted(&self) -> RevertedValues {
+        self.reverted.clone()
     }
 
-    pub fn set_held_back(&mut self, held_back: HeldBack) {
-        self.held_back = held_back;
+    pub fn set_reverted(&mut self, reverted: RevertedValues) {
+        self.reverted = reverted;
     }
 
     /// The entries of postgresql.auto.conf at the last start.
@@ -386,14 +386,14 @@ impl StartMemory {
     pub(super) fn restore_command_remark(&self) -> Option<String> {
         let why =
             "the shell cannot run it; correct it, or install its program and restart this member";
-        self.held_back
+        self.reverted
             .restore_command
             .as_ref()
             .map(|_| format!("postgresql.recovery_conf.{RESTORE_COMMAND}: is left out: {why}"))
     }
 
-    pub fn held_parameters(&self) -> BTreeMap<String, HeldParameter> {
-        self.held_back.parameters.clone()
+    pub fn reverted_parameters(&self) -> BTreeMap<String, RevertedParameter> {
+        self.reverted.parameters.clone()
     }
 
     /// Returns the lines that the server accepted last.
@@ -401,9 +401,9 @@ impl StartMemory {
         self.started.as_ref()?.access.get(&file).cloned()
     }
 
-    pub(super) fn hold_back_lines(&mut self, file: AccessFile, used: Vec<String>) {
+    pub(super) fn revert_lines(&mut self, file: AccessFile, used: Vec<String>) {
         let configured = self.configured.clone();
-        self.held_back.hold_back_lines(file, &configured, used);
+        self.reverted.revert_lines(file, &configured, used);
     }
 
     pub(super) fn record(&self) -> StartRecord {
@@ -411,7 +411,7 @@ impl StartMemory {
             scope: self.configured.scope.clone(),
             member: self.configured.name.to_string(),
             started: self.started.clone(),
-            held_back: self.held_back.clone(),
+            reverted: self.reverted.clone(),
         }
     }
 }
@@ -454,21 +454,21 @@ mod tests {
             configured,
             started: Some(started),
             start_in_progress: None,
-            held_back: HeldBack::default(),
+            reverted: RevertedValues::default(),
             access_checked: true,
         }
     }
 
-    /// Proves PG-544: values that differ are held back until one of them changes, or a restart is requested.
+    /// Proves PG-544: values that differ are reverted until one of them changes, or a restart is requested.
     #[test]
-    fn changed_values_are_held_back_until_they_change() {
+    fn changed_values_are_reverted_until_they_change() {
         let good = settings(&[("work_mem", "5MB"), ("jit", "off")], &["local all all peer"]);
         let wrong = [("work_mem", "5MB"), ("ssl", "on"), ("synchronous_standby_names", "x")];
         let wrong = settings(&wrong, &["local all all pear"]);
         let mut memory = memory(wrong.clone(), &good);
         let go_back = |memory: &mut StartMemory| {
-            let held_back = memory.changes_since_start();
-            held_back.map(|held_back| memory.set_held_back(held_back)).is_some()
+            let reverted = memory.changes_since_start();
+            reverted.map(|reverted| memory.set_reverted(reverted)).is_some()
         };
         assert!(go_back(&mut memory) && !go_back(&mut memory), "once");
         let used = memory.settings();
@@ -499,7 +499,7 @@ mod tests {
         let mut wrong = settings(&[("shared_buffers", "900GB")], &[]);
         wrong.data_dir = dir.path().to_owned();
         let mut memory = memory(wrong.clone(), &settings(&[("shared_buffers", "9MB")], &[]));
-        memory.set_held_back(memory.changes_since_start().unwrap());
+        memory.set_reverted(memory.changes_since_start().unwrap());
         let text = serde_json::to_string(&memory.record()).unwrap();
         let path = record_file(&wrong);
         let used = |settings: &PostgresSettings| {

@@ -4,7 +4,7 @@
 pub mod accepted_settings;
 pub mod active_settings;
 pub mod auto_conf;
-pub(crate) mod client_gate;
+pub(crate) mod client_lockout;
 pub mod file_operations;
 pub mod files;
 pub mod from_config;

@@ -34,12 +34,12 @@ pub fn of_alter_system(data_dir: &Path) -> Vec<EffectiveValue> {
 impl LocalPostgres {
     /// Returns the values of the last start that replace configured ones (PG-544), then those of `ALTER SYSTEM`.
     pub async fn overridden_values(&self) -> Vec<EffectiveValue> {
-        let held_back = self.server.active_settings.start_memory().held_parameters();
+        let reverted = self.server.active_settings.start_memory().reverted_parameters();
         let origin = || Origin::WholeFile("the last successful start".to_owned());
-        let held_back = held_back.iter().map(|(name, held_back)| {
-            EffectiveValue::parameter(name, held_back.used.as_deref(), origin())
+        let reverted = reverted.iter().map(|(name, reverted)| {
+            EffectiveValue::parameter(name, reverted.used.as_deref(), origin())
         });
-        let mut values: Vec<EffectiveValue> = held_back.collect();
+        let mut values: Vec<EffectiveValue> = reverted.collect();
         let settings = self.server.settings();
         let read = tokio::time::timeout(
             READ_LIMIT,

@@ -38,8 +38,8 @@ impl Observer {
         for (name, change) in &last_known.raised_settings {
             key.insert(format!("<{name}"), change.old_value.clone());
         }
-        let held_back = self.server.active_settings.start_memory().held_parameters();
-        for (name, change) in &held_back {
+        let reverted = self.server.active_settings.start_memory().reverted_parameters();
+        for (name, change) in &reverted {
             key.insert(format!("!{name}"), change.configured.clone().unwrap_or_default());
         }
         if key == last_known.pending_of {
@@ -48,8 +48,8 @@ impl Observer {
         let settings =
             self.parameter_checker.without_refused_parameters(Arc::new(settings.clone())).await;
         let mut reasons = last_known.raised_settings;
-        if !waiting.is_empty() || !held_back.is_empty() {
-            let names = waiting.keys().chain(held_back.keys()).cloned().collect();
+        if !waiting.is_empty() || !reverted.is_empty() {
+            let names = waiting.keys().chain(reverted.keys()).cloned().collect();
             let ParameterValues { units, in_files, current, default } =
                 self.query_parameter_values(&names, by).await;
             let all = settings.effective_parameters();
@@ -72,7 +72,7 @@ impl Observer {
             }
             // The files contain the values of the last start, so PostgreSQL does not know the configured
             // ones. (PG-544)
-            for (name, change) in &held_back {
+            for (name, change) in &reverted {
                 let unit = units.get(name).map(String::as_str).unwrap_or_default();
                 let new = change.configured.as_ref().or_else(|| default.get(name));
                 let old = current.get(name).or(change.used.as_ref());

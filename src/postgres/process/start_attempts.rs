@@ -13,7 +13,7 @@
 
 use crate::blocking::run_blocking;
 use crate::config::auto_conf::AutoConf;
-use crate::config::last_start::{HeldBack, RESTORE_COMMAND};
+use crate::config::last_start::{RESTORE_COMMAND, RevertedValues};
 use crate::config::{PostgresSettings, auto_conf};
 use crate::process::start::Starter;
 use crate::process::subprocess::SubprocessOptions;
@@ -102,9 +102,9 @@ pub(crate) struct FailedStart {
     failed_settings: Arc<PostgresSettings>,
     /// The reason for which PostgreSQL refuses the configuration. `None`: the cause may be the machine.
     refusal: Option<String>,
-    /// What was held back before, and what has to be for the values of the last start.
-    held_back: HeldBack,
-    last_values: HeldBack,
+    /// What was reverted before, and what has to be for the values of the last start.
+    reverted: RevertedValues,
+    last_values: RevertedValues,
     auto_conf: AutoConf,
     current: StartChange,
     remaining_changes: VecDeque<StartChange>,
@@ -122,9 +122,9 @@ impl Starter {
         was_running: bool,
         by: Deadline,
     ) -> Result<FailedStart, PgError> {
-        let (held_back, last_values, started) = {
+        let (reverted, last_values, started) = {
             let memory = self.server.active_settings.start_memory();
-            (memory.held_back(), memory.changes_since_start(), memory.started_auto_conf())
+            (memory.reverted(), memory.changes_since_start(), memory.started_auto_conf())
         };
         let settings = failed_settings.clone();
         let auto_conf = run_blocking(move || AutoConf::read(&settings, started)).await;
@@ -137,7 +137,7 @@ impl Starter {
         let restores = was_running && cannot_run_restore_command(&failed_settings, by).await;
         let remaining_changes = plan(last_values.is_some(), &suspects, restores);
         if remaining_changes.is_empty() {
-            self.hold_back(HeldBack::default());
+            self.revert(RevertedValues::default());
             return Err(why);
         }
         let refusal =
@@ -147,7 +147,7 @@ impl Starter {
             why,
             failed_settings,
             refusal,
-            held_back,
+            reverted,
             last_values,
             auto_conf,
             current,
@@ -161,7 +161,7 @@ impl Starter {
         let is_planned = next.is_some();
         if !is_planned {
             // The next start is tried with what is configured.
-            failed.held_back = HeldBack::default();
+            failed.reverted = RevertedValues::default();
         }
         self.apply_change(failed, next.unwrap_or_default()).await;
         is_planned
@@ -169,12 +169,12 @@ impl Starter {
 
     /// Makes the settings and postgresql.auto.conf differ from those of the failed start by this change alone.
     async fn apply_change(&self, failed: &mut FailedStart, change: StartChange) {
-        let held_back =
-            if change.last_values { &failed.last_values } else { &failed.held_back }.clone();
-        self.hold_back(if change.without_restore_command {
-            held_back.and_restore_command(&failed.failed_settings)
+        let reverted =
+            if change.last_values { &failed.last_values } else { &failed.reverted }.clone();
+        self.revert(if change.without_restore_command {
+            reverted.and_restore_command(&failed.failed_settings)
         } else {
-            held_back
+            reverted
         });
         if change.disabled_lines != failed.current.disabled_lines {
             let (auto_conf, disabled_lines) =
@@ -209,12 +209,12 @@ impl Starter {
             );
             self.apply_change(&mut failed, lasting_change).await;
             self.server.mark_settings_due(); // PG-622
-            // The start has recorded the values of its attempt as held back.
+            // The start has recorded the values of its attempt as reverted.
             self.server.active_settings.save_last_start().await;
         }
         let FailedStart { auto_conf, current, .. } = failed;
         if current.last_values || current.without_restore_command {
-            self.config_files.report_held_back(&reason, outcome).await;
+            self.config_files.report_reverted(&reason, outcome).await;
         }
         if current.disabled_lines.is_empty() {
             return;
@@ -234,8 +234,8 @@ impl Starter {
         }
     }
 
-    fn hold_back(&self, held_back: HeldBack) {
-        self.server.active_settings.change_start_memory(|memory| memory.set_held_back(held_back));
+    fn revert(&self, reverted: RevertedValues) {
+        self.server.active_settings.change_start_memory(|memory| memory.set_reverted(reverted));
     }
 
     /// Asks the program when each parameter can be changed. Empty if it does not say.

@@ -162,8 +162,8 @@ async fn cluster_with_pgbackrest(options: ClusterOptions) -> (Cluster, String) {
         add_to_file(&cluster, i, &example(SECTION, "yaml", &[("pgbackrest --stanza", program)]));
     }
     // The embedded store begins with all of its members. The other two get no data before there is a backup.
-    let gate = cluster.dir().join("backup-is-made");
-    let waits = format!("sh -c 'until test -e {}; do sleep 0.1; done; false'", gate.display());
+    let trigger = cluster.dir().join("backup-is-made");
+    let waits = format!("sh -c 'until test -e {}; do sleep 0.1; done; false'", trigger.display());
     for i in [1, 2] {
         let change = json!({
             "bootstrap": {"method": "none"},
@@ -177,7 +177,7 @@ async fn cluster_with_pgbackrest(options: ClusterOptions) -> (Cluster, String) {
     run(&cluster, &words(&format!("{stanza} stanza-create")), "").await;
     run(&cluster, &words(&format!("{stanza} backup")), "").await;
     insert(&cluster, 0, 2).await;
-    std::fs::write(&gate, "").expect("a file");
+    std::fs::write(&trigger, "").expect("a file");
     cluster.healthy().await;
     has_rows(&cluster, 1, "1 2").await;
     let label = label_of_copy(&cluster, 1).await;

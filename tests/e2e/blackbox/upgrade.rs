@@ -230,7 +230,7 @@ async fn under_writers(store: Store, from: u32, to: u32) {
         execute(&cluster, leader, "SELECT count(*) FROM pg_stats WHERE tablename = 'plain'").await,
         "2"
     );
-    // The gate: each standby has connected before the first client.
+    // The client lockout: each standby has connected before the first client.
     let early = "SELECT count(*) FROM pg_stat_replication WHERE backend_start < (SELECT min(at) FROM hathi_rows WHERE at > pg_postmaster_start_time())";
     assert_eq!(execute(&cluster, leader, early).await, "2", "{}", cluster.report());
     let list = run(&cluster, &ctl(&cluster, "list"), "").await;

@@ -172,10 +172,10 @@ async fn a_restored_backup_outlives_its_agent() {
     let own = "# by hand\nhost all all 127.0.0.1/32 scram-sha-256\n";
     std::fs::write(backup.join("pg_hba.conf"), own).unwrap();
     let first = Node::new("alpha");
-    let gate = first.dir.path().join("go");
+    let trigger = first.dir.path().join("go");
     let command = format!(
         "while ! test -e {}; do sleep 0.1; done; cp {}/%f %p",
-        gate.display(),
+        trigger.display(),
         archive.display()
     );
     restores(
@@ -203,7 +203,7 @@ async fn a_restored_backup_outlives_its_agent() {
             && !PathBuf::from(format!("/proc/{left}")).exists()
     })
     .await;
-    std::fs::write(&gate, "").unwrap();
+    std::fs::write(&trigger, "").unwrap();
     // The server adopts the raised limits, and waits at its target until an operator resumes it.
     let (socket_directory, port) =
         (node.data().join("hathi.bootstrap"), node.pg.settings().port.to_string());

@@ -219,7 +219,7 @@ async fn a_wrong_access_line_puts_the_last_file_back() {
 /// Proves PG-543, PG-544: a configuration that only a real start refuses costs no server, is shown as
 /// pending, and is tried again when a restart is requested, not when the server crashed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_configuration_that_prevents_a_start_is_held_back() {
+async fn a_configuration_that_prevents_a_start_is_reverted() {
     let node = Node::primary("alpha").await;
     let failures = || {
         let log = std::fs::read_to_string(node.dir.path().join("server.log")).unwrap();
@@ -377,7 +377,7 @@ async fn a_wrong_alter_system_is_set_aside() {
 }
 
 /// Proves PG-643: whatever fails on the machine during a start, the configured values and the entries of
-/// `ALTER SYSTEM` are not held back for it, neither by this agent nor by the next one.
+/// `ALTER SYSTEM` are not reverted for it, neither by this agent nor by the next one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failure_of_the_machine_holds_nothing_back() {
     let node = Node::primary("alpha").await;

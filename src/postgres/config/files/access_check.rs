@@ -26,7 +26,7 @@ pub(crate) enum AccessVerdict {
     Accepted,
     /// The server refused a file. The settings now contain other lines, and the files have to be written
     /// again.
-    Held,
+    Reverted,
     /// The server refused the login or the query, or there are no better lines.
     Unknown,
     /// The server did not answer, and has to be asked again. (PG-882)
@@ -69,7 +69,7 @@ impl ConfigFiles {
                 Ok(None) => continue,
                 Err(why) => {
                     let unchecked = self.report_unchecked_lines(&why);
-                    if verdict != AccessVerdict::Held {
+                    if verdict != AccessVerdict::Reverted {
                         verdict = unchecked;
                     }
                     continue;
@@ -91,8 +91,8 @@ impl ConfigFiles {
                     );
                     self.server
                         .active_settings
-                        .change_start_memory(|memory| memory.hold_back_lines(file, lines));
-                    verdict = AccessVerdict::Held;
+                        .change_start_memory(|memory| memory.revert_lines(file, lines));
+                    verdict = AccessVerdict::Reverted;
                 }
                 None => {
                     tracing::warn!(

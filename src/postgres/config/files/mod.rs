@@ -16,7 +16,7 @@ use crate::config::files::commit_wait::CommitWait;
 use crate::config::files::synchronized_standby_slots::SynchronizedSlots;
 use crate::config::files::synchronous_standby_names::ManagedBy;
 use crate::config::postgresql_conf::{RecoverySettings, empty_recovery_targets};
-use crate::config::{PostgresSettings, client_gate};
+use crate::config::{PostgresSettings, client_lockout};
 use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::major_version;
 use crate::process::supervisor::Supervisor;
@@ -55,7 +55,7 @@ pub struct ConfigFiles {
     /// `restore_command` is left out of the configuration for a moment. (PG-701)
     pub(crate) is_archive_withheld: AtomicBool,
     /// pg_hba.conf admits only standbys for a moment. (PG-834)
-    pub(crate) is_gate_closed: AtomicBool,
+    pub(crate) has_client_lockout: AtomicBool,
 }
 
 impl ConfigFiles {
@@ -81,7 +81,7 @@ impl ConfigFiles {
             synchronized_slots: Mutex::default(),
             is_reload_requested: AtomicBool::new(false),
             is_archive_withheld: AtomicBool::new(false),
-            is_gate_closed: AtomicBool::new(false),
+            has_client_lockout: AtomicBool::new(false),
         }
     }
 
@@ -148,7 +148,7 @@ impl ConfigFiles {
             self.server.active_settings.change_start_memory(|memory| memory.access_checked = false);
             self.server.mark_settings_due();
         }
-        let again = verdict == AccessVerdict::Held && self.rewrite_configuration().await?;
+        let again = verdict == AccessVerdict::Reverted && self.rewrite_configuration().await?;
         if changed || again {
             self.reload().await?;
         }
@@ -258,15 +258,15 @@ impl ConfigFiles {
             }
             RecoverySettings::Explicit(_) | RecoverySettings::Existing => None,
         };
-        let is_closed = self.is_gate_closed.load(Ordering::Acquire);
+        let is_locked_out = self.has_client_lockout.load(Ordering::Acquire);
         let work = run_blocking(move || {
-            let was_closed =
-                client_gate::set(&settings, false).map_err(|why| format!("pg_hba.conf: {why}"))?;
+            let was_closed = client_lockout::set(&settings, false)
+                .map_err(|why| format!("pg_hba.conf: {why}"))?;
             let changed = write_all(&settings, &recovery, targets, &parameters)?;
-            if is_closed && let Err(why) = client_gate::set(&settings, true) {
+            if is_locked_out && let Err(why) = client_lockout::set(&settings, true) {
                 tracing::warn!(target: "hathi::postgres", "clients may connect before the standbys: pg_hba.conf: {why}");
             }
-            Ok::<_, String>(changed || was_closed != is_closed)
+            Ok::<_, String>(changed || was_closed != is_locked_out)
         });
         let result = work.await.unwrap_or_else(|| Err("the agent is ending".into()));
         match result {

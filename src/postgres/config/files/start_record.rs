@@ -3,7 +3,7 @@
 use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
 use crate::config::files::ConfigFiles;
-use crate::config::last_start::{HeldBack, StartedConfiguration, is_proved_by_reload};
+use crate::config::last_start::{RevertedValues, StartedConfiguration, is_proved_by_reload};
 use hathi_dcs::Deadline;
 use hathi_model::effects::StartOutcome;
 use hathi_pgclient::session::literal;
@@ -13,10 +13,10 @@ use std::sync::Arc;
 impl ConfigFiles {
     /// Logs the values that are not in force, and why, after the server has started with those of its last
     /// start. Asks the server about the access files, which may not have been the cause.
-    pub(crate) async fn report_held_back(&self, why: &str, outcome: StartOutcome) {
+    pub(crate) async fn report_reverted(&self, why: &str, outcome: StartOutcome) {
         let text = {
             let memory = self.server.active_settings.start_memory();
-            memory.held_back.text(&memory.configured)
+            memory.reverted.text(&memory.configured)
         };
         tracing::error!(
             target: "hathi::postgres",
@@ -28,7 +28,7 @@ impl ConfigFiles {
         }
         let had_lines = self.server.active_settings.change_start_memory(|memory| {
             memory.access_checked = false;
-            !std::mem::take(&mut memory.held_back.access).is_empty()
+            !std::mem::take(&mut memory.reverted.access).is_empty()
         });
         if had_lines && let Err(why) = self.write_and_reload().await {
             tracing::warn!(target: "hathi::postgres", "{why}");
@@ -48,11 +48,11 @@ impl ConfigFiles {
         let Some(started) = self.server.active_settings.start_memory().started.clone() else {
             return;
         };
-        let held_back = HeldBack::between(settings, &started);
-        if held_back.is_empty() {
+        let reverted = RevertedValues::between(settings, &started);
+        if reverted.is_empty() {
             return;
         }
-        let names: Vec<String> = held_back.parameters.keys().map(|name| literal(name)).collect();
+        let names: Vec<String> = reverted.parameters.keys().map(|name| literal(name)).collect();
         let mut contexts = BTreeMap::new();
         if !names.is_empty() {
             let Ok(session) = self.supervisor.connect(2_000, by).await else { return };
@@ -72,7 +72,7 @@ impl ConfigFiles {
         };
         self.server.active_settings.change_start_memory(|memory| {
             let Some(started) = &mut memory.started else { return };
-            for (name, change) in held_back.parameters {
+            for (name, change) in reverted.parameters {
                 if is_proved_by_reload(&name, contexts.get(&name).map(String::as_str)) {
                     started.parameters.remove(&name);
                     started.parameters.extend(change.configured.map(|value| (name, value)));

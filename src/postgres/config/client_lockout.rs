@@ -7,21 +7,21 @@ use std::io;
 
 const LINES: &str = "local all all reject # until the standbys stream\nhost all all all reject # until the standbys stream\n";
 
-/// Returns the text of pg_hba.conf without the gate.
-pub(crate) fn without_gate(text: &str) -> &str {
+/// Returns the text of pg_hba.conf without the lockout.
+pub(crate) fn without_lockout(text: &str) -> &str {
     text.strip_prefix(LINES).unwrap_or(text)
 }
 
 /// Adds or removes the lines, and returns whether they were there. Blocks on the disk.
-pub(crate) fn set(settings: &PostgresSettings, is_closed: bool) -> io::Result<bool> {
+pub(crate) fn set(settings: &PostgresSettings, is_locked_out: bool) -> io::Result<bool> {
     let name = settings.parameters.get("hba_file").map_or("pg_hba.conf", String::as_str);
     let path = settings.config_dir.join(name);
     let Ok(text) = std::fs::read(&path) else { return Ok(false) };
     let own_lines = text.strip_prefix(LINES.as_bytes());
     let changed = match own_lines {
-        Some(own_lines) if !is_closed => own_lines.to_vec(),
-        None if is_closed => [LINES.as_bytes(), &text].concat(),
-        Some(_) | None => return Ok(is_closed),
+        Some(own_lines) if !is_locked_out => own_lines.to_vec(),
+        None if is_locked_out => [LINES.as_bytes(), &text].concat(),
+        Some(_) | None => return Ok(is_locked_out),
     };
-    replace(&path, &changed, mode_for(&settings.data_dir, &path)).map(|()| !is_closed)
+    replace(&path, &changed, mode_for(&settings.data_dir, &path)).map(|()| !is_locked_out)
 }
