@@ -8,7 +8,7 @@ use crate::lease::Lease;
 use crate::loop_state::LoopState;
 use crate::member_record;
 use crate::switchover::handover_progress::HandoverProgress;
-use crate::sync::witness;
+use crate::sync::succession;
 use crate::task::announcement;
 use crate::task::announcement::HandoverReason;
 use crate::task::context::TaskContext;
@@ -138,7 +138,7 @@ async fn stop_postgres(
     let by = Deadline(now.plus(settings.timing.retry_timeout_ms()));
     member_record::publish(ports, loop_state, &settings, &pg, false, by).await;
     if let (true, Some((view, _)), Some(end)) = (planned, &loop_state.view, pg.wal_end()) {
-        witness::wait_for_successor(ports, (**view).clone(), end).await;
+        succession::wait_for_successor(ports, (**view).clone(), end).await;
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 //! (HA-370 … HA-389, INV-41, INV-42)
 //!
 //! The conditions that lose no data come on top of the other faults of a run. An accident has a run of its own: a member
-//! that has lost WAL can be found out only while a witness answers.
+//! that has lost WAL can be found out only while a member with that WAL answers.
 
 use crate::random::Random;
 use crate::server::Data;

@@ -25,7 +25,7 @@ pub const SEEDS_WITHOUT_LEADER: &[(u64, &str)] = &[
 ];
 const LEFT_THE_REMOTE: &str = "all members of a standby cluster have left the history of the remote primary, and need a new copy";
 const REWOUND_TO_THE_REMOTE: &str = "the cluster was a standby cluster for five seconds, in which all members of /sync were \
-    rewound to the remote primary; the third member has another timeline of the last number, and no witness";
+    rewound to the remote primary; the third member has another timeline of the last number, and no member can vote for it";
 const LOST_THE_TIMELINE: &str = "no member has the last timeline of /history any more, and check_timeline forbids even a requested failover";
 
 /// The rule that a run breaks if it ends without a leader.

@@ -80,7 +80,7 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::PromotesUndetached, true, 964),
     (Mutation::ReloadDetaches, true, 57),
     (Mutation::OverwritesSuccessor, true, 1),
-    (Mutation::NeverObjects, true, 18),
+    (Mutation::NeverRewritesLock, true, 18),
     (Mutation::NeverStepsDown, true, 326),
     (Mutation::HungPrimaryStays, true, FIRST_SEED),
     (Mutation::HangIgnoresTheTtl, true, FIRST_SEED + 7),

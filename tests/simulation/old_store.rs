@@ -25,7 +25,7 @@ pub struct OldStore {
     undisturbed: Option<(usize, u64)>,
     /// Only members that know nothing of the later records are there, so no agent can prevent a leader without the last
     /// commits. The others must keep them.
-    is_unwitnessed: bool,
+    is_undetectable: bool,
 }
 
 /// Plans the run for some seeds. True: this is one of them.
@@ -59,7 +59,7 @@ fn lag_and_restore(world: &mut World, backup: Store, absent: Option<usize>, mut 
         (primary + 1 + random.below(world.members() as u64 - 1) as usize) % world.members();
     let ttl_us = world.base.timing.ttl_ms() * MS;
     let outage = *random.pick(&[0, 0, ttl_us + ttl_us / 4]);
-    let witnesses: Vec<usize> =
+    let informed: Vec<usize> =
         (0..world.members()).filter(|node| *node != primary && Some(*node) != absent).collect();
     let fate = random.below(6);
     let is_undisturbed = fate >= 3 && outage == 0;
@@ -70,15 +70,15 @@ fn lag_and_restore(world: &mut World, backup: Store, absent: Option<usize>, mut 
         let is_empty = random.percent(25);
         let has_one_more = world.is_synchronous() && absent.is_some() && !is_empty;
         match fate {
-            0 | 1 if !witnesses.is_empty() => world.lose_power(primary, outage + 120 * SECOND),
+            0 | 1 if !informed.is_empty() => world.lose_power(primary, outage + 120 * SECOND),
             2 if has_one_more => {
-                world.old_store.is_unwitnessed = true;
-                for node in witnesses.iter().chain([&primary]) {
+                world.old_store.is_undetectable = true;
+                for node in informed.iter().chain([&primary]) {
                     world.lose_power(*node, outage + 120 * SECOND);
                 }
             }
             // The agents have only their disks to remember with.
-            2 => witnesses.iter().for_each(|node| world.crash_agent_silently(*node, 3 * SECOND)),
+            2 => informed.iter().for_each(|node| world.crash_agent_silently(*node, 3 * SECOND)),
             _ => {}
         }
         let mut backup = if is_empty { Store::default() } else { backup };
@@ -160,8 +160,8 @@ impl World {
     }
 
     /// True if no member that runs can know that the records are old.
-    pub fn is_rollback_unwitnessed(&self) -> bool {
-        self.old_store.is_unwitnessed
+    pub fn is_rollback_undetectable(&self) -> bool {
+        self.old_store.is_undetectable
     }
 
     /// INV-48: old records demote no primary.

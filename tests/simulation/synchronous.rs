@@ -352,13 +352,13 @@ impl World {
         let name = self.nodes[node].name.clone();
         let priority = self.base.synchronous.mode == SynchronousMode::Priority;
         // A member of ours outside `/sync` may lead with all WAL of a member of it. (HA-460)
-        let has_witness = !self.is_patroni(node)
+        let has_proof = !self.is_patroni(node)
             && (0..self.members()).filter(|peer| self.may_be_elected(*peer)).any(|peer| {
                 self.tip(node).zip(self.tip(peer)).is_some_and(|(mine, theirs)| {
                     self.wal.holds(mine, theirs) || self.timeline(peer) < self.timeline(node)
                 })
             });
-        if priority && !has_witness && self.record().is_some_and(|record| !record.names(&name)) {
+        if priority && !has_proof && self.record().is_some_and(|record| !record.names(&name)) {
             // The node may have used old answers. It reads the record again before the promotion.
             self.watched.unfit = Some((node, "a synchronous member"));
         }
@@ -393,7 +393,7 @@ impl World {
             .filter(|(branch, lsn)| lost(branch, lsn))
             .map(|(branch, lsn)| (*branch, *lsn))
             .collect();
-        let Some((branch, lsn)) = missing.first().filter(|_| !self.is_rollback_unwitnessed())
+        let Some((branch, lsn)) = missing.first().filter(|_| !self.is_rollback_undetectable())
         else {
             return;
         };

@@ -19,7 +19,7 @@ use hathi_dcs::{Millis, boottime};
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Time without an answer after which a detour is looked for. A primary must have written its objection within three
+/// Time without an answer after which a detour is looked for. A primary must have rewritten its lock within three
 /// fifths of `fast_failover_timeout`, and the store's leader needs this time once more for the way back. (HA-422)
 const SUSPICION_DELAY: Duration = Duration::from_millis(60);
 /// Time limit for one search.

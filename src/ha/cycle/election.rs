@@ -15,7 +15,7 @@ use crate::rules::sites::SitePreference;
 use crate::rules::sync::{self, active_record};
 use crate::rules::{eligibility, race_backoff, timeline_origin};
 use crate::switchover::request;
-use crate::sync::{detachment, witness};
+use crate::sync::{detachment, succession};
 use crate::{failsafe, peers};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -686,7 +686,7 @@ fn check_last_resort(
     if gives_way { Err(Ineligible::NotSynchronous(peer.clone())) } else { Ok(()) }
 }
 
-/// Checks that the votes prove that this member has every confirmed commit. If they do not, it fetches what a witness has.
+/// Checks that the votes prove that this member has every confirmed commit. If they do not, it fetches the WAL that it lacks.
 /// (HA-460, HA-462)
 async fn check_votes(
     cycle: &mut Cycle<'_>,
@@ -698,7 +698,7 @@ async fn check_votes(
         Err(why) => why,
     };
     if let Some(source) = &count.wal_source {
-        witness::catch_up(cycle, source).await;
+        succession::catch_up(cycle, source).await;
     }
     match constraint.record.names(cycle.my_name()) {
         true => Err(("HA-095", why)),

@@ -203,8 +203,8 @@ async fn probe_members(cycle: &mut Cycle<'_>) -> PeerEvidence {
     let is_primary = cycle.pg.is_primary;
     let evaluate = |end: WalEnd| {
         let ahead = answers.iter().find_map(|(peer, probe)| {
-            // Two members may have begun timelines of one number. A former primary is therefore no witness, and a standby that
-            // cannot tell whose timeline it has is no reason to stop a primary.
+            // Two members may have begun timelines of one number. The position of a former primary therefore proves nothing,
+            // and a standby that cannot tell whose timeline it has is no reason to stop a primary.
             let status = if is_primary { probe.running().ok() } else { probe.status() };
             let status = status.filter(|status| !status.is_diverged && status.in_recovery)?;
             (status.timeline == end.timeline && status.lsn > end.max_sent_lsn).then(|| {

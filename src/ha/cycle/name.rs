@@ -135,8 +135,8 @@ fn has_asked_for_lock(cycle: &Cycle<'_>) -> bool {
     }
 }
 
-/// True if this agent may take the name of one that is gone: that one can neither lead nor be the only witness of a
-/// commit. (HA-443)
+/// True if this agent may take the name of one that is gone: that agent can neither lead nor have the only copy of
+/// a commit. (HA-443)
 fn can_succeed(cycle: &Cycle<'_>, other: &Sighting) -> bool {
     let volume = |agent: &Option<AgentId>| agent.as_ref().map(|agent| agent.volume.clone());
     // The data were moved here: as a volume, or as files after a clean stop.

@@ -40,7 +40,7 @@ pub async fn observe(cycle: &mut Cycle<'_>) -> bool {
     let (now, ttl_ms) = (cycle.now(), cycle.settings.timing.ttl_ms());
     cycle.loop_state.records.replaced.take_if(|(at, _)| now.since(*at) > ttl_ms);
     let Some(mut note) = own_note(cycle) else { return true };
-    if !cycle.loop_state.records.is_witness()
+    if !cycle.loop_state.records.has_own_evidence()
         && outdated_records::detect(&note, &cycle.view, false).is_some()
     {
         // The copy that a watch keeps may be older than an earlier read.
@@ -78,7 +78,7 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
 
 /// True if the view is older than what this member has seen before. For the steps that come before [`observe`].
 pub fn is_view_outdated(cycle: &mut Cycle<'_>) -> bool {
-    let was_outdated = cycle.loop_state.records.is_witness();
+    let was_outdated = cycle.loop_state.records.has_own_evidence();
     own_note(cycle)
         .is_some_and(|note| outdated_records::detect(&note, &cycle.view, was_outdated).is_some())
 }
@@ -122,18 +122,18 @@ fn leader_timeline(cycle: &Cycle<'_>) -> Option<Timeline> {
 fn judge_records(cycle: &mut Cycle<'_>, note: &mut RecordsNote) {
     let (view, me, leader) = (cycle.view.clone(), cycle.my_name().clone(), leader_timeline(cycle));
     let (optime, sync) = (view.status.optime, sync_record(&view).map(|(_, version)| version));
-    let was_witness = cycle.loop_state.records.is_witness();
+    let had_own_evidence = cycle.loop_state.records.has_own_evidence();
     let before = cycle.loop_state.records.outdated.take();
     // What a primary has written under the lock since then is the present, whatever was before.
     let is_rewritten = leader.is_some()
         && before.as_ref().is_some_and(|it| (it.optime, it.sync) != (optime, sync))
         && !outdated_records::is_empty(&view);
-    let own = outdated_records::detect(note, &view, was_witness);
+    let own = outdated_records::detect(note, &view, had_own_evidence);
     let is_hearsay = own.is_none();
     // A member that was away may know no more than the old records do.
     let may_race = view.is_unlocked() || before.is_some() && cycle.holds_lock();
-    let witness = view.members.iter().find(|it| it.name != me && it.data.outdated_records);
-    let hearsay = witness
+    let reporter = view.members.iter().find(|it| it.name != me && it.data.outdated_records);
+    let hearsay = reporter
         .filter(|_| may_race)
         .map(|it| format!("{} has seen newer records in the DCS", it.name));
     let why =
@@ -292,11 +292,12 @@ pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRef
     let asked = peers::probe_members(cycle.ports, &cycle.view, addresses, by);
     answers.extend(asked.collect::<Vec<_>>().await);
     if outdated.is_hearsay {
-        // The own note knows no more than the records do, so the data of the witnesses show the cluster's timeline.
-        let is_witness =
+        // The own note knows no more than the records do, so the data of the members that report them as outdated
+        // show the cluster's timeline.
+        let is_reporter =
             |name: &MemberName| cycle.view.member(name).is_some_and(|it| it.data.outdated_records);
-        let witnesses = answers.iter().filter(|(name, _)| is_witness(name));
-        let timelines = witnesses.filter_map(|(_, probe)| Some(probe.status()?.timeline));
+        let reporters = answers.iter().filter(|(name, _)| is_reporter(name));
+        let timelines = reporters.filter_map(|(_, probe)| Some(probe.status()?.timeline));
         note.timeline = timelines.fold(note.timeline, Timeline::max);
     }
     let verdict = outdated_records::check_candidate(me, &note, &answers);

@@ -1,4 +1,5 @@
-//! The primary's part: it objects while its standbys may take it for dead, and steps back if it cannot. (HA-422, HA-425)
+//! The primary's part: it rewrites its lock while its standbys may take it for dead, and steps down if it cannot.
+//! (HA-422, HA-425)
 
 use crate::events::Events;
 use crate::heartbeat::{Heartbeats, ROUNDS, round_ms};
@@ -15,7 +16,7 @@ use hathi_model::ports::Ports;
 use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
-/// Rounds without a ping after which a standby counts as silent. The rest of the timeout is for the objection.
+/// Rounds without a ping after which a standby counts as silent. The rest of the timeout is for the rewrite of the lock.
 const SILENT_ROUNDS: u64 = 2;
 
 /// Runs as long as the cluster is armed under this member, `me`.
@@ -26,8 +27,8 @@ pub async fn watch_standbys(
     me: &MemberName,
 ) {
     let (lease, armed_at) = (&heartbeats.lease, ports.clock.now());
-    // One objection at a time. It may outlast many rounds, so that a slow DCS still counts as one that answers.
-    let mut objection = std::pin::pin!(Fuse::terminated());
+    // One rewrite at a time. It may outlast many rounds, so that a slow DCS still counts as one that answers.
+    let mut rewrite = std::pin::pin!(Fuse::terminated());
     let (mut unheard_rounds, mut is_isolated) = (0, false);
     while let Some(view) = heartbeats.view_led_by(me) {
         let (settings, round_ms, now) =
@@ -41,10 +42,10 @@ pub async fn watch_standbys(
             && armed_at < silent_since
             && view.sync.as_ref().is_some_and(|record| record.value.is_blocking_set(is_silent));
         // The lease of an agent whose cycles hang has to end. (HA-303)
-        let may_object =
-            !lease.is_stuck(now, settings.timing) && !is_mutated(Mutation::NeverObjects);
-        if may_be_revoked && may_object && objection.is_terminated() {
-            objection.set(
+        let may_rewrite =
+            !lease.is_stuck(now, settings.timing) && !is_mutated(Mutation::NeverRewritesLock);
+        if may_be_revoked && may_rewrite && rewrite.is_terminated() {
+            rewrite.set(
                 lease.rewrite(ports, Deadline(now.plus(settings.timing.retry_timeout_ms()))).fuse(),
             );
         }
@@ -52,8 +53,8 @@ pub async fn watch_standbys(
         let mut round_end = ports.clock.sleep_until(now.plus(round_ms)).fuse();
         loop {
             futures::select_biased! {
-                result = objection => match result {
-                    // It may have taken back a lock that a successor has had meanwhile. (HA-414)
+                result = rewrite => match result {
+                    // The rewrite may have taken back a lock that a successor has had meanwhile. (HA-414)
                     Ok(()) if unheard_rounds > 1 => {
                         unheard_rounds = 0;
                         events.post(Event::Lease);
@@ -83,7 +84,7 @@ pub async fn watch_standbys(
             });
         }
         if silence_ms >= stop_after_ms(&settings) && !is_mutated(Mutation::NeverStepsDown) {
-            objection.set(Fuse::terminated());
+            rewrite.set(Fuse::terminated());
             step_down(ports, heartbeats).await;
             events.post(Event::Lease);
         }

@@ -85,7 +85,7 @@ async fn run_round(
         heartbeats.state.lock().detachment.as_ref().is_some_and(|it| it.from == primary.name);
     let ping = Ping { from: me.clone(), has_missed: has_missed || is_detached };
     let mut agent = ports.peers.heartbeats(Vec::from_iter(address(primary)), Some(ping), end);
-    let witnesses = async {
+    let second_opinions = async {
         let Some(conn_url) = primary.data.conn_url.as_ref().filter(|_| has_missed) else {
             return (has_missed, Vec::new());
         };
@@ -94,7 +94,7 @@ async fn run_round(
         let others = ports.peers.heartbeats(others.filter_map(address).collect(), None, end);
         futures::join!(ports.peers.accepts_connections(conn_url, end), others.collect::<Vec<_>>())
     };
-    let (answer, (is_postgres_alive, others)) = futures::join!(agent.next(), witnesses);
+    let (answer, (is_postgres_alive, others)) = futures::join!(agent.next(), second_opinions);
     if let Some((_, Some(heartbeat))) = &answer {
         heartbeats.set_ping_refused(heartbeat.refuses_ping, events);
     }
@@ -125,7 +125,7 @@ fn is_agreed(
         && view.sync.as_ref().is_some_and(|record| record.value.is_blocking_set(agrees))
 }
 
-/// Reads the lock, and revokes it if two reads with a round between them have shown no objection. Returns the time of a
+/// Reads the lock, and revokes it if two reads with a round between them have shown no rewrite. Returns the time of a
 /// revocation.
 async fn revoke_if_unchanged(
     ports: &Ports,

@@ -40,8 +40,8 @@ impl RecordsState {
         self.outdated.is_some()
     }
 
-    /// True if this member has evidence of its own for that.
-    pub fn is_witness(&self) -> bool {
+    /// True if this member has evidence of its own that the records are outdated.
+    pub fn has_own_evidence(&self) -> bool {
         self.outdated.as_ref().is_some_and(|outdated| !outdated.is_hearsay)
     }
 

@@ -205,7 +205,7 @@ pub async fn publish(
     {
         record.obstacle = Some(Obstacle::NoHeartbeats.as_str().to_owned());
     }
-    data.outdated_records = loop_state.records.is_witness();
+    data.outdated_records = loop_state.records.has_own_evidence();
     data.handover.clone_from(&loop_state.switchover.handover);
     if loop_state.is_withdrawn_from_sync && sync::is_requested(settings) {
         data = withdraw::exclude_from_sync(data);

@@ -2,7 +2,7 @@
 //!
 //! Each confirmed commit is on the leader of `/sync`, and on all but `quorum` of its voters. A candidate has them all if it
 //! is behind none of `quorum` + 1 voters, or not behind that leader. It need not be named itself, and a member that may not
-//! lead, or whose PostgreSQL is down, is as good a witness as any other.
+//! lead, or whose PostgreSQL is down, votes like any other.
 
 use crate::rules::eligibility::LocalCandidate;
 use crate::rules::sync::is_same_name;
@@ -90,14 +90,14 @@ impl SyncConstraint {
         let older = *timeline != Timeline(0) && *timeline < me.timeline;
         let later = me.timeline != Timeline(0) && *timeline > me.timeline;
         let is_ahead = later || (*lsn > me.lsn && !older);
-        let is_witness = self.record.names(peer) && answer.ineligible.is_none() && lsn.0 > 0;
+        let can_vote = self.record.names(peer) && answer.ineligible.is_none() && lsn.0 > 0;
         if is_ahead {
-            let has_more = is_witness && answer.in_recovery && *timeline == me.timeline;
+            let has_more = can_vote && answer.in_recovery && *timeline == me.timeline;
             count.is_another_ahead |= is_running || has_more;
             if has_more && is_running {
                 count.wal_source = Some(peer.clone());
             }
-        } else if !is_witness || (older && count.is_stray) {
+        } else if !can_vote || (older && count.is_stray) {
             // No vote.
         } else if self.is_leader(peer) {
             count.has_leaders_vote = is_running && self.needs_votes && self.record.quorum > 0;
@@ -184,7 +184,7 @@ mod tests {
 
     /// Proves HA-460.
     #[test]
-    fn any_member_with_the_wal_of_enough_witnesses_has_a_proof() {
+    fn any_member_with_the_wal_of_enough_voters_has_a_proof() {
         let runs = |lsn| Probe::Answered(at(2, lsn));
         let stopped = |lsn| Probe::Stopped(at(2, lsn));
         let tagged = Probe::Answered(PeerStatus { nofailover: true, ..at(2, 100) });

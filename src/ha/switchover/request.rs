@@ -77,12 +77,12 @@ pub async fn find_candidate(
         {
             continue;
         }
-        let is_witness = criteria.record.is_some_and(|record| record.names(&member.name));
+        let can_vote = criteria.record.is_some_and(|record| record.names(&member.name));
         match &member.data.api_url {
-            _ if criteria.record.is_some() && !is_witness && !criteria.accepts_unnamed => {
+            _ if criteria.record.is_some() && !can_vote && !criteria.accepts_unnamed => {
                 search.refused.push((member.name.clone(), "not a synchronous member".into()));
             }
-            Some(_) if member.data.nofailover() && !is_witness => {
+            Some(_) if member.data.nofailover() && !can_vote => {
                 search.refused.push((member.name.clone(), "not allowed to promote".into()));
             }
             Some(url) => members.push((member.name.clone(), url.clone())),
@@ -98,7 +98,7 @@ pub async fn find_candidate(
     while let Some((name, probe)) = answers.next().await {
         let probe = if criteria.overrules_gate { overrule_gate(probe, view) } else { probe };
         // A member that may not lead still votes. (HA-460)
-        let as_witness = probe.running().ok().map(|answer| {
+        let as_voter = probe.running().ok().map(|answer| {
             Probe::Answered(PeerStatus {
                 nofailover: false,
                 watchdog_failed: false,
@@ -106,7 +106,7 @@ pub async fn find_candidate(
             })
         });
         let is_named = criteria.record.is_none_or(|record| record.names(&name));
-        votes += u64::from(is_named && as_witness.is_some_and(|probe| judge(&probe).is_ok()));
+        votes += u64::from(is_named && as_voter.is_some_and(|probe| judge(&probe).is_ok()));
         let member = view.member(&name);
         match judge(&probe) {
             Err(why) => search.refused.push((name, why)),

@@ -14,7 +14,7 @@
 //! standby_names     the text of synchronous_standby_names
 //! proof             what may be written while commits may not wait for the names
 //! promotion         /sync, before a standby becomes a primary
-//! witness           members that may not lead help another one to: with their WAL, or with the end of it
+//! succession        members that may not lead send a candidate their WAL, or tell it where their WAL ends
 //! detachment        the standbys detach from a primary that may still run, before another member is promoted
 //! unknown_standbys  connections under a member's name that are not the member's
 //! ```
@@ -29,8 +29,8 @@ mod quorum;
 pub mod reconcile;
 mod snapshot;
 pub mod standby_names;
+pub mod succession;
 pub mod unknown_standbys;
-pub mod witness;
 
 #[cfg(test)]
 mod exhaustive;

@@ -28,7 +28,7 @@ fn a_crashed_primary_starts_only_with_all_its_wal() {
     for (case, mut scene, starts) in [
         ("all there", crashed_at(1000, 1000).set(answers(replica_at(1000))), true),
         ("a record was cut off", crashed_at(900, 1200).set(answers(replica_at(1200))), true),
-        ("a diverged standby is no witness", crashed_at(1000, 1000).set(answers(far)), true),
+        ("a diverged standby is no evidence", crashed_at(1000, 1000).set(answers(far)), true),
         ("behind /status", crashed_at(999, 999), false),
         ("behind a standby", crashed_at(1000, 1000).set(answers(replica_at(1001))), false),
     ] {
@@ -42,7 +42,7 @@ fn a_crashed_primary_starts_only_with_all_its_wal() {
     }
 }
 
-/// Proves HA-371, HA-373: the witness may go away, and only an operator ends the wait.
+/// Proves HA-371, HA-373: the member that showed the loss may go away, and only an operator ends the wait.
 #[test]
 fn a_primary_that_lost_wal_stays_down_until_it_is_named() {
     let mut scene = crashed_at(1000, 1000).set(answers(replica_at(1001)));

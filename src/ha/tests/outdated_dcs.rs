@@ -116,13 +116,13 @@ fn old_records_elect_no_standby_even_after_a_restart_of_its_agent() {
 
 /// Proves HA-451 (the word of another member), HA-454.
 #[test]
-fn a_member_that_was_away_believes_a_witness() {
-    for (has_witness, leads) in [(false, true), (true, false)] {
+fn a_member_that_was_away_believes_a_report() {
+    for (is_reported, leads) in [(false, true), (true, false)] {
         let came = Scenario::leaderless()
             .set(|script| {
                 script.settings.synchronous.mode = SynchronousMode::Priority;
                 script.view.sync = sync("b", "a", 2);
-                script.view.members[2].data.outdated_records = has_witness;
+                script.view.members[2].data.outdated_records = is_reported;
                 script.probes = [("c", replica_at(1001))].into();
                 script.heartbeats.insert("b", Default::default());
             })

@@ -135,7 +135,7 @@ pub enum Mutation {
     /// A primary takes over a `/sync` that its successor wrote. (HA-414)
     OverwritesSuccessor,
     /// A primary that is cut from its standbys does not write its lock. (HA-422)
-    NeverObjects,
+    NeverRewritesLock,
     /// A primary that hears nothing goes on until its lease ends. (HA-425)
     NeverStepsDown,
     /// A primary does not wait for an election of the DCS. (HA-425)

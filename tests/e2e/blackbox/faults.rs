@@ -242,11 +242,11 @@ pub fn make_directory(path: &Path) {
 }
 
 /// Puts a file into the data directory of node `i` that no other member has. A rewind or a copy removes it.
-pub fn leave_witness(cluster: &Cluster, i: usize) -> PathBuf {
-    let witness = cluster.nodes[i].data().join("witness");
-    fs::write(&witness, "").expect("a file");
-    osuser::give(&witness);
-    witness
+pub fn leave_canary(cluster: &Cluster, i: usize) -> PathBuf {
+    let canary = cluster.nodes[i].data().join("canary");
+    fs::write(&canary, "").expect("a file");
+    osuser::give(&canary);
+    canary
 }
 
 /// Puts a line in front of the `pg_hba` of node `i` that rejects this database and user over TCP.

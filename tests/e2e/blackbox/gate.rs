@@ -3,7 +3,7 @@
 
 use super::faults::{
     LONG_TTL, Snapshot, all_are_synchronous, assert_never_logged, execute, has_marks,
-    has_no_problem, key, key_has, kill_postgres, leads, leave_witness, lose, make_directory, mark,
+    has_no_problem, key, key_has, kill_postgres, leads, leave_canary, lose, make_directory, mark,
     pause_agent, pause_backend, power_off, prepare, start, start_leader, start_standbys,
 };
 use super::problems::{reports, shows};
@@ -142,11 +142,11 @@ async fn a_primary_from_a_snapshot_gives_up_its_lock() {
 
     power_off(&mut cluster, 0).await;
     snapshot.restore();
-    let witness = leave_witness(&cluster, 0);
+    let canary = leave_canary(&cluster, 0);
     cluster.start_agent(0);
     cluster.logged(0, "released leader key: ").await;
     the_standby_takes_over(&cluster).await;
-    assert!(witness.exists(), "its data were replaced\n{}", cluster.report());
+    assert!(canary.exists(), "its data were replaced\n{}", cluster.report());
 }
 
 /// To the agent this looks like a crash, after which a primary starts in place.
@@ -163,10 +163,10 @@ async fn a_disk_goes_back_under_a_running_agent() {
     pause_agent(&cluster, 0);
     kill_postgres(&cluster, 0).await;
     snapshot.restore();
-    let witness = leave_witness(&cluster, 0);
+    let canary = leave_canary(&cluster, 0);
     cluster.signal_agent(0, Signal::CONT);
     the_standby_takes_over(&cluster).await;
-    assert!(witness.exists(), "its data were replaced\n{}", cluster.report());
+    assert!(canary.exists(), "its data were replaced\n{}", cluster.report());
 }
 
 /// No other member runs, so `/status` is the only evidence, and only an operator can accept the loss.

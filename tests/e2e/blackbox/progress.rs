@@ -2,7 +2,7 @@
 
 use super::faults::{
     admit, assert_never_logged, delete_keys, etcd, execute, forbid_failover, has_marks,
-    has_no_problem, key, key_has, leads, leave_witness, lose, mark, pause_backend, power_off,
+    has_no_problem, key, key_has, leads, leave_canary, lose, mark, pause_backend, power_off,
     prepare, reject, start, start_leader,
 };
 use super::problems::{reports, shows};
@@ -74,10 +74,10 @@ async fn a_rewind_waits_for_its_login() {
     let dcs = json!({"postgresql": {"remove_data_directory_on_rewind_failure": true}});
     let mut cluster = with_diverged_primary(dcs, Some("all rewind_user")).await;
     execute(&cluster, 1, "ALTER ROLE rewind_user SET default_transaction_read_only = on").await;
-    let witness = leave_witness(&cluster, 0);
+    let canary = leave_canary(&cluster, 0);
     cluster.start_agent(0);
     cluster.logged(0, "waiting for a login to node2 before rewind").await;
-    assert!(witness.exists(), "its data were replaced\n{}", cluster.report());
+    assert!(canary.exists(), "its data were replaced\n{}", cluster.report());
 
     admit(&cluster, 1);
     has_marks(&cluster, 0, "first later").await;

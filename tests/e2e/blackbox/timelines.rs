@@ -2,7 +2,7 @@
 
 use super::faults::{
     LONG_TTL, Snapshot, execute, forbid_failover, has_marks, has_no_problem, kill_postgres, leads,
-    leave_witness, lose, make_directory, mark, pause_agent, prepare, start,
+    leave_canary, lose, make_directory, mark, pause_agent, prepare, start,
 };
 use super::gate::overrule;
 use super::problems::{reports, shows};
@@ -124,7 +124,7 @@ async fn a_standby_ahead_of_its_leader_keeps_its_data() {
     has_marks(&cluster, 0, "first").await;
     leads(&cluster, 0).await;
 
-    let witness = leave_witness(&cluster, 1);
+    let canary = leave_canary(&cluster, 1);
     cluster.start_agent(1);
     reports(&cluster, 1, "ineligible", "the leader node1 had it only up to").await;
     assert_eq!(cluster.nodes[1].postmaster(), None, "a stream would overwrite its WAL");
@@ -138,7 +138,7 @@ async fn a_standby_ahead_of_its_leader_keeps_its_data() {
     lose(&mut cluster, &[1]).await;
     cluster.start_agent(1);
     reports(&cluster, 1, "ineligible", "the leader node1 had it only up to").await;
-    assert!(witness.exists(), "its data were replaced\n{}", cluster.report());
+    assert!(canary.exists(), "its data were replaced\n{}", cluster.report());
     assert_eq!(cluster.leader().await, Ok(0), "{}", cluster.report());
 
     lose(&mut cluster, &[0]).await;

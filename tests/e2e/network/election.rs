@@ -100,13 +100,13 @@ fn the_primary_dies_while_a_voter_leaves() {
 
 /// Proves HA-460 and HA-462 on real servers.
 #[test]
-fn a_standby_outside_sync_gets_the_last_rows_from_a_witness() {
+fn a_standby_outside_sync_gets_the_last_rows_from_a_voter() {
     on_machines(3, |network| async move {
         let test = NetworkTest::start(network, json!({"synchronous_mode": true})).await;
-        let witness = voters(&test, 1).await[0];
-        let outside = 3 - test.primary - witness;
+        let voter = voters(&test, 1).await[0];
+        let outside = 3 - test.primary - voter;
         test.cluster.tag(outside, &json!({"nosync": true})).await;
-        test.cluster.tag(witness, &json!({"nofailover": true})).await;
+        test.cluster.tag(voter, &json!({"nofailover": true})).await;
         hold_stream(&test, outside);
         assert_eq!(test.writes(Instant::now()).await, test.primary);
         assert_eq!(lose_primary(test).await.0, outside);

@@ -64,7 +64,7 @@ fn a_failover_does_not_wait_for_a_stopped_checkpointer() {
     });
 }
 
-/// Proves DCS-390 and HA-422 where one standby alone could revoke the lock: the primary's objection has to go through the
+/// Proves DCS-390 and HA-422 where one standby alone could revoke the lock: the rewrite of the lock has to go through the
 /// witness, or through that standby. Each link of the primary fails in turn, so one of them is that to the store's leader.
 #[test]
 fn no_single_link_stops_the_primary() {

@@ -1,4 +1,4 @@
-//! Witnesses: members of `/sync` that do not lead themselves, and help another member to. (HA-462, HA-465)
+//! Help for a successor from members of `/sync` that do not lead themselves. (HA-462, HA-465)
 
 use crate::context::Cycle;
 use crate::peers::{self, PROBE_LIMIT_MS};

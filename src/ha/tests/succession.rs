@@ -53,7 +53,7 @@ fn a_member_outside_sync_leads_if_the_voter_may_not() {
 
 /// Proves HA-460: under a record without voters, the former primary must say that it has stopped.
 #[test]
-fn the_former_leader_is_a_witness_only_if_it_writes_no_more() {
+fn the_former_leader_votes_only_if_it_writes_no_more() {
     for may_write in [true, false] {
         let mut scene = after_death(Quorum, &[], 0, 900).set(|script| {
             script.probes.insert("b", replica_at(1000));
@@ -114,7 +114,7 @@ fn a_switchover_to_a_voter_depends_on_votes_and_not_on_the_lag() {
 
 /// Proves HA-462.
 #[test]
-fn a_candidate_fetches_what_a_witness_has_more() {
+fn a_candidate_fetches_what_a_voter_has_more() {
     let mut scene = after_death(Priority, &["c"], 0, 1200)
         .set(forbid_c)
         .set(|script| script.follow = hathi_model::upstream::FollowChange::Reload);
