@@ -480,7 +480,7 @@ impl Lease {
         }
         match state.end() {
             None => KeeperStep::Wait,
-            // It expired: only the HA loop may ask for the lock again.
+            // The lease has expired: only the HA loop may ask for the lock again.
             Some(until) if until <= now => KeeperStep::Wait,
             Some(_) if now.since(state.last_cycle) > timing.ttl_ms() => KeeperStep::LoopIsStuck,
             Some(_) if state.renew_at <= now => KeeperStep::Renew,

@@ -610,7 +610,7 @@ async fn compare_with_peers(
         } else {
             eligibility::check_no_newer_leader(me.timeline, &peer, &probe).map_err(refusal)?;
         }
-        // Its position counts as a vote whether or not it may win. (HA-095 g)
+        // The peer's position counts as a vote whether or not the peer may win. (HA-095 g)
         if let (Some(constraint), Some(count)) = (&constraint, &mut count)
             && (constraint.record.names(&peer) || failsafe_map.contains_key(&peer))
         {

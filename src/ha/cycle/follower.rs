@@ -256,7 +256,7 @@ async fn handle_missing_wal(
                 Task::Reinitialize { follow: source.clone(), source, why: ReinitReason::WalIsGone };
             Some(Decision::task("reinitializing because the WAL that I need is gone", task))
         }
-        // It replays the WAL that it has, and may not need a copy after that.
+        // PostgreSQL first replays the WAL that it has, and may not need a copy after that.
         Some(_)
             if cycle.pg.tries_delta_copy
                 && matches!(&cycle.pg.server, ServerStatus::Standby(it) if it.received.is_none()) =>

@@ -188,9 +188,9 @@ fn wal_loss_in_dcs(view: &ClusterView, me: &MemberName, end: WalEnd) -> Option<S
 /// What the members say against a primary here.
 #[derive(Default)]
 struct PeerEvidence {
-    /// One has more WAL of this member's timeline.
+    /// A member has more WAL of this member's timeline.
     lost_wal: Option<String>,
-    /// One is a primary, or on a newer timeline.
+    /// A member is a primary, or on a newer timeline.
     newer_primary: Option<String>,
 }
 

@@ -183,7 +183,7 @@ async fn on_standby_with_lock(cycle: &mut Cycle<'_>) -> Decision {
         return leader::enforce_primary(cycle).await;
     }
     if cycle.settings.standby_cluster.is_some() {
-        // It keeps the lock, and may follow another remote primary. (HA-134)
+        // A standby leader keeps the lock, and may follow another remote primary. (HA-134)
         leader::write_status(cycle).await;
         failsafe::write_map(cycle).await;
         let me = cycle.my_name().clone();

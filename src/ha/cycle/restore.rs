@@ -25,15 +25,15 @@ const CHECK_LIMIT_MS: u64 = 2_000;
 /// The part of this member. PostgreSQL must be down for each.
 #[derive(Debug)]
 pub enum Part {
-    /// It restores the backup.
+    /// This member restores the backup.
     Recover(Restore),
-    /// Its backup has become the cluster's data.
+    /// This member's backup has become the cluster's data.
     Finish,
-    /// It has begun this restore, which failed or was cancelled.
+    /// This member has begun this restore, which failed or was cancelled.
     Undo(String),
     /// Another member restores the backup, or starts the restored server.
     Wait(Restore),
-    /// Its data are from before this restore.
+    /// This member's data are from before this restore.
     Replace(Restore),
 }
 

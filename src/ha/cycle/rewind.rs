@@ -68,7 +68,7 @@ pub async fn rewind_if_needed(
         }
         let checkpointing = match &primary_history {
             None => true,
-            // It has no member record here; its control file shows it. (PG-154)
+            // A remote primary has no member record; its control file shows whether the checkpoint is done. (PG-154)
             Some(history) if source.remote => {
                 history.checkpoint_timeline.is_some_and(|timeline| timeline < history.timeline)
             }

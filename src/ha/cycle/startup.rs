@@ -34,7 +34,7 @@ pub async fn on_server_starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     match cycle.lock.clone() {
         Lock::Mine { .. } => {}
-        // It would be writable in a moment, and has no lease for that.
+        // PostgreSQL would accept writes in a moment, without a lease.
         Lock::Lost { .. } | Lock::Free | Lock::Other { .. } if starts_as_primary => {
             cycle.add_reason("HA-057", "the lock was lost while starting");
             let line = "demoting self because leader lock was lost while starting";
@@ -140,7 +140,7 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
         return Decision::task(line, Task::Clone { source, follow });
     }
     if cycle.pg.pending_step == Some(PendingStep::ApplyDelta) {
-        // These may be the last data of the cluster.
+        // This directory may have the last data of the cluster.
         cycle.add_reason("PG-635", "a delta copy is half applied, and the rest needs no leader");
         return Decision::task("finishing a delta copy", Task::CloneWithoutLeader);
     }
@@ -172,7 +172,7 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
                 "HA-030",
                 "this member creates the cluster: it has acquired the initialize key",
             );
-            // Its version shows later whether this member still owns it. (HA-308)
+            // The version of `initialize` shows later whether this member still owns the key. (HA-308)
             if !cycle.reload_view().await || !cycle.view.is_bootstrapping() {
                 return Decision::line("acquired the initialize key, and cannot read it");
             }

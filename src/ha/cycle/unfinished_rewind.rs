@@ -24,7 +24,7 @@ enum Repair {
     RewindAgain,
     /// Only a new copy helps, for this reason.
     FullCopy(&'static str),
-    /// It is not known yet.
+    /// The remedy is not known yet.
     Wait,
 }
 

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 /// The part of the loop state about detachment and heartbeats.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DetachState {
-    /// The promise of this standby not to stream from the former primary. Other members see it from the end of the cycle that sets it to the end of the cycle
-    /// that takes it back.
+    /// The promise of this standby not to stream from the former primary. Other members see it from the end of the
+    /// cycle that sets it to the end of the cycle that takes it back.
     pub detachment: Option<Detachment>,
     /// Time at which this standby last detached.
     pub detached_at: Option<Millis>,

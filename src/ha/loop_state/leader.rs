@@ -20,7 +20,7 @@ pub struct LeaderState {
     /// The reason for the next row of `/history`; `None` unless this member acquired the lock as a standby. (HA-390)
     #[serde(default)]
     pub election_cause: Option<String>,
-    /// The timeline for which it was checked whether this primary has made that checkpoint.
+    /// The timeline for which it was checked whether this primary has made the checkpoint after its promotion.
     pub checked_timeline: Timeline,
     /// A cycle has begun to end the hung server, which still exists. (HA-470)
     #[serde(default)]

@@ -13,7 +13,7 @@ pub enum NameClaim {
     UnprovenLock { has_own_record: bool },
     /// Another agent has the member record. (HA-441)
     Taken,
-    /// That agent is gone, and commits may depend on what only it had. (HA-443)
+    /// The agent that had the name is gone, and may have had the only copy of some commits. (HA-443)
     Vacant,
 }
 
@@ -24,7 +24,7 @@ pub struct Sighting {
     /// The first and the last view with this content. Both are moved forward while the DCS cannot be read.
     pub since: Millis,
     pub last_at: Millis,
-    /// The last view had it.
+    /// The last view had this record.
     pub is_shown: bool,
     pub is_living: bool,
 }

@@ -13,12 +13,12 @@ pub enum RewindState {
     Unchecked,
     /// Must be checked as soon as a leader answers. (PG-143)
     Check,
-    /// Checked: it diverged.
+    /// Checked: the data have diverged.
     Needed,
-    /// Checked: its timeline has the same number as the leader's, but began at another point or on
+    /// Checked: the local timeline has the same number as the leader's, but began at another point or on
     /// another member. `pg_rewind` would find nothing to do; only a new copy helps. (PG-147)
     OtherHistory,
-    /// Checked: it can follow.
+    /// Checked: this member can follow.
     NotNeeded,
     Succeeded,
     Failed,

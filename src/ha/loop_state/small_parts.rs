@@ -42,6 +42,6 @@ pub struct SlotMaintenance {
 pub struct RestoreState {
     /// The restore decided the last cycle, and keeps PostgreSQL down.
     pub has_part: bool,
-    /// Why the backup was not recovered, until its record has that.
+    /// Why the backup was not recovered, until the record of the restore has this reason.
     pub failure: Option<String>,
 }

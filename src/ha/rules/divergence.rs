@@ -7,13 +7,13 @@ use hathi_model::upstream::{LocalEnd, SourceHistory};
 /// The relation of a data directory to a source that it should follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Divergence {
-    /// It can follow as it is.
+    /// The data can follow as they are.
     None,
-    /// It has WAL that the source never had; the reason in words.
+    /// The data have WAL that the source never had; the reason in words.
     Diverged(&'static str),
-    /// The same, and pg_rewind would not find the point at which they part.
+    /// As `Diverged`, and pg_rewind would not find the point at which the histories part.
     OtherHistory(&'static str),
-    /// It has more WAL of the source's own timeline than the source: that has gone back in time.
+    /// The data have more WAL of the source's own timeline than the source, which has gone back in time.
     Ahead,
 }
 

@@ -161,7 +161,7 @@ pub fn check_candidate(
         if theirs == mine && may_win && status.failover_priority > me.failover_priority {
             return Err(format!("{peer} has the same position and a higher failover priority"));
         }
-        // It has lost WAL, so its position says nothing about what it has confirmed.
+        // An ineligible peer has lost WAL, so its position says nothing about what it has confirmed.
         silent.extend(is_ineligible.then_some(peer));
     }
     let Some(first) = silent.first() else { return Ok(()) };

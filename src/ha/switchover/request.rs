@@ -466,7 +466,7 @@ pub async fn await_outcome(
 enum HandoverEnd {
     /// The next leader is not known to accept writes yet.
     Awaited,
-    /// It accepts writes, or the answer waits no longer. The times are known if both leaders published them.
+    /// The next leader accepts writes, or the answer waits no longer. The times are known if both leaders published them.
     Known(Option<HandoverTimes>),
 }
 

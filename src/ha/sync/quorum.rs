@@ -23,7 +23,7 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 pub struct QuorumState {
     /// One member: this primary.
     pub me: MemberSet,
-    /// One member, or none if there is no `/sync`.
+    /// The leader of `/sync`: one member, or none if there is no `/sync`.
     pub leader: MemberSet,
     /// Without this primary.
     pub voters: MemberSet,
@@ -56,7 +56,7 @@ impl QuorumFacts {
     }
 }
 
-/// One change.
+/// One change of `/sync` or of `synchronous_standby_names`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuorumStep {
     /// `/sync`, with this primary as leader.

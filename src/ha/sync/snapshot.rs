@@ -18,7 +18,7 @@ pub struct SyncSnapshot {
     aliases: Vec<MemberName>,
 }
 
-/// One change, with names.
+/// One change of `/sync` or of `synchronous_standby_names`, with the names of the members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SyncChange {
     Record(SyncState),

@@ -21,10 +21,10 @@ pub async fn run(context: &TaskContext, how: StartMode, timeout_ms: u64) -> Task
     if !primary {
         member_record::withdraw_from_sync(ports).await; // HA-197
     }
-    // It serves clients until the stop begins. A checkpoint before that makes the stop short.
+    // PostgreSQL serves clients until the stop begins. A checkpoint before that makes the stop short.
     // (PG-042)
     let by = Deadline(ports.clock.now().plus(CHECKPOINT_LIMIT_MS));
-    // If the checkpoint fails, it is restarted all the same. (PG-466)
+    // If the checkpoint fails, PostgreSQL is restarted all the same. (PG-466)
     let _ = ports.postgres.checkpoint(by).await;
     ports.postgres.set_state(State::Restarting);
     let stop = StopRequest { checkpoint: true, ..fast_stop_without_successor() };

@@ -260,13 +260,13 @@ impl ConfigFiles {
         };
         let is_locked_out = self.has_client_lockout.load(Ordering::Acquire);
         let work = run_blocking(move || {
-            let was_closed = client_lockout::set(&settings, false)
+            let was_locked_out = client_lockout::set(&settings, false)
                 .map_err(|why| format!("pg_hba.conf: {why}"))?;
             let changed = write_all(&settings, &recovery, targets, &parameters)?;
             if is_locked_out && let Err(why) = client_lockout::set(&settings, true) {
                 tracing::warn!(target: "hathi::postgres", "clients may connect before the standbys: pg_hba.conf: {why}");
             }
-            Ok::<_, String>(changed || was_closed != is_locked_out)
+            Ok::<_, String>(changed || was_locked_out != is_locked_out)
         });
         let result = work.await.unwrap_or_else(|| Err("the agent is ending".into()));
         match result {
