@@ -3,7 +3,7 @@
 //! (HA-370 … HA-389, INV-41, INV-42)
 //!
 //! The conditions that lose no data come on top of the other faults of a run. An accident has a run of its own: a member
-//! that has lost WAL can be found out only while a witness answers.
+//! that has lost WAL can be found out only while a member with that WAL answers.
 
 use crate::random::Random;
 use crate::server::Data;
@@ -192,7 +192,7 @@ impl World {
             on_disk: (!server.received).then_some(WalEnd {
                 timeline: Timeline(self.wal.timeline(tip)),
                 lsn,
-                reach: lsn,
+                max_sent_lsn: lsn,
             }),
             streaming: server.streaming,
             from_archive: false,
@@ -220,7 +220,7 @@ impl World {
             LaterTimeline { timeline: Timeline(self.wal.timeline(newest)), fork }
         });
         StorageStatus {
-            wal_end: has_own_wal.then_some(WalEnd { timeline, lsn, reach: lsn }),
+            wal_end: has_own_wal.then_some(WalEnd { timeline, lsn, max_sent_lsn: lsn }),
             kept_data: data.kept.clone(),
             records: data.records.clone(),
             creation,

@@ -239,9 +239,10 @@ impl World {
         }
         // The guard trusts a revoked lease to its end. To the other members the lease has expired.
         let revoked = self.watched.revoked_lease;
-        // Patroni's members do not detach, and an operator's failover waits for no fence. (HA-411)
-        let is_unfenced = self.is_mixed() || self.watched.confirmed.manual;
-        if is_unfenced && revoked.is_some_and(|(owner, until)| owner == node && self.now_us < until)
+        // Patroni's members do not detach, and an operator's failover waits for no detachment. (HA-411)
+        let skips_detachment = self.is_mixed() || self.watched.confirmed.manual;
+        if skips_detachment
+            && revoked.is_some_and(|(owner, until)| owner == node && self.now_us < until)
         {
             return self.count("commits confirmed under a revoked lease");
         }
@@ -351,13 +352,13 @@ impl World {
         let name = self.nodes[node].name.clone();
         let priority = self.base.synchronous.mode == SynchronousMode::Priority;
         // A member of ours outside `/sync` may lead with all WAL of a member of it. (HA-460)
-        let has_witness = !self.is_patroni(node)
+        let has_proof = !self.is_patroni(node)
             && (0..self.members()).filter(|peer| self.may_be_elected(*peer)).any(|peer| {
                 self.tip(node).zip(self.tip(peer)).is_some_and(|(mine, theirs)| {
                     self.wal.holds(mine, theirs) || self.timeline(peer) < self.timeline(node)
                 })
             });
-        if priority && !has_witness && self.record().is_some_and(|record| !record.names(&name)) {
+        if priority && !has_proof && self.record().is_some_and(|record| !record.names(&name)) {
             // The node may have used old answers. It reads the record again before the promotion.
             self.watched.unfit = Some((node, "a synchronous member"));
         }
@@ -392,7 +393,7 @@ impl World {
             .filter(|(branch, lsn)| lost(branch, lsn))
             .map(|(branch, lsn)| (*branch, *lsn))
             .collect();
-        let Some((branch, lsn)) = missing.first().filter(|_| !self.is_rollback_unwitnessed())
+        let Some((branch, lsn)) = missing.first().filter(|_| !self.is_rollback_undetectable())
         else {
             return;
         };
