@@ -42,7 +42,7 @@ fn a_status_document_is_read() {
         Probe::Answered(PeerStatus {
             in_recovery: true,
             lsn: Lsn(9),
-            timeline: Timeline(3),
+            timeline: Some(Timeline(3)),
             nofailover: true,
             failover_priority: 2,
             watchdog_failed: true,
@@ -53,7 +53,7 @@ fn a_status_document_is_read() {
     let Probe::Answered(primary) = parse_probe(old_primary.as_bytes()) else {
         panic!("it answered")
     };
-    assert_eq!((primary.in_recovery, primary.lsn, primary.timeline), (false, Lsn(5), Timeline(0)));
+    assert_eq!((primary.in_recovery, primary.lsn, primary.timeline), (false, Lsn(5), None));
     for without in [
         r#"{"state": "stopped", "role": "replica"}"#,
         r#"{"state": "running", "xlog": 7}"#,
@@ -272,7 +272,7 @@ fn a_member_without_a_server_tells_its_wal_and_its_name() {
     let expected = PeerStatus {
         in_recovery: true,
         lsn: Lsn(70),
-        timeline: Timeline(4),
+        timeline: Some(Timeline(4)),
         failover_priority: 1,
         ineligible: text("why"),
         is_diverged: true,

@@ -248,7 +248,7 @@ impl Cycle<'_> {
     fn runs_as_primary_of(&self, previous_view: &ClusterView) -> bool {
         match &self.pg.server {
             ServerStatus::Primary { timeline, .. } => {
-                *timeline >= previous_view.history.cluster_timeline()
+                Some(*timeline) >= previous_view.history.cluster_timeline()
             }
             ServerStatus::Unresponsive(_) => self.pg.is_primary,
             ServerStatus::Down | ServerStatus::Starting | ServerStatus::Standby(_) => false,

@@ -108,13 +108,13 @@ pub fn check_same_server(before: &Observation, now: &Observation) -> Result<(), 
 }
 
 /// The kind of server, and its timeline.
-fn server_kind(server: &ServerStatus) -> (u8, Timeline) {
+fn server_kind(server: &ServerStatus) -> (u8, Option<Timeline>) {
     match server {
-        ServerStatus::Down => (0, Timeline(0)),
-        ServerStatus::Starting => (1, Timeline(0)),
-        ServerStatus::Unresponsive(_) => (2, Timeline(0)),
-        ServerStatus::Standby(standby) => (3, standby.timeline),
-        ServerStatus::Primary { timeline, .. } => (4, *timeline),
+        ServerStatus::Down => (0, None),
+        ServerStatus::Starting => (1, None),
+        ServerStatus::Unresponsive(_) => (2, None),
+        ServerStatus::Standby(standby) => (3, Some(standby.timeline)),
+        ServerStatus::Primary { timeline, .. } => (4, Some(*timeline)),
     }
 }
 

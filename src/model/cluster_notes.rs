@@ -1,7 +1,7 @@
 //! What a member keeps on its own disk about its cluster, because the DCS may lose it. (HA-450, HA-456)
 
 use hathi_dcs::{HistoryEntry, Lsn, MemberName, SyncState, Timeline, Version};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeSet;
 
 /// The newest records of the DCS that this member has seen. It lies in the data directory, and backups leave it out.
@@ -11,9 +11,11 @@ pub struct RecordsNote {
     /// The cluster, the member and the data for which the note was made. A restore and a major upgrade change it.
     pub owner: String,
     /// The timeline that `/history` had reached.
-    pub history: Timeline,
+    #[serde(serialize_with = "write_timeline", deserialize_with = "read_timeline")]
+    pub history: Option<Timeline>,
     /// The leader's timeline. It is higher than `history` if the promotion has skipped a number.
-    pub timeline: Timeline,
+    #[serde(serialize_with = "write_timeline", deserialize_with = "read_timeline")]
+    pub timeline: Option<Timeline>,
     /// The last row of `/history`.
     pub beginning: Option<HistoryEntry>,
     /// The position in `/status` when `history` or `sync` last changed. Writes alone do not change the note.
@@ -26,6 +28,14 @@ pub struct RecordsNote {
     pub has_seen_rollback: bool,
 }
 
+fn write_timeline<S: Serializer>(timeline: &Option<Timeline>, to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_u32(Timeline::to_wire(*timeline))
+}
+
+fn read_timeline<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Timeline>, D::Error> {
+    u32::deserialize(from).map(Timeline::from_wire)
+}
+
 /// The files beside the data directory that say whether this member may create a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreationMarks {
@@ -36,4 +46,19 @@ pub struct CreationMarks {
     pub has_permit: bool,
     /// The path of the file with which an operator asks for a new cluster.
     pub permit_file: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_timeline_is_zero_on_disk() {
+        for (timeline, number) in [(None, 0), (Some(Timeline(3)), 3)] {
+            let note = RecordsNote { history: timeline, timeline, ..RecordsNote::default() };
+            let stored = serde_json::to_value(&note).unwrap();
+            assert_eq!([&stored["history"], &stored["timeline"]], [&serde_json::json!(number); 2]);
+            assert_eq!(serde_json::from_value::<RecordsNote>(stored).unwrap(), note);
+        }
+    }
 }

@@ -34,8 +34,8 @@ pub struct Heartbeat {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Detachment {
     pub from: MemberName,
-    /// The end of the standby's WAL after its receiver had ended. The timeline is zero if it is unknown.
-    pub timeline: Timeline,
+    /// The end of the standby's WAL after its receiver had ended.
+    pub timeline: Option<Timeline>,
     pub lsn: Lsn,
 }
 

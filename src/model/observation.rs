@@ -42,10 +42,9 @@ pub enum ServerStatus {
 }
 
 /// A server in recovery.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandbyStatus {
-    /// The timeline that it receives, or else the one in its control file; zero if unknown.
-    /// (PG-312)
+    /// The timeline that it receives, or else the one in its control file. (PG-312)
     pub timeline: Timeline,
     /// max(received, written); `None` without a WAL receiver since the start. (PG-309)
     pub received: Option<Lsn>,
@@ -58,6 +57,20 @@ pub struct StandbyStatus {
     /// It does not stream, but has a restore command. (PG-310)
     pub from_archive: bool,
     pub replay_paused: bool,
+}
+
+impl Default for StandbyStatus {
+    fn default() -> Self {
+        Self {
+            timeline: Timeline(1),
+            received: None,
+            replayed: None,
+            on_disk: None,
+            streaming: false,
+            from_archive: false,
+            replay_paused: false,
+        }
+    }
 }
 
 impl StandbyStatus {
@@ -336,7 +349,7 @@ pub struct ControlData {
     pub checkpoint: Lsn,
     pub checkpoint_timeline: Timeline,
     pub min_recovery_end: Lsn,
-    pub min_recovery_timeline: Timeline,
+    pub min_recovery_timeline: Option<Timeline>,
     /// The data directory contains a `standby.signal` or `recovery.signal`. (PG-003)
     pub has_standby_signal: bool,
     /// The data directory contains a `backup_label`. (PG-131)

@@ -13,8 +13,7 @@ pub struct PeerStatus {
     pub in_recovery: bool,
     /// Its last WAL position: received or replayed on a standby, written on a primary.
     pub lsn: Lsn,
-    /// Zero when unknown.
-    pub timeline: Timeline,
+    pub timeline: Option<Timeline>,
     pub nofailover: bool,
     pub failover_priority: i64,
     pub site: Option<String>,

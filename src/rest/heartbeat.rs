@@ -37,7 +37,7 @@ impl HeartbeatDocument {
     pub fn new(scope: &str, name: &MemberName, heartbeat: Heartbeat) -> Self {
         let detachment = heartbeat.detachment.map(|it| DetachmentDocument {
             from: it.from.0,
-            timeline: it.timeline.0,
+            timeline: Timeline::to_wire(it.timeline),
             location: it.lsn.0,
         });
         Self {
@@ -70,7 +70,7 @@ pub fn parse_heartbeat(body: &[u8], scope: &str, name: &MemberName) -> Option<He
     };
     let detachment = document.detachment.map(|it| Detachment {
         from: MemberName(it.from),
-        timeline: Timeline(it.timeline),
+        timeline: Timeline::from_wire(it.timeline),
         lsn: Lsn(it.location),
     });
     (document.scope == scope && document.name == name.as_str()).then(|| Heartbeat {
@@ -91,7 +91,8 @@ mod tests {
     #[test]
     fn only_the_member_that_is_meant_has_a_heartbeat() {
         let read = |body: &str| parse_heartbeat(body.as_bytes(), "s", &"b".into());
-        let detachment = Some(Detachment { from: "a".into(), timeline: Timeline(2), lsn: Lsn(7) });
+        let detachment =
+            Some(Detachment { from: "a".into(), timeline: Some(Timeline(2)), lsn: Lsn(7) });
         let heartbeat = Heartbeat {
             detachment,
             silent_primary: Some("a".into()),

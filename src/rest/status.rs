@@ -198,7 +198,7 @@ pub fn parse_probe(body: &[u8]) -> Probe {
     let status = PeerStatus {
         in_recovery,
         lsn: Lsn(lsn),
-        timeline: Timeline(timeline),
+        timeline: Timeline::from_wire(timeline),
         nofailover: tags.nofailover(),
         failover_priority: tags.failover_priority(),
         site: document.site,

@@ -3,7 +3,7 @@
 //!
 //! Only hathi sends these documents, and they decide where clients go, so they are read strictly.
 
-use hathi_dcs::{MemberName, Timeline};
+use hathi_dcs::MemberName;
 use hathi_model::handover::{AnnouncedHandover, HandoverTimes};
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -23,7 +23,7 @@ pub struct TrafficDocument {
     pub reads: bool,
     /// 0 if it is unknown.
     #[cfg_attr(test, schemars(with = "u32"))]
-    pub timeline: Option<Timeline>,
+    pub timeline: Option<u32>,
     /// The replay lag of a standby in bytes.
     pub lag: Option<u64>,
     /// The planned change that this member, as the leader, has announced.

@@ -4,7 +4,7 @@
 use super::api_url::ApiUrl;
 use super::cluster_status::Server;
 use hathi_config::Address;
-use hathi_dcs::{MemberName, Timeline};
+use hathi_dcs::MemberName;
 use hathi_rest::cluster::ClusterDocument;
 use hathi_rest::status::StatusDocument;
 use hathi_rest::traffic::{ListedMember, TrafficDocument};
@@ -43,7 +43,7 @@ pub fn from_responses(
         port: record.and_then(|record| record.port),
         writes,
         reads,
-        timeline: status.timeline.flatten().map(Timeline),
+        timeline: status.timeline.flatten(),
         lag: record.and_then(|record| record.replay_lag.or(record.lag)?.bytes()),
         switchover: None,
         members: listed_members(&cluster),
@@ -84,7 +84,7 @@ mod tests {
             spec.split("```json").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
         let report = from_event(example).unwrap();
         assert_eq!((report.writes, report.reads, report.lag), (true, false, None));
-        assert_eq!(report.timeline, Some(Timeline(3)));
+        assert_eq!(report.timeline, Some(3));
         assert_eq!(report.switchover.unwrap().to, Some(MemberName::from("node2")));
         assert_eq!(server_of(&report.members[0]).unwrap().port, 5432);
         assert!(from_event("{\"name\": 1}").unwrap_err().contains("not understood"));
@@ -100,7 +100,7 @@ mod tests {
         assert_eq!((report.name.as_str(), report.scope.as_str()), ("beta", "golden"));
         assert_eq!((report.host.as_deref(), report.port), (Some("127.0.0.1"), Some(22433)));
         assert_eq!(report.lag, Some(0));
-        assert_eq!((report.timeline, report.members.len()), (Some(Timeline(1)), 3));
+        assert_eq!((report.timeline, report.members.len()), (Some(1), 3));
         let primary = from_responses(&body("b1"), &body("b2"), (true, false)).unwrap();
         assert_eq!((primary.name.as_str(), primary.writes, primary.lag), ("alpha", true, None));
         for (status, cluster, expected) in [

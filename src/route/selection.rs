@@ -43,8 +43,8 @@ struct LastReport {
 
 impl LastReport {
     /// What decides between this member and others that claim to accept writes; `None`: it does not.
-    fn ranked_claim(&self) -> Option<(Timeline, Claim, &TrafficDocument)> {
-        Some((self.report.timeline.unwrap_or(Timeline(0)), self.claim?, &self.report))
+    fn ranked_claim(&self) -> Option<(Option<Timeline>, Claim, &TrafficDocument)> {
+        Some((self.report.timeline.and_then(Timeline::from_wire), self.claim?, &self.report))
     }
 }
 
@@ -171,7 +171,7 @@ impl ServerSelector {
     /// all other cases no rule tells which of them the DCS means.
     fn select_primary(&self) -> Option<MemberName> {
         let claims: Vec<_> = self.reports.values().filter_map(LastReport::ranked_claim).collect();
-        let wins = |(timeline, claim, report): &(Timeline, Claim, &TrafficDocument)| {
+        let wins = |(timeline, claim, report): &(Option<Timeline>, Claim, &TrafficDocument)| {
             claims.iter().all(|(other_timeline, other_claim, other)| {
                 other.name == report.name || (timeline > other_timeline && claim > other_claim)
             })

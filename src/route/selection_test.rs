@@ -15,7 +15,7 @@ fn says(name: &str, writes: bool, timeline: u32) -> TrafficDocument {
         port: Some(5432),
         writes,
         reads: !writes,
-        timeline: Some(Timeline(timeline)),
+        timeline: Some(timeline),
         lag: None,
         switchover: None,
         members: ["a", "b", "c"].map(member).into(),

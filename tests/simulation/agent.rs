@@ -310,9 +310,11 @@ impl World {
         };
         let Some(data) = server.data.as_ref().filter(|_| server.ready() && server.clients) else {
             return match self.storage_status(node).wal_end.filter(|_| !machine.patroni) {
-                Some(end) => {
-                    Probe::Stopped(PeerStatus { lsn: end.lsn, timeline: end.timeline, ..status })
-                }
+                Some(end) => Probe::Stopped(PeerStatus {
+                    lsn: end.lsn,
+                    timeline: Some(end.timeline),
+                    ..status
+                }),
                 None => Probe::Unreachable("its PostgreSQL does not run".into()),
             };
         };
@@ -325,7 +327,10 @@ impl World {
         Probe::Answered(PeerStatus {
             in_recovery: server.recovering,
             lsn,
-            timeline: hathi_ha::shared_timeline(Timeline(self.wal.timeline(data.tip)), abandoned),
+            timeline: Some(hathi_ha::shared_timeline(
+                Timeline(self.wal.timeline(data.tip)),
+                abandoned,
+            )),
             ..status
         })
     }
@@ -336,7 +341,7 @@ fn stranger() -> Probe {
     let identity = PeerIdentity { scope: Some("another".into()), ..PeerIdentity::default() };
     Probe::Answered(PeerStatus {
         lsn: Lsn(u64::MAX),
-        timeline: Timeline(99),
+        timeline: Some(Timeline(99)),
         identity,
         ..PeerStatus::default()
     })

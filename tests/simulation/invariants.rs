@@ -216,8 +216,8 @@ impl World {
             self.watched.confirmed.forget();
         }
         self.check_synchronous_promotion(node, at);
-        let timeline = Timeline(self.timeline(node));
-        let cluster = self.store.history.cluster_timeline();
+        let timeline = self.timeline(node);
+        let cluster = Timeline::to_wire(self.store.history.cluster_timeline());
         // In a standby cluster `/history` holds rows of its time as a primary cluster. (HA-117)
         if self.any_in_operators_hands() || self.remote.is_some() {
             self.watched.clean = None;
@@ -225,7 +225,7 @@ impl World {
         }
         // Without a guard, nothing stops a promotion whose agent is frozen.
         let alone = self.watched.fence_broken && !self.is_healthy(node, SECOND);
-        if timeline <= cluster && self.base.check_timeline && cluster.0 > 1 && !alone {
+        if timeline <= cluster && self.base.check_timeline && cluster > 1 && !alone {
             let what = format!(
                 "{} is promoted to timeline {timeline}, the cluster's history is at {cluster}",
                 self.name(node)
@@ -294,7 +294,7 @@ impl World {
         let (Some(tip), Some(agent)) = (self.tip(node), &machine.agent) else { return };
         let cluster = self.store.history.cluster_timeline();
         if !machine.server.recovering && self.remote.is_none() {
-            if machine.server.ready() && self.timeline(node) < cluster.0 {
+            if machine.server.ready() && self.timeline(node) < Timeline::to_wire(cluster) {
                 let what =
                     format!("{} is a primary of an old timeline and gets the key", self.name(node));
                 self.violation_by(node, "INV-17", what);
@@ -695,17 +695,15 @@ impl World {
         }
         self.check_synchronous_end(leader);
         self.check_copies_at_end(leader);
-        let timeline = Timeline(self.timeline(leader));
+        let timeline = self.timeline(leader);
+        let cluster = Timeline::to_wire(self.store.history.cluster_timeline());
         // A row of the history does not say which number the next timeline got.
         let is_known = match self.wal.is_archived {
-            true => self.store.history.cluster_timeline() <= timeline,
-            false => self.store.history.cluster_timeline() == timeline,
+            true => cluster <= timeline,
+            false => cluster == timeline,
         };
-        if !is_known && timeline.0 > 1 {
-            let what = format!(
-                "history is at {}, the leader at {timeline}",
-                self.store.history.cluster_timeline()
-            );
+        if !is_known && timeline > 1 {
+            let what = format!("history is at {cluster}, the leader at {timeline}");
             return self.violation("INV-35", what);
         }
         if self.store.failover.as_ref().is_some_and(|(request, _)| !request.is_empty()) {

@@ -125,7 +125,7 @@ impl World {
         });
         let is_behind_history = self.base.check_timeline
             && !is_standby_cluster
-            && timeline < self.store.history.cluster_timeline().0;
+            && self.store.history.cluster_timeline().is_some_and(|cluster| timeline < cluster.0);
         let record = self.record().filter(|_| self.is_synchronous() && !is_standby_cluster);
         let is_unproved = record.is_some_and(|record| !self.can_show_commits(node, tip, record));
         [

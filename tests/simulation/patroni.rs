@@ -486,7 +486,7 @@ impl PatroniMember {
         let cluster = view.history.cluster_timeline();
         let standby = match &pg.server {
             // A primary may take the lock unless its timeline is old. (HA-087)
-            ServerStatus::Primary { timeline, .. } => return *timeline >= cluster,
+            ServerStatus::Primary { timeline, .. } => return Some(*timeline) >= cluster,
             ServerStatus::Standby(standby) => standby.clone(),
             ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => {
                 return false;
@@ -517,7 +517,7 @@ impl PatroniMember {
         if request.is_none() && behind > settings.maximum_lag_on_failover {
             return false;
         }
-        if settings.check_timeline && standby.timeline < cluster {
+        if settings.check_timeline && Some(standby.timeline) < cluster {
             return false;
         }
         let former = self.old_view.as_ref().and_then(|view| view.leader_name().cloned());

@@ -275,7 +275,7 @@ impl Postgres for AgentPorts {
             checkpoint: Lsn(data.checkpoint),
             checkpoint_timeline: Timeline(data.checkpoint_timeline),
             min_recovery_end: Lsn(min.map_or(0, |tip| tip.lsn)),
-            min_recovery_timeline: Timeline(min.map_or(0, |tip| world.wal.timeline(tip))),
+            min_recovery_timeline: min.map(|tip| Timeline(world.wal.timeline(tip))),
             has_standby_signal: data.standby_signal,
             has_backup_label: data.backup_label,
         })
@@ -495,7 +495,7 @@ impl Postgres for AgentPorts {
                     return Some(from_checkpoint);
                 }
                 Some(LocalEnd {
-                    timeline: control.min_recovery_timeline,
+                    timeline: control.min_recovery_timeline?,
                     lsn: control.min_recovery_end,
                     was_primary: false,
                     checkpoint_end: None,

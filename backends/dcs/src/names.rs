@@ -103,12 +103,27 @@ impl fmt::Display for Lsn {
     }
 }
 
-/// A PostgreSQL timeline. Zero means "unknown", as in Patroni's records.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
+/// A PostgreSQL timeline; the first is 1. An unknown timeline is `None`, which orders before every other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Timeline(pub u32);
+
+impl Timeline {
+    /// Reads a number of the control file or of a wire format, where zero means "unknown".
+    pub fn from_wire(number: u32) -> Option<Self> {
+        (number != 0).then_some(Self(number))
+    }
+
+    /// Returns the number for such a format.
+    pub fn to_wire(timeline: Option<Self>) -> u32 {
+        timeline.map_or(0, |timeline| timeline.0)
+    }
+
+    /// Returns the later of two timelines, of which the other may be unknown.
+    pub fn max_known(self, other: Option<Self>) -> Self {
+        other.map_or(self, |other| other.max(self))
+    }
+}
 
 impl fmt::Display for Timeline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -9,7 +9,7 @@ use crate::render::response;
 use crate::render::response_cache::RenderedResponses;
 use crate::render::status_document::{Positions, is_unlocked};
 use crate::routes::read_request::{ReadRequest, read_requests_under};
-use hathi_dcs::{Millis, Role, State, boottime, timestamp};
+use hathi_dcs::{Millis, Role, State, Timeline, boottime, timestamp};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use hathi_model::problem::Problem;
@@ -231,7 +231,7 @@ pub fn render(rendered: &RenderedResponses, now: Millis) -> String {
     page.gauge(
         "patroni_postgres_timeline",
         "Postgres timeline of this node (if running), 0 otherwise.",
-        pg_status.timeline,
+        Timeline::to_wire(pg_status.timeline),
     );
     page.gauge(
         "patroni_dcs_last_seen",

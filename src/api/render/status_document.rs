@@ -17,7 +17,7 @@ pub struct PostgresStatus {
     pub state: Option<State>,
     pub role: Role,
     pub positions: Positions,
-    pub timeline: Timeline,
+    pub timeline: Option<Timeline>,
     pub replication_state: Option<&'static str>,
     pub sync_standby: bool,
     pub quorum_standby: bool,
@@ -49,7 +49,7 @@ impl PostgresStatus {
             state: Some(observation.state),
             role: if is_stale { Role::Demoted } else { observation.role },
             positions: Positions::Unknown,
-            timeline: Timeline(0),
+            timeline: None,
             replication_state: None,
             sync_standby: false,
             quorum_standby: false,
@@ -57,14 +57,14 @@ impl PostgresStatus {
         match &observation.server {
             ServerStatus::Primary { timeline, lsn } if answers => {
                 pg_status.role = Role::Primary;
-                pg_status.timeline = *timeline;
+                pg_status.timeline = Some(*timeline);
                 pg_status.positions = Positions::Primary { location: *lsn };
             }
             ServerStatus::Standby(standby) if answers => {
                 if snapshot.settings.standby_cluster.is_none() {
                     pg_status.role = Role::Replica;
                 }
-                pg_status.timeline = standby.timeline;
+                pg_status.timeline = Some(standby.timeline);
                 pg_status.positions = positions_of(standby);
                 pg_status.replication_state = replication_state_of(standby);
             }
@@ -143,7 +143,8 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
     let details = observation.details.as_ref().filter(|_| has_positions);
     let start_time = details.map(|details| details.postmaster_start_time.as_str());
     let replayed_at = details.and_then(|details| details.replayed_timestamp.as_deref());
-    let timeline = hathi_ha::shared_timeline(pg_status.timeline, snapshot.status.abandoned_timeline);
+    let abandoned = snapshot.status.abandoned_timeline;
+    let timeline = pg_status.timeline.map(|it| hathi_ha::shared_timeline(it, abandoned));
     let xlog = match pg_status.positions {
         Positions::Unknown => None,
         Positions::Primary { location } => {
@@ -174,7 +175,7 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
         wal: None,
         sync_standby: pg_status.sync_standby,
         quorum_standby: pg_status.quorum_standby,
-        timeline: has_positions.then_some((timeline.0 > 0).then_some(timeline.0)),
+        timeline: has_positions.then_some(timeline.map(|timeline| timeline.0)),
         replication_state: pg_status.replication_state.map(str::to_owned),
         replication: details.map(|details| details.replication.clone()).unwrap_or_default(),
         pause: snapshot.shows_pause(now),

@@ -23,7 +23,7 @@ use crate::snapshot::Snapshot;
 use bytes::Bytes;
 use futures::Stream;
 use futures::stream;
-use hathi_dcs::{Millis, boottime};
+use hathi_dcs::{Millis, Timeline, boottime};
 use hathi_ha::CompletedHandover;
 use hathi_model::decision::DecisionEntry;
 use hathi_rest::python_json;
@@ -261,7 +261,7 @@ fn status_summary(rendered: &RenderedResponses, now: Millis) -> serde_json::Valu
         "scope": snapshot.settings.scope,
         "state": pg_status.state_text(),
         "role": pg_status.role.as_str(),
-        "timeline": pg_status.timeline.0,
+        "timeline": Timeline::to_wire(pg_status.timeline),
         "leads": snapshot.holds_lease(now),
         "demoting": snapshot.status.demoting,
         "pause": snapshot.shows_pause(now),

@@ -17,7 +17,7 @@ use crate::routes::read_request::Query;
 use crate::snapshot::Snapshot;
 use bytes::Bytes;
 use futures::{Stream, stream};
-use hathi_dcs::{Lsn, Millis, boottime};
+use hathi_dcs::{Lsn, Millis, Timeline, boottime};
 use hathi_ha::{CompletedHandover, HandoverMember};
 use hathi_rest::cluster::host_and_port;
 use hathi_rest::python_json;
@@ -102,7 +102,8 @@ fn document_without_lag(
     let http_metrics = &context.http_metrics;
     let input = HealthInput { query: &query, snapshot, pg_status, now, http_metrics };
     let (host, port) = host_and_port(&snapshot.settings.conn_url).unzip();
-    let timeline = hathi_ha::shared_timeline(pg_status.timeline, snapshot.status.abandoned_timeline);
+    let abandoned = snapshot.status.abandoned_timeline;
+    let timeline = pg_status.timeline.map(|it| hathi_ha::shared_timeline(it, abandoned));
     let members = snapshot.last_view.iter().flat_map(|view| &view.members).map(|member| {
         let (host, port) = member.data.conn_url.as_deref().and_then(host_and_port).unzip();
         ListedMember { name: member.name.clone(), host, port, api_url: member.data.api_url.clone() }
@@ -114,7 +115,7 @@ fn document_without_lag(
         port,
         writes: check(HealthCheck::Primary, &input),
         reads: check(HealthCheck::Replica, &input),
-        timeline: Some(timeline),
+        timeline: Some(Timeline::to_wire(timeline)),
         lag: None,
         switchover: snapshot.handover.clone().map(Into::into),
         members: members.collect(),

@@ -12,7 +12,7 @@ use crate::connection::Context;
 use crate::model::dynamic_settings;
 use futures::future::{join, join_all};
 use hathi_config::size_text;
-use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State, Timeline};
+use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State};
 use hathi_ha::{OTHER_SITE, SitePreference, is_in_site, overrule_gate};
 use hathi_model::command::SwitchoverRequest;
 use hathi_model::peers::{PeerStatus, Probe};
@@ -149,7 +149,7 @@ fn report_of_record(member: &Member) -> MemberReport {
         (Some(State::Running), Some(lsn)) => Probe::Answered(PeerStatus {
             in_recovery: data.role != Some(Role::Primary),
             lsn,
-            timeline: data.timeline.unwrap_or(Timeline(0)),
+            timeline: data.timeline,
             nofailover: data.nofailover(),
             failover_priority: data.failover_priority(),
             ..PeerStatus::default()
@@ -410,10 +410,7 @@ fn candidates(
     let settings = dynamic_settings::read(view);
     // Without a leader there is no position that the members must have reached.
     let maximum_lag = if view.is_unlocked() { u64::MAX } else { settings.maximum_lag_on_failover };
-    let timeline = match settings.check_timeline {
-        true => view.history.cluster_timeline(),
-        false => Timeline(0),
-    };
+    let timeline = view.history.cluster_timeline().filter(|_| settings.check_timeline);
     let record = view.sync.as_ref().filter(|_| dynamic_settings::is_synchronous(view));
     let others = reports.iter().filter(|report| Some(&report.name) != view.leader_name());
     let candidates = others.map(|report| {
@@ -509,7 +506,7 @@ mod tests {
             probe: Probe::Answered(PeerStatus {
                 in_recovery: name != "a",
                 lsn: Lsn(lsn),
-                timeline: Timeline(1),
+                timeline: Some(hathi_dcs::Timeline(1)),
                 nofailover: false,
                 failover_priority: 1,
                 ..PeerStatus::default()

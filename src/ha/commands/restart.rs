@@ -199,7 +199,7 @@ async fn start_in_pause(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
     if cycle.settings.standby_cluster.is_some() {
         return Err("it was a primary, and the cluster follows another one".into());
     }
-    if control.checkpoint_timeline < cycle.view.history.cluster_timeline() {
+    if Some(control.checkpoint_timeline) < cycle.view.history.cluster_timeline() {
         return Err("it was a primary of an older timeline".into());
     }
     match control.state {

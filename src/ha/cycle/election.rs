@@ -252,13 +252,12 @@ async fn check_eligibility(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
                 return Ok(());
             }
             let timeline = *timeline;
-            if timeline >= cluster_timeline {
+            let Some(cluster) = cluster_timeline.filter(|cluster| timeline < *cluster) else {
                 return gate::check_running_server(cycle)
                     .await
                     .map_or(Ok(()), |why| Err(("HA-087", why)));
-            }
-            let why =
-                format!("my timeline {timeline} is older than the cluster's {cluster_timeline}");
+            };
+            let why = format!("my timeline {timeline} is older than the cluster's {cluster}");
             return Err(("HA-087", why));
         }
         ServerStatus::Standby(_) => {}
@@ -348,7 +347,7 @@ pub async fn check_manual_race(
                     return Err(("HA-085", "PostgreSQL does not answer here".into()));
                 }
             };
-            if standby.timeline < timeline {
+            if let Some(timeline) = timeline.filter(|it| standby.timeline < *it) {
                 let mine = standby.timeline;
                 let why = format!("my timeline {mine} is behind the cluster's {timeline}");
                 withdraw_candidacy(cycle).await;
@@ -667,7 +666,7 @@ fn may_be_own_status(cycle: &Cycle<'_>, me: &LocalCandidate) -> bool {
     let history = &cycle.view.history;
     let last_promoted = history.entries.last().and_then(|row| row.new_leader.as_ref());
     let is_other = |name| sync_constraint(cycle).is_some_and(|it| !it.is_leader(name));
-    me.timeline <= history.cluster_timeline().max(Timeline(1))
+    me.timeline <= history.cluster_timeline().unwrap_or(Timeline(1))
         && !last_promoted.is_some_and(is_other)
 }
 

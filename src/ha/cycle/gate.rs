@@ -51,7 +51,7 @@ pub fn judge_own_data(cycle: &mut Cycle<'_>) {
             is_leader || (end.timeline, end.reach) >= (hidden.timeline, hidden.lsn)
         });
     }
-    let own_timeline = end.filter(|_| is_leader).map(|end| end.timeline).unwrap_or_default();
+    let own_timeline = end.filter(|_| is_leader).map(|end| end.timeline);
     gate.cluster_timeline =
         gate.cluster_timeline.max(cycle.view.history.cluster_timeline()).max(own_timeline);
     let stored_note = cycle.pg.storage.kept_data.as_ref();
@@ -96,8 +96,8 @@ fn own_ineligibility(cycle: &Cycle<'_>) -> Option<String> {
     };
     let end = cycle.pg.wal_end().filter(|_| is_at_rest && is_in_force(cycle))?;
     let (view, me) = (&*cycle.view, cycle.my_name());
-    let cluster = view.history.cluster_timeline();
-    if last_leader(view) == Some(me) && (Timeline(1)..cluster).contains(&end.timeline) {
+    let later = view.history.cluster_timeline().filter(|cluster| end.timeline < *cluster);
+    if let Some(cluster) = later.filter(|_| last_leader(view) == Some(me)) {
         let mine = end.timeline;
         return Some(format!(
             "I began timeline {cluster}, and my data are back on timeline {mine}"
@@ -126,7 +126,7 @@ fn hidden_wal_reason(cycle: &Cycle<'_>) -> Option<String> {
 /// Returns the evidence that the control file of a stopped primary is older than its WAL. A crash recovery stays on the
 /// timeline of the control file. A promotion that was cut short leaves the same, on a timeline beyond `served`. (HA-445)
 fn old_control_file_reason(control: &ControlData, end: WalEnd, served: Timeline) -> Option<String> {
-    let recovered = control.checkpoint_timeline.max(control.min_recovery_timeline);
+    let recovered = control.checkpoint_timeline.max_known(control.min_recovery_timeline);
     (recovered < end.timeline.min(served)).then(|| {
         format!(
             "my WAL is on timeline {}, and my control file is back on {recovered}",
@@ -143,7 +143,10 @@ fn is_last_leader_of_records(cycle: &Cycle<'_>) -> bool {
     !is_led_by_another(cycle)
         && last_leader(view) == me
         && record.is_some_and(|record| record.value.leader.as_ref() == me)
-        && cycle.pg.wal_end().is_some_and(|end| end.timeline == view.history.cluster_timeline())
+        && cycle
+            .pg
+            .wal_end()
+            .is_some_and(|end| Some(end.timeline) == view.history.cluster_timeline())
 }
 
 fn is_led_by_another(cycle: &Cycle<'_>) -> bool {
@@ -162,11 +165,11 @@ fn last_leader(view: &ClusterView) -> Option<&MemberName> {
 
 /// Returns the evidence of the DCS that the primary `me`, whose WAL has this end, once had more.
 fn wal_loss_in_dcs(view: &ClusterView, me: &MemberName, end: WalEnd) -> Option<String> {
-    let cluster = view.history.cluster_timeline();
+    // A cluster has no `/history` before its first promotion.
+    let cluster = view.history.cluster_timeline().unwrap_or(Timeline(1));
     let wrote_status = match last_leader(view) {
         Some(leader) => leader == me && end.timeline >= cluster,
-        // A cluster has no `/history` before its first promotion.
-        None => end.timeline == cluster.max(Timeline(1)),
+        None => end.timeline == cluster,
     };
     let row = view.history.entries.iter().find(|row| row.timeline == end.timeline);
     let dcs_lsn = if wrote_status { view.status.optime } else { row?.switch_lsn };
@@ -200,7 +203,7 @@ async fn probe_members(cycle: &mut Cycle<'_>) -> PeerEvidence {
             // cannot tell whose timeline it has is no reason to stop a primary.
             let status = if is_primary { probe.running().ok() } else { probe.status() };
             let status = status.filter(|status| !status.is_diverged && status.in_recovery)?;
-            (status.timeline == end.timeline && status.lsn > end.reach).then(|| {
+            (status.timeline == Some(end.timeline) && status.lsn > end.reach).then(|| {
                 format!(
                     "{peer} has timeline {} up to {}, and my WAL ends at {}",
                     end.timeline, status.lsn, end.lsn
@@ -266,10 +269,8 @@ pub async fn confirm_claim(cycle: &mut Cycle<'_>) -> Option<Decision> {
 /// Returns the evidence that the cluster has had a later timeline than this member. An election may still choose it, if
 /// `check_timeline` is off.
 fn outdated_timeline_reason(cycle: &Cycle<'_>) -> Option<String> {
-    let (mine, cluster) = (cycle.pg.wal_end()?.timeline, cycle.view.history.cluster_timeline());
-    (Timeline(1)..cluster)
-        .contains(&mine)
-        .then(|| format!("my timeline {mine} is behind the cluster's {cluster}"))
+    let (mine, cluster) = (cycle.pg.wal_end()?.timeline, cycle.view.history.cluster_timeline()?);
+    (mine < cluster).then(|| format!("my timeline {mine} is behind the cluster's {cluster}"))
 }
 
 /// Checks a member whose PostgreSQL is down, before anything writes to its data. `None`: it may go on. (HA-373)
@@ -306,7 +307,7 @@ pub async fn check_before_start(
     loss = loss.or_else(|| wal_loss_in_dcs(&cycle.view, cycle.my_name(), end));
     loss = loss.or_else(|| hidden_wal_reason(cycle));
     let served = cycle.loop_state.gate.cluster_timeline;
-    loss = loss.or_else(|| old_control_file_reason(control?, end, served));
+    loss = loss.or_else(|| old_control_file_reason(control?, end, served?));
     // After the crash recovery the members are asked again at the promotion.
     if loss.is_none() && !is_led_by_another(cycle) && !cycle.loop_state.recovery.ran_single_user {
         evidence = probe_members(cycle).await;

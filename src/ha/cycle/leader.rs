@@ -379,10 +379,10 @@ fn warn_of_unsafe_slots(cycle: &mut Cycle<'_>) {
 /// primary for one that has made its checkpoint. (PG-065, INV-30)
 pub async fn detect_missing_promotion_checkpoint(cycle: &mut Cycle<'_>) {
     let ServerStatus::Primary { timeline, .. } = cycle.pg.server else { return };
-    if cycle.loop_state.leader.checked_timeline == timeline {
+    if cycle.loop_state.leader.checked_timeline == Some(timeline) {
         return;
     }
-    cycle.loop_state.leader.checked_timeline = timeline;
+    cycle.loop_state.leader.checked_timeline = Some(timeline);
     let by = cycle.deadline(1_000);
     let control = cycle.ports.postgres.control(by).await;
     if control.is_none_or(|control| control.checkpoint_timeline != timeline) {
@@ -409,7 +409,7 @@ async fn write_history(cycle: &mut Cycle<'_>, timeline: Timeline) {
         timeline,
     );
     let stale = corrected.is_some() || timeline_history::is_stale(&cycle.view.history, timeline);
-    if timeline == Timeline(0) || !stale {
+    if !stale {
         return;
     }
     let stored = corrected.unwrap_or_else(|| cycle.view.history.clone());

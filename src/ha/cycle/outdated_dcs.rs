@@ -68,7 +68,7 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
         (Lock::Mine { .. }, _) => on_own_lock(cycle).await,
         (Lock::Unseen { .. }, _) => None,
         (_, ServerStatus::Primary { timeline: mine, .. })
-            if mine == timeline && !cycle.settings.pause =>
+            if Some(mine) == timeline && !cycle.settings.pause =>
         {
             reclaim_lock(cycle).await
         }
@@ -114,7 +114,7 @@ fn leader_timeline(cycle: &Cycle<'_>) -> Option<Timeline> {
         return (cycle.holds_lock() && cycle.loop_state.gate.is_admitted).then_some(timeline);
     }
     let leader = &cycle.view.leader_member()?.data;
-    let is_current = |timeline: &Timeline| *timeline >= cycle.view.history.cluster_timeline();
+    let is_current = |timeline: &Timeline| Some(*timeline) >= cycle.view.history.cluster_timeline();
     leader.timeline.filter(is_current).filter(|_| leader.role == Some(Role::Primary))
 }
 
@@ -138,7 +138,7 @@ fn judge_records(cycle: &mut Cycle<'_>, note: &mut RecordsNote) {
         .map(|it| format!("{} has seen newer records in the DCS", it.name));
     let why =
         own.or(hearsay).filter(|_| !is_rewritten && !is_mutated(Mutation::BelievesOldRecords));
-    let is_current = cycle.pg.wal_end().is_none_or(|end| end.timeline >= note.timeline);
+    let is_current = cycle.pg.wal_end().is_none_or(|end| Some(end.timeline) >= note.timeline);
     let Some(why) = why else {
         note.has_seen_rollback |= is_current && outdated_records::has_forked(note, &view);
         outdated_records::learn(note, &view, &me, leader);
@@ -296,8 +296,8 @@ pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRef
         let is_witness =
             |name: &MemberName| cycle.view.member(name).is_some_and(|it| it.data.outdated_records);
         let witnesses = answers.iter().filter(|(name, _)| is_witness(name));
-        let timelines = witnesses.filter_map(|(_, probe)| Some(probe.status()?.timeline));
-        note.timeline = timelines.fold(note.timeline, Timeline::max);
+        let timelines = witnesses.filter_map(|(_, probe)| probe.status()?.timeline);
+        note.timeline = timelines.max().max(note.timeline);
     }
     let verdict = outdated_records::check_candidate(me, &note, &answers);
     if let Some(outdated) = &mut cycle.loop_state.records.outdated {

@@ -11,7 +11,7 @@ use crate::failsafe;
 use crate::loop_state::rewind::RewindState;
 use crate::loop_state::small_parts::PauseState;
 use crate::switchover::request;
-use hathi_dcs::{Role, State, Timeline};
+use hathi_dcs::{Role, State};
 use hathi_model::decision::Lock;
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -30,7 +30,7 @@ pub async fn on_pause_ended(cycle: &mut Cycle<'_>) {
     cycle.loop_state.rewind = RewindState::Check;
     cycle.loop_state.slot_maintenance.judged_postmaster = None; // PG-267
     cycle.loop_state.follower.forget_leader_timeline();
-    cycle.loop_state.leader.checked_timeline = Timeline(0);
+    cycle.loop_state.leader.checked_timeline = None;
     cycle.loop_state.recovery.ran_single_user = false;
     cycle.distrust_cache();
     if cycle.holds_lock() {

@@ -231,14 +231,9 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
         let work = RestoreWork::Recover { id: restore.id.clone(), target: restore.target.clone() };
         return Decision::task("restoring the cluster from a backup", Task::Restore(work));
     }
-    let abandoned = AbandonedTimeline {
-        timeline: cycle
-            .view
-            .history
-            .cluster_timeline()
-            .max(restore.old_timeline.unwrap_or(Timeline(1))),
-        until: cycle.ports.clock.wall(),
-    };
+    let newest = cycle.view.history.cluster_timeline().max(restore.old_timeline);
+    let (timeline, until) = (newest.unwrap_or(Timeline(1)), cycle.ports.clock.wall());
+    let abandoned = AbandonedTimeline { timeline, until };
     let decide = |it: &mut Restore| {
         it.step = OperationStep::Starting;
         it.abandoned.push(abandoned);

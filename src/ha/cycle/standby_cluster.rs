@@ -83,10 +83,9 @@ async fn clear_primary_records(cycle: &mut Cycle<'_>) {
     let ServerStatus::Standby(standby) = &cycle.pg.server else { return };
     let timeline = standby.timeline;
     let record = cycle.view.sync.clone().filter(|stored| stored.value.leader.is_some());
-    let is_history_outdated = cycle.view.history.cluster_timeline() > timeline;
+    let is_history_outdated = cycle.view.history.cluster_timeline() > Some(timeline);
     let is_following = standby.streaming
         && !cycle.settings.pause
-        && timeline != Timeline(0)
         && (record.is_some() || is_history_outdated)
         && is_streaming_from_remote(cycle).await;
     if !is_following {
@@ -166,7 +165,7 @@ pub async fn request_rewind_after_remote_promotion(cycle: &mut Cycle<'_>) {
         return;
     }
     let ServerStatus::Standby(standby) = &cycle.pg.server else { return };
-    if standby.streaming || standby.timeline == Timeline(0) {
+    if standby.streaming {
         return;
     }
     let next = Timeline(standby.timeline.0 + 1);

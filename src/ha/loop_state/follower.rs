@@ -16,7 +16,7 @@ pub struct FollowerState {
     /// This is a standby cluster, or it was promoted and has had no primary yet. (HA-113)
     pub may_follow_remote: bool,
     /// The timeline of the leader that this member followed last; a higher one requests a divergence check. (HA-125)
-    leader_timeline: Timeline,
+    leader_timeline: Option<Timeline>,
     /// Last time at which a standby that does not stream checked whether it can follow. (PG-143)
     checked_at: Millis,
     /// The position that this standby had replayed in the last cycle. (HA-382)
@@ -41,8 +41,7 @@ impl FollowerState {
         has_joined: bool,
         now: Millis,
     ) {
-        let is_on_new_timeline =
-            leader_timeline.is_some_and(|timeline| timeline > self.leader_timeline);
+        let is_on_new_timeline = leader_timeline > self.leader_timeline;
         let is_due = now.since(self.checked_at) >= FOLLOW_CHECK_MS;
         let ServerStatus::Standby(standby) = &pg.server else {
             if pg.is_start_stuck() && is_due {
@@ -52,7 +51,7 @@ impl FollowerState {
                 } else {
                     rewind.invalidate_good_result();
                 }
-                self.leader_timeline = leader_timeline.unwrap_or(self.leader_timeline);
+                self.leader_timeline = leader_timeline.or(self.leader_timeline);
             }
             return;
         };
@@ -76,9 +75,7 @@ impl FollowerState {
             self.checked_at = now;
             rewind.request_check();
         }
-        if let Some(timeline) = leader_timeline {
-            self.leader_timeline = timeline;
-        }
+        self.leader_timeline = leader_timeline.or(self.leader_timeline);
     }
 
     /// Notes that this standby does not stream. True once in each `interval_ms` for which that lasts.
@@ -111,7 +108,7 @@ impl FollowerState {
 
     /// Makes every timeline of the leader count as a new one.
     pub fn forget_leader_timeline(&mut self) {
-        self.leader_timeline = Timeline(0);
+        self.leader_timeline = None;
     }
 
     /// Forgets that WAL was missing, because the data directory is replaced.

@@ -22,7 +22,7 @@ pub struct GateState {
     /// The note of an earlier agent process about kept data has been read.
     pub has_read_note: bool,
     /// The newest timeline that this agent has known to have a leader.
-    pub cluster_timeline: Timeline,
+    pub cluster_timeline: Option<Timeline>,
 }
 
 impl GateState {
@@ -54,7 +54,7 @@ impl GateState {
             (mine > theirs).then_some(DivergedData {
                 leader,
                 why,
-                is_kept: mine <= self.cluster_timeline,
+                is_kept: Some(mine) <= self.cluster_timeline,
             })
         };
         if let Some(data) = &self.diverged {

@@ -21,7 +21,7 @@ pub struct LeaderState {
     #[serde(default)]
     pub election_cause: Option<String>,
     /// The timeline for which it was checked whether this primary has made that checkpoint.
-    pub checked_timeline: Timeline,
+    pub checked_timeline: Option<Timeline>,
     /// A cycle has begun to end the hung server, which still exists. (HA-470)
     #[serde(default)]
     pub is_killing_server: bool,

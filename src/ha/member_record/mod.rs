@@ -52,7 +52,7 @@ pub fn build_record(
     match &pg.server {
         ServerStatus::Primary { timeline, lsn } => {
             data.xlog_location = Some(*lsn);
-            data.timeline = (timeline.0 != 0).then_some(*timeline);
+            data.timeline = Some(*timeline);
         }
         ServerStatus::Standby(standby) => {
             data.xlog_location = Some(standby.lsn());
@@ -65,7 +65,7 @@ pub fn build_record(
             } else {
                 None
             };
-            data.timeline = (standby.timeline.0 != 0).then_some(standby.timeline);
+            data.timeline = Some(standby.timeline);
         }
         ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => {}
     }

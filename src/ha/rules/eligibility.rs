@@ -23,8 +23,8 @@ pub struct RaceCriteria {
     /// The leader's last known position, and how much of it may be missing; `None` for a manual
     /// failover. (HA-095 a)
     pub leader_lsn_and_lag: Option<(Lsn, u64)>,
-    /// Zero when unknown or not checked. (HA-095 b)
-    pub cluster_timeline: Timeline,
+    /// `None` when unknown or not checked. (HA-095 b)
+    pub cluster_timeline: Option<Timeline>,
     /// The member whose higher priority at an equal position does not count. (HA-095 f)
     pub former_leader: Option<MemberName>,
     /// The record of synchronous members, if it binds. (HA-095 e, f, g)
@@ -128,9 +128,8 @@ pub fn check_self(me: &LocalCandidate, criteria: &RaceCriteria) -> Result<(), In
             return Err(Ineligible::Lags { behind });
         }
     }
-    if me.timeline < criteria.cluster_timeline {
-        let (mine, cluster) = (me.timeline, criteria.cluster_timeline);
-        return Err(Ineligible::OldTimeline { mine, cluster });
+    if let Some(cluster) = criteria.cluster_timeline.filter(|cluster| me.timeline < *cluster) {
+        return Err(Ineligible::OldTimeline { mine: me.timeline, cluster });
     }
     Ok(())
 }
@@ -149,13 +148,10 @@ pub fn check_no_newer_leader(
     probe: &Probe,
 ) -> Result<(), Ineligible> {
     check_not_primary(peer, probe)?;
-    let Some(answer) = probe.status().filter(|answer| !answer.is_diverged) else { return Ok(()) };
-    match older_timeline(mine, answer.timeline) {
-        Some(OlderTimeline::Me) => {
-            let theirs = answer.timeline;
-            Err(Ineligible::NewerTimeline { peer: peer.clone(), mine, theirs })
-        }
-        Some(OlderTimeline::Peer) | None => Ok(()),
+    let answer = probe.status().filter(|answer| !answer.is_diverged);
+    match answer.and_then(|answer| answer.timeline).filter(|theirs| *theirs > mine) {
+        Some(theirs) => Err(Ineligible::NewerTimeline { peer: peer.clone(), mine, theirs }),
+        None => Ok(()),
     }
 }
 
@@ -180,11 +176,11 @@ pub fn check_peer(
     let Some(answer) = probe.running().ok().filter(|answer| !answer.abstains()) else {
         return Ok(());
     };
-    if answer.timeline != Timeline(0) && answer.timeline < criteria.cluster_timeline {
+    if answer.timeline.is_some() && answer.timeline < criteria.cluster_timeline {
         return Ok(()); // HA-095 b
     }
     // WAL past the fork point of an older timeline was discarded, so a larger LSN there does not count. (HA-322)
-    if older_timeline(me.timeline, answer.timeline).is_some() {
+    if answer.timeline.is_some_and(|theirs| theirs != me.timeline) {
         return Ok(());
     }
     // The members that `/sync` makes electable have all confirmed commits. What the former leader
@@ -236,23 +232,6 @@ pub fn find_updated_members(
     view.members.iter().filter(is_updated).map(|member| member.name.clone()).collect()
 }
 
-enum OlderTimeline {
-    Me,
-    Peer,
-}
-
-/// Compares two timelines. `None`: they are the same, or one is unknown.
-fn older_timeline(mine: Timeline, theirs: Timeline) -> Option<OlderTimeline> {
-    if mine == Timeline(0) || theirs == Timeline(0) {
-        return None;
-    }
-    match mine.cmp(&theirs) {
-        std::cmp::Ordering::Less => Some(OlderTimeline::Me),
-        std::cmp::Ordering::Greater => Some(OlderTimeline::Peer),
-        std::cmp::Ordering::Equal => None,
-    }
-}
-
 /// A running primary excludes every other member, even if it may never be promoted: its clients are
 /// writing. (HA-095 d; stricter than Patroni, which ignores it)
 fn check_in_recovery(peer: &MemberName, answer: &PeerStatus) -> Result<(), Ineligible> {
@@ -267,7 +246,7 @@ pub fn can_take_over(
     probe: &Probe,
     my_lsn: Lsn,
     maximum_lag: u64,
-    cluster_timeline: Timeline,
+    cluster_timeline: Option<Timeline>,
 ) -> Result<(), String> {
     match probe {
         Probe::Unreachable(why) => Err(format!("not reachable: {why}")),
@@ -282,20 +261,18 @@ pub fn can_take_over(
             Err(format!("lags {} bytes", my_lsn.0.saturating_sub(answer.lsn.0)))
         }
         Probe::Answered(answer) if answer.timeline < cluster_timeline => {
-            Err(format!("timeline {} is behind {cluster_timeline}", answer.timeline))
+            let [theirs, cluster] = [answer.timeline, cluster_timeline].map(Timeline::to_wire);
+            Err(format!("timeline {theirs} is behind {cluster}"))
         }
         Probe::Answered(_) => Ok(()),
     }
 }
 
-/// The timeline that a candidate must have reached; zero: any. In a standby cluster `/history`
+/// The timeline that a candidate must have reached; `None`: any. In a standby cluster `/history`
 /// dates from its time as a primary cluster, and does not count. (HA-112, HA-117)
-pub fn required_timeline(settings: &HaSettings, view: &ClusterView) -> Timeline {
-    if settings.check_timeline && settings.standby_cluster.is_none() {
-        view.history.cluster_timeline()
-    } else {
-        Timeline(0)
-    }
+pub fn required_timeline(settings: &HaSettings, view: &ClusterView) -> Option<Timeline> {
+    let is_checked = settings.check_timeline && settings.standby_cluster.is_none();
+    view.history.cluster_timeline().filter(|_| is_checked)
 }
 
 #[cfg(test)]
@@ -306,7 +283,7 @@ mod tests {
         PeerStatus {
             in_recovery: true,
             lsn: Lsn(lsn),
-            timeline: Timeline(1),
+            timeline: Some(Timeline(1)),
             nofailover: false,
             failover_priority: 1,
             ..PeerStatus::default()
@@ -320,7 +297,7 @@ mod tests {
     fn default_criteria() -> RaceCriteria {
         RaceCriteria {
             leader_lsn_and_lag: None,
-            cluster_timeline: Timeline(0),
+            cluster_timeline: None,
             former_leader: Some("old".into()),
             constraint: None,
             sites: SitePreference::default(),
@@ -338,7 +315,7 @@ mod tests {
         assert_eq!(check_self(&me(100), &lag(200, 100)), Ok(()));
         assert_eq!(check_self(&me(100), &lag(201, 100)), Err(Ineligible::Lags { behind: 101 }));
         assert_eq!(check_self(&me(300), &lag(200, 0)), Ok(()));
-        let timeline = RaceCriteria { cluster_timeline: Timeline(2), ..default_criteria() };
+        let timeline = RaceCriteria { cluster_timeline: Some(Timeline(2)), ..default_criteria() };
         assert!(matches!(check_self(&me(1), &timeline), Err(Ineligible::OldTimeline { .. })));
     }
 
@@ -393,7 +370,7 @@ mod tests {
         for (name, who, probe, expected) in table {
             assert_eq!(judge(who, probe), expected, "{name}");
         }
-        let criteria = RaceCriteria { cluster_timeline: Timeline(2), ..default_criteria() };
+        let criteria = RaceCriteria { cluster_timeline: Some(Timeline(2)), ..default_criteria() };
         let me = LocalCandidate { timeline: Timeline(2), ..me(100) };
         let old = Probe::Answered(answer(101));
         assert_eq!(
@@ -408,8 +385,10 @@ mod tests {
     #[test]
     fn a_newer_timeline_beats_more_wal() {
         let peer = MemberName::from("p");
-        let on =
-            |timeline: u32, lsn: u64| PeerStatus { timeline: Timeline(timeline), ..answer(lsn) };
+        let on = |timeline: u32, lsn: u64| PeerStatus {
+            timeline: Timeline::from_wire(timeline),
+            ..answer(lsn)
+        };
         let (mine, theirs) = (Timeline(2), Timeline(3));
         let newer = Ineligible::NewerTimeline { peer: peer.clone(), mine, theirs };
         let behind = Ineligible::Behind { peer: peer.clone(), lsn: Lsn(900) };
@@ -432,13 +411,6 @@ mod tests {
             let probe = Probe::Answered(answer);
             assert_eq!(check_peer(&me, &default_criteria(), &peer, &probe), expected, "{name}");
         }
-        let unknown = LocalCandidate { timeline: Timeline(0), ..me };
-        let probe = Probe::Answered(on(3, 1));
-        assert_eq!(
-            check_peer(&unknown, &default_criteria(), &peer, &probe),
-            Ok(()),
-            "mine is unknown"
-        );
     }
 
     /// Proves HA-095 (steps a and b) with HA-322: a member that lags too far to win excludes no
@@ -449,7 +421,7 @@ mod tests {
         let peer = MemberName::from("p");
         let me = LocalCandidate { timeline: Timeline(2), ..me(10_000) };
         let judge = |limit: Option<(Lsn, u64)>, lsn: u64| {
-            let probe = Probe::Answered(PeerStatus { timeline: Timeline(4), ..answer(lsn) });
+            let probe = Probe::Answered(PeerStatus { timeline: Some(Timeline(4)), ..answer(lsn) });
             let criteria = RaceCriteria { leader_lsn_and_lag: limit, ..default_criteria() };
             check_peer(&me, &criteria, &peer, &probe)
         };
@@ -471,12 +443,15 @@ mod tests {
     /// Proves HA-076 (one candidate).
     #[test]
     fn a_target_must_be_reachable_close_and_allowed() {
-        let judge = |probe| can_take_over(&probe, Lsn(1000), 100, Timeline(3)).is_ok();
-        let good = PeerStatus { timeline: Timeline(3), ..answer(950) };
+        let judge = |probe| can_take_over(&probe, Lsn(1000), 100, Some(Timeline(3))).is_ok();
+        let good = PeerStatus { timeline: Some(Timeline(3)), ..answer(950) };
         assert!(judge(Probe::Answered(good.clone())));
         assert!(!judge(Probe::Unreachable("x".into())));
         assert!(!judge(Probe::Answered(PeerStatus { lsn: Lsn(899), ..good.clone() })));
-        assert!(!judge(Probe::Answered(PeerStatus { timeline: Timeline(2), ..good.clone() })));
+        assert!(!judge(Probe::Answered(PeerStatus {
+            timeline: Some(Timeline(2)),
+            ..good.clone()
+        })));
         assert!(!judge(Probe::Answered(PeerStatus { nofailover: true, ..good.clone() })));
         assert!(!judge(Probe::Answered(PeerStatus { watchdog_failed: true, ..good })));
     }

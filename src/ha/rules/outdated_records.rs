@@ -8,11 +8,11 @@ use hathi_dcs::{
     ClusterView, HistoryEntry, Lsn, MemberName, SyncState, Timeline, Version, timestamp,
 };
 use hathi_model::cluster_notes::RecordsNote;
-use hathi_model::peers::Probe;
+use hathi_model::peers::{PeerStatus, Probe};
 
 /// The timeline of `/history`. A cluster has no such record before its first promotion.
 fn history_timeline(view: &ClusterView) -> Timeline {
-    view.history.cluster_timeline().max(Timeline(1))
+    view.history.cluster_timeline().unwrap_or(Timeline(1))
 }
 
 /// `/sync` and its version, if it has a leader.
@@ -41,13 +41,13 @@ pub fn detect(note: &RecordsNote, view: &ClusterView, was_outdated: bool) -> Opt
     if is_empty(view) && note.optime > Lsn(0) {
         return Some("the DCS has lost the records of the leader".to_owned());
     }
-    if history < note.history && !has_later_promotion(note, view) {
+    if Some(history) < note.history && !has_later_promotion(note, view) {
         return Some(format!(
             "the DCS knows the cluster only up to timeline {history}, and it has reached timeline {}",
-            note.timeline
+            Timeline::to_wire(note.timeline)
         ));
     }
-    let (noted, noted_version) = note.sync.as_ref().filter(|_| history == note.history)?;
+    let (noted, noted_version) = note.sync.as_ref().filter(|_| Some(history) == note.history)?;
     let is_older = match sync_record(view) {
         // Another leader writes `/sync` and `/status` before `/history`.
         Some((record, _)) if record == noted || record.leader != noted.leader => false,
@@ -75,7 +75,7 @@ pub fn has_forked(note: &RecordsNote, view: &ClusterView) -> bool {
         });
         // Without a quorum, each member that the record names has every commit.
         is_other_beginning && (is_unnamed || record.quorum > 0 || row.new_leader.is_none())
-            || row.timeline == note.timeline && row.switch_lsn < note.optime && is_unnamed
+            || Some(row.timeline) == note.timeline && row.switch_lsn < note.optime && is_unnamed
     })
 }
 
@@ -88,8 +88,8 @@ pub fn learn(
     leader_timeline: Option<Timeline>,
 ) {
     // A leader that an operator has chosen may be on an earlier timeline than `/history`, which it is about to replace.
-    let history =
-        leader_timeline.map_or(history_timeline(view), |it| it.min(history_timeline(view)));
+    let shown = history_timeline(view);
+    let history = Some(leader_timeline.map_or(shown, |it| it.min(shown)));
     if leader_timeline.is_none() && history == note.history {
         return;
     }
@@ -102,7 +102,7 @@ pub fn learn(
         (note.history, note.sync, note.optime) = (history, sync, view.status.optime);
     }
     note.beginning = view.history.entries.last().cloned();
-    note.timeline = leader_timeline.unwrap_or(history);
+    note.timeline = leader_timeline.or(history);
     note.was_leader = leader_timeline.is_some() && view.leader_name() == Some(me);
     if leader_timeline.is_some() {
         note.members.clear();
@@ -136,7 +136,7 @@ pub fn check_candidate(
     answers: &[(MemberName, Probe)],
 ) -> Result<(), String> {
     let is_synchronous = me.is_synchronous || note.sync.is_some();
-    if is_synchronous && me.timeline > note.timeline {
+    if is_synchronous && Some(me.timeline) > note.timeline {
         return Err(format!("no leader is known to have begun my timeline {}", me.timeline));
     }
     let mut silent = Vec::new();
@@ -144,7 +144,7 @@ pub fn check_candidate(
         if probe.running().is_ok_and(|status| !status.in_recovery) {
             return Err(format!("{peer} is still running as a primary"));
         }
-        let Some(status) = probe.status().filter(|status| status.timeline != Timeline(0)) else {
+        let Some(status @ &PeerStatus { timeline: Some(timeline), .. }) = probe.status() else {
             silent.push(peer);
             continue;
         };
@@ -152,10 +152,10 @@ pub fn check_candidate(
         if status.is_diverged && (is_ineligible || status.timeline > note.timeline) {
             continue;
         }
-        let (theirs, mine) = ((status.timeline, status.lsn), (me.timeline, me.lsn));
-        let may_be_passed = !is_synchronous && status.abstains() && status.timeline == me.timeline;
+        let (theirs, mine) = ((timeline, status.lsn), (me.timeline, me.lsn));
+        let may_be_passed = !is_synchronous && status.abstains() && timeline == me.timeline;
         if theirs > mine && !may_be_passed {
-            return Err(format!("{peer} has timeline {} up to {}", status.timeline, status.lsn));
+            return Err(format!("{peer} has timeline {timeline} up to {}", status.lsn));
         }
         let may_win = probe.running().is_ok() && !status.abstains() && !note.was_leader;
         if theirs == mine && may_win && status.failover_priority > me.failover_priority {
@@ -166,7 +166,7 @@ pub fn check_candidate(
     }
     let Some(first) = silent.first() else { return Ok(()) };
     let tolerated = usize::from(!is_synchronous || me.is_strict);
-    if me.timeline < note.timeline || !note.was_leader && silent.len() > tolerated {
+    if Some(me.timeline) < note.timeline || !note.was_leader && silent.len() > tolerated {
         let names: Vec<&str> = silent.iter().map(|name| name.as_str()).collect();
         return Err(format!("no answer from {}, where the last commits may be", names.join(", ")));
     }
@@ -180,7 +180,6 @@ pub fn check_candidate(
 mod tests {
     use super::*;
     use hathi_dcs::ViewBuilder;
-    use hathi_model::peers::PeerStatus;
 
     /// A view with this lock, timeline, position, and `/sync` as leader, voter and version.
     fn view(lock: &str, timeline: u32, optime: u64, sync: (&str, &str, u64)) -> ClusterView {
@@ -292,7 +291,7 @@ mod tests {
         assert_eq!((note.optime, &note.members), (Lsn(700), &first.members));
         learn(&mut note, &view("c", 3, 800, ("c", "", 8)), &me, Some(Timeline(5)));
         let learned = (note.history, note.timeline, note.optime, note.was_leader);
-        assert_eq!(learned, (Timeline(3), Timeline(5), Lsn(800), false));
+        assert_eq!(learned, (Some(Timeline(3)), Some(Timeline(5)), Lsn(800), false));
     }
 
     /// Proves HA-454.
@@ -300,7 +299,7 @@ mod tests {
     fn the_members_must_show_that_the_candidate_has_every_commit() {
         let status = |timeline, lsn| PeerStatus {
             in_recovery: true,
-            timeline: Timeline(timeline),
+            timeline: Timeline::from_wire(timeline),
             lsn: Lsn(lsn),
             ..PeerStatus::default()
         };

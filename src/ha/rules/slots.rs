@@ -425,7 +425,6 @@ fn plan_permanent_slots(
 fn shared_wal_end(view: &ClusterView, is_leader: bool, standby: &StandbyStatus) -> Option<Lsn> {
     let leader = view.leader_name().filter(|_| !is_leader)?;
     let timeline = view.member(leader).and_then(|member| member.data.timeline);
-    let timeline = timeline.filter(|_| standby.timeline.0 != 0);
     let follows = timeline.map_or(standby.streaming, |it| it == standby.timeline);
     let replayed = standby.replayed.filter(|_| follows)?;
     // If `/status` is still the former leader's, this entry is what the new leader had received.

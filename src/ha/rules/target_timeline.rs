@@ -16,7 +16,7 @@ pub struct TargetTimeline {
     /// The target of the next start; `None`: `latest`.
     pub wanted: Option<Timeline>,
     /// The highest timeline that was seen here. A rewind removes its history file, and the archive brings it back.
-    highest: Timeline,
+    highest: Option<Timeline>,
 }
 
 /// The leadership of the cluster, as far as it decides the target.
@@ -34,14 +34,14 @@ fn choose(
     leadership: Leadership,
     end: Option<WalEnd>,
     later: Option<LaterTimeline>,
-    highest: Timeline,
+    highest: Option<Timeline>,
 ) -> Option<Timeline> {
     let own = |is_needed: fn(WalEnd, LaterTimeline) -> bool| {
         Some(end?.timeline)
             .filter(|_| end.zip(later).is_some_and(|(end, later)| is_needed(end, later)))
     };
     match leadership {
-        Leadership::Primary(timeline) => (highest > timeline).then_some(timeline),
+        Leadership::Primary(timeline) => (highest > Some(timeline)).then_some(timeline),
         // Before the fork, PostgreSQL would name a timeline that it has never reached as the parent of the new one.
         Leadership::Mine => own(|end, later| later.fork != Some(end.lsn)),
         // PostgreSQL refuses to start with a target that it cannot reach any more.
@@ -59,8 +59,8 @@ pub fn next(
 ) -> TargetTimeline {
     let (end, later) = (pg.wal_end(), pg.storage.later_timeline);
     let observed = later.map(|later| later.timeline).max(end.map(|end| end.timeline));
-    let remembered = pg.storage.has_archive.then_some(before.highest);
-    let highest = observed.max(remembered).unwrap_or_default();
+    let remembered = before.highest.filter(|_| pg.storage.has_archive);
+    let highest = observed.max(remembered);
     let leader = view.leader_member().map(|leader| &leader.data);
     let leadership = match (holds_lock, view.leader_name()) {
         (true, _) => Some(Leadership::Mine),
@@ -128,7 +128,7 @@ mod tests {
             (Leadership::None, forks(Some(100)), 6, Some(4)),
             (Leadership::None, forks(None), 6, Some(4)),
         ] {
-            let chosen = choose(leadership, end, later, Timeline(highest));
+            let chosen = choose(leadership, end, later, Some(Timeline(highest)));
             assert_eq!(chosen, expected.map(Timeline), "{leadership:?}, {later:?}, {highest}");
         }
     }

@@ -30,8 +30,8 @@ pub struct CandidateCriteria<'a> {
     /// The position it is compared with. `maximum_lag` is how many bytes of it may be missing.
     pub lsn: Lsn,
     pub maximum_lag: u64,
-    /// Zero: not checked.
-    pub timeline: Timeline,
+    /// `None`: not checked.
+    pub timeline: Option<Timeline>,
     /// Only a member that this `/sync` names. (section 12)
     pub record: Option<&'a SyncState>,
     /// Number of members of `record` that must answer besides one, because an election has to see them.
@@ -198,7 +198,7 @@ pub async fn has_caught_up_member(ports: &Ports, view: &ClusterView, lsn: Lsn) -
     let settings = ports.configuration.settings();
     let (candidate, site) = named_successor(&settings, view);
     let restricted = self::candidate_criteria(&settings, view, candidate, lsn);
-    let criteria = CandidateCriteria { site, maximum_lag: 0, timeline: Timeline(0), ..restricted };
+    let criteria = CandidateCriteria { site, maximum_lag: 0, timeline: None, ..restricted };
     let criteria = match view.pending_failover() {
         Some(request) if is_manual_failover(&request.value) => criteria.for_manual_failover(),
         Some(_) | None => criteria,
@@ -361,7 +361,7 @@ pub async fn submit(
             site: failover.site.as_deref(),
             lsn: Lsn(0),
             maximum_lag: u64::MAX,
-            timeline: Timeline(0),
+            timeline: None,
             record: sync::active_record(&settings, &view)
                 .filter(|_| failover.candidate.is_none())
                 .map(|sync| &sync.value)

@@ -11,7 +11,7 @@ use crate::decision::Decision;
 use crate::peers;
 use crate::rules::sync::{active_record, is_same_name};
 use futures::stream::{BoxStream, StreamExt};
-use hathi_dcs::{MemberName, Stored, SyncState, Timeline};
+use hathi_dcs::{MemberName, Stored, SyncState};
 use hathi_model::fast_failover::FastFailoverMode;
 use hathi_model::heartbeat::{Detachment, Heartbeat};
 use hathi_model::observation::{ServerStatus, WalEnd};
@@ -78,7 +78,7 @@ pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     let ServerStatus::Standby(standby) = &cycle.pg.server else { return None };
-    let (timeline, lsn, now) = (standby.timeline, standby.lsn(), cycle.now());
+    let (timeline, lsn, now) = (Some(standby.timeline), standby.lsn(), cycle.now());
     cycle.add_reason("HA-410", format!("{primary} may still run; my WAL ends at {lsn}"));
     let line = format!("detached from {primary} before the leader race");
     cycle.loop_state.fence.detachment = Some(Detachment { from: primary, timeline, lsn });
@@ -145,12 +145,9 @@ async fn check(cycle: &mut Cycle<'_>) -> Result<(), String> {
     ))
 }
 
-/// True if the detached standby may have a commit that WAL with this end lacks. Timelines are compared first. (HA-322)
+/// True if the detached standby may have a commit that WAL with this end lacks. Known timelines are compared first. (HA-322)
 fn is_ahead(detachment: &Detachment, mine: WalEnd) -> bool {
-    match detachment.timeline == Timeline(0) || mine.timeline == Timeline(0) {
-        true => detachment.lsn > mine.lsn,
-        false => (detachment.timeline, detachment.lsn) > (mine.timeline, mine.lsn),
-    }
+    (detachment.timeline.unwrap_or(mine.timeline), detachment.lsn) > (mine.timeline, mine.lsn)
 }
 
 /// Takes the promise back at the end of a cycle, if the former primary has the lock again or has been replaced. The next
@@ -177,7 +174,7 @@ pub fn successor(cycle: &Cycle<'_>) -> Option<MemberName> {
     let leader = active_record(settings, &cycle.view)?.value.leader.clone()?;
     // Where no standby revokes a lock, a `/sync` without a later timeline is more likely from a backup of the DCS.
     let is_current = settings.fast_failover == FastFailoverMode::On
-        || cycle.view.history.cluster_timeline() > *timeline;
+        || cycle.view.history.cluster_timeline() > Some(*timeline);
     let is_deposed = is_current && !settings.pause && !is_same_name(&leader, &settings.me);
     (is_deposed && !is_mutated(Mutation::OverwritesSuccessor)).then_some(leader)
 }

@@ -5,7 +5,7 @@ use crate::peers::{self, PROBE_LIMIT_MS};
 use crate::rules::eligibility;
 use crate::rules::sync::{active_record, is_same_name};
 use futures::stream::StreamExt;
-use hathi_dcs::{ClusterView, Deadline, Freshness, MemberName, Timeline};
+use hathi_dcs::{ClusterView, Deadline, Freshness, MemberName};
 use hathi_model::observation::WalEnd;
 use hathi_model::ports::Ports;
 use hathi_model::upstream::{FollowChange, Upstream};
@@ -48,7 +48,7 @@ pub async fn wait_for_successor(ports: &Ports, mut view: ClusterView, end: WalEn
         let others = others.filter_map(|it| Some((it.name.clone(), it.data.api_url.clone()?)));
         let answers = peers::probe_members(ports, &view, others, deadline(PROBE_LIMIT_MS));
         let has_successor = answers.any(|(_, probe)| {
-            std::future::ready(eligibility::can_take_over(&probe, end.lsn, 0, Timeline(0)).is_ok())
+            std::future::ready(eligibility::can_take_over(&probe, end.lsn, 0, None).is_ok())
         });
         if !has_successor.await {
             return;

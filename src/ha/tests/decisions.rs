@@ -720,8 +720,8 @@ fn a_primary_asks_before_it_acquires_a_free_lock() {
         script.pg.server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(2000) };
     });
     assert!(streams.cycle().did(Acquire), "what was streamed since it was looked at");
-    let leads = PeerStatus { in_recovery: false, timeline: Timeline(2), ..replica_at(1) };
-    let follows = PeerStatus { timeline: Timeline(2), ..replica_at(1) };
+    let leads = PeerStatus { in_recovery: false, timeline: Some(Timeline(2)), ..replica_at(1) };
+    let follows = PeerStatus { timeline: Some(Timeline(2)), ..replica_at(1) };
     for (why, answer) in [
         ("another leads", leads),
         ("others follow another", follows),

@@ -223,7 +223,7 @@ pub fn replica_at(lsn: u64) -> PeerStatus {
     PeerStatus {
         in_recovery: true,
         lsn: Lsn(lsn),
-        timeline: Timeline(1),
+        timeline: Some(Timeline(1)),
         failover_priority: 1,
         ..PeerStatus::default()
     }
@@ -236,7 +236,7 @@ pub fn control(state: ControlState) -> ControlData {
         checkpoint: Lsn(1000),
         checkpoint_timeline: Timeline(1),
         min_recovery_end: Lsn(0),
-        min_recovery_timeline: Timeline(0),
+        min_recovery_timeline: None,
         has_standby_signal: false,
         has_backup_label: false,
     }

@@ -235,7 +235,7 @@ fn a_leader_whose_files_went_back_does_not_start_in_place() {
             script.view.history = History::parse(r#"[[1,500,"why","when","a"]]"#);
             let control = script.control.as_mut().unwrap();
             control.checkpoint_timeline = Timeline(checkpoint);
-            control.min_recovery_timeline = Timeline(promoted_to);
+            control.min_recovery_timeline = Timeline::from_wire(promoted_to);
         });
         let came = scene.cycle();
         let has_started = matches!(came.task, Some(Task::StartAsPrimary { .. }));

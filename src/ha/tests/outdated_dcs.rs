@@ -12,7 +12,7 @@ use hathi_model::settings::SynchronousMode;
 use hathi_model::task::{Demotion, Task};
 
 fn on_second_timeline(lsn: u64) -> PeerStatus {
-    PeerStatus { timeline: Timeline(2), ..replica_at(lsn) }
+    PeerStatus { timeline: Some(Timeline(2)), ..replica_at(lsn) }
 }
 
 fn sync(leader: &str, voter: &str, version: u64) -> Option<Stored<SyncState>> {

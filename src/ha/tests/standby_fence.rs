@@ -12,8 +12,11 @@ use hathi_model::task::{Demotion, Task};
 use hathi_model::upstream::FollowChange;
 
 fn detached(from: &str, timeline: u32, lsn: u64) -> Heartbeat {
-    let detachment =
-        Some(Detachment { from: from.into(), timeline: Timeline(timeline), lsn: Lsn(lsn) });
+    let detachment = Some(Detachment {
+        from: from.into(),
+        timeline: Timeline::from_wire(timeline),
+        lsn: Lsn(lsn),
+    });
     Heartbeat { detachment, ..Heartbeat::default() }
 }
 

@@ -19,7 +19,7 @@ fn after_death(mode: SynchronousMode, voters: &[&str], quorum: u64, lsn: u64) ->
         script.probes.remove("b");
         script.probes.insert("c", replica_at(lsn));
         let detachment =
-            Some(Detachment { from: "b".into(), timeline: Timeline(1), lsn: Lsn(lsn) });
+            Some(Detachment { from: "b".into(), timeline: Some(Timeline(1)), lsn: Lsn(lsn) });
         script.heartbeats.insert("c", Heartbeat { detachment, ..Heartbeat::default() });
     })
 }

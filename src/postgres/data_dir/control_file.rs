@@ -16,7 +16,7 @@ pub struct ControlFile {
     pub checkpoint_redo: Lsn,
     pub checkpoint_timeline: Timeline,
     pub min_recovery_end: Lsn,
-    pub min_recovery_timeline: Timeline,
+    pub min_recovery_timeline: Option<Timeline>,
     pub wal_log_hints: bool,
     pub data_checksums: bool,
     /// The settings that must not be smaller on a standby, by parameter name. (PG-190)
@@ -97,7 +97,7 @@ pub fn parse(bytes: &[u8]) -> Result<ControlFile, ControlFileError> {
         checkpoint_redo: Lsn(u64_at(40)?),
         checkpoint_timeline: Timeline(u32_at(48)?),
         min_recovery_end: Lsn(u64_at(after(136))?),
-        min_recovery_timeline: Timeline(u32_at(after(144))?),
+        min_recovery_timeline: Timeline::from_wire(u32_at(after(144))?),
         wal_log_hints: bytes.get(after(176)).is_some_and(|byte| *byte != 0),
         data_checksums: u32_at(layout.checksum_version)? != 0,
         limits: [
@@ -145,7 +145,7 @@ pub fn parse_tool_output(text: &str) -> Result<ControlFile, ControlFileError> {
     let need = |label: &str| find(label).ok_or_else(|| missing(label));
     let lsn = |label: &str| need(label).map(|value| Lsn::parse(value).unwrap_or_default());
     let number = |label: &str| find(label).and_then(|v| v.parse::<i64>().ok()).unwrap_or_default();
-    let timeline = |label: &str| Timeline(u32::try_from(number(label)).unwrap_or_default());
+    let timeline = |label: &str| u32::try_from(number(label)).unwrap_or_default();
     Ok(ControlFile {
         system_id: find("Database system identifier").and_then(SystemId::parse),
         state: match need("Database cluster state")? {
@@ -160,9 +160,9 @@ pub fn parse_tool_output(text: &str) -> Result<ControlFile, ControlFileError> {
         },
         checkpoint: lsn("Latest checkpoint location")?,
         checkpoint_redo: lsn("Latest checkpoint's REDO location")?,
-        checkpoint_timeline: timeline("Latest checkpoint's TimeLineID"),
+        checkpoint_timeline: Timeline(timeline("Latest checkpoint's TimeLineID")),
         min_recovery_end: lsn("Minimum recovery ending location")?,
-        min_recovery_timeline: timeline("Min recovery ending loc's timeline"),
+        min_recovery_timeline: Timeline::from_wire(timeline("Min recovery ending loc's timeline")),
         wal_log_hints: find("wal_log_hints setting") == Some("on"),
         data_checksums: number("Data page checksum version") != 0,
         limits: [
@@ -212,7 +212,7 @@ mod tests {
             assert_eq!(control.checkpoint, Lsn(0x0400_0060));
             assert_eq!(control.checkpoint_timeline, Timeline(2));
             assert_eq!(control.min_recovery_end, Lsn(0x0407_8FC8));
-            assert_eq!(control.min_recovery_timeline, Timeline(3));
+            assert_eq!(control.min_recovery_timeline, Some(Timeline(3)));
             assert!(control.wal_log_hints && control.data_checksums);
             assert_eq!(control.limits[0], ("max_connections", 40));
             assert_eq!(control.limits[4], ("max_locks_per_transaction", 64));

@@ -460,7 +460,7 @@ mod tests {
                 checkpoint_redo: Lsn(1),
                 checkpoint_timeline: Timeline(1),
                 min_recovery_end: Lsn(0),
-                min_recovery_timeline: Timeline(0),
+                min_recovery_timeline: None,
                 wal_log_hints,
                 data_checksums,
                 limits: [("max_connections", 100); 5],

@@ -51,7 +51,7 @@ impl Rewinder {
                         // the replayed position it would look like a divergence.
                         None => standby
                             .timeline
-                            .max(self.data_dir.control_data(by).await?.min_recovery_timeline),
+                            .max_known(self.data_dir.control_data(by).await?.min_recovery_timeline),
                     };
                     let lsn = standby.replayed.unwrap_or_default();
                     Some(LocalEnd { timeline, lsn, was_primary: false, checkpoint_end: None })
@@ -63,16 +63,14 @@ impl Rewinder {
             };
         }
         let control = self.data_dir.control_data(by).await?;
+        let lsn = control.min_recovery_end;
+        let replayed = control.min_recovery_timeline.filter(|_| lsn > Lsn(0));
         match control.state {
             ControlState::ShutDownInRecovery | ControlState::InArchiveRecovery
-                if control.min_recovery_end > Lsn(0) && control.min_recovery_timeline.0 > 0 =>
+                if replayed.is_some() =>
             {
-                Some(LocalEnd {
-                    timeline: control.min_recovery_timeline,
-                    lsn: control.min_recovery_end,
-                    was_primary: false,
-                    checkpoint_end: None,
-                })
+                let timeline = replayed?;
+                Some(LocalEnd { timeline, lsn, was_primary: false, checkpoint_end: None })
             }
             ControlState::ShutDown
             | ControlState::ShutDownInRecovery

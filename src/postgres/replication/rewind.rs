@@ -68,7 +68,7 @@ impl Rewinder {
                 // A recovery would write WAL of its own on the source's timeline, which pg_rewind does not undo.
                 let timeline =
                     self.query_source_history(source, Deadline::in_ms(10_000)).await?.timeline;
-                if killed.min_recovery_timeline == timeline {
+                if killed.min_recovery_timeline == Some(timeline) {
                     tracing::info!(target: "hathi::postgres", "no rewind, as this standby is on the timeline of {}", source.name);
                     return Ok(());
                 }

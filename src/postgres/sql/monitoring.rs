@@ -115,7 +115,8 @@ pub fn parse(row: &SimpleQueryRow, known: Option<&MonitoringRow>) -> Option<Moni
     let lsn = |name: &str| text(name).and_then(Lsn::parse);
     let json = |name: &str| text(name).and_then(|text| serde_json::from_str::<Value>(text).ok());
     let restore_command = owned("restore_command");
-    let received_timeline = text("received_tli").and_then(|text| text.parse().ok()).map(Timeline);
+    let timeline = |name: &str| Timeline::from_wire(text(name)?.parse().ok()?);
+    let received_timeline = timeline("received_tli");
     let server = match text("in_recovery")? {
         "f" => ServerStatus::Primary {
             timeline: Timeline(u32::from_str_radix(text("wal_file")?, 16).ok()?),
@@ -123,10 +124,8 @@ pub fn parse(row: &SimpleQueryRow, known: Option<&MonitoringRow>) -> Option<Moni
         },
         _ => {
             let streaming = text("receiver_status") == Some("streaming");
-            let number = |name: &str| text(name).and_then(|text| text.parse().ok());
-            let control = number("control_timeline").map(Timeline);
             ServerStatus::Standby(StandbyStatus {
-                timeline: received_timeline.or(control).unwrap_or_default(),
+                timeline: received_timeline.or_else(|| timeline("control_timeline"))?,
                 received: lsn("received").max(lsn("written")).filter(|lsn| *lsn > Lsn(0)),
                 replayed: lsn("replayed").filter(|lsn| *lsn > Lsn(0)),
                 on_disk: None,
@@ -180,7 +179,7 @@ pub fn parse(row: &SimpleQueryRow, known: Option<&MonitoringRow>) -> Option<Moni
         server,
         details,
         received_timeline,
-        target_timeline: text("target_timeline").and_then(|text| text.parse().ok()).map(Timeline),
+        target_timeline: timeline("target_timeline"),
         slots,
         replication: synchronous,
         pending,

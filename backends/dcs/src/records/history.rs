@@ -25,7 +25,7 @@ pub struct HistoryEntry {
 pub struct History {
     /// The timelines, the oldest first.
     pub entries: Vec<HistoryEntry>,
-    /// True if the key held a list: `[]` means timeline 1, garbage means timeline 0.
+    /// True if the key held a list: `[]` means timeline 1, garbage means an unknown timeline.
     pub readable: bool,
 }
 
@@ -50,13 +50,10 @@ impl History {
         Self { entries, readable: true }
     }
 
-    /// The cluster's current timeline: the one after the last row. (HA-120)
-    pub fn cluster_timeline(&self) -> Timeline {
-        match self.entries.last() {
-            Some(last) => Timeline(last.timeline.0.saturating_add(1)),
-            None if self.readable => Timeline(1),
-            None => Timeline(0),
-        }
+    /// The cluster's current timeline: the one after the last row. `None`: the key holds no list. (HA-120)
+    pub fn cluster_timeline(&self) -> Option<Timeline> {
+        let next = self.entries.last().map(|last| Timeline(last.timeline.0.saturating_add(1)));
+        next.or(self.readable.then_some(Timeline(1)))
     }
 
     /// The history as JSON, as `/history` shows it.
@@ -94,8 +91,8 @@ mod tests {
         let wire = r#"[[1,50332136,"no recovery target specified","2026-11-23T20:36:24.035490+00:00","pg2"],[2,5,"x"]]"#;
         let history = History::parse(wire);
         assert_eq!(history.to_wire(), wire);
-        assert_eq!(history.cluster_timeline(), Timeline(3));
-        assert_eq!(History::parse("[]").cluster_timeline(), Timeline(1));
-        assert_eq!(History::parse("{}").cluster_timeline(), Timeline(0));
+        assert_eq!(history.cluster_timeline(), Some(Timeline(3)));
+        assert_eq!(History::parse("[]").cluster_timeline(), Some(Timeline(1)));
+        assert_eq!(History::parse("{}").cluster_timeline(), None);
     }
 }

@@ -93,7 +93,7 @@ impl DataDirectory {
             (ServerStatus::Down | ServerStatus::Starting, Some(control)) => {
                 let from =
                     WalPosition { timeline: control.checkpoint_timeline, lsn: control.checkpoint };
-                let own = from.timeline.max(control.min_recovery_timeline);
+                let own = from.timeline.max_known(control.min_recovery_timeline);
                 let applied = if own > from.timeline {
                     from.lsn
                 } else {

@@ -27,16 +27,15 @@ impl LocalData {
     /// `label`: the start that `backup_label` names, if there is one.
     pub fn of(control: &ControlFile, label: Option<WalPosition>) -> Result<Self, String> {
         let timeline = control.checkpoint_timeline;
-        let replayed =
-            WalPosition { timeline: control.min_recovery_timeline, lsn: control.min_recovery_end };
-        let newest = match control.state {
-            ControlState::ShutDownInRecovery | ControlState::InArchiveRecovery
-                if replayed.lsn > Lsn(0) =>
-            {
-                replayed
+        let newest = match (control.state, control.min_recovery_timeline) {
+            (
+                ControlState::ShutDownInRecovery | ControlState::InArchiveRecovery,
+                Some(timeline),
+            ) if control.min_recovery_end > Lsn(0) => {
+                WalPosition { timeline, lsn: control.min_recovery_end }
             }
             // A history that ends where the checkpoint record begins does not contain it.
-            ControlState::ShutDown => {
+            (ControlState::ShutDown, _) => {
                 WalPosition { timeline, lsn: Lsn(control.checkpoint.0.saturating_add(1)) }
             }
             _ => {

@@ -146,7 +146,7 @@ impl Monitor {
         known.pending.clear(); // PG-246
         known.pending_of.clear();
         known.row = None;
-        let own = control.map(|it| it.checkpoint_timeline.max(it.min_recovery_timeline));
+        let own = control.map(|it| it.checkpoint_timeline.max_known(it.min_recovery_timeline));
         known.target_timeline =
             known.next_target_timeline.filter(|it| own.is_some_and(|own| own <= *it));
     }

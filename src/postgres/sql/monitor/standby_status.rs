@@ -162,7 +162,8 @@ impl Monitor {
         let started = &row.details.postmaster_start_time;
         let known = update_known_timeline(&mut self.last_known.lock().timeline, started, reported);
         if row.received_timeline.is_none() {
-            standby.timeline = newest_timeline(standby.timeline, known);
+            // Received WAL may not be replayed yet, and replayed WAL may come from an archive.
+            standby.timeline = standby.timeline.max_known(known);
         }
         row
     }
@@ -180,12 +181,6 @@ fn update_known_timeline(
         *memory = Some((started.to_owned(), known));
     }
     known
-}
-
-/// Returns the newest timeline. Received WAL may not be replayed yet, and replayed WAL may come from an
-/// archive.
-fn newest_timeline(control: Timeline, known: Option<Timeline>) -> Timeline {
-    known.map_or(control, |known| known.max(control))
 }
 
 #[cfg(test)]
@@ -207,7 +202,7 @@ mod tests {
             let mut memory = None;
             update_known_timeline(&mut memory, "today", before);
             assert_eq!(
-                newest_timeline(control, update_known_timeline(&mut memory, "today", now)),
+                control.max_known(update_known_timeline(&mut memory, "today", now)),
                 expected,
                 "{name}"
             );
