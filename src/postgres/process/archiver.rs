@@ -109,9 +109,8 @@ impl Archiver {
                 }
             };
             // What waits on the timeline of the leader was copied from it by pg_rewind, and the leader archives it.
-            let leader =
-                self.monitor.replayed_timeline(Deadline::in_ms(5_000)).await.unwrap_or_default();
-            let ours = waiting.into_iter().filter(|(timeline, _)| *timeline < leader);
+            let leader = self.monitor.replayed_timeline(Deadline::in_ms(5_000)).await;
+            let ours = waiting.into_iter().filter(|(timeline, _)| Some(*timeline) < leader);
             let mut archived = 0_usize;
             for (_, name) in ours {
                 if !self.is_standby() {
