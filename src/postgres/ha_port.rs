@@ -1,7 +1,7 @@
 //! Implements the HA core's port [`Postgres`] for [`LocalPostgres`].
 
 use crate::callbacks::CallbackAction;
-use crate::data_dir::cluster_notes::{OPERATIONS_FILE, RECORDS_FILE};
+use crate::data_dir::cluster_notes::{OperationsNote, RECORDS_FILE, write_note};
 use crate::server::LocalPostgres;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -42,12 +42,15 @@ impl Postgres for LocalPostgres {
     }
 
     fn note_records(&self, note: &RecordsNote) {
-        self.data_dir.write_records_note(RECORDS_FILE, note.clone());
+        let note = note.clone();
+        self.data_dir.write_records_note(move |dir| write_note(dir, RECORDS_FILE, &note));
     }
 
     fn note_operations(&self, operations: &Operations) {
+        let operations = std::sync::Arc::new(operations.clone());
         self.server.active_settings.set_operations(operations.clone());
-        self.data_dir.write_records_note(OPERATIONS_FILE, operations.clone());
+        let note = OperationsNote::new(&self.server.settings(), operations);
+        self.data_dir.write_records_note(move |dir| note.write(dir));
     }
 
     fn note_cluster_seen(&self) {

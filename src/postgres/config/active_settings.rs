@@ -10,7 +10,6 @@ use crate::data_dir::cluster_notes::first_operations;
 use crate::programs;
 use hathi_dcs::Role;
 use hathi_model::operation::Operations;
-use hathi_model::upgrade::Upgrade;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeSet;
 use std::ops::Deref;
@@ -60,7 +59,7 @@ impl ActiveSettings {
             passwords: Mutex::new(passwords),
             last_start: Mutex::new(last_start),
             configured_bin_dir,
-            operations: Mutex::new(Arc::new(operations)),
+            operations: Mutex::new(operations),
             files: tokio::sync::Mutex::default(),
         }
     }
@@ -84,14 +83,8 @@ impl ActiveSettings {
         self.operations.lock().clone()
     }
 
-    /// Replaces the last operations. An agent that has started without a note of an upgrade selects its programs anew.
-    pub(crate) fn set_operations(self: &Arc<Self>, operations: Operations) {
-        let is_upgraded = operations.last::<Upgrade>().is_some();
-        let before = std::mem::replace(&mut *self.operations.lock(), Arc::new(operations));
-        if is_upgraded && before.last::<Upgrade>().is_none() {
-            let active = self.clone();
-            tokio::spawn(async move { active.select_programs().await });
-        }
+    pub(crate) fn set_operations(&self, operations: Arc<Operations>) {
+        *self.operations.lock() = operations;
     }
 
     /// Uses the programs of the data that are in the data directory now, or that a copy will bring. (PG-825)

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  DATA/pgsql_tmp.hathi.records   the newest records of the DCS that this member has seen
-//!  DATA/pgsql_tmp.hathi.operation the last restore and upgrade, and the removed members
+//!  DATA/hathi.operation           the last restore and upgrade, and the removed members
 //!  DATA_cluster.seen              the name of the cluster, once it is known to have data
 //!  DATA_cluster.create            an operator's permit for a new cluster, unless bootstrap.permit_file names another file
 //! ```
@@ -13,24 +13,55 @@ use crate::data_dir::atomic_files::replace_if_changed;
 use hathi_disk::remove;
 use hathi_model::cluster_notes::CreationMarks;
 use hathi_model::operation::Operations;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-/// PostgreSQL's tools leave out files with this prefix, so no copy and no backup has these notes.
+/// PostgreSQL's tools leave out files with this prefix, so no copy and no backup has the note.
 pub(crate) const RECORDS_FILE: &str = "pgsql_tmp.hathi.records";
-pub(crate) const OPERATIONS_FILE: &str = "pgsql_tmp.hathi.operation";
+/// Copies and backups have this one, because an agent must find the programs of upgraded data before it reads the DCS.
+pub(crate) const OPERATIONS_FILE: &str = "hathi.operation";
+
+/// The content of [`OPERATIONS_FILE`]. A copy may be of another cluster, so only the owner decides by it. (HA-503)
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OperationsNote {
+    owner: (String, String),
+    operations: Arc<Operations>,
+}
+
+impl OperationsNote {
+    pub(crate) fn new(settings: &PostgresSettings, operations: Arc<Operations>) -> Self {
+        Self { owner: (settings.scope.clone(), settings.name.to_string()), operations }
+    }
+
+    /// Returns the operations if this member has written the note.
+    pub(crate) fn of_member(&self, settings: &PostgresSettings) -> Option<Arc<Operations>> {
+        let (scope, name) = &self.owner;
+        (*scope == settings.scope && name == settings.name.as_str())
+            .then(|| self.operations.clone())
+    }
+
+    /// Writes the note. A cluster without operations has none, so that its cycles parse nothing.
+    pub(crate) fn write(&self, data_dir: &Path) -> io::Result<()> {
+        if *self.operations == Operations::default() {
+            return remove(&data_dir.join(OPERATIONS_FILE));
+        }
+        write_note(data_dir, OPERATIONS_FILE, self)
+    }
+}
 
 /// Returns a note; `None` if it is missing or damaged.
 pub(crate) fn read_note<T: DeserializeOwned>(data_dir: &Path, file: &str) -> Option<T> {
     serde_json::from_slice(&std::fs::read(data_dir.join(file)).ok()?).ok()
 }
 
-/// Returns the operations that are known before the DCS answers. Version 0.1.0 has left them in its copy of `/config`.
-pub(crate) fn first_operations(data_dir: &Path) -> Operations {
-    let files = [OPERATIONS_FILE, "patroni.dynamic.json"];
-    files.into_iter().find_map(|file| read_note(data_dir, file)).unwrap_or_default()
+/// Returns the operations that these data have seen, on whichever member. Version 0.1.0 has left them in its copy of
+/// `/config`.
+pub(crate) fn first_operations(data_dir: &Path) -> Arc<Operations> {
+    let noted = read_note(data_dir, OPERATIONS_FILE).map(|note: OperationsNote| note.operations);
+    noted.or_else(|| read_note(data_dir, "patroni.dynamic.json")).unwrap_or_default()
 }
 
 /// Writes a note durably, but not into a directory that has been emptied since the cycle.
@@ -133,13 +164,32 @@ mod tests {
         let record =
             r#"{"ttl":30,"restored":{"id":"1","step":"done","member":"a","system_id":"7"}}"#;
         std::fs::write(data.path().join("patroni.dynamic.json"), record).unwrap();
-        let (none, old) = (Operations::default(), first_operations(data.path()));
-        assert_ne!(old, none);
-        write_note(data.path(), OPERATIONS_FILE, &none).unwrap();
-        assert_eq!(first_operations(data.path()), old, "a directory without data gets no note");
+        let old = first_operations(data.path());
+        let mut new = (*old).clone();
+        assert_ne!(new, Operations::default());
+        new.removed.insert("b".to_owned(), true.into());
+        let settings = PostgresSettings::new("a", "s", data.path(), 1);
+        let write = |operations: &Operations| {
+            OperationsNote::new(&settings, Arc::new(operations.clone()))
+                .write(data.path())
+                .unwrap();
+            first_operations(data.path())
+        };
+        assert_eq!(write(&new), old, "a directory without data gets no note");
         std::fs::create_dir_all(data.path().join("global/pg_control")).unwrap();
-        write_note(data.path(), OPERATIONS_FILE, &none).unwrap();
-        assert_eq!(first_operations(data.path()), none);
+        assert_eq!(*write(&new), new);
+        write(&Operations::default());
+        assert!(!data.path().join(OPERATIONS_FILE).exists());
+    }
+
+    /// Proves HA-503 (the owner): pg_rewind brings the note of a remote primary into a standby cluster.
+    #[test]
+    fn a_copied_note_of_the_operations_decides_nothing() {
+        let member = |name, scope| PostgresSettings::new(name, scope, Path::new("/data"), 1);
+        let note = OperationsNote::new(&member("a", "s"), Arc::default());
+        for (name, scope, counts) in [("a", "s", true), ("b", "s", false), ("a", "t", false)] {
+            assert_eq!(note.of_member(&member(name, scope)).is_some(), counts, "{name} {scope}");
+        }
     }
 
     /// Proves PG-882 (the mark of a cluster with data).

@@ -20,8 +20,9 @@ use crate::config::parameter_check::read_parameter;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::config::{CustomBootstrap, PostgresSettings};
 use crate::data_dir::atomic_files::replace;
+use crate::data_dir::cluster_notes::OperationsNote;
 use crate::data_dir::restore_progress::{RESTORE_DIR, RestoreStep, socket_option};
-use crate::data_dir::{cluster_notes, major_version, restore_progress};
+use crate::data_dir::{major_version, restore_progress};
 use crate::observer::resume_below;
 use crate::process::subprocess::{SubprocessOptions, command_line};
 use crate::process::supervisor::wait_for_exit;
@@ -117,11 +118,11 @@ impl Bootstrapper {
             let why = format!("no PG_VERSION in {}", settings.data_dir.display());
             return Err(PgError::failed(OPERATION, why));
         }
-        let task_settings = settings.clone();
+        let (task_settings, known) = (settings.clone(), self.server.active_settings.operations());
         try_blocking(OPERATION, move || {
             // This dynamic configuration and these operations are those of the cluster that was backed up.
             remove(&task_settings.data_dir.join("patroni.dynamic.json"))?;
-            remove(&task_settings.data_dir.join(cluster_notes::OPERATIONS_FILE))?;
+            OperationsNote::new(&task_settings, known).write(&task_settings.data_dir)?;
             restore_copies(&task_settings)?;
             remove_generated(&task_settings)?;
             ensure_access_file(&task_settings)?;

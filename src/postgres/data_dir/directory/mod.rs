@@ -23,7 +23,6 @@ use hathi_model::delta_copy::PendingStep;
 use hathi_model::observation::{
     ControlData, ControlState, DataDirContent, DivergedData, UnfinishedRewind,
 };
-use hathi_model::operation::Operations;
 use hathi_model::restore::RestoreMarks;
 use hathi_process::ProcessId;
 use hathi_process::directory_lock::{DirectoryLock, InUse};
@@ -64,7 +63,7 @@ pub(crate) struct DataDirState {
     pub has_tablespaces: bool,
     pub kept_data: Option<DivergedData>,
     pub records: Option<RecordsNote>,
-    pub operations: Option<Arc<Operations>>,
+    pub operations: Option<cluster_notes::OperationsNote>,
     pub creation: CreationMarks,
     pub restore: RestoreMarks,
     pub begun_upgrade: Option<String>,

@@ -5,12 +5,11 @@ use crate::config::PostgresSettings;
 use crate::config::last_start::RESTORE_COMMAND;
 use crate::data_dir::atomic_files::{list_if_present, replace_if_changed};
 use crate::data_dir::backup_label::WalPosition;
-use crate::data_dir::cluster_notes::{self, CreationFiles};
+use crate::data_dir::cluster_notes::CreationFiles;
 use crate::data_dir::directory::{DataDirState, DataDirectory};
 use crate::replication::wal_end;
 use hathi_dcs::{Deadline, Timeline};
 use hathi_model::observation::{DivergedData, ServerStatus, StorageStatus};
-use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -76,7 +75,7 @@ impl DataDirectory {
             missing_tablespace: missing.flatten().map(|path| path.display().to_string()),
             kept_data: disk.kept_data.clone(),
             records: disk.records.clone(),
-            operations: disk.operations.clone(),
+            operations: disk.operations.as_ref().and_then(|note| note.of_member(settings)),
             creation: disk.creation.clone(),
             restore: disk.restore.clone(),
             begun_upgrade: disk.begun_upgrade.clone(),
@@ -130,13 +129,11 @@ impl DataDirectory {
     /// Writes a note about the records of the DCS in the background. (HA-450, HA-503)
     pub(crate) fn write_records_note(
         self: &Arc<Self>,
-        file: &'static str,
-        note: impl Serialize + Send + 'static,
+        write: impl FnOnce(&Path) -> std::io::Result<()> + Send + 'static,
     ) {
         let data_dir = self.server.settings().data_dir.clone();
         self.write_cluster_note(move || {
-            cluster_notes::write_note(&data_dir, file, &note)
-                .map_err(|why| format!("{}: {why}", data_dir.display()))
+            write(&data_dir).map_err(|why| format!("{}: {why}", data_dir.display()))
         });
     }
 
