@@ -11,6 +11,7 @@ use crate::decision::Decision;
 use crate::freshness;
 use hathi_dcs::{ClusterView, Expect, Stored, SystemId, Version};
 use hathi_model::decision::Lock;
+use hathi_model::observation::DataDirContent;
 use hathi_model::operation::{Operations, legacy};
 use hathi_model::restore::Restore;
 use hathi_model::upgrade::{Upgrade, UpgradeWork};
@@ -51,17 +52,28 @@ pub async fn decide(cycle: &mut Cycle<'_>, part: &Part) -> Decision {
 async fn reconcile(cycle: &mut Cycle<'_>) {
     let (none, copy) = (Operations::default(), cycle.pg.storage.operations.clone());
     let mut known = Operations::of(&cycle.view);
-    if copy.is_none() && known == none {
+    // The next data are checked against what the agent remembers, which may be of a cluster that was removed.
+    let is_empty = cycle.pg.data_dir == DataDirContent::Empty;
+    if copy.is_none() && known == none && !is_empty {
         return;
     }
+    // Data with another identifier than the cluster's are its own only if an operation has changed that.
+    let ids = cycle.view.system_id().zip(cycle.pg.system_id.clone()).filter(|(a, b)| a != b);
     let own = copy
         .as_deref()
-        .filter(|copy| is_of_cluster(copy, &cycle.view, cycle.pg.system_id.as_ref()))
+        .filter(|copy| ids.as_ref().is_none_or(|(cluster_id, _)| has_id(copy, cluster_id)))
         .unwrap_or(&none);
     let has_key = cycle.view.has_operation_key();
     let is_behind = add_copy(&mut known, own, &cycle.view);
     let must_write = match cycle.lock {
-        Lock::Mine { .. } => is_behind || (!has_key && known != none),
+        // A new cluster must not inherit the records of data that a member has kept.
+        _ if cycle.view.is_bootstrapping() => false,
+        // While members of the earlier version read `/config`, the key would only part the others from them.
+        Lock::Mine { .. } if !has_key && !is_behind => {
+            known != none
+                && (!own.removed.is_empty() || legacy::earlier_member(&cycle.view).is_none())
+        }
+        Lock::Mine { .. } => is_behind,
         // The demotion of a primary must not wait for a write.
         Lock::Free | Lock::Other { .. } => is_behind && !cycle.pg.is_primary,
         Lock::Lost { .. } | Lock::Unseen { .. } => false,
@@ -91,8 +103,11 @@ async fn reconcile(cycle: &mut Cycle<'_>) {
         // A member of the earlier version may still undo a removal in `/config`, unseen.
         note.removed.clone_from(&own.removed);
     }
+    // Data that have strayed into this cluster must not carry its records back to their own.
+    let is_foreign = ids.is_some_and(|(_, own_id)| !has_id(&note, &own_id));
+    let is_new = !is_foreign && note != *copy.as_deref().unwrap_or(&none);
     // A task may be replacing the data directory.
-    if cycle.loop_state.task.is_none() && note != *copy.as_deref().unwrap_or(&none) {
+    if cycle.loop_state.task.is_none() && (is_new || is_empty) {
         ports.postgres.note_operations(&note);
     }
 }
@@ -106,11 +121,9 @@ fn add_copy(records: &mut Operations, copy: &Operations, view: &ClusterView) -> 
     records.catch_up(copy)
 }
 
-/// False for the copy in a data directory of another cluster.
-fn is_of_cluster(copy: &Operations, view: &ClusterView, own_id: Option<&SystemId>) -> bool {
-    let Some(id) = view.system_id() else { return true };
-    let upgraded = copy.last::<Upgrade>().map(Upgrade::system_ids);
-    own_id == Some(&id)
-        || copy.last::<Restore>().is_some_and(|restore| restore.system_id == id.as_str())
+/// True if a decided operation has replaced or made data with this identifier.
+fn has_id(records: &Operations, id: &SystemId) -> bool {
+    let upgraded = records.last::<Upgrade>().map(Upgrade::system_ids);
+    records.last::<Restore>().is_some_and(|restore| restore.system_id == id.as_str())
         || upgraded.is_some_and(|(current, outdated)| [current, outdated].contains(&id.as_str()))
 }

@@ -152,6 +152,12 @@ fn the_records_in_config_are_imported() {
         !Scenario::leader().cycle().did(like!(WriteOperation(_))),
         "there is nothing to import"
     );
+    let of_earlier_version = member("z", r#"{"agent":{"volume":"v","mount":"m"}}"#);
+    let mut mixed = Scenario::leader()
+        .set(earlier)
+        .set(restored)
+        .set(|world| world.view.members.push(of_earlier_version));
+    assert!(!mixed.cycle().did(like!(WriteOperation(_))), "all members read the same records");
 }
 
 /// Proves HA-505 and HA-508: a `/config` with the record of an earlier restore stops no member (a01), and is corrected.
@@ -197,6 +203,26 @@ fn a_dcs_that_has_forgotten_a_restore_is_corrected() {
             lose(world);
         });
         assert_eq!(old.cycle().task, Some(Task::StopForRestore));
+    }
+}
+
+/// Proves HA-503 and HA-504: no records pass from one cluster to another through a member.
+#[test]
+fn another_cluster_neither_gets_nor_replaces_the_copy() {
+    let keep_copy = |world: &mut TestWorld| {
+        down(&mut world.pg);
+        restore_again(world);
+        world.pg.storage.operations = Some(Arc::new(Operations::of(&world.view)));
+        world.view.operation = None;
+    };
+    // The other cluster is being created, or exists.
+    for id in ["", "1234567890123456789"] {
+        let mut stray = Scenario::replica()
+            .set(keep_copy)
+            .set(|world| world.view.initialize = Some(id.to_owned()));
+        assert!(!stray.cycle().did(like!(WriteOperation(_))), "{id:?}");
+        let kept = stray.set(|world| world.view.initialize = None).cycle();
+        assert!(kept.did(like!(WriteOperation(json) if json.contains(r#""id":"y""#))), "{kept:?}");
     }
 }
 
