@@ -33,6 +33,14 @@ pub fn place(directory: &Path, id: &str) -> PathBuf {
     with_suffix(directory, &format!(".before-{id}"))
 }
 
+/// Returns `id`, extended until nothing is at its [`place`]. Blocks on the disk.
+pub fn unused_id(data_dir: &Path, mut id: String) -> io::Result<String> {
+    while place(data_dir, &id).try_exists()? {
+        id.push_str("-again");
+    }
+    Ok(id)
+}
+
 fn begun_file(data_dir: &Path) -> PathBuf {
     with_suffix(data_dir, ".restoring")
 }

@@ -70,11 +70,8 @@ impl Bootstrapper {
         let state = match &settings.bootstrap.method {
             BootstrapMethod::Initdb => {
                 let data_dir = settings.data_dir.clone();
-                if run_blocking(move || restore_progress::unfinished(&data_dir))
-                    .await
-                    .flatten()
-                    .is_some()
-                {
+                let step = run_blocking(move || restore_progress::unfinished(&data_dir)).await;
+                if step.flatten().is_some() {
                     let why = format!(
                         "{} holds a restored backup whose bootstrap did not end: set bootstrap.method as it was to go on \
                      with it, or remove the directory",
@@ -158,11 +155,7 @@ impl Bootstrapper {
         if let Some(PreservedBootstrap::Restored(_)) = preserved {
             self.copy_target
                 .set_preserved_bootstrap(Some(PreservedBootstrap::Restored(RestoreStep::Finished)));
-            let data_dir = settings.data_dir.clone();
-            let forgotten =
-                try_blocking(OPERATION, move || restore_progress::remove_record(&data_dir)).await;
-            self.data_dir.invalidate_cache();
-            forgotten?;
+            self.data_dir.change(OPERATION, restore_progress::remove_record).await?;
         }
         self.server.set_state(State::Running);
         self.config_files.save_copies(settings).await;
@@ -248,43 +241,34 @@ impl Bootstrapper {
         const OPERATION: &str = "setting the data directory aside";
         self.supervisor.refuse_while_running(OPERATION).await?;
         self.server.set_bootstrapping(false);
-        let data_dir = self.server.settings().data_dir.clone();
         let preserved = self.copy_target.preserved_bootstrap();
-        let work = run_blocking(move || {
+        let work = self.data_dir.change(OPERATION, move |data_dir| {
             let step = match preserved {
                 Some(PreservedBootstrap::Copied) => return Ok(None),
                 Some(PreservedBootstrap::Restored(step)) => Some(step),
-                None => restore_progress::unfinished(&data_dir),
+                None => restore_progress::unfinished(data_dir),
             };
             match step {
                 // It can continue from where its recovery was interrupted.
                 Some(RestoreStep::Recovering) => Ok(None),
-                Some(step) => restore_progress::record(&data_dir, step).map(|()| None),
-                None => rename_tree(&data_dir).map(Some),
+                Some(step) => restore_progress::record(data_dir, step).map(|()| None),
+                None => rename_tree(data_dir).map(Some),
             }
         });
-        let done = work.await;
-        self.data_dir.invalidate_cache();
-        match done {
-            Some(Ok(aside)) => {
-                match aside {
-                    Some(aside) => tracing::info!(
-                        target: "hathi::postgres",
-                        "the failed data directory is now {}", aside.display()
-                    ),
-                    None => tracing::warn!(
-                        target: "hathi::postgres",
-                        "{} is kept: the next start goes on with it, once \
-                         the cause of the failure is fixed; to start over, remove the directory",
-                        self.server.settings().data_dir.display()
-                    ),
-                }
-                self.server.set_role(Role::Uninitialized);
-                Ok(())
-            }
-            Some(Err(why)) => Err(PgError::failed(OPERATION, why)),
-            None => Err(PgError::Cancelled),
+        match work.await? {
+            Some(aside) => tracing::info!(
+                target: "hathi::postgres",
+                "the failed data directory is now {}", aside.display()
+            ),
+            None => tracing::warn!(
+                target: "hathi::postgres",
+                "{} is kept: the next start goes on with it, once \
+                 the cause of the failure is fixed; to start over, remove the directory",
+                self.server.settings().data_dir.display()
+            ),
         }
+        self.server.set_role(Role::Uninitialized);
+        Ok(())
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The recovery itself is that of a custom bootstrap, in the module `restore`.
 
-use crate::blocking::{run_blocking, try_blocking};
+use crate::blocking::run_blocking;
 use crate::config::included_files::name;
 use crate::config::postgresql_conf::{
     RecoverySettings, cleaned_auto_conf, quote, recovery_parameters,
@@ -14,6 +14,7 @@ use crate::data_dir::{major_version, old_data};
 use crate::process::left_behind;
 use crate::replication::bootstrap::Bootstrapper;
 use crate::sql::users::AgentUsers;
+use crate::state::role_on_disk;
 use hathi_dcs::{Deadline, Role, State};
 use hathi_disk::remove;
 use hathi_model::effects::PgError;
@@ -73,39 +74,25 @@ impl Bootstrapper {
                 recovered
             }
             RestoreWork::Undo { id } => {
-                self.on_disk(move |data_dir| {
+                let undo = move |data_dir: &Path| {
                     old_data::put_back(data_dir, &id)?;
                     old_data::mark_begun(data_dir, None)
-                })
-                .await
+                };
+                self.data_dir.change(OPERATION, undo).await
             }
-            RestoreWork::Finish => self.on_disk(|dir| old_data::mark_begun(dir, None)).await,
+            RestoreWork::Finish => {
+                self.data_dir.change(OPERATION, |dir| old_data::mark_begun(dir, None)).await
+            }
             RestoreWork::SetAside { id } => {
                 self.copy_target.preserve_own_files(&settings).await;
-                self.on_disk(move |data_dir| {
-                    // An operator may have put a copy of the old data back.
-                    let mut id = id;
-                    while old_data::place(data_dir, &id).try_exists()? {
-                        id.push_str("-again");
-                    }
-                    set_aside(data_dir, &id)
-                })
-                .await
+                // An operator may have put a copy of the old data back.
+                let work = move |dir: &Path| set_aside(dir, &old_data::unused_id(dir, id)?);
+                self.data_dir.change(OPERATION, work).await
             }
         };
         self.copy_target.set_preserved_bootstrap(None);
         self.server.set_state(State::Stopped);
-        self.server.set_role(self.on_disk(|dir| Ok(crate::state::role_on_disk(dir))).await?);
-        result
-    }
-
-    async fn on_disk<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
-    ) -> Result<T, PgError> {
-        let data_dir = self.server.settings().data_dir.clone();
-        let result = try_blocking(OPERATION, move || work(&data_dir)).await;
-        self.data_dir.invalidate_cache();
+        self.server.set_role(self.data_dir.change(OPERATION, |dir| Ok(role_on_disk(dir))).await?);
         result
     }
 
@@ -122,7 +109,7 @@ impl Bootstrapper {
         self.server.set_state(State::CustomBootstrap);
         self.server.set_role(Role::Uninitialized);
         let begun = id.clone();
-        let needs_command = self.on_disk(move |data_dir| {
+        let needs_command = self.data_dir.change(OPERATION, move |data_dir| {
             old_data::mark_begun(data_dir, Some(&begun))?;
             set_aside(data_dir, &begun)?;
             // Without a record the command did not end, and what it left has no target.
@@ -133,19 +120,19 @@ impl Bootstrapper {
             method.command = format!("env {} {}", shell_words::quote(variable), method.command);
             self.run_custom(settings, &method).await?;
             let (settings, method, target) = (settings.clone(), method.clone(), target.clone());
-            self.on_disk(move |data_dir| {
+            let record = move |data_dir: &Path| {
                 write_target(&settings, &method, &target)?;
                 restore_progress::record(data_dir, RestoreStep::Restored)
-            })
-            .await?;
+            };
+            self.data_dir.change(OPERATION, record).await?;
         }
         method.keep_existing_recovery_conf = true;
         self.restore(settings, &method, AgentUsers::All).await?;
-        self.on_disk(move |data_dir| {
+        let finish = move |data_dir: &Path| {
             old_data::mark_origin(data_dir, &id)?;
             restore_progress::remove_record(data_dir)
-        })
-        .await
+        };
+        self.data_dir.change(OPERATION, finish).await
     }
 }
 

@@ -58,10 +58,8 @@ impl Bootstrapper {
             self.stop_recovered_server(&left).await?;
         }
         let data_dir = settings.data_dir.clone();
-        let step = match run_blocking(move || restore_progress::unfinished(&data_dir))
-            .await
-            .flatten()
-        {
+        let step = run_blocking(move || restore_progress::unfinished(&data_dir)).await;
+        let step = match step.flatten() {
             Some(step) => {
                 tracing::info!(
                     target: "hathi::postgres",
@@ -72,30 +70,22 @@ impl Bootstrapper {
             }
             None => {
                 self.run_custom(settings, custom).await?;
-                self.record_step(settings, RestoreStep::Restored).await?;
+                self.record_step(RestoreStep::Restored).await?;
                 RestoreStep::Restored
             }
         };
         if step < RestoreStep::Recovered {
             self.server.set_state(State::BootstrapStarting);
             self.recover_restored(settings, custom, step, logins).await?;
-            self.record_step(settings, RestoreStep::Recovered).await?;
+            self.record_step(RestoreStep::Recovered).await?;
         }
         let reached = if step == RestoreStep::Finished { step } else { RestoreStep::Recovered };
         self.copy_target.set_preserved_bootstrap(Some(PreservedBootstrap::Restored(reached)));
         Ok(())
     }
 
-    async fn record_step(
-        &self,
-        settings: &Arc<PostgresSettings>,
-        step: RestoreStep,
-    ) -> Result<(), PgError> {
-        let data_dir = settings.data_dir.clone();
-        let recorded =
-            try_blocking(OPERATION, move || restore_progress::record(&data_dir, step)).await;
-        self.data_dir.invalidate_cache();
-        recorded
+    async fn record_step(&self, step: RestoreStep) -> Result<(), PgError> {
+        self.data_dir.change(OPERATION, move |dir| restore_progress::record(dir, step)).await
     }
 
     /// Runs the configured command, and prepares the restored data for a start. (PG-103, PG-104)
@@ -170,7 +160,7 @@ impl Bootstrapper {
                 .starter
                 .launch_postmaster(settings.clone(), recovery.clone(), by, &words)
                 .await?;
-            self.record_step(settings, RestoreStep::Recovering).await?;
+            self.record_step(RestoreStep::Recovering).await?;
             let recovered = match &server {
                 Some(server) => {
                     self.wait_for_recovery(settings, server).await.map(|session| (server, session))

@@ -335,10 +335,7 @@ impl Layout {
     pub fn set_aside(&self) -> io::Result<Option<PathBuf>> {
         self.remove_old_data()?;
         // An operator may have put a copy of the outdated data back.
-        let mut id = self.id.clone();
-        while old_data::place(&self.data, &id).try_exists()? {
-            id.push_str("-again");
-        }
+        let id = old_data::unused_id(&self.data, self.id.clone())?;
         if old_data::check(&self.data, &id).is_err() {
             return remove_tree(&self.data).map(|()| None);
         }

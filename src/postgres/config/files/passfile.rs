@@ -1,6 +1,5 @@
 //! Writes the passfiles with which PostgreSQL and its tools log in at other servers. (PG-331, PG-332, PG-592)
 
-use crate::blocking::try_blocking;
 use crate::config::files::ConfigFiles;
 use crate::data_dir::atomic_files::replace_secret;
 use crate::sql::replication_protocol::ReplicationConnection;
@@ -26,15 +25,13 @@ impl ConfigFiles {
         let login = self.accepted_login(address, login, Deadline::in_ms(LOGIN_LIMIT_MS)).await;
         let Some(text) = passfile(address, &login) else { return Ok(()) };
         let path = path.to_owned();
-        let written = try_blocking("writing the passfile", move || {
+        let written = self.data_dir.change("writing the passfile", move |_| {
             if let Some(directory) = path.parent() {
                 std::fs::create_dir_all(directory)?;
             }
             replace_secret(&path, text.as_bytes())
         });
-        let written = written.await;
-        self.data_dir.invalidate_cache();
-        written
+        written.await
     }
 
     /// Returns the login with the password that the server at this address accepts. Without an answer the first one

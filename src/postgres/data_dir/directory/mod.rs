@@ -3,7 +3,7 @@
 pub mod rewind_mark;
 pub mod storage;
 
-use crate::blocking::run_blocking;
+use crate::blocking::{run_blocking, try_blocking};
 use crate::config::PostgresSettings;
 use crate::data_dir::cluster_notes::{self, CreationFiles};
 use crate::data_dir::control_file::{ControlFile, ControlFileError};
@@ -20,6 +20,7 @@ use crate::state::ServerState;
 use hathi_dcs::{AgentId, Deadline, State};
 use hathi_model::cluster_notes::{CreationMarks, RecordsNote};
 use hathi_model::delta_copy::PendingStep;
+use hathi_model::effects::PgError;
 use hathi_model::observation::{
     ControlData, ControlState, DataDirContent, DivergedData, UnfinishedRewind,
 };
@@ -246,6 +247,18 @@ impl DataDirectory {
 
     fn cache_state(&self, disk: &DataDirState) {
         *self.last_read.lock() = Some(disk.clone());
+    }
+
+    /// Runs `work` on the data directory in a thread that may block, and makes the next reader look again.
+    pub(crate) async fn change<T: Send + 'static>(
+        &self,
+        what: &'static str,
+        work: impl FnOnce(&Path) -> std::io::Result<T> + Send + 'static,
+    ) -> Result<T, PgError> {
+        let data_dir = self.server.settings().data_dir.clone();
+        let result = try_blocking(what, move || work(&data_dir)).await;
+        self.invalidate_cache();
+        result
     }
 
     /// Marks the last observation of the disk as outdated, because the agent has changed files.

@@ -1,6 +1,6 @@
 //! Sets and clears the mark of a data directory that pg_rewind may have left half written. (PG-610)
 
-use crate::blocking::{run_blocking, try_blocking};
+use crate::blocking::run_blocking;
 use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::unfinished_rewind;
 use hathi_model::effects::PgError;
@@ -15,19 +15,13 @@ impl DataDirectory {
     }
 
     pub(crate) async fn mark_rewind(&self, rewind: &UnfinishedRewind) -> Result<(), PgError> {
-        let (data_dir, rewind) = (self.server.settings().data_dir.clone(), rewind.clone());
-        let marked =
-            try_blocking(OPERATION, move || unfinished_rewind::mark(&data_dir, &rewind)).await;
-        self.invalidate_cache();
-        marked
+        let rewind = rewind.clone();
+        self.change(OPERATION, move |dir| unfinished_rewind::mark(dir, &rewind)).await
     }
 
     /// Removes the mark, because the data directory is whole. (PG-610)
     pub(crate) async fn clear_rewind_mark(&self) -> Result<(), PgError> {
-        let data_dir = self.server.settings().data_dir.clone();
-        let cleared = try_blocking(OPERATION, move || unfinished_rewind::clear(&data_dir)).await;
-        self.invalidate_cache();
-        cleared
+        self.change(OPERATION, unfinished_rewind::clear).await
     }
 
     /// Removes the mark of a server that runs as a primary: an operator started it by hand, and it is the
