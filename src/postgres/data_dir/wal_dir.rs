@@ -6,6 +6,7 @@
 
 use crate::config::ToolOption;
 use crate::data_dir::atomic_files::list_if_present;
+use crate::replication::wal_record::is_segment_name;
 use hathi_dcs::SystemId;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -58,7 +59,7 @@ pub(crate) fn clear_wal(
         if !belongs_to_a_log(&name) {
             return Err(in_the_way(format!("{name} is not a WAL file")));
         }
-        match system_id(&entry.path()).filter(|_| is_segment(&name)) {
+        match system_id(&entry.path()).filter(|_| is_segment_name(&name)) {
             Some(segment_system_id) if segment_system_id == *cluster => is_known = true,
             Some(segment_system_id) => {
                 return Err(in_the_way(format!(
@@ -100,12 +101,8 @@ fn owning_data_dir(directory: &Path, data_dir: &Path) -> std::io::Result<Option<
     Ok(owner.map(|owner| owner.canonicalize().unwrap_or(owner)))
 }
 
-fn is_segment(name: &str) -> bool {
-    name.len() == 24 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
-}
-
 fn belongs_to_a_log(name: &str) -> bool {
-    is_segment(name)
+    is_segment_name(name)
         || [".history", ".partial", ".backup"].iter().any(|end| name.ends_with(end))
         || ["xlogtemp.", "RECOVERYXLOG", "RECOVERYHISTORY"]
             .iter()

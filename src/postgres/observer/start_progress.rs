@@ -5,6 +5,7 @@
 
 use crate::blocking::run_blocking;
 use crate::observer::Observer;
+use crate::replication::wal_record::is_segment_name;
 use hathi_dcs::{Millis, boottime};
 use hathi_process::{ProcessId, children, startup_process, stat, title};
 
@@ -51,9 +52,7 @@ impl StartSigns {
 /// Returns the number of the segment in a title such as `postgres: startup recovering 00000002000000000000000A`.
 /// The timeline does not count: a standby that waits tries one after the other.
 fn segment(title: &str) -> Option<String> {
-    let word = title
-        .split(' ')
-        .rfind(|word| word.len() == 24 && word.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
+    let word = title.split(' ').rfind(|word| is_segment_name(word))?;
     word.get(8..).map(str::to_owned)
 }
 

@@ -11,9 +11,10 @@ use crate::config::parameter_check::read_parameter;
 use crate::data_dir::atomic_files::list_if_present;
 use crate::data_dir::directory::DataDirectory;
 use crate::process::subprocess::SubprocessOptions;
+use crate::replication::wal_record::{is_segment_name, segment_name};
 use crate::sql::monitor::Monitor;
 use crate::state::ServerState;
-use hathi_dcs::{Deadline, Lsn, Role, Timeline};
+use hathi_dcs::{Deadline, Role, Timeline};
 use hathi_model::effects::PgError;
 use std::fs::DirEntry;
 use std::path::Path;
@@ -145,15 +146,11 @@ impl Archiver {
     async fn archive_file(&self, command: &str, name: &str) -> Result<(), String> {
         let _alone = self.command_lock.lock().await;
         let data_dir = self.server.settings().data_dir.clone();
-        let mut shell = Command::new("sh");
-        shell.arg("-c").arg(expand_placeholders(command, name)).current_dir(&data_dir);
+        let shell = shell_command(command, name, &data_dir);
         let by = Deadline::in_ms(COMMAND_LIMIT_MS);
         let run = SubprocessOptions::new("archive_command").by(by).quiet().run_script(shell).await;
         run.map_err(|why| why.to_string())?;
-        let status = data_dir.join("pg_wal/archive_status");
-        let (ready, done) =
-            (status.join(format!("{name}.ready")), status.join(format!("{name}.done")));
-        let renamed = run_blocking(move || std::fs::rename(ready, done)).await;
+        let renamed = mark_archived(&data_dir, name).await;
         renamed.ok_or("the rename was interrupted")?.map_err(|why| why.to_string())
     }
 
@@ -164,8 +161,7 @@ impl Archiver {
         settings: &Arc<PostgresSettings>,
     ) -> Result<(), PgError> {
         let wal = settings.data_dir.join("pg_wal");
-        let directory = wal.clone();
-        let segments = run_blocking(move || ready_segments(&directory)).await.unwrap_or_default();
+        let segments = run_blocking(move || ready_segments(&wal)).await.unwrap_or_default();
         if segments.is_empty() {
             return Ok(());
         }
@@ -183,24 +179,13 @@ impl Archiver {
         let _alone = tokio::time::timeout(ARCHIVER_LIMIT, self.command_lock.lock()).await;
         for segment in segments {
             self.server.cancel.check()?;
-            let mut command = Command::new("sh");
-            command
-                .arg("-c")
-                .arg(expand_placeholders(&text, &segment))
-                .current_dir(&settings.data_dir);
+            let command = shell_command(&text, &segment, &settings.data_dir);
             let run = SubprocessOptions::new("archive_command")
                 .cancel(&self.server.cancel)
                 .run_script(command)
                 .await;
             match run {
-                Ok(()) => {
-                    let status = wal.join("archive_status");
-                    let (from, to) = (
-                        status.join(format!("{segment}.ready")),
-                        status.join(format!("{segment}.done")),
-                    );
-                    run_blocking(move || std::fs::rename(from, to)).await;
-                }
+                Ok(()) => drop(mark_archived(&settings.data_dir, &segment).await),
                 Err(PgError::Cancelled) => return Err(PgError::Cancelled),
                 Err(why) => tracing::warn!(target: "hathi::postgres", %segment, "{why}"),
             }
@@ -230,8 +215,7 @@ impl Archiver {
         let size = read_parameter(&self.server.cancel, &settings, "wal_segment_size").await?;
         let size = size.parse().ok().filter(|size| *size > 0).unwrap_or(16 << 20);
         let segment = segment_name(control.checkpoint_timeline, control.checkpoint, size);
-        let mut command = Command::new("sh");
-        command.arg("-c").arg(expand_placeholders(&text, &segment)).current_dir(&settings.data_dir);
+        let command = shell_command(&text, &segment, &settings.data_dir);
         SubprocessOptions::new("archive_command")
             .cancel(&self.server.cancel)
             .by(by)
@@ -240,35 +224,40 @@ impl Archiver {
     }
 }
 
-/// Lists `archive_status`, and warns if that is not possible. Blocks on the disk. (PG-882)
-fn status_entries(wal: &Path) -> Vec<DirEntry> {
-    list_if_present(&wal.join("archive_status")).unwrap_or_else(|why| {
+/// Returns `archive_command` for one file, as PostgreSQL would run it.
+fn shell_command(text: &str, name: &str, data_dir: &Path) -> Command {
+    let mut command = Command::new("sh");
+    command.arg("-c").arg(expand_placeholders(text, name)).current_dir(data_dir);
+    command
+}
+
+/// Renames the mark of a file from `.ready` to `.done`; `None` if the agent is ending.
+async fn mark_archived(data_dir: &Path, name: &str) -> Option<std::io::Result<()>> {
+    let mark = |state: &str| data_dir.join(format!("pg_wal/archive_status/{name}.{state}"));
+    let (ready, done) = (mark("ready"), mark("done"));
+    run_blocking(move || std::fs::rename(ready, done)).await
+}
+
+/// Returns the files that are marked as ready and exist, and warns if the marks cannot be listed.
+/// Blocks on the disk. (PG-882)
+fn ready_files(wal: &Path) -> impl Iterator<Item = String> {
+    let entries = list_if_present(&wal.join("archive_status")).unwrap_or_else(|why| {
         tracing::warn!(target: "hathi::postgres", "whether WAL waits for the archive is not known: {why}");
         Vec::new()
-    })
+    });
+    let name =
+        |entry: DirEntry| Some(entry.file_name().to_str()?.strip_suffix(".ready")?.to_owned());
+    entries.into_iter().filter_map(name).filter(move |name| wal.join(name).exists())
 }
 
 /// Returns the files that wait for the archive, in the order in which PostgreSQL archives them: histories first.
 /// Without partial segments, which only a new primary has. Blocks on the disk.
 fn waiting_files(wal: &Path) -> Vec<(Timeline, String)> {
-    let entries = status_entries(wal).into_iter();
-    let mut files: Vec<_> = entries
-        .filter_map(|entry| {
-            let name = entry.file_name().to_str()?.strip_suffix(".ready")?.to_owned();
-            let timeline = u32::from_str_radix(name.get(..8)?, 16).ok().map(Timeline)?;
-            let is_whole = !name.ends_with(".partial") && wal.join(&name).exists();
-            is_whole.then_some((timeline, name))
-        })
-        .collect();
+    let timeline = |name: &str| u32::from_str_radix(name.get(..8)?, 16).ok().map(Timeline);
+    let whole = ready_files(wal).filter(|name| !name.ends_with(".partial"));
+    let mut files: Vec<_> = whole.filter_map(|name| Some((timeline(&name)?, name))).collect();
     files.sort_by_key(|(_, name)| (!name.ends_with(".history"), name.clone()));
     files
-}
-
-/// Returns the name of the WAL segment that contains this position.
-fn segment_name(timeline: Timeline, at: Lsn, size: u64) -> String {
-    let number = at.0 / size;
-    let each = (1 << 32) / size;
-    format!("{:08X}{:08X}{:08X}", timeline.0, number / each, number % each)
 }
 
 /// Replaces `%p`, `%f`, `%r` and `%%`.
@@ -292,15 +281,8 @@ pub(crate) fn expand_placeholders(command: &str, segment: &str) -> String {
 }
 
 pub(super) fn ready_segments(wal: &Path) -> Vec<String> {
-    let mut files: Vec<_> = status_entries(wal)
-        .into_iter()
-        .filter_map(|entry| {
-            let name = entry.file_name().to_str()?.strip_suffix(".ready")?.to_owned();
-            let segment = name.strip_suffix(".partial").unwrap_or(&name);
-            let valid = segment.len() == 24 && segment.bytes().all(|b| b.is_ascii_hexdigit());
-            (valid && wal.join(&name).exists()).then_some(name)
-        })
-        .collect();
+    let is_segment = |name: &String| is_segment_name(name.strip_suffix(".partial").unwrap_or(name));
+    let mut files: Vec<_> = ready_files(wal).filter(is_segment).collect();
     files.sort();
     files
 }

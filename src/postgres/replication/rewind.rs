@@ -19,6 +19,7 @@ use crate::replication::basebackup::option_word;
 use crate::replication::copy_target::CopyTarget;
 use crate::replication::delta::copier::fetch::discard_stage;
 use crate::replication::preserved_slots::{read_own_slots, restore_slots};
+use crate::replication::wal_record::is_segment_name;
 use crate::sql::monitor::Monitor;
 use crate::state::ServerState;
 use hathi_dcs::Deadline;
@@ -241,8 +242,7 @@ fn missing_segment(output: &str) -> Option<String> {
     let (_, rest) = output.split_once("could not open file \"")?;
     let (path, _) = rest.split_once('"')?;
     let (directory, name) = path.rsplit_once('/')?;
-    let valid = name.len() == 24 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-    (valid && directory.ends_with("pg_wal")).then(|| name.to_owned())
+    (is_segment_name(name) && directory.ends_with("pg_wal")).then(|| name.to_owned())
 }
 
 /// True if a failed pg_rewind changed nothing, according to the last lines of its output. With `--progress`

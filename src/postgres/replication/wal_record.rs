@@ -67,7 +67,12 @@ fn read_header(segment: &Path, at: Lsn, segment_bytes: u64) -> Option<RecordHead
     is_plausible.then_some(RecordHeader { length, prev, resource_manager, kind })
 }
 
-pub(super) fn segment_name(timeline: Timeline, at: Lsn, segment_bytes: u64) -> String {
+/// True for the name of a whole segment of WAL.
+pub(crate) fn is_segment_name(name: &str) -> bool {
+    name.len() == 24 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+pub(crate) fn segment_name(timeline: Timeline, at: Lsn, segment_bytes: u64) -> String {
     let (number, in_a_log) = (at.0 / segment_bytes, (1_u64 << 32) / segment_bytes);
     format!("{:08X}{:08X}{:08X}", timeline.0, number / in_a_log, number % in_a_log)
 }
