@@ -274,10 +274,6 @@ impl CallbackRunner {
         }
     }
 
-    pub(crate) fn run_on_reload(&self) {
-        self.run_callback(CallbackAction::Reload);
-    }
-
     /// Runs the callback that waited for the server to become ready. (PG-030)
     pub(crate) fn run_pending(&self) {
         if self.server.is_bootstrapping() {

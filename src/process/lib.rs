@@ -19,7 +19,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-use std::ffi::OsStr;
+use std::ffi::OsString;
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -333,7 +333,7 @@ pub fn title(pid: i32) -> String {
 }
 
 /// Other processes with all of these words in `list`, which is `cmdline` or `environ`.
-pub fn find_by_words(list: &str, words: &[&OsStr]) -> Vec<ProcessId> {
+pub fn find_by_words(list: &str, words: &[OsString]) -> Vec<ProcessId> {
     let own = std::process::id().cast_signed();
     // The same path in a container is another directory.
     let namespace = |pid: i32| std::fs::read_link(format!("/proc/{pid}/ns/pid")).ok();

@@ -290,7 +290,7 @@ pub struct StartMemory {
     pub(super) started: Option<StartedConfiguration>,
     /// The configuration of the start in progress.
     pub(super) start_in_progress: Option<StartedConfiguration>,
-    pub(super) reverted: RevertedValues,
+    pub(crate) reverted: RevertedValues,
     /// True if this agent has asked the server about the access files.
     pub(super) access_checked: bool,
 }
@@ -367,14 +367,6 @@ impl StartMemory {
         let mut reverted = RevertedValues::between(&self.configured, self.started.as_ref()?);
         reverted.restore_command.clone_from(&self.reverted.restore_command);
         (!reverted.is_empty() && reverted != self.reverted).then_some(reverted)
-    }
-
-    pub fn reverted(&self) -> RevertedValues {
-        self.reverted.clone()
-    }
-
-    pub fn set_reverted(&mut self, reverted: RevertedValues) {
-        self.reverted = reverted;
     }
 
     /// The entries of postgresql.auto.conf at the last start.
@@ -468,7 +460,7 @@ mod tests {
         let mut memory = memory(wrong.clone(), &good);
         let go_back = |memory: &mut StartMemory| {
             let reverted = memory.changes_since_start();
-            reverted.map(|reverted| memory.set_reverted(reverted)).is_some()
+            reverted.map(|reverted| memory.reverted = reverted).is_some()
         };
         assert!(go_back(&mut memory) && !go_back(&mut memory), "once");
         let used = memory.settings();
@@ -499,7 +491,7 @@ mod tests {
         let mut wrong = settings(&[("shared_buffers", "900GB")], &[]);
         wrong.data_dir = dir.path().to_owned();
         let mut memory = memory(wrong.clone(), &settings(&[("shared_buffers", "9MB")], &[]));
-        memory.set_reverted(memory.changes_since_start().unwrap());
+        memory.reverted = memory.changes_since_start().unwrap();
         let text = serde_json::to_string(&memory.record()).unwrap();
         let path = record_file(&wrong);
         let used = |settings: &PostgresSettings| {

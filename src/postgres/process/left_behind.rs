@@ -30,10 +30,7 @@ async fn end_all(tool: &str, list: &'static str, words: Vec<OsString>) -> Result
     loop {
         let words = words.clone();
         let running = run_blocking(move || {
-            let processes = hathi_process::find_by_words(
-                list,
-                &words.iter().map(OsString::as_os_str).collect::<Vec<_>>(),
-            );
+            let processes = hathi_process::find_by_words(list, &words);
             processes.iter().for_each(|left| hathi_process::kill(*left, Signal::KILL));
             processes.first().copied()
         });

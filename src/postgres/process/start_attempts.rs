@@ -124,7 +124,7 @@ impl Starter {
     ) -> Result<FailedStart, PgError> {
         let (reverted, last_values, started) = {
             let memory = self.server.active_settings.start_memory();
-            (memory.reverted(), memory.changes_since_start(), memory.started_auto_conf())
+            (memory.reverted.clone(), memory.changes_since_start(), memory.started_auto_conf())
         };
         let settings = failed_settings.clone();
         let auto_conf = run_blocking(move || AutoConf::read(&settings, started)).await;
@@ -235,7 +235,7 @@ impl Starter {
     }
 
     fn revert(&self, reverted: RevertedValues) {
-        self.server.active_settings.change_start_memory(|memory| memory.set_reverted(reverted));
+        self.server.active_settings.change_start_memory(|memory| memory.reverted = reverted);
     }
 
     /// Asks the program when each parameter can be changed. Empty if it does not say.

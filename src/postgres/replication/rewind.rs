@@ -187,7 +187,11 @@ impl Rewinder {
             let missing = missing_segment(&ended.last_lines)
                 .filter(|segment| !by_itself && !restore.is_empty() && !fetched.contains(segment));
             let Some(segment) = missing else { return Err(without_foreign_lines(&ended)) };
-            self.restore_segment(settings, &restore, &segment).await?;
+            // Split into words, not run by a shell. (PG-157)
+            let what = "restore_command";
+            let mut command = command_line(what, &expand_placeholders(&restore, &segment))?;
+            command.current_dir(&settings.data_dir);
+            SubprocessOptions::new(what).cancel(&self.server.cancel).run_script(command).await?;
             fetched.push(segment);
         }
     }
@@ -199,20 +203,6 @@ impl Rewinder {
         // pg_rewind may need WAL from the archive of the standby.
         let recovery = RecoverySettings::Standby(Some(source.clone()));
         self.config_files.write_configuration(&recovery, None).await.map(|_| ())
-    }
-
-    async fn restore_segment(
-        &self,
-        settings: &Arc<PostgresSettings>,
-        restore: &str,
-        segment: &str,
-    ) -> Result<(), PgError> {
-        let mut command = restore_command(restore, segment)?;
-        command.current_dir(&settings.data_dir);
-        SubprocessOptions::new("restore_command")
-            .cancel(&self.server.cancel)
-            .run_script(command)
-            .await
     }
 
     /// Runs pg_rewind, and keeps the user's own files and the slots of this node. (PG-542, PG-573)
@@ -259,11 +249,6 @@ fn without_foreign_lines(ended: &ProcessOutput) -> PgError {
         Vec::from_iter(ended.last_lines.lines().filter(|line| line.starts_with("pg_rewind: ")));
     let separator = if own.is_empty() { "" } else { ": " };
     PgError::failed(OPERATION, format!("{}{separator}{}", ended.status, own.join("\n")))
-}
-
-/// Splits and expands a restore command for one segment. (PG-157)
-pub(crate) fn restore_command(text: &str, segment: &str) -> Result<Command, PgError> {
-    command_line("restore_command", &expand_placeholders(text, segment))
 }
 
 #[cfg(test)]

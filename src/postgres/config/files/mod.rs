@@ -8,7 +8,7 @@ pub mod synchronized_standby_slots;
 pub mod synchronous_standby_names;
 
 use crate::blocking::run_blocking;
-use crate::callbacks::CallbackRunner;
+use crate::callbacks::{CallbackAction, CallbackRunner};
 use crate::config::accepted_settings::ParameterChecker;
 use crate::config::file_operations::{copy_files, given_recovery, write_all};
 use crate::config::files::access_check::{AccessVerdict, lines_on_disk};
@@ -191,7 +191,7 @@ impl ConfigFiles {
     /// Sends SIGHUP and runs the callback. (PG-062)
     pub(crate) async fn reload(&self) -> Result<(), PgError> {
         self.supervisor.signal_reload().await?;
-        self.callbacks.run_on_reload();
+        self.callbacks.run_callback(CallbackAction::Reload);
         Ok(())
     }
 

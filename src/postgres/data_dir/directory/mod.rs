@@ -400,7 +400,7 @@ fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlF
         control,
         major: major_version(data_dir),
         has_tablespaces: storage::has_tablespaces(data_dir),
-        kept_data: storage::read_diverged_data_note(data_dir),
+        kept_data: cluster_notes::read_note(data_dir, storage::DIVERGED_DATA_FILE),
         records: cluster_notes::read_note(data_dir, cluster_notes::RECORDS_FILE),
         operations: cluster_notes::read_note(data_dir, cluster_notes::OPERATIONS_FILE),
         creation: CreationMarks::default(),

@@ -17,14 +17,9 @@ use std::sync::atomic::Ordering;
 use tokio::sync::Mutex;
 
 /// The file in the data directory that says why its data are kept. (HA-382)
-const DIVERGED_DATA_FILE: &str = "hathi.kept";
+pub(super) const DIVERGED_DATA_FILE: &str = "hathi.kept";
 /// Time limit in milliseconds for looking at the tablespaces. One that hangs must not use up the time of an observation.
 const TABLESPACE_LIMIT_MS: u64 = 500;
-
-/// Blocks on the disk.
-pub(super) fn read_diverged_data_note(data_dir: &Path) -> Option<DivergedData> {
-    serde_json::from_slice(&std::fs::read(data_dir.join(DIVERGED_DATA_FILE)).ok()?).ok()
-}
 
 /// True also if the links cannot be listed. Blocks on the disk of the data directory, and on no other. (PG-882)
 pub(super) fn has_tablespaces(data_dir: &Path) -> bool {

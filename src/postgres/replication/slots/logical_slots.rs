@@ -17,7 +17,6 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
-use tokio_postgres::SimpleQueryRow;
 
 pub(crate) const OPERATION: &str = "logical slots";
 /// Time limit in milliseconds for one slot of the worker. What is not done by then is started again.
@@ -96,7 +95,10 @@ impl SlotManager {
                     SlotWork::Slot { name, wanted } => {
                         manager.create_or_advance_slot(name, wanted).await
                     }
-                    SlotWork::ReleaseRows(slots) => manager.release_rows(slots).await,
+                    SlotWork::ReleaseRows(slots) => {
+                        let released = manager.release_rows(slots).await;
+                        released.map_err(|why| format!("dead rows of idle slots: {why}"))
+                    }
                     SlotWork::Unproven(slots) => manager.compare_with_leader(slots).await,
                     SlotWork::Unsynced(unsynced) => manager.drop_unsynced(unsynced).await,
                     SlotWork::CopyFailoverSlots => manager.copy_failover_slots().await,
@@ -162,17 +164,6 @@ impl SlotManager {
     }
 }
 
-/// Queries the PostgreSQL of another member.
-async fn query_member(
-    server: &ServerState,
-    member: &Upstream,
-    sql: &str,
-) -> Result<Vec<SimpleQueryRow>, String> {
-    let by = Deadline::in_ms(QUERY_LIMIT_MS);
-    let session = connect_to_member(server, member, by).await?;
-    session.rows(sql, by).await.map_err(|why| format!("{}: {why}", member.name))
-}
-
 /// Reads the usable ones of these slots from `source`, whose WAL this stopped server has just got.
 /// (PG-573)
 pub(crate) async fn slot_files_after_rewind(
@@ -180,8 +171,11 @@ pub(crate) async fn slot_files_after_rewind(
     source: &Upstream,
     names: &[String],
 ) -> Result<SlotFiles, String> {
+    let by = Deadline::in_ms(QUERY_LIMIT_MS);
+    let session = connect_to_member(server, source, by).await?;
+    let rows = session.rows(&slot_files_query(names), by).await;
     let mut files = SlotFiles::new();
-    for row in query_member(server, source, &slot_files_query(names)).await? {
+    for row in rows.map_err(|why| format!("{}: {why}", source.name))? {
         let text = |name: &str| row.try_get(name).ok().flatten();
         let is_usable = text("lost") != Some("t") && text("restart_lsn").is_some();
         if let (true, Some(name), Some(state)) =

@@ -13,7 +13,6 @@ use hathi_model::slots::RowRelease;
 use hathi_pgclient::session::{Session, SqlError};
 use std::collections::BTreeMap;
 
-const OPERATION: &str = "dead rows of idle slots";
 /// Time limit in milliseconds for all slots.
 const LIMIT_MS: u64 = 10_000;
 /// SQLSTATE `object_in_use`: the standby has come back.
@@ -24,17 +23,8 @@ impl SlotManager {
     pub(super) async fn release_rows(
         &self,
         slots: &BTreeMap<String, RowRelease>,
-    ) -> Result<(), String> {
-        let by = Deadline::in_ms(LIMIT_MS);
-        let released = self.report_for_standbys(slots, by).await;
-        released.map_err(|why| format!("{OPERATION}: {why}"))
-    }
-
-    async fn report_for_standbys(
-        &self,
-        slots: &BTreeMap<String, RowRelease>,
-        by: Deadline,
     ) -> Result<(), SqlError> {
+        let by = Deadline::in_ms(LIMIT_MS);
         let settings = self.supervisor.reachable_settings();
         let session = Session::open(&settings.local_target(0), by).await?;
         let names: Vec<String> = slots.keys().cloned().collect();

@@ -58,22 +58,16 @@ fn judge_page(here: Lsn, there: Option<Lsn>, start: Lsn) -> PageVerdict {
 
 /// What the audit has found so far.
 #[derive(Default)]
-struct AuditResult {
+pub(super) struct AuditResult {
     pages: u64,
     older: u64,
     newer: u64,
     /// The first older page, or else the first newer one.
     example: Option<String>,
-    unrepaired: WholeFiles,
-    /// A page could not be compared, because the source has changed or removed it since the backup began.
-    has_unproved: bool,
-}
-
-/// What is left to do after the audit.
-pub(super) struct AuditOutcome {
     /// The files with wrong pages that have to be fetched whole.
     pub unrepaired: WholeFiles,
-    /// Some pages are certain only after the replay of the WAL that the source has written until now.
+    /// A page could not be compared, because the source has changed or removed it since the backup began.
+    /// Such a page is certain only after the replay of the WAL that the source has written until now.
     pub has_unproved: bool,
 }
 
@@ -85,7 +79,7 @@ impl DeltaCopier {
         request: &DeltaRequest,
         source: &DeltaSource,
         start: Lsn,
-    ) -> Result<AuditOutcome, String> {
+    ) -> Result<AuditResult, String> {
         let measured = stage.clone();
         let total = on_disk(move || measure_stage(&measured)).await?;
         let (sender, mut batches) = mpsc::channel::<Batch>(1);
@@ -118,7 +112,7 @@ impl DeltaCopier {
         };
         let (result, ()) = tokio::try_join!(comparing, reading)?;
         self.report_audit(&result);
-        Ok(AuditOutcome { unrepaired: result.unrepaired, has_unproved: result.has_unproved })
+        Ok(result)
     }
 
     fn report_audit(&self, result: &AuditResult) {

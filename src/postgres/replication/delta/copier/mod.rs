@@ -13,7 +13,7 @@ use crate::process::supervisor::Supervisor;
 use crate::replication::copy_check::{check_copy, timelines_of};
 use crate::replication::copy_progress::{CopyKind, CopyStatus};
 use crate::replication::copy_target::CopyTarget;
-use crate::replication::delta::copier::audit::AuditOutcome;
+use crate::replication::delta::copier::audit::AuditResult;
 use crate::replication::delta::copier::fetch::discard_stage;
 use crate::replication::delta::copier::plan::DeltaPlan;
 use crate::replication::delta::incremental_file::IncrementalFile;
@@ -270,7 +270,7 @@ impl DeltaCopier {
             return Ok(truncated);
         }
         let audit = self.audit(&stage, request, &source, start.lsn);
-        let (AuditOutcome { unrepaired, has_unproved }, ()) =
+        let (AuditResult { unrepaired, has_unproved, .. }, ()) =
             tokio::try_join!(audit, self.verify_backup(settings, &stage))?;
         if has_unproved {
             let (staged, end) =
