@@ -293,13 +293,10 @@ impl TrialKey {
             by,
             trial_dir: trial_dir.path().to_owned(),
             whole: self.control.is_some(),
-            is_partial: false,
             failure: None,
             accepted: BTreeSet::new(),
             refused: BTreeMap::new(),
-            remarks: Vec::new(),
-            lacks_library: false,
-            major,
+            found: AcceptedParameters { major, ..AcceptedParameters::default() },
         };
         let result = trial.run().await;
         let accepted = match result {
@@ -384,22 +381,19 @@ struct Trial<'a> {
     trial_dir: PathBuf,
     /// True while the limits of the whole server are checked as well, not only names and values.
     whole: bool,
-    /// See [`AcceptedParameters::is_partial`].
-    is_partial: bool,
     /// Why the last step that had no answer had none.
     failure: Option<String>,
     accepted: BTreeSet<usize>,
     /// Refused lines, with the values that are used instead.
     refused: BTreeMap<usize, Option<String>>,
-    remarks: Vec<ConfigIssue>,
-    lacks_library: bool,
-    major: u32,
+    /// The result so far, without what follows from `refused` and `failure`.
+    found: AcceptedParameters,
 }
 
 impl Trial<'_> {
     async fn run(&mut self) -> Option<()> {
         self.try_lines().await?;
-        self.failure.take_if(|_| !self.is_partial);
+        self.failure.take_if(|_| !self.found.is_partial);
         self.leave_out_missing_libraries().await;
         self.leave_out_sender_limit();
         Some(())
@@ -413,7 +407,7 @@ impl Trial<'_> {
             let is_limit = line.name.eq_ignore_ascii_case(SENDER_LIMIT_PARAMETER);
             if is_limit && !line.value.contains("-1") && !self.refused.contains_key(&at) {
                 let reason = "a switchover could lose rows that no standby has received yet";
-                self.remarks.push(line.refusal(&format!(" is left out: {reason}")));
+                self.found.remarks.push(line.refusal(&format!(" is left out: {reason}")));
                 self.refused.insert(at, None);
             }
         }
@@ -424,7 +418,7 @@ impl Trial<'_> {
     /// (PG-548, PG-454)
     async fn leave_out_missing_libraries(&mut self) {
         let mut checked = SESSION_LIBRARY_PARAMETERS.to_vec();
-        if self.key.control.is_none() || self.is_partial {
+        if self.key.control.is_none() || self.found.is_partial {
             checked.push(PRELOAD_PARAMETER);
         }
         let valid = |at: &usize| !self.refused.contains_key(at);
@@ -460,7 +454,7 @@ impl Trial<'_> {
             if missing.is_empty() {
                 continue;
             }
-            self.lacks_library = true;
+            self.found.lacks_library = true;
             if line.name == PRELOAD_PARAMETER && !self.may_go_without(&line, &missing) {
                 self.warn_of_failing_start(&line, MISSING_LIBRARY_ERROR);
                 continue;
@@ -471,7 +465,7 @@ impl Trial<'_> {
                 PRELOAD_PARAMETER => ", and PostgreSQL would not start",
                 _ => ", and every login would be refused",
             };
-            self.remarks.push(line.refusal(&format!(
+            self.found.remarks.push(line.refusal(&format!(
                 ": {missing} is not installed here and left out: {MISSING_LIBRARY_ERROR}{reason}"
             )));
             self.refused.insert(at, Some(present.join(", ")).filter(|list| !list.is_empty()));
@@ -492,7 +486,7 @@ impl Trial<'_> {
             let mut rest: Vec<usize> = std::mem::take(&mut self.accepted).into_iter().collect();
             rest.sort_by_key(|at| self.lines.get(*at).map(TrialLine::rank));
             // Without a result of this check, the result of the first one remains valid.
-            self.is_partial = self.accept_possible_lines(rest).await.is_none();
+            self.found.is_partial = self.accept_possible_lines(rest).await.is_none();
         }
         Some(())
     }
@@ -544,7 +538,7 @@ impl Trial<'_> {
     async fn refuse_line(&mut self, at: usize, why: &str) -> Option<()> {
         let line = self.lines.get(at)?.clone();
         let reason = error_reason(why);
-        self.lacks_library |= reason.contains(MISSING_LIBRARY_ERROR);
+        self.found.lacks_library |= reason.contains(MISSING_LIBRARY_ERROR);
         if line.name == PRELOAD_PARAMETER && self.whole {
             return self.refuse_libraries(at, &line, &reason).await;
         }
@@ -566,7 +560,7 @@ impl Trial<'_> {
             match self.try_value(at, &value).await {
                 TrialResult::Accepted => {
                     let remark = format!(" is not possible, {value:?} is used: {reason}");
-                    self.remarks.push(line.warning(&remark));
+                    self.found.remarks.push(line.warning(&remark));
                     self.refused.insert(at, Some(value));
                     self.accepted.insert(at);
                     return Some(());
@@ -575,7 +569,7 @@ impl Trial<'_> {
                 TrialResult::NoAnswer => return None,
             }
         }
-        self.remarks.push(line.refusal(&format!(" is left out: {reason}")));
+        self.found.remarks.push(line.refusal(&format!(" is left out: {reason}")));
         self.refused.insert(at, None);
         Some(())
     }
@@ -600,7 +594,7 @@ impl Trial<'_> {
         }
         let remark =
             format!(": {} is not installed here and left out: {reason}", missing.join(", "));
-        self.remarks.push(line.refusal(&remark));
+        self.found.remarks.push(line.refusal(&remark));
         self.refused.insert(at, Some(present.join(", ")).filter(|list| !list.is_empty()));
         Some(())
     }
@@ -614,7 +608,7 @@ impl Trial<'_> {
 
     fn warn_of_failing_start(&mut self, line: &TrialLine, reason: &str) {
         let advice = "the next start will fail: install what is missing, or take it out";
-        self.remarks.push(line.warning(&format!(" cannot be loaded; {advice}: {reason}")));
+        self.found.remarks.push(line.warning(&format!(" cannot be loaded; {advice}: {reason}")));
     }
 
     /// Tries another value for this line, and keeps that value.
@@ -665,7 +659,8 @@ impl Trial<'_> {
             Ok(ended) if ended.status.success() => {
                 if !self.whole {
                     let digits = ended.stdout.trim().chars().take_while(char::is_ascii_digit);
-                    self.major = digits.collect::<String>().parse().unwrap_or(self.major);
+                    self.found.major =
+                        digits.collect::<String>().parse().unwrap_or(self.found.major);
                 }
                 TrialResult::Accepted
             }
@@ -684,14 +679,8 @@ impl Trial<'_> {
     }
 
     fn outcome(self) -> AcceptedParameters {
-        let mut outcome = AcceptedParameters {
-            remarks: self.remarks,
-            lacks_library: self.lacks_library,
-            major: self.major,
-            is_partial: self.is_partial,
-            unchecked: self.failure.or(self.key.unread_file.clone()),
-            ..AcceptedParameters::default()
-        };
+        let unchecked = self.failure.or(self.key.unread_file.clone());
+        let mut outcome = AcceptedParameters { unchecked, ..self.found };
         let is_refused = |at: &usize| self.refused.contains_key(at);
         for (at, value) in &self.refused {
             if let Some(TrialLine { source: SettingSource::Ours(_), name, .. }) =

@@ -18,14 +18,11 @@ use crate::replication::delta::unused_copy;
 use crate::replication::unfinished_copy;
 use crate::state::ServerState;
 use hathi_dcs::{AgentId, Deadline, State};
-use hathi_model::cluster_notes::{CreationMarks, RecordsNote};
 use hathi_model::delta_copy::PendingStep;
 use hathi_model::effects::PgError;
 use hathi_model::observation::{
-    ControlData, ControlState, DataDirContent, DivergedData, UnfinishedRewind,
+    ControlData, ControlState, DataDirContent, StorageStatus, UnfinishedRewind,
 };
-use hathi_model::operation::Operations;
-use hathi_model::restore::RestoreMarks;
 use hathi_process::ProcessId;
 use hathi_process::directory_lock::{DirectoryLock, InUse};
 use parking_lot::Mutex;
@@ -63,12 +60,8 @@ pub(crate) struct DataDirState {
     /// pg_rewind may have left this directory half written. (PG-610)
     pub unfinished_rewind: Option<UnfinishedRewind>,
     pub has_tablespaces: bool,
-    pub kept_data: Option<DivergedData>,
-    pub records: Option<RecordsNote>,
-    pub operations: Option<Arc<Operations>>,
-    pub creation: CreationMarks,
-    pub restore: RestoreMarks,
-    pub begun_upgrade: Option<String>,
+    /// The notes and marks of the agent. The other fields have their defaults.
+    pub notes: StorageStatus,
     /// The time of this observation; `None` if the agent has changed files since.
     pub read_at: Option<Instant>,
 }
@@ -90,12 +83,7 @@ impl DataDirState {
             passfile: None,
             unfinished_rewind: None,
             has_tablespaces: false,
-            kept_data: None,
-            records: None,
-            operations: None,
-            creation: CreationMarks::default(),
-            restore: RestoreMarks::default(),
-            begun_upgrade: None,
+            notes: StorageStatus::default(),
             read_at: None,
         }
     }
@@ -207,7 +195,7 @@ impl DataDirectory {
                 }
                 Ok(()) => read_disk(&data_dir, &passfile),
             };
-            disk.0.creation = creation_files.read();
+            disk.0.notes.creation = creation_files.read();
             directory.cache_state(&disk.0);
             directory.is_reading.store(false, Ordering::Release);
             disk
@@ -400,12 +388,14 @@ fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlF
         control,
         major: major_version(data_dir),
         has_tablespaces: storage::has_tablespaces(data_dir),
-        kept_data: cluster_notes::read_note(data_dir, storage::DIVERGED_DATA_FILE),
-        records: cluster_notes::read_note(data_dir, cluster_notes::RECORDS_FILE),
-        operations: cluster_notes::read_note(data_dir, cluster_notes::OPERATIONS_FILE),
-        creation: CreationMarks::default(),
-        restore: old_data::read_marks(data_dir),
-        begun_upgrade: old_data::begun_upgrade(data_dir).map(|(id, _)| id),
+        notes: StorageStatus {
+            kept_data: cluster_notes::read_note(data_dir, storage::DIVERGED_DATA_FILE),
+            records: cluster_notes::read_note(data_dir, cluster_notes::RECORDS_FILE),
+            operations: cluster_notes::read_note(data_dir, cluster_notes::OPERATIONS_FILE),
+            restore: old_data::read_marks(data_dir),
+            begun_upgrade: old_data::begun_upgrade(data_dir).map(|(id, _)| id),
+            ..StorageStatus::default()
+        },
         has_standby_signal: is_standby_mode || has("recovery.signal"),
         is_standby_mode,
         has_backup_label,

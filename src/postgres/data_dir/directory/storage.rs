@@ -69,15 +69,9 @@ impl DataDirectory {
         let mut status = StorageStatus {
             has_timed_out: missing.is_none(),
             missing_tablespace: missing.flatten().map(|path| path.display().to_string()),
-            kept_data: disk.kept_data.clone(),
-            records: disk.records.clone(),
-            operations: disk.operations.clone(),
-            creation: disk.creation.clone(),
-            restore: disk.restore.clone(),
-            begun_upgrade: disk.begun_upgrade.clone(),
             target_timeline,
             has_archive: settings.recovery_conf.contains_key(RESTORE_COMMAND),
-            ..StorageStatus::default()
+            ..disk.notes.clone()
         };
         match (server, &disk.control) {
             (ServerStatus::Standby(standby), _) if !standby.streaming => {
