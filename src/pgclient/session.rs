@@ -8,7 +8,7 @@ use crate::Login;
 use crate::conninfo::ServerAddress;
 use crate::pending_logins::LoginKind;
 use crate::tls::{Connector, TlsOptions};
-use crate::wire::{KEEPALIVE_COUNT, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL};
+use crate::wire::{KEEPALIVE_COUNT, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, within};
 use futures::FutureExt;
 use hathi_dcs::Deadline;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -188,14 +188,12 @@ impl Session {
         }
         let tls = TlsOptions::new(&target.host, &target.login).map_err(SqlError::Other)?;
         config.ssl_mode(tls.mode).channel_binding(tls.channel_binding);
-        let timeout = by.left();
         let (kind, connector) = (LoginKind::of(target, false), tls.connector.clone());
         let connect = async {
             kind.wait_for_turn().await;
-            kind.run(async move { config.connect(connector).await }.boxed()).await
+            Ok(kind.run(async move { config.connect(connector).await }.boxed()).await?)
         };
-        let timed = tokio::time::timeout(timeout, connect).await;
-        let (client, connection) = timed.map_err(|_| timed_out(timeout))??;
+        let (client, connection) = within(by, connect).await?;
         let lift_limits = without_time_limits(connection.parameter("server_version"));
         let driver = tokio::spawn(async move {
             // The next query reports the error.
@@ -215,23 +213,17 @@ impl Session {
     /// Runs statements and returns the rows of all of them. After an error that is not the server's own
     /// answer, the session must be dropped.
     pub async fn rows(&self, sql: &str, by: Deadline) -> Result<Vec<SimpleQueryRow>, SqlError> {
-        let timeout = by.left();
         self.is_busy.store(true, Ordering::Relaxed);
-        let answer = tokio::time::timeout(timeout, self.client.simple_query(sql)).await;
+        let answer = within(by, async { Ok(self.client.simple_query(sql).await?) }).await;
         self.is_busy.store(false, Ordering::Relaxed);
-        match answer {
-            Ok(messages) => Ok(messages?
-                .into_iter()
-                .filter_map(|message| match message {
-                    SimpleQueryMessage::Row(row) => Some(row),
-                    _ => None,
-                })
-                .collect()),
-            Err(_) => {
-                self.cancel_query();
-                Err(timed_out(timeout))
-            }
+        if let Err(SqlError::TimedOut { .. }) = answer {
+            self.cancel_query();
         }
+        let row = |message| match message {
+            SimpleQueryMessage::Row(row) => Some(row),
+            _ => None,
+        };
+        Ok(answer?.into_iter().filter_map(row).collect())
     }
 
     /// Cancels the running query in the background.
@@ -268,10 +260,6 @@ fn without_time_limits(version: Option<&str>) -> String {
     let major: u32 = digits.and_then(|digits| digits.parse().ok()).unwrap_or(0);
     let supported = NEWER_TIME_LIMITS.iter().filter(|(_, since)| major >= *since);
     supported.map(|(name, _)| format!("SET {name} = 0;")).collect()
-}
-
-fn timed_out(timeout: Duration) -> SqlError {
-    SqlError::TimedOut { waited_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) }
 }
 
 /// Returns the user that libpq would log in as. (PG-324)

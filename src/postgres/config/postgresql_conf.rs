@@ -37,25 +37,21 @@ pub fn recovery_parameters(
     major: u32,
 ) -> BTreeMap<String, String> {
     let mut values = BTreeMap::new();
-    let known = |name: &str| match name {
-        "standby_mode" | "trigger_file" => None,
-        "promote_trigger_file" => (major < 16).then(|| name.to_owned()),
-        name => is_recovery(name).then(|| name.to_owned()),
+    let is_known = |name: &str| match name {
+        "standby_mode" | "trigger_file" => false,
+        "promote_trigger_file" => major < 16,
+        name => is_recovery(name),
     };
     match recovery {
         RecoverySettings::Primary | RecoverySettings::Existing => {}
         RecoverySettings::Explicit(recovery_conf) => {
-            for (name, value) in recovery_conf {
-                if let Some(name) = known(name) {
-                    values.insert(name, value.clone());
-                }
-            }
+            values.extend(recovery_conf.clone().into_iter().filter(|(name, _)| is_known(name)));
         }
         RecoverySettings::Standby(upstream) => {
             for (name, value) in &settings.recovery_conf {
                 let ours = name.starts_with("recovery_target") || name.starts_with("primary_");
-                if let Some(name) = known(name).filter(|_| !ours) {
-                    values.insert(name, value.clone());
+                if is_known(name) && !ours {
+                    values.insert(name.clone(), value.clone());
                 }
             }
             let remote = settings
@@ -191,12 +187,7 @@ pub fn access_file(
     if lines.is_empty() || elsewhere {
         return None;
     }
-    let mut text = HEADER.to_owned();
-    for line in lines {
-        text.push_str(line);
-        text.push('\n');
-    }
-    Some(text)
+    Some(format!("{HEADER}{}\n", lines.join("\n")))
 }
 
 /// Returns postgresql.auto.conf without its recovery parameters; `None` if it has none. (PG-173)
@@ -206,23 +197,14 @@ pub fn cleaned_auto_conf(text: &str) -> Option<String> {
         name.is_some_and(|name| is_recovery(&name.to_ascii_lowercase()))
     };
     let dirty = text.lines().any(|line| sets_recovery_parameter(&line));
-    dirty.then(|| {
-        let remaining = text.split_inclusive('\n').filter(|line| !sets_recovery_parameter(line));
-        remaining.collect()
-    })
+    let remaining = text.split_inclusive('\n').filter(|line| !sets_recovery_parameter(line));
+    dirty.then(|| remaining.collect())
 }
 
 /// Returns the recovery parameters of a postgresql.conf that this agent or Patroni wrote.
 pub fn written_recovery(text: &str) -> BTreeMap<String, String> {
-    let mut values = BTreeMap::new();
-    for line in text.lines() {
-        if let Some((name, value)) = written_line(line)
-            && is_recovery(name)
-        {
-            values.insert(name.to_owned(), value);
-        }
-    }
-    values
+    let lines = text.lines().filter_map(written_line).filter(|(name, _)| is_recovery(name));
+    lines.map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
 /// Returns the `recovery_target*` lines of a standby's postgresql.conf that set no target. A promoted server keeps them

@@ -5,7 +5,7 @@
 
 use hathi_dcs::boottime;
 use parking_lot::Mutex;
-use std::io::{Seek, SeekFrom, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -72,9 +72,7 @@ fn write(data_dir: &Path) -> std::io::Result<()> {
         return Ok(());
     }
     let path = data_dir.join(PROBE_FILE);
-    let mut file =
-        std::fs::OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
-    file.seek(SeekFrom::Start(0))?;
+    let mut file = std::fs::File::options().write(true).create(true).truncate(false).open(path)?;
     file.write_all(&[b'\n'; 512])?;
     file.sync_all()
 }

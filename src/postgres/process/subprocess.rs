@@ -4,6 +4,7 @@
 //! the whole group gets SIGTERM, and SIGKILL ten seconds later. The output goes to the log line by line; an
 //! error contains the last lines.
 
+use futures::future::OptionFuture;
 use hathi_dcs::{Deadline, boottime};
 use hathi_model::effects::PgError;
 use parking_lot::Mutex;
@@ -27,14 +28,8 @@ const LINE_LIMIT: usize = 4096;
 const OUTPUT_LIMIT: usize = 4 << 20;
 
 /// The switch that cancels all long operations.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct CancelSwitch(Arc<watch::Sender<bool>>);
-
-impl Default for CancelSwitch {
-    fn default() -> Self {
-        Self(Arc::new(watch::Sender::new(false)))
-    }
-}
 
 impl CancelSwitch {
     pub fn set(&self, cancelled: bool) {
@@ -179,29 +174,16 @@ impl<'a> SubprocessOptions<'a> {
             }
             owner.wait().await
         };
-        let cancelled = async {
-            match self.cancel {
-                Some(cancel) => cancel.wait().await,
-                None => std::future::pending().await,
-            }
-        };
-        let late = async {
-            match self.by {
-                Some(by) => tokio::time::sleep(by.left()).await,
-                None => std::future::pending().await,
-            }
-        };
-        let idle = async {
-            match self.idle_limit {
-                Some((progress, limit)) if !limit.is_zero() => progress.idle_for(limit).await,
-                Some(_) | None => std::future::pending().await,
-            }
-        };
+        // A limit that is not set gives `None`, which disables its branch.
+        let cancelled = OptionFuture::from(self.cancel.map(CancelSwitch::wait));
+        let late = OptionFuture::from(self.by.map(|by| tokio::time::sleep(by.left())));
+        let idle = self.idle_limit.filter(|(_, limit)| !limit.is_zero());
+        let idle = OptionFuture::from(idle.map(|(progress, limit)| progress.idle_for(limit)));
         let ended = tokio::select! {
             status = work => Some(status),
-            () = cancelled => return Err(PgError::Cancelled),
-            () = late => return Err(PgError::TimedOut { what, waited_ms: boottime().since(began) }),
-            () = idle => None,
+            Some(()) = cancelled => return Err(PgError::Cancelled),
+            Some(()) = late => return Err(PgError::TimedOut { what, waited_ms: boottime().since(began) }),
+            Some(()) = idle => None,
         };
         let Some(status) = ended else {
             owner.end().await;
