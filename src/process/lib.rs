@@ -228,7 +228,7 @@ pub fn other_socket_owner(data_dir: &Path, socket_lock: &Path) -> Option<PathBuf
 
 /// True if any `postgres` process works in this data directory, whatever `postmaster.pid` says.
 pub fn is_data_dir_in_use(data_dir: &Path) -> bool {
-    all_processes().iter().any(|(pid, _)| works_in(*pid, data_dir) == Some(true))
+    living_processes().iter().any(|(id, _)| works_in(id.pid, data_dir) == Some(true))
 }
 
 /// True if this is a `postgres` whose working directory is `data_dir`. `None`: no permission to find out.
@@ -254,21 +254,19 @@ fn start_epoch_seconds(id: ProcessId) -> Option<u64> {
     Some(boot + id.start_time / rustix::param::clock_ticks_per_second().max(1))
 }
 
-/// All processes, with their stat lines.
-fn all_processes() -> Vec<(i32, ProcessStat)> {
-    let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
-    entries
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok())
-        .filter_map(|pid| Some((pid, stat(pid)?)))
-        .collect()
+/// Returns each process that has not ended, with the pid of its parent.
+fn living_processes() -> Vec<(ProcessId, i32)> {
+    let read = |entry: std::fs::DirEntry| {
+        let pid = entry.file_name().to_str()?.parse().ok()?;
+        let stat = stat(pid).filter(|stat| !stat.is_dead())?;
+        Some((ProcessId { pid, start_time: stat.start_time }, stat.parent))
+    };
+    std::fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(read).collect()
 }
 
 /// The living children of a process.
 pub fn children(pid: i32) -> Vec<ProcessId> {
-    let living = |(_, stat): &(i32, ProcessStat)| stat.parent == pid && !stat.is_dead();
-    let id = |(pid, stat): (i32, ProcessStat)| ProcessId { pid, start_time: stat.start_time };
-    all_processes().into_iter().filter(living).map(id).collect()
+    living_processes().into_iter().filter(|(_, parent)| *parent == pid).map(|(id, _)| id).collect()
 }
 
 /// The process that replays WAL for this postmaster, if there is one.
@@ -294,14 +292,14 @@ pub fn wal_receiver(postmaster: i32) -> Option<ProcessId> {
 
 /// All living descendants of a process.
 pub fn descendants(pid: i32) -> Vec<ProcessId> {
-    let table = all_processes();
+    let table = living_processes();
     let mut processes: Vec<ProcessId> = Vec::new();
     let mut parents = vec![pid];
     while let Some(parent) = parents.pop() {
-        for (child, stat) in table.iter().filter(|(_, stat)| stat.parent == parent) {
-            if !stat.is_dead() && !processes.iter().any(|known| known.pid == *child) {
-                processes.push(ProcessId { pid: *child, start_time: stat.start_time });
-                parents.push(*child);
+        for (child, _) in table.iter().filter(|(_, its_parent)| *its_parent == parent) {
+            if !processes.contains(child) {
+                processes.push(*child);
+                parents.push(child.pid);
             }
         }
     }
@@ -311,18 +309,12 @@ pub fn descendants(pid: i32) -> Vec<ProcessId> {
 /// Server processes of this data directory whose postmaster is gone. They hold its shared memory
 /// and may still answer clients.
 pub fn orphans(data_dir: &Path) -> Vec<ProcessId> {
-    let mut processes = Vec::new();
-    for (pid, stat) in all_processes() {
-        if stat.is_dead() || !title(pid).starts_with("postgres: ") {
-            continue;
-        }
-        // Its parent is still a server process of the same directory: not an orphan.
-        let has_postmaster = works_in(stat.parent, data_dir) == Some(true);
-        if works_in(pid, data_dir) == Some(true) && !has_postmaster {
-            processes.push(ProcessId { pid, start_time: stat.start_time });
-        }
-    }
-    processes
+    let is_here = |pid: i32| works_in(pid, data_dir) == Some(true);
+    // If its parent is still a server process of the same directory, it is not an orphan.
+    let is_orphan = |(id, parent): &(ProcessId, i32)| {
+        title(id.pid).starts_with("postgres: ") && is_here(id.pid) && !is_here(*parent)
+    };
+    living_processes().into_iter().filter(is_orphan).map(|(id, _)| id).collect()
 }
 
 /// The command line as `ps` shows it; empty for a process that is gone.
@@ -342,11 +334,8 @@ pub fn find_by_words(list: &str, words: &[OsString]) -> Vec<ProcessId> {
         let arguments: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
         words.iter().all(|word| arguments.contains(&word.as_bytes()))
     };
-    let processes =
-        all_processes().into_iter().filter(|(pid, stat)| *pid != own && !stat.is_dead());
-    let processes =
-        processes.filter(|(pid, _)| has_arguments(*pid) && namespace(*pid) == namespace(own));
-    processes.map(|(pid, stat)| ProcessId { pid, start_time: stat.start_time }).collect()
+    let others = living_processes().into_iter().map(|(id, _)| id).filter(|id| id.pid != own);
+    others.filter(|id| has_arguments(id.pid) && namespace(id.pid) == namespace(own)).collect()
 }
 
 /// Sends a signal, if the process is still the same one.

@@ -1,6 +1,7 @@
 //! Operations on the configuration files. All of them block on the disk. (PG-170 … PG-177)
 
 use crate::config::PostgresSettings;
+use crate::config::last_start::AccessFile;
 use crate::config::postgresql_conf::{
     HEADER, RecoverySettings, access_file, cleaned_auto_conf, is_generated, postgresql_conf,
     recovery_parameters, written_recovery,
@@ -95,12 +96,10 @@ pub(crate) fn write_access_files(
     keep_original: bool,
 ) -> io::Result<bool> {
     let mut changed = false;
-    for (parameter, file, lines) in [
-        ("hba_file", "pg_hba.conf", &settings.pg_hba),
-        ("ident_file", "pg_ident.conf", &settings.pg_ident),
-    ] {
-        let Some(text) = access_file(settings, parameter, lines) else { continue };
-        let path = settings.config_dir.join(file);
+    for file in AccessFile::ALL {
+        let text = access_file(settings, file.parameter(), file.configured(settings));
+        let Some(text) = text else { continue };
+        let path = file.path(settings);
         if !keep_original {
             remove(&path)?;
         }
@@ -184,11 +183,8 @@ fn copied_files(settings: &PostgresSettings) -> Vec<std::path::PathBuf> {
     if settings.custom_conf.is_none() {
         files.push(settings.base_config_file());
     }
-    for (parameter, file) in [("hba_file", "pg_hba.conf"), ("ident_file", "pg_ident.conf")] {
-        if !settings.parameters.contains_key(parameter) {
-            files.push(settings.config_dir.join(file));
-        }
-    }
+    let is_usual = |file: &AccessFile| !settings.parameters.contains_key(file.parameter());
+    files.extend(AccessFile::ALL.into_iter().filter(is_usual).map(|file| file.path(settings)));
     files
 }
 

@@ -38,6 +38,17 @@ pub enum ControlFileError {
     Tool(String),
 }
 
+/// The states in the order of PostgreSQL's `DBState`, with the words of `pg_controldata`.
+const STATES: [(ControlState, &str); 7] = [
+    (ControlState::StartingUp, "starting up"),
+    (ControlState::ShutDown, "shut down"),
+    (ControlState::ShutDownInRecovery, "shut down in recovery"),
+    (ControlState::ShuttingDown, "shutting down"),
+    (ControlState::InCrashRecovery, "in crash recovery"),
+    (ControlState::InArchiveRecovery, "in archive recovery"),
+    (ControlState::InProduction, "in production"),
+];
+
 /// The differences between the layouts.
 struct ControlLayout {
     /// Additional bytes in the copy of the last checkpoint, compared with 13.
@@ -83,16 +94,7 @@ pub fn parse(bytes: &[u8]) -> Result<ControlFile, ControlFileError> {
     let after = |at: usize| at + layout.longer;
     Ok(ControlFile {
         system_id: SystemId::parse(&u64_at(0)?.to_string()),
-        state: match u32_at(16)? {
-            0 => ControlState::StartingUp,
-            1 => ControlState::ShutDown,
-            2 => ControlState::ShutDownInRecovery,
-            3 => ControlState::ShuttingDown,
-            4 => ControlState::InCrashRecovery,
-            5 => ControlState::InArchiveRecovery,
-            6 => ControlState::InProduction,
-            _ => ControlState::Unknown,
-        },
+        state: STATES.get(u32_at(16)? as usize).map_or(ControlState::Unknown, |(state, _)| *state),
         checkpoint: Lsn(u64_at(32)?),
         checkpoint_redo: Lsn(u64_at(40)?),
         checkpoint_timeline: Timeline(u32_at(48)?),
@@ -146,18 +148,11 @@ pub fn parse_tool_output(text: &str) -> Result<ControlFile, ControlFileError> {
     let lsn = |label: &str| need(label).map(|value| Lsn::parse(value).unwrap_or_default());
     let number = |label: &str| find(label).and_then(|v| v.parse::<i64>().ok()).unwrap_or_default();
     let timeline = |label: &str| u32::try_from(number(label)).unwrap_or_default();
+    let state = need("Database cluster state")?;
+    let state = STATES.iter().find(|(_, text)| *text == state);
     Ok(ControlFile {
         system_id: find("Database system identifier").and_then(SystemId::parse),
-        state: match need("Database cluster state")? {
-            "starting up" => ControlState::StartingUp,
-            "shut down" => ControlState::ShutDown,
-            "shut down in recovery" => ControlState::ShutDownInRecovery,
-            "shutting down" => ControlState::ShuttingDown,
-            "in crash recovery" => ControlState::InCrashRecovery,
-            "in archive recovery" => ControlState::InArchiveRecovery,
-            "in production" => ControlState::InProduction,
-            _ => ControlState::Unknown,
-        },
+        state: state.map_or(ControlState::Unknown, |(state, _)| *state),
         checkpoint: lsn("Latest checkpoint location")?,
         checkpoint_redo: lsn("Latest checkpoint's REDO location")?,
         checkpoint_timeline: Timeline(timeline("Latest checkpoint's TimeLineID")),

@@ -4,7 +4,7 @@
 //! own ones a member would lose the addresses that only it admits, or the memory settings for its machine.
 
 use crate::config::PostgresSettings;
-use crate::config::last_start::record_file;
+use crate::config::last_start::{AccessFile, record_file};
 use crate::config::postgresql_conf::is_generated;
 use crate::data_dir::atomic_files::{mode_for, replace_if_changed};
 use crate::data_dir::{major_version, restore_progress};
@@ -33,13 +33,9 @@ impl PreservedFiles {
             if settings.custom_conf.is_none() {
                 paths.push(settings.base_config_file());
             }
-            for (lines, name) in
-                [(&settings.pg_hba, "pg_hba.conf"), (&settings.pg_ident, "pg_ident.conf")]
-            {
-                if lines.is_empty() {
-                    paths.push(settings.config_dir.join(name));
-                }
-            }
+            let own =
+                AccessFile::ALL.into_iter().filter(|file| file.configured(settings).is_empty());
+            paths.extend(own.map(|file| file.path(settings)));
         }
         // The record of the last start is useful to its own member only. (PG-543)
         paths.push(record_file(settings));

@@ -40,6 +40,7 @@ pub fn obstacles(settings: &PostgresSettings) -> Vec<String> {
 }
 
 fn obstacles_in_role(settings: &PostgresSettings) -> Vec<String> {
+    const OWNER_ADVICE: &str = "change its owner, or set another one";
     let mut issues = Vec::new();
     let key_of = |name: &str| format!("postgresql.{}.{name}", settings.section_of(name));
     let directory = |issues: &mut Vec<String>, key: &str, directory: &Path, advice: &str| {
@@ -53,8 +54,7 @@ fn obstacles_in_role(settings: &PostgresSettings) -> Vec<String> {
     };
     if settings.config_dir != settings.data_dir {
         // It may be missing: Debian's own bootstrap creates it.
-        let advice = "change its owner, or set another one";
-        directory(&mut issues, "postgresql.config_dir", &settings.config_dir, advice);
+        directory(&mut issues, "postgresql.config_dir", &settings.config_dir, OWNER_ADVICE);
     }
     let pgpass = &settings.pgpass;
     if let Some(parent) = pgpass.parent().filter(|_| !is_private_file(pgpass)) {
@@ -83,9 +83,8 @@ fn obstacles_in_role(settings: &PostgresSettings) -> Vec<String> {
         matches!(value.as_str(), "on" | "true" | "yes" | "1")
     };
     if let Some(path) = parameter("log_directory").filter(|_| is_on("logging_collector")) {
-        let advice = "change its owner, or set another one";
         let path = settings.data_dir.join(path);
-        directory(&mut issues, &key_of("log_directory"), &path, advice);
+        directory(&mut issues, &key_of("log_directory"), &path, OWNER_ADVICE);
     }
     let waldir = |(name, value): &(String, Option<String>)| match name.split_once('=') {
         Some(("waldir", path)) => Some(path.to_owned()),
@@ -94,12 +93,7 @@ fn obstacles_in_role(settings: &PostgresSettings) -> Vec<String> {
     if major_version(&settings.data_dir) == 0
         && let Some(path) = settings.bootstrap.initdb.iter().find_map(waldir)
     {
-        directory(
-            &mut issues,
-            "bootstrap.initdb.waldir",
-            Path::new(&path),
-            "change its owner, or set another one",
-        );
+        directory(&mut issues, "bootstrap.initdb.waldir", Path::new(&path), OWNER_ADVICE);
     }
     let certificates = ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file"];
     let certificates = certificates.into_iter().filter(|_| is_on("ssl"));

@@ -118,14 +118,8 @@ pub(crate) async fn check_copy(
         let is_last = by.left() <= PAUSE;
         match verdict {
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(
-                why @ (UnusableCopy::OtherCluster { .. } | UnusableCopy::LeftHistory { .. }),
-            )) => {
-                return Err(PgError::failed(OPERATION, why));
-            }
-            Ok(Err(why @ UnusableCopy::NewerTimeline { .. })) if is_last => {
-                return Err(PgError::failed(OPERATION, why));
-            }
+            Ok(Err(UnusableCopy::NewerTimeline { .. })) if !is_last => {}
+            Ok(Err(why)) => return Err(PgError::failed(OPERATION, why)),
             Err(why) if is_last => {
                 tracing::warn!(
                     target: "hathi::postgres",
@@ -133,7 +127,7 @@ pub(crate) async fn check_copy(
                 );
                 return Ok(());
             }
-            Ok(Err(UnusableCopy::NewerTimeline { .. })) | Err(_) => {}
+            Err(_) => {}
         }
         tokio::select! {
             () = tokio::time::sleep(PAUSE) => {}

@@ -142,7 +142,7 @@ impl ReplicationConnection {
             self.0.send(|out| frontend::query(&command, out)).await?;
             if let Err(why) = self.0.stream_begins().await {
                 return if why.code().is_some() {
-                    self.finish().await.and(Err(why))
+                    self.answer().await.and(Err(why))
                 } else {
                     Err(why)
                 };
@@ -155,34 +155,18 @@ impl ReplicationConnection {
                     Ok(())
                 })
                 .await?;
-            self.finish().await
+            self.answer().await.map(drop)
         };
         within(by, work).await
     }
 
-    /// Reads until the server is ready for the next command.
-    async fn finish(&mut self) -> Result<(), SqlError> {
-        let mut done = Ok(());
-        loop {
-            match self.0.next().await? {
-                Message::ReadyForQuery(_) => return done,
-                Message::ErrorResponse(body) => {
-                    done = Err(SqlError::from(ServerMessage::new(body.fields())));
-                }
-                Message::CopyData(_)
-                | Message::CopyDone
-                | Message::CommandComplete(_)
-                | Message::RowDescription(_)
-                | Message::DataRow(_)
-                | Message::ParameterStatus(_)
-                | Message::NoticeResponse(_) => {}
-                _ => return Err(unexpected()),
-            }
-        }
-    }
-
     async fn query(&mut self, command: &str) -> Result<Vec<Vec<Option<String>>>, SqlError> {
         self.0.send(|out| frontend::query(command, out)).await?;
+        self.answer().await
+    }
+
+    /// Reads until the server is ready for the next command. What remains of a stream is skipped.
+    async fn answer(&mut self) -> Result<Vec<Vec<Option<String>>>, SqlError> {
         let mut rows = Vec::new();
         let mut error = None;
         loop {
@@ -192,7 +176,9 @@ impl ReplicationConnection {
                     error = Some(SqlError::from(ServerMessage::new(body.fields())));
                 }
                 Message::ReadyForQuery(_) => return error.map_or(Ok(rows), Err),
-                Message::RowDescription(_)
+                Message::CopyData(_)
+                | Message::CopyDone
+                | Message::RowDescription(_)
                 | Message::CommandComplete(_)
                 | Message::ParameterStatus(_)
                 | Message::NoticeResponse(_) => {}
