@@ -141,12 +141,6 @@ pub struct KernelWatchdog {
     state: Mutex<WatchdogState>,
 }
 
-impl std::fmt::Debug for KernelWatchdog {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("KernelWatchdog").finish_non_exhaustive()
-    }
-}
-
 impl KernelWatchdog {
     pub fn new(
         settings: WatchdogSettings,
@@ -170,11 +164,6 @@ impl KernelWatchdog {
             state.disarm();
         }
         state.settings = settings;
-    }
-
-    /// True if a device is open.
-    pub fn is_running(&self) -> bool {
-        self.state.lock().armed.is_some()
     }
 }
 

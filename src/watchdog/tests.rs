@@ -111,6 +111,12 @@ fn second(seconds: u64) -> Millis {
     Millis(seconds * 1000)
 }
 
+impl KernelWatchdog {
+    fn is_running(&self) -> bool {
+        self.state.lock().armed.is_some()
+    }
+}
+
 /// Proves HA-171, CFG-147.
 #[test]
 fn the_timeout_ends_before_the_lock() {

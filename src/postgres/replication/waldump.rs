@@ -32,16 +32,11 @@ impl WalRecord {
     }
 
     fn is_shutdown_checkpoint(&self) -> bool {
-        self.rmgr == "XLOG"
-            && (self.description.starts_with("CHECKPOINT_SHUTDOWN")
-                || (self.description.starts_with("checkpoint:")
-                    && self.description.contains("shutdown")))
+        self.rmgr == "XLOG" && self.description.starts_with("CHECKPOINT_SHUTDOWN")
     }
 
     fn is_switch(&self) -> bool {
-        self.rmgr == "XLOG"
-            && (self.description.starts_with("SWITCH")
-                || self.description.starts_with("xlog switch"))
+        self.rmgr == "XLOG" && self.description.starts_with("SWITCH")
     }
 }
 
