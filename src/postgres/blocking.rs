@@ -1,5 +1,6 @@
 //! Runs blocking work beside the event loop.
 
+use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
 
 /// Runs work that may block on the disk beside the event loop. `None`: the runtime is ending, or the
@@ -8,6 +9,14 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
     tokio::task::spawn_blocking(work).await.ok()
+}
+
+/// Like [`run_blocking`], but `None` also at the deadline. The work itself goes on.
+pub(crate) async fn run_blocking_until<T: Send + 'static>(
+    by: Deadline,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    tokio::time::timeout(by.left(), run_blocking(work)).await.ok()?
 }
 
 /// Like [`run_blocking`], for work whose error fails the operation `what`. A panic fails it too.

@@ -1,16 +1,16 @@
 //! Parameters that have another value in PostgreSQL than the agent's configuration gives them. (CFG-460)
 
-use crate::blocking::run_blocking;
+use crate::blocking::run_blocking_until;
 use crate::config::FORCED_PARAMETERS;
 use crate::config::auto_conf::AUTO_CONF_FILE;
 use crate::config::postgresql_conf::{is_recovery, written_line};
 use crate::server::LocalPostgres;
 use hathi_config::{EffectiveValue, MASK, Origin};
+use hathi_dcs::Deadline;
 use std::path::Path;
-use std::time::Duration;
 
 /// Time limit for the read of the file. After it the list lacks the values of `ALTER SYSTEM`.
-const READ_LIMIT: Duration = Duration::from_secs(5);
+const READ_LIMIT_MS: u64 = 5_000;
 
 /// Returns the values of `ALTER SYSTEM`, which override the agent's files. Blocks on the disk.
 pub fn of_alter_system(data_dir: &Path) -> Vec<EffectiveValue> {
@@ -41,11 +41,9 @@ impl LocalPostgres {
         });
         let mut values: Vec<EffectiveValue> = reverted.collect();
         let settings = self.server.settings();
-        let read = tokio::time::timeout(
-            READ_LIMIT,
-            run_blocking(move || of_alter_system(&settings.data_dir)),
-        );
-        values.extend(read.await.ok().flatten().unwrap_or_default());
+        let by = Deadline::in_ms(READ_LIMIT_MS);
+        let read = run_blocking_until(by, move || of_alter_system(&settings.data_dir));
+        values.extend(read.await.unwrap_or_default());
         values
     }
 }

@@ -4,7 +4,7 @@ mod hang;
 pub mod pending_restart;
 pub mod start_progress;
 
-use crate::blocking::run_blocking;
+use crate::blocking::run_blocking_until;
 use crate::callbacks::CallbackRunner;
 use crate::config::PostgresSettings;
 use crate::config::accepted_settings::ParameterChecker;
@@ -181,11 +181,7 @@ impl Observer {
         if disk.is_unused_copy && (streams || matches!(server, ServerStatus::Primary { .. })) {
             let data_dir = settings.data_dir.clone();
             // The next observation repeats a removal that failed.
-            let _ = tokio::time::timeout(
-                by.left(),
-                run_blocking(move || unused_copy::unmark(&data_dir)),
-            )
-            .await;
+            run_blocking_until(by, move || unused_copy::unmark(&data_dir)).await;
         }
         let start_stalls_ms = match &tracked {
             Some(postmaster) if server == ServerStatus::Starting => {
@@ -218,8 +214,8 @@ impl Observer {
             return false;
         }
         let data_dir = self.server.settings().data_dir.clone();
-        let read = run_blocking(move || directory_lock::works_elsewhere(pid, &data_dir));
-        tokio::time::timeout(by.left(), read).await == Ok(Some(true))
+        let read = move || directory_lock::works_elsewhere(pid, &data_dir);
+        run_blocking_until(by, read).await == Some(true)
     }
 
     /// Updates the state after the server has ended although the agent did not stop it.

@@ -1,6 +1,6 @@
 //! Starts the server. (PG-020 … PG-032, PG-190)
 
-use crate::blocking::{run_blocking, try_blocking};
+use crate::blocking::{run_blocking_until, try_blocking};
 use crate::callbacks::CallbackRunner;
 use crate::config::PostgresSettings;
 use crate::config::accepted_settings::ParameterChecker;
@@ -408,10 +408,7 @@ impl Starter {
     async fn reason_of_failed_start(&self) -> Option<String> {
         let (settings, by) = (self.server.settings(), Deadline::in_ms(LIMIT_MS));
         let logged = settings.clone();
-        match tokio::time::timeout(by.left(), run_blocking(move || last_error(&logged)))
-            .await
-            .ok()??
-        {
+        match run_blocking_until(by, move || last_error(&logged)).await? {
             Some(reason) => Some(reason),
             None => self.find_refusal(settings, by).await,
         }

@@ -2,7 +2,7 @@
 //!
 //! The recovery itself is that of a custom bootstrap, in the module `restore`.
 
-use crate::blocking::run_blocking;
+use crate::blocking::run_blocking_until;
 use crate::config::included_files::name;
 use crate::config::postgresql_conf::{
     RecoverySettings, cleaned_auto_conf, quote, recovery_parameters,
@@ -37,7 +37,7 @@ impl Bootstrapper {
         by: Deadline,
     ) -> RestoreCheck {
         let (settings, id, target) = (self.server.settings(), id.to_owned(), target.cloned());
-        let check = run_blocking(move || {
+        let check = run_blocking_until(by, move || {
             let method = target.map(|target| find_method(&settings.bootstrap.methods, &target));
             let method = method.transpose()?;
             method.as_ref().map(check_program).transpose()?;
@@ -47,9 +47,8 @@ impl Bootstrapper {
                 method: method.map(|method| method.name),
             })
         });
-        let checked = tokio::time::timeout(by.left(), check).await.ok().flatten();
         let late = || Err("its disk does not answer: run the command again".to_owned());
-        checked.unwrap_or_else(late).unwrap_or_else(RestoreCheck::Refused)
+        check.await.unwrap_or_else(late).unwrap_or_else(RestoreCheck::Refused)
     }
 
     pub(crate) async fn do_restore_work(&self, work: &RestoreWork) -> Result<(), PgError> {

@@ -1,7 +1,7 @@
 //! Collects the facts that show whether this server has diverged: the end of its WAL, and the history of a
 //! possible source. (PG-144, PG-145)
 
-use crate::blocking::run_blocking;
+use crate::blocking::run_blocking_until;
 use crate::config::PostgresSettings;
 use crate::replication::rewind::Rewinder;
 use crate::replication::timeline_history::{oldest_log, parse};
@@ -27,11 +27,11 @@ impl Rewinder {
             return Some(Vec::new());
         }
         let path = self.server.settings().data_dir.join("pg_wal").join(file_name(timeline));
-        let read = run_blocking(move || -> std::io::Result<_> {
+        let read = run_blocking_until(by, move || -> std::io::Result<_> {
             let written = std::fs::metadata(&path)?.modified()?;
             Ok((std::fs::read_to_string(&path)?, written))
         });
-        let (text, written) = tokio::time::timeout(by.left(), read).await.ok()??.ok()?;
+        let (text, written) = read.await?.ok()?;
         let mut ends = parse(&text);
         if let Some(last) = ends.last_mut() {
             last.at = Some(format_iso_time(DateTime::<Local>::from(written)));

@@ -3,7 +3,7 @@
 pub mod rewind_mark;
 pub mod storage;
 
-use crate::blocking::{run_blocking, try_blocking};
+use crate::blocking::{run_blocking_until, try_blocking};
 use crate::config::PostgresSettings;
 use crate::data_dir::cluster_notes::{self, CreationFiles};
 use crate::data_dir::control_file::{ControlFile, ControlFileError};
@@ -187,7 +187,7 @@ impl DataDirectory {
         }
         let (data_dir, passfile) = (settings.data_dir.clone(), settings.pgpass.clone());
         let (directory, creation_files) = (self.clone(), CreationFiles::of(settings));
-        let work = run_blocking(move || {
+        let work = run_blocking_until(by, move || {
             let mut disk = match directory.refresh_lock(&data_dir) {
                 Err(why) => {
                     let why = format!("{}: {why}", data_dir.display());
@@ -200,9 +200,7 @@ impl DataDirectory {
             directory.is_reading.store(false, Ordering::Release);
             disk
         });
-        let Ok(Some((mut disk, error))) = tokio::time::timeout(by.left(), work).await else {
-            return unknown();
-        };
+        let Some((mut disk, error)) = work.await else { return unknown() };
         if let Some(why) = error
             && disk.data_dir == DataDirContent::Present
             && self.server.state() != State::CreatingReplica
@@ -261,8 +259,7 @@ impl DataDirectory {
     pub(crate) async fn control_file(&self, by: Deadline) -> Option<ControlFile> {
         let settings = self.server.settings();
         let data_dir = settings.data_dir.clone();
-        let read = run_blocking(move || read_control(&data_dir));
-        match tokio::time::timeout(by.left(), read).await.ok()?? {
+        match run_blocking_until(by, move || read_control(&data_dir)).await? {
             Ok(control) => Some(control),
             Err(why) => self.run_pg_controldata(&settings, by, &why).await,
         }
@@ -277,8 +274,7 @@ impl DataDirectory {
         why: &ControlFileError,
     ) -> Option<ControlFile> {
         let file = settings.data_dir.join(CONTROL_FILE);
-        let read = run_blocking(move || std::fs::read(file));
-        let bytes = tokio::time::timeout(by.left(), read).await.ok()??.ok()?;
+        let bytes = run_blocking_until(by, move || std::fs::read(file)).await?.ok()?;
         if let Some((of, control)) = &*self.pg_controldata_output.lock()
             && *of == bytes
         {
@@ -301,8 +297,7 @@ impl DataDirectory {
     pub(crate) async fn control_data(&self, by: Deadline) -> Option<ControlData> {
         let settings = self.server.settings();
         let (data_dir, passfile) = (settings.data_dir.clone(), settings.pgpass.clone());
-        let read = run_blocking(move || read_disk(&data_dir, &passfile));
-        let (disk, error) = tokio::time::timeout(by.left(), read).await.ok().flatten()?;
+        let (disk, error) = run_blocking_until(by, move || read_disk(&data_dir, &passfile)).await?;
         let control = match (disk.control, error) {
             (Some(control), _) => control,
             (None, Some(why)) => self.run_pg_controldata(&settings, by, &why).await?,
