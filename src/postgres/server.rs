@@ -4,6 +4,7 @@ use crate::callbacks::CallbackRunner;
 use crate::config::PostgresSettings;
 use crate::config::accepted_settings::ParameterChecker;
 use crate::config::files::ConfigFiles;
+use crate::config::files::commit_wait::CommitWait;
 use crate::data_dir::directory::DataDirectory;
 use crate::observer::{Observer, ObserverMemory};
 use crate::process::archiver::Archiver;
@@ -32,8 +33,8 @@ macro_rules! wire {
     ($part:ident::new($($used:ident),+)) => {
         Arc::new($part::new($($used.clone()),+))
     };
-    ($part:ident { $($used:ident),+ $(; $field:ident: $value:expr)? }) => {
-        Arc::new($part { $($used: $used.clone(),)+ $($field: $value)? })
+    ($part:ident { $($used:ident),+ $(; $field:ident: $value:expr)* }) => {
+        Arc::new($part { $($used: $used.clone(),)+ $($field: $value,)* })
     };
 }
 
@@ -77,22 +78,26 @@ impl LocalPostgres {
         let data_dir = wire!(DataDirectory::new(server));
         let supervisor = wire!(Supervisor::new(server, data_dir, hooks));
         let monitor = wire!(Monitor::new(server, data_dir, supervisor));
-        let parameter_checker = wire!(ParameterChecker::new(server, supervisor, hooks));
-        let config_files = wire!(ConfigFiles::new(server, callbacks, data_dir, supervisor, monitor, parameter_checker));
+        let parameter_checker = wire!(ParameterChecker { server, supervisor, hooks; memory: Default::default() });
+        let commit_wait = wire!(CommitWait::new(server, supervisor));
+        let config_files = wire!(ConfigFiles {
+            server, callbacks, data_dir, supervisor, monitor, parameter_checker, commit_wait;
+            is_archive_withheld: false.into(); has_client_lockout: false.into(); memory: Default::default()
+        });
         let passwords = wire!(PasswordChanger { server, supervisor, config_files });
-        let archiver = wire!(Archiver::new(server, data_dir, monitor));
+        let archiver = wire!(Archiver { server, data_dir, monitor; memory: Default::default() });
         let slots = wire!(SlotManager::new(server, supervisor, monitor, config_files));
         let starter = wire!(Starter {
             server, callbacks, data_dir, supervisor, monitor, parameter_checker, config_files, archiver, slots
         });
-        let stopper = wire!(Stopper::new(server, callbacks, data_dir, supervisor, monitor, hooks));
+        let stopper = wire!(Stopper { server, callbacks, data_dir, supervisor, monitor, hooks; memory: Default::default() });
         let promoter = wire!(Promoter { server, callbacks, data_dir, supervisor, config_files });
         let single_user = wire!(SingleUserMode { server, data_dir, supervisor, config_files, archiver });
         let slot_copier = wire!(SlotCopier { server, callbacks, supervisor, config_files, slots, starter, stopper });
         let copy_status = wire!(CopyStatus::new(server));
         let copy_target = wire!(CopyTarget::new(data_dir));
         let delta_copier =
-            wire!(DeltaCopier::new(server, data_dir, supervisor, config_files, copy_status, copy_target));
+            wire!(DeltaCopier { server, data_dir, supervisor, config_files, copy_status, copy_target; memory: Default::default() });
         let page_lsns = wire!(PageLsnService::new(server, data_dir));
         let cloner = wire!(Cloner {
             server, data_dir, supervisor, config_files, copy_status, copy_target, delta_copier

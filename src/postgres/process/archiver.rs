@@ -36,9 +36,15 @@ const UNKNOWN_COMMAND: &str = "WAL waits for the archive, and archive_command is
 
 /// Runs `archive_command` where PostgreSQL does not.
 pub(crate) struct Archiver {
-    server: Arc<ServerState>,
-    data_dir: Arc<DataDirectory>,
-    monitor: Arc<Monitor>,
+    pub(crate) server: Arc<ServerState>,
+    pub(crate) data_dir: Arc<DataDirectory>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) memory: ArchiverMemory,
+}
+
+/// What the tasks of the archiver share.
+#[derive(Default)]
+pub(crate) struct ArchiverMemory {
     /// A task archives what this server had not archived as the primary. (PG-603)
     archives_left_over: AtomicBool,
     /// Held while the agent itself runs `archive_command`.
@@ -46,30 +52,16 @@ pub(crate) struct Archiver {
 }
 
 impl Archiver {
-    pub(crate) fn new(
-        server: Arc<ServerState>,
-        data_dir: Arc<DataDirectory>,
-        monitor: Arc<Monitor>,
-    ) -> Self {
-        Self {
-            server,
-            data_dir,
-            monitor,
-            archives_left_over: AtomicBool::default(),
-            command_lock: tokio::sync::Mutex::default(),
-        }
-    }
-
     /// Starts the work in the background, if this server is a standby and none is under way. It ends when nothing is
     /// left, or when the server is a primary again and archives by itself.
     pub(crate) fn archive_as_former_primary(self: &Arc<Self>) {
-        if !self.is_standby() || self.archives_left_over.swap(true, Ordering::AcqRel) {
+        if !self.is_standby() || self.memory.archives_left_over.swap(true, Ordering::AcqRel) {
             return;
         }
         let archiver = self.clone();
         tokio::spawn(async move {
             archiver.archive_left_over().await;
-            archiver.archives_left_over.store(false, Ordering::Release);
+            archiver.memory.archives_left_over.store(false, Ordering::Release);
         });
     }
 
@@ -144,7 +136,7 @@ impl Archiver {
     }
 
     async fn archive_file(&self, command: &str, name: &str) -> Result<(), String> {
-        let _alone = self.command_lock.lock().await;
+        let _alone = self.memory.command_lock.lock().await;
         let data_dir = self.server.settings().data_dir.clone();
         let shell = shell_command(command, name, &data_dir);
         let by = Deadline::in_ms(COMMAND_LIMIT_MS);
@@ -176,7 +168,7 @@ impl Archiver {
             }
         };
         // The same file is not archived twice at the same time. A command that hangs does not block the rewind.
-        let _alone = tokio::time::timeout(ARCHIVER_LIMIT, self.command_lock.lock()).await;
+        let _alone = tokio::time::timeout(ARCHIVER_LIMIT, self.memory.command_lock.lock()).await;
         for segment in segments {
             self.server.cancel.check()?;
             let command = shell_command(&text, &segment, &settings.data_dir);

@@ -53,12 +53,18 @@ const MAX_FAST_STOPS: usize = 8;
 
 /// Stops the server, and knows what delays the stop.
 pub(crate) struct Stopper {
-    server: Arc<ServerState>,
-    callbacks: Arc<CallbackRunner>,
-    data_dir: Arc<DataDirectory>,
-    supervisor: Arc<Supervisor>,
-    monitor: Arc<Monitor>,
-    hooks: Arc<PostmasterHooks>,
+    pub(crate) server: Arc<ServerState>,
+    pub(crate) callbacks: Arc<CallbackRunner>,
+    pub(crate) data_dir: Arc<DataDirectory>,
+    pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) hooks: Arc<PostmasterHooks>,
+    pub(crate) memory: StopperMemory,
+}
+
+/// What the stopper knows of the last stops.
+#[derive(Default)]
+pub(crate) struct StopperMemory {
     /// Durations of the last fast stops. (HA-321)
     fast_stops: Mutex<VecDeque<u64>>,
     /// The process that a stop waits for. (PG-520)
@@ -66,26 +72,6 @@ pub(crate) struct Stopper {
 }
 
 impl Stopper {
-    pub(crate) fn new(
-        server: Arc<ServerState>,
-        callbacks: Arc<CallbackRunner>,
-        data_dir: Arc<DataDirectory>,
-        supervisor: Arc<Supervisor>,
-        monitor: Arc<Monitor>,
-        hooks: Arc<PostmasterHooks>,
-    ) -> Self {
-        Self {
-            server,
-            callbacks,
-            data_dir,
-            supervisor,
-            monitor,
-            hooks,
-            fast_stops: Mutex::default(),
-            waits_for: Mutex::default(),
-        }
-    }
-
     /// Stops the server in a task of its own, which continues even if the steps are not read.
     pub(crate) fn stop_server(
         self: &Arc<Self>,
@@ -207,7 +193,7 @@ impl Stopper {
                 let _ = steps.send(StopProgress::Killed).await;
             }
         }
-        *self.waits_for.lock() = None;
+        *self.memory.waits_for.lock() = None;
         self.report_progress(&postmaster, signalled, &mut watch, steps).await;
         if !watch.safe {
             let _ = steps.send(StopProgress::SafePoint).await;
@@ -254,7 +240,7 @@ impl Stopper {
             (watcher, text)
         });
         let (watcher, text) = checked.await?;
-        *self.waits_for.lock() = text;
+        *self.memory.waits_for.lock() = text;
         Some(watcher)
     }
 
@@ -302,7 +288,7 @@ impl Stopper {
     /// Records how long a fast stop took until no client was served any more. (HA-321)
     fn record_fast_stop(&self, mode: StopMode, since: Millis) {
         if mode == StopMode::Fast {
-            let mut last = self.fast_stops.lock();
+            let mut last = self.memory.fast_stops.lock();
             last.truncate(MAX_FAST_STOPS - 1);
             last.push_front(boottime().since(since));
         }
@@ -310,7 +296,7 @@ impl Stopper {
 
     /// Returns the longest duration of the last fast stops, in milliseconds.
     pub(crate) fn longest_fast_stop(&self) -> Option<u64> {
-        self.fast_stops.lock().iter().max().copied()
+        self.memory.fast_stops.lock().iter().max().copied()
     }
 
     /// Runs a checkpoint before the stop. An error does not prevent the stop. (PG-042, PG-466)
@@ -365,15 +351,15 @@ impl Stopper {
             return done;
         }
         tracing::info!(target: "hathi::postgres", "before the stop: waiting for {what}");
-        *self.waits_for.lock() = Some(what.to_owned());
+        *self.memory.waits_for.lock() = Some(what.to_owned());
         let done = work.await;
-        *self.waits_for.lock() = None;
+        *self.memory.waits_for.lock() = None;
         done
     }
 
     /// Returns what the running stop waits for. (PG-520)
     pub(crate) fn blocked_by(&self) -> Option<String> {
-        self.waits_for.lock().clone()
+        self.memory.waits_for.lock().clone()
     }
 }
 

@@ -27,9 +27,15 @@ const FIRST_MAJOR_WITH_MORE_LOCKS: u32 = 19;
 
 /// Finds the settings that this PostgreSQL refuses, before they reach its files.
 pub struct ParameterChecker {
-    server: Arc<ServerState>,
-    supervisor: Arc<Supervisor>,
-    hooks: Arc<PostmasterHooks>,
+    pub(crate) server: Arc<ServerState>,
+    pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) hooks: Arc<PostmasterHooks>,
+    pub(crate) memory: CheckerMemory,
+}
+
+/// What the checker keeps from one check to the next.
+#[derive(Default)]
+pub(crate) struct CheckerMemory {
     /// Earlier results of `postgres -C`. (PG-454)
     dry_runs: Mutex<TrialCache>,
     /// Why the last check before a write could not run, and when the next one may.
@@ -41,22 +47,6 @@ pub struct ParameterChecker {
 }
 
 impl ParameterChecker {
-    pub(crate) fn new(
-        server: Arc<ServerState>,
-        supervisor: Arc<Supervisor>,
-        hooks: Arc<PostmasterHooks>,
-    ) -> Self {
-        Self {
-            server,
-            supervisor,
-            hooks,
-            dry_runs: Mutex::default(),
-            failure: Mutex::default(),
-            logged_remarks: Mutex::default(),
-            reliable_summarizers: Mutex::default(),
-        }
-    }
-
     /// Returns the settings for the files that are written now, and writes the user's own files without the
     /// lines that PostgreSQL refuses. If the check cannot run, a running server keeps the values that it has, and a start
     /// is its own check (PG-544); [`Self::failure`] then has the reason. (PG-453)
@@ -74,7 +64,7 @@ impl ParameterChecker {
         let Some((missing_programs, trial_key, written)) = read.await else { return settings };
         if running.is_none() {
             // The agent runs the check again before each start.
-            self.failure.lock().take();
+            self.memory.failure.lock().take();
             if trial_key.is_none() {
                 return settings; // The start reports that there is no program.
             }
@@ -114,25 +104,28 @@ impl ParameterChecker {
         trial_key: Option<TrialKey>,
     ) -> Option<Arc<AcceptedParameters>> {
         let started_at = Instant::now();
-        if self.failure.lock().as_ref().is_some_and(|(_, again_at)| started_at < *again_at) {
+        if self.memory.failure.lock().as_ref().is_some_and(|(_, again_at)| started_at < *again_at) {
             self.server.mark_settings_due();
-            return self.dry_runs.lock().find(&trial_key?);
+            return self.memory.dry_runs.lock().find(&trial_key?);
         }
         let result = match trial_key {
-            Some(key) => run_trial(&self.dry_runs, key, Deadline::in_ms(CHECK_LIMIT_MS)).await,
+            Some(key) => {
+                run_trial(&self.memory.dry_runs, key, Deadline::in_ms(CHECK_LIMIT_MS)).await
+            }
             None => Err(NO_PROGRAM.into()),
         };
         if let Some(why) = result.as_ref().ok().and_then(|accepted| accepted.unchecked.as_ref()) {
             self.server.warn_once(describe_unchecked(why));
         }
         let again_at = Instant::now() + 4 * started_at.elapsed();
-        *self.failure.lock() = result.as_ref().err().map(|why| (describe_unchecked(why), again_at));
+        *self.memory.failure.lock() =
+            result.as_ref().err().map(|why| (describe_unchecked(why), again_at));
         result.ok()
     }
 
     /// Returns one sentence if the last check before a write could not run.
     pub(crate) fn failure(&self) -> Option<String> {
-        self.failure.lock().as_ref().map(|(sentence, _)| sentence.clone())
+        self.memory.failure.lock().as_ref().map(|(sentence, _)| sentence.clone())
     }
 
     /// Returns what this PostgreSQL refuses, in whatever role, and what this machine lacks. Changes nothing.
@@ -151,7 +144,7 @@ impl ParameterChecker {
             });
             let (missing, trial_key) = trial_key.await.flatten().unzip();
             objections.add_refusals(&missing.unwrap_or_default());
-            objections.add_trial(&self.dry_runs, trial_key, by).await;
+            objections.add_trial(&self.memory.dry_runs, trial_key, by).await;
         }
         objections
     }
@@ -163,12 +156,12 @@ impl ParameterChecker {
     /// Returns one sentence for each configured value that is not in force, because this PostgreSQL refuses it.
     /// (PG-454)
     pub fn refused_settings(&self) -> Vec<String> {
-        self.logged_remarks.lock().clone()
+        self.memory.logged_remarks.lock().clone()
     }
 
     /// Logs the remarks that are new since the last call, and reports all of them.
     fn report_remarks(&self, remarks: &[String]) {
-        let before = std::mem::replace(&mut *self.logged_remarks.lock(), remarks.to_vec());
+        let before = std::mem::replace(&mut *self.memory.logged_remarks.lock(), remarks.to_vec());
         (self.hooks.on_refusals)(remarks);
         for remark in remarks.iter().filter(|remark| !before.contains(remark)) {
             tracing::warn!(target: "hathi::postgres", "{remark}");
@@ -177,12 +170,12 @@ impl ParameterChecker {
 
     /// Makes the next check look again for the libraries that were missing.
     pub(crate) fn forget_missing_libraries(&self) {
-        self.dry_runs.lock().forget_missing();
+        self.memory.dry_runs.lock().forget_missing();
     }
 
     /// Makes the next check log all of its remarks.
     pub(crate) fn forget_remarks(&self) {
-        self.logged_remarks.lock().clear();
+        self.memory.logged_remarks.lock().clear();
     }
 }
 

@@ -12,7 +12,7 @@ impl ParameterChecker {
         settings: &PostgresSettings,
         major: u32,
     ) -> bool {
-        if let Some(known) = self.reliable_summarizers.lock().get(&major) {
+        if let Some(known) = self.memory.reliable_summarizers.lock().get(&major) {
             return *known;
         }
         let mut command = std::process::Command::new(settings.binary("postgres"));
@@ -27,7 +27,7 @@ impl ParameterChecker {
                  18.6 or later, or set postgresql.delta_copy to off"
             );
         }
-        *self.reliable_summarizers.lock().entry(major).or_insert(is_reliable)
+        *self.memory.reliable_summarizers.lock().entry(major).or_insert(is_reliable)
     }
 }
 

@@ -37,60 +37,40 @@ const QUERY_LIMIT_MS: u64 = 2_000;
 
 /// Writes PostgreSQL's configuration files, and makes the server reload them.
 pub struct ConfigFiles {
-    server: Arc<ServerState>,
-    callbacks: Arc<CallbackRunner>,
-    data_dir: Arc<DataDirectory>,
-    supervisor: Arc<Supervisor>,
-    monitor: Arc<Monitor>,
-    parameter_checker: Arc<ParameterChecker>,
+    pub(crate) server: Arc<ServerState>,
+    pub(crate) callbacks: Arc<CallbackRunner>,
+    pub(crate) data_dir: Arc<DataDirectory>,
+    pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) parameter_checker: Arc<ParameterChecker>,
+    pub(crate) commit_wait: Arc<CommitWait>,
+    /// `restore_command` is left out of the configuration for a moment. (PG-701)
+    pub(crate) is_archive_withheld: AtomicBool,
+    /// pg_hba.conf admits only standbys for a moment. (PG-834)
+    pub(crate) has_client_lockout: AtomicBool,
+    pub(crate) memory: FilesMemory,
+}
+
+/// What the agent has decided about the files, and keeps from one write to the next.
+#[derive(Default)]
+pub(crate) struct FilesMemory {
     /// The recovery settings that were written last; `None`: an earlier agent wrote them.
     recovery: Mutex<Option<RecoverySettings>>,
     sync_names_managed_by: Mutex<ManagedBy>,
     /// The names that the server kept in spite of the last change that failed, and the time of that.
     kept_sync_names: Mutex<Option<(String, Millis)>>,
-    pub(crate) commit_wait: Arc<CommitWait>,
     synchronized_slots: Mutex<SynchronizedSlots>,
     /// An operator has asked for a reload, and the server has not got it yet.
     is_reload_requested: AtomicBool,
-    /// `restore_command` is left out of the configuration for a moment. (PG-701)
-    pub(crate) is_archive_withheld: AtomicBool,
-    /// pg_hba.conf admits only standbys for a moment. (PG-834)
-    pub(crate) has_client_lockout: AtomicBool,
 }
 
 impl ConfigFiles {
-    pub(crate) fn new(
-        server: Arc<ServerState>,
-        callbacks: Arc<CallbackRunner>,
-        data_dir: Arc<DataDirectory>,
-        supervisor: Arc<Supervisor>,
-        monitor: Arc<Monitor>,
-        parameter_checker: Arc<ParameterChecker>,
-    ) -> Self {
-        Self {
-            commit_wait: Arc::new(CommitWait::new(server.clone(), supervisor.clone())),
-            kept_sync_names: Mutex::default(),
-            server,
-            callbacks,
-            data_dir,
-            supervisor,
-            monitor,
-            parameter_checker,
-            recovery: Mutex::default(),
-            sync_names_managed_by: Mutex::default(),
-            synchronized_slots: Mutex::default(),
-            is_reload_requested: AtomicBool::new(false),
-            is_archive_withheld: AtomicBool::new(false),
-            has_client_lockout: AtomicBool::new(false),
-        }
-    }
-
     pub(crate) fn recovery(&self) -> Option<RecoverySettings> {
-        self.recovery.lock().clone()
+        self.memory.recovery.lock().clone()
     }
 
     pub(crate) fn set_recovery(&self, recovery: Option<RecoverySettings>) {
-        *self.recovery.lock() = recovery;
+        *self.memory.recovery.lock() = recovery;
     }
 
     /// Puts the settings in force as far as a reload can: writes the files that changed, and reloads if one
@@ -107,7 +87,7 @@ impl ConfigFiles {
             if may {
                 self.server.mark_settings_due();
             } else {
-                self.is_reload_requested.store(false, Ordering::Release);
+                self.memory.is_reload_requested.store(false, Ordering::Release);
             }
             return Ok(());
         }
@@ -118,7 +98,7 @@ impl ConfigFiles {
     /// Makes the next [`Self::apply_configuration`] reload even if it changes no file. The server reads more than the
     /// agent writes: certificates, included files, and a pg_hba.conf that the operator edits. (PG-690)
     pub fn request_reload(&self) {
-        self.is_reload_requested.store(true, Ordering::Release);
+        self.memory.is_reload_requested.store(true, Ordering::Release);
     }
 
     /// Writes the files, asks the running server about those that control logins, and reloads. (PG-545)
@@ -127,7 +107,7 @@ impl ConfigFiles {
         // A library that was installed since needs no restart.
         self.parameter_checker.forget_missing_libraries();
         let before = lines_on_disk(settings).await;
-        let is_requested = self.is_reload_requested.swap(false, Ordering::AcqRel);
+        let is_requested = self.memory.is_reload_requested.swap(false, Ordering::AcqRel);
         let written = self.rewrite_configuration().await;
         if is_requested && written.is_err() {
             // A full disk must not keep a role in that the operator has shut out.

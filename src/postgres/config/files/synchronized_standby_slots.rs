@@ -52,12 +52,12 @@ impl ConfigFiles {
         let failed = |why: String| PgError::failed(OPERATION, why);
         let list = slots.iter().map(String::as_str).collect::<Vec<_>>().join(",");
         let (before, _) = query_list(session, by).await.map_err(failed)?;
-        let is_undecided = self.synchronized_slots.lock().agent_list.is_none();
+        let is_undecided = self.memory.synchronized_slots.lock().agent_list.is_none();
         if is_undecided && !before.is_empty() && !self.has_written_list().await {
             self.leave_list_to_operator(before);
             return Ok(());
         }
-        self.synchronized_slots.lock().agent_list = Some(list.clone());
+        self.memory.synchronized_slots.lock().agent_list = Some(list.clone());
         self.rewrite_configuration().await?;
         let (_, loaded) = query_list(session, by).await.map_err(failed)?;
         self.reload().await?;
@@ -93,7 +93,7 @@ impl ConfigFiles {
             "synchronized_standby_slots is set outside of the agent's configuration and stays '{}'",
             names.join(",")
         );
-        self.synchronized_slots.lock().operator_list = Some(names);
+        self.memory.synchronized_slots.lock().operator_list = Some(names);
     }
 
     /// True if an operator set the value that is in force.
@@ -103,7 +103,7 @@ impl ConfigFiles {
         in_force: &[String],
     ) -> bool {
         settings.parameters.contains_key(PARAMETER)
-            || self.synchronized_slots.lock().operator_list.as_deref() == Some(in_force)
+            || self.memory.synchronized_slots.lock().operator_list.as_deref() == Some(in_force)
     }
 
     /// Adds the agent's list to the parameters that are about to be written.
@@ -116,7 +116,7 @@ impl ConfigFiles {
         if parameters.contains_key(PARAMETER) {
             return;
         }
-        let list = match self.synchronized_slots.lock().agent_list.clone() {
+        let list = match self.memory.synchronized_slots.lock().agent_list.clone() {
             None if *recovery == RecoverySettings::Primary && is_generated(written) => {
                 written_value(written, PARAMETER)
             }
@@ -130,7 +130,7 @@ impl ConfigFiles {
     /// Forgets the list, because the server becomes a standby. Its next time as a primary begins without
     /// one.
     pub(crate) fn forget_synchronized_slots(&self) {
-        *self.synchronized_slots.lock() = SynchronizedSlots::default();
+        *self.memory.synchronized_slots.lock() = SynchronizedSlots::default();
     }
 }
 
@@ -183,7 +183,7 @@ mod tests {
         let (primary, standby) = (RecoverySettings::Primary, RecoverySettings::Standby(None));
         let undecided = written(&primary, &of_primary, None);
         assert_eq!(undecided.as_deref(), Some("b"), "until the agent decides");
-        postgres.config_files.synchronized_slots.lock().agent_list = Some("b,c".into());
+        postgres.config_files.memory.synchronized_slots.lock().agent_list = Some("b,c".into());
         assert_eq!(written(&primary, &of_primary, None).as_deref(), Some("b,c"));
         assert_eq!(written(&standby, HEADER, None).as_deref(), Some("b,c"), "before the promotion");
         for operator_list in ["x", ""] {

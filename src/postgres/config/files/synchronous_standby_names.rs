@@ -48,7 +48,7 @@ impl ConfigFiles {
         by: Deadline,
     ) -> Result<(), PgError> {
         let wanted = names.map_or(ManagedBy::User, |names| ManagedBy::Core(names.to_owned()));
-        *self.sync_names_managed_by.lock() = wanted;
+        *self.memory.sync_names_managed_by.lock() = wanted;
         if self.rewrite_configuration().await? {
             self.reload().await?;
         }
@@ -90,7 +90,7 @@ impl ConfigFiles {
                 return Ok(has_names);
             }
             if by.left() < LAST_LOOK {
-                *self.kept_sync_names.lock() = Some((text("names").to_owned(), boottime()));
+                *self.memory.kept_sync_names.lock() = Some((text("names").to_owned(), boottime()));
                 return Err(PgError::failed(OPERATION, "not in force yet"));
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -112,7 +112,7 @@ impl ConfigFiles {
     pub(crate) fn sync_names_problem(&self, names: &str) -> Option<Problem> {
         let is_kept =
             |(kept, at): &(String, _)| kept == names && boottime().since(*at) < FAILURE_REPORT_MS;
-        if self.kept_sync_names.lock().as_ref().is_some_and(is_kept) {
+        if self.memory.kept_sync_names.lock().as_ref().is_some_and(is_kept) {
             let what =
                 format!("{PARAMETER} stays '{names}', although the agent sets another value");
             return Some(Problem::new(ProblemKind::Synchronous, &what));
@@ -157,7 +157,7 @@ impl ConfigFiles {
         file_text: &str,
         parameters: &mut BTreeMap<String, String>,
     ) {
-        let managed_by = self.sync_names_managed_by.lock().clone();
+        let managed_by = self.memory.sync_names_managed_by.lock().clone();
         let written = || written_value(file_text, PARAMETER).filter(|it| !it.is_empty());
         // A recovery that the agent has begun with explicit settings promotes itself, and must not wait then.
         let is_running = self.supervisor.postmaster().is_some();
@@ -197,7 +197,7 @@ impl ConfigFiles {
     /// Forgets the HA core's value, because commits do not wait for standbys of a standby, and consumers do
     /// not either. (PG-288, PG-570)
     pub(crate) fn forget_sync_names(&self) {
-        let mut managed_by = self.sync_names_managed_by.lock();
+        let mut managed_by = self.memory.sync_names_managed_by.lock();
         if let ManagedBy::Core(_) = *managed_by {
             *managed_by = ManagedBy::Undecided;
         }

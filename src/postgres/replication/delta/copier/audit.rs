@@ -134,7 +134,8 @@ impl DeltaCopier {
         ranges: Vec<PageRange>,
     ) -> Result<Vec<Vec<Lsn>>, String> {
         let failed = |why: &str| format!("its agent does not take part in the audit: {why}");
-        let (Some(client), Some(url)) = (self.page_lsn_client.get(), &request.api_url) else {
+        let (Some(client), Some(url)) = (self.memory.page_lsn_client.get(), &request.api_url)
+        else {
             return Err(failed("it has no REST API"));
         };
         let count = ranges.len();

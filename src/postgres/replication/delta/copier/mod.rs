@@ -58,47 +58,33 @@ impl From<String> for DeltaFailure {
 
 /// Makes delta copies.
 pub struct DeltaCopier {
-    server: Arc<ServerState>,
-    data_dir: Arc<DataDirectory>,
-    supervisor: Arc<Supervisor>,
-    config_files: Arc<ConfigFiles>,
-    copy_status: Arc<CopyStatus>,
-    copy_target: Arc<CopyTarget>,
+    pub(crate) server: Arc<ServerState>,
+    pub(crate) data_dir: Arc<DataDirectory>,
+    pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) config_files: Arc<ConfigFiles>,
+    pub(crate) copy_status: Arc<CopyStatus>,
+    pub(crate) copy_target: Arc<CopyTarget>,
+    pub(crate) memory: CopierMemory,
+}
+
+/// What the copier keeps between two calls.
+#[derive(Default)]
+pub(crate) struct CopierMemory {
     /// What was fetched while the server ran. (HA-386)
     fetched_delta: Mutex<Option<FetchedDelta>>,
     page_lsn_client: OnceLock<Arc<dyn PageLsnClient>>,
 }
 
 impl DeltaCopier {
-    pub(crate) fn new(
-        server: Arc<ServerState>,
-        data_dir: Arc<DataDirectory>,
-        supervisor: Arc<Supervisor>,
-        config_files: Arc<ConfigFiles>,
-        copy_status: Arc<CopyStatus>,
-        copy_target: Arc<CopyTarget>,
-    ) -> Self {
-        Self {
-            server,
-            data_dir,
-            supervisor,
-            config_files,
-            copy_status,
-            copy_target,
-            fetched_delta: Mutex::default(),
-            page_lsn_client: OnceLock::new(),
-        }
-    }
-
     /// Sets the way to the other agents. Without one no delta copy is made.
     pub fn set_page_lsn_client(&self, client: Arc<dyn PageLsnClient>) {
-        self.page_lsn_client.get_or_init(|| client);
+        self.memory.page_lsn_client.get_or_init(|| client);
     }
 
     /// Checks the conditions, and changes nothing in the data. The server may run. A standby that waits for WAL changes no
     /// file, so the fetch is made now, too: it may take hours and fail, and the standby serves meanwhile. (HA-386)
     pub(crate) async fn check_delta(&self, request: &DeltaRequest) -> Result<(), DeltaRefusal> {
-        *self.fetched_delta.lock() = None;
+        *self.memory.fetched_delta.lock() = None;
         let prepared =
             self.unless_cancelled(self.prepare_delta(&self.server.settings(), request)).await;
         self.copy_status.set_fetching(false);
@@ -131,7 +117,7 @@ impl DeltaCopier {
             discard_stage(&self.server.settings()).await;
             fetched = self.fetch_delta(settings, request, &plan).await;
         }
-        *self.fetched_delta.lock() = Some(FetchedDelta { bytes: fetched?, plan });
+        *self.memory.fetched_delta.lock() = Some(FetchedDelta { bytes: fetched?, plan });
         Ok(true)
     }
 
@@ -187,7 +173,7 @@ impl DeltaCopier {
         request: &DeltaRequest,
     ) -> Result<Option<u64>, DeltaFailure> {
         // The stop may have changed the control file since the first check.
-        let earlier = self.fetched_delta.lock().take();
+        let earlier = self.memory.fetched_delta.lock().take();
         let local = self.read_local_data(settings).await.ok();
         let (mut plan, mut fetched) = match earlier
             .filter(|it| Some(&it.plan.local) == local.as_ref())
