@@ -2,12 +2,10 @@
 //!
 //! Each error is one line: what is wrong, where, and what to do. The agent ends with the first one.
 
-use crate::config::PostgresSettings;
-use crate::config::hba;
 use crate::config::hba::{HbaClient, HbaVerdict};
 use crate::config::last_start::AccessFile;
-use crate::data_dir::major_version;
-use crate::data_dir::start_requirements;
+use crate::config::{PostgresSettings, hba};
+use crate::data_dir::{major_version, start_requirements};
 use rustix::fs::{Access, access};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::unix::fs::MetadataExt;

@@ -8,7 +8,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io::{self};
+use std::io;
 use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 

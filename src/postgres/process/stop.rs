@@ -20,7 +20,6 @@ use hathi_process::{
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::collections::{BTreeSet, VecDeque};
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;

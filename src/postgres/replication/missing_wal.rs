@@ -14,8 +14,7 @@ use crate::sql::remote::decode_hex;
 use hathi_dcs::{Deadline, Lsn};
 use hathi_disk::on_disk;
 use hathi_pgclient::session::{Session, literal};
-use std::io;
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::Path;
 
 /// Suffixes of a segment that is copied, and of one that is whole. PostgreSQL ignores such names in pg_wal.
