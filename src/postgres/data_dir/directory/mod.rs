@@ -3,7 +3,7 @@
 pub mod rewind_mark;
 pub mod storage;
 
-use crate::blocking::run_blocking;
+use crate::blocking::{run_blocking_until, try_blocking};
 use crate::config::PostgresSettings;
 use crate::data_dir::cluster_notes::{self, CreationFiles};
 use crate::data_dir::control_file::{ControlFile, ControlFileError};
@@ -18,12 +18,11 @@ use crate::replication::delta::unused_copy;
 use crate::replication::unfinished_copy;
 use crate::state::ServerState;
 use hathi_dcs::{AgentId, Deadline, State};
-use hathi_model::cluster_notes::{CreationMarks, RecordsNote};
 use hathi_model::delta_copy::PendingStep;
+use hathi_model::effects::PgError;
 use hathi_model::observation::{
-    ControlData, ControlState, DataDirContent, DivergedData, UnfinishedRewind,
+    ControlData, ControlState, DataDirContent, StorageStatus, UnfinishedRewind,
 };
-use hathi_model::restore::RestoreMarks;
 use hathi_process::ProcessId;
 use hathi_process::directory_lock::{DirectoryLock, InUse};
 use parking_lot::Mutex;
@@ -61,12 +60,10 @@ pub(crate) struct DataDirState {
     /// pg_rewind may have left this directory half written. (PG-610)
     pub unfinished_rewind: Option<UnfinishedRewind>,
     pub has_tablespaces: bool,
-    pub kept_data: Option<DivergedData>,
-    pub records: Option<RecordsNote>,
+    /// The copy of the key `operation`, which may be that of another member.
     pub operations: Option<cluster_notes::OperationsNote>,
-    pub creation: CreationMarks,
-    pub restore: RestoreMarks,
-    pub begun_upgrade: Option<String>,
+    /// The other notes and marks of the agent. The remaining fields have their defaults.
+    pub notes: StorageStatus,
     /// The time of this observation; `None` if the agent has changed files since.
     pub read_at: Option<Instant>,
 }
@@ -88,12 +85,7 @@ impl DataDirState {
             passfile: None,
             unfinished_rewind: None,
             has_tablespaces: false,
-            kept_data: None,
-            records: None,
-            operations: None,
-            creation: CreationMarks::default(),
-            restore: RestoreMarks::default(),
-            begun_upgrade: None,
+            notes: StorageStatus::default(),
             read_at: None,
         }
     }
@@ -197,7 +189,7 @@ impl DataDirectory {
         }
         let (data_dir, passfile) = (settings.data_dir.clone(), settings.pgpass.clone());
         let (directory, creation_files) = (self.clone(), CreationFiles::of(settings));
-        let work = run_blocking(move || {
+        let work = run_blocking_until(by, move || {
             let mut disk = match directory.refresh_lock(&data_dir) {
                 Err(why) => {
                     let why = format!("{}: {why}", data_dir.display());
@@ -205,14 +197,12 @@ impl DataDirectory {
                 }
                 Ok(()) => read_disk(&data_dir, &passfile),
             };
-            disk.0.creation = creation_files.read();
+            disk.0.notes.creation = creation_files.read();
             directory.cache_state(&disk.0);
             directory.is_reading.store(false, Ordering::Release);
             disk
         });
-        let Ok(Some((mut disk, error))) = tokio::time::timeout(by.left(), work).await else {
-            return unknown();
-        };
+        let Some((mut disk, error)) = work.await else { return unknown() };
         if let Some(why) = error
             && disk.data_dir == DataDirContent::Present
             && self.server.state() != State::CreatingReplica
@@ -247,6 +237,18 @@ impl DataDirectory {
         *self.last_read.lock() = Some(disk.clone());
     }
 
+    /// Runs `work` on the data directory in a thread that may block, and makes the next reader look again.
+    pub(crate) async fn change<T: Send + 'static>(
+        &self,
+        what: &'static str,
+        work: impl FnOnce(&Path) -> std::io::Result<T> + Send + 'static,
+    ) -> Result<T, PgError> {
+        let data_dir = self.server.settings().data_dir.clone();
+        let result = try_blocking(what, move || work(&data_dir)).await;
+        self.invalidate_cache();
+        result
+    }
+
     /// Marks the last observation of the disk as outdated, because the agent has changed files.
     pub(crate) fn invalidate_cache(&self) {
         if let Some(disk) = &mut *self.last_read.lock() {
@@ -259,8 +261,7 @@ impl DataDirectory {
     pub(crate) async fn control_file(&self, by: Deadline) -> Option<ControlFile> {
         let settings = self.server.settings();
         let data_dir = settings.data_dir.clone();
-        let read = run_blocking(move || read_control(&data_dir));
-        match tokio::time::timeout(by.left(), read).await.ok()?? {
+        match run_blocking_until(by, move || read_control(&data_dir)).await? {
             Ok(control) => Some(control),
             Err(why) => self.run_pg_controldata(&settings, by, &why).await,
         }
@@ -275,8 +276,7 @@ impl DataDirectory {
         why: &ControlFileError,
     ) -> Option<ControlFile> {
         let file = settings.data_dir.join(CONTROL_FILE);
-        let read = run_blocking(move || std::fs::read(file));
-        let bytes = tokio::time::timeout(by.left(), read).await.ok()??.ok()?;
+        let bytes = run_blocking_until(by, move || std::fs::read(file)).await?.ok()?;
         if let Some((of, control)) = &*self.pg_controldata_output.lock()
             && *of == bytes
         {
@@ -299,8 +299,7 @@ impl DataDirectory {
     pub(crate) async fn control_data(&self, by: Deadline) -> Option<ControlData> {
         let settings = self.server.settings();
         let (data_dir, passfile) = (settings.data_dir.clone(), settings.pgpass.clone());
-        let read = run_blocking(move || read_disk(&data_dir, &passfile));
-        let (disk, error) = tokio::time::timeout(by.left(), read).await.ok().flatten()?;
+        let (disk, error) = run_blocking_until(by, move || read_disk(&data_dir, &passfile)).await?;
         let control = match (disk.control, error) {
             (Some(control), _) => control,
             (None, Some(why)) => self.run_pg_controldata(&settings, by, &why).await?,
@@ -386,12 +385,14 @@ fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlF
         control,
         major: major_version(data_dir),
         has_tablespaces: storage::has_tablespaces(data_dir),
-        kept_data: storage::read_diverged_data_note(data_dir),
-        records: cluster_notes::read_note(data_dir, cluster_notes::RECORDS_FILE),
-        operations: cluster_notes::read_note(data_dir, cluster_notes::OPERATIONS_FILE),
-        creation: CreationMarks::default(),
-        restore: old_data::read_marks(data_dir),
-        begun_upgrade: old_data::begun_upgrade(data_dir).map(|(id, _)| id),
+        notes: StorageStatus {
+            kept_data: cluster_notes::read_note(data_dir, storage::DIVERGED_DATA_FILE),
+            records: cluster_notes::read_note(data_dir, cluster_notes::RECORDS_FILE),
+            operations: cluster_notes::read_note(data_dir, cluster_notes::OPERATIONS_FILE),
+            restore: old_data::read_marks(data_dir),
+            begun_upgrade: old_data::begun_upgrade(data_dir).map(|(id, _)| id),
+            ..StorageStatus::default()
+        },
         has_standby_signal: is_standby_mode || has("recovery.signal"),
         is_standby_mode,
         has_backup_label,
