@@ -30,7 +30,7 @@ pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
     } else {
         checks::check_before_start(&local, &settings)?;
     }
-    let (_log, control) = logging::start_changeable(&local.log).context("log.dir")?;
+    let (_log, control) = logging::start(&local.log).context("log.dir")?;
     if is_replacement {
         tracing::info!("hathi {} replaces the previous agent", env!("CARGO_PKG_VERSION"));
     }

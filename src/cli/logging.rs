@@ -29,19 +29,12 @@ use tracing_subscriber::{layer::SubscriberExt, util::SubscriberInitExt};
 /// answer at once.
 const BURST: u32 = 3;
 
-/// Starts logging for this process. The last lines are written when the returned value is dropped.
+/// Starts logging for this process. The last lines are written when the first value is dropped. The second value
+/// changes the log while it is in use.
 ///
 /// # Errors
 /// The log file cannot be opened, or logging was started before.
-pub fn start(log: &LogSection) -> io::Result<LogThread> {
-    start_changeable(log).map(|(thread, _)| thread)
-}
-
-/// As [`start`]. The second value changes the log while it is in use.
-///
-/// # Errors
-/// As [`start`].
-pub fn start_changeable(log: &LogSection) -> io::Result<(LogThread, ProcessLog)> {
+pub fn start(log: &LogSection) -> io::Result<(LogThread, ProcessLog)> {
     let (subscriber, queue, sink, control) = prepare(log)?;
     subscriber.try_init().map_err(io::Error::other)?;
     Ok((LogThread::start(queue, sink)?, control))
@@ -64,7 +57,7 @@ pub fn start_for_ctl() {
     let log = LogSection { level, format, ..LogSection::default() };
     let lines = tracing_subscriber::fmt::layer()
         .with_ansi(false)
-        .event_format(LineFormat::new(&log))
+        .event_format(SharedFormat(Arc::new(RwLock::new(LineFormat::new(&log)))))
         .with_writer(io::stderr);
     let subscriber = tracing_subscriber::registry().with(lines).with(RepeatLimit::new(1));
     // This can only fail if logging was started before.
@@ -81,7 +74,7 @@ fn prepare(
     ProcessLog,
 )> {
     let next = Arc::new(Mutex::default());
-    let sink = ChangeableSink { now: LogSink::open(log)?, next: Arc::clone(&next) };
+    let sink = ChangeableSink { now: open_sink(log)?, next: Arc::clone(&next) };
     let queue = LogQueue::new(log.max_queue_size);
     let form = SharedFormat(Arc::new(RwLock::new(LineFormat::new(log))));
     let layer = tracing_subscriber::fmt::layer()
@@ -119,7 +112,7 @@ impl LogControl for ProcessLog {
             // A reload of something else must not depend on the log's disk.
             return Ok(());
         }
-        let sink = LogSink::open(log)?;
+        let sink = open_sink(log)?;
         (self.set_levels)(targets(log))?;
         *self.next.lock() = Some(sink);
         self.queue.set_limit(log.max_queue_size);
@@ -180,17 +173,12 @@ fn own_logger_name(name: &str) -> String {
     name.to_owned()
 }
 
-enum LogSink {
-    Stderr,
-    File(RotatedFiles),
-}
+type LogSink = Box<dyn Write + Send>;
 
-impl LogSink {
-    fn open(log: &LogSection) -> io::Result<Self> {
-        match &log.dir {
-            Some(dir) => Ok(Self::File(RotatedFiles::open(dir.clone(), log)?)),
-            None => Ok(Self::Stderr),
-        }
+fn open_sink(log: &LogSection) -> io::Result<LogSink> {
+    match &log.dir {
+        Some(dir) => Ok(Box::new(RotatedFiles::open(dir.clone(), log)?)),
+        None => Ok(Box::new(io::stderr())),
     }
 }
 
@@ -214,22 +202,6 @@ impl Write for ChangeableSink {
     }
 }
 
-impl Write for LogSink {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match self {
-            Self::Stderr => io::stderr().write(bytes),
-            Self::File(file) => file.write(bytes),
-        }
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        match self {
-            Self::Stderr => io::stderr().flush(),
-            Self::File(file) => file.file.flush(),
-        }
-    }
-}
-
 /// `patroni.log`, `patroni.log.1` … (CFG-092, CFG-093, CFG-094)
 struct RotatedFiles {
     path: PathBuf,
@@ -250,6 +222,21 @@ impl RotatedFiles {
         Ok(Self { path, file, written, limit: log.file_size, keep: log.file_num, mode })
     }
 
+    fn rotate(&mut self) -> io::Result<()> {
+        let old = |n: u32| self.path.with_extension(format!("log.{n}"));
+        for n in (1..self.keep).rev() {
+            if old(n).exists() {
+                std::fs::rename(old(n), old(n + 1))?;
+            }
+        }
+        std::fs::rename(&self.path, old(1))?;
+        self.file = append(&self.path, self.mode)?;
+        self.written = 0;
+        Ok(())
+    }
+}
+
+impl Write for RotatedFiles {
     /// Writes one whole line: the formatter hands over one line per call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let length = line.len() as u64;
@@ -264,17 +251,8 @@ impl RotatedFiles {
         Ok(line.len())
     }
 
-    fn rotate(&mut self) -> io::Result<()> {
-        let old = |n: u32| self.path.with_extension(format!("log.{n}"));
-        for n in (1..self.keep).rev() {
-            if old(n).exists() {
-                std::fs::rename(old(n), old(n + 1))?;
-            }
-        }
-        std::fs::rename(&self.path, old(1))?;
-        self.file = append(&self.path, self.mode)?;
-        self.written = 0;
-        Ok(())
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
     }
 }
 
@@ -329,38 +307,23 @@ where
     fn format_event(
         &self,
         context: &FmtContext<'_, S, N>,
-        writer: Writer<'_>,
-        event: &Event<'_>,
-    ) -> fmt::Result {
-        let form = self.0.read();
-        form.format_event(context, writer, event)
-    }
-}
-
-impl<S, N> FormatEvent<S, N> for LineFormat
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'a> FormatFields<'a> + 'static,
-{
-    fn format_event(
-        &self,
-        context: &FmtContext<'_, S, N>,
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
+        let form = self.0.read();
         let time = chrono::Local::now();
         let mut asctime = String::new();
-        write!(asctime, "{}", time.format(&self.dateformat))?;
+        write!(asctime, "{}", time.format(&form.dateformat))?;
         let metadata = event.metadata();
-        let age_ms = (time - self.started).num_milliseconds();
-        match self.kind {
+        let age_ms = (time - form.started).num_milliseconds();
+        match form.kind {
             LogType::Plain => {
                 let mut message = String::new();
                 context.field_format().format_fields(Writer::new(&mut message), event)?;
                 let message = hathi_ctl::console::escape_controls(&message);
                 let record =
                     LogLine { metadata, time, age_ms, asctime: &asctime, message: &message };
-                writer.write_str(&self.template.fill(&record))?;
+                writer.write_str(&form.template.fill(&record))?;
             }
             LogType::Json => {
                 let mut own = Map::new();
@@ -368,12 +331,12 @@ where
                 let message = own.shift_remove("message").unwrap_or_default();
                 let message = message.as_str().unwrap_or_default();
                 let record = LogLine { metadata, time, age_ms, asctime: &asctime, message };
-                let fields = self.fields.iter();
+                let fields = form.fields.iter();
                 let mut line: Map<String, Value> =
                     fields.map(|(name, to)| (to.clone(), record.value(name))).collect();
                 line.extend(own);
-                line.extend(self.member.clone());
-                line.extend(self.static_fields.clone());
+                line.extend(form.member.clone());
+                line.extend(form.static_fields.clone());
                 write!(writer, "{}", Value::Object(line))?;
             }
         }
@@ -633,7 +596,7 @@ mod tests {
         let log = LogSection { file_size: 10, file_num: 2, ..LogSection::default() };
         let mut file = RotatedFiles::open(dir.path().to_owned(), &log).unwrap();
         for n in 0..5 {
-            file.write(format!("line {n}\n").as_bytes()).unwrap();
+            file.write_all(format!("line {n}\n").as_bytes()).unwrap();
         }
         let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
         assert_eq!(read("patroni.log"), "line 4\n");

@@ -47,7 +47,7 @@ pub fn run(args: &RouteArgs) -> anyhow::Result<()> {
             checks::print_warnings(&error.warnings);
         }
     })?;
-    let (_log, control) = logging::start_changeable(&settings.log).context("log.dir")?;
+    let (_log, control) = logging::start(&settings.log).context("log.dir")?;
     for warning in &warnings {
         tracing::warn!("{warning}");
     }

@@ -32,7 +32,7 @@ pub fn run(args: &WitnessArgs) -> anyhow::Result<()> {
     if args.check {
         return runtime.block_on(check(witness));
     }
-    let _log = logging::start(&witness.log).context("log.dir")?;
+    let (_log, _) = logging::start(&witness.log).context("log.dir")?;
     for warning in warnings {
         tracing::warn!("{warning}");
     }
