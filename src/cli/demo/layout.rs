@@ -9,6 +9,7 @@ use crate::cli::demo::program;
 use anyhow::{Context, bail, ensure};
 use hathi_process::owner::{self, User};
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Directory and ports of one node.
@@ -161,7 +162,8 @@ impl ClusterLayout {
     pub fn write_private(&self, file: &Path, text: &str) -> anyhow::Result<()> {
         std::fs::write(file, text)
             .with_context(|| format!("{} cannot be written", file.display()))?;
-        set_private(file)
+        std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o600))
+            .with_context(|| format!("{}: the mode cannot be set", file.display()))
     }
 
     /// Returns the text of one node's file: a small, complete example of what an agent needs.
@@ -229,10 +231,7 @@ impl ClusterLayout {
 
     /// Removes what was created, unless it is to be kept. Returns the directory if it still exists.
     pub fn clean_up(&self, failed: bool) -> Option<PathBuf> {
-        if self.keep {
-            return Some(self.dir.clone());
-        }
-        if failed {
+        if self.keep || failed {
             // The agents' logs are needed to find the cause.
             return Some(self.dir.clone());
         }
@@ -253,12 +252,6 @@ impl ClusterLayout {
 /// Formats a path as a YAML scalar.
 fn quoted(path: &Path) -> String {
     format!("'{}'", path.display().to_string().replace('\'', "''"))
-}
-
-fn set_private(file: &Path) -> anyhow::Result<()> {
-    use std::os::unix::fs::PermissionsExt;
-    std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o600))
-        .with_context(|| format!("{}: the mode cannot be set", file.display()))
 }
 
 fn create_cluster_directory(requested: Option<&Path>) -> anyhow::Result<(PathBuf, bool)> {

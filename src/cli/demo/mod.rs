@@ -22,6 +22,7 @@ use hathi_ctl::console::Console;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::Duration;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// `hathi demo`
 #[derive(Clone, Debug, clap::Args)]
@@ -101,29 +102,18 @@ async fn demo(args: &DemoArgs) -> anyhow::Result<()> {
 }
 
 /// The signals that end the demo: Ctrl-C, SIGTERM, or the terminal is gone.
-struct EndSignals {
-    interrupt: tokio::signal::unix::Signal,
-    terminate: tokio::signal::unix::Signal,
-    hangup: tokio::signal::unix::Signal,
-}
+struct EndSignals([Signal; 3]);
 
 impl EndSignals {
     fn listen() -> anyhow::Result<Self> {
-        use tokio::signal::unix::{SignalKind, signal};
         let subscribe = |kind| signal(kind).context("signals cannot be received");
-        Ok(Self {
-            interrupt: subscribe(SignalKind::interrupt())?,
-            terminate: subscribe(SignalKind::terminate())?,
-            hangup: subscribe(SignalKind::hangup())?,
-        })
+        let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
+        let [interrupt, terminate, hangup] = kinds.map(subscribe);
+        Ok(Self([interrupt?, terminate?, hangup?]))
     }
 
     /// Resolves when the first of them arrives. May be dropped and awaited again.
     async fn received(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-            _ = self.hangup.recv() => {}
-        }
+        futures::future::select_all(self.0.iter_mut().map(|it| Box::pin(it.recv()))).await;
     }
 }

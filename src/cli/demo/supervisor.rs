@@ -5,6 +5,7 @@ use crate::cli::demo::program::logged_command;
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
@@ -33,15 +34,7 @@ struct SupervisedAgent {
 #[derive(Debug)]
 pub struct Supervisor {
     agents: Vec<SupervisedAgent>,
-    launcher: AgentLauncher,
-}
-
-/// A change of an agent's process since the last check.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ProcessChange {
-    Ended { node: String, exit_status: String, restart_in: Duration },
-    Started { node: String, pid: u32 },
-    NotStarted { node: String, why: String },
+    program: PathBuf,
 }
 
 impl Supervisor {
@@ -50,10 +43,9 @@ impl Supervisor {
     /// # Errors
     /// One agent did not start. The others are killed again.
     pub fn start(layout: &ClusterLayout) -> anyhow::Result<Self> {
-        let launcher = AgentLauncher { program: layout.program.clone() };
-        let mut supervisor = Self { agents: Vec::new(), launcher };
+        let mut supervisor = Self { agents: Vec::new(), program: layout.program.clone() };
         for node in &layout.nodes {
-            match supervisor.launcher.spawn(node) {
+            match spawn_agent(&layout.program, node) {
                 Ok(child) => {
                     supervisor.agents.push(SupervisedAgent {
                         node: node.clone(),
@@ -78,31 +70,30 @@ impl Supervisor {
         })
     }
 
-    /// Detects agents that ended, and restarts those whose waiting time is over.
-    pub fn restart_ended(&mut self) -> Vec<ProcessChange> {
+    /// Detects agents that ended, and restarts those whose waiting time is over. Returns a line per change.
+    pub fn restart_ended(&mut self) -> Vec<String> {
         let mut changes = Vec::new();
         for agent in &mut self.agents {
-            let node = agent.node.name.clone();
+            let node = &agent.node.name;
             match &mut agent.state {
                 AgentProcess::Running(child) => {
                     if let Ok(Some(status)) = child.try_wait() {
-                        let exit_status = describe_exit(status);
-                        changes.push(ProcessChange::Ended {
-                            node,
-                            exit_status,
-                            restart_in: RESTART_DELAY,
-                        });
+                        let (how, delay) = (describe_exit(status), RESTART_DELAY.as_secs());
+                        changes.push(format!(
+                            "{node}: the agent ended ({how}); started again in {delay} s"
+                        ));
                         agent.state = AgentProcess::Down { until: Instant::now() + RESTART_DELAY };
                     }
                 }
                 AgentProcess::Down { until } if *until <= Instant::now() => {
-                    match self.launcher.spawn(&agent.node) {
+                    match spawn_agent(&self.program, &agent.node) {
                         Ok(child) => {
-                            changes.push(ProcessChange::Started { node, pid: child.id() });
+                            changes
+                                .push(format!("{node}: the agent runs again, pid {}", child.id()));
                             agent.state = AgentProcess::Running(child);
                         }
                         Err(e) => {
-                            changes.push(ProcessChange::NotStarted { node, why: format!("{e:#}") });
+                            changes.push(format!("{node}: the agent did not start: {e:#}"));
                             *until = Instant::now() + RESTART_DELAY;
                         }
                     }
@@ -139,16 +130,12 @@ impl Supervisor {
             agent.kill();
         }
         // An agent that was down, or had to be killed, may have left its PostgreSQL.
-        let orphans: Vec<u32> = layout.nodes.iter().filter_map(NodePlan::postmaster).collect();
-        orphans.iter().for_each(|pid| signal(*pid, Signal::QUIT));
+        let postmasters = || layout.nodes.iter().filter_map(NodePlan::postmaster);
+        postmasters().for_each(|pid| signal(pid, Signal::QUIT));
         let started = Instant::now();
-        while layout.nodes.iter().any(|n| n.postmaster().is_some()) {
+        while postmasters().next().is_some() {
             if started.elapsed() > Duration::from_secs(10) {
-                layout
-                    .nodes
-                    .iter()
-                    .filter_map(NodePlan::postmaster)
-                    .for_each(|p| signal(p, Signal::KILL));
+                postmasters().for_each(|pid| signal(pid, Signal::KILL));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -174,19 +161,12 @@ impl SupervisedAgent {
     }
 }
 
-#[derive(Debug)]
-struct AgentLauncher {
-    program: std::path::PathBuf,
-}
-
-impl AgentLauncher {
-    fn spawn(&self, node: &NodePlan) -> anyhow::Result<Child> {
-        logged_command(&self.program, &node.log())?
-            .arg(node.file())
-            .current_dir(&node.dir)
-            .spawn()
-            .with_context(|| format!("{} cannot be started", self.program.display()))
-    }
+fn spawn_agent(program: &Path, node: &NodePlan) -> anyhow::Result<Child> {
+    logged_command(program, &node.log())?
+        .arg(node.file())
+        .current_dir(&node.dir)
+        .spawn()
+        .with_context(|| format!("{} cannot be started", program.display()))
 }
 
 fn signal(pid: u32, signal: Signal) {

@@ -49,10 +49,7 @@ pub async fn run(
         }
         tokio::select! {
             () = signals.received() => break Ok(()),
-            key = keys.recv() => match key {
-                Some(ViewKey::Quit) | None => break Ok(()),
-                Some(ViewKey::Redraw) => {}
-            },
+            key = keys.recv() => if key.is_none() { break Ok(()) },
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     };
@@ -61,33 +58,27 @@ pub async fn run(
     outcome
 }
 
-enum ViewKey {
-    Quit,
-    Redraw,
-}
-
 /// Reads the keyboard on a thread of its own: reading blocks. It ends within a tenth of a second
 /// after `is_over`.
-fn spawn_key_reader(is_over: Arc<AtomicBool>) -> mpsc::Receiver<ViewKey> {
+///
+/// A message asks for a redraw. The channel closes when the user quits or the terminal fails.
+fn spawn_key_reader(is_over: Arc<AtomicBool>) -> mpsc::Receiver<()> {
     let (sender, receiver) = mpsc::channel(8);
     std::thread::spawn(move || {
         while !is_over.load(Ordering::Relaxed) {
-            let key = match event::poll(Duration::from_millis(100)) {
-                Ok(false) => continue,
-                Ok(true) => match event::read() {
-                    Ok(Input::Key(key)) if key.kind != KeyEventKind::Release => {
-                        let control_c = key.code == KeyCode::Char('c')
-                            && key.modifiers.contains(KeyModifiers::CONTROL);
-                        let quit =
-                            control_c || matches!(key.code, KeyCode::Char('q') | KeyCode::Esc);
-                        if quit { ViewKey::Quit } else { continue }
-                    }
-                    Ok(_) => ViewKey::Redraw,
-                    Err(_) => ViewKey::Quit,
-                },
-                Err(_) => ViewKey::Quit,
+            let input = event::poll(Duration::from_millis(100))
+                .and_then(|is_ready| is_ready.then(event::read).transpose());
+            let has_ended = match input {
+                Ok(None) => false,
+                Ok(Some(Input::Key(key))) if key.kind != KeyEventKind::Release => {
+                    let control_c = key.code == KeyCode::Char('c')
+                        && key.modifiers.contains(KeyModifiers::CONTROL);
+                    control_c || matches!(key.code, KeyCode::Char('q') | KeyCode::Esc)
+                }
+                Ok(Some(_)) => sender.blocking_send(()).is_err(),
+                Err(_) => true,
             };
-            if sender.blocking_send(key).is_err() {
+            if has_ended {
                 return;
             }
         }
@@ -161,11 +152,7 @@ fn draw_head(frame: &mut Frame<'_>, area: Rect, layout: &ClusterLayout, status: 
 
 fn draw_members(frame: &mut Frame<'_>, area: Rect, layout: &ClusterLayout, status: &ClusterStatus) {
     let titles = ["member", "role", "state", "TL", "lag", "port", "REST", "agent", "postgres"];
-    let rows = layout.nodes.iter().map(|node| {
-        let unknown = MemberStatus { name: node.name.clone(), ..MemberStatus::default() };
-        let member = status.members.iter().find(|m| m.name == node.name).unwrap_or(&unknown);
-        row(node, member)
-    });
+    let rows = layout.nodes.iter().zip(&status.members).map(|(node, member)| row(node, member));
     let widths = [6, 14, 16, 3, 8, 5, 5, 7, 8].map(Constraint::Length);
     let table = Table::new(rows, widths)
         .header(Row::new(titles).style(Style::new().add_modifier(Modifier::BOLD)))

@@ -3,7 +3,7 @@
 
 use crate::cli::demo::cluster_status::{ClusterStatus, MemberStatus, update_from_cluster};
 use crate::cli::demo::layout::{ClusterLayout, NodePlan};
-use crate::cli::demo::supervisor::{ProcessChange, Supervisor};
+use crate::cli::demo::supervisor::Supervisor;
 use crate::cli::demo::writer::{self, WriterStatus};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -56,8 +56,7 @@ impl ClusterWatch {
 
     /// Restarts agents if necessary, asks all of them for their state, and returns what changed.
     pub async fn observe(&mut self, supervisor: &mut Supervisor) -> Vec<HistoryEvent> {
-        let mut events: Vec<String> =
-            supervisor.restart_ended().into_iter().map(describe_change).collect();
+        let mut events = supervisor.restart_ended();
         let (this, nodes) = (&*self, self.nodes.clone());
         let requests = nodes.iter().map(|n| async move {
             let (status, cluster) = tokio::join!(
@@ -121,20 +120,5 @@ impl ClusterWatch {
             serde_json::from_slice(&body.to_bytes()).ok()
         };
         tokio::time::timeout(RESPONSE_TIMEOUT, request).await.ok()?
-    }
-}
-
-fn describe_change(change: ProcessChange) -> String {
-    match change {
-        ProcessChange::Ended { node, exit_status, restart_in } => {
-            format!(
-                "{node}: the agent ended ({exit_status}); started again in {} s",
-                restart_in.as_secs()
-            )
-        }
-        ProcessChange::Started { node, pid } => format!("{node}: the agent runs again, pid {pid}"),
-        ProcessChange::NotStarted { node, why } => {
-            format!("{node}: the agent did not start: {why}")
-        }
     }
 }
