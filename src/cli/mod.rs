@@ -125,6 +125,11 @@ pub fn parse<P: clap::Parser>() -> P {
     P::from_arg_matches(&command.get_matches()).unwrap_or_else(|error| error.exit())
 }
 
+/// Builds the runtime of a command that needs only one thread.
+fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()
+}
+
 /// Returns the current environment. Names and values that are not UTF-8 are left out.
 fn environment() -> hathi_config::Environment {
     std::env::vars_os()

@@ -27,10 +27,7 @@ pub struct RouteArgs {
 /// The problems, one line each.
 pub fn run(args: &RouteArgs) -> anyhow::Result<()> {
     // One thread: the router waits most of the time.
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("the runtime cannot be started")?;
+    let runtime = crate::cli::runtime().context("the runtime cannot be started")?;
     if let Some(balancer) = args.config {
         let text = runtime.block_on(configuration::print(
             balancer,

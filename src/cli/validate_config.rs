@@ -146,8 +146,7 @@ fn check_witness(
 
 /// Lists the parameters that PostgreSQL rejects, and why it could not be asked. (CFG-463, PG-192)
 fn rejected_parameters(local: &Local, settings: &config::Settings) -> Vec<String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = match runtime {
+    let runtime = match crate::cli::runtime() {
         Ok(runtime) => runtime,
         Err(why) => return vec![format!("PostgreSQL's parameters were not checked: {why}")],
     };
@@ -284,8 +283,7 @@ fn join_addresses(servers: &[Address]) -> String {
 /// As [`dcs_problem`], for servers that DNS lists. If DNS lists none, the configured hosts are used.
 /// (CFG-303)
 fn etcd_srv_problem(name: &str, etcd: &EtcdSection) -> Option<String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let resolved = match runtime {
+    let resolved = match crate::cli::runtime() {
         Ok(runtime) => runtime.block_on(hathi_stores::named_by_dns(etcd, RESOLVE_TIMEOUT)),
         Err(why) => Err(why.to_string()),
     };

@@ -25,10 +25,7 @@ pub struct WitnessArgs {
 /// One line for the operator.
 pub fn run(args: &WitnessArgs) -> anyhow::Result<()> {
     let (witness, warnings) = config::load_witness(args.config.as_deref(), &environment())?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("the runtime cannot be started")?;
+    let runtime = crate::cli::runtime().context("the runtime cannot be started")?;
     if args.check {
         return runtime.block_on(check(witness));
     }

@@ -62,10 +62,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// # Errors
 /// One line that names what is missing or in the way; what was started is stopped by then.
 pub fn run(args: &DemoArgs) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("the asynchronous runtime does not start")?;
+    let runtime = crate::cli::runtime().context("the asynchronous runtime does not start")?;
     runtime.block_on(demo(args))
 }
 

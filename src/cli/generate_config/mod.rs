@@ -41,7 +41,7 @@ pub fn run(args: &GenerateConfigArgs) -> anyhow::Result<()> {
         configuration_file::check_output_path(file, args.force)?;
     }
     let environment = environment();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = crate::cli::runtime()?;
     let (server, login, by_socket) = runtime.block_on(async {
         let connection = connection::open(args.dsn.as_deref(), &environment).await?;
         let read = hathi_postgres::RunningServer::read(

@@ -112,10 +112,7 @@ pub fn run(args: &InitArgs) -> anyhow::Result<()> {
     if args.take_over_step {
         return take_over::owner::serve();
     }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("the runtime cannot be started")?;
+    let runtime = crate::cli::runtime().context("the runtime cannot be started")?;
     let result = runtime.block_on(async {
         tokio::select! {
             biased;

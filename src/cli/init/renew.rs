@@ -120,7 +120,7 @@ fn request_reload(local: &hathi_config::Local) -> anyhow::Result<()> {
     let settings = hathi_agent::client_settings(local);
     let url =
         hathi_rest::client::endpoint(&local.api_url(), "reload").context("it has no address")?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = crate::cli::runtime()?;
     let (client, body) = (HttpClient::new(&settings)?, serde_json::json!({}));
     let by = Deadline::in_ms(RELOAD_TIMEOUT_MS);
     let answer = runtime.block_on(client.post(&url, &body, by))?;

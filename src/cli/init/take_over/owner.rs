@@ -158,7 +158,7 @@ pub fn serve() -> anyhow::Result<()> {
         unsafe { become_user(User::by_id(uid)) }?;
     }
     ensure!(!rustix::process::geteuid().is_root(), "this step does not run as root");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = crate::cli::runtime()?;
     let answer = runtime.block_on(step.perform());
     let answer = answer.map_err(|why| (format!("{why:#}"), why.is::<MissingPassword>()));
     Ok(writeln!(std::io::stdout(), "{}", serde_json::to_string(&answer)?)?)
