@@ -3,6 +3,7 @@
 use super::{checks, environment, logging};
 use anyhow::Context;
 use hathi_config as config;
+use hathi_postgres::PostgresSettings;
 use std::path::Path;
 
 /// Checks everything that can be checked before anything is touched, then runs the agent until a signal stops
@@ -28,7 +29,7 @@ pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
         // SAFETY: nothing has opened a socket yet.
         unsafe { hathi_api::inherited::adopt(local.restapi.listen.port) };
     } else {
-        checks::check_before_start(&local, &settings)?;
+        checks::check_before_start(&local, &PostgresSettings::from_config(&local, &settings))?;
     }
     let (_log, control) = logging::start(&local.log).context("log.dir")?;
     if is_replacement {
@@ -37,11 +38,11 @@ pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
     for warning in warnings.into_iter().chain(config::open_doors(&local)) {
         tracing::warn!("{warning}");
     }
-    let postgres = hathi_postgres::PostgresSettings::from_config(&local, &settings);
+    let postgres = PostgresSettings::from_config(&local, &settings);
     for change in hathi_postgres::correct_modes(&postgres).map_err(anyhow::Error::msg)? {
         tracing::info!("{change}");
     }
-    if let Some(warning) = checks::own_login(&local, &settings) {
+    if let Some(warning) = hathi_postgres::own_login(&postgres) {
         tracing::warn!("{warning}");
     }
     // Two runtimes. The REST API has two threads of its own. The HA loop and everything that it

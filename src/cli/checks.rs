@@ -1,7 +1,8 @@
 //! Checks for problems that can be found before anything is touched. Each problem is one line:
 //! what, where, what to do.
 
-use hathi_config::{self as config, ConfigIssue, DcsSection, Listen, Local};
+use hathi_config::{ConfigIssue, DcsSection, Listen, Local};
+use hathi_postgres::PostgresSettings;
 use std::io::ErrorKind;
 use std::net::{TcpListener, ToSocketAddrs};
 
@@ -16,19 +17,17 @@ pub fn print_warnings(warnings: &[ConfigIssue]) {
 ///
 /// # Errors
 /// The first problem, in one line.
-pub fn check_before_start(local: &Local, settings: &config::Settings) -> anyhow::Result<()> {
-    let postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
-    hathi_postgres::preflight(&postgres).map_err(anyhow::Error::msg)?;
+pub fn check_before_start(local: &Local, postgres: &PostgresSettings) -> anyhow::Result<()> {
+    hathi_postgres::preflight(postgres).map_err(anyhow::Error::msg)?;
     let ports = agent_port_problems(local).into_iter().map(|problem| problem.text);
-    match ports.chain(tls_problems(local, settings)).next() {
+    match ports.chain(tls_problems(local, postgres)).next() {
         Some(problem) => Err(anyhow::Error::msg(problem)),
         None => Ok(()),
     }
 }
 
 /// Lists the certificates, keys and revocation lists that the agent needs and cannot use. (CFG-531)
-pub fn tls_problems(local: &Local, settings: &config::Settings) -> Vec<String> {
-    let postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
+pub fn tls_problems(local: &Local, postgres: &PostgresSettings) -> Vec<String> {
     let logins = [
         ("superuser", &postgres.superuser),
         ("replication", &postgres.replication),
@@ -46,17 +45,6 @@ pub fn tls_problems(local: &Local, settings: &config::Settings) -> Vec<String> {
         of_logins,
     ];
     problems.into_iter().flatten().collect()
-}
-
-/// Detects a `postgresql.pg_hba` that locks out the agent itself. This is certain only for a new
-/// cluster: an existing server may have been set up differently.
-pub fn own_login(local: &Local, settings: &config::Settings) -> Option<String> {
-    hathi_postgres::own_login(&hathi_postgres::PostgresSettings::from_config(local, settings))
-}
-
-/// Lists places outside of the data directory that a start needs and this user cannot use.
-pub fn obstacles(local: &Local, settings: &config::Settings) -> Vec<String> {
-    hathi_postgres::obstacles(&hathi_postgres::PostgresSettings::from_config(local, settings))
 }
 
 /// The reason why this node cannot listen on an address.
@@ -78,8 +66,7 @@ pub fn port_problems(local: &Local) -> Vec<PortProblem> {
 
 /// Checks that no other PostgreSQL has the Unix socket of this one. Debian's own has, after a plain installation.
 /// (CFG-513)
-pub fn socket_conflict(local: &Local, settings: &config::Settings) -> Option<String> {
-    let postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
+pub fn socket_conflict(postgres: &PostgresSettings) -> Option<String> {
     postgres.socket_locks().iter().find_map(|lock| {
         let other = hathi_process::other_socket_owner(&postgres.data_dir, lock)?;
         Some(format!(
@@ -95,18 +82,10 @@ pub fn socket_conflict(local: &Local, settings: &config::Settings) -> Option<Str
 fn agent_port_problems(local: &Local) -> Vec<PortProblem> {
     let mut problems = Vec::new();
     problems.extend(listen_problem("restapi.listen", &local.restapi.listen));
-    match &local.dcs {
-        DcsSection::Raft(raft) => {
-            let hosts = vec![raft.bind_addr.host.clone()];
-            let address = Listen { hosts, port: raft.bind_addr.port };
-            problems.extend(listen_problem("raft.bind_addr", &address));
-        }
-        DcsSection::Etcd(_)
-        | DcsSection::Etcd3(_)
-        | DcsSection::Consul(_)
-        | DcsSection::ZooKeeper(_)
-        | DcsSection::Redis(_)
-        | DcsSection::Kubernetes(_) => {}
+    if let DcsSection::Raft(raft) = &local.dcs {
+        let hosts = vec![raft.bind_addr.host.clone()];
+        let address = Listen { hosts, port: raft.bind_addr.port };
+        problems.extend(listen_problem("raft.bind_addr", &address));
     }
     problems
 }

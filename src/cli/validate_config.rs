@@ -166,14 +166,8 @@ fn loopback_addresses(local: &Local) -> Vec<(&'static str, Address)> {
     if let Some(address) = &local.postgresql.proxy_address {
         addresses.push(("postgresql.proxy_address", address.clone()));
     }
-    match &local.dcs {
-        DcsSection::Raft(raft) => addresses.push(("raft.self_addr", raft.self_addr.clone())),
-        DcsSection::Etcd(_)
-        | DcsSection::Etcd3(_)
-        | DcsSection::Consul(_)
-        | DcsSection::ZooKeeper(_)
-        | DcsSection::Redis(_)
-        | DcsSection::Kubernetes(_) => {}
+    if let DcsSection::Raft(raft) = &local.dcs {
+        addresses.push(("raft.self_addr", raft.self_addr.clone()));
     }
     addresses.retain(|(_, address)| address.is_loopback());
     addresses
@@ -186,10 +180,10 @@ fn find_problems(
     args: &ValidateConfigArgs,
 ) -> Problems {
     let mut errors = hathi_postgres::installation::check_binaries(local, settings);
+    let postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
     let mut installed = None;
     if errors.is_empty() {
-        let of_postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
-        match hathi_postgres::release(&of_postgres) {
+        match hathi_postgres::release(&postgres) {
             Ok(major) => installed = Some(major),
             Err(problem) => errors.push(problem),
         }
@@ -201,9 +195,10 @@ fn find_problems(
         let list = if data_dir.is_file() { &mut errors } else { &mut unprepared };
         list.extend(hathi_postgres::installation::check_data_dir(data_dir));
     }
-    unprepared.extend(checks::obstacles(local, settings));
-    unprepared.extend(checks::tls_problems(local, settings));
-    if let Some(problem) = checks::own_login(local, settings) {
+    unprepared.extend(hathi_postgres::obstacles(&postgres));
+    unprepared.extend(checks::tls_problems(local, &postgres));
+    if let Some(problem) = hathi_postgres::own_login(&postgres) {
+        // This is certain only for a new cluster: an existing server may have been set up differently.
         if data_dir.join("PG_VERSION").exists() {
             eprintln!("warning: {problem}");
         } else {
@@ -215,7 +210,7 @@ fn find_problems(
             let list = if problem.is_in_use { &mut errors } else { &mut unprepared };
             list.push(problem.text);
         }
-        unprepared.extend(checks::socket_conflict(local, settings));
+        unprepared.extend(checks::socket_conflict(&postgres));
     }
     if !args.no_connect {
         // Patroni connects to no server that a URL or DNS names.
