@@ -17,14 +17,8 @@ pub struct ReplayArgs {
 
 /// Exit code 0: the same decision again; 1: a different one, or no recording.
 pub fn run(args: &ReplayArgs) -> ExitCode {
-    let bytes = match read(args) {
-        Ok(bytes) => bytes,
-        Err(why) => {
-            eprintln!("hathi replay: {}: {why}", args.file.display());
-            return ExitCode::FAILURE;
-        }
-    };
-    match replay(&bytes) {
+    let bytes = read(args).map_err(|why| why.to_string());
+    match bytes.and_then(|bytes| replay(&bytes).map_err(|why| why.to_string())) {
         Ok(replayed) => print_replay(&replayed, args.calls),
         Err(why) => {
             eprintln!("hathi replay: {}: {why}", args.file.display());

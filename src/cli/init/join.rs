@@ -1,7 +1,7 @@
 //! `hathi init --join ADDRESS`: makes the file of a new node from that of a running member. (PKG-049, PKG-051)
 
 use super::plan::{self, EMBEDDED, NodePlan, TlsFiles, with_port};
-use super::{InitArgs, SYSTEM_FILES, questions};
+use super::{InitArgs, SYSTEM_FILES, questions, take_over};
 use crate::cli::configuration_file;
 use crate::cli::demo::program;
 use anyhow::{Context, bail, ensure};
@@ -233,8 +233,7 @@ impl Invitation {
 
     /// Returns the member's configuration with this machine's settings. `new_file` is that of a new cluster.
     pub fn configuration(&self, new_file: &str, tls: Option<&TlsFiles>) -> anyhow::Result<String> {
-        let own = hathi_config::parse_yaml("", new_file)
-            .map_err(|why| anyhow::Error::msg(why.to_string()))?;
+        let own = take_over::parse(new_file)?;
         let mut document = self.document.clone();
         for pointer in OWN_SETTINGS {
             let (parent, key) = pointer.rsplit_once('/').unwrap_or_default();
@@ -258,15 +257,12 @@ impl Invitation {
                     .inspect(|old| replace_value(&mut document, old, &file.to_string_lossy()));
             }
         }
-        let Value::Object(mut document) = document else {
-            bail!("the member's configuration is not a mapping")
-        };
+        ensure!(document.is_object(), "the member's configuration is not a mapping");
         if let Some(Value::Object(raft)) = document.get_mut("raft") {
             raft.insert("partner_addrs".to_owned(), self.partners(&own["raft"]["self_addr"]));
             raft.insert("initial_cluster_state".to_owned(), json!("existing"));
         }
-        let heading = new_file.split_once("\n\n").unwrap_or_default().0;
-        Ok(format!("{heading}\n\n{}", configuration_file::text(&document)))
+        Ok(take_over::render(new_file, &document))
     }
 
     /// Writes the file of a witness, which gets the store's password and no other.

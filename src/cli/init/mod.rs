@@ -154,7 +154,7 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     let directory = directory(args, user.as_ref())?;
     let mut plan = match &invitation {
         Some(invitation) => invitation.plan(args, directory).await?,
-        None => questions::plan(args, directory, candidate.as_ref().map(|it| it.server())).await?,
+        None => questions::plan(args, directory, candidate.as_ref().map(|it| &it.server)).await?,
     };
     // A server that is taken over must not wait for a majority, so its store begins with one member. (PKG-112)
     let joining_later = match (&candidate, &invitation) {
@@ -234,30 +234,6 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
         require_mounts(&plan, &data);
     }
     finish(&plan, &secret, &file, user.as_ref(), &text, None)
-}
-
-/// Prints the next steps, and starts the service. `text` is what `file` contains. `joining_later`: the other nodes, if
-/// this one has taken over a primary.
-fn finish(
-    plan: &NodePlan<'_>,
-    secret: &ClusterSecret,
-    file: &Path,
-    user: Option<&RunAs>,
-    text: &str,
-    joining_later: Option<&[String]>,
-) -> anyhow::Result<()> {
-    show_next_steps(
-        plan,
-        secret,
-        file,
-        user,
-        &take_over::parse(text)?["postgresql"],
-        joining_later,
-    );
-    if plan.starts_service {
-        start_service(&format!("hathi@{}", plan.cluster), file)?;
-    }
-    Ok(())
 }
 
 fn check_absent<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> anyhow::Result<()> {
@@ -409,18 +385,21 @@ fn ensure_success(output: &Output) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn show_next_steps(
+/// Prints the next steps, and starts the service. `text` is what `path` contains. `joining_later`: the other nodes, if
+/// this one has taken over a primary.
+fn finish(
     plan: &NodePlan<'_>,
     secret: &ClusterSecret,
-    file: &Path,
+    path: &Path,
     user: Option<&RunAs>,
-    section: &serde_json::Value,
+    text: &str,
     joining_later: Option<&[String]>,
-) {
+) -> anyhow::Result<()> {
+    let document = take_over::parse(text)?;
     let console = Console::default();
-    let tls = TlsFiles::beside(file);
+    let tls = TlsFiles::beside(path);
     let authority = &tls.authority;
-    let file = file.to_string_lossy();
+    let file = path.to_string_lossy();
     let file = shell_words::quote(&file);
     console.print_line(format!(
         "Wrote {file}, with the passwords. PostgreSQL: {}",
@@ -478,7 +457,7 @@ fn show_next_steps(
     }
     console.print_line(format!("\nWhen all nodes run:\n  hathi ctl -c {file} list"));
     // A server that was taken over has another superuser, and may have kept its certificate. (PKG-113, PKG-114)
-    let superuser = &section["authentication"]["superuser"];
+    let superuser = &document["postgresql"]["authentication"]["superuser"];
     let is_verified = plan.has_tls && superuser["sslmode"] != "require";
     let uri = plan.connection_string(plan.args.postgres_port, is_verified.then_some(&tls));
     let name = superuser["username"].as_str().unwrap_or("postgres");
@@ -492,6 +471,10 @@ fn show_next_steps(
             "\nOnly the nodes may log in so far. To admit applications, add their network to postgresql.pg_hba:\n  hathi ctl -c {file} edit-config"
         ));
     }
+    if plan.starts_service {
+        start_service(&format!("hathi@{}", plan.cluster), path)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ use std::process::Command;
 
 /// A server that the operator wants to take over.
 pub struct Candidate {
-    server: RunningServer,
+    pub server: RunningServer,
     access: Access,
     user: Option<RunAs>,
 }
@@ -120,11 +120,6 @@ impl Candidate {
             "--bin-dir: the PostgreSQL in {shown} runs with other programs; leave the option out"
         );
         Ok(())
-    }
-
-    /// Returns the server, as its owner has described it.
-    pub fn server(&self) -> &RunningServer {
-        &self.server
     }
 
     /// Returns the options with the port and the programs of the server.
