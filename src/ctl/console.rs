@@ -136,6 +136,37 @@ impl Console {
         }
     }
 
+    /// Asks for consent, unless `force` gives it.
+    ///
+    /// # Errors
+    /// `refusal` if the answer is no; otherwise as [`Self::confirm`].
+    pub async fn require_consent(
+        &self,
+        force: bool,
+        question: &str,
+        refusal: &str,
+    ) -> Result<(), CtlError> {
+        if force || self.confirm(question).await? {
+            Ok(())
+        } else {
+            Err(CtlError::refused(refusal))
+        }
+    }
+
+    /// Returns the value of an option. Without one it asks, unless `force` takes the default.
+    pub async fn option_or_ask(
+        &self,
+        option: Option<&str>,
+        force: bool,
+        question: &str,
+        default: &str,
+    ) -> Result<String, CtlError> {
+        match option.or(force.then_some(default)) {
+            Some(text) => Ok(text.to_owned()),
+            None => self.ask(question, Some(default)).await,
+        }
+    }
+
     /// Asks for a password, which the terminal does not show. Without a terminal it is read from stdin.
     ///
     /// # Errors

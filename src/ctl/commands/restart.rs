@@ -109,16 +109,9 @@ async fn ask_schedule(
     console: &Console,
     arguments: &RestartArguments,
 ) -> Result<Option<DateTime<FixedOffset>>, CtlError> {
-    let text = match &arguments.scheduled {
-        Some(text) => text.clone(),
-        None if arguments.force => return Ok(None),
-        None => {
-            let example = schedule::next_hour();
-            let question = format!("When should the restart take place (e.g. {example}) ");
-            console.ask(&question, Some("now")).await?
-        }
-    };
-    schedule::parse(&text)
+    let question = format!("When should the restart take place (e.g. {}) ", schedule::next_hour());
+    let option = arguments.scheduled.as_deref();
+    schedule::parse(&console.option_or_ask(option, arguments.force, &question, "now").await?)
 }
 
 /// Keeps one member at random, so that repeated calls do not always restart the same one.
@@ -147,22 +140,14 @@ async fn confirm_restart(
             timestamp::format_for_status(&timestamp::iso(at))
         ),
     };
-    if arguments.force || console.confirm(&question).await? {
-        return Ok(());
-    }
-    Err(CtlError::refused("Aborted scheduled restart"))
+    console.require_consent(arguments.force, &question, "Aborted scheduled restart").await
 }
 
 /// Returns the version below which a member restarts; empty: every member does.
 async fn ask_version(console: &Console, arguments: &RestartArguments) -> Result<String, CtlError> {
-    let text = match &arguments.pg_version {
-        Some(text) => text.clone(),
-        None if arguments.force => String::new(),
-        None => {
-            let question = "Restart if the PostgreSQL version is less than provided (e.g. 9.5.2) ";
-            console.ask(question, Some("")).await?
-        }
-    };
+    let question = "Restart if the PostgreSQL version is less than provided (e.g. 9.5.2) ";
+    let option = arguments.pg_version.as_deref();
+    let text = console.option_or_ask(option, arguments.force, question, "").await?;
     if !text.is_empty() {
         let value = Value::String(text.clone());
         restart::parse_version(&value).map_err(|refusal| CtlError::refused(refusal.text))?;

@@ -116,9 +116,7 @@ async fn rotate(
         nodes.join(", "),
         describe(kind)
     );
-    if !force && !context.console.confirm(&question).await? {
-        return Err(CtlError::refused("nothing was changed"));
-    }
+    context.console.require_consent(force, &question, "nothing was changed").await?;
     let advice = format!(
         "the cluster keeps working; to finish, run `{}` on this node again",
         kind.command()

@@ -133,9 +133,7 @@ async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<O
     cluster_table::print_pretty(console, name, &view);
     plan::print_plan(context, &view, change.operation, change.force).await;
     let question = format!("Are you sure you want to {verb} {name} cluster?");
-    if !change.force && !console.confirm(&question).await? {
-        return Err(CtlError::refused(format!("Aborted cluster {noun}")));
-    }
+    console.require_consent(change.force, &question, &format!("Aborted cluster {noun}")).await?;
     let document = json!({ "standby_cluster": change.standby_cluster });
     let answer = context.members.send(leader, Method::PATCH, "config", Some(&document)).await;
     let refused =

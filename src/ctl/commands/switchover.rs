@@ -146,15 +146,9 @@ async fn ask_leader(
     let Some(leader) = view.leader_name() else {
         return Err(CtlError::refused("This cluster has no leader"));
     };
-    let name = match options.leader {
-        Some(name) => name.to_owned(),
-        None if options.force => return Ok(leader.clone()),
-        None => {
-            let is_standby = dynamic_settings::is_standby_cluster(view);
-            let role = if is_standby { "Standby Leader" } else { "Primary" };
-            console.ask(role, Some(leader.as_str())).await?
-        }
-    };
+    let is_standby = dynamic_settings::is_standby_cluster(view);
+    let role = if is_standby { "Standby Leader" } else { "Primary" };
+    let name = console.option_or_ask(options.leader, options.force, role, leader.as_str()).await?;
     if name != leader.as_str() {
         let text = format!("Member {name} is not the leader of cluster {cluster}");
         return Err(CtlError::refused(text));
@@ -189,14 +183,9 @@ async fn ask_candidate(
         let action = if options.is_switchover { "switchover" } else { "failover" };
         return Err(CtlError::refused(format!("No candidates found to {action} to")));
     }
-    let name = match options.candidate {
-        Some(name) => name.to_owned(),
-        None if options.force => String::new(),
-        None => {
-            let quoted: Vec<String> = candidates.iter().map(|name| format!("'{name}'")).collect();
-            console.ask(&format!("Candidate [{}]", quoted.join(", ")), Some("")).await?
-        }
-    };
+    let quoted: Vec<String> = candidates.iter().map(|name| format!("'{name}'")).collect();
+    let question = format!("Candidate [{}]", quoted.join(", "));
+    let name = console.option_or_ask(options.candidate, options.force, &question, "").await?;
     let name = MemberName(name);
     if name.as_str().is_empty() {
         return match options.is_switchover {
@@ -227,15 +216,9 @@ async fn ask_schedule(
     view: &ClusterView,
     options: &LeaderChangeOptions<'_>,
 ) -> Result<Option<DateTime<FixedOffset>>, CtlError> {
-    let text = match options.scheduled {
-        Some(text) => text.to_owned(),
-        None if options.force => return Ok(None),
-        None => {
-            let example = schedule::next_hour();
-            let question = format!("When should the switchover take place (e.g. {example} ) ");
-            console.ask(&question, Some("now")).await?
-        }
-    };
+    let example = schedule::next_hour();
+    let question = format!("When should the switchover take place (e.g. {example} ) ");
+    let text = console.option_or_ask(options.scheduled, options.force, &question, "now").await?;
     let at = schedule::parse(&text)?;
     if at.is_some() && dynamic_settings::is_paused(view) {
         return Err(CtlError::refused("Can't schedule switchover in the paused state"));
@@ -252,15 +235,12 @@ async fn confirm_asynchronous(
 ) -> Result<(), CtlError> {
     let Some(candidate) = &failover.candidate else { return Ok(()) };
     let is_synchronous = view.sync.as_ref().is_some_and(|sync| sync.value.names(candidate));
-    if force || !dynamic_settings::is_synchronous(view) || is_synchronous {
+    if !dynamic_settings::is_synchronous(view) || is_synchronous {
         return Ok(());
     }
     let question =
         format!("Are you sure you want to failover to the asynchronous node {candidate}?");
-    match console.confirm(&question).await? {
-        true => Ok(()),
-        false => Err(CtlError::refused("Aborting failover")),
-    }
+    console.require_consent(force, &question, "Aborting failover").await
 }
 
 /// Asks the last question. (CTL-187)
@@ -271,9 +251,6 @@ async fn confirm_leader_change(
     request: &SwitchoverRequest,
     force: bool,
 ) -> Result<(), CtlError> {
-    if force {
-        return Ok(());
-    }
     let action = request.action();
     let demoting = view.leader_name().map(|leader| format!(", demoting current leader {leader}"));
     let mut demoting = demoting.unwrap_or_default();
@@ -291,10 +268,8 @@ async fn confirm_leader_change(
         ),
         None => (format!("{action} cluster {cluster}"), format!("Aborting {action}")),
     };
-    match console.confirm(&format!("Are you sure you want to {what}{demoting}?")).await? {
-        true => Ok(()),
-        false => Err(CtlError::refused(aborted)),
-    }
+    let question = format!("Are you sure you want to {what}{demoting}?");
+    console.require_consent(force, &question, &aborted).await
 }
 
 /// Sends the request, and returns how it ended. Ctrl-C meanwhile says that the cluster goes on. (CTL-361)

@@ -118,10 +118,8 @@ impl<'a> Driver<'a> {
 
     /// Asks the operator, unless the command is forced.
     pub async fn confirm(&self, question: &str) -> Result<(), CtlError> {
-        if self.is_forced || self.console.confirm(question).await? {
-            return Ok(());
-        }
-        Err(CtlError::refused(format!("Aborted {}", self.kind.name())))
+        let refusal = format!("Aborted {}", self.kind.name());
+        self.console.require_consent(self.is_forced, question, &refusal).await
     }
 
     /// Changes the record, unless a member would not notice it. (HA-507)

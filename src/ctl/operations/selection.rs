@@ -137,10 +137,7 @@ pub async fn confirm(
     force: bool,
 ) -> Result<(), CtlError> {
     let question = format!("Are you sure you want to {action} members {}?", names(members));
-    if force || console.confirm(&question).await? {
-        return Ok(());
-    }
-    Err(CtlError::refused(format!("Aborted {action}")))
+    console.require_consent(force, &question, &format!("Aborted {action}")).await
 }
 
 /// Returns the names of members for a sentence: `a, b`.

@@ -58,8 +58,5 @@ impl DcsCommand {
 
 /// Asks the question unless `force` is set.
 async fn confirm(context: &Context<'_>, force: bool, question: &str) -> Result<(), CtlError> {
-    match force || context.console.confirm(question).await? {
-        true => Ok(()),
-        false => Err(CtlError::refused("nothing was changed")),
-    }
+    context.console.require_consent(force, question, "nothing was changed").await
 }
