@@ -59,33 +59,12 @@ pub struct FailoverArguments {
     force: bool,
 }
 
-/// What the arguments of both commands say.
-struct LeaderChangeOptions<'a> {
-    is_switchover: bool,
-    cluster_name: Option<&'a str>,
-    leader: Option<&'a str>,
-    candidate: Option<&'a str>,
-    site: Option<&'a str>,
-    scheduled: Option<&'a str>,
-    force: bool,
-}
-
 /// Runs `switchover`.
 pub async fn switchover(
     context: &Context<'_>,
     arguments: &SwitchoverArguments,
 ) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(arguments.group)?;
-    let options = LeaderChangeOptions {
-        is_switchover: true,
-        cluster_name: arguments.cluster_name.as_deref(),
-        leader: arguments.leader.as_deref(),
-        candidate: arguments.candidate.as_deref(),
-        site: arguments.site.as_deref(),
-        scheduled: arguments.scheduled.as_deref(),
-        force: arguments.force,
-    };
-    change_leader(context, &options).await
+    change_leader(context, arguments, true).await
 }
 
 /// Runs `failover`.
@@ -93,44 +72,41 @@ pub async fn failover(
     context: &Context<'_>,
     arguments: &FailoverArguments,
 ) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(arguments.group)?;
-    let options = LeaderChangeOptions {
-        is_switchover: false,
-        cluster_name: arguments.cluster_name.as_deref(),
-        leader: None,
-        candidate: arguments.candidate.as_deref(),
-        site: arguments.site.as_deref(),
-        scheduled: None,
-        force: arguments.force,
-    };
-    change_leader(context, &options).await
+    let FailoverArguments { cluster_name, group, candidate, site, force } = arguments.clone();
+    let (leader, scheduled) = (None, None);
+    let options =
+        SwitchoverArguments { cluster_name, group, leader, candidate, site, scheduled, force };
+    change_leader(context, &options, false).await
 }
 
 /// Asks what the arguments leave open, shows the plan, and sends the request. (CTL-181)
 async fn change_leader(
     context: &Context<'_>,
-    options: &LeaderChangeOptions<'_>,
+    options: &SwitchoverArguments,
+    is_switchover: bool,
 ) -> Result<Outcome, CtlError> {
+    context.refuse_citus_group(options.group)?;
     let console = context.console;
     if options.candidate.is_some() && options.site.is_some() {
         return Err(CtlError::refused("--candidate and --site are mutually exclusive options"));
     }
-    let cluster = context.connect(&context.cluster_name(options.cluster_name)?).await?;
+    let cluster = context.connect(&context.cluster_name(options.cluster_name.as_deref())?).await?;
     let view = cluster.load_view().await?;
     console.print_line("Current cluster topology");
     cluster_table::print_pretty(console, &cluster.name, &view);
     let mut failover = Failover::default();
-    if options.is_switchover {
+    if is_switchover {
         failover.leader = Some(ask_leader(console, &cluster.name, &view, options).await?);
     }
-    failover.candidate = ask_candidate(console, &cluster.name, &view, options).await?;
-    failover.site = options.site.filter(|_| failover.candidate.is_none()).map(str::to_owned);
-    if options.is_switchover {
+    failover.candidate =
+        ask_candidate(console, &cluster.name, &view, options, is_switchover).await?;
+    failover.site = options.site.clone().filter(|_| failover.candidate.is_none());
+    if is_switchover {
         failover.scheduled_at = ask_schedule(console, &view, options).await?;
     } else {
         confirm_asynchronous(console, &view, &failover, options.force).await?;
     }
-    let request = SwitchoverRequest { switchover: options.is_switchover, failover };
+    let request = SwitchoverRequest { switchover: is_switchover, failover };
     plan::print_plan(context, &view, PlannedOperation::LeaderChange(&request), options.force).await;
     confirm_leader_change(console, &cluster.name, &view, &request, options.force).await?;
     send_and_report(context, &cluster, &view, &request).await
@@ -141,14 +117,15 @@ async fn ask_leader(
     console: &Console,
     cluster: &str,
     view: &ClusterView,
-    options: &LeaderChangeOptions<'_>,
+    options: &SwitchoverArguments,
 ) -> Result<MemberName, CtlError> {
     let Some(leader) = view.leader_name() else {
         return Err(CtlError::refused("This cluster has no leader"));
     };
     let is_standby = dynamic_settings::is_standby_cluster(view);
     let role = if is_standby { "Standby Leader" } else { "Primary" };
-    let name = console.option_or_ask(options.leader, options.force, role, leader.as_str()).await?;
+    let option = options.leader.as_deref();
+    let name = console.option_or_ask(option, options.force, role, leader.as_str()).await?;
     if name != leader.as_str() {
         let text = format!("Member {name} is not the leader of cluster {cluster}");
         return Err(CtlError::refused(text));
@@ -161,10 +138,11 @@ async fn ask_candidate(
     console: &Console,
     cluster: &str,
     view: &ClusterView,
-    options: &LeaderChangeOptions<'_>,
+    options: &SwitchoverArguments,
+    is_switchover: bool,
 ) -> Result<Option<MemberName>, CtlError> {
-    let leader = view.leader_name();
-    let place = match options.site {
+    let (leader, site) = (view.leader_name(), options.site.as_deref());
+    let place = match site {
         Some(site) if !view.members.iter().any(|member| is_in_site(member, Some(site))) => {
             let text = format!("Site {site} does not exist in cluster {cluster}");
             return Err(CtlError::refused(text));
@@ -173,22 +151,20 @@ async fn ask_candidate(
         None => format!("cluster {cluster}"),
     };
     let may_lead = |member: &&Member| {
-        Some(&member.name) != leader
-            && !member.data.nofailover()
-            && is_in_site(member, options.site)
+        Some(&member.name) != leader && !member.data.nofailover() && is_in_site(member, site)
     };
     let candidates: Vec<&MemberName> =
         view.members.iter().filter(may_lead).map(|member| &member.name).collect();
     if candidates.is_empty() {
-        let action = if options.is_switchover { "switchover" } else { "failover" };
+        let action = if is_switchover { "switchover" } else { "failover" };
         return Err(CtlError::refused(format!("No candidates found to {action} to")));
     }
     let quoted: Vec<String> = candidates.iter().map(|name| format!("'{name}'")).collect();
     let question = format!("Candidate [{}]", quoted.join(", "));
-    let name = console.option_or_ask(options.candidate, options.force, &question, "").await?;
-    let name = MemberName(name);
+    let option = options.candidate.as_deref();
+    let name = MemberName(console.option_or_ask(option, options.force, &question, "").await?);
     if name.as_str().is_empty() {
-        return match options.is_switchover {
+        return match is_switchover {
             true => Ok(None),
             false => {
                 Err(CtlError::refused("Failover could be performed only to a specific candidate"))
@@ -214,12 +190,13 @@ async fn ask_candidate(
 async fn ask_schedule(
     console: &Console,
     view: &ClusterView,
-    options: &LeaderChangeOptions<'_>,
+    options: &SwitchoverArguments,
 ) -> Result<Option<DateTime<FixedOffset>>, CtlError> {
     let example = schedule::next_hour();
     let question = format!("When should the switchover take place (e.g. {example} ) ");
-    let text = console.option_or_ask(options.scheduled, options.force, &question, "now").await?;
-    let at = schedule::parse(&text)?;
+    let option = options.scheduled.as_deref();
+    let at =
+        schedule::parse(&console.option_or_ask(option, options.force, &question, "now").await?)?;
     if at.is_some() && dynamic_settings::is_paused(view) {
         return Err(CtlError::refused("Can't schedule switchover in the paused state"));
     }
