@@ -1,7 +1,5 @@
 //! How a command ends, and the exit code of each end. (CTL-003, CTL-350)
 
-use std::process::ExitCode;
-
 /// The end of a command that was carried out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -40,12 +38,6 @@ impl Outcome {
             Self::Unknown => 3,
             Self::Finding(code) => code,
         }
-    }
-}
-
-impl From<Outcome> for ExitCode {
-    fn from(outcome: Outcome) -> Self {
-        Self::from(outcome.exit_code())
     }
 }
 

@@ -6,7 +6,6 @@ use crate::operations::replies::{self, Replies};
 use crate::operations::selection;
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::Member;
-use http::Method;
 use serde_json::json;
 use std::time::Duration;
 
@@ -103,13 +102,8 @@ async fn reinitialize(
         if arguments.full {
             body["full"] = true.into();
         }
-        let request = context.members.send_long_running(
-            member,
-            Method::POST,
-            "reinitialize",
-            Some(&body),
-            REQUEST_TIMEOUT,
-        );
+        let request =
+            context.members.post_long_running(member, "reinitialize", &body, REQUEST_TIMEOUT);
         let answer = match request.await {
             Ok(answer) => answer,
             Err(error) => {

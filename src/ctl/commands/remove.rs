@@ -41,7 +41,7 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
     let name = &arguments.cluster_name;
     let cluster = context.connect(name).await?;
     let view = cluster.load_view().await?;
-    cluster_table::print(console, name, &view, arguments.format, false);
+    cluster_table::print(console, name, &view, arguments.format);
     if arguments.force {
         if let Some(leader) = view.leader_name() {
             return Err(CtlError::refused(format!(

@@ -200,9 +200,7 @@ pub(super) async fn restart_member(
         client.send(member, Method::POST, "restart", Some(body)).await
     } else {
         let ongoing = OngoingOperation::new(format!("{name} goes on with its restart"));
-        let answer = client
-            .send_long_running(member, Method::POST, "restart", Some(body), REQUEST_TIMEOUT)
-            .await;
+        let answer = client.post_long_running(member, "restart", body, REQUEST_TIMEOUT).await;
         ongoing.finish();
         answer
     };

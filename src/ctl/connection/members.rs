@@ -38,8 +38,6 @@ impl fmt::Display for MemberError {
     }
 }
 
-impl std::error::Error for MemberError {}
-
 /// Client for the REST APIs of all members. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct MemberClient {
@@ -87,17 +85,16 @@ impl MemberClient {
     ///
     /// # Errors
     /// See [`MemberError`].
-    pub async fn send_long_running(
+    pub async fn post_long_running(
         &self,
         member: &Member,
-        method: Method,
         path: &str,
-        body: Option<&Value>,
+        body: &Value,
         timeout: Duration,
     ) -> Result<HttpAnswer, MemberError> {
         let url = self.url_of(member, path)?;
         let liveness = endpoint(&url, "liveness").unwrap_or_default();
-        let request = self.http.send(method, &url, body, deadline(timeout));
+        let request = self.http.send(Method::POST, &url, Some(body), deadline(timeout));
         let liveness_failure = async {
             loop {
                 tokio::time::sleep(LIVENESS_INTERVAL).await;

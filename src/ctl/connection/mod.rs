@@ -157,7 +157,7 @@ impl<'a> Context<'a> {
         if let Some(url) = &self.api_url {
             let store =
                 rest_store::RestStore::connect(self.members.clone(), url, self.limit, end).await?;
-            let member_scope = store.scope().to_owned();
+            let member_scope = store.scope.clone();
             if !name.is_empty() && name != member_scope {
                 return Err(CtlError::refused(format!(
                     "{url} belongs to cluster {member_scope}, not to {name}"

@@ -36,7 +36,8 @@ pub struct RestStore {
     client: MemberClient,
     /// `http://host:port`, without a slash at the end.
     base: String,
-    scope: String,
+    /// The name of the cluster that the member belongs to.
+    pub scope: String,
 }
 
 impl RestStore {
@@ -70,11 +71,6 @@ impl RestStore {
             }
         }
         Ok(store)
-    }
-
-    /// The name of the cluster.
-    pub fn scope(&self) -> &str {
-        &self.scope
     }
 
     async fn send(

@@ -12,7 +12,7 @@ use crate::outcome::CtlError;
 use futures::StreamExt;
 use hathi_dcs::{ClusterView, Expect, Member, timestamp};
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
-use http::{Method, StatusCode};
+use http::StatusCode;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -87,15 +87,7 @@ async fn send_to_member(
     request: &SwitchoverRequest,
 ) -> Result<OperatorReply, MemberError> {
     let document = request_body(request);
-    let send = |path| {
-        context.members.send_long_running(
-            member,
-            Method::POST,
-            path,
-            Some(&document),
-            REQUEST_TIMEOUT,
-        )
-    };
+    let send = |path| context.members.post_long_running(member, path, &document, REQUEST_TIMEOUT);
     let mut answer = send(if request.switchover { "switchover" } else { "failover" }).await?;
     let is_old =
         answer.status == StatusCode::NOT_IMPLEMENTED && body(&answer).contains(UNSUPPORTED);

@@ -33,17 +33,17 @@ impl Layout {
 }
 
 /// Prints the members of a cluster, as `list` does. With `--json` the cluster becomes the field `cluster`.
-pub fn print(console: &Console, name: &str, view: &ClusterView, format: Format, extended: bool) {
+pub fn print(console: &Console, name: &str, view: &ClusterView, format: Format) {
     if console.is_json() {
         console.set_json_field("cluster", cluster_document(name, view));
     } else {
-        console.print_line(text(name, view, Layout::Members(format), extended, None));
+        console.print_line(text(name, view, Layout::Members(format), false, None));
     }
 }
 
 /// Prints the pretty table with which commands that act begin and end. (CTL-081)
 pub fn print_pretty(console: &Console, name: &str, view: &ClusterView) {
-    print(console, name, view, Format::Pretty, false);
+    print(console, name, view, Format::Pretty);
 }
 
 /// Returns the table and its footer, without the last end of line. With `site` it has only the rows of that site.

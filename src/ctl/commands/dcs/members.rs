@@ -160,7 +160,7 @@ pub async fn recover(
     }
     status::table(cluster, &servers, true).print(console, Format::Pretty);
     console.print_line(format!("This is what {name} last knew of the cluster:"));
-    cluster_table::print(console, &cluster.name, &copy, Format::Pretty, false);
+    cluster_table::print_pretty(console, &cluster.name, &copy);
     console.print_line(format!(
         "{name} will be the only member of the store, and all others are removed. This may be lost:\n\
          - changes of the dynamic configuration that did not reach {name};\n\

@@ -13,15 +13,6 @@ pub enum Blocker {
     Permanent(String),
 }
 
-impl Blocker {
-    /// Returns the reason.
-    pub fn into_text(self) -> String {
-        match self {
-            Self::Transient(text) | Self::Permanent(text) => text,
-        }
-    }
-}
-
 /// What one member answered, or why it did not.
 #[derive(Debug)]
 pub struct MemberAnswer<'a> {

@@ -277,10 +277,9 @@ impl RollingRestart<'_> {
     /// Refuses to begin while the cluster does not work.
     async fn ensure_cluster_works(&self) -> Result<(), CtlError> {
         let result = check_cluster(&self.fetch_statuses().await, &self.leader, 0);
-        result.map_err(|blocker| {
+        result.map_err(|(Blocker::Transient(why) | Blocker::Permanent(why))| {
             refusal(format!(
-                "{}; first make all members work, if need be by a restart without --rolling",
-                blocker.into_text()
+                "{why}; first make all members work, if need be by a restart without --rolling"
             ))
         })
     }
