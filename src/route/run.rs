@@ -4,6 +4,7 @@ use super::cluster_status::{ClusterStatus, PauseNotice};
 use super::members::Members;
 use super::settings::{HaproxySettings, PgbouncerSettings, RouterSettings};
 use super::{haproxy, pgbouncer, settings};
+use futures::future::OptionFuture;
 use hathi_config::LogControl;
 use hathi_config::{ConfigError, Environment};
 use hathi_process::memory_trim;
@@ -114,7 +115,7 @@ pub async fn run(
                 trim = Box::pin(sleep(MEMORY_TRIM_DELAY));
                 is_trimmed = false;
             }
-            () = ping_watchdog(watchdog) => {}
+            Some(()) = OptionFuture::from(watchdog.map(ping_watchdog)) => {}
             () = &mut ready, if !is_ready => {
                 notify(&[NotifyState::Ready]);
                 is_ready = true;
@@ -176,15 +177,10 @@ fn reload(source: &Source, log: &dyn LogControl) -> Option<Arc<RouterSettings>> 
     Some(Arc::new(settings))
 }
 
-/// Tells systemd's watchdog from time to time that the router works. Never returns without one.
-async fn ping_watchdog(watchdog: Option<Duration>) {
-    match watchdog {
-        Some(interval) => {
-            notify(&[NotifyState::Watchdog]);
-            sleep(interval / 3).await;
-        }
-        None => pending().await,
-    }
+/// Tells systemd's watchdog from time to time that the router works.
+async fn ping_watchdog(interval: Duration) {
+    notify(&[NotifyState::Watchdog]);
+    sleep(interval / 3).await;
 }
 
 /// The drivers of the balancers that the settings name.

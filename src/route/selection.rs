@@ -19,7 +19,7 @@ pub const REPORT_VALID_MS: u64 = 12_000;
 const VACANCY_MS: u64 = 10_000;
 
 /// The members' last reports, and what has to be remembered of earlier ones.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ServerSelector {
     limit: LagLimit,
     reports: BTreeMap<MemberName, LastReport>,
@@ -67,15 +67,7 @@ pub struct Selection {
 
 impl ServerSelector {
     pub fn new(limit: LagLimit) -> Self {
-        Self {
-            limit,
-            reports: BTreeMap::new(),
-            listed: BTreeMap::new(),
-            claim_count: 0,
-            last_primary: None,
-            vacant_since: None,
-            lagging: BTreeMap::new(),
-        }
+        Self { limit, ..Self::default() }
     }
 
     /// Takes another limit, after a reload.

@@ -8,7 +8,7 @@ use crate::model::dynamic_settings::{is_paused, is_synchronous};
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::reported_problem;
 use hathi_dcs::ClusterView;
-use serde_json::Value;
+use serde_json::json;
 
 /// `health`
 #[derive(Clone, Debug, clap::Args)]
@@ -18,7 +18,8 @@ pub struct HealthArguments {
 }
 
 /// How a cluster is. The exit codes are those that monitoring knows: OK, warning, critical, unknown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
 pub(super) enum Health {
     Healthy,
     /// It accepts writes, but something that protects it is missing.
@@ -30,16 +31,6 @@ pub(super) enum Health {
 }
 
 impl Health {
-    /// The spelling in the document of `--json`.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Healthy => "healthy",
-            Self::Degraded => "degraded",
-            Self::NoLeader => "no_leader",
-            Self::Unknown => "unknown",
-        }
-    }
-
     fn exit_code(self) -> u8 {
         match self {
             Self::Healthy => 0,
@@ -84,8 +75,8 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
     for finding in &findings {
         console.print_line(finding);
     }
-    console.set_json_field("health", health.as_str());
-    console.set_json_field("findings", findings.into_iter().map(Value::from).collect::<Value>());
+    console.set_json_field("health", json!(health));
+    console.set_json_field("findings", findings);
     Ok(match health {
         Health::Healthy => Outcome::Done,
         Health::Degraded | Health::NoLeader | Health::Unknown => {

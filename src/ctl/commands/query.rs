@@ -11,6 +11,7 @@ use crate::connection::{Cluster, Context};
 use crate::operations::selection::RoleFilter;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Column, Format, Table};
+use hathi_config::Address;
 use hathi_dcs::{ClusterView, Deadline, Member};
 use hathi_pgclient::client_parameters::{ClientParameters, ClientTarget, GivenLogin};
 use hathi_pgclient::conninfo::ServerAddress;
@@ -183,13 +184,13 @@ impl Query<'_> {
             Err(NoAnswer::NoMember) => {
                 let target = match (&self.arguments.member, self.arguments.role) {
                     (Some(member), _) => format!(" to member {member}"),
-                    (None, Some(role)) => format!(" to role '{}'", role.as_str()),
+                    (None, Some(role)) => format!(" to role '{}'", role.name()),
                     (None, None) => String::new(),
                 };
                 self.print_error(&format!("No connection{target} is available"));
                 let label = match (&self.arguments.member, self.arguments.role) {
                     (Some(member), _) => format!("member {member}"),
-                    (None, Some(role)) => format!("member with role '{}'", role.as_str()),
+                    (None, Some(role)) => format!("member with role '{}'", role.name()),
                     (None, None) => "leader".to_owned(),
                 };
                 let name = &self.cluster.name;
@@ -247,11 +248,7 @@ impl Query<'_> {
             }
             for target in targets {
                 let (host, port) = (&target.connect.host, target.connect.port);
-                let server_address = if host.contains(':') {
-                    format!("[{host}]:{port}")
-                } else {
-                    format!("{host}:{port}")
-                };
+                let server_address = Address { host: host.clone(), port }.to_string();
                 let mut session = match self.connect(&target).await {
                     Ok(Some(session)) => session,
                     Ok(None) => continue,

@@ -40,7 +40,7 @@ pub async fn run(
     // A machine that was removed in the meantime knows the secret that was prepared, or may even have chosen it.
     if kind == RotationKind::Secret && file.rotation().is_some() {
         console.print_line("The interrupted run is finished. Its secret may be known to others, so it is replaced too.");
-        let mut context = context.with_console(console);
+        let mut context = context.clone();
         let config = hathi_config::load_ctl(
             Some(&path),
             &context.environment,

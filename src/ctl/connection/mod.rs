@@ -37,6 +37,7 @@ const NODE_FILES: &str = "/etc/hathi";
 const CHECK_DCS: &str = "check that the DCS runs and that its address is right";
 
 /// What every command has: the configuration, the console, and the clients.
+#[derive(Clone)]
 pub struct Context<'a> {
     pub console: &'a Console,
     pub config: CtlConfig,
@@ -69,9 +70,9 @@ impl<'a> Context<'a> {
             .collect();
         let url = options.dcs_url.as_deref().filter(|url| !url.is_empty());
         let url = url.map(DcsUrl::parse).transpose().map_err(CtlError::refused)?;
-        let file = options.config_file.clone();
+        let config_file = options.config_file.clone();
         let mut config = config::load_ctl(
-            file.as_deref(),
+            config_file.as_deref(),
             &environment,
             url.as_ref(),
             hathi_stores::COMPILED_STORES,
@@ -84,30 +85,12 @@ impl<'a> Context<'a> {
         config.ctl.authentication = login.flatten().or(config.ctl.authentication);
         let members = MemberClient::new(&config.ctl, options.insecure, limit, api_url.clone())
             .map_err(|error| CtlError::refused(error.to_string()))?;
-        Ok(Self {
-            console,
-            program,
-            config,
-            config_file: file,
-            environment,
-            members,
-            api_url,
-            limit,
-        })
+        Ok(Self { console, program, config, config_file, environment, members, api_url, limit })
     }
 
     /// Returns the same context with another console, for a command whose lines are not printed.
-    pub fn with_console<'b>(&self, console: &'b Console) -> Context<'b> {
-        Context {
-            console,
-            program: self.program,
-            config: self.config.clone(),
-            config_file: self.config_file.clone(),
-            environment: self.environment.clone(),
-            members: self.members.clone(),
-            api_url: self.api_url.clone(),
-            limit: self.limit,
-        }
+    pub fn with_console(&self, console: &'a Console) -> Self {
+        Self { console, ..self.clone() }
     }
 
     /// Returns the name that a command was given, or the default of the configuration. (CTL-016)

@@ -3,10 +3,11 @@
 use crate::console::Console;
 use crate::outcome::CtlError;
 use crate::output::cluster_table;
+use clap::ValueEnum;
 use hathi_dcs::{ClusterView, Member, Role};
 
 /// `-r`. (CTL-034)
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum RoleFilter {
     Leader,
     Primary,
@@ -17,16 +18,9 @@ pub enum RoleFilter {
 }
 
 impl RoleFilter {
-    /// The spelling on the command line and in messages.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Leader => "leader",
-            Self::Primary => "primary",
-            Self::StandbyLeader => "standby-leader",
-            Self::Replica => "replica",
-            Self::Standby => "standby",
-            Self::Any => "any",
-        }
+    /// Returns the role as the command line spells it.
+    pub fn name(self) -> String {
+        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
     /// Returns the members with this role, in the order of the DCS. (CTL-034)
@@ -72,7 +66,7 @@ pub fn select<'a>(
     role: RoleFilter,
     names: &[String],
 ) -> Result<Vec<&'a Member>, CtlError> {
-    select_by_role_and_name(console, cluster, view, role, names, &format!("'{}'", role.as_str()))
+    select_by_role_and_name(console, cluster, view, role, names, &format!("'{}'", role.name()))
 }
 
 /// As [`select`], for a command that acts on replicas only. (CTL-080, CTL-082)
@@ -85,14 +79,7 @@ pub fn select_replicas<'a>(
     view: &'a ClusterView,
     names: &[String],
 ) -> Result<Vec<&'a Member>, CtlError> {
-    select_by_role_and_name(
-        console,
-        cluster,
-        view,
-        RoleFilter::Replica,
-        names,
-        RoleFilter::Replica.as_str(),
-    )
+    select_by_role_and_name(console, cluster, view, RoleFilter::Replica, names, "replica")
 }
 
 fn select_by_role_and_name<'a>(

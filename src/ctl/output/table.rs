@@ -161,14 +161,7 @@ impl Table {
 
 /// Returns the text of one value.
 fn cell(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::Bool(_)
-        | Value::Number(_)
-        | Value::String(_)
-        | Value::Array(_)
-        | Value::Object(_) => escape_controls(&python_text(value)).into_owned(),
-    }
+    if value.is_null() { String::new() } else { escape_controls(&python_text(value)).into_owned() }
 }
 
 /// Lays the title over a rule, from its second character; the corners stay.

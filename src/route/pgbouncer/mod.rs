@@ -22,13 +22,12 @@ use super::settings::{AdminConsole, PgbouncerSettings};
 use client_action::ClientAction;
 use console::{Console, Row};
 use databases_file::MARKER;
-use futures::future::{BoxFuture, FutureExt, try_join_all};
+use futures::future::{BoxFuture, FutureExt, OptionFuture, try_join_all};
 use hathi_dcs::{Deadline, boottime};
 use hathi_pgclient::session::{SqlError, identifier};
 use pause_limit::{PauseLimiter, PauseOrder, SpawnLimiter, sleep_until, spawn_limiter_process};
 use pause_record::PauseRecord;
 use std::collections::BTreeSet;
-use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -117,12 +116,13 @@ impl Driver {
             let is_failed = result.is_err();
             self.log_problem(result.err());
             let due = self.next_step_at(is_failed);
+            let pausing = self.pause.as_mut().and_then(|pause| pause.pausing.as_mut());
             tokio::select! {
                 biased;
                 _ = shutdown.wait_for(|is_requested| *is_requested) => break,
                 changed = status.changed() => if changed.is_err() { break },
-                result = wait_until_paused(&mut self.pause) => self.record_pause_result(result),
-                () = sleep_until_due(due) => {}
+                Some(result) = OptionFuture::from(pausing) => self.record_pause_result(result),
+                Some(()) = OptionFuture::from(due.map(sleep_until)) => {}
             }
         }
         self.restore_login_retry(true).await;
@@ -469,21 +469,6 @@ async fn pause_all(
         async move { Console::open(admin, until).await?.run(&command, until).await }
     };
     try_join_all(databases.iter().map(pause)).await.map(|_| ())
-}
-
-/// Completes when every client waits, or one database cannot be paused. Otherwise it never does.
-async fn wait_until_paused(pause: &mut Option<Pause>) -> Result<(), SqlError> {
-    match pause.as_mut().and_then(|pause| pause.pausing.as_mut()) {
-        Some(pausing) => pausing.await,
-        None => pending().await,
-    }
-}
-
-async fn sleep_until_due(due: Option<Deadline>) {
-    match due {
-        Some(due) => sleep_until(due).await,
-        None => pending().await,
-    }
 }
 
 #[cfg(test)]
