@@ -74,14 +74,13 @@ async fn flush_restarts(
                     &format!("Success: flush scheduled restart for member {name}"),
                 );
             }
-            // It ended since the DCS was read.
-            Some(Ok(answer)) if answer.status == StatusCode::NOT_FOUND => {
+            Some(Ok(answer)) if answer.status != StatusCode::NOT_FOUND => {
+                replies.report_refusal("flush scheduled restart", member, &answer);
+            }
+            // There was none, or it ended since the DCS was read.
+            Some(Ok(_)) | None => {
                 replies.report_success(name, &format!("No scheduled restart for member {name}"));
             }
-            None => {
-                replies.report_success(name, &format!("No scheduled restart for member {name}"))
-            }
-            Some(Ok(answer)) => replies.report_refusal("flush scheduled restart", member, &answer),
             Some(Err(error)) => replies.report_no_answer(&error),
         }
     }

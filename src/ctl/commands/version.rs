@@ -1,6 +1,7 @@
 //! Prints the version of this program and of members. (CTL-066)
 
 use crate::connection::{Context, MemberClient};
+use crate::doctor::format_version;
 use crate::outcome::{CtlError, Outcome};
 use futures::future::join_all;
 use hathi_dcs::Member;
@@ -75,14 +76,8 @@ impl MemberVersions {
 
     /// Returns `Patroni 4.1.5 PostgreSQL 16.4`. (CTL-066)
     fn text(&self) -> String {
-        let postgresql = match self.postgresql {
-            None => String::new(),
-            Some(old @ ..100_000) => {
-                format!(" PostgreSQL {}.{}.{}", old / 10_000, old / 100 % 100, old % 100)
-            }
-            Some(new) => format!(" PostgreSQL {}.{}", new / 10_000, new % 100),
-        };
-        format!("Patroni {}{postgresql}", self.patroni)
+        let postgresql = self.postgresql.map(|version| format!(" {}", format_version(version)));
+        format!("Patroni {}{}", self.patroni, postgresql.unwrap_or_default())
     }
 }
 

@@ -92,9 +92,7 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
 /// Returns the name in the file of the command, if that is the file of a node of this cluster. Right after `hathi init`,
 /// nothing else knows of the node. (CTL-721)
 fn name_of_this_node(context: &Context<'_>, cluster: &str) -> Option<MemberName> {
-    let file = context.config_file.as_deref()?;
-    let (local, _) =
-        hathi_config::load(Some(file), &context.environment, hathi_stores::COMPILED_STORES).ok()?;
+    let local = context.config_file.as_ref().and_then(|_| context.load_local())?;
     (local.scope.scope() == cluster).then(|| local.name.clone())
 }
 

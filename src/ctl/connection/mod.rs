@@ -93,6 +93,12 @@ impl<'a> Context<'a> {
         Self { console, ..self.clone() }
     }
 
+    /// Reads the configuration as that of a node. `None`: an agent would not start with it.
+    pub fn load_local(&self) -> Option<config::Local> {
+        let file = self.config_file.as_deref();
+        Some(config::load(file, &self.environment, hathi_stores::COMPILED_STORES).ok()?.0)
+    }
+
     /// Returns the name that a command was given, or the default of the configuration. (CTL-016)
     ///
     /// # Errors

@@ -102,14 +102,13 @@ impl RestStore {
         path: &str,
         (status, body): (StatusCode, String),
     ) -> Result<Value, DcsError> {
-        let refused = |why: String| DcsError::Refused { store: self.base.clone(), why };
         match status {
             StatusCode::OK => {
-                serde_json::from_str(&body).map_err(|_| refused(format!("/{path} is no JSON")))
+                serde_json::from_str(&body).map_err(|_| self.refused(format!("/{path} is no JSON")))
             }
             // `/config` of a cluster without a configuration.
             StatusCode::BAD_GATEWAY if path == "config" => Ok(Value::Null),
-            status => Err(refused(format!("/{path}: {status}: {body}"))),
+            status => Err(self.refused(format!("/{path}: {status}: {body}"))),
         }
     }
 
@@ -134,10 +133,7 @@ impl RestStore {
         match self.send(Method::PUT, "config", Some(&document), by).await? {
             (StatusCode::OK, _) => Ok(version_of(&document)),
             (StatusCode::CONFLICT, _) => Err(DcsError::conflict("config")),
-            (status, body) => Err(DcsError::Refused {
-                store: self.base.clone(),
-                why: format!("PUT /config: {status}: {body}"),
-            }),
+            (status, body) => Err(self.refused(format!("PUT /config: {status}: {body}"))),
         }
     }
 
@@ -145,11 +141,12 @@ impl RestStore {
     async fn delete_switchover(&self, by: Deadline) -> Result<Version, DcsError> {
         match self.send(Method::DELETE, "switchover", None, by).await? {
             (StatusCode::OK | StatusCode::NOT_FOUND, _) => Ok(Version(0)),
-            (status, body) => Err(DcsError::Refused {
-                store: self.base.clone(),
-                why: format!("{status}: {body}"),
-            }),
+            (status, body) => Err(self.refused(format!("{status}: {body}"))),
         }
+    }
+
+    fn refused(&self, why: String) -> DcsError {
+        DcsError::Refused { store: self.base.clone(), why }
     }
 
     fn unsupported(&self, what: &str) -> DcsError {

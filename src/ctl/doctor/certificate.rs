@@ -83,16 +83,12 @@ fn check_validity(
     time: Result<RangeInclusive<u64>, String>,
     now: DateTime<Utc>,
 ) -> Finding {
+    let error =
+        |what: String, advice: &str| Finding::error(Check::Certificate, subject, what, advice);
     let time = match time {
         Ok(time) => time,
         Err(why) => {
-            let advice = "correct the file or the setting";
-            return Finding::error(
-                Check::Certificate,
-                subject,
-                format!("cannot be used: {why}"),
-                advice,
-            );
+            return error(format!("cannot be used: {why}"), "correct the file or the setting");
         }
     };
     let moment = |seconds: u64| {
@@ -103,21 +99,10 @@ fn check_validity(
     let day = end.format("%Y-%m-%d");
     if now < begin {
         let what = format!("is not valid before {}", begin.format("%Y-%m-%d %H:%M:%S UTC"));
-        return Finding::error(
-            Check::Certificate,
-            subject,
-            what,
-            "check the clock of this machine",
-        );
+        return error(what, "check the clock of this machine");
     }
     if now > end {
-        let what = format!("ended on {day}");
-        return Finding::error(
-            Check::Certificate,
-            subject,
-            what,
-            format!("connections fail: {RENEWAL}"),
-        );
+        return error(format!("ended on {day}"), &format!("connections fail: {RENEWAL}"));
     }
     if end - now < EXPIRY_WARNING {
         let what = format!("expires on {day}, in {} days", (end - now).num_days());

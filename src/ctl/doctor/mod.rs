@@ -26,6 +26,7 @@ mod replication;
 mod sites;
 
 pub use finding::Severity;
+pub use postgres::format_version;
 
 use crate::connection::Context;
 use finding::{Check, Finding};

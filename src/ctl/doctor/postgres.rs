@@ -75,7 +75,7 @@ fn check_versions(members: &[MemberFacts]) -> Option<Finding> {
 }
 
 /// Formats `server_version_num`: 170002 is 17.2, 90624 is 9.6.24.
-fn format_version(version: u32) -> String {
+pub fn format_version(version: u32) -> String {
     match version {
         100_000.. => format!("PostgreSQL {}.{}", version / 10_000, version % 10_000),
         _ => {

@@ -178,12 +178,12 @@ async fn wait_for_result(
                     return Some(OperatorReply::new(200, request.success(leader)));
                 }
                 // A REST API shows scheduled requests only.
-                leader if leader == before.leader_name() && context.api_url.is_none() => {
-                    reads_without_request = if now.pending_failover().is_none() {
-                        reads_without_request + 1
-                    } else {
-                        0
-                    };
+                leader
+                    if leader == before.leader_name()
+                        && context.api_url.is_none()
+                        && now.pending_failover().is_none() =>
+                {
+                    reads_without_request += 1
                 }
                 _ => reads_without_request = 0,
             }

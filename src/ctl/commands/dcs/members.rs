@@ -1,20 +1,16 @@
 //! Changes the members of the embedded store. (CTL-571 … CTL-573)
 
-use super::{confirm, status};
+use super::{confirm, poll, status};
 use crate::connection::{Cluster, Context, dcs_error};
 use crate::model::store_health::count_voters;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Format, cluster_table};
-use hathi_config::{DcsSection, RaftSection};
-use hathi_dcs::{
-    ClusterView, DcsError, Deadline, EmbeddedStore, MemberName, Scope, ServerStatus, Voters,
-};
+use hathi_config::{DcsSection, Local, RaftSection};
+use hathi_dcs::{ClusterView, DcsError, EmbeddedStore, MemberName, Scope, ServerStatus, Voters};
 use std::sync::Arc;
-use std::time::Duration;
 
 /// Time limit for the store to finish a change, in milliseconds. It may have to elect a leader twice.
 const CHANGE_LIMIT_MS: u64 = 30_000;
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `dcs recover`
 #[derive(Clone, Debug, clap::Args)]
@@ -54,14 +50,7 @@ async fn wait_for_view(
     cluster: &Cluster,
     is_wanted: impl Fn(&ClusterView) -> bool,
 ) -> Option<ClusterView> {
-    let end = Deadline::in_ms(CHANGE_LIMIT_MS);
-    while !end.left().is_zero() {
-        if let Some(view) = cluster.load_view().await.ok().filter(&is_wanted) {
-            return Some(view);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    None
+    poll(CHANGE_LIMIT_MS, async || cluster.load_view().await.ok().filter(&is_wanted)).await
 }
 
 /// Removes the member with this name or address.
@@ -145,14 +134,8 @@ pub async fn recover(
         return Ok(Outcome::Done);
     }
     let copy = admin.load_own_copy(cluster.deadline()).await.map_err(admin_error)?;
-    let local = hathi_config::load(
-        context.config_file.as_deref(),
-        &context.environment,
-        hathi_stores::COMPILED_STORES,
-    );
-    if copy.initialize.is_none()
-        && !local.is_ok_and(|(local, _)| local.postgresql.data_dir.join("PG_VERSION").exists())
-    {
+    let has_database = |local: Local| local.postgresql.data_dir.join("PG_VERSION").exists();
+    if copy.initialize.is_none() && !context.load_local().is_some_and(has_database) {
         return Err(CtlError::refused(format!(
             "{name} has neither the store's data nor a database, and would begin an empty one; run this command on a \
              node that has the database, with its file"
@@ -169,12 +152,8 @@ pub async fn recover(
     ));
     confirm(context, arguments.force, &format!("Make {name} a store of one?")).await?;
     admin.recover(cluster.deadline()).await.map_err(admin_error)?;
-    if wait_for_view(cluster, |view| {
-        view.store.as_ref().is_some_and(|store| store.problem().is_none())
-    })
-    .await
-    .is_none()
-    {
+    let works = |view: &ClusterView| view.store.as_ref().is_some_and(|it| it.problem().is_none());
+    if wait_for_view(cluster, works).await.is_none() {
         console.print_notice(format!(
             "Error: {name} has accepted the recovery, and does not answer yet; its log shows why"
         ));

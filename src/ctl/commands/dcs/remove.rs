@@ -3,12 +3,12 @@
 //! The embedded store keeps a list of its members, and removes one itself. With any other store the removal is one write
 //! of the key `operation`, on which the agents act.
 
-use super::{confirm, members};
+use super::{confirm, members, poll};
 use crate::connection::{Cluster, Context, dcs_error};
 use crate::model::dynamic_settings;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::{DcsSection, node_count};
-use hathi_dcs::{ClusterView, Deadline, Member, MemberName, Removal, Role, State, timestamp};
+use hathi_dcs::{ClusterView, Member, MemberName, Removal, Role, State, timestamp};
 use hathi_model::operation::{Operations, UpdateError, legacy};
 use http::Method;
 use std::time::Duration;
@@ -17,7 +17,6 @@ use std::time::Duration;
 const STOP_LIMIT_MS: u64 = 60_000;
 /// Time for which the command waits for an answer of that agent.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `dcs remove`
 #[derive(Clone, Debug, clap::Args)]
@@ -246,14 +245,8 @@ async fn probe_agent(context: &Context<'_>, member: &Member) -> Option<bool> {
 
 /// Waits until the REST API of the member is closed, which the agent does after PostgreSQL has stopped.
 async fn wait_for_end(context: &Context<'_>, member: &Member) -> bool {
-    let end = Deadline::in_ms(STOP_LIMIT_MS);
-    while !end.left().is_zero() {
-        if probe_agent(context, member).await == Some(false) {
-            return true;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    false
+    let probe = async || probe_agent(context, member).await.filter(|runs| !runs);
+    poll(STOP_LIMIT_MS, probe).await.is_some()
 }
 
 #[cfg(test)]

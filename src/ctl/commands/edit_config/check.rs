@@ -32,17 +32,9 @@ pub struct ConfigCheck {
 
 impl ConfigCheck {
     pub fn new(context: &Context<'_>, cluster_name: &str) -> Self {
-        let loaded = config::load(
-            context.config_file.as_deref(),
-            &context.environment,
-            hathi_stores::COMPILED_STORES,
-        );
-        let local = loaded.ok().map(|(local, _)| local);
+        let local = context.load_local().filter(|local| local.scope.scope() == cluster_name);
         let warns_if_unchecked = context.api_url.is_none() && std::io::stderr().is_terminal();
-        Self {
-            local: local.filter(|local| local.scope.scope() == cluster_name),
-            warns_if_unchecked,
-        }
+        Self { local, warns_if_unchecked }
     }
 
     /// Returns what is wrong with the new configuration and was not with the old one.
