@@ -20,7 +20,7 @@ use super::cluster_status::ClusterStatus;
 use super::settings::{HaproxySettings, RuntimeSocket};
 use addresses::Addresses;
 use hathi_dcs::{Deadline, Millis, boottime};
-use plan::{Backends, Command, Phase};
+use plan::{Command, Phase};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -148,11 +148,8 @@ impl SocketDriver {
             (false, true) => Phase::Changing,
             (false, false) => Phase::Settled,
         };
-        let backends = Backends {
-            writes: self.settings.writes.as_deref(),
-            reads: self.settings.reads.as_deref(),
-        };
-        let plan = |view| plan::commands(view, backends, cluster, before, phase, &self.addresses);
+        let settings = &self.settings;
+        let plan = |view| plan::commands(view, settings, cluster, before, phase, &self.addresses);
         let mut commands = plan(&view);
         if phase != Phase::New && !commands.is_empty() {
             // HAProxy answers between two commands of another router's line, when one server is down and the next
@@ -181,7 +178,7 @@ impl SocketDriver {
             tracing::info!("HAProxy at {}: {}", self.socket, commands.join(", "));
         }
         let unrouted_primary =
-            plan::primary_without_server(&view, backends, cluster, &self.addresses);
+            plan::primary_without_server(&view, settings, cluster, &self.addresses);
         self.applied = Some(AppliedStatus { process: view.process, status: cluster.clone() });
         match unrouted_primary {
             // A spare server appears at the next look.

@@ -10,16 +10,10 @@
 use super::addresses::Addresses;
 use super::view::{BackendServer, Control, HaproxyView};
 use crate::cluster_status::{ClusterStatus, Server};
+use crate::settings::HaproxySettings;
 use hathi_dcs::MemberName;
 use std::fmt;
 use std::net::IpAddr;
-
-/// Where the clients of each kind are served.
-#[derive(Clone, Copy, Debug)]
-pub struct Backends<'a> {
-    pub writes: Option<&'a str>,
-    pub reads: Option<&'a str>,
-}
 
 /// How far HAProxy's checks are behind the router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,13 +30,9 @@ pub enum Phase {
 /// One change of one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    Up {
-        server: ServerId,
-    },
+    Up(ServerId),
     /// All sessions end, even if the configuration lacks `on-marked-down shutdown-sessions`.
-    Down {
-        server: ServerId,
-    },
+    Down(ServerId),
     /// Gives a spare server to a member. It stays down until its health check succeeds, or the router says more.
     AssignSpare {
         server: ServerId,
@@ -53,9 +43,7 @@ pub enum Command {
         api_port: Option<u16>,
     },
     /// Takes a spare server back from a member that left the cluster.
-    ReleaseSpare {
-        server: ServerId,
-    },
+    ReleaseSpare(ServerId),
 }
 
 /// `backend/server`
@@ -72,8 +60,8 @@ impl Command {
     /// The command in HAProxy's words. It has several parts, which belong into one line.
     pub fn lines(&self) -> Vec<String> {
         match self {
-            Self::Up { server } => vec![format!("set server {} health up", server.0)],
-            Self::Down { server } => vec![
+            Self::Up(server) => vec![format!("set server {} health up", server.0)],
+            Self::Down(server) => vec![
                 format!("set server {} health down", server.0),
                 format!("shutdown sessions server {}", server.0),
             ],
@@ -84,7 +72,7 @@ impl Command {
                 let changes = endpoint.chain(["state ready", "health down"].map(str::to_owned));
                 changes.map(|change| format!("set server {} {change}", server.0)).collect()
             }
-            Self::ReleaseSpare { server } => vec![
+            Self::ReleaseSpare(server) => vec![
                 format!("set server {} state maint", server.0),
                 format!("set server {} addr 0.0.0.0", server.0),
             ],
@@ -96,12 +84,12 @@ impl Command {
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Up { server } => write!(f, "{} up", server.0),
-            Self::Down { server } => write!(f, "{} down", server.0),
+            Self::Up(server) => write!(f, "{} up", server.0),
+            Self::Down(server) => write!(f, "{} down", server.0),
             Self::AssignSpare { server, member, address, port, .. } => {
                 write!(f, "{} is {member} ({address} port {port})", server.0)
             }
-            Self::ReleaseSpare { server } => write!(f, "{} is spare again", server.0),
+            Self::ReleaseSpare(server) => write!(f, "{} is spare again", server.0),
         }
     }
 }
@@ -109,7 +97,7 @@ impl fmt::Display for Command {
 /// Returns the commands that bring HAProxy to `cluster`. `before`: the last status that this process of HAProxy was told.
 pub fn commands(
     view: &HaproxyView,
-    backends: Backends<'_>,
+    settings: &HaproxySettings,
     cluster: &ClusterStatus,
     before: Option<&ClusterStatus>,
     phase: Phase,
@@ -125,7 +113,7 @@ pub fn commands(
             in_backend.map(|server| (server, member_of(server, &cluster.members, addresses)));
         mapped.collect::<Vec<_>>()
     };
-    let (writes, reads) = (servers(backends.writes), servers(backends.reads));
+    let (writes, reads) = (servers(settings.writes.as_deref()), servers(settings.reads.as_deref()));
     let mut commands = write_backend_commands(&writes, cluster, phase);
     commands.extend(read_backend_commands(&reads, cluster, before));
     commands.extend(spare_commands(&writes, cluster, addresses));
@@ -136,11 +124,11 @@ pub fn commands(
 /// Returns the primary if no server of the backend for writes leads to it. Then clients that write have no server.
 pub fn primary_without_server<'a>(
     view: &HaproxyView,
-    backends: Backends<'_>,
+    settings: &HaproxySettings,
     cluster: &'a ClusterStatus,
     addresses: &Addresses,
 ) -> Option<&'a Server> {
-    let (backend, primary) = (backends.writes?, cluster.primary.as_ref()?);
+    let (backend, primary) = (settings.writes.as_deref()?, cluster.primary.as_ref()?);
     let leads_to_primary = |server: &BackendServer| {
         let member = member_of(server, &cluster.members, addresses);
         server.backend == backend && member == Some(&primary.name)
@@ -169,8 +157,8 @@ fn write_backend_commands(
     let to_close =
         managed().filter(|(server, member)| closes_others && server.is_up && !is_primary(member));
     let to_open = managed().filter(|(server, member)| opens && !server.is_up && is_primary(member));
-    let down = to_close.map(|(server, _)| Command::Down { server: ServerId::of(server) });
-    down.chain(to_open.map(|(server, _)| Command::Up { server: ServerId::of(server) })).collect()
+    let down = to_close.map(|(server, _)| Command::Down(ServerId::of(server)));
+    down.chain(to_open.map(|(server, _)| Command::Up(ServerId::of(server)))).collect()
 }
 
 /// Returns the changes in the backend for reads: a new replica goes up at once. (CTL-524)
@@ -190,7 +178,7 @@ fn read_backend_commands(
     let new_replicas = servers.iter().filter(|(server, member)| {
         server.is_managed() && !server.is_up && member.is_some_and(has_joined)
     });
-    new_replicas.map(|(server, _)| Command::Up { server: ServerId::of(server) }).collect()
+    new_replicas.map(|(server, _)| Command::Up(ServerId::of(server))).collect()
 }
 
 /// Gives spare servers to members without a server, and takes those of former members back. (CTL-525)
@@ -204,8 +192,7 @@ fn spare_commands(
         server.control == Control::AssignedSpare && member.is_none() && !server.is_up
     };
     let released = servers.iter().filter(is_former);
-    let released =
-        released.map(|(server, _)| Command::ReleaseSpare { server: ServerId::of(server) });
+    let released = released.map(|(server, _)| Command::ReleaseSpare(ServerId::of(server)));
     let has_server = |member: &Server| {
         servers.iter().any(|(_, mapped_member)| *mapped_member == Some(&member.name))
     };

@@ -45,7 +45,9 @@ fn view(writes: &str, reads: &str) -> HaproxyView {
     HaproxyView { process: Process::default(), servers }
 }
 
-const BACKENDS: Backends<'_> = Backends { writes: Some("w"), reads: Some("r") };
+fn settings() -> HaproxySettings {
+    HaproxySettings { sockets: Vec::new(), writes: Some("w".into()), reads: Some("r".into()) }
+}
 
 fn planned(
     view: &HaproxyView,
@@ -53,7 +55,7 @@ fn planned(
     before: Option<&ClusterStatus>,
     phase: Phase,
 ) -> String {
-    let commands = commands(view, BACKENDS, now, before, phase, &Addresses::default());
+    let commands = commands(view, &settings(), now, before, phase, &Addresses::default());
     commands.iter().map(Command::to_string).collect::<Vec<_>>().join(", ")
 }
 
@@ -89,7 +91,7 @@ fn one_server_at_most_gets_writes() {
 fn commands_are_haproxys() {
     let commands = commands(
         &view("a", "b"),
-        BACKENDS,
+        &settings(),
         &status("b", "c"),
         Some(&status("a", "b")),
         Phase::New,
@@ -153,12 +155,12 @@ fn members_come_and_go() {
     now.members = list("abcd");
     let lacking = |primary: &str| {
         let now = ClusterStatus { members: list("abcd"), ..status(primary, "") };
-        primary_without_server(&view, BACKENDS, &now, &Addresses::default())
+        primary_without_server(&view, &settings(), &now, &Addresses::default())
             .map(|server| server.name.clone())
     };
     assert_eq!((lacking("a"), lacking("d")), (None, Some(MemberName::from("d"))));
     assert_eq!(planned(&view, &now, None, Phase::Settled), "r/spare1 is d (10.0.0.4 port 5432)");
-    let lend = commands(&view, BACKENDS, &now, None, Phase::Settled, &Addresses::default());
+    let lend = commands(&view, &settings(), &now, None, Phase::Settled, &Addresses::default());
     let expected = [
         "set server r/spare1 addr 10.0.0.4 port 5432",
         "set server r/spare1 check-port 8009",

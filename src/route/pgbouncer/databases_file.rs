@@ -8,17 +8,14 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
 
-const HEADER: &str = ";; Written by `hathi route` at each change of the cluster.\n[databases]\n";
+/// The whole file while the cluster has no primary yet: PgBouncer does not start without its included files.
+pub const HEADER: &str =
+    ";; Written by `hathi route` at each change of the cluster.\n[databases]\n";
 /// A database that leads to the primary if `*` does. PgBouncer does not show `*`, so only this one tells whether it has
 /// loaded the file. (CTL-541)
 pub const MARKER: &str = "hathi_primary";
 /// Options may hold passwords.
 const MODE: u32 = 0o640;
-
-/// Returns the file for a cluster that has no primary yet: PgBouncer does not start without its included files.
-pub fn without_servers() -> String {
-    HEADER.to_owned()
-}
 
 /// Returns the file that leads clients to these servers. Those that only read get the primary if there is no replica.
 ///

@@ -145,7 +145,7 @@ impl Driver {
         if file.exists() {
             return;
         }
-        if let Err(why) = databases_file::replace(file, &databases_file::without_servers()) {
+        if let Err(why) = databases_file::replace(file, databases_file::HEADER) {
             self.log_problem(Some(format!("{}: {why}", file.display())));
         }
     }
