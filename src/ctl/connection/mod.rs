@@ -282,34 +282,33 @@ impl Cluster {
         view.map_err(dcs_error)
     }
 
-    /// Changes `/config` by a compare-and-set, again after a conflict with a member's write. `change` returns whether it has
-    /// changed the document, and so does this function.
+    /// Changes `/config` by a compare-and-set, again after a conflict with a member's write. An unchanged document
+    /// is not written.
     ///
     /// # Errors
-    /// That of `change`, or of the DCS.
+    /// That of the DCS.
     pub async fn change_config(
         &self,
-        change: impl Fn(
-            &mut serde_json::Map<String, serde_json::Value>,
-            &ClusterView,
-        ) -> Result<bool, CtlError>,
-    ) -> Result<bool, CtlError> {
+        change: impl Fn(&mut serde_json::Map<String, serde_json::Value>, &ClusterView),
+    ) -> Result<(), CtlError> {
         const ATTEMPTS: usize = 20;
         let mut attempts = 0;
         loop {
             attempts += 1;
             let view = self.load_view().await?;
-            let Some(Stored { value: mut config, version }) = view.config.clone() else {
+            let Some(Stored { value: stored, version }) = &view.config else {
                 return Err(CtlError::refused(
                     "the DCS has no such cluster: check its name and the namespace",
                 ));
             };
-            if !change(&mut config, &view)? {
-                return Ok(false);
+            let mut config = stored.clone();
+            change(&mut config, &view);
+            if config == *stored {
+                return Ok(());
             }
-            match self.dcs.write_config(&config, Expect::Version(version), self.deadline()).await {
+            match self.dcs.write_config(&config, Expect::Version(*version), self.deadline()).await {
                 Err(DcsError::Conflict { .. }) if attempts < ATTEMPTS => {}
-                written => return written.map(|_| true).map_err(dcs_error),
+                written => return written.map(drop).map_err(dcs_error),
             }
         }
     }

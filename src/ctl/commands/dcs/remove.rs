@@ -66,11 +66,7 @@ async fn change_removals(
 /// Lowers a `synchronous_node_count` that hathi has chosen. It follows the removal, because before it the leader would
 /// raise the count again. A command that ends between the two writes does this when it is repeated. (CFG-606, CTL-710)
 async fn lower_node_count(cluster: &Cluster, name: &MemberName) -> Result<(), CtlError> {
-    let lowered = cluster.change_config(|config, view| {
-        node_count::lower_after_removal(config, view, name);
-        Ok(view.config.as_ref().is_some_and(|stored| stored.value != *config))
-    });
-    lowered.await.map(drop)
+    cluster.change_config(|config, view| node_count::lower_after_removal(config, view, name)).await
 }
 
 async fn undo(
