@@ -12,7 +12,7 @@ pub(super) mod difference;
 mod editor;
 mod programs;
 
-use crate::connection::{Cluster, Context, dcs_error};
+use crate::connection::{Cluster, Context};
 use crate::outcome::{CtlError, Outcome};
 use check::ConfigCheck;
 use hathi_dcs::{ClusterView, DcsError, Expect, Stored};
@@ -187,7 +187,7 @@ async fn write_config(
     let error = match cluster.dcs.write_config(&after, expect, cluster.deadline()).await {
         Ok(_) => return Ok(WriteOutcome::Stored),
         Err(error @ (DcsError::Conflict { .. } | DcsError::Unreachable { .. })) => error,
-        Err(error) => return Err(dcs_error(error)),
+        Err(error) => return Err(error.into()),
     };
     let Ok(view) = cluster.load_view().await else { return Ok(WriteOutcome::Unknown(error)) };
     let now = stored_config(cluster, view, false)?;
@@ -197,7 +197,7 @@ async fn write_config(
     }
     match error {
         DcsError::Conflict { .. } => Ok(WriteOutcome::Conflict(now)),
-        error => Err(dcs_error(error)),
+        error => Err(error.into()),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Discards what is scheduled. (CTL-170, CTL-171)
 
-use crate::connection::{Cluster, Context, dcs_error};
+use crate::connection::{Cluster, Context};
 use crate::model::schedule;
 use crate::operations::replies::{self, Replies};
 use crate::operations::selection::{self, RoleFilter};
@@ -147,6 +147,6 @@ async fn clear_failover_key(
         Err(DcsError::Conflict { .. }) => Err(CtlError::refused(format!(
             "the scheduled switchover of {name} was changed at the same time: look at it with `list`, and try again"
         ))),
-        Err(error) => Err(dcs_error(error)),
+        Err(error) => Err(error.into()),
     }
 }

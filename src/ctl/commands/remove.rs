@@ -1,6 +1,6 @@
 //! Removes a cluster from the DCS. (CTL-220, CTL-364)
 
-use crate::connection::{Context, dcs_error};
+use crate::connection::Context;
 use crate::console::Console;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::Format;
@@ -76,7 +76,7 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
             ));
             Ok(Outcome::Unknown)
         }
-        Err(error) => Err(dcs_error(error)),
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -3,7 +3,7 @@
 //! The command keeps no state. This node is the first to learn the new secrets and the last to finish, so its file has
 //! an interrupted rotation for as long as any other file does, and each step can be taken again.
 
-use crate::connection::{Cluster, Context, ask_member, dcs_error};
+use crate::connection::{Cluster, Context, ask_member};
 use crate::operations::ongoing_operation::OngoingOperation;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::{DcsSection, RaftSection, Secret};
@@ -252,7 +252,7 @@ impl RotationRun<'_> {
             let scope = Scope::new(&self.context.config.namespace, &self.cluster.name);
             let store = hathi_stores::administer(&section, scope).map_err(|why| failed(&why))?;
             let told = store.set_witness_passwords(&passwords, self.cluster.deadline()).await;
-            told.map_err(|why| failed(&dcs_error(why)))?;
+            told.map_err(|why| failed(&CtlError::from(why)))?;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Waits until a cluster is as a script needs it.
 
-use crate::connection::{ClusterChanges, Context, dcs_error};
+use crate::connection::{ClusterChanges, Context};
 use crate::model::cluster_health::{
     joining_members, pending_restarts, streaming_problems, synchronous_standbys, vanished_members,
     working_leader,
@@ -68,7 +68,7 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
                 .dcs
                 .load(Freshness::Latest, cluster.deadline().earlier(by))
                 .await
-                .map_err(dcs_error)
+                .map_err(CtlError::from)
         };
         let missing = match read.map(|view| arguments.condition.check(&view, this_node.as_ref())) {
             Ok(Ok(met)) => {

@@ -279,7 +279,7 @@ impl Cluster {
             Some(_) | None => read.await,
         };
         self.has_answered.fetch_or(view.is_ok(), Ordering::Relaxed);
-        view.map_err(dcs_error)
+        view.map_err(CtlError::from)
     }
 
     /// Changes `/config` by a compare-and-set, again after a conflict with a member's write. An unchanged document
@@ -308,33 +308,35 @@ impl Cluster {
             }
             match self.dcs.write_config(&config, Expect::Version(*version), self.deadline()).await {
                 Err(DcsError::Conflict { .. }) if attempts < ATTEMPTS => {}
-                written => return written.map(drop).map_err(dcs_error),
+                written => return written.map(drop).map_err(CtlError::from),
             }
         }
     }
 }
 
 /// Turns an error of the DCS into the line for the operator.
-pub fn dcs_error(error: DcsError) -> CtlError {
-    CtlError::refused(match &error {
-        DcsError::Unreachable { store, why, .. } if store == rest_store::NAME => {
-            format!(
-                "no answer from {store}: {why}; check that the member's agent runs and that --api-url is right"
-            )
-        }
-        DcsError::Unreachable { store, .. } if store == "raft" => {
-            format!("{error}; the agents are the store, so check that they run")
-        }
-        // Not every client measures how long it tried.
-        DcsError::Unreachable { store, tried_ms: 0, why } => {
-            format!("no answer from {store}: {why}; {CHECK_DCS}")
-        }
-        DcsError::Unreachable { .. } => format!("{error}; {CHECK_DCS}"),
-        DcsError::NotOwner { .. }
-        | DcsError::Conflict { .. }
-        | DcsError::Refused { .. }
-        | DcsError::NotRetriable { .. } => error.to_string(),
-    })
+impl From<DcsError> for CtlError {
+    fn from(error: DcsError) -> Self {
+        Self::refused(match &error {
+            DcsError::Unreachable { store, why, .. } if store == rest_store::NAME => {
+                format!(
+                    "no answer from {store}: {why}; check that the member's agent runs and that --api-url is right"
+                )
+            }
+            DcsError::Unreachable { store, .. } if store == "raft" => {
+                format!("{error}; the agents are the store, so check that they run")
+            }
+            // Not every client measures how long it tried.
+            DcsError::Unreachable { store, tried_ms: 0, why } => {
+                format!("no answer from {store}: {why}; {CHECK_DCS}")
+            }
+            DcsError::Unreachable { .. } => format!("{error}; {CHECK_DCS}"),
+            DcsError::NotOwner { .. }
+            | DcsError::Conflict { .. }
+            | DcsError::Refused { .. }
+            | DcsError::NotRetriable { .. } => error.to_string(),
+        })
+    }
 }
 
 #[cfg(test)]
@@ -355,7 +357,7 @@ mod tests {
             ),
         ] {
             let error = DcsError::unreachable(store, tried_ms, "closed");
-            assert_eq!(dcs_error(error), CtlError::refused(expected));
+            assert_eq!(CtlError::from(error), CtlError::refused(expected));
         }
     }
 

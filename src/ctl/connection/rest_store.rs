@@ -62,8 +62,7 @@ impl RestStore {
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         };
-        let cluster = answer.and_then(|answer| store.document("cluster", answer));
-        let cluster = cluster.map_err(super::dcs_error)?;
+        let cluster = store.document("cluster", answer?)?;
         match serde_json::from_value::<ClusterDocument>(cluster).unwrap_or_default().scope {
             Some(scope) => store.scope = scope,
             None => {

@@ -2,7 +2,7 @@
 //!
 //! The command writes the record and watches; the agents do the work. So it may end at any moment.
 
-use crate::connection::{Cluster, ClusterChanges, Context, dcs_error};
+use crate::connection::{Cluster, ClusterChanges, Context};
 use crate::console::Console;
 use crate::model::schedule;
 use crate::outcome::CtlError;
@@ -201,7 +201,7 @@ impl<'a> Driver<'a> {
             UpdateError::Dcs(error @ DcsError::Unreachable { .. }) => {
                 CtlError::refused(format!("{error}; the request may have arrived: {advice}"))
             }
-            UpdateError::Dcs(error) => dcs_error(error),
+            UpdateError::Dcs(error) => error.into(),
             error @ (UpdateError::Gone(_) | UpdateError::Refused(_)) => {
                 CtlError::refused(error.to_string())
             }

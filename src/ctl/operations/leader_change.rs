@@ -5,7 +5,7 @@
 //!          └─► the member's answer                        └─► the DCS shows the new leader
 //! ```
 
-use crate::connection::{Cluster, Context, MemberError, dcs_error};
+use crate::connection::{Cluster, Context, MemberError};
 use crate::model::{dynamic_settings, schedule};
 use crate::operations::replies::{body, reasons, steps_ms};
 use crate::outcome::CtlError;
@@ -148,9 +148,7 @@ async fn write_to_dcs(
     context
         .console
         .print_line(format!("{stamp} Could not {action} using Patroni api, falling back to DCS"));
-    let written =
-        cluster.dcs.write_failover(&request.failover, Expect::Anything, cluster.deadline()).await;
-    written.map_err(dcs_error)?;
+    cluster.dcs.write_failover(&request.failover, Expect::Anything, cluster.deadline()).await?;
     Ok(match scheduled_at {
         Some(_) => OperatorReply::new(202, "Switchover scheduled"),
         None => unknown_reply(request),

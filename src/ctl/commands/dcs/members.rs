@@ -1,7 +1,7 @@
 //! Changes the members of the embedded store. (CTL-571 … CTL-573)
 
 use super::{confirm, poll, status};
-use crate::connection::{Cluster, Context, dcs_error};
+use crate::connection::{Cluster, Context};
 use crate::model::store_health::count_voters;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Format, cluster_table};
@@ -41,7 +41,7 @@ fn administer(
 fn admin_error(error: DcsError) -> CtlError {
     match error {
         DcsError::NotRetriable { why, .. } => CtlError::refused(why),
-        other => dcs_error(other),
+        other => other.into(),
     }
 }
 
@@ -126,7 +126,7 @@ pub async fn recover(
 ) -> Result<Outcome, CtlError> {
     let (console, admin) = (context.console, administer(context, cluster)?);
     let address = raft_section(context)?.self_addr.to_string();
-    let servers = cluster.dcs.servers(cluster.deadline()).await.map_err(dcs_error)?;
+    let servers = cluster.dcs.servers(cluster.deadline()).await?;
     let own = check_survivor(&servers, &address).map_err(CtlError::refused)?;
     let name = &own.server.name;
     if servers.len() == 1 && own.is_leader {

@@ -9,7 +9,7 @@
 
 use super::confirm;
 use super::snapshot::{Snapshot, read_file, write_file};
-use crate::connection::{Cluster, Context, dcs_error};
+use crate::connection::{Cluster, Context};
 use crate::model::cluster_health::{streaming_problems, vanished_members, working_leader};
 use crate::model::dynamic_settings::is_paused;
 use crate::outcome::{CtlError, Outcome};
@@ -139,14 +139,10 @@ pub async fn run(
         snapshot.check_fits(&target, &view)?;
         if view.members.is_empty() {
             // An earlier stay of this cluster may have left `sync` or `failover`.
-            target.dcs.delete_cluster(target.deadline()).await.map_err(dcs_error)?;
+            target.dcs.delete_cluster(target.deadline()).await?;
             snapshot.write_to(&target, &ClusterView::default()).await?;
             // It names the slots that the leader keeps for members that have not arrived yet.
-            target
-                .dcs
-                .write_status(&status, Expect::Anything, target.deadline())
-                .await
-                .map_err(dcs_error)?;
+            target.dcs.write_status(&status, Expect::Anything, target.deadline()).await?;
         }
         progress.is_copied = true;
         write_file(&file, &progress)?;
@@ -257,12 +253,9 @@ async fn set_pause(cluster: &Cluster, pause: bool) -> Result<(), CtlError> {
         true => config.value.insert("pause".to_owned(), true.into()),
         false => config.value.shift_remove("pause"),
     };
-    cluster
-        .dcs
-        .write_config(&config.value, Expect::Version(config.version), cluster.deadline())
-        .await
-        .map(drop)
-        .map_err(dcs_error)
+    let expect = Expect::Version(config.version);
+    cluster.dcs.write_config(&config.value, expect, cluster.deadline()).await?;
+    Ok(())
 }
 
 /// Waits as long as it takes, because a person is at work, and tells each change.

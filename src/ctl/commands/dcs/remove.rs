@@ -4,7 +4,7 @@
 //! of the key `operation`, on which the agents act.
 
 use super::{confirm, members, poll};
-use crate::connection::{Cluster, Context, dcs_error};
+use crate::connection::{Cluster, Context};
 use crate::model::dynamic_settings;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::{DcsSection, node_count};
@@ -58,7 +58,7 @@ async fn change_removals(
         change(all, view).and_then(|()| legacy::check_members(view)).map_err(UpdateError::Refused)
     });
     changed.await.map_err(|error| match error {
-        UpdateError::Dcs(error) => dcs_error(error),
+        UpdateError::Dcs(error) => error.into(),
         refusal => CtlError::refused(refusal.to_string()),
     })
 }

@@ -1,7 +1,7 @@
 //! Saves the lasting records of a cluster to a file, and puts them back. (CTL-574, CTL-575)
 
 use super::confirm;
-use crate::connection::{Cluster, Context, dcs_error};
+use crate::connection::{Cluster, Context};
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{ClusterView, DcsError, Expect, History, timestamp};
 use hathi_model::operation::{Operations, legacy};
@@ -79,20 +79,16 @@ impl Snapshot {
         self.check_fits(cluster, view)?;
         let dcs = &cluster.dcs;
         if view.initialize.is_none() {
-            dcs.write_initialize(&self.initialize, Expect::Absent, cluster.deadline())
-                .await
-                .map_err(dcs_error)?;
+            dcs.write_initialize(&self.initialize, Expect::Absent, cluster.deadline()).await?;
         }
         // A record that the DCS has is newer than any copy, and stays. (DCS-733)
         if let Some(operation) = &self.operation {
             match dcs.write_operation(operation, Expect::Absent, cluster.deadline()).await {
                 Ok(_) | Err(DcsError::Conflict { .. }) => {}
-                Err(error) => return Err(dcs_error(error)),
+                Err(error) => return Err(error.into()),
             }
         }
-        dcs.write_config(&self.config, Expect::Anything, cluster.deadline())
-            .await
-            .map_err(dcs_error)?;
+        dcs.write_config(&self.config, Expect::Anything, cluster.deadline()).await?;
         // Rows that the DCS has got since stay. An election compares timelines with the last one.
         let mut history = History::parse(&self.history);
         let saved_end = history.entries.last().map(|row| row.timeline);
@@ -100,7 +96,7 @@ impl Snapshot {
             view.history.entries.iter().filter(|row| Some(row.timeline) > saved_end).cloned(),
         );
         if !history.entries.is_empty() {
-            dcs.write_history(&history, cluster.deadline()).await.map_err(dcs_error)?;
+            dcs.write_history(&history, cluster.deadline()).await?;
         }
         Ok(())
     }

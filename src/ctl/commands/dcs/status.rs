@@ -1,6 +1,6 @@
 //! Shows the servers of the DCS. (CTL-570)
 
-use crate::connection::{Cluster, Context, dcs_error};
+use crate::connection::{Cluster, Context};
 use crate::model::store_health::count_voters;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Column, Format, Table};
@@ -22,7 +22,7 @@ pub async fn run(
     arguments: &StatusArguments,
 ) -> Result<Outcome, CtlError> {
     let console = context.console;
-    let listed = cluster.dcs.servers(cluster.deadline()).await.map_err(dcs_error)?;
+    let listed = cluster.dcs.servers(cluster.deadline()).await?;
     let tells_voters = !listed.is_empty();
     let servers = if tells_voters { listed } else { cluster.probe_servers().await };
     table(cluster, &servers, tells_voters).print(console, arguments.format);
