@@ -2,9 +2,8 @@
 
 use hathi_config::Ctl;
 use hathi_dcs::{Deadline, Member, MemberName};
-use hathi_rest::client::{
-    ClientSettings, HttpAnswer, HttpClient, HttpError, SettingsError, endpoint,
-};
+use hathi_rest::client::endpoint;
+use hathi_rest::client::{ClientSettings, HttpAnswer, HttpClient, HttpError, SettingsError};
 use http::Method;
 use serde_json::Value;
 use std::fmt;
