@@ -2,21 +2,14 @@
 //! user that runs them.
 
 use anyhow::{Context, bail, ensure};
+use hathi_process::owner::User;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The user of the agents if the command was started as root: PostgreSQL refuses to run as root.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RunAs {
-    pub name: String,
-    pub uid: u32,
-    pub gid: u32,
-}
-
 /// Lets `command` run as that user, without supplementary groups: the standard library drops those
 /// of root when it changes the uid. The command does not get root's controlling terminal. (CFG-705)
-pub fn become_user<'a>(command: &'a mut Command, user: Option<&RunAs>) -> &'a mut Command {
+pub fn become_user<'a>(command: &'a mut Command, user: Option<&User>) -> &'a mut Command {
     match user {
         // SAFETY: the function only makes system calls.
         Some(user) => unsafe {
@@ -29,25 +22,19 @@ pub fn become_user<'a>(command: &'a mut Command, user: Option<&RunAs>) -> &'a mu
     }
 }
 
-/// Returns the user to run as: `None` for an ordinary user, `postgres` for root.
+/// Returns the user to run as: `None` for an ordinary user, `postgres` for root, as which PostgreSQL refuses to run.
 ///
 /// # Errors
 /// The demo was started as root, and there is no such user.
-pub fn run_as() -> anyhow::Result<Option<RunAs>> {
+pub fn run_as() -> anyhow::Result<Option<User>> {
     if !rustix::process::geteuid().is_root() {
         return Ok(None);
     }
-    let name = "postgres".to_owned();
-    let id = |flag: &str| -> anyhow::Result<u32> {
-        let out = Command::new("id").args([flag, &name]).output().context("id cannot be run")?;
-        ensure!(
-            out.status.success(),
-            "PostgreSQL does not run as root and there is no OS user {name}: install PostgreSQL, \
-             or run this command as an ordinary user"
-        );
-        String::from_utf8_lossy(&out.stdout).trim().parse().context("id printed no number")
-    };
-    Ok(Some(RunAs { uid: id("-u")?, gid: id("-g")?, name }))
+    let user = User::by_name("postgres").context(
+        "PostgreSQL does not run as root and there is no OS user postgres: install PostgreSQL, \
+         or run this command as an ordinary user",
+    )?;
+    Ok(Some(user))
 }
 
 /// Returns the directory of initdb, postgres and pg_ctl.

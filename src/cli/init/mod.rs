@@ -8,9 +8,10 @@ pub mod renew;
 mod take_over;
 
 use super::configuration_file;
-use super::demo::program::{self, RunAs};
+use super::demo::program;
 use anyhow::{Context, bail, ensure};
 use hathi_ctl::console::Console;
+use hathi_process::owner::User;
 use hathi_secret::{Authority, ClusterSecret, DEFAULT_DAYS};
 use plan::{NodePlan, TlsFiles};
 use std::io::IsTerminal;
@@ -310,7 +311,7 @@ fn write_certificates(
 }
 
 /// Returns the parent of the data directory.
-fn directory(args: &InitArgs, user: Option<&RunAs>) -> anyhow::Result<PathBuf> {
+fn directory(args: &InitArgs, user: Option<&User>) -> anyhow::Result<PathBuf> {
     let default = || user.map(|_| program::system_data(Path::new("/"))).or_else(std::env::home_dir);
     let directory = args.directory.clone().or_else(default).unwrap_or_default();
     ensure!(
@@ -343,7 +344,7 @@ fn systemctl(words: &[&str]) -> anyhow::Result<()> {
 
 /// Runs `validate-config` as the user of the agent, for whom the permissions have to be right. Only that user and root
 /// can read the environment of the process. (PKG-044)
-fn validate(text: &str, user: Option<&RunAs>) -> anyhow::Result<()> {
+fn validate(text: &str, user: Option<&User>) -> anyhow::Result<()> {
     let mut command = Command::new("/proc/self/exe");
     command.arg("validate-config").env("PATRONI_CONFIGURATION", text).current_dir("/");
     let output = program::become_user(&mut command, user).output().context("validate-config")?;
@@ -358,7 +359,7 @@ fn validate(text: &str, user: Option<&RunAs>) -> anyhow::Result<()> {
 }
 
 /// Checks that the user of the agent may enter the directories of the file that exist already. (PKG-044)
-fn check_reachable(file: &Path, user: Option<&RunAs>) -> anyhow::Result<()> {
+fn check_reachable(file: &Path, user: Option<&User>) -> anyhow::Result<()> {
     let (Some(name), Some(directory)) =
         (user.map(|user| &user.name), file.ancestors().find(|path| path.exists()))
     else {
@@ -391,7 +392,7 @@ fn finish(
     plan: &NodePlan<'_>,
     secret: &ClusterSecret,
     path: &Path,
-    user: Option<&RunAs>,
+    user: Option<&User>,
     text: &str,
     joining_later: Option<&[String]>,
 ) -> anyhow::Result<()> {

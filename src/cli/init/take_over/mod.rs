@@ -15,13 +15,13 @@ pub mod settings;
 use super::plan::{EMBEDDED, NodePlan, TlsFiles};
 use super::{InitArgs, READ_ONLY_FOR_THE_SERVICE, SYSTEM_SOCKETS, SYSTEM_UNITS, questions};
 use crate::cli::configuration_file;
-use crate::cli::demo::program::RunAs;
 use crate::cli::generate_config::connection::MissingPassword;
 use crate::cli::generate_config::systemd_unit;
 use anyhow::{Context, anyhow, bail, ensure};
 use hathi_ctl::console::{Console, escape_controls};
 use hathi_postgres::RunningServer;
 use hathi_postgres::take_over::SAVED_SUFFIX;
+use hathi_process::owner::User;
 use hathi_secret::ClusterSecret;
 use owner::{Access, Step};
 use serde_json::Value;
@@ -34,7 +34,7 @@ use std::process::Command;
 pub struct Candidate {
     pub server: RunningServer,
     access: Access,
-    user: Option<RunAs>,
+    user: Option<User>,
 }
 
 /// Returns the server to take over. Without a data directory, only the one with this node's port is considered, because
@@ -42,7 +42,7 @@ pub struct Candidate {
 ///
 /// # Errors
 /// One line. Nothing was changed.
-pub async fn find(args: &InitArgs, user: Option<&RunAs>) -> anyhow::Result<Option<Candidate>> {
+pub async fn find(args: &InitArgs, user: Option<&User>) -> anyhow::Result<Option<Candidate>> {
     let (port, is_asked_for) = (args.postgres_port, args.take_over.is_some());
     let data_dir = match args.take_over.clone().flatten() {
         Some(answer) if answer == Path::new("no") => return Ok(None),
@@ -86,7 +86,7 @@ pub async fn find(args: &InitArgs, user: Option<&RunAs>) -> anyhow::Result<Optio
 }
 
 /// Returns the data directory of the server that has a socket for this port in one of the usual places.
-fn with_port(port: u16, user: Option<&RunAs>) -> anyhow::Result<Option<PathBuf>> {
+fn with_port(port: u16, user: Option<&User>) -> anyhow::Result<Option<PathBuf>> {
     let named = std::env::var("PGHOST").ok().filter(|host| host.starts_with('/'));
     let places = named.as_deref().into_iter().chain([SYSTEM_SOCKETS, "/tmp"]);
     let locks = places.map(|place| Path::new(place).join(format!(".s.PGSQL.{port}.lock")));
@@ -299,7 +299,7 @@ fn is_plain_path(path: &Path) -> bool {
 }
 
 /// Returns the service that started this process, if the process is one of `user`.
-fn old_unit(pid: i32, user: &RunAs) -> Option<String> {
+fn old_unit(pid: i32, user: &User) -> Option<String> {
     let is_own = std::fs::metadata(format!("/proc/{pid}")).ok()?.uid() == user.uid;
     systemd_unit(pid).filter(|_| is_own)
 }

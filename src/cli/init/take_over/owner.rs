@@ -1,7 +1,6 @@
 //! The steps of a take-over that read or change the server. Each runs in a process of its own as the owner of the data,
 //! so root opens none of the server's files and runs none of its programs. (PKG-118)
 
-use crate::cli::demo::program::RunAs;
 use crate::cli::environment;
 use crate::cli::generate_config::connection::{self, MissingPassword};
 use anyhow::{Context, anyhow, ensure};
@@ -64,7 +63,7 @@ impl Step {
     ///
     /// # Errors
     /// One line for the operator.
-    pub fn run<T: DeserializeOwned>(&self, user: Option<&RunAs>) -> anyhow::Result<T> {
+    pub fn run<T: DeserializeOwned>(&self, user: Option<&User>) -> anyhow::Result<T> {
         self.run_by(Command::new("/proc/self/exe"), user)
     }
 
@@ -72,7 +71,7 @@ impl Step {
     pub fn run_by<T: DeserializeOwned>(
         &self,
         mut command: Command,
-        user: Option<&RunAs>,
+        user: Option<&User>,
     ) -> anyhow::Result<T> {
         if user.is_some() {
             let is_kept = |name: &str| ["LANG", "PGUSER", "PGPASSWORD"].contains(&name);
