@@ -146,8 +146,7 @@ fn check_witness(
 
 /// Lists the parameters that PostgreSQL rejects, and why it could not be asked. (CFG-463, PG-192)
 fn rejected_parameters(local: &Local, settings: &config::Settings) -> Vec<String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = match runtime {
+    let runtime = match crate::cli::runtime() {
         Ok(runtime) => runtime,
         Err(why) => return vec![format!("PostgreSQL's parameters were not checked: {why}")],
     };
@@ -167,14 +166,8 @@ fn loopback_addresses(local: &Local) -> Vec<(&'static str, Address)> {
     if let Some(address) = &local.postgresql.proxy_address {
         addresses.push(("postgresql.proxy_address", address.clone()));
     }
-    match &local.dcs {
-        DcsSection::Raft(raft) => addresses.push(("raft.self_addr", raft.self_addr.clone())),
-        DcsSection::Etcd(_)
-        | DcsSection::Etcd3(_)
-        | DcsSection::Consul(_)
-        | DcsSection::ZooKeeper(_)
-        | DcsSection::Redis(_)
-        | DcsSection::Kubernetes(_) => {}
+    if let DcsSection::Raft(raft) = &local.dcs {
+        addresses.push(("raft.self_addr", raft.self_addr.clone()));
     }
     addresses.retain(|(_, address)| address.is_loopback());
     addresses
@@ -187,10 +180,10 @@ fn find_problems(
     args: &ValidateConfigArgs,
 ) -> Problems {
     let mut errors = hathi_postgres::installation::check_binaries(local, settings);
+    let postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
     let mut installed = None;
     if errors.is_empty() {
-        let of_postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
-        match hathi_postgres::release(&of_postgres) {
+        match hathi_postgres::release(&postgres) {
             Ok(major) => installed = Some(major),
             Err(problem) => errors.push(problem),
         }
@@ -202,9 +195,10 @@ fn find_problems(
         let list = if data_dir.is_file() { &mut errors } else { &mut unprepared };
         list.extend(hathi_postgres::installation::check_data_dir(data_dir));
     }
-    unprepared.extend(checks::obstacles(local, settings));
-    unprepared.extend(checks::tls_problems(local, settings));
-    if let Some(problem) = checks::own_login(local, settings) {
+    unprepared.extend(hathi_postgres::obstacles(&postgres));
+    unprepared.extend(checks::tls_problems(local, &postgres));
+    if let Some(problem) = hathi_postgres::own_login(&postgres) {
+        // This is certain only for a new cluster: an existing server may have been set up differently.
         if data_dir.join("PG_VERSION").exists() {
             eprintln!("warning: {problem}");
         } else {
@@ -216,7 +210,7 @@ fn find_problems(
             let list = if problem.is_in_use { &mut errors } else { &mut unprepared };
             list.push(problem.text);
         }
-        unprepared.extend(checks::socket_conflict(local, settings));
+        unprepared.extend(checks::socket_conflict(&postgres));
     }
     if !args.no_connect {
         // Patroni connects to no server that a URL or DNS names.
@@ -284,8 +278,7 @@ fn join_addresses(servers: &[Address]) -> String {
 /// As [`dcs_problem`], for servers that DNS lists. If DNS lists none, the configured hosts are used.
 /// (CFG-303)
 fn etcd_srv_problem(name: &str, etcd: &EtcdSection) -> Option<String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let resolved = match runtime {
+    let resolved = match crate::cli::runtime() {
         Ok(runtime) => runtime.block_on(hathi_stores::named_by_dns(etcd, RESOLVE_TIMEOUT)),
         Err(why) => Err(why.to_string()),
     };

@@ -25,14 +25,11 @@ pub struct WitnessArgs {
 /// One line for the operator.
 pub fn run(args: &WitnessArgs) -> anyhow::Result<()> {
     let (witness, warnings) = config::load_witness(args.config.as_deref(), &environment())?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("the runtime cannot be started")?;
+    let runtime = crate::cli::runtime().context("the runtime cannot be started")?;
     if args.check {
         return runtime.block_on(check(witness));
     }
-    let _log = logging::start(&witness.log).context("log.dir")?;
+    let (_log, _) = logging::start(&witness.log).context("log.dir")?;
     for warning in warnings {
         tracing::warn!("{warning}");
     }

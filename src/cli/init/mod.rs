@@ -8,9 +8,10 @@ pub mod renew;
 mod take_over;
 
 use super::configuration_file;
-use super::demo::program::{self, RunAs};
+use super::demo::program;
 use anyhow::{Context, bail, ensure};
 use hathi_ctl::console::Console;
+use hathi_process::owner::User;
 use hathi_secret::{Authority, ClusterSecret, DEFAULT_DAYS};
 use plan::{NodePlan, TlsFiles};
 use std::io::IsTerminal;
@@ -112,10 +113,7 @@ pub fn run(args: &InitArgs) -> anyhow::Result<()> {
     if args.take_over_step {
         return take_over::owner::serve();
     }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("the runtime cannot be started")?;
+    let runtime = crate::cli::runtime().context("the runtime cannot be started")?;
     let result = runtime.block_on(async {
         tokio::select! {
             biased;
@@ -157,7 +155,7 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     let directory = directory(args, user.as_ref())?;
     let mut plan = match &invitation {
         Some(invitation) => invitation.plan(args, directory).await?,
-        None => questions::plan(args, directory, candidate.as_ref().map(|it| it.server())).await?,
+        None => questions::plan(args, directory, candidate.as_ref().map(|it| &it.server)).await?,
     };
     // A server that is taken over must not wait for a majority, so its store begins with one member. (PKG-112)
     let joining_later = match (&candidate, &invitation) {
@@ -239,30 +237,6 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     finish(&plan, &secret, &file, user.as_ref(), &text, None)
 }
 
-/// Prints the next steps, and starts the service. `text` is what `file` contains. `joining_later`: the other nodes, if
-/// this one has taken over a primary.
-fn finish(
-    plan: &NodePlan<'_>,
-    secret: &ClusterSecret,
-    file: &Path,
-    user: Option<&RunAs>,
-    text: &str,
-    joining_later: Option<&[String]>,
-) -> anyhow::Result<()> {
-    show_next_steps(
-        plan,
-        secret,
-        file,
-        user,
-        &take_over::parse(text)?["postgresql"],
-        joining_later,
-    );
-    if plan.starts_service {
-        start_service(&format!("hathi@{}", plan.cluster), file)?;
-    }
-    Ok(())
-}
-
 fn check_absent<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> anyhow::Result<()> {
     match paths.into_iter().find(|path| path.symlink_metadata().is_ok()) {
         Some(path) => bail!(
@@ -337,7 +311,7 @@ fn write_certificates(
 }
 
 /// Returns the parent of the data directory.
-fn directory(args: &InitArgs, user: Option<&RunAs>) -> anyhow::Result<PathBuf> {
+fn directory(args: &InitArgs, user: Option<&User>) -> anyhow::Result<PathBuf> {
     let default = || user.map(|_| program::system_data(Path::new("/"))).or_else(std::env::home_dir);
     let directory = args.directory.clone().or_else(default).unwrap_or_default();
     ensure!(
@@ -370,7 +344,7 @@ fn systemctl(words: &[&str]) -> anyhow::Result<()> {
 
 /// Runs `validate-config` as the user of the agent, for whom the permissions have to be right. Only that user and root
 /// can read the environment of the process. (PKG-044)
-fn validate(text: &str, user: Option<&RunAs>) -> anyhow::Result<()> {
+fn validate(text: &str, user: Option<&User>) -> anyhow::Result<()> {
     let mut command = Command::new("/proc/self/exe");
     command.arg("validate-config").env("PATRONI_CONFIGURATION", text).current_dir("/");
     let output = program::become_user(&mut command, user).output().context("validate-config")?;
@@ -385,7 +359,7 @@ fn validate(text: &str, user: Option<&RunAs>) -> anyhow::Result<()> {
 }
 
 /// Checks that the user of the agent may enter the directories of the file that exist already. (PKG-044)
-fn check_reachable(file: &Path, user: Option<&RunAs>) -> anyhow::Result<()> {
+fn check_reachable(file: &Path, user: Option<&User>) -> anyhow::Result<()> {
     let (Some(name), Some(directory)) =
         (user.map(|user| &user.name), file.ancestors().find(|path| path.exists()))
     else {
@@ -412,18 +386,21 @@ fn ensure_success(output: &Output) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn show_next_steps(
+/// Prints the next steps, and starts the service. `text` is what `path` contains. `joining_later`: the other nodes, if
+/// this one has taken over a primary.
+fn finish(
     plan: &NodePlan<'_>,
     secret: &ClusterSecret,
-    file: &Path,
-    user: Option<&RunAs>,
-    section: &serde_json::Value,
+    path: &Path,
+    user: Option<&User>,
+    text: &str,
     joining_later: Option<&[String]>,
-) {
+) -> anyhow::Result<()> {
+    let document = take_over::parse(text)?;
     let console = Console::default();
-    let tls = TlsFiles::beside(file);
+    let tls = TlsFiles::beside(path);
     let authority = &tls.authority;
-    let file = file.to_string_lossy();
+    let file = path.to_string_lossy();
     let file = shell_words::quote(&file);
     console.print_line(format!(
         "Wrote {file}, with the passwords. PostgreSQL: {}",
@@ -481,7 +458,7 @@ fn show_next_steps(
     }
     console.print_line(format!("\nWhen all nodes run:\n  hathi ctl -c {file} list"));
     // A server that was taken over has another superuser, and may have kept its certificate. (PKG-113, PKG-114)
-    let superuser = &section["authentication"]["superuser"];
+    let superuser = &document["postgresql"]["authentication"]["superuser"];
     let is_verified = plan.has_tls && superuser["sslmode"] != "require";
     let uri = plan.connection_string(plan.args.postgres_port, is_verified.then_some(&tls));
     let name = superuser["username"].as_str().unwrap_or("postgres");
@@ -495,6 +472,10 @@ fn show_next_steps(
             "\nOnly the nodes may log in so far. To admit applications, add their network to postgresql.pg_hba:\n  hathi ctl -c {file} edit-config"
         ));
     }
+    if plan.starts_service {
+        start_service(&format!("hathi@{}", plan.cluster), path)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

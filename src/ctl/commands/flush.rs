@@ -1,6 +1,6 @@
 //! Discards what is scheduled. (CTL-170, CTL-171)
 
-use crate::connection::{Cluster, Context, dcs_error};
+use crate::connection::{Cluster, Context};
 use crate::model::schedule;
 use crate::operations::replies::{self, Replies};
 use crate::operations::selection::{self, RoleFilter};
@@ -74,14 +74,13 @@ async fn flush_restarts(
                     &format!("Success: flush scheduled restart for member {name}"),
                 );
             }
-            // It ended since the DCS was read.
-            Some(Ok(answer)) if answer.status == StatusCode::NOT_FOUND => {
+            Some(Ok(answer)) if answer.status != StatusCode::NOT_FOUND => {
+                replies.report_refusal("flush scheduled restart", member, &answer);
+            }
+            // There was none, or it ended since the DCS was read.
+            Some(Ok(_)) | None => {
                 replies.report_success(name, &format!("No scheduled restart for member {name}"));
             }
-            None => {
-                replies.report_success(name, &format!("No scheduled restart for member {name}"))
-            }
-            Some(Ok(answer)) => replies.report_refusal("flush scheduled restart", member, &answer),
             Some(Err(error)) => replies.report_no_answer(&error),
         }
     }
@@ -148,6 +147,6 @@ async fn clear_failover_key(
         Err(DcsError::Conflict { .. }) => Err(CtlError::refused(format!(
             "the scheduled switchover of {name} was changed at the same time: look at it with `list`, and try again"
         ))),
-        Err(error) => Err(dcs_error(error)),
+        Err(error) => Err(error.into()),
     }
 }

@@ -1,6 +1,6 @@
 //! Removes a cluster from the DCS. (CTL-220, CTL-364)
 
-use crate::connection::{Context, dcs_error};
+use crate::connection::Context;
 use crate::console::Console;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::Format;
@@ -41,7 +41,7 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
     let name = &arguments.cluster_name;
     let cluster = context.connect(name).await?;
     let view = cluster.load_view().await?;
-    cluster_table::print(console, name, &view, arguments.format, false);
+    cluster_table::print(console, name, &view, arguments.format);
     if arguments.force {
         if let Some(leader) = view.leader_name() {
             return Err(CtlError::refused(format!(
@@ -76,7 +76,7 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
             ));
             Ok(Outcome::Unknown)
         }
-        Err(error) => Err(dcs_error(error)),
+        Err(error) => Err(error.into()),
     }
 }
 

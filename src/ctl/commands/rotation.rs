@@ -3,7 +3,7 @@
 //! The command keeps no state. This node is the first to learn the new secrets and the last to finish, so its file has
 //! an interrupted rotation for as long as any other file does, and each step can be taken again.
 
-use crate::connection::{Cluster, Context, ask_member, dcs_error};
+use crate::connection::{Cluster, Context, ask_member};
 use crate::operations::ongoing_operation::OngoingOperation;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::{DcsSection, RaftSection, Secret};
@@ -40,7 +40,7 @@ pub async fn run(
     // A machine that was removed in the meantime knows the secret that was prepared, or may even have chosen it.
     if kind == RotationKind::Secret && file.rotation().is_some() {
         console.print_line("The interrupted run is finished. Its secret may be known to others, so it is replaced too.");
-        let mut context = context.with_console(console);
+        let mut context = context.clone();
         let config = hathi_config::load_ctl(
             Some(&path),
             &context.environment,
@@ -116,9 +116,7 @@ async fn rotate(
         nodes.join(", "),
         describe(kind)
     );
-    if !force && !context.console.confirm(&question).await? {
-        return Err(CtlError::refused("nothing was changed"));
-    }
+    context.console.require_consent(force, &question, "nothing was changed").await?;
     let advice = format!(
         "the cluster keeps working; to finish, run `{}` on this node again",
         kind.command()
@@ -254,7 +252,7 @@ impl RotationRun<'_> {
             let scope = Scope::new(&self.context.config.namespace, &self.cluster.name);
             let store = hathi_stores::administer(&section, scope).map_err(|why| failed(&why))?;
             let told = store.set_witness_passwords(&passwords, self.cluster.deadline()).await;
-            told.map_err(|why| failed(&dcs_error(why)))?;
+            told.map_err(|why| failed(&CtlError::from(why)))?;
         }
         Ok(())
     }

@@ -1,10 +1,8 @@
 //! Waits until a cluster is as a script needs it.
 
-use crate::connection::{ClusterChanges, Context, dcs_error};
-use crate::model::cluster_health::{
-    joining_members, pending_restarts, streaming_problems, synchronous_standbys, vanished_members,
-    working_leader,
-};
+use crate::connection::{ClusterChanges, Context};
+use crate::model::cluster_health::{joining_members, pending_restarts, streaming_problems};
+use crate::model::cluster_health::{synchronous_standbys, vanished_members, working_leader};
 use crate::operations::applied_config;
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{ClusterView, Deadline, Freshness, MemberName};
@@ -68,7 +66,7 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
                 .dcs
                 .load(Freshness::Latest, cluster.deadline().earlier(by))
                 .await
-                .map_err(dcs_error)
+                .map_err(CtlError::from)
         };
         let missing = match read.map(|view| arguments.condition.check(&view, this_node.as_ref())) {
             Ok(Ok(met)) => {
@@ -92,9 +90,7 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
 /// Returns the name in the file of the command, if that is the file of a node of this cluster. Right after `hathi init`,
 /// nothing else knows of the node. (CTL-721)
 fn name_of_this_node(context: &Context<'_>, cluster: &str) -> Option<MemberName> {
-    let file = context.config_file.as_deref()?;
-    let (local, _) =
-        hathi_config::load(Some(file), &context.environment, hathi_stores::COMPILED_STORES).ok()?;
+    let local = context.config_file.as_ref().and_then(|_| context.load_local())?;
     (local.scope.scope() == cluster).then(|| local.name.clone())
 }
 

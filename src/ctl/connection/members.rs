@@ -2,9 +2,8 @@
 
 use hathi_config::Ctl;
 use hathi_dcs::{Deadline, Member, MemberName};
-use hathi_rest::client::{
-    ClientSettings, HttpAnswer, HttpClient, HttpError, SettingsError, endpoint,
-};
+use hathi_rest::client::endpoint;
+use hathi_rest::client::{ClientSettings, HttpAnswer, HttpClient, HttpError, SettingsError};
 use http::Method;
 use serde_json::Value;
 use std::fmt;
@@ -37,8 +36,6 @@ impl fmt::Display for MemberError {
         write!(f, "member {}: {}; {advice}", self.member, self.why)
     }
 }
-
-impl std::error::Error for MemberError {}
 
 /// Client for the REST APIs of all members. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -87,17 +84,16 @@ impl MemberClient {
     ///
     /// # Errors
     /// See [`MemberError`].
-    pub async fn send_long_running(
+    pub async fn post_long_running(
         &self,
         member: &Member,
-        method: Method,
         path: &str,
-        body: Option<&Value>,
+        body: &Value,
         timeout: Duration,
     ) -> Result<HttpAnswer, MemberError> {
         let url = self.url_of(member, path)?;
         let liveness = endpoint(&url, "liveness").unwrap_or_default();
-        let request = self.http.send(method, &url, body, deadline(timeout));
+        let request = self.http.send(Method::POST, &url, Some(body), deadline(timeout));
         let liveness_failure = async {
             loop {
                 tokio::time::sleep(LIVENESS_INTERVAL).await;

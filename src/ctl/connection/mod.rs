@@ -15,9 +15,8 @@ use crate::console::Console;
 use crate::options::GlobalOptions;
 use crate::outcome::CtlError;
 use hathi_config::{self as config, CtlConfig, DcsSection, DcsUrl, Environment};
-use hathi_dcs::{
-    ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Scope, ServerStatus, Stored, Timing,
-};
+use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Expect};
+use hathi_dcs::{Freshness, Scope, ServerStatus, Stored, Timing};
 use hathi_process::owner;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
@@ -37,6 +36,7 @@ const NODE_FILES: &str = "/etc/hathi";
 const CHECK_DCS: &str = "check that the DCS runs and that its address is right";
 
 /// What every command has: the configuration, the console, and the clients.
+#[derive(Clone)]
 pub struct Context<'a> {
     pub console: &'a Console,
     pub config: CtlConfig,
@@ -69,9 +69,9 @@ impl<'a> Context<'a> {
             .collect();
         let url = options.dcs_url.as_deref().filter(|url| !url.is_empty());
         let url = url.map(DcsUrl::parse).transpose().map_err(CtlError::refused)?;
-        let file = options.config_file.clone();
+        let config_file = options.config_file.clone();
         let mut config = config::load_ctl(
-            file.as_deref(),
+            config_file.as_deref(),
             &environment,
             url.as_ref(),
             hathi_stores::COMPILED_STORES,
@@ -84,30 +84,18 @@ impl<'a> Context<'a> {
         config.ctl.authentication = login.flatten().or(config.ctl.authentication);
         let members = MemberClient::new(&config.ctl, options.insecure, limit, api_url.clone())
             .map_err(|error| CtlError::refused(error.to_string()))?;
-        Ok(Self {
-            console,
-            program,
-            config,
-            config_file: file,
-            environment,
-            members,
-            api_url,
-            limit,
-        })
+        Ok(Self { console, program, config, config_file, environment, members, api_url, limit })
     }
 
     /// Returns the same context with another console, for a command whose lines are not printed.
-    pub fn with_console<'b>(&self, console: &'b Console) -> Context<'b> {
-        Context {
-            console,
-            program: self.program,
-            config: self.config.clone(),
-            config_file: self.config_file.clone(),
-            environment: self.environment.clone(),
-            members: self.members.clone(),
-            api_url: self.api_url.clone(),
-            limit: self.limit,
-        }
+    pub fn with_console(&self, console: &'a Console) -> Self {
+        Self { console, ..self.clone() }
+    }
+
+    /// Reads the configuration as that of a node. `None`: an agent would not start with it.
+    pub fn load_local(&self) -> Option<config::Local> {
+        let file = self.config_file.as_deref();
+        Some(config::load(file, &self.environment, hathi_stores::COMPILED_STORES).ok()?.0)
     }
 
     /// Returns the name that a command was given, or the default of the configuration. (CTL-016)
@@ -157,7 +145,7 @@ impl<'a> Context<'a> {
         if let Some(url) = &self.api_url {
             let store =
                 rest_store::RestStore::connect(self.members.clone(), url, self.limit, end).await?;
-            let member_scope = store.scope().to_owned();
+            let member_scope = store.scope.clone();
             if !name.is_empty() && name != member_scope {
                 return Err(CtlError::refused(format!(
                     "{url} belongs to cluster {member_scope}, not to {name}"
@@ -290,63 +278,64 @@ impl Cluster {
             Some(_) | None => read.await,
         };
         self.has_answered.fetch_or(view.is_ok(), Ordering::Relaxed);
-        view.map_err(dcs_error)
+        view.map_err(CtlError::from)
     }
 
-    /// Changes `/config` by a compare-and-set, again after a conflict with a member's write. `change` returns whether it has
-    /// changed the document, and so does this function.
+    /// Changes `/config` by a compare-and-set, again after a conflict with a member's write. An unchanged document
+    /// is not written.
     ///
     /// # Errors
-    /// That of `change`, or of the DCS.
+    /// That of the DCS.
     pub async fn change_config(
         &self,
-        change: impl Fn(
-            &mut serde_json::Map<String, serde_json::Value>,
-            &ClusterView,
-        ) -> Result<bool, CtlError>,
-    ) -> Result<bool, CtlError> {
+        change: impl Fn(&mut serde_json::Map<String, serde_json::Value>, &ClusterView),
+    ) -> Result<(), CtlError> {
         const ATTEMPTS: usize = 20;
         let mut attempts = 0;
         loop {
             attempts += 1;
             let view = self.load_view().await?;
-            let Some(Stored { value: mut config, version }) = view.config.clone() else {
+            let Some(Stored { value: stored, version }) = &view.config else {
                 return Err(CtlError::refused(
                     "the DCS has no such cluster: check its name and the namespace",
                 ));
             };
-            if !change(&mut config, &view)? {
-                return Ok(false);
+            let mut config = stored.clone();
+            change(&mut config, &view);
+            if config == *stored {
+                return Ok(());
             }
-            match self.dcs.write_config(&config, Expect::Version(version), self.deadline()).await {
+            match self.dcs.write_config(&config, Expect::Version(*version), self.deadline()).await {
                 Err(DcsError::Conflict { .. }) if attempts < ATTEMPTS => {}
-                written => return written.map(|_| true).map_err(dcs_error),
+                written => return written.map(drop).map_err(CtlError::from),
             }
         }
     }
 }
 
 /// Turns an error of the DCS into the line for the operator.
-pub fn dcs_error(error: DcsError) -> CtlError {
-    CtlError::refused(match &error {
-        DcsError::Unreachable { store, why, .. } if store == rest_store::NAME => {
-            format!(
-                "no answer from {store}: {why}; check that the member's agent runs and that --api-url is right"
-            )
-        }
-        DcsError::Unreachable { store, .. } if store == "raft" => {
-            format!("{error}; the agents are the store, so check that they run")
-        }
-        // Not every client measures how long it tried.
-        DcsError::Unreachable { store, tried_ms: 0, why } => {
-            format!("no answer from {store}: {why}; {CHECK_DCS}")
-        }
-        DcsError::Unreachable { .. } => format!("{error}; {CHECK_DCS}"),
-        DcsError::NotOwner { .. }
-        | DcsError::Conflict { .. }
-        | DcsError::Refused { .. }
-        | DcsError::NotRetriable { .. } => error.to_string(),
-    })
+impl From<DcsError> for CtlError {
+    fn from(error: DcsError) -> Self {
+        Self::refused(match &error {
+            DcsError::Unreachable { store, why, .. } if store == rest_store::NAME => {
+                format!(
+                    "no answer from {store}: {why}; check that the member's agent runs and that --api-url is right"
+                )
+            }
+            DcsError::Unreachable { store, .. } if store == "raft" => {
+                format!("{error}; the agents are the store, so check that they run")
+            }
+            // Not every client measures how long it tried.
+            DcsError::Unreachable { store, tried_ms: 0, why } => {
+                format!("no answer from {store}: {why}; {CHECK_DCS}")
+            }
+            DcsError::Unreachable { .. } => format!("{error}; {CHECK_DCS}"),
+            DcsError::NotOwner { .. }
+            | DcsError::Conflict { .. }
+            | DcsError::Refused { .. }
+            | DcsError::NotRetriable { .. } => error.to_string(),
+        })
+    }
 }
 
 #[cfg(test)]
@@ -367,7 +356,7 @@ mod tests {
             ),
         ] {
             let error = DcsError::unreachable(store, tried_ms, "closed");
-            assert_eq!(dcs_error(error), CtlError::refused(expected));
+            assert_eq!(CtlError::from(error), CtlError::refused(expected));
         }
     }
 

@@ -8,10 +8,8 @@ use crate::outcome::CtlError;
 use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use hathi_dcs::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Lsn, Record, Status, Timing,
-    Version, ViewBuilder,
-};
+use hathi_dcs::{Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness};
+use hathi_dcs::{Lsn, Record, Status, Timing, Version, ViewBuilder};
 use hathi_model::fast_failover::Obstacle;
 use hathi_rest::cluster::{ClusterDocument, FastFailoverDocument, Lag};
 use hathi_rest::status::StatusDocument;
@@ -36,7 +34,8 @@ pub struct RestStore {
     client: MemberClient,
     /// `http://host:port`, without a slash at the end.
     base: String,
-    scope: String,
+    /// The name of the cluster that the member belongs to.
+    pub scope: String,
 }
 
 impl RestStore {
@@ -61,8 +60,7 @@ impl RestStore {
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         };
-        let cluster = answer.and_then(|answer| store.document("cluster", answer));
-        let cluster = cluster.map_err(super::dcs_error)?;
+        let cluster = store.document("cluster", answer?)?;
         match serde_json::from_value::<ClusterDocument>(cluster).unwrap_or_default().scope {
             Some(scope) => store.scope = scope,
             None => {
@@ -70,11 +68,6 @@ impl RestStore {
             }
         }
         Ok(store)
-    }
-
-    /// The name of the cluster.
-    pub fn scope(&self) -> &str {
-        &self.scope
     }
 
     async fn send(
@@ -106,14 +99,13 @@ impl RestStore {
         path: &str,
         (status, body): (StatusCode, String),
     ) -> Result<Value, DcsError> {
-        let refused = |why: String| DcsError::Refused { store: self.base.clone(), why };
         match status {
             StatusCode::OK => {
-                serde_json::from_str(&body).map_err(|_| refused(format!("/{path} is no JSON")))
+                serde_json::from_str(&body).map_err(|_| self.refused(format!("/{path} is no JSON")))
             }
             // `/config` of a cluster without a configuration.
             StatusCode::BAD_GATEWAY if path == "config" => Ok(Value::Null),
-            status => Err(refused(format!("/{path}: {status}: {body}"))),
+            status => Err(self.refused(format!("/{path}: {status}: {body}"))),
         }
     }
 
@@ -138,10 +130,7 @@ impl RestStore {
         match self.send(Method::PUT, "config", Some(&document), by).await? {
             (StatusCode::OK, _) => Ok(version_of(&document)),
             (StatusCode::CONFLICT, _) => Err(DcsError::conflict("config")),
-            (status, body) => Err(DcsError::Refused {
-                store: self.base.clone(),
-                why: format!("PUT /config: {status}: {body}"),
-            }),
+            (status, body) => Err(self.refused(format!("PUT /config: {status}: {body}"))),
         }
     }
 
@@ -149,11 +138,12 @@ impl RestStore {
     async fn delete_switchover(&self, by: Deadline) -> Result<Version, DcsError> {
         match self.send(Method::DELETE, "switchover", None, by).await? {
             (StatusCode::OK | StatusCode::NOT_FOUND, _) => Ok(Version(0)),
-            (status, body) => Err(DcsError::Refused {
-                store: self.base.clone(),
-                why: format!("{status}: {body}"),
-            }),
+            (status, body) => Err(self.refused(format!("{status}: {body}"))),
         }
+    }
+
+    fn refused(&self, why: String) -> DcsError {
+        DcsError::Refused { store: self.base.clone(), why }
     }
 
     fn unsupported(&self, what: &str) -> DcsError {

@@ -2,15 +2,14 @@
 //!
 //! The command writes the record and watches; the agents do the work. So it may end at any moment.
 
-use crate::connection::{Cluster, ClusterChanges, Context, dcs_error};
+use crate::connection::{Cluster, ClusterChanges, Context};
 use crate::console::Console;
 use crate::model::schedule;
 use crate::outcome::CtlError;
 use chrono::Utc;
 use hathi_dcs::{ClusterView, DcsError};
-use hathi_model::operation::{
-    self, OperationKind, OperationRecord, OperationStep, Operations, UpdateError, legacy,
-};
+use hathi_model::operation::{self, OperationKind, OperationRecord, OperationStep};
+use hathi_model::operation::{Operations, UpdateError, legacy};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -118,10 +117,8 @@ impl<'a> Driver<'a> {
 
     /// Asks the operator, unless the command is forced.
     pub async fn confirm(&self, question: &str) -> Result<(), CtlError> {
-        if self.is_forced || self.console.confirm(question).await? {
-            return Ok(());
-        }
-        Err(CtlError::refused(format!("Aborted {}", self.kind.name())))
+        let refusal = format!("Aborted {}", self.kind.name());
+        self.console.require_consent(self.is_forced, question, &refusal).await
     }
 
     /// Changes the record, unless a member would not notice it. (HA-507)
@@ -203,7 +200,7 @@ impl<'a> Driver<'a> {
             UpdateError::Dcs(error @ DcsError::Unreachable { .. }) => {
                 CtlError::refused(format!("{error}; the request may have arrived: {advice}"))
             }
-            UpdateError::Dcs(error) => dcs_error(error),
+            UpdateError::Dcs(error) => error.into(),
             error @ (UpdateError::Gone(_) | UpdateError::Refused(_)) => {
                 CtlError::refused(error.to_string())
             }

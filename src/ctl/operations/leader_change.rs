@@ -5,14 +5,14 @@
 //!          └─► the member's answer                        └─► the DCS shows the new leader
 //! ```
 
-use crate::connection::{Cluster, Context, MemberError, dcs_error};
+use crate::connection::{Cluster, Context, MemberError};
 use crate::model::{dynamic_settings, schedule};
 use crate::operations::replies::{body, reasons, steps_ms};
 use crate::outcome::CtlError;
 use futures::StreamExt;
 use hathi_dcs::{ClusterView, Expect, Member, timestamp};
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
-use http::{Method, StatusCode};
+use http::StatusCode;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -87,15 +87,7 @@ async fn send_to_member(
     request: &SwitchoverRequest,
 ) -> Result<OperatorReply, MemberError> {
     let document = request_body(request);
-    let send = |path| {
-        context.members.send_long_running(
-            member,
-            Method::POST,
-            path,
-            Some(&document),
-            REQUEST_TIMEOUT,
-        )
-    };
+    let send = |path| context.members.post_long_running(member, path, &document, REQUEST_TIMEOUT);
     let mut answer = send(if request.switchover { "switchover" } else { "failover" }).await?;
     let is_old =
         answer.status == StatusCode::NOT_IMPLEMENTED && body(&answer).contains(UNSUPPORTED);
@@ -156,9 +148,7 @@ async fn write_to_dcs(
     context
         .console
         .print_line(format!("{stamp} Could not {action} using Patroni api, falling back to DCS"));
-    let written =
-        cluster.dcs.write_failover(&request.failover, Expect::Anything, cluster.deadline()).await;
-    written.map_err(dcs_error)?;
+    cluster.dcs.write_failover(&request.failover, Expect::Anything, cluster.deadline()).await?;
     Ok(match scheduled_at {
         Some(_) => OperatorReply::new(202, "Switchover scheduled"),
         None => unknown_reply(request),
@@ -186,12 +176,12 @@ async fn wait_for_result(
                     return Some(OperatorReply::new(200, request.success(leader)));
                 }
                 // A REST API shows scheduled requests only.
-                leader if leader == before.leader_name() && context.api_url.is_none() => {
-                    reads_without_request = if now.pending_failover().is_none() {
-                        reads_without_request + 1
-                    } else {
-                        0
-                    };
+                leader
+                    if leader == before.leader_name()
+                        && context.api_url.is_none()
+                        && now.pending_failover().is_none() =>
+                {
+                    reads_without_request += 1
                 }
                 _ => reads_without_request = 0,
             }

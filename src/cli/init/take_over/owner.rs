@@ -1,7 +1,6 @@
 //! The steps of a take-over that read or change the server. Each runs in a process of its own as the owner of the data,
 //! so root opens none of the server's files and runs none of its programs. (PKG-118)
 
-use crate::cli::demo::program::RunAs;
 use crate::cli::environment;
 use crate::cli::generate_config::connection::{self, MissingPassword};
 use anyhow::{Context, anyhow, ensure};
@@ -64,7 +63,7 @@ impl Step {
     ///
     /// # Errors
     /// One line for the operator.
-    pub fn run<T: DeserializeOwned>(&self, user: Option<&RunAs>) -> anyhow::Result<T> {
+    pub fn run<T: DeserializeOwned>(&self, user: Option<&User>) -> anyhow::Result<T> {
         self.run_by(Command::new("/proc/self/exe"), user)
     }
 
@@ -72,7 +71,7 @@ impl Step {
     pub fn run_by<T: DeserializeOwned>(
         &self,
         mut command: Command,
-        user: Option<&RunAs>,
+        user: Option<&User>,
     ) -> anyhow::Result<T> {
         if user.is_some() {
             let is_kept = |name: &str| ["LANG", "PGUSER", "PGPASSWORD"].contains(&name);
@@ -158,7 +157,7 @@ pub fn serve() -> anyhow::Result<()> {
         unsafe { become_user(User::by_id(uid)) }?;
     }
     ensure!(!rustix::process::geteuid().is_root(), "this step does not run as root");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = crate::cli::runtime()?;
     let answer = runtime.block_on(step.perform());
     let answer = answer.map_err(|why| (format!("{why:#}"), why.is::<MissingPassword>()));
     Ok(writeln!(std::io::stdout(), "{}", serde_json::to_string(&answer)?)?)

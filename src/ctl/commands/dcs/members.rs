@@ -1,20 +1,16 @@
 //! Changes the members of the embedded store. (CTL-571 … CTL-573)
 
-use super::{confirm, status};
-use crate::connection::{Cluster, Context, dcs_error};
+use super::{confirm, poll, status};
+use crate::connection::{Cluster, Context};
 use crate::model::store_health::count_voters;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Format, cluster_table};
-use hathi_config::{DcsSection, RaftSection};
-use hathi_dcs::{
-    ClusterView, DcsError, Deadline, EmbeddedStore, MemberName, Scope, ServerStatus, Voters,
-};
+use hathi_config::{DcsSection, Local, RaftSection};
+use hathi_dcs::{ClusterView, DcsError, EmbeddedStore, MemberName, Scope, ServerStatus, Voters};
 use std::sync::Arc;
-use std::time::Duration;
 
 /// Time limit for the store to finish a change, in milliseconds. It may have to elect a leader twice.
 const CHANGE_LIMIT_MS: u64 = 30_000;
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `dcs recover`
 #[derive(Clone, Debug, clap::Args)]
@@ -45,7 +41,7 @@ fn administer(
 fn admin_error(error: DcsError) -> CtlError {
     match error {
         DcsError::NotRetriable { why, .. } => CtlError::refused(why),
-        other => dcs_error(other),
+        other => other.into(),
     }
 }
 
@@ -54,14 +50,7 @@ async fn wait_for_view(
     cluster: &Cluster,
     is_wanted: impl Fn(&ClusterView) -> bool,
 ) -> Option<ClusterView> {
-    let end = Deadline::in_ms(CHANGE_LIMIT_MS);
-    while !end.left().is_zero() {
-        if let Some(view) = cluster.load_view().await.ok().filter(&is_wanted) {
-            return Some(view);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    None
+    poll(CHANGE_LIMIT_MS, async || cluster.load_view().await.ok().filter(&is_wanted)).await
 }
 
 /// Removes the member with this name or address.
@@ -137,7 +126,7 @@ pub async fn recover(
 ) -> Result<Outcome, CtlError> {
     let (console, admin) = (context.console, administer(context, cluster)?);
     let address = raft_section(context)?.self_addr.to_string();
-    let servers = cluster.dcs.servers(cluster.deadline()).await.map_err(dcs_error)?;
+    let servers = cluster.dcs.servers(cluster.deadline()).await?;
     let own = check_survivor(&servers, &address).map_err(CtlError::refused)?;
     let name = &own.server.name;
     if servers.len() == 1 && own.is_leader {
@@ -145,14 +134,8 @@ pub async fn recover(
         return Ok(Outcome::Done);
     }
     let copy = admin.load_own_copy(cluster.deadline()).await.map_err(admin_error)?;
-    let local = hathi_config::load(
-        context.config_file.as_deref(),
-        &context.environment,
-        hathi_stores::COMPILED_STORES,
-    );
-    if copy.initialize.is_none()
-        && !local.is_ok_and(|(local, _)| local.postgresql.data_dir.join("PG_VERSION").exists())
-    {
+    let has_database = |local: Local| local.postgresql.data_dir.join("PG_VERSION").exists();
+    if copy.initialize.is_none() && !context.load_local().is_some_and(has_database) {
         return Err(CtlError::refused(format!(
             "{name} has neither the store's data nor a database, and would begin an empty one; run this command on a \
              node that has the database, with its file"
@@ -160,7 +143,7 @@ pub async fn recover(
     }
     status::table(cluster, &servers, true).print(console, Format::Pretty);
     console.print_line(format!("This is what {name} last knew of the cluster:"));
-    cluster_table::print(console, &cluster.name, &copy, Format::Pretty, false);
+    cluster_table::print_pretty(console, &cluster.name, &copy);
     console.print_line(format!(
         "{name} will be the only member of the store, and all others are removed. This may be lost:\n\
          - changes of the dynamic configuration that did not reach {name};\n\
@@ -169,12 +152,8 @@ pub async fn recover(
     ));
     confirm(context, arguments.force, &format!("Make {name} a store of one?")).await?;
     admin.recover(cluster.deadline()).await.map_err(admin_error)?;
-    if wait_for_view(cluster, |view| {
-        view.store.as_ref().is_some_and(|store| store.problem().is_none())
-    })
-    .await
-    .is_none()
-    {
+    let works = |view: &ClusterView| view.store.as_ref().is_some_and(|it| it.problem().is_none());
+    if wait_for_view(cluster, works).await.is_none() {
         console.print_notice(format!(
             "Error: {name} has accepted the recovery, and does not answer yet; its log shows why"
         ));

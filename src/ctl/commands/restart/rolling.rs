@@ -8,9 +8,8 @@
 //!                                                             summary ◄── blocker ─┘
 //! ```
 
-use super::blocker::{
-    Blocker, MemberAnswer, check_cluster, check_new_leader, check_parameters, check_restarted,
-};
+use super::blocker::{Blocker, MemberAnswer};
+use super::blocker::{check_cluster, check_new_leader, check_parameters, check_restarted};
 use super::progress::Progress;
 use super::{RestartArguments, request_body, restart_member};
 use crate::commands::switchover;
@@ -21,9 +20,8 @@ use crate::operations::replies::Replies;
 use crate::operations::{applied_config, selection};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::status_line::StatusLine;
-use crate::plan::restart_order::{
-    RestartAction, RestartStep, have_same_limits_pending, restart_order,
-};
+use crate::plan::restart_order::{RestartAction, RestartStep};
+use crate::plan::restart_order::{have_same_limits_pending, restart_order};
 use crate::plan::{self, PlannedOperation};
 use crate::reports::member_status::fetch_status;
 use futures::future::join_all;
@@ -277,10 +275,9 @@ impl RollingRestart<'_> {
     /// Refuses to begin while the cluster does not work.
     async fn ensure_cluster_works(&self) -> Result<(), CtlError> {
         let result = check_cluster(&self.fetch_statuses().await, &self.leader, 0);
-        result.map_err(|blocker| {
+        result.map_err(|(Blocker::Transient(why) | Blocker::Permanent(why))| {
             refusal(format!(
-                "{}; first make all members work, if need be by a restart without --rolling",
-                blocker.into_text()
+                "{why}; first make all members work, if need be by a restart without --rolling"
             ))
         })
     }
