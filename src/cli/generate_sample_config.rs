@@ -1,8 +1,9 @@
 //! `hathi generate-sample-config [FILE]`: the configuration of the first node of a new cluster, to be completed by
 //! an operator. (CFG-138, CFG-139)
 
-use super::configuration_file::without_secrets;
-use super::configuration_file::{self, LocalHost, PLACEHOLDER, PostgresqlSections};
+use super::configuration_file::{
+    self, LocalHost, PLACEHOLDER, PostgresqlSections, without_secrets,
+};
 use super::demo::program;
 use super::environment;
 use hathi_config as config;

@@ -1,8 +1,10 @@
 //! The router's YAML file. (CTL-500, CTL-501)
 
 use super::api_url::ApiUrl;
-use hathi_config::{self as config, Address, BaseUnit, ConfigError, ConfigIssue};
-use hathi_config::{Ctl, Environment, LogSection, Reader, Secret};
+use hathi_config::{
+    self as config, Address, BaseUnit, ConfigError, ConfigIssue, Ctl, Environment, LogSection,
+    Reader, Secret,
+};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,9 @@
 //! Turns what a running server is into the configuration that keeps it so, and into notes for the operator.
 //! `hathi init` shares [`KeptSettings`]. (CFG-142, CFG-143)
 
-use crate::cli::configuration_file::without_secrets;
-use crate::cli::configuration_file::{self, LocalHost, PLACEHOLDER, PostgresqlSections};
+use crate::cli::configuration_file::{
+    self, LocalHost, PLACEHOLDER, PostgresqlSections, without_secrets,
+};
 use hathi_config::{self as config, Address, RECOVERY_PARAMETERS};
 use hathi_pgclient::Login;
 use hathi_postgres::RunningServer;

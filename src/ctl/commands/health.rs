@@ -1,8 +1,9 @@
 //! Tells whether a cluster is healthy, for monitoring. (CTL-363)
 
 use crate::connection::Context;
-use crate::model::cluster_health::{candidate_problem, streaming_problems, synchronous_standbys};
-use crate::model::cluster_health::{vanished_members, working_leader};
+use crate::model::cluster_health::{
+    candidate_problem, streaming_problems, synchronous_standbys, vanished_members, working_leader,
+};
 use crate::model::dynamic_settings::{is_paused, is_synchronous};
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::reported_problem;

@@ -1,8 +1,10 @@
 //! Waits until a cluster is as a script needs it.
 
 use crate::connection::{ClusterChanges, Context};
-use crate::model::cluster_health::{joining_members, pending_restarts, streaming_problems};
-use crate::model::cluster_health::{synchronous_standbys, vanished_members, working_leader};
+use crate::model::cluster_health::{
+    joining_members, pending_restarts, streaming_problems, synchronous_standbys, vanished_members,
+    working_leader,
+};
 use crate::operations::applied_config;
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{ClusterView, Deadline, Freshness, MemberName};

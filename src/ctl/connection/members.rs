@@ -2,8 +2,9 @@
 
 use hathi_config::Ctl;
 use hathi_dcs::{Deadline, Member, MemberName};
-use hathi_rest::client::endpoint;
-use hathi_rest::client::{ClientSettings, HttpAnswer, HttpClient, HttpError, SettingsError};
+use hathi_rest::client::{
+    ClientSettings, HttpAnswer, HttpClient, HttpError, SettingsError, endpoint,
+};
 use http::Method;
 use serde_json::Value;
 use std::fmt;

@@ -15,8 +15,9 @@ use crate::console::Console;
 use crate::options::GlobalOptions;
 use crate::outcome::CtlError;
 use hathi_config::{self as config, CtlConfig, DcsSection, DcsUrl, Environment};
-use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Expect};
-use hathi_dcs::{Freshness, Scope, ServerStatus, Stored, Timing};
+use hathi_dcs::{
+    ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Scope, ServerStatus, Stored, Timing,
+};
 use hathi_process::owner;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;

@@ -8,8 +8,10 @@ use crate::outcome::CtlError;
 use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use hathi_dcs::{Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness};
-use hathi_dcs::{Lsn, Record, Status, Timing, Version, ViewBuilder};
+use hathi_dcs::{
+    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Lsn, Record, Status, Timing,
+    Version, ViewBuilder,
+};
 use hathi_model::fast_failover::Obstacle;
 use hathi_rest::cluster::{ClusterDocument, FastFailoverDocument, Lag};
 use hathi_rest::status::StatusDocument;

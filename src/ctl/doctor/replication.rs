@@ -1,8 +1,10 @@
 //! Leader, replicas and slots, as the records in the DCS tell. (CTL-386)
 
 use super::finding::{Check, Finding};
-use crate::model::cluster_health::{candidate_problem, streaming_problems, synchronous_standbys};
-use crate::model::cluster_health::{vanished_members, vanished_names, working_leader};
+use crate::model::cluster_health::{
+    candidate_problem, streaming_problems, synchronous_standbys, vanished_members, vanished_names,
+    working_leader,
+};
 use crate::model::dynamic_settings;
 use crate::plan;
 use hathi_config::size_text;

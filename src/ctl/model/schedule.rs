@@ -4,8 +4,10 @@
 //! All other forms are refused, because a switchover at a wrong time is worse than a second question.
 
 use crate::outcome::CtlError;
-use chrono::{DateTime, Datelike, FixedOffset, Local, NaiveDate};
-use chrono::{NaiveDateTime, NaiveTime, TimeDelta, TimeZone, Timelike};
+use chrono::{
+    DateTime, Datelike, FixedOffset, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta,
+    TimeZone, Timelike,
+};
 use hathi_dcs::timestamp::{self, ParsedTimestamp};
 
 /// Reads a time; `None` for `now` and an empty text. Without a zone it is local time, and without a date it is today.

@@ -8,8 +8,9 @@ use crate::model::schedule;
 use crate::outcome::CtlError;
 use chrono::Utc;
 use hathi_dcs::{ClusterView, DcsError};
-use hathi_model::operation::{self, OperationKind, OperationRecord, OperationStep};
-use hathi_model::operation::{Operations, UpdateError, legacy};
+use hathi_model::operation::{
+    self, OperationKind, OperationRecord, OperationStep, Operations, UpdateError, legacy,
+};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -6,8 +6,9 @@ use fallible_iterator::FallibleIterator;
 use hathi_dcs::Deadline;
 use hathi_pgclient::Login;
 use hathi_pgclient::session::{ConnectTarget, SqlError, identifier};
-use hathi_pgclient::wire::{ServerMessage, WireConnection};
-use hathi_pgclient::wire::{cells, unexpected as unexpected_message, within};
+use hathi_pgclient::wire::{
+    ServerMessage, WireConnection, cells, unexpected as unexpected_message, within,
+};
 use postgres_protocol::message::backend::Message;
 use postgres_protocol::message::frontend;
 use std::collections::{BTreeMap, BTreeSet};

@@ -8,8 +8,9 @@
 //!                                                             summary ◄── blocker ─┘
 //! ```
 
-use super::blocker::{Blocker, MemberAnswer};
-use super::blocker::{check_cluster, check_new_leader, check_parameters, check_restarted};
+use super::blocker::{
+    Blocker, MemberAnswer, check_cluster, check_new_leader, check_parameters, check_restarted,
+};
 use super::progress::Progress;
 use super::{RestartArguments, request_body, restart_member};
 use crate::commands::switchover;
@@ -20,8 +21,9 @@ use crate::operations::replies::Replies;
 use crate::operations::{applied_config, selection};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::status_line::StatusLine;
-use crate::plan::restart_order::{RestartAction, RestartStep};
-use crate::plan::restart_order::{have_same_limits_pending, restart_order};
+use crate::plan::restart_order::{
+    RestartAction, RestartStep, have_same_limits_pending, restart_order,
+};
 use crate::plan::{self, PlannedOperation};
 use crate::reports::member_status::fetch_status;
 use futures::future::join_all;
