@@ -44,5 +44,5 @@ pub use crate::pausing_routers::PausingRouters;
 pub use crate::server::error::ApiError;
 pub use crate::server::listen::ListenError;
 pub use crate::server::tls::load as load_tls;
-pub use crate::server::{ApiHandle, ApiServer, inherited, serve};
+pub use crate::server::{ApiHandle, ApiServer, inherited};
 pub use snapshot::Snapshot;

@@ -81,31 +81,16 @@ impl Document {
 }
 
 /// Merges `over` into `base`, by the rules of files, `PATCH /config` and `edit-config`: mappings
-/// merge, null removes, everything else replaces, and a value with equal text is no change. Returns
-/// whether something changed. (CFG-020)
-pub fn merge(base: &mut Map<String, Value>, over: Map<String, Value>) -> bool {
-    let mut changed = false;
+/// merge, null removes, everything else replaces, and a value with equal text is no change. (CFG-020)
+pub fn merge(base: &mut Map<String, Value>, over: Map<String, Value>) {
     for (key, value) in over {
         match (base.get_mut(&key), value) {
-            (Some(_), Value::Null) => {
-                base.shift_remove(&key);
-                changed = true;
-            }
-            (None, Value::Null) => {}
-            (Some(Value::Object(under)), Value::Object(value)) => changed |= merge(under, value),
-            (Some(old), value) => {
-                if !same_text(old, &value) {
-                    *old = value;
-                    changed = true;
-                }
-            }
-            (None, value) => {
-                base.insert(key, value);
-                changed = true;
-            }
+            (_, Value::Null) => drop(base.shift_remove(&key)),
+            (Some(Value::Object(under)), Value::Object(value)) => merge(under, value),
+            (Some(old), value) if same_text(old, &value) => {}
+            (_, value) => drop(base.insert(key, value)),
         }
     }
-    changed
 }
 
 /// Compares single values by their text: `1` equals `"1"`. (CFG-020, CFG-026)
@@ -174,24 +159,23 @@ mod tests {
     /// Proves CFG-020.
     #[test]
     fn merging() {
-        for (base, over, expected, changed) in [
-            (json!({"a": 1}), json!({"a": null}), json!({}), true),
-            (json!({"a": 1}), json!({"b": null}), json!({"a": 1}), false),
-            (json!({"a": 1}), json!({"a": "1"}), json!({"a": 1}), false),
+        for (base, over, expected) in [
+            (json!({"a": 1}), json!({"a": null}), json!({})),
+            (json!({"a": 1}), json!({"b": null}), json!({"a": 1})),
+            (json!({"a": 1}), json!({"a": "1"}), json!({"a": 1})),
             (
                 json!({"a": {"b": 1, "c": 2}}),
                 json!({"a": {"b": 3}}),
                 json!({"a": {"b": 3, "c": 2}}),
-                true,
             ),
-            (json!({"a": {"b": 1}}), json!({"a": 5}), json!({"a": 5}), true),
-            (json!({"a": 5}), json!({"a": {"b": 1}}), json!({"a": {"b": 1}}), true),
-            (json!({"a": [1, 2]}), json!({"a": [3]}), json!({"a": [3]}), true),
-            (json!({"a": {"b": 1}}), json!({"a": {"b": null}}), json!({"a": {}}), true),
+            (json!({"a": {"b": 1}}), json!({"a": 5}), json!({"a": 5})),
+            (json!({"a": 5}), json!({"a": {"b": 1}}), json!({"a": {"b": 1}})),
+            (json!({"a": [1, 2]}), json!({"a": [3]}), json!({"a": [3]})),
+            (json!({"a": {"b": 1}}), json!({"a": {"b": null}}), json!({"a": {}})),
         ] {
             let mut got = base.as_object().unwrap().clone();
             let over = over.as_object().unwrap().clone();
-            assert_eq!(merge(&mut got, over), changed, "{base}");
+            merge(&mut got, over);
             assert_eq!(Value::Object(got), expected, "{base}");
         }
     }

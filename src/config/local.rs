@@ -273,13 +273,6 @@ pub struct Credentials {
     pub options: Vec<(&'static str, Secret)>,
 }
 
-impl Credentials {
-    /// The value of one libpq option, if given.
-    pub fn option(&self, name: &str) -> Option<&str> {
-        self.options.iter().find(|(key, _)| *key == name).map(|(_, value)| value.expose())
-    }
-}
-
 /// The section `watchdog`. (CFG-145 … CFG-148)
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchdogSection {
@@ -330,20 +323,6 @@ pub struct Tags {
     /// The tags for the member record, already filtered. From there other members and the REST API
     /// read `clonefrom`, `noloadbalance` and the operator's own tags. (CFG-157)
     pub published: Map<String, Value>,
-}
-
-impl Default for Tags {
-    fn default() -> Self {
-        Self {
-            nofailover: false,
-            failover_priority: 1,
-            nosync: false,
-            sync_priority: 1,
-            nostream: false,
-            replicatefrom: None,
-            published: Map::new(),
-        }
-    }
 }
 
 /// The section `log`. (CFG-085 … CFG-096)

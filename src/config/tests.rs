@@ -69,7 +69,16 @@ fn the_smallest_file_and_its_defaults() {
     assert_eq!(local.watchdog, WatchdogSection::default());
     assert_eq!(local.guard.mode, GuardMode::Required);
     assert_eq!(local.log, LogSection::default());
-    assert_eq!(local.tags, Tags::default());
+    let no_tags = Tags {
+        nofailover: false,
+        failover_priority: 1,
+        nosync: false,
+        sync_priority: 1,
+        nostream: false,
+        replicatefrom: None,
+        published: Default::default(),
+    };
+    assert_eq!(local.tags, no_tags);
     assert!(!format!("{local:?}").contains("geheim"), "a secret in Debug");
     let (defaults, _) = effective(&local, &Map::new());
     assert_eq!(defaults.cluster.maximum_lag_on_failover, 1_048_576);
@@ -115,7 +124,7 @@ fn a_port_alone_means_sockets_only() {
         loaded(json!({"restapi": {"listen": ":8009"}, "postgresql": {"listen": ":5433"}}));
     let listen = &local.postgresql.listen;
     assert_eq!((listen.hosts_text().as_str(), listen.port), ("", 5433));
-    assert!(local.restapi.listen.has_wildcard());
+    assert_eq!(local.restapi.listen.hosts, ["*"]);
 }
 
 /// Proves CFG-163, CFG-164, CFG-169: relative paths, as in Patroni's own example, are below the working directory

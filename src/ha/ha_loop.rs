@@ -528,7 +528,6 @@ fn publish_status(
         is_handing_over: loop_state.task.is_some_and(|task| task.is_handover),
         is_upgrading: loop_state.upgrade_idle_since.is_some(),
         next_cycle,
-        checkpoint_pending: loop_state.leader.checkpoint != PromotionCheckpoint::Done,
         failsafe_until: lease.failsafe_until(ports.clock.now()),
         decision: entry,
         watchdog_failed: ports.watchdog.failure_reason().is_some(),

@@ -33,9 +33,6 @@ pub struct LoopStatus {
     pub is_upgrading: bool,
     /// The latest start of the next cycle. (REST-065)
     pub next_cycle: Millis,
-    /// True until the checkpoint after a promotion is done; shown to members and operators.
-    /// (PG-065)
-    pub checkpoint_pending: bool,
     /// End of the members' failsafe promises, by which this primary goes on without the DCS.
     /// (REST-093)
     pub failsafe_until: Option<Millis>,
@@ -75,7 +72,6 @@ impl LoopStatus {
             is_handing_over: false,
             is_upgrading: false,
             next_cycle: now,
-            checkpoint_pending: false,
             failsafe_until: None,
             decision: None,
             watchdog_failed: false,

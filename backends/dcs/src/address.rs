@@ -60,11 +60,6 @@ impl Listen {
         hosts.iter().all(|host| is_host(host)).then_some(Self { hosts, port })
     }
 
-    /// True if the server listens on every address.
-    pub fn has_wildcard(&self) -> bool {
-        self.hosts.iter().any(|host| matches!(host.as_str(), "*" | "0.0.0.0" | "::"))
-    }
-
     /// The hosts as PostgreSQL's `listen_addresses` lists them: `h1,h2`. (PG-180)
     pub fn hosts_text(&self) -> String {
         self.hosts.join(",")
@@ -172,9 +167,9 @@ mod tests {
         for bad in ["8008", "host:", "host:70000", "a b:1", "http://x:1", "1::x::2:80"] {
             assert_eq!(Listen::parse(bad, None), None, "{bad}");
         }
-        assert!(Listen::parse(":8008", None).unwrap().has_wildcard());
-        assert!(Listen::parse("*:8008", None).unwrap().has_wildcard());
-        assert!(!Listen::parse("10.0.0.1", Some(5432)).unwrap().has_wildcard());
+        assert_eq!(Listen::parse(":8008", None).unwrap().hosts, ["*"]);
+        assert_eq!(Listen::parse("*:8008", None).unwrap().hosts, ["*"]);
+        assert_eq!(Listen::parse("10.0.0.1", Some(5432)).unwrap().hosts, ["10.0.0.1"]);
         assert_eq!(Listen::parse("10.0.0.1 10.0.0.2:5432", None), None);
     }
 

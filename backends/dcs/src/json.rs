@@ -1,7 +1,7 @@
 //! JSON as Patroni writes it: compact, keys in the order given, non-ASCII escaped. (DCS-050)
 
 use serde::Serialize;
-use serde_json::ser::{CompactFormatter, Formatter, Serializer};
+use serde_json::ser::{Formatter, Serializer};
 use std::io;
 
 struct AsciiFormatter;
@@ -13,10 +13,6 @@ impl Formatter for AsciiFormatter {
         fragment: &str,
     ) -> io::Result<()> {
         write_ascii(writer, fragment)
-    }
-
-    fn write_null<W: ?Sized + io::Write>(&mut self, writer: &mut W) -> io::Result<()> {
-        CompactFormatter.write_null(writer)
     }
 }
 

@@ -61,8 +61,6 @@ pub(crate) struct WireList {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ListMeta {
     pub resource_version: Option<String>,
-    #[serde(rename = "continue")]
-    pub next_page: Option<String>,
 }
 
 /// Parses a version from the server. Kubernetes calls versions opaque, but they are etcd's revisions, and all

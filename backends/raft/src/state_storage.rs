@@ -43,7 +43,6 @@ pub(crate) struct StateCopy {
     pub(crate) membership: Membership,
     /// The parsed value of its key.
     pub(crate) roster: Roster,
-    snapshot: Option<Meta>,
     /// Time at which this member saw each lease renewed, by its own clock. That is later than the moment from
     /// which the owner counts, whichever member leads. So any leader may end the lease one ttl after it.
     pub(crate) renewals: HashMap<u64, LastRenewal>,
@@ -173,8 +172,7 @@ impl StateCopy {
         self.machine = saved.machine;
         self.roster = Roster::of(&self.machine);
         self.applied = saved.meta.last_log_id;
-        self.membership = saved.meta.last_membership.clone();
-        self.snapshot = Some(saved.meta);
+        self.membership = saved.meta.last_membership;
     }
 }
 
@@ -274,7 +272,6 @@ impl RaftSnapshotBuilder<Raft> for StateStorage {
             SavedState { meta, machine: copy.machine.clone() }
         };
         self.save(&saved).map_err(failed)?;
-        self.copy().snapshot = Some(saved.meta.clone());
         let data =
             serde_json::to_vec(&saved.machine).map_err(|error| failed(io::Error::from(error)))?;
         Ok(Snapshot { meta: saved.meta, snapshot: Box::new(Cursor::new(data)) })

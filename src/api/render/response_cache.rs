@@ -44,7 +44,6 @@ pub struct RenderedResponses {
 /// Everything that the rendering depends on, besides the snapshot's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RenderKey {
-    observed_at: Millis,
     view_is_valid: bool,
     failsafe: bool,
 }
@@ -75,7 +74,6 @@ impl RenderedResponses {
 impl RenderKey {
     fn of(effective: &Snapshot, now: Millis) -> Self {
         Self {
-            observed_at: effective.observed_at,
             view_is_valid: effective.valid_view(now).is_some(),
             failsafe: effective.failsafe_active(now),
         }

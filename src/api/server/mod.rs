@@ -68,20 +68,6 @@ impl ApiHandle {
     }
 }
 
-/// Binds and serves until `shutdown` completes, and one second more at most.
-///
-/// # Errors
-/// Only before serving: the address, the certificate, a header.
-pub async fn serve(
-    config: RestConfig,
-    snapshot: watch::Receiver<Arc<Snapshot>>,
-    commands: mpsc::Sender<AgentCommand>,
-    shutdown: impl Future<Output = ()>,
-) -> Result<(), ApiError> {
-    ApiServer::bind(config).await?.run(snapshot, commands, shutdown).await;
-    Ok(())
-}
-
 /// Minimum length of the kernel's accept queue. A client that finds the queue full gets in a second
 /// later, so the queue must hold a burst of load balancers. (REST-401)
 const MIN_ACCEPT_QUEUE: u32 = 1024;

@@ -211,7 +211,8 @@ fn keys_of_postgresql_for_one_node() {
               replication: {username: copy}}}",
             |it| {
                 let users = &it.postgresql.authentication;
-                let mode = users.superuser.option("sslmode").map(str::to_owned);
+                let mode = users.superuser.options.iter().find(|(name, _)| *name == "sslmode");
+                let mode = mode.map(|(_, value)| value.expose());
                 shown((&users.superuser.username, mode, &users.replication.username))
             },
             r#"(Some("postgres"), None, Some("rep"))"#,
