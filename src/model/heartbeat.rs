@@ -25,7 +25,6 @@ pub struct Heartbeat {
     /// The primary that has not answered it for more than half of `fast_failover_timeout`.
     pub silent_primary: Option<MemberName>,
     /// The ping has failed its access checks, and does not count. (REST-701)
-    #[serde(default)]
     pub refuses_ping: bool,
 }
 

@@ -225,7 +225,6 @@ pub struct Observation {
     /// Milliseconds for which a starting server has shown no progress; 0: it makes progress, or it is
     /// not starting. (PG-611)
     pub start_stalls_ms: u64,
-    #[serde(default)]
     pub hang: HangStatus,
     pub storage: StorageStatus,
 }

@@ -13,30 +13,24 @@ use std::ops::{Deref, DerefMut};
 pub struct HaSettings {
     pub me: MemberName,
     /// Tells this agent from another one of that name; `None`: only its addresses do. (HA-440)
-    #[serde(default)]
     pub agent: Option<AgentId>,
     /// The identities that this process had before its locks moved to other files. (HA-440, PG-862)
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_agents: Vec<AgentId>,
     /// The DCS keeps the record of an agent that has ended, as Kubernetes does. (HA-441)
-    #[serde(default)]
     pub member_records_stay: bool,
     /// The name of the cluster.
-    #[serde(default)]
     pub scope: String,
     /// The place where this member runs. (CFG-580)
-    #[serde(default)]
     pub site: Option<String>,
     pub timing: Timing,
     /// The settings of the whole cluster. They are read as fields of this struct: `settings.pause`.
     pub cluster: ClusterSettings,
     /// The source of the cluster's settings. (CFG-494)
-    #[serde(default)]
     pub config_source: ConfigSource,
     /// The configuration has a `bootstrap` section: this member may create a cluster. (HA-030)
     pub may_bootstrap: bool,
     /// A replica method is configured that needs no leader. (HA-030, PG-122)
-    #[serde(default)]
     pub copies_without_leader: bool,
     pub remove_data_directory_on_rewind_failure: bool,
     pub remove_data_directory_on_diverged_timelines: bool,
@@ -62,11 +56,9 @@ pub struct HaSettings {
     pub standby_cluster: Option<RemotePrimary>,
     /// The dynamic configuration asks for a `ttl` below Patroni's minimum, and this DCS supports
     /// such a lease. It is in force only while every member reports the same. (HA-324)
-    #[serde(default)]
     pub short_ttl: bool,
     /// A standby whose next WAL is gone is copied again without an operator's request. (HA-316,
     /// CFG-493)
-    #[serde(default)]
     pub reinitialize_without_wal: bool,
 }
 
@@ -139,7 +131,6 @@ pub struct SynchronousSettings {
     pub node_count: u32,
     /// Bytes a standby may be behind the best one and still be chosen; zero or less: not checked.
     pub maximum_lag: i64,
-    #[serde(default)]
     pub cross_site: CrossSiteMode,
 }
 

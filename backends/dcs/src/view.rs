@@ -43,7 +43,6 @@ pub struct ClusterView {
     pub initialize: Option<String>,
     /// The version of `initialize`. `None`: the key is absent, or this DCS keeps no version of its
     /// own for it.
-    #[serde(default)]
     pub initialize_version: Option<Version>,
     /// The dynamic configuration; `None` when absent or not an object. (DCS-053)
     pub config: Option<Stored<Map<String, Value>>>,
@@ -60,7 +59,6 @@ pub struct ClusterView {
     /// The leader's WAL position and the positions of the slots.
     pub status: Status,
     /// The version of `status`; `None` if the key is absent.
-    #[serde(default)]
     pub status_version: Option<Version>,
     /// Sorted by name.
     pub members: Vec<Member>,

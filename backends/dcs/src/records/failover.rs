@@ -15,7 +15,6 @@ pub struct Failover {
     /// The member that should become leader; `None` for any eligible one.
     pub candidate: Option<MemberName>,
     /// The site in which the next leader should be. It does not count beside a candidate. (HA-405)
-    #[serde(default)]
     pub site: Option<String>,
     /// Time at which the request takes effect; `None`: at once. An unreadable time is read as one long past,
     /// which is removed as stale. (HA-070, HA-074)
