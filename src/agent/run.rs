@@ -28,7 +28,7 @@ use hathi_ha::{Events, Heartbeats, Lease};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::event::{Event, LoopExit};
 use hathi_model::namesake::NamesakeNotice;
-use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
+use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::ports::{Fence, Ports};
 use hathi_model::settings::ConfigSource;
 use hathi_postgres::{self as postgres, LocalPostgres, PostmasterHooks};
@@ -191,7 +191,8 @@ async fn assemble(
     let systemd_fence = systemd_watchdog::SystemdFence::new(fence.clone());
     let fence =
         systemd_fence.clone().map_or(fence, |systemd_fence| systemd_fence as Arc<dyn Fence>);
-    let mut first = first_snapshot(&local);
+    let unobserved = Observation { state_since: hathi_dcs::boottime(), ..Observation::default() };
+    let mut first = Snapshot::new(local.name.clone(), local.scope.scope(), unobserved);
     let lease = Arc::new(Lease::default());
     let heartbeats = Arc::new(Heartbeats::new(lease.clone()));
     first.heartbeats = heartbeats.clone();
@@ -641,41 +642,6 @@ fn start_lease_keeper(
         .name("hathi-lease".into())
         .spawn(move || runtime.block_on(keeper))
         .map_err(system)
-}
-
-fn first_snapshot(local: &Local) -> Snapshot {
-    Snapshot::new(local.name.clone(), local.scope.scope(), empty_observation())
-}
-
-/// Returns the observation of a server that is down and has no data.
-pub(super) fn empty_observation() -> Observation {
-    Observation {
-        data_dir: DataDirContent::Empty,
-        alive: false,
-        state: hathi_dcs::State::Stopped,
-        state_since: hathi_dcs::boottime(),
-        role: hathi_dcs::Role::Uninitialized,
-        server: ServerStatus::Down,
-        system_id: None,
-        slots: Vec::new(),
-        pending_restart: std::collections::BTreeMap::new(),
-        details: None,
-        can_rewind: false,
-        is_primary: false,
-        replication: Default::default(),
-        fast_stop_ms: None,
-        disk_stalls_ms: 0,
-        copy_progress: None,
-        unfinished_rewind: None,
-        start_stalls_ms: 0,
-        hang: Default::default(),
-        copy_failure: None,
-        copy_choice: None,
-        tries_delta_copy: false,
-        pending_step: None,
-        is_unused_copy: false,
-        storage: Default::default(),
-    }
 }
 
 /// Returns the settings with which this node's agent asks other members. (REST-349)

@@ -344,7 +344,7 @@ mod tests {
         let running = |id: &str| Observation {
             alive: true,
             system_id: SystemId::parse(id),
-            ..crate::run::empty_observation()
+            ..Observation::default()
         };
         let (foreign, own) = (running("7711467298858911111"), running("7711467298858918990"));
         let stopped = Observation { alive: false, ..foreign.clone() };

@@ -14,9 +14,10 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// The state of the data directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DataDirContent {
     /// Missing, or nothing of PostgreSQL in it. (PG-004)
+    #[default]
     Empty,
     Present,
     /// It cannot be read, with the reason.
@@ -24,9 +25,10 @@ pub enum DataDirContent {
 }
 
 /// The server, as process and monitoring query show it. (PG-300 …)
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServerStatus {
     /// No postmaster of this data directory runs.
+    #[default]
     Down,
     /// A postmaster that does not accept connections yet.
     Starting,
@@ -176,7 +178,8 @@ pub struct HangStatus {
 const STUCK_START_MS: u64 = 60_000;
 
 /// One observation of the local PostgreSQL. It contains no decisions.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+/// The default is a server that is down and has no data.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Observation {
     pub data_dir: DataDirContent,
     /// The postmaster of this data directory is alive. A zombie is dead. (PG-450)

@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::sync::Arc;
 
 /// The state of this member after a cycle, as REST API and log show it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct LoopStatus {
     /// The last view of the DCS, and when it was read; `None` since a read failed.
     pub view: Option<(Arc<ClusterView>, Millis)>,
@@ -60,29 +60,7 @@ pub struct LoopStatus {
 impl LoopStatus {
     /// Returns the status before the first cycle, which is due at `now`.
     pub fn initial(postgres: Observation, now: Millis) -> Self {
-        Self {
-            view: None,
-            postgres,
-            observed_at: Millis(0),
-            leader_until: None,
-            task: None,
-            line: String::new(),
-            reasons: Vec::new(),
-            demoting: false,
-            is_handing_over: false,
-            is_upgrading: false,
-            next_cycle: now,
-            failsafe_until: None,
-            decision: None,
-            watchdog_failed: false,
-            scheduled_restart: None,
-            unknown_slots: Vec::new(),
-            abandoned_timeline: None,
-            ineligible: None,
-            is_diverged: false,
-            namesake: None,
-            overdue: None,
-        }
+        Self { postgres, next_cycle: now, ..Self::default() }
     }
 }
 

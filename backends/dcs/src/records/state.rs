@@ -5,7 +5,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 macro_rules! wire_names {
     ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $text:literal),+ $(,)? }) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
         pub enum $name { $($(#[$variant_doc])* $variant),+ }
 
         impl $name {
@@ -70,6 +70,7 @@ wire_names! {
         /// The server is shutting down.
         Stopping = "stopping",
         /// The server was stopped.
+        #[default]
         Stopped = "stopped",
         /// The server did not stop.
         StopFailed = "stop failed",
@@ -92,6 +93,7 @@ wire_names! {
         /// A primary that was stopped.
         Demoted = "demoted",
         /// No data directory yet.
+        #[default]
         Uninitialized = "uninitialized",
     }
 }
