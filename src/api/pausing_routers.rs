@@ -1,7 +1,7 @@
 //! The routers that pause their clients during a switchover: those that are connected, and those that have paused for
 //! the announced handover. (REST-502)
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -41,7 +41,7 @@ pub struct Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         {
-            let mut state = self.routers.lock();
+            let mut state = self.routers.state.lock();
             if let Some(connections) = state.connected.get_mut(&self.name) {
                 *connections -= 1;
                 if *connections == 0 {
@@ -56,31 +56,27 @@ impl Drop for Registration {
 impl Registration {
     /// True if a handover is announced and this router has not paused its clients for it.
     pub fn is_awaited(&self) -> bool {
-        let state = self.routers.lock();
+        let state = self.routers.state.lock();
         state.announced.as_ref().is_some_and(|(_, paused)| !paused.contains(&self.name))
     }
 }
 
 impl PausingRouters {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Registers a router for as long as its connection lasts.
     pub fn register(self: &Arc<Self>, name: &str) -> Registration {
-        *self.lock().connected.entry(name.to_owned()).or_default() += 1;
+        *self.state.lock().connected.entry(name.to_owned()).or_default() += 1;
         Registration { routers: Arc::clone(self), name: name.to_owned() }
     }
 
     /// Begins to collect the acknowledgements for this handover. `None`: no handover is announced any more.
     pub fn announce(&self, id: Option<&str>) {
-        self.lock().announced = id.map(|id| (id.to_owned(), BTreeSet::new()));
+        self.state.lock().announced = id.map(|id| (id.to_owned(), BTreeSet::new()));
         self.changed.notify_waiters();
     }
 
     /// Notes that a router has paused its clients for this handover.
     pub fn acknowledge(&self, id: &str, router: &str) -> Acknowledgement {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_connected = state.connected.contains_key(router);
         let Some((_, paused)) = state.announced.as_mut().filter(|(announced, _)| announced == id)
         else {
@@ -97,7 +93,7 @@ impl PausingRouters {
 
     /// Returns the connected routers that have not paused their clients for this handover.
     pub fn unpaused_routers(&self, id: &str) -> Vec<String> {
-        let state = self.lock();
+        let state = self.state.lock();
         let paused = state.announced.as_ref().filter(|(announced, _)| announced == id);
         let has_paused = |name: &&String| paused.is_some_and(|(_, paused)| paused.contains(*name));
         state.connected.keys().filter(|name| !has_paused(name)).cloned().collect()

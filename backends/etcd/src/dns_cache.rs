@@ -6,7 +6,7 @@
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -49,15 +49,11 @@ impl DnsCache {
         Self { entries: Mutex::default(), lookup }
     }
 
-    fn entries(&self) -> MutexGuard<'_, HashMap<String, CachedName>> {
-        self.entries.lock()
-    }
-
     /// Resolves a name and keeps its addresses. False if the name has none now.
     async fn resolve_and_cache(&self, name: &str) -> bool {
         match timeout(QUERY_TIMEOUT, (self.lookup)(name.to_owned())).await {
             Ok(Ok(addresses)) if !addresses.is_empty() => {
-                self.entries().entry(name.to_owned()).or_default().addresses = addresses;
+                self.entries.lock().entry(name.to_owned()).or_default().addresses = addresses;
                 true
             }
             Ok(_) | Err(_) => false,
@@ -70,7 +66,7 @@ impl DnsCache {
         if self.resolve_and_cache(name).await {
             return None;
         }
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         let CachedName { addresses, uses } = entries.get_mut(name)?;
         let address = addresses.get(*uses % addresses.len().max(1)).copied()?;
         *uses += 1;
@@ -83,7 +79,7 @@ impl DnsCache {
     /// Resolves the names in these URLs again, and forgets all other names.
     pub async fn renew(&self, urls: &[String]) {
         let names: Vec<&str> = urls.iter().filter_map(|url| authority_to_resolve(url)).collect();
-        self.entries().retain(|name, _| names.contains(&name.as_str()));
+        self.entries.lock().retain(|name, _| names.contains(&name.as_str()));
         futures::future::join_all(names.iter().map(|name| self.resolve_and_cache(name))).await;
     }
 }

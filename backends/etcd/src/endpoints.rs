@@ -16,7 +16,7 @@ use crate::v2::HttpClient;
 use etcd_client::{Client, ResponseHeader};
 use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{ActiveCredentials, Deadline, MemberName, Millis, Timing, boottime};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -206,10 +206,6 @@ impl Endpoints {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, EndpointsState> {
-        self.state.lock()
-    }
-
     /// Receiver whose `changed()` returns when the current endpoint or its connection changes.
     pub fn subscribe_to_switches(&self) -> watch::Receiver<u64> {
         self.server_switched.subscribe()
@@ -224,19 +220,19 @@ impl Endpoints {
     }
 
     pub fn current(&self) -> Option<(Arc<Endpoint>, usize)> {
-        let state = self.state();
+        let state = self.state.lock();
         state.list.get(state.current).map(|endpoint| (endpoint.clone(), state.list.len()))
     }
 
     /// Returns `count` endpoints, beginning with the current one. If there are fewer, they repeat.
     pub fn in_order(&self, count: usize) -> Vec<Arc<Endpoint>> {
-        let state = self.state();
+        let state = self.state.lock();
         state.list.iter().cycle().skip(state.current).take(count).cloned().collect()
     }
 
     /// Makes this endpoint the current one, because it answered when the current one may not have.
     pub fn prefer(&self, endpoint: &Arc<Endpoint>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let position = state.list.iter().position(|other| Arc::ptr_eq(other, endpoint));
         if let Some(position) = position
             && position != state.current
@@ -252,7 +248,7 @@ impl Endpoints {
     /// that carries the renewals, or a frozen watch would confirm a lock that is gone.
     pub fn switch_from(&self, endpoint: &Arc<Endpoint>) {
         endpoint.drop_connection();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.list.get(state.current).is_some_and(|current| Arc::ptr_eq(current, endpoint)) {
             state.current = (state.current + 1) % state.list.len();
             state.failures_in_a_row = state.failures_in_a_row.saturating_add(1);
@@ -264,7 +260,7 @@ impl Endpoints {
 
     /// True if this answer is from a server that missed an election. Its data must not be used. (DCS-078)
     pub fn is_stale(&self, header: Option<&ResponseHeader>) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let stale = header.is_some_and(|header| {
             let (id, term) = (header.cluster_id(), header.raft_term());
             let highest = state.cluster.filter(|(known, _)| *known == id).map_or(0, |both| both.1);
@@ -279,7 +275,7 @@ impl Endpoints {
 
     /// Notes that a server has answered, so that DNS need not be asked. (DCS-073)
     pub fn record_answer(&self) {
-        self.state().failures_in_a_row = 0;
+        self.state.lock().failures_in_a_row = 0;
     }
 
     /// A client of the current endpoint for a long-lived stream.
@@ -322,7 +318,7 @@ impl Endpoints {
         F: Future<Output = Option<Vec<String>>> + Send + 'static,
     {
         {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let due = state
                 .discovered
                 .is_none_or(|last| boottime().since(last) >= self.discover_every_ms);
@@ -341,7 +337,7 @@ impl Endpoints {
             let urls =
                 discovery::merged(Vec::new(), pending.await.ok().flatten().unwrap_or_default());
             {
-                let mut state = endpoints.state();
+                let mut state = endpoints.state.lock();
                 state.discovering = false;
                 state.discovered = Some(boottime());
             }
@@ -350,7 +346,7 @@ impl Endpoints {
             }
             // The URLs with which the list began stay in it: members may advertise addresses that only they
             // can reach. DNS gives its servers an order, which is kept.
-            let base = endpoints.state().base.clone();
+            let base = endpoints.state.lock().base.clone();
             let urls = match endpoints.config.srv {
                 Some(_) => discovery::merged(base, urls),
                 None => discovery::merged(urls, base),
@@ -362,7 +358,7 @@ impl Endpoints {
 
     /// Replaces the list. Endpoints that stay keep their connections, and the current endpoint stays current.
     fn replace_list(&self, urls: Vec<String>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let current = state.list.get(state.current).cloned();
         let list = state.endpoints_for(urls);
         let position =
@@ -377,7 +373,7 @@ impl Endpoints {
 
     #[cfg(test)]
     pub fn urls(&self) -> Vec<String> {
-        self.state().list.iter().map(|endpoint| endpoint.url.clone()).collect()
+        self.state.lock().list.iter().map(|endpoint| endpoint.url.clone()).collect()
     }
 }
 

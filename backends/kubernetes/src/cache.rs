@@ -8,7 +8,7 @@ use crate::objects::{Object, WireObject};
 use hathi_dcs::kv::OwnWrites;
 use hathi_dcs::kv::watch_cache::KeyValue;
 use hathi_dcs::{ClusterView, Millis, boottime};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
 /// The records as a flat store has them. In Kubernetes no key is bound to a lease.
@@ -90,26 +90,22 @@ impl ObjectCache {
         Self { inner: Mutex::default(), names }
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock()
-    }
-
     pub fn name(&self, target: ClusterObject) -> &str {
         let entry = self.names.iter().find(|(known, _)| *known == target);
         entry.map_or("", |(_, name)| name)
     }
 
     pub fn object(&self, target: ClusterObject) -> Option<Object> {
-        self.inner().objects.get(self.name(target)).cloned()
+        self.inner.lock().objects.get(self.name(target)).cloned()
     }
 
     pub fn pod(&self, name: &str) -> Option<Object> {
-        self.inner().pods.get(name).cloned()
+        self.inner.lock().pods.get(name).cloned()
     }
 
     /// The Pods that have a member record.
     pub fn members(&self) -> Vec<String> {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         let with_record = inner.pods.slots.iter().filter(|(_, slot)| {
             slot.object.as_ref().is_some_and(|pod| pod.annotations.contains_key("status"))
         });
@@ -119,7 +115,7 @@ impl ObjectCache {
     /// Forgets this Pod's record, because its current value is unknown. The next record is then always
     /// written.
     pub fn forget_pod(&self, name: &str) {
-        if let Some(slot) = self.inner().pods.slots.get_mut(name)
+        if let Some(slot) = self.inner.lock().pods.slots.get_mut(name)
             && let Some(pod) = &mut slot.object
             && pod.annotations.remove("status").is_some()
         {
@@ -131,7 +127,7 @@ impl ObjectCache {
     /// Returns the newest version that was seen. A read that begins now cannot be older, unless the store
     /// itself was restored to an older state.
     pub fn newest(&self, watched: WatchedKind) -> u64 {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         match watched {
             WatchedKind::Objects => inner.objects.newest,
             WatchedKind::Pods => inner.pods.newest,
@@ -140,7 +136,7 @@ impl ObjectCache {
 
     /// Takes an object from an answer or a watch; `None` is a deletion.
     pub fn put(&self, watched: WatchedKind, name: String, version: u64, object: Option<Object>) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         match watched {
             WatchedKind::Objects => inner.objects.put(name, version, object),
             WatchedKind::Pods => inner.pods.put(name, version, object),
@@ -150,7 +146,7 @@ impl ObjectCache {
 
     /// Notes that an object does not exist. `newest_at_request` is the newest version at the time of the request.
     pub fn record_absence(&self, watched: WatchedKind, name: &str, newest_at_request: u64) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let known = match watched {
             WatchedKind::Objects => &mut inner.objects,
             WatchedKind::Pods => &mut inner.pods,
@@ -177,7 +173,7 @@ impl ObjectCache {
     ) -> Result<(), String> {
         let items: Result<Vec<_>, _> = items.into_iter().map(Object::of).collect();
         let items = items?;
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let cached = match watched {
             WatchedKind::Objects => &mut inner.objects,
             WatchedKind::Pods => &mut inner.pods,
@@ -215,12 +211,12 @@ impl ObjectCache {
     /// Returns the owner of the lock, by the clock of this machine. `ttl` (seconds) applies if the record has
     /// none.
     pub fn lock_holder(&self, ttl: u32) -> Option<LockHolder> {
-        self.inner().lock_holder(ttl)
+        self.inner.lock().lock_holder(ttl)
     }
 
     /// Returns when the lock ends unless it is renewed; `None` if the lock is free.
     pub fn lock_expires_at(&self, ttl: u32) -> Option<Millis> {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         let (record, since) = inner.observed.as_ref()?;
         let ends = since.plus(record.ttl_ms(ttl) + 1);
         (record.leader.is_some() && boottime() < ends).then_some(ends)
@@ -228,7 +224,7 @@ impl ObjectCache {
 
     /// Returns the records as a flat store would have them.
     pub fn keys(&self, ttl: u32) -> Keys {
-        self.keys_of(&self.inner(), ttl)
+        self.keys_of(&self.inner.lock(), ttl)
     }
 
     fn keys_of(&self, inner: &Inner, ttl: u32) -> Keys {
@@ -267,13 +263,13 @@ impl ObjectCache {
 
     /// Notes whether both watches are established.
     pub fn mark_usable(&self, yes: bool) {
-        self.inner().alive = yes;
+        self.inner.lock().alive = yes;
     }
 
     /// Replaces the flat copy by the current state.
     pub fn publish(&self, own_writes: &OwnWrites<()>, ttl: u32) {
         // Holds the mutex, so that two calls cannot overtake each other.
-        let inner = self.inner();
+        let inner = self.inner.lock();
         own_writes.copy.replace(0, self.keys_of(&inner, ttl));
         if inner.alive {
             own_writes.copy.mark_usable();

@@ -16,7 +16,7 @@ use http_body_util::{BodyExt, Limited};
 use k8s_openapi::api::core::v1::Endpoints;
 use kube::core::WatchEvent;
 use kube::{Client, Config};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde_json::Value;
 use std::error::Error;
 use std::sync::Arc;
@@ -169,17 +169,13 @@ impl Servers {
         Ok(self.credentials.prepare(new))
     }
 
-    fn list(&self) -> MutexGuard<'_, ServerList> {
-        self.list.lock()
-    }
-
     pub fn server_switched(&self) -> watch::Receiver<()> {
         self.server_switched.subscribe()
     }
 
     /// The name of the store in error messages.
     pub fn store(&self) -> String {
-        let list = self.list();
+        let list = self.list.lock();
         match list.servers.get(list.current) {
             Some(server) => format!("kubernetes {}", server.url),
             None => "kubernetes".to_owned(),
@@ -193,7 +189,7 @@ impl Servers {
             Ok::<_, String>(KubeApiServer::new(config, self.credentials.clone()))
         });
         let first = read.await.map_err(|why| self.not_retriable(why))?;
-        let mut list = self.list();
+        let mut list = self.list.lock();
         if list.servers.is_empty() {
             list.servers.push(first.clone());
         }
@@ -205,12 +201,12 @@ impl Servers {
     }
 
     fn current_server(&self) -> (usize, usize, Option<Arc<KubeApiServer>>) {
-        let list = self.list();
+        let list = self.list.lock();
         (list.current, list.servers.len(), list.servers.get(list.current).cloned())
     }
 
     fn switch_from(&self, index: usize, server: &Arc<KubeApiServer>) {
-        let mut list = self.list();
+        let mut list = self.list.lock();
         // Another call may have moved on already, or the list may be a new one.
         let is_still_current =
             list.servers.get(list.current).is_some_and(|now| Arc::ptr_eq(now, server));
@@ -287,13 +283,13 @@ impl Servers {
 
     /// Returns `count` servers, beginning with the one in use. If there are fewer, they repeat.
     fn in_order(&self, count: usize) -> Vec<Arc<KubeApiServer>> {
-        let list = self.list();
+        let list = self.list.lock();
         list.servers.iter().cycle().skip(list.current).take(count).cloned().collect()
     }
 
     /// Makes this server the one in use, because it answered when another may not have.
     fn prefer(&self, server: &Arc<KubeApiServer>) {
-        let mut list = self.list();
+        let mut list = self.list.lock();
         let position = list.servers.iter().position(|one| Arc::ptr_eq(one, server));
         if let Some(position) = position
             && position != list.current
@@ -415,7 +411,7 @@ impl Servers {
         let client = server.client()?;
         match timeout(limit, client.request_events::<WireObject>(request)).await {
             Ok(Ok(stream)) => {
-                self.forbidden_watches().retain(|other| *other != kind);
+                self.forbidden_watches.lock().retain(|other| *other != kind);
                 Ok(stream.map(|next| next.map_err(|why| describe_error(&why))))
             }
             Ok(Err(why)) => {
@@ -434,17 +430,13 @@ impl Servers {
         }
     }
 
-    fn forbidden_watches(&self) -> MutexGuard<'_, Vec<ObjectKind>> {
-        self.forbidden_watches.lock()
-    }
-
     /// True if this member has no right to watch some kind of object.
     pub fn has_forbidden_watch(&self) -> bool {
-        !self.forbidden_watches().is_empty()
+        !self.forbidden_watches.lock().is_empty()
     }
 
     fn note_forbidden_watch(&self, kind: ObjectKind, why: &kube::Error) {
-        let mut known = self.forbidden_watches();
+        let mut known = self.forbidden_watches.lock();
         if !known.contains(&kind) {
             known.push(kind);
             tracing::warn!(
@@ -469,7 +461,7 @@ impl Servers {
         }
         {
             let every = self.refresh_ms.load(Ordering::Relaxed);
-            let mut list = self.list();
+            let mut list = self.list.lock();
             let due = list.refreshed.is_none_or(|at| boottime().since(at) >= every);
             if !due {
                 return;
@@ -504,7 +496,7 @@ impl Servers {
         if direct.is_empty() {
             return;
         }
-        let mut list = self.list();
+        let mut list = self.list.lock();
         let current_url = list.servers.get(list.current).map(|server| server.url.clone());
         let known = std::mem::take(&mut list.servers);
         for url in direct {

@@ -9,7 +9,7 @@ use crate::reserve;
 use crate::types::{LogEntry, LogId, Raft, Vote};
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{AnyError, OptionalSend, RaftLogReader, StorageError, StorageIOError};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -113,18 +113,14 @@ impl LogStore {
         Ok(Self(Arc::new(Mutex::new(inner))))
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock()
-    }
-
     pub(crate) fn vote(&self) -> Option<Vote> {
-        self.inner().vote
+        self.0.lock().vote
     }
 
     /// Keeps openraft from leading again without an election, as it does at the start if this member led last. Call it
     /// before the engine reads the vote.
     pub(crate) fn resign_leadership(&self, own_id: u64) {
-        if let Some(vote) = &mut self.inner().vote
+        if let Some(vote) = &mut self.0.lock().vote
             && vote.leader_id.voted_for() == Some(own_id)
         {
             vote.committed = false;
@@ -132,21 +128,21 @@ impl LogStore {
     }
 
     pub(crate) fn purged(&self) -> Option<LogId> {
-        self.inner().purged
+        self.0.lock().purged
     }
 
     pub(crate) fn last_log_id(&self) -> Option<LogId> {
-        self.inner().last()
+        self.0.lock().last()
     }
 
     pub(crate) fn entries_after(&self, applied: Option<LogId>) -> Vec<LogEntry> {
         let first = applied.map_or(0, |id| id.index + 1);
-        self.inner().entries.range(first..).map(|(_, entry)| entry.clone()).collect()
+        self.0.lock().entries.range(first..).map(|(_, entry)| entry.clone()).collect()
     }
 
     /// Appends entries in one record. Outside of openraft's trait, call it only before the engine starts.
     pub(crate) fn append_entries(&self, entries: Vec<LogEntry>) -> io::Result<()> {
-        let (record, mut inner) = (LogRecord::Entries(entries), self.inner());
+        let (record, mut inner) = (LogRecord::Entries(entries), self.0.lock());
         let before = inner.length;
         inner.write(&record)?;
         inner.live += inner.length - before;
@@ -201,7 +197,7 @@ impl RaftLogReader<Raft> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<LogEntry>, Failure> {
-        Ok(self.inner().entries.range(range).map(|(_, entry)| entry.clone()).collect())
+        Ok(self.0.lock().entries.range(range).map(|(_, entry)| entry.clone()).collect())
     }
 
     /// Returns at most as many entries as fit comfortably into one frame.
@@ -211,7 +207,7 @@ impl RaftLogReader<Raft> for LogStore {
         end: u64,
     ) -> Result<Vec<LogEntry>, Failure> {
         let end = end.min(start.saturating_add(64));
-        Ok(self.inner().entries.range(start..end).map(|(_, entry)| entry.clone()).collect())
+        Ok(self.0.lock().entries.range(start..end).map(|(_, entry)| entry.clone()).collect())
     }
 }
 
@@ -219,7 +215,7 @@ impl RaftLogStorage<Raft> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Raft>, Failure> {
-        let inner = self.inner();
+        let inner = self.0.lock();
         Ok(LogState { last_purged_log_id: inner.purged, last_log_id: inner.last() })
     }
 
@@ -228,7 +224,7 @@ impl RaftLogStorage<Raft> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), Failure> {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         let failed = |error: io::Error| StorageIOError::write_vote(AnyError::new(&error));
         let bytes = serde_json::to_vec(vote)
             .map_err(io::Error::from)
@@ -240,7 +236,7 @@ impl RaftLogStorage<Raft> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, Failure> {
-        Ok(self.inner().vote)
+        Ok(self.0.lock().vote)
     }
 
     async fn append<I>(&mut self, entries: I, callback: LogFlushed<Raft>) -> Result<(), Failure>
@@ -254,14 +250,14 @@ impl RaftLogStorage<Raft> for LogStore {
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), Failure> {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         inner.write(&LogRecord::Truncated(log_id.index)).map_err(write_error)?;
         drop(inner.entries.split_off(&log_id.index));
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), Failure> {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         inner.write(&LogRecord::Purged(log_id)).map_err(write_error)?;
         let before = inner.entries.len().max(1);
         inner.entries = inner.entries.split_off(&(log_id.index + 1));

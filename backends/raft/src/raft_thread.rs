@@ -6,7 +6,6 @@ use crate::error::StartError;
 use crate::node::{OwnLeaderKey, RaftNode};
 use crate::state_storage::{StateCopy, StateEvent};
 use hathi_dcs::{DcsError, Deadline, PendingCredentials, boottime};
-use parking_lot::RwLockReadGuard;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -145,12 +144,8 @@ impl RaftThread {
         self.keyring.prepare(credentials, &self.cluster)
     }
 
-    fn slot(&self) -> RwLockReadGuard<'_, ThreadState> {
-        self.slot.read()
-    }
-
     pub(crate) fn node(&self) -> Result<Arc<RaftNode>, String> {
-        match &*self.slot() {
+        match &*self.slot.read() {
             ThreadState::Up(node) => Ok(node.clone()),
             ThreadState::Down(why) => Err(format!("this member's store does not run: {why}")),
         }

@@ -10,7 +10,7 @@
 //! follow no other server, and no other server's writes count.
 
 use hathi_dcs::{Millis, boottime};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Resolution of `uptime_in_seconds`, milliseconds.
 const UPTIME_RESOLUTION_MS: u64 = 1_000;
@@ -59,13 +59,9 @@ struct SafetyState {
 pub(crate) struct FailoverSafety(Mutex<SafetyState>);
 
 impl FailoverSafety {
-    fn state(&self) -> MutexGuard<'_, SafetyState> {
-        self.0.lock()
-    }
-
     /// Notes that a connection to this server begins.
     pub fn record_connection(&self, server: &ServerInfo) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if state.identity != server.identity {
             state.identity.clone_from(&server.identity);
             state.since = (!server.promoted).then(|| boottime().minus(server.uptime_ms));
@@ -74,13 +70,13 @@ impl FailoverSafety {
 
     /// True if it is known since when this server is the writable one.
     pub fn knows_primary_since(&self, identity: &str) -> bool {
-        let state = self.state();
+        let state = self.0.lock();
         state.identity == identity && state.since.is_some()
     }
 
     /// Notes that this server accepted a write, and that enough replicas have it.
     pub fn record_replicated_write(&self, identity: &str) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if state.identity == identity {
             state.since.get_or_insert_with(boottime);
         }
@@ -88,7 +84,7 @@ impl FailoverSafety {
 
     /// Returns how long this server must still be waited for, in milliseconds; 0: its answers can be trusted.
     pub fn untrusted_for_ms(&self, identity: &str, ttl_ms: u64) -> u64 {
-        let state = self.state();
+        let state = self.0.lock();
         let since = state.since.filter(|_| state.identity == identity);
         match since {
             None => ttl_ms + UPTIME_RESOLUTION_MS,

@@ -5,7 +5,7 @@
 
 use crate::metrics::http_metrics::HttpMetrics;
 use hathi_dcs::boottime;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -85,7 +85,7 @@ pub struct ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut open = self.connections.lock();
+        let mut open = self.connections.open.lock();
         open.remove(&self.id);
         self.connections.http_metrics.open.store(open.len() as u64, Ordering::Relaxed);
     }
@@ -101,22 +101,18 @@ impl ConnectionLimit {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Arc<ConnectionState>>> {
-        self.open.lock()
-    }
-
     pub fn max_connections(&self) -> usize {
         self.max_connections
     }
 
     pub fn is_full(&self) -> bool {
-        self.lock().len() >= self.max_connections
+        self.open.lock().len() >= self.max_connections
     }
 
     /// Returns a slot for a new connection, and evicts another one if the limit is reached. `None`:
     /// all connections execute commands.
     pub fn admit(self: &Arc<Self>) -> Option<ConnectionSlot> {
-        let mut open = self.lock();
+        let mut open = self.open.lock();
         if open.len() >= self.max_connections {
             let oldest = open
                 .iter()

@@ -3,7 +3,7 @@
 
 use crate::MemberName;
 use crate::kv::watch_cache::{KeyValue, WatchCache};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
@@ -82,23 +82,19 @@ impl<L: Clone> OwnWrites<L> {
         self.watch_restart.notified().await;
     }
 
-    fn writes(&self) -> MutexGuard<'_, WriteMark> {
-        self.writes.lock()
-    }
-
     /// The revision of this member's last write, or [`UNKNOWN_REVISION`].
     pub fn revision(&self) -> i64 {
-        self.writes().revision
+        self.writes.lock().revision
     }
 
     /// The writes that a read has to contain if it begins now.
     pub fn write_mark(&self) -> WriteMark {
-        *self.writes()
+        *self.writes.lock()
     }
 
     /// Notes the revision of a write of this member, or [`UNKNOWN_REVISION`].
     pub fn record_write(&self, revision: i64) {
-        let mut writes = self.writes();
+        let mut writes = self.writes.lock();
         writes.revision = writes.revision.max(revision);
         writes.count = writes.count.wrapping_add(1);
     }
@@ -106,7 +102,7 @@ impl<L: Clone> OwnWrites<L> {
     /// Replaces an [`UNKNOWN_REVISION`] by that of a read that began after the writes `before`, unless
     /// this member wrote meanwhile.
     pub fn resolve_unknown_revision(&self, before: WriteMark, revision: i64) {
-        let mut writes = self.writes();
+        let mut writes = self.writes.lock();
         if *writes == before && before.revision == UNKNOWN_REVISION {
             writes.revision = revision;
         }
@@ -122,7 +118,7 @@ impl<L: Clone> OwnWrites<L> {
     ) {
         self.resolve_unknown_revision(before, revision);
         // Holds the mutex, so that no write is noted between the comparison and the replacement.
-        let writes = self.writes();
+        let writes = self.writes.lock();
         if before.are_missing_at(revision) {
             self.forget_all();
         } else if writes.count == before.count {
@@ -130,13 +126,9 @@ impl<L: Clone> OwnWrites<L> {
         }
     }
 
-    fn own_records(&self) -> MutexGuard<'_, HashMap<String, KeyValue<L>>> {
-        self.own_records.lock()
-    }
-
     /// Takes this member's records from a read of all keys.
     fn replace_own_records(&self, keys: &BTreeMap<String, KeyValue<L>>) {
-        let mut own_records = self.own_records();
+        let mut own_records = self.own_records.lock();
         for name in &self.own_keys {
             match keys.get(name) {
                 Some(entry) => own_records.insert(name.clone(), entry.clone()),
@@ -147,25 +139,25 @@ impl<L: Clone> OwnWrites<L> {
 
     /// Notes the record that was written under this key.
     pub fn remember(&self, name: &str, entry: KeyValue<L>) {
-        self.own_records().insert(name.to_owned(), entry);
+        self.own_records.lock().insert(name.to_owned(), entry);
     }
 
     /// Forgets the record under this key. To be called before a write: until the answer arrives,
     /// the value in the DCS is unknown.
     pub fn forget(&self, name: &str) {
-        self.own_records().remove(name);
+        self.own_records.lock().remove(name);
     }
 
     /// Forgets all records of this member.
     pub fn forget_all(&self) {
-        self.own_records().clear();
+        self.own_records.lock().clear();
     }
 
     /// The value of a key as far as it is known without a request.
     pub fn cached_entry(&self, name: &str) -> Option<KeyValue<L>> {
         match self.copy.entry(name, self.revision()) {
             Some(entry) => entry,
-            None => self.own_records().get(name).cloned(),
+            None => self.own_records.lock().get(name).cloned(),
         }
     }
 }

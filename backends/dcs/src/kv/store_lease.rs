@@ -2,7 +2,7 @@
 //! (DCS-082, DCS-112)
 
 use crate::{DcsError, Deadline, Millis, Timing, boottime};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 struct LeaseState<Id> {
     timing: Timing,
@@ -24,18 +24,14 @@ impl<Id: Clone + PartialEq> StoreLease<Id> {
         Self { state, creation_lock: tokio::sync::Mutex::new(()) }
     }
 
-    fn state(&self) -> MutexGuard<'_, LeaseState<Id>> {
-        self.state.lock()
-    }
-
     /// The timing in force.
     pub fn timing(&self) -> Timing {
-        self.state().timing
+        self.state.lock().timing
     }
 
     /// Changes the timing. A new ttl needs a new lease; the old one expires by itself. (DCS-083)
     pub fn set_timing(&self, timing: Timing) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.timing.ttl != timing.ttl {
             state.current = None;
         }
@@ -44,7 +40,7 @@ impl<Id: Clone + PartialEq> StoreLease<Id> {
 
     /// Drops this lease because the DCS reports that it is gone.
     pub fn forget(&self, id: &Id) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.current.as_ref().is_some_and(|(current, _)| current == id) {
             state.current = None;
         }
@@ -52,19 +48,19 @@ impl<Id: Clone + PartialEq> StoreLease<Id> {
 
     /// The lease, if there is one.
     pub fn current(&self) -> Option<Id> {
-        self.state().current.as_ref().map(|(id, _)| id.clone())
+        self.state.lock().current.as_ref().map(|(id, _)| id.clone())
     }
 
     /// The lease, and the time at which its last confirmed creation or renewal was sent.
     pub fn current_with_renewal_time(&self) -> Option<(Id, Millis)> {
-        self.state().current.clone()
+        self.state.lock().current.clone()
     }
 
     /// The lease, if it was renewed less than about one loop_wait ago. The limit is nine tenths of
     /// loop_wait, so that an HA loop with one cycle per loop_wait renews the lease in each cycle
     /// and never skips one.
     pub fn recently_renewed(&self) -> Option<Id> {
-        let state = self.state();
+        let state = self.state.lock();
         let fresh_ms = state.timing.loop_wait_ms() * 9 / 10;
         let current = state.current.as_ref();
         current
@@ -74,7 +70,7 @@ impl<Id: Clone + PartialEq> StoreLease<Id> {
 
     /// Notes that the request sent at `sent_at` renewed this lease.
     pub fn record_renewal(&self, id: &Id, sent_at: Millis) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some((current, renewed_at)) = &mut state.current
             && current == id
         {
@@ -101,7 +97,7 @@ impl<Id: Clone + PartialEq> StoreLease<Id> {
     /// Takes a new lease that was created for this ttl (in seconds) by a request sent at `sent_at`.
     /// False if the ttl has changed meanwhile; the new lease then expires by itself.
     pub fn adopt(&self, id: Id, ttl: u32, sent_at: Millis) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let is_same_ttl = state.timing.ttl == ttl;
         if is_same_ttl {
             state.current = Some((id, sent_at));

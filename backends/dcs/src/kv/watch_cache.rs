@@ -4,7 +4,7 @@
 //! In every other case the DCS is asked. (DCS-084, [`crate::Freshness::Watched`])
 
 use crate::{Change, ClusterView, Deadline, Version, ViewBuilder};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -47,30 +47,26 @@ impl<L> Default for WatchCache<L> {
 }
 
 impl<L: Clone> WatchCache<L> {
-    fn inner(&self) -> MutexGuard<'_, Inner<L>> {
-        self.inner.lock()
-    }
-
     /// Takes a new read of all keys. The copy is not used before [`WatchCache::mark_usable`].
     pub fn replace(&self, revision: i64, keys: BTreeMap<String, KeyValue<L>>) {
-        *self.inner() = Inner { alive: false, revision, keys };
+        *self.inner.lock() = Inner { alive: false, revision, keys };
     }
 
     /// Declares the copy usable: the watch that continues the read is established.
     pub fn mark_usable(&self) {
-        self.inner().alive = true;
+        self.inner.lock().alive = true;
         self.changes.send_modify(|()| {});
     }
 
     /// Declares the copy unusable: the watch ended.
     pub fn mark_unusable(&self) {
-        self.inner().alive = false;
+        self.inner.lock().alive = false;
         self.changes.send_modify(|()| {});
     }
 
     /// Applies a change that the watch reported; `None` is a deletion. Returns the previous entry.
     pub fn apply(&self, key: &str, entry: Option<KeyValue<L>>) -> Option<KeyValue<L>> {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         match entry {
             Some(entry) => inner.keys.insert(key.to_owned(), entry),
             None => inner.keys.remove(key),
@@ -79,7 +75,7 @@ impl<L: Clone> WatchCache<L> {
 
     /// Notes that every change up to this revision was applied.
     pub fn mark_applied(&self, revision: i64) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         inner.revision = inner.revision.max(revision);
         drop(inner);
         self.changes.send_modify(|()| {});
@@ -88,7 +84,7 @@ impl<L: Clone> WatchCache<L> {
     /// The entry of a key, if the copy is usable and has revision `own_revision`. The inner `None` is an
     /// absent key.
     pub fn entry(&self, key: &str, own_revision: i64) -> Option<Option<KeyValue<L>>> {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         (inner.alive && inner.revision >= own_revision).then(|| inner.keys.get(key).cloned())
     }
 
@@ -98,7 +94,7 @@ impl<L: Clone> WatchCache<L> {
         let wait = async {
             loop {
                 {
-                    let inner = self.inner();
+                    let inner = self.inner.lock();
                     if !inner.alive {
                         return None;
                     }
@@ -117,7 +113,7 @@ impl<L: Clone> WatchCache<L> {
     pub(in crate::kv) async fn matches_or_changes(&self, expected: &ClusterView) -> bool {
         let mut changes = self.changes.subscribe();
         {
-            let inner = self.inner();
+            let inner = self.inner.lock();
             if !inner.alive || view_of(&inner.keys) == *expected {
                 return true;
             }

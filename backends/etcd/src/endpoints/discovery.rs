@@ -47,7 +47,7 @@ impl Endpoints {
         let resolved = srv::find(config, records, share).await;
         // Whatever the result: DNS is asked again only after as many servers were given up again.
         {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.failures_in_a_row = 0;
             state.dns_error = resolved.as_ref().err().cloned();
         }
@@ -62,7 +62,8 @@ impl Endpoints {
                 Ok(())
             }
             Err(why) => {
-                let known = self.state().list.iter().map(|endpoint| endpoint.url.clone()).collect();
+                let known =
+                    self.state.lock().list.iter().map(|endpoint| endpoint.url.clone()).collect();
                 self.replace_list(merged(known, self.config.urls()));
                 Err(why)
             }
@@ -71,7 +72,7 @@ impl Endpoints {
 
     /// The last error of DNS, for a call that does not ask DNS again.
     fn last_dns_error(&self, otherwise: &str) -> String {
-        self.state().dns_error.clone().unwrap_or_else(|| format!("DNS: {otherwise}"))
+        self.state.lock().dns_error.clone().unwrap_or_else(|| format!("DNS: {otherwise}"))
     }
 
     /// Returns to the configured list after no server answered. With `srv`, DNS replaces this.
@@ -85,14 +86,14 @@ impl Endpoints {
     /// answer as the list began with. The other URLs in the list are mostly the same servers under their own
     /// names.
     fn server_count_if_dns_is_due(&self) -> Option<usize> {
-        let state = self.state();
+        let state = self.state.lock();
         (state.failures_in_a_row >= state.base.len()).then_some(state.list.len())
     }
 
     /// Begins with the servers that DNS named, in the order of DNS. If DNS names the same servers as before,
     /// the current list stays, and the next endpoints in it are tried.
     fn adopt_dns_servers(&self, urls: Vec<String>) {
-        let (before, after) = (self.state().base.clone(), &urls);
+        let (before, after) = (self.state.lock().base.clone(), &urls);
         let same = before.len() == after.len() && after.iter().all(|url| before.contains(url));
         if !same {
             tracing::info!("etcd's servers, as DNS names them: {}", urls.join(", "));
@@ -101,7 +102,7 @@ impl Endpoints {
     }
 
     fn reset_list(&self, urls: Vec<String>, first: usize) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let list = state.endpoints_for(urls.clone());
         let first = first.checked_rem(list.len()).unwrap_or(0);
         let current = state.list.get(state.current);
