@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hathi_dcs::kv::watch_cache;
 use hathi_dcs::kv::watch_cache::view_of;
-use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchEnd, WatchNotifier};
+use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::sections::ConsulSection;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope,
@@ -163,8 +163,9 @@ impl KvStore for ConsulStore {
         self.read_all(by).await
     }
 
-    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
-        self.run_watch(notifier).await
+    async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {
+        let Err(error) = self.follow_keys(notifier, was_established).await;
+        error.to_string()
     }
 
     async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {

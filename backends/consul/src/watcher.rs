@@ -12,8 +12,9 @@
 use crate::http::{ConsulRequest, key_path};
 use crate::store::{ConsulStore, Keys};
 use hathi_dcs::kv::watch_cache::differences;
-use hathi_dcs::kv::{UNKNOWN_REVISION, WatchEnd, WatchNotifier};
+use hathi_dcs::kv::{UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::{Change, DcsError, Deadline};
+use std::convert::Infallible;
 use std::time::Duration;
 
 /// Time for which the server holds a query without changes, seconds. A connection that broke unnoticed is
@@ -26,13 +27,11 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(QUERY_WAIT_S * 1_000 * 17 
 const SETUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ConsulStore {
-    pub(crate) async fn run_watch(&self, notifier: &WatchNotifier) -> WatchEnd {
-        let mut was_established = false;
-        let why = self.follow_keys(notifier, &mut was_established).await.to_string();
-        WatchEnd { was_established, why }
-    }
-
-    async fn follow_keys(&self, notifier: &WatchNotifier, was_established: &mut bool) -> DcsError {
+    pub(crate) async fn follow_keys(
+        &self,
+        notifier: &WatchNotifier,
+        was_established: &mut bool,
+    ) -> Result<Infallible, DcsError> {
         let base = format!("{}?recurse=1{}", key_path(&self.key("")), self.agents.flags(false));
         let mut last_read: Option<(u64, Keys)> = None;
         let mut server_switched = self.agents.server_switched();
@@ -45,25 +44,15 @@ impl ConsulStore {
             };
             let call = ConsulRequest::get(path);
             let before = self.own_writes.write_mark();
-            let result = tokio::select! {
-                result = self.agents.call_once(limit, &call) => result,
+            let response = tokio::select! {
+                result = self.agents.call_once(limit, &call) => result?,
                 _ = server_switched.changed() => {
-                    return DcsError::unreachable("consul", 0, "the calls went to another agent");
+                    return Err(DcsError::unreachable("consul", 0, "the calls went to another agent"));
                 }
             };
-            let response = match result {
-                Ok(response) => response,
-                Err(error) => return error,
-            };
-            let keys = match self.parse_keys(&response) {
-                Ok(keys) => keys,
-                Err(error) => return error,
-            };
-            if keys.is_empty()
-                && let Err(error) =
-                    self.check_read_access(Deadline::in_ms(SETUP_TIMEOUT.as_millis() as u64)).await
-            {
-                return error;
+            let keys = self.parse_keys(&response)?;
+            if keys.is_empty() {
+                self.check_read_access(Deadline::in_ms(SETUP_TIMEOUT.as_millis() as u64)).await?;
             }
             let index = i64::try_from(response.index).unwrap_or(0);
             let (changes, went_back) = match &last_read {

@@ -18,7 +18,7 @@ pub use crate::kv::kv_dcs::KvDcs;
 pub use crate::kv::own_writes::{OwnWrites, UNKNOWN_REVISION, WriteMark};
 pub use crate::kv::retry_backoff::RetryBackoff;
 pub use crate::kv::store_lease::StoreLease;
-pub use crate::kv::watch_task::{WatchEnd, WatchNotifier};
+pub use crate::kv::watch_task::WatchNotifier;
 
 use crate::{ClusterView, DcsError, Deadline, Expect, ServerStatus, Status, Timing, Version};
 use async_trait::async_trait;
@@ -109,7 +109,9 @@ pub trait KvStore: LeaderKey + Records {
     /// Reads all keys into the copy, follows the DCS from there, and reports each change. Ends with
     /// the first error. It need not report what it missed: the caller then discards the copy and
     /// starts a new watch.
-    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd;
+    ///
+    /// Sets `was_established` when the copy is usable. Returns the reason for the end, for the log.
+    async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String;
 
     /// See [`Dcs::servers`](crate::Dcs::servers).
     async fn servers(&self, _by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {

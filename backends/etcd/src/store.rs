@@ -4,11 +4,12 @@ use crate::call::{CallError, EtcdResponse};
 use crate::endpoints::Endpoints;
 use crate::srv;
 use crate::tls::Credentials;
+use crate::watcher::run_watch;
 use async_trait::async_trait;
 use etcd_client::{GetOptions, GetResponse, KeyValue, ResponseHeader, Txn, TxnResponse};
 use hathi_dcs::kv::watch_cache;
 use hathi_dcs::kv::watch_cache::view_of;
-use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, StoreLease, WatchEnd, WatchNotifier};
+use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, StoreLease, WatchNotifier};
 use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope,
@@ -178,8 +179,8 @@ impl KvStore for EtcdStore {
         self.read_all(by).await
     }
 
-    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
-        self.run_watch(notifier).await
+    async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {
+        run_watch(self, notifier, was_established).await
     }
 
     async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {

@@ -15,7 +15,7 @@ use crate::store::{EtcdStore, text};
 use etcd_client::{
     Client, Error, Event, EventType, GetOptions, ResponseHeader, WatchOptions, WatchResponse,
 };
-use hathi_dcs::kv::{UNKNOWN_REVISION, WatchEnd, WatchNotifier};
+use hathi_dcs::kv::{UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::{Change, Deadline};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,14 +23,6 @@ use tokio::time::timeout;
 
 /// Time limit for the connection, and again for the read and the start of the watch, milliseconds.
 const SETUP_TIMEOUT_MS: u64 = 2_000;
-
-impl EtcdStore {
-    pub(crate) async fn run_watch(&self, notifier: &WatchNotifier) -> WatchEnd {
-        let mut was_established = false;
-        let why = run_watch(self, notifier, &mut was_established).await;
-        WatchEnd { was_established, why }
-    }
-}
 
 /// Gives up the connection after a failed step of the watch, or only logs in again.
 async fn recover_from_error(
@@ -58,7 +50,7 @@ async fn recover_from_error(
 }
 
 /// Runs one watch, and returns the reason for its end.
-async fn run_watch(
+pub(crate) async fn run_watch(
     store: &EtcdStore,
     notifier: &WatchNotifier,
     was_established: &mut bool,

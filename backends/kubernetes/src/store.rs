@@ -7,7 +7,7 @@ use crate::pod::Labels;
 use crate::servers::{ApiRequest, ApiResponse, Servers, call};
 use async_trait::async_trait;
 use hathi_dcs::kv::watch_cache::view_of;
-use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchEnd, WatchNotifier};
+use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::sections::KubernetesSection;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope, Timing,
@@ -394,7 +394,7 @@ impl KvStore for KubernetesStore {
         Ok(view_of(&keys))
     }
 
-    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
-        self.run_watch(notifier).await
+    async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {
+        self.run_watch(notifier, was_established).await
     }
 }

@@ -14,7 +14,7 @@ use crate::rbac::find_missing_rights;
 use crate::store::KubernetesStore;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use hathi_dcs::kv::{WatchEnd, WatchNotifier};
+use hathi_dcs::kv::WatchNotifier;
 use hathi_dcs::{Change, Deadline};
 use kube::core::WatchEvent;
 use kube::core::params::WatchParams;
@@ -66,17 +66,17 @@ impl Drop for WatchLiveness<'_> {
 }
 
 impl KubernetesStore {
-    pub(crate) async fn run_watch(&self, notifier: &WatchNotifier) -> WatchEnd {
-        let mut was_established = false;
-        let why = match self.follow_both(notifier, &mut was_established).await {
-            Ok(()) => "the calls went to another API server".to_owned(),
-            Err(why) => why,
-        };
+    pub(crate) async fn run_watch(
+        &self,
+        notifier: &WatchNotifier,
+        was_established: &mut bool,
+    ) -> String {
+        let ended = self.follow_both(notifier, was_established).await;
         if self.servers.has_forbidden_watch() {
             // More frequent attempts would only burden the API server.
             tokio::time::sleep(FORBIDDEN_WATCH_PAUSE).await;
         }
-        WatchEnd { was_established, why }
+        ended.err().unwrap_or_else(|| "the calls went to another API server".to_owned())
     }
 
     async fn follow_both(

@@ -18,7 +18,7 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hathi_dcs::kv::watch_cache::{KeyValue, differences, view_of};
-use hathi_dcs::kv::{KvDcs, KvStore, LeaderKey, OwnWrites, Records, WatchEnd, WatchNotifier};
+use hathi_dcs::kv::{KvDcs, KvStore, LeaderKey, OwnWrites, Records, WatchNotifier};
 use hathi_dcs::sections::RaftSection;
 use hathi_dcs::{
     Change, ClusterView, Dcs, DcsError, Deadline, EmbeddedStore, Expect, MemberName, Scope,
@@ -439,19 +439,15 @@ impl KvStore for RaftClient {
     }
 
     /// Reads all keys again and again, and reports what differs.
-    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
+    async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {
         let mut previous = None;
         loop {
             let keys = match self.keys(ClientRequest::Read, Deadline::in_ms(POLL_TIMEOUT_MS)).await
             {
                 Ok(keys) => keys,
-                Err(error) => {
-                    return WatchEnd {
-                        was_established: previous.is_some(),
-                        why: error.to_string(),
-                    };
-                }
+                Err(error) => return error.to_string(),
             };
+            *was_established = true;
             let changes = match &previous {
                 None => vec![Change::Everything],
                 Some(previous) => differences(previous, &keys),

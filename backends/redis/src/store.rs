@@ -5,7 +5,7 @@ use crate::server::{ScriptReply, Servers, number, text};
 use async_trait::async_trait;
 use hathi_dcs::kv::watch_cache;
 use hathi_dcs::kv::watch_cache::view_of;
-use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchEnd, WatchNotifier};
+use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchNotifier};
 use hathi_dcs::sections::RedisSection;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, MemberName, Millis, PendingCredentials, Renewable, Scope,
@@ -142,7 +142,8 @@ impl KvStore for RedisStore {
         Ok(view_of(&snapshot.keys))
     }
 
-    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
-        self.run_watch(notifier).await
+    async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {
+        let ended = self.follow_keys(notifier, was_established).await;
+        ended.err().unwrap_or_else(|| "the subscription ended".to_owned())
     }
 }

@@ -6,7 +6,7 @@
 use crate::store::{Keys, RedisStore};
 use futures::{FutureExt, StreamExt};
 use hathi_dcs::kv::watch_cache::differences;
-use hathi_dcs::kv::{UNKNOWN_REVISION, WatchEnd, WatchNotifier};
+use hathi_dcs::kv::{UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::{Change, Deadline};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -21,15 +21,6 @@ fn read_intervals(ttl_ms: u64) -> (u64, u64) {
 }
 
 impl RedisStore {
-    pub(crate) async fn run_watch(&self, notifier: &WatchNotifier) -> WatchEnd {
-        let mut was_established = false;
-        let why = match self.follow_keys(notifier, &mut was_established).await {
-            Ok(()) => "the subscription ended".to_owned(),
-            Err(why) => why,
-        };
-        WatchEnd { was_established, why }
-    }
-
     /// Reads all keys into the copy. Also returns when to read again, in milliseconds.
     async fn refresh_cache(&self) -> Result<(Keys, u64), String> {
         let before = self.own_writes.write_mark();
@@ -47,7 +38,7 @@ impl RedisStore {
         Ok((snapshot.keys, end.clamp(20, longest)))
     }
 
-    async fn follow_keys(
+    pub(crate) async fn follow_keys(
         &self,
         notifier: &WatchNotifier,
         was_established: &mut bool,

@@ -5,7 +5,7 @@ use crate::session::{Session, Sessions};
 use async_trait::async_trait;
 use hathi_dcs::kv::watch_cache;
 use hathi_dcs::kv::watch_cache::view_of;
-use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchEnd, WatchNotifier};
+use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchNotifier};
 use hathi_dcs::sections::ZooKeeperSection;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope, Timing,
@@ -185,7 +185,8 @@ impl KvStore for ZooKeeperStore {
         Ok(view_of(&keys))
     }
 
-    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
-        self.run_watch(notifier).await
+    async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {
+        let ended = self.follow_nodes(notifier, was_established).await;
+        ended.err().unwrap_or_else(|| "the connection is lost".to_owned())
     }
 }

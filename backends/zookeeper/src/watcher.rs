@@ -11,8 +11,8 @@
 use crate::session::Session;
 use crate::store::{Keys, ZooKeeperStore};
 use futures::FutureExt;
+use hathi_dcs::kv::WatchNotifier;
 use hathi_dcs::kv::watch_cache::differences;
-use hathi_dcs::kv::{WatchEnd, WatchNotifier};
 use hathi_dcs::{Change, Deadline};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,15 +28,6 @@ fn timed_out<E>(_: E) -> String {
 }
 
 impl ZooKeeperStore {
-    pub(crate) async fn run_watch(&self, notifier: &WatchNotifier) -> WatchEnd {
-        let mut was_established = false;
-        let why = match self.follow_nodes(notifier, &mut was_established).await {
-            Ok(()) => "the connection is lost".to_owned(),
-            Err(why) => why,
-        };
-        WatchEnd { was_established, why }
-    }
-
     async fn refresh_cache(&self, session: &Session, linearizable: bool) -> Result<Keys, String> {
         let revision = self.own_writes.revision();
         let step = Duration::from_millis(STEP_TIMEOUT_MS);
@@ -48,7 +39,7 @@ impl ZooKeeperStore {
     }
 
     /// Runs the watch until the connection ends.
-    async fn follow_nodes(
+    pub(crate) async fn follow_nodes(
         &self,
         notifier: &WatchNotifier,
         was_established: &mut bool,

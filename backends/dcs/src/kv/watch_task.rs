@@ -26,14 +26,6 @@ impl WatchNotifier {
     }
 }
 
-/// The end of a watch.
-pub struct WatchEnd {
-    /// True if the watch had been established and the copy was usable.
-    pub was_established: bool,
-    /// The reason, for the log.
-    pub why: String,
-}
-
 pub(in crate::kv) struct WatchTask {
     changes: broadcast::Sender<Change>,
     task: tokio::task::AbortHandle,
@@ -70,10 +62,12 @@ impl WatchTask {
 async fn run<S: KvStore>(store: Arc<S>, notifier: WatchNotifier) {
     let mut pause = SHORTEST_PAUSE;
     loop {
-        let WatchEnd { was_established, why } = tokio::select! {
-            finished = store.watch_once(&notifier) => finished,
+        let mut was_established = false;
+        let why = tokio::select! {
+            why = store.watch_once(&notifier, &mut was_established) => why,
             () = store.own_writes().watch_restart_requested() => {
-                WatchEnd { was_established: true, why: "it may have missed a change".to_owned() }
+                was_established = true;
+                "it may have missed a change".to_owned()
             }
         };
         store.own_writes().copy.mark_unusable();

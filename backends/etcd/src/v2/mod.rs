@@ -15,7 +15,7 @@ use crate::endpoints::Endpoints;
 use crate::tls::Credentials;
 use async_trait::async_trait;
 use hathi_dcs::kv::watch_cache::{KeyValue, view_of};
-use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchEnd, WatchNotifier};
+use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope, Timing,
@@ -135,9 +135,8 @@ impl KvStore for EtcdV2Store {
         Ok(view_of(&self.read_all(by).await?.0))
     }
 
-    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
-        let mut was_established = false;
-        let Err(error) = self.follow_keys(notifier, &mut was_established).await;
-        WatchEnd { was_established, why: error.to_string() }
+    async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {
+        let Err(error) = self.follow_keys(notifier, was_established).await;
+        error.to_string()
     }
 }
