@@ -8,7 +8,7 @@ use crate::context::ApiContext;
 use crate::render::response;
 use crate::render::response_cache::RenderedResponses;
 use crate::render::status_document::{Positions, is_unlocked};
-use crate::routes::read_request::{ReadRequest, read_requests_under};
+use crate::routes::read_request::get;
 use hathi_dcs::{Millis, Role, State, Timeline, boottime, timestamp};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{FastFailoverMode, check_armed};
@@ -17,29 +17,25 @@ use hathi_model::settings::EMULATED_VERSION;
 use hathi_rest::config_hash;
 use http::StatusCode;
 use std::fmt::{Display, Write};
-use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    let context = context.clone();
-    read_requests_under("metrics")
-        .map(move |request: ReadRequest| {
-            let now = boottime();
-            let rendered = context.responses.at(now);
-            context.responses.refresh_if_stale(&rendered, now);
-            let labels = labels(&rendered);
-            let mut body = render(&rendered, now);
-            render_lease(&rendered, now, &labels, &mut body);
-            render_voters(&rendered, now, &labels, &mut body);
-            render_fast_failover(&rendered, now, &labels, &mut body);
-            rendered.snapshot.agent_metrics.render(&labels, &mut body);
-            render_problems(&rendered.snapshot.problems, &labels, &mut body);
-            config_hash::render(rendered.snapshot.config_hash, &labels, &mut body);
-            context.http_metrics.render(&labels, &mut body);
-            response::for_method(&request.method, response::plain(StatusCode::OK, body))
-        })
-        .boxed()
+    get(context, "metrics", |context, _| {
+        let now = boottime();
+        let rendered = context.responses.at(now);
+        context.responses.refresh_if_stale(&rendered, now);
+        let labels = labels(&rendered);
+        let mut body = render(&rendered, now);
+        render_lease(&rendered, now, &labels, &mut body);
+        render_voters(&rendered, now, &labels, &mut body);
+        render_fast_failover(&rendered, now, &labels, &mut body);
+        rendered.snapshot.agent_metrics.render(&labels, &mut body);
+        render_problems(&rendered.snapshot.problems, &labels, &mut body);
+        config_hash::render(rendered.snapshot.config_hash, &labels, &mut body);
+        context.http_metrics.render(&labels, &mut body);
+        response::plain(StatusCode::OK, body)
+    })
 }
 
 fn labels(rendered: &RenderedResponses) -> String {

@@ -2,14 +2,13 @@
 
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::read_request::{ReadRequest, read_requests_under};
+use crate::routes::read_request::get;
 use crate::snapshot::Snapshot;
 use hathi_dcs::{ClusterView, boottime, is_on};
 use hathi_rest::cluster::{ClusterDocument, FastFailoverDocument};
 use hathi_rest::python_json;
 use http::StatusCode;
 use serde_json::Value;
-use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
@@ -17,24 +16,20 @@ use warp::reply::Response;
 pub const NO_VIEW_MESSAGE: &str = "the state of the cluster is unknown: the DCS does not answer";
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    let context = context.clone();
-    read_requests_under("cluster")
-        .map(move |request: ReadRequest| {
-            let (now, wants_slots) = (boottime(), request.query.get("slots").map(Value::from));
-            let rendered = context.responses.at(now);
-            let body = if is_on(wants_slots.as_ref()) {
-                let view = rendered.snapshot.valid_view(now);
-                view.map(|view| python_json::text(&with_slots(&rendered.snapshot, view)).into())
-            } else {
-                rendered.cluster()
-            };
-            let response = match body {
-                Some(body) => response::json_bytes(StatusCode::OK, body),
-                None => response::text(StatusCode::SERVICE_UNAVAILABLE, NO_VIEW_MESSAGE),
-            };
-            response::for_method(&request.method, response)
-        })
-        .boxed()
+    get(context, "cluster", |context, request| {
+        let (now, wants_slots) = (boottime(), request.query.get("slots").map(Value::from));
+        let rendered = context.responses.at(now);
+        let body = if is_on(wants_slots.as_ref()) {
+            let view = rendered.snapshot.valid_view(now);
+            view.map(|view| python_json::text(&with_slots(&rendered.snapshot, view)).into())
+        } else {
+            rendered.cluster()
+        };
+        match body {
+            Some(body) => response::json_bytes(StatusCode::OK, body),
+            None => response::text(StatusCode::SERVICE_UNAVAILABLE, NO_VIEW_MESSAGE),
+        }
+    })
 }
 
 /// Returns the document with what the DCS knows of slots, of fast failover and of operations. (REST-531)

@@ -5,7 +5,7 @@ use crate::command::{AgentCommand, ConfigOutcome};
 use crate::context::ApiContext;
 use crate::render::response;
 use crate::routes::cluster::NO_VIEW_MESSAGE;
-use crate::routes::read_request::{Query, ReadRequest, read_requests_under};
+use crate::routes::read_request::{Query, get};
 use crate::routes::write_request::{BodyPolicy, route, send_command};
 use hathi_dcs::boottime;
 use hathi_model::operation::legacy;
@@ -17,11 +17,7 @@ use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    let read_context = context.clone();
-    let read = read_requests_under("config").map(move |request: ReadRequest| {
-        let response = read_config(&read_context);
-        response::for_method(&request.method, response)
-    });
+    let read = get(context, "config", |context, _| read_config(context));
     let forced_writes = with_force().and(write_routes(context, true)).boxed();
     read.or(forced_writes).unify().or(write_routes(context, false)).unify().boxed()
 }

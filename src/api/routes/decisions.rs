@@ -4,13 +4,11 @@
 
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::read_request::{ReadRequest, read_requests_under};
+use crate::routes::read_request::{ReadRequest, get};
 use bytes::Bytes;
 use hathi_dcs::boottime;
-use hathi_ha::DecisionLog;
 use hathi_rest::decision::DecisionDocument;
 use http::StatusCode;
-use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
@@ -18,17 +16,11 @@ use warp::reply::Response;
 const DEFAULT_LIMIT: usize = 20;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    let context = context.clone();
-    read_requests_under("decisions")
-        .map(move |request: ReadRequest| {
-            let response =
-                respond(&request, &context.responses.at(boottime()).snapshot.decision_log);
-            response::for_method(&request.method, response)
-        })
-        .boxed()
+    get(context, "decisions", respond)
 }
 
-fn respond(request: &ReadRequest, decision_log: &DecisionLog) -> Response {
+fn respond(context: &ApiContext, request: &ReadRequest) -> Response {
+    let decision_log = &context.responses.at(boottime()).snapshot.decision_log;
     let rest = request.path.trim_matches('/').strip_prefix("decisions").unwrap_or_default();
     let mut parts = rest.split('/').filter(|part| !part.is_empty());
     match (parts.next(), parts.next(), parts.next()) {

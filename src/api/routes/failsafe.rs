@@ -5,7 +5,7 @@
 use crate::context::ApiContext;
 use crate::render::response;
 use crate::render::status_document::Positions;
-use crate::routes::read_request::{ReadRequest, read_requests_under};
+use crate::routes::read_request::get;
 use crate::routes::write_request::{BodyPolicy, JsonObject, route};
 use crate::snapshot::Snapshot;
 use hathi_dcs::{Lsn, Millis, boottime};
@@ -17,13 +17,11 @@ use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    let read_context = context.clone();
-    let read = read_requests_under("failsafe").map(move |request: ReadRequest| {
-        let response = match &read_context.responses.at(boottime()).snapshot.failsafe {
+    let read = get(context, "failsafe", |context, _| {
+        match &context.responses.at(boottime()).snapshot.failsafe {
             Some(record) => response::json(StatusCode::OK, record),
             None => response::error_page(StatusCode::BAD_GATEWAY),
-        };
-        response::for_method(&request.method, response)
+        }
     });
     // With failsafe mode off, the body is not parsed.
     let body_policy = BodyPolicy::DocumentUnless(|now| {

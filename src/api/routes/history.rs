@@ -3,23 +3,18 @@
 use crate::context::ApiContext;
 use crate::render::response;
 use crate::routes::cluster::NO_VIEW_MESSAGE;
-use crate::routes::read_request::{ReadRequest, read_requests_under};
+use crate::routes::read_request::get;
 use hathi_dcs::boottime;
 use http::StatusCode;
-use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    let context = context.clone();
-    read_requests_under("history")
-        .map(move |request: ReadRequest| {
-            let now = boottime();
-            let response = match context.responses.at(now).snapshot.valid_view(now) {
-                Some(view) => response::json(StatusCode::OK, &view.history.to_value()),
-                None => response::text(StatusCode::SERVICE_UNAVAILABLE, NO_VIEW_MESSAGE),
-            };
-            response::for_method(&request.method, response)
-        })
-        .boxed()
+    get(context, "history", |context, _| {
+        let now = boottime();
+        match context.responses.at(now).snapshot.valid_view(now) {
+            Some(view) => response::json(StatusCode::OK, &view.history.to_value()),
+            None => response::text(StatusCode::SERVICE_UNAVAILABLE, NO_VIEW_MESSAGE),
+        }
+    })
 }

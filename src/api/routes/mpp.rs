@@ -5,17 +5,15 @@
 
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::write_request::{BodyPolicy, route};
-use http::{Method, StatusCode};
+use crate::routes::write_request::post;
+use http::StatusCode;
 use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let route_of = |endpoint| {
-        route(context, Method::POST, endpoint, BodyPolicy::Document, |_, _| async move {
-            response::text(StatusCode::OK, "OK")
-        })
+        post(context, endpoint, |_, _| async move { response::text(StatusCode::OK, "OK") })
     };
     route_of("citus").or(route_of("mpp")).unify().boxed()
 }

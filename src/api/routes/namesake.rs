@@ -2,15 +2,15 @@
 
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::write_request::{BodyPolicy, route};
+use crate::routes::write_request::post;
 use hathi_dcs::boottime;
 use hathi_model::namesake::NamesakeNotice;
-use http::{Method, StatusCode};
+use http::StatusCode;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    route(context, Method::POST, "namesake", BodyPolicy::Document, |context, body| async move {
+    post(context, "namesake", |context, body| async move {
         let Ok(notice) = serde_json::from_value::<NamesakeNotice>(body.into()) else {
             return response::text(StatusCode::BAD_REQUEST, "scope, name and api_url are required");
         };

@@ -3,8 +3,8 @@
 use crate::command::AgentCommand;
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::write_request::{BodyPolicy, route, send_command};
-use http::{Method, StatusCode};
+use crate::routes::write_request::{post, send_command};
+use http::StatusCode;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
@@ -12,7 +12,7 @@ use warp::reply::Response;
 const ANSWER_LIMIT_MS: u64 = 125_000;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    route(context, Method::POST, "page_lsns", BodyPolicy::Document, |context, request| async move {
+    post(context, "page_lsns", |context, request| async move {
         let command = |reply| AgentCommand::ReadPageLsns { request, reply };
         match send_command(&context, ANSWER_LIMIT_MS, command).await {
             Ok(Ok(lsns)) => response::json(StatusCode::OK, &lsns),

@@ -5,7 +5,7 @@ use crate::context::ApiContext;
 use crate::render::response;
 use crate::render::status_document::Positions;
 use crate::routes::health::{HealthInput, NodeRoles};
-use crate::routes::read_request::{ReadRequest, read_requests_under};
+use crate::routes::read_request::get;
 use hathi_config::parse_size;
 use hathi_dcs::{State, boottime};
 use http::StatusCode;
@@ -14,17 +14,15 @@ use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    let context = context.clone();
-    let liveness_context = context.clone();
-    let liveness = read_requests_under("liveness").map(move |_: ReadRequest| {
+    let liveness = get(context, "liveness", |context, _| {
         let now = boottime();
-        probe_response(liveness_context.responses.at(now).snapshot.is_loop_alive(now))
+        probe_response(context.responses.at(now).snapshot.is_loop_alive(now))
     });
-    let readiness = read_requests_under("readiness").map(move |request: ReadRequest| {
+    let readiness = get(context, "readiness", |context, request| {
         let now = boottime();
         let rendered = context.responses.at(now);
         context.responses.refresh_if_stale(&rendered, now);
-        probe_response(is_ready(&HealthInput::new(&request, &rendered, now, &context)))
+        probe_response(is_ready(&HealthInput::new(request, &rendered, now, context)))
     });
     liveness.or(readiness).unify().boxed()
 }

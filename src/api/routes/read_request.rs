@@ -1,11 +1,14 @@
 //! Requests that read: GET, HEAD and OPTIONS share every route. (REST-454)
 
+use crate::context::ApiContext;
+use crate::render::response;
 use bytes::Bytes;
 use http::Method;
 use percent_encoding::percent_decode;
 use std::collections::HashSet;
 use warp::filters::BoxedFilter;
 use warp::path::FullPath;
+use warp::reply::Response;
 use warp::{Filter, Rejection};
 
 /// A request that changes nothing.
@@ -60,6 +63,19 @@ pub fn readable(
 /// Accepts GET, HEAD and OPTIONS on paths that begin with this segment. (REST-031)
 pub fn read_requests_under(segment: &'static str) -> BoxedFilter<(ReadRequest,)> {
     readable(move |first| first == segment)
+}
+
+/// Builds a route that reads: `handler` answers the paths that begin with `segment`, without waiting.
+pub fn get(
+    context: &ApiContext,
+    segment: &'static str,
+    handler: fn(&ApiContext, &ReadRequest) -> Response,
+) -> BoxedFilter<(Response,)> {
+    let context = context.clone();
+    let respond = move |request: ReadRequest| {
+        response::for_method(&request.method, handler(&context, &request))
+    };
+    read_requests_under(segment).map(respond).boxed()
 }
 
 /// Accepts this method on this endpoint: a first segment, or [`PAUSED_ENDPOINT`]. Extracts nothing from the

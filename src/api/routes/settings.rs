@@ -8,7 +8,7 @@
 use crate::command::AgentCommand;
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::write_request::{BodyPolicy, route, send_command};
+use crate::routes::write_request::{BodyPolicy, post, route, send_command};
 use http::{Method, StatusCode};
 use warp::Filter;
 use warp::filters::BoxedFilter;
@@ -18,19 +18,13 @@ use warp::reply::Response;
 const ANSWER_LIMIT_MS: u64 = 7_000;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    let refusals = route(
-        context,
-        Method::POST,
-        "settings",
-        BodyPolicy::Document,
-        |context, document| async move {
-            let command = |reply| AgentCommand::CheckConfig { document, reply };
-            match send_command(&context, ANSWER_LIMIT_MS, command).await {
-                Ok(refused) => response::json(StatusCode::OK, &refused),
-                Err(busy) => busy,
-            }
-        },
-    );
+    let refusals = post(context, "settings", |context, document| async move {
+        let command = |reply| AgentCommand::CheckConfig { document, reply };
+        match send_command(&context, ANSWER_LIMIT_MS, command).await {
+            Ok(refused) => response::json(StatusCode::OK, &refused),
+            Err(busy) => busy,
+        }
+    });
     [Method::GET, Method::HEAD, Method::OPTIONS]
         .into_iter()
         .fold(refusals, |tree, method| tree.or(read_route(context, method)).unify().boxed())

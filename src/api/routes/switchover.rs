@@ -6,7 +6,7 @@ use crate::context::ApiContext;
 use crate::pausing_routers::Acknowledgement;
 use crate::render::response;
 use crate::routes::read_request::PAUSED_ENDPOINT;
-use crate::routes::write_request::{BodyPolicy, JsonObject, route, send_command};
+use crate::routes::write_request::{BodyPolicy, JsonObject, post, route, send_command};
 use chrono::{DateTime, FixedOffset, Utc};
 use hathi_dcs::timestamp;
 use hathi_dcs::timestamp::ParsedTimestamp;
@@ -21,20 +21,12 @@ use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    let switchover = route(
-        context,
-        Method::POST,
-        "switchover",
-        BodyPolicy::Document,
-        |context, body| async move { change_leader(&context, true, &body).await },
-    );
-    let failover = route(
-        context,
-        Method::POST,
-        "failover",
-        BodyPolicy::Document,
-        |context, body| async move { change_leader(&context, false, &body).await },
-    );
+    let switchover = post(context, "switchover", |context, body| async move {
+        change_leader(&context, true, &body).await
+    });
+    let failover = post(context, "failover", |context, body| async move {
+        change_leader(&context, false, &body).await
+    });
     let deletion = route(
         context,
         Method::DELETE,
@@ -50,13 +42,9 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let sigterm = route(context, Method::POST, "sigterm", BodyPolicy::Nothing, |_, _| async move {
         response::text(StatusCode::ACCEPTED, "shutdown scheduled")
     });
-    let paused = route(
-        context,
-        Method::POST,
-        PAUSED_ENDPOINT,
-        BodyPolicy::Document,
-        |context, body| async move { response::command_response(acknowledge_pause(&context, &body)) },
-    );
+    let paused = post(context, PAUSED_ENDPOINT, |context, body| async move {
+        response::command_response(acknowledge_pause(&context, &body))
+    });
     let manual = switchover.or(failover).unify().or(deletion).unify().or(paused).unify();
     manual.or(reload).unify().or(sigterm).unify().boxed()
 }

@@ -3,11 +3,10 @@
 
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::read_request::{ReadRequest, read_requests_under};
+use crate::routes::read_request::get;
 use bytes::Bytes;
 use http::StatusCode;
 use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue};
-use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
@@ -19,14 +18,12 @@ const CONTENT_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; scr
                       connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'";
 
-pub fn routes(_: &ApiContext) -> BoxedFilter<(Response,)> {
-    read_requests_under("ui")
-        .map(|request: ReadRequest| {
-            let mut response = response::text(StatusCode::OK, Bytes::from_static(PAGE.as_bytes()));
-            let headers = response.headers_mut();
-            headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/html;charset=utf-8"));
-            headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_POLICY));
-            response::for_method(&request.method, response)
-        })
-        .boxed()
+pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
+    get(context, "ui", |_, _| {
+        let mut response = response::text(StatusCode::OK, Bytes::from_static(PAGE.as_bytes()));
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/html;charset=utf-8"));
+        headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_POLICY));
+        response
+    })
 }

@@ -101,40 +101,46 @@ where
                   body| {
                 let (context, handler, method) = (context.clone(), handler.clone(), method.clone());
                 async move {
-                    match authorize_and_read_body(
+                    let document = authorize_and_read_body(
                         &context,
                         endpoint,
                         body_policy,
                         peer.as_ref(),
                         &headers,
                         body,
-                    )
-                    .await
-                    {
-                        Ok(document) => {
-                            if let Some(state) = state {
-                                state.begin_write();
-                            }
-                            let mut audit = (!UNAUDITED_ENDPOINTS.contains(&endpoint)).then(|| {
-                                let client =
-                                    context.current.borrow().access.describe_client(peer.as_ref());
-                                AuditLine {
-                                    request: format!("{method} /{endpoint} from {client}"),
-                                    status: None,
-                                }
-                            });
-                            let response = handler(context.clone(), document).await;
-                            if let Some(audit) = &mut audit {
-                                audit.status = Some(response.status());
-                            }
-                            response::negotiate_content(&headers, response)
-                        }
-                        Err(refusal) => refusal,
+                    );
+                    let document = match document.await {
+                        Ok(document) => document,
+                        Err(refusal) => return refusal,
+                    };
+                    if let Some(state) = state {
+                        state.begin_write();
                     }
+                    let mut audit = (!UNAUDITED_ENDPOINTS.contains(&endpoint)).then(|| {
+                        let client = context.current.borrow().access.describe_client(peer.as_ref());
+                        AuditLine {
+                            request: format!("{method} /{endpoint} from {client}"),
+                            status: None,
+                        }
+                    });
+                    let response = handler(context.clone(), document).await;
+                    if let Some(audit) = &mut audit {
+                        audit.status = Some(response.status());
+                    }
+                    response::negotiate_content(&headers, response)
                 }
             },
         )
         .boxed()
+}
+
+/// Builds the usual [`route`]: a POST with a document.
+pub fn post<F: Future<Output = Response> + Send + 'static>(
+    context: &ApiContext,
+    endpoint: &'static str,
+    handler: impl Fn(ApiContext, JsonObject) -> F + Clone + Send + Sync + 'static,
+) -> BoxedFilter<(Response,)> {
+    route(context, Method::POST, endpoint, BodyPolicy::Document, handler)
 }
 
 async fn authorize_and_read_body<B: Buf>(
@@ -153,16 +159,13 @@ async fn authorize_and_read_body<B: Buf>(
         return Err(denial_response(denial));
     }
     let early_status = match body_policy {
-        BodyPolicy::Nothing => {
-            drain_body(body).await;
-            return Ok(JsonObject::new());
-        }
-        BodyPolicy::Optional if has_no_body(headers) => {
-            drain_body(body).await;
-            return Ok(JsonObject::new());
-        }
-        BodyPolicy::Document | BodyPolicy::Optional => None,
+        BodyPolicy::Document => None,
         BodyPolicy::DocumentUnless(answers) => answers(&snapshot),
+        BodyPolicy::Optional if !has_no_body(headers) => None,
+        BodyPolicy::Optional | BodyPolicy::Nothing => {
+            drain_body(body).await;
+            return Ok(JsonObject::new());
+        }
     };
     let document = match early_status {
         Some(status) => Err(status),
