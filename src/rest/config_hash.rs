@@ -2,7 +2,6 @@
 
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
-use std::fmt::Write;
 
 pub const METRIC_NAME: &str = "hathi_config_hash";
 
@@ -12,13 +11,4 @@ pub fn compute(config: &Map<String, Value>) -> u32 {
     sorted.sort_all_objects();
     let digest = Sha256::digest(sorted.to_string());
     digest.first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes))
-}
-
-pub fn render(hash: u32, labels: &str, page: &mut String) {
-    let help =
-        "Hash of the dynamic configuration that this member has applied; 0 before the first.";
-    let _ = writeln!(
-        page,
-        "# HELP {METRIC_NAME} {help}\n# TYPE {METRIC_NAME} gauge\n{METRIC_NAME}{{{labels}}} {hash}"
-    );
 }

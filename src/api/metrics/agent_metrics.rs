@@ -2,11 +2,11 @@
 //! The agent records them, and only `/metrics` reads them. (REST-469)
 
 use crate::metrics::http_metrics::seconds;
+use crate::metrics::page::MetricsPage;
 use hathi_model::handover::{HandoverStep, HandoverTimes};
 use hathi_model::heartbeat::HeartbeatEvent;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::time::Duration;
 
 /// Limit of different names of tasks; the code has fewer.
@@ -95,78 +95,58 @@ impl AgentMetrics {
     }
 
     /// Appends these metrics to the page.
-    pub fn render(&self, labels: &str, out: &mut String) {
-        let write_header = |out: &mut String, name: &str, kind: &str, help: &str| {
-            let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
-        };
-        let write_summary = |out: &mut String, name: &str, labels: &str, times: &RequestTimes| {
-            let (sum, count) = (seconds(times.micros), times.count);
-            let _ = writeln!(out, "{name}_sum{{{labels}}} {sum}\n{name}_count{{{labels}}} {count}");
+    pub(crate) fn render(&self, page: &mut MetricsPage) {
+        let summary = |page: &mut MetricsPage, name: &str, labels: &str, times: &RequestTimes| {
+            page.series(&format!("{name}_sum"), labels, seconds(times.micros));
+            page.series(&format!("{name}_count"), labels, times.count);
         };
         let cycles = self.cycles.lock();
-        write_header(
-            out,
-            "hathi_ha_cycle_seconds",
-            "summary",
-            "Duration of one cycle of the HA loop.",
-        );
-        write_summary(out, "hathi_ha_cycle_seconds", labels, &cycles);
+        let name = "hathi_ha_cycle_seconds";
+        page.header("summary", name, "Duration of one cycle of the HA loop.");
+        summary(page, name, "", &cycles);
         let name = "hathi_ha_cycle_seconds_longest";
-        write_header(out, name, "gauge", "Longest cycle since the agent started.");
-        let _ = writeln!(out, "{name}{{{labels}}} {}", seconds(cycles.longest));
+        page.gauge(name, "Longest cycle since the agent started.", seconds(cycles.longest));
         drop(cycles);
 
         let store = self.store.lock();
-        write_header(
-            out,
-            "hathi_dcs_request_seconds",
-            "summary",
-            "Duration of requests to the DCS, failed or not.",
-        );
+        let name = "hathi_dcs_request_seconds";
+        page.header("summary", name, "Duration of requests to the DCS, failed or not.");
         for (operation, times) in store.iter() {
-            let labels = format!("{labels},operation=\"{operation}\"");
-            write_summary(out, "hathi_dcs_request_seconds", &labels, times);
+            summary(page, name, &format!(",operation=\"{operation}\""), times);
         }
         let name = "hathi_dcs_request_seconds_longest";
-        write_header(out, name, "gauge", "Longest request to the DCS since the agent started.");
+        page.header("gauge", name, "Longest request to the DCS since the agent started.");
         for (operation, times) in store.iter() {
-            let longest = seconds(times.longest);
-            let _ = writeln!(out, "{name}{{{labels},operation=\"{operation}\"}} {longest}");
+            page.series(name, &format!(",operation=\"{operation}\""), seconds(times.longest));
         }
         drop(store);
 
         let name = "hathi_dcs_errors_total";
-        write_header(out, name, "counter", "Failed requests to the DCS, by kind of error.");
+        page.header("counter", name, "Failed requests to the DCS, by kind of error.");
         for ((operation, kind), count) in self.errors.lock().iter() {
-            let more = format!("operation=\"{operation}\",error=\"{kind}\"");
-            let _ = writeln!(out, "{name}{{{labels},{more}}} {count}");
+            page.series(name, &format!(",operation=\"{operation}\",error=\"{kind}\""), count);
         }
         let name = "hathi_tasks_total";
-        let help = "Promotions, demotions and other long tasks begun.";
-        write_header(out, name, "counter", help);
+        page.header("counter", name, "Promotions, demotions and other long tasks begun.");
         for (task, count) in self.tasks.lock().iter() {
-            let more = format!("task=\"{task}\"");
-            let _ = writeln!(out, "{name}{{{labels},{more}}} {count}");
+            page.series(name, &format!(",task=\"{task}\""), count);
         }
 
         let name = "hathi_fast_failover_events_total";
-        write_header(
-            out,
-            name,
-            "counter",
-            "What this node did, or would have done, about a silent primary or silent standbys.",
-        );
+        let help =
+            "What this node did, or would have done, about a silent primary or silent standbys.";
+        page.header("counter", name, help);
         for event in HEARTBEAT_EVENTS {
             let count = self.heartbeat_events.lock().get(event).copied().unwrap_or(0);
-            let _ = writeln!(out, "{name}{{{labels},event=\"{event}\"}} {count}");
+            page.series(name, &format!(",event=\"{event}\""), count);
         }
 
         let name = "hathi_switchover_step_seconds";
         let help =
             "Duration of each step of the planned changes of the leader that this node began.";
-        write_header(out, name, "summary", help);
+        page.header("summary", name, help);
         for (step, times) in HandoverStep::ALL.into_iter().zip(self.handovers.lock().iter()) {
-            write_summary(out, name, &format!("{labels},step=\"{}\"", step.as_str()), times);
+            summary(page, name, &format!(",step=\"{}\"", step.as_str()), times);
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Metrics of the REST API itself, for `/metrics`. (REST-469)
 
+use crate::metrics::page::MetricsPage;
 use crate::server::access::STRANGERS;
 use http::StatusCode;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -89,62 +89,44 @@ impl HttpMetrics {
     }
 
     /// Appends these metrics to the page, after Patroni's block.
-    pub fn render(&self, labels: &str, out: &mut String) {
-        self.render_responses(labels, out);
-        self.render_times(labels, out);
-        for (name, kind, help, value) in [
-            (
-                "hathi_rest_invalid_lag_total",
-                "counter",
-                "Health checks with an invalid lag parameter.",
-                &self.invalid_lags,
-            ),
-            ("hathi_rest_open_connections", "gauge", "Open connections.", &self.open),
-            (
-                "hathi_rest_dropped_connections_total",
-                "counter",
-                "Connections dropped to make room.",
-                &self.dropped,
-            ),
-        ] {
-            let value = value.load(Ordering::Relaxed);
-            let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
-            let _ = writeln!(out, "{name}{{{labels}}} {value}");
-        }
+    pub(crate) fn render(&self, page: &mut MetricsPage) {
+        self.render_responses(page);
+        self.render_times(page);
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let help = "Health checks with an invalid lag parameter.";
+        page.put("counter", "hathi_rest_invalid_lag_total", help, load(&self.invalid_lags));
+        page.gauge("hathi_rest_open_connections", "Open connections.", load(&self.open));
+        let help = "Connections dropped to make room.";
+        page.put("counter", "hathi_rest_dropped_connections_total", help, load(&self.dropped));
     }
 
-    fn render_responses(&self, labels: &str, out: &mut String) {
+    fn render_responses(&self, page: &mut MetricsPage) {
         let name = "hathi_rest_responses_total";
-        let _ = writeln!(out, "# HELP {name} Answers of the REST API by endpoint and status.");
-        let _ = writeln!(out, "# TYPE {name} counter");
+        page.header("counter", name, "Answers of the REST API by endpoint and status.");
         for (endpoint, counters) in &self.endpoints {
-            let codes = counters.codes.lock();
-            for (code, count) in codes.iter() {
-                let series_labels = format!("endpoint=\"{endpoint}\",code=\"{code}\"");
-                let _ = writeln!(out, "{name}{{{labels},{series_labels}}} {count}");
+            for (code, count) in counters.codes.lock().iter() {
+                page.series(name, &format!(",endpoint=\"{endpoint}\",code=\"{code}\""), count);
             }
         }
     }
 
-    fn render_times(&self, labels: &str, out: &mut String) {
+    fn render_times(&self, page: &mut MetricsPage) {
         let name = "hathi_rest_response_seconds";
-        let _ = writeln!(out, "# HELP {name} Time from the whole header to the answer.");
-        let _ = writeln!(out, "# TYPE {name} histogram");
+        page.header("histogram", name, "Time from the whole header to the answer.");
         for (endpoint, counters) in &self.endpoints {
-            let mut count = 0;
+            let buckets = counters.buckets.each_ref().map(|bucket| bucket.load(Ordering::Relaxed));
+            if buckets.iter().all(|bucket| *bucket == 0) {
+                continue;
+            }
+            let (labels, mut count) = (format!(",endpoint=\"{endpoint}\""), 0);
             let bounds = BUCKET_BOUNDS_MS.iter().map(|ms| seconds(ms * 1000));
-            let mut lines = String::new();
-            for (buckets, bound) in counters.buckets.iter().zip(bounds.chain(["+Inf".to_owned()])) {
-                count += buckets.load(Ordering::Relaxed);
-                let series_labels = format!("endpoint=\"{endpoint}\",le=\"{bound}\"");
-                let _ = writeln!(lines, "{name}_bucket{{{labels},{series_labels}}} {count}");
+            for (bucket, bound) in buckets.into_iter().zip(bounds.chain(["+Inf".to_owned()])) {
+                count += bucket;
+                page.series(&format!("{name}_bucket"), &format!("{labels},le=\"{bound}\""), count);
             }
-            if count > 0 {
-                let series_labels = format!("{labels},endpoint=\"{endpoint}\"");
-                let sum = seconds(counters.micros.load(Ordering::Relaxed));
-                let _ = writeln!(out, "{lines}{name}_sum{{{series_labels}}} {sum}");
-                let _ = writeln!(out, "{name}_count{{{series_labels}}} {count}");
-            }
+            let sum = seconds(counters.micros.load(Ordering::Relaxed));
+            page.series(&format!("{name}_sum"), &labels, sum);
+            page.series(&format!("{name}_count"), &labels, count);
         }
     }
 }

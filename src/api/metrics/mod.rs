@@ -3,8 +3,10 @@
 
 pub mod agent_metrics;
 pub mod http_metrics;
+mod page;
 
 use crate::context::ApiContext;
+use crate::metrics::page::MetricsPage;
 use crate::render::response;
 use crate::render::response_cache::RenderedResponses;
 use crate::render::status_document::{Positions, is_unlocked};
@@ -16,7 +18,6 @@ use hathi_model::problem::Problem;
 use hathi_model::settings::EMULATED_VERSION;
 use hathi_rest::config_hash;
 use http::StatusCode;
-use std::fmt::{Display, Write};
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
@@ -25,16 +26,17 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         let now = boottime();
         let rendered = context.responses.at(now);
         context.responses.refresh_if_stale(&rendered, now);
-        let labels = labels(&rendered);
-        let mut body = render(&rendered, now);
-        render_lease(&rendered, now, &labels, &mut body);
-        render_voters(&rendered, now, &labels, &mut body);
-        render_fast_failover(&rendered, now, &labels, &mut body);
-        rendered.snapshot.agent_metrics.render(&labels, &mut body);
-        render_problems(&rendered.snapshot.problems, &labels, &mut body);
-        config_hash::render(rendered.snapshot.config_hash, &labels, &mut body);
-        context.http_metrics.render(&labels, &mut body);
-        response::plain(StatusCode::OK, body)
+        let mut page = render(&rendered, now);
+        render_lease(&rendered, now, &mut page);
+        render_voters(&rendered, now, &mut page);
+        render_fast_failover(&rendered, now, &mut page);
+        rendered.snapshot.agent_metrics.render(&mut page);
+        render_problems(&rendered.snapshot.problems, &mut page);
+        let help =
+            "Hash of the dynamic configuration that this member has applied; 0 before the first.";
+        page.gauge(config_hash::METRIC_NAME, help, rendered.snapshot.config_hash);
+        context.http_metrics.render(&mut page);
+        response::plain(StatusCode::OK, page.text)
     })
 }
 
@@ -49,59 +51,32 @@ fn labels(rendered: &RenderedResponses) -> String {
 }
 
 /// Adds whether fast failover is armed, or else why not. Nothing while it is off, or without a view. (REST-571)
-fn render_fast_failover(rendered: &RenderedResponses, now: Millis, labels: &str, out: &mut String) {
+fn render_fast_failover(rendered: &RenderedResponses, now: Millis, page: &mut MetricsPage) {
     let Some(view) = rendered.snapshot.valid_view(now) else { return };
     let mode = ClusterSettings::stored(view).fast_failover;
     if mode == FastFailoverMode::Off {
         return;
     }
     let obstacle = check_armed(view).err().map_or("", |why| why.obstacle.as_str());
-    let labels = format!("{labels},mode=\"{}\",obstacle=\"{obstacle}\"", mode.as_str());
-    let mut page = MetricsPage { labels, text: String::new() };
-    page.flag("hathi_fast_failover_armed", "1 while the standbys watch the primary, 0 while an obstacle leaves the failover to the lease.", obstacle.is_empty());
-    out.push_str(&page.text);
+    let name = "hathi_fast_failover_armed";
+    let help = "1 while the standbys watch the primary, 0 while an obstacle leaves the failover to the lease.";
+    page.header("gauge", name, help);
+    let labels = format!(",mode=\"{}\",obstacle=\"{obstacle}\"", mode.as_str());
+    page.series(name, &labels, u8::from(obstacle.is_empty()));
 }
 
 /// Adds one series for each problem that lasts. (REST-521)
-fn render_problems(problems: &[Problem], labels: &str, page: &mut String) {
+fn render_problems(problems: &[Problem], page: &mut MetricsPage) {
     if !problems.is_empty() {
-        page.push_str("# HELP hathi_problem 1 while this member has a problem of this kind.\n");
-        page.push_str("# TYPE hathi_problem gauge\n");
+        page.header("gauge", "hathi_problem", "1 while this member has a problem of this kind.");
     }
     for problem in problems {
-        let _ = writeln!(page, "hathi_problem{{{labels},kind=\"{}\"}} 1", problem.kind.as_str());
-    }
-}
-
-/// Collects the lines of one node.
-struct MetricsPage {
-    labels: String,
-    text: String,
-}
-
-impl MetricsPage {
-    fn put(&mut self, kind: &str, name: &str, help: &str, value: impl Display) {
-        self.put_with(kind, name, help, "", value);
-    }
-
-    fn put_with(&mut self, kind: &str, name: &str, help: &str, comment: &str, value: impl Display) {
-        let Self { labels, text } = self;
-        let _ = writeln!(text, "# HELP {name} {help}");
-        text.push_str(comment);
-        let _ = writeln!(text, "# TYPE {name} {kind}\n{name}{{{labels}}} {value}");
-    }
-
-    fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
-        self.put("gauge", name, help, value);
-    }
-
-    fn flag(&mut self, name: &str, help: &str, value: bool) {
-        self.gauge(name, help, u8::from(value));
+        page.series("hathi_problem", &format!(",kind=\"{}\"", problem.kind.as_str()), 1);
     }
 }
 
 /// Patroni's block, in its order.
-pub fn render(rendered: &RenderedResponses, now: Millis) -> String {
+fn render(rendered: &RenderedResponses, now: Millis) -> MetricsPage {
     let (snapshot, pg_status) = (&rendered.snapshot, &rendered.pg_status);
     let has_positions = pg_status.positions != Positions::Unknown;
     let details = snapshot.postgres.details.as_ref().filter(|_| has_positions);
@@ -244,11 +219,9 @@ pub fn render(rendered: &RenderedResponses, now: Millis) -> String {
         "Value is 1 if auto failover is disabled, 0 otherwise.",
         snapshot.shows_pause(now),
     );
-    page.put_with(
-        "gauge",
+    page.gauge(
         "patroni_postgres_state",
-        "Numeric representation of Postgres state.",
-        &state_values_comment(),
+        &format!("Numeric representation of Postgres state.\n{}", state_values_comment()),
         pg_status.state.map_or(-1, State::metric_index),
     );
     page.gauge(
@@ -256,7 +229,7 @@ pub fn render(rendered: &RenderedResponses, now: Millis) -> String {
         "Failover priority of this node, 0 if it never becomes leader.",
         if snapshot.settings.nofailover { 0 } else { snapshot.settings.failover_priority },
     );
-    page.text
+    page
 }
 
 /// The comment line that lists the number of each state. (REST-121)
@@ -265,7 +238,7 @@ fn state_values_comment() -> String {
         .iter()
         .map(|state| format!("{}={}", state.metric_index(), metric_name(*state)))
         .collect();
-    format!("# Values: {}\n", names.join(", "))
+    format!("# Values: {}", names.join(", "))
 }
 
 fn metric_name(state: State) -> &'static str {
@@ -306,24 +279,19 @@ fn epoch(text: Option<&str>) -> String {
 }
 
 /// Appends our own metrics of the lease.
-fn render_lease(rendered: &RenderedResponses, now: Millis, labels: &str, out: &mut String) {
-    let name = "hathi_lease_seconds_left";
+fn render_lease(rendered: &RenderedResponses, now: Millis, page: &mut MetricsPage) {
     let left = rendered.snapshot.leader_until.map_or(0, |until| until.since(now));
-    let _ = writeln!(out, "# HELP {name} Seconds for which this node may still lead.");
-    let _ =
-        writeln!(out, "# TYPE {name} gauge\n{name}{{{labels}}} {}.{:03}", left / 1000, left % 1000);
-    let name = "hathi_ttl_seconds";
+    let left = format!("{}.{:03}", left / 1000, left % 1000);
+    page.gauge("hathi_lease_seconds_left", "Seconds for which this node may still lead.", left);
     let ttl = rendered.snapshot.settings.timing.ttl;
-    let _ = writeln!(out, "# HELP {name} The ttl in force, at most what the DCS supports.");
-    let _ = writeln!(out, "# TYPE {name} gauge\n{name}{{{labels}}} {ttl}");
+    page.gauge("hathi_ttl_seconds", "The ttl in force, at most what the DCS supports.", ttl);
 }
 
 /// Counts the voters of the embedded store, as long as this member is in touch with it. (REST-560)
-fn render_voters(rendered: &RenderedResponses, now: Millis, labels: &str, out: &mut String) {
+fn render_voters(rendered: &RenderedResponses, now: Millis, page: &mut MetricsPage) {
     let Some(store) = rendered.snapshot.valid_view(now).and_then(|view| view.store.as_ref()) else {
         return;
     };
-    let mut page = MetricsPage { labels: labels.to_owned(), text: String::new() };
     let voters = store.voters();
     page.gauge("hathi_dcs_voters", "Voters of the embedded store.", voters.total);
     page.gauge(
@@ -331,5 +299,4 @@ fn render_voters(rendered: &RenderedResponses, now: Millis, labels: &str, out: &
         "Voters of the embedded store that answer its leader.",
         voters.answering,
     );
-    out.push_str(&page.text);
 }
