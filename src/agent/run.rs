@@ -646,16 +646,5 @@ fn start_lease_keeper(
 
 /// Returns the settings with which this node's agent asks other members. (REST-349)
 pub fn client_settings(local: &Local) -> ClientSettings {
-    ClientSettings {
-        credentials: local
-            .ctl
-            .authentication
-            .as_ref()
-            .map(|auth| (auth.username.clone(), auth.password.expose().to_owned())),
-        certfile: local.ctl.certfile.clone(),
-        keyfile: local.ctl.keyfile.clone(),
-        keyfile_password: local.ctl.keyfile_password.as_ref().map(|s| s.expose().to_owned()),
-        cafile: local.ctl.cacert.clone(),
-        ..ClientSettings::default()
-    }
+    ClientSettings::for_agent(&local.ctl)
 }

@@ -94,16 +94,14 @@ pub struct EffectiveValue {
 }
 
 impl EffectiveValue {
+    fn new(path: String, value: &Value, origin: Option<Origin>) -> Self {
+        Self { value: masked(&path, value), path, origin, configured: None, overrides: None }
+    }
+
     /// A parameter of PostgreSQL that is set outside of the agent's configuration. `None`: PostgreSQL's default.
     pub fn parameter(name: &str, value: Option<&str>, origin: Origin) -> Self {
         let path = join(&join(POSTGRESQL, PARAMETERS), name);
-        Self {
-            value: masked(&path, &value.into()),
-            path,
-            origin: Some(origin),
-            configured: None,
-            overrides: None,
-        }
+        Self::new(path, &value.into(), Some(origin))
     }
 
     /// The value as the REST API shows it: `{"value": …, "origin": …}`, with `configured` and `overrides` if there are any.
@@ -152,13 +150,7 @@ pub fn effective_values(
     let mut put = |path: &str, value: &Value, origin: Option<Origin>| {
         let newer = newer_name(path);
         let path = newer.unwrap_or(path).to_owned();
-        let value = EffectiveValue {
-            value: masked(&path, value),
-            path,
-            origin,
-            configured: None,
-            overrides: None,
-        };
+        let value = EffectiveValue::new(path, value, origin);
         // The older name of a key counts only if the newer one is absent.
         if newer.is_none() || !collected.contains_key(&value.path) {
             collected.insert(value.path.clone(), value);
@@ -185,14 +177,7 @@ pub fn effective_values(
     };
     for (path, value) in defaults() {
         if !has(&collected, path) {
-            let value = EffectiveValue {
-                path: path.to_owned(),
-                value,
-                origin: None,
-                configured: None,
-                overrides: None,
-            };
-            collected.insert(path.to_owned(), value);
+            collected.insert(path.to_owned(), EffectiveValue::new(path.to_owned(), &value, None));
         }
     }
     let (settings, _) = effective(local, dynamic);
@@ -201,10 +186,7 @@ pub fn effective_values(
         let configured = configured.filter(|given| !is_same(given, &value));
         let value = EffectiveValue {
             configured: configured.map(|given| masked(&path, given)),
-            value: masked(&path, &value),
-            origin: given.and_then(|(_, origin)| origin),
-            path,
-            overrides: None,
+            ..EffectiveValue::new(path, &value, given.and_then(|(_, origin)| origin))
         };
         collected.insert(value.path.clone(), value);
     };

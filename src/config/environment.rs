@@ -4,6 +4,7 @@
 use super::document::{Document, value_of};
 use super::secret_files::secret_of;
 use super::{BaseUnit, ConfigIssue, Origin, boolean, integer, yaml};
+use crate::keys::USER_KEYS;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -122,20 +123,6 @@ const VARIABLES: &[(&str, &str, ValueKind)] = &[
 /// The three database users, their options, and the keys that exist in every section, with their
 /// types. (CFG-056, CFG-057)
 const DATABASE_USERS: [&str; 3] = ["SUPERUSER", "REPLICATION", "REWIND"];
-const USER_KEYS: [&str; 12] = [
-    "USERNAME",
-    "PASSWORD",
-    "SSLMODE",
-    "SSLCERT",
-    "SSLKEY",
-    "SSLPASSWORD",
-    "SSLROOTCERT",
-    "SSLCRL",
-    "SSLCRLDIR",
-    "GSSENCMODE",
-    "CHANNEL_BINDING",
-    "SSLNEGOTIATION",
-];
 const SECTION_KEYS: &[(&str, ValueKind)] = &[
     ("HOST", ValueKind::Text),
     ("HOSTS", ValueKind::List),
@@ -286,7 +273,8 @@ fn target(short: &str) -> Option<(String, ValueKind)> {
         return Some(((*path).to_owned(), *read));
     }
     let (section, key) = short.split_once('_')?;
-    if DATABASE_USERS.contains(&section) && USER_KEYS.contains(&key) {
+    let is_user_key = USER_KEYS.split_whitespace().any(|known| known.to_uppercase() == key);
+    if DATABASE_USERS.contains(&section) && is_user_key {
         let (user, key) = (section.to_lowercase(), key.to_lowercase());
         return Some((format!("postgresql.authentication.{user}.{key}"), ValueKind::Text));
     }

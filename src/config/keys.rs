@@ -78,7 +78,7 @@ postgresql.callbacks.on_stop postgresql.callbacks.on_restart postgresql.callback
 postgresql.callbacks.on_role_change postgresql.pre_promote postgresql.before_stop
 ";
 
-const USER_KEYS: &str = "username password sslmode sslcert sslkey sslpassword sslrootcert sslcrl \
+pub(super) const USER_KEYS: &str = "username password sslmode sslcert sslkey sslpassword sslrootcert sslcrl \
                     sslcrldir gssencmode channel_binding sslnegotiation";
 
 /// A key that Patroni's files contain and that changes nothing here.

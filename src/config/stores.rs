@@ -105,13 +105,7 @@ pub(super) fn raft(section: &Reader<'_>) -> Option<RaftSection> {
     let bind = section.get("bind_addr");
     let bind_addr = if bind.is_given() { bind.address(None) } else { self_addr.clone() };
     let partners = section.get("partner_addrs");
-    let mut partner_addrs = Vec::new();
-    for text in partners.texts() {
-        match Address::parse(&text, None) {
-            Some(address) => partner_addrs.push(address),
-            None => partners.fail(format!("{text:?} is no host:port")),
-        }
-    }
+    let mut partner_addrs = addresses(&partners, None);
     let self_addr = self_addr?;
     partner_addrs.retain(|address| *address != self_addr);
     if !section.get("data_dir").is_present() {
@@ -156,6 +150,18 @@ pub(super) fn raft(section: &Reader<'_>) -> Option<RaftSection> {
         connection_timeout_ms: section.get("connection_timeout").milliseconds(),
         append_entries_period_ms: section.get("append_entries_period").milliseconds(),
     })
+}
+
+/// Reads a list of `host:port`, and reports each item that is none.
+fn addresses(listed: &Reader<'_>, default_port: Option<u16>) -> Vec<Address> {
+    let mut parsed = Vec::new();
+    for text in listed.texts() {
+        match Address::parse(&text, default_port) {
+            Some(address) => parsed.push(address),
+            None => listed.fail(format!("{text:?} is no host:port")),
+        }
+    }
+    parsed
 }
 
 /// Reads the authorities of etcd or Consul. `ca_cert` is the name that Patroni's libraries have for them. (CFG-568)

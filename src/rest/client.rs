@@ -52,6 +52,15 @@ impl ClientSettings {
             (true, true) => Verify::Chain,
             (true, false) => Verify::Nothing,
         };
+        Self {
+            verify: Some(verify),
+            connect_timeout: Some(connect_timeout),
+            ..Self::for_agent(ctl)
+        }
+    }
+
+    /// The settings with which an agent asks other members. (REST-349)
+    pub fn for_agent(ctl: &Ctl) -> Self {
         let login = ctl.authentication.as_ref();
         let password = ctl.keyfile_password.as_ref();
         Self {
@@ -61,8 +70,7 @@ impl ClientSettings {
             keyfile: ctl.keyfile.clone(),
             keyfile_password: password.map(|secret| secret.expose().to_owned()),
             cafile: ctl.cacert.clone(),
-            verify: Some(verify),
-            connect_timeout: Some(connect_timeout),
+            ..Self::default()
         }
     }
 

@@ -10,7 +10,7 @@ use crate::routes::write_request::{BodyPolicy, JsonObject, post, route, send_com
 use chrono::{DateTime, FixedOffset, Utc};
 use hathi_dcs::timestamp;
 use hathi_dcs::timestamp::ParsedTimestamp;
-use hathi_dcs::{Failover, MemberName, boottime};
+use hathi_dcs::{Failover, MemberName, boottime, is_truthy};
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use hathi_rest::traffic::ClientsPaused;
 use http::{Method, StatusCode};
@@ -109,7 +109,7 @@ pub fn parse(
     };
     // A candidate makes the site needless. (REST-567)
     let site = parse_name("site", body.get("site").filter(|_| candidate.is_none()))?;
-    let scheduled = non_empty(body.get("scheduled_at"));
+    let scheduled = body.get("scheduled_at").filter(|value| is_truthy(value));
     if !switchover && candidate.is_none() {
         return refuse(400, "Failover could be performed only to a specific candidate");
     }
@@ -155,25 +155,13 @@ pub(crate) fn parse_schedule(
     }
 }
 
-/// Filters out empty values, which count as absent.
-fn non_empty(value: Option<&Value>) -> Option<&Value> {
-    value.filter(|value| match value {
-        Value::Null | Value::Bool(false) => false,
-        Value::Bool(true) => true,
-        Value::Number(number) => number.as_f64() != Some(0.0),
-        Value::String(text) => !text.is_empty(),
-        Value::Array(items) => !items.is_empty(),
-        Value::Object(map) => !map.is_empty(),
-    })
-}
-
 /// Reads a member's name; anything but text is refused instead of guessed at. (REST-457)
 fn parse_member_name(value: Option<&Value>) -> Result<Option<MemberName>, OperatorReply> {
     Ok(parse_name("member", value)?.map(MemberName))
 }
 
 fn parse_name(of: &str, value: Option<&Value>) -> Result<Option<String>, OperatorReply> {
-    match non_empty(value) {
+    match value.filter(|value| is_truthy(value)) {
         None => Ok(None),
         Some(Value::String(name)) => Ok(Some(name.clone())),
         Some(other) => Err(OperatorReply::new(400, format!("a {of}'s name is text, not {other}"))),

@@ -1,7 +1,7 @@
 //! Reads the section `redis`, which Patroni does not have. (CFG-410)
 
 use crate::reader::Reader;
-use crate::{Address, BaseUnit, RedisSection, RedisSentinels, RedisTlsSection};
+use crate::{BaseUnit, RedisSection, RedisSentinels, RedisTlsSection};
 
 const DEFAULT_PORT: u16 = 6379;
 const DEFAULT_SENTINEL_PORT: u16 = 26379;
@@ -18,7 +18,7 @@ pub(super) fn redis(section: &Reader<'_>) -> Option<RedisSection> {
     if listed.is_present() && sentinels.is_some() {
         listed.warn("is not used: sentinels name the writable server");
     }
-    let hosts = addresses(&listed, port);
+    let hosts = super::addresses(&listed, Some(port));
     if section.get("sentinel").is_present() {
         section.get("sentinel").fail("is not an option; write sentinels: [host:26379]");
     }
@@ -62,21 +62,10 @@ pub(super) fn redis(section: &Reader<'_>) -> Option<RedisSection> {
     })
 }
 
-fn addresses(listed: &Reader<'_>, port: u16) -> Vec<Address> {
-    let mut parsed = Vec::new();
-    for text in listed.texts() {
-        match Address::parse(&text, Some(port)) {
-            Some(address) => parsed.push(address),
-            None => listed.fail(format!("{text:?} is no host:port")),
-        }
-    }
-    parsed
-}
-
 /// Reads the Sentinels that name the writable server.
 fn sentinels(section: &Reader<'_>) -> Option<RedisSentinels> {
     let listed = section.get("sentinels");
-    let hosts = addresses(&listed, DEFAULT_SENTINEL_PORT);
+    let hosts = super::addresses(&listed, Some(DEFAULT_SENTINEL_PORT));
     let parsed = RedisSentinels {
         hosts,
         master: section.get("sentinel_master").text().unwrap_or_else(|| "mymaster".to_owned()),

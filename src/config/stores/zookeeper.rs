@@ -1,7 +1,7 @@
 //! Reads the section `zookeeper`. (CFG-320 … CFG-323, CFG-424)
 
 use crate::reader::Reader;
-use crate::{Address, Secret, ZooKeeperRight, ZooKeeperSection, ZooKeeperTlsSection};
+use crate::{Secret, ZooKeeperRight, ZooKeeperSection, ZooKeeperTlsSection};
 
 const DEFAULT_PORT: u16 = 2181;
 
@@ -18,13 +18,7 @@ pub(super) fn zookeeper(section: &Reader<'_>) -> Option<ZooKeeperSection> {
         listed.fail("is not defined; add hosts: [host:2181]");
         return None;
     }
-    let mut hosts = Vec::new();
-    for text in listed.texts() {
-        match Address::parse(&text, Some(DEFAULT_PORT)) {
-            Some(address) => hosts.push(address),
-            None => listed.fail(format!("{text:?} is no host:port")),
-        }
-    }
+    let hosts = super::addresses(&listed, Some(DEFAULT_PORT));
     let auth_data = section.get("auth_data");
     if auth_data.get("sasl").is_present() {
         // The server would not know the scheme `sasl` and would close the connection. (DCS-142)
