@@ -2,6 +2,7 @@
 
 use etcd_client::Error;
 use std::error::Error as _;
+use tonic::Code;
 
 /// Kind of an error, by what a call does about it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,24 +27,9 @@ pub(crate) enum ErrorKind {
     Wrong,
 }
 
-/// gRPC's numbers for its status codes.
-mod code {
-    pub const CANCELLED: i32 = 1;
-    pub const UNKNOWN: i32 = 2;
-    pub const INVALID_ARGUMENT: i32 = 3;
-    pub const DEADLINE_EXCEEDED: i32 = 4;
-    pub const NOT_FOUND: i32 = 5;
-    pub const PERMISSION_DENIED: i32 = 7;
-    pub const RESOURCE_EXHAUSTED: i32 = 8;
-    pub const FAILED_PRECONDITION: i32 = 9;
-    pub const INTERNAL: i32 = 13;
-    pub const UNAVAILABLE: i32 = 14;
-    pub const UNAUTHENTICATED: i32 = 16;
-}
-
 pub(crate) fn classify(error: &Error) -> ErrorKind {
     match error {
-        Error::GRpcStatus(status) => classify_status(status.code().into(), status.message()),
+        Error::GRpcStatus(status) => classify_status(status.code(), status.message()),
         Error::LeaseKeepAliveError(_) => ErrorKind::LeaseGone,
         Error::IoError(_)
         | Error::TransportError(_)
@@ -61,30 +47,30 @@ pub(crate) fn classify(error: &Error) -> ErrorKind {
 
 /// Classifies a gRPC status. etcd uses one code for several errors, so this function, and only this one,
 /// reads their texts.
-pub(crate) fn classify_status(status: i32, text: &str) -> ErrorKind {
+pub(crate) fn classify_status(status: Code, text: &str) -> ErrorKind {
     if text.contains("invalid auth token") {
         return ErrorKind::Login;
     }
     match status {
-        code::UNAVAILABLE
-        | code::CANCELLED
-        | code::DEADLINE_EXCEEDED
-        | code::UNKNOWN
-        | code::INTERNAL => ErrorKind::OtherEndpoint,
-        code::UNAUTHENTICATED | code::PERMISSION_DENIED => ErrorKind::Login,
-        code::INVALID_ARGUMENT if text.contains("user name is empty") => ErrorKind::Login,
-        code::INVALID_ARGUMENT if text.contains("auth store is old") => ErrorKind::Login,
-        code::INVALID_ARGUMENT if text.contains("authentication failed") => ErrorKind::Refused,
-        code::INVALID_ARGUMENT if text.contains("user name not found") => ErrorKind::Refused,
-        code::INVALID_ARGUMENT => ErrorKind::Wrong,
-        code::NOT_FOUND if text.contains("lease not found") => ErrorKind::LeaseGone,
-        code::FAILED_PRECONDITION if text.contains("authentication is not enabled") => {
+        Code::Unavailable
+        | Code::Cancelled
+        | Code::DeadlineExceeded
+        | Code::Unknown
+        | Code::Internal => ErrorKind::OtherEndpoint,
+        Code::Unauthenticated | Code::PermissionDenied => ErrorKind::Login,
+        Code::InvalidArgument if text.contains("user name is empty") => ErrorKind::Login,
+        Code::InvalidArgument if text.contains("auth store is old") => ErrorKind::Login,
+        Code::InvalidArgument if text.contains("authentication failed") => ErrorKind::Refused,
+        Code::InvalidArgument if text.contains("user name not found") => ErrorKind::Refused,
+        Code::InvalidArgument => ErrorKind::Wrong,
+        Code::NotFound if text.contains("lease not found") => ErrorKind::LeaseGone,
+        Code::FailedPrecondition if text.contains("authentication is not enabled") => {
             ErrorKind::NoLogin
         }
-        code::FAILED_PRECONDITION => ErrorKind::Later,
-        code::RESOURCE_EXHAUSTED if text.contains("too many requests") => ErrorKind::Later,
-        code::RESOURCE_EXHAUSTED if text.contains("too large") => ErrorKind::Wrong,
-        code::RESOURCE_EXHAUSTED if text.contains("space exceeded") => ErrorKind::NoSpace,
+        Code::FailedPrecondition => ErrorKind::Later,
+        Code::ResourceExhausted if text.contains("too many requests") => ErrorKind::Later,
+        Code::ResourceExhausted if text.contains("too large") => ErrorKind::Wrong,
+        Code::ResourceExhausted if text.contains("space exceeded") => ErrorKind::NoSpace,
         _ => ErrorKind::Permanent,
     }
 }
@@ -147,7 +133,7 @@ mod tests {
             (8, "etcdserver: too many requests", ErrorKind::Later),
             (15, "etcdserver: corrupt cluster", ErrorKind::Permanent),
         ] {
-            assert_eq!(classify_status(status, text), expected, "{status} {text}");
+            assert_eq!(classify_status(Code::from_i32(status), text), expected, "{status} {text}");
         }
     }
 }

@@ -20,6 +20,7 @@ use hathi_dcs::{Change, Deadline};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
+use tonic::Code;
 
 /// Time limit for the connection, and again for the read and the start of the watch, milliseconds.
 const SETUP_TIMEOUT_MS: u64 = 2_000;
@@ -125,9 +126,13 @@ pub(crate) async fn run_watch(
             // An expired token is reported by such a message. After a compaction of the history, a new read
             // is enough.
             if message.compact_revision() == 0 {
-                const UNAVAILABLE: i32 = 14;
-                recover_from_error(store, &client, &endpoint, classify_status(UNAVAILABLE, &why))
-                    .await;
+                recover_from_error(
+                    store,
+                    &client,
+                    &endpoint,
+                    classify_status(Code::Unavailable, &why),
+                )
+                .await;
             }
             return format!("{} cancelled the watch: {why}", endpoint.url);
         }

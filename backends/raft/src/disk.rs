@@ -7,7 +7,7 @@
 use crate::error::StartError;
 use crate::reserve;
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -88,14 +88,10 @@ pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
 
 /// Reads the payload of a file that consists of one record; `None` if there is no such file.
 pub(crate) fn read_single_record(path: &Path) -> Result<Option<Vec<u8>>, StartError> {
-    let dir = || path.parent().map(|dir| dir.display().to_string()).unwrap_or_default();
-    let mut bytes = Vec::new();
-    match File::open(path) {
+    let bytes = match std::fs::read(path) {
+        Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(StartError::DataDir { dir: dir(), why: error.to_string() }),
-        Ok(mut file) => file
-            .read_to_end(&mut bytes)
-            .map_err(|error| StartError::DataDir { dir: dir(), why: error.to_string() })?,
+        Err(error) => return Err(StartError::data_dir(path.parent().unwrap_or(path), error)),
     };
     match parse_record(&bytes) {
         DiskRecord::Record { payload, length } if length == bytes.len() => {
@@ -132,9 +128,7 @@ pub(crate) struct DataDir {
 impl DataDir {
     /// Creates the directory if it is missing, and locks it.
     pub(crate) fn open(path: &Path) -> Result<Self, StartError> {
-        let dir = path.display().to_string();
-        let data_dir_error =
-            |error: io::Error| StartError::DataDir { dir: dir.clone(), why: error.to_string() };
+        let data_dir_error = |error: io::Error| StartError::data_dir(path, error);
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(data_dir_error)?;
         // Earlier versions left these readable. An existing directory may serve other programs, and keeps its mode.
         for file in
@@ -151,7 +145,7 @@ impl DataDir {
             .open(path.join("lock"))
             .map_err(data_dir_error)?;
         rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive)
-            .map_err(|_| StartError::InUse { dir: dir.clone() })?;
+            .map_err(|_| StartError::InUse { dir: path.display().to_string() })?;
         Ok(Self { path: path.to_owned(), _lock: lock })
     }
 }

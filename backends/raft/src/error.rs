@@ -1,6 +1,8 @@
 //! The errors of a start.
 
+use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 
 /// Reason why the embedded store did not start. Each message is one line: what is wrong, where, and what to
 /// do.
@@ -33,4 +35,10 @@ pub enum StartError {
     Removed { why: String, dir: String },
     #[error("raft: {0}")]
     Runtime(String),
+}
+
+impl StartError {
+    pub(crate) fn data_dir(dir: &Path, why: io::Error) -> Self {
+        Self::DataDir { dir: dir.display().to_string(), why: why.to_string() }
+    }
 }

@@ -105,8 +105,7 @@ pub(crate) fn check_files_fit(
         }
         Some(_) | None => return Ok(()),
     };
-    disk::mark_log_in_doubt(dir, &why)
-        .map_err(|why| StartError::DataDir { dir: dir.display().to_string(), why: why.to_string() })
+    disk::mark_log_in_doubt(dir, &why).map_err(|why| StartError::data_dir(dir, why))
 }
 
 pub(crate) fn initial_phase(dir: &Path, log: &LogStore) -> VotingPhase {

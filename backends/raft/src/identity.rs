@@ -57,7 +57,7 @@ impl Identity {
             Some(Some(old)) => Self { id: old.id, store_id: old.store_id, ..new.clone() },
         };
         if old.flatten().as_ref() != Some(&identity) {
-            identity.save(path).map_err(|why| StartError::DataDir { dir, why: why.to_string() })?;
+            identity.save(path).map_err(|why| StartError::data_dir(path, why))?;
         }
         Ok(identity)
     }

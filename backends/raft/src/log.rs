@@ -50,10 +50,7 @@ pub(crate) struct LogStore(Arc<Mutex<Inner>>);
 impl LogStore {
     /// Reads the log. Cuts off a record that a crash tore, and refuses a damaged log.
     pub(crate) fn open(dir: &Path) -> Result<Self, StartError> {
-        let data_dir_error = |error: io::Error| StartError::DataDir {
-            dir: dir.display().to_string(),
-            why: error.to_string(),
-        };
+        let data_dir_error = |error: io::Error| StartError::data_dir(dir, error);
         let vote_path = dir.join("vote");
         let vote = match disk::read_single_record(&vote_path)? {
             None => None,

@@ -33,10 +33,7 @@ impl RaftNode {
         let mut log = LogStore::open(&data.path)?;
         let state = StateStorage::open(&data.path, events)?;
         let recovered = recovery::finish(&config, &mut identity, &state, &mut log).await;
-        recovered.map_err(|why| StartError::DataDir {
-            dir: data.path.display().to_string(),
-            why: why.to_string(),
-        })?;
+        recovered.map_err(|why| StartError::data_dir(&data.path, why))?;
         let is_loss_accepted = formation::take_accepted_loss(&data.path);
         formation::check_files_fit(
             &data.path,

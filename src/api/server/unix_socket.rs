@@ -3,7 +3,7 @@
 
 use crate::server::listen::ListenError;
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
@@ -34,7 +34,7 @@ impl LocalSocket {
                 return Err(error(io::Error::other("another process listens there already")));
             }
         }
-        if std::fs::symlink_metadata(path).is_ok_and(|metadata| !is_socket(&metadata)) {
+        if std::fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.file_type().is_socket()) {
             return Err(error(io::Error::other("there is a file of that name")));
         }
         let mut new = path.as_os_str().to_owned();
@@ -56,11 +56,6 @@ impl LocalSocket {
             }
         }
     }
-}
-
-fn is_socket(metadata: &std::fs::Metadata) -> bool {
-    use std::os::unix::fs::FileTypeExt;
-    metadata.file_type().is_socket()
 }
 
 impl Drop for LocalSocket {

@@ -189,6 +189,11 @@ pub struct MemberData {
     pub revision: Option<String>,
 }
 
+/// Reads one field of a record; `None` if it is absent or of another type.
+fn field<'a, T: Deserialize<'a>>(record: &'a Map<String, Value>, name: &str) -> Option<T> {
+    T::deserialize(record.get(name)?).ok()
+}
+
 impl MemberData {
     /// Parses the value of the key; a field of the wrong type counts as absent. (DCS-051)
     pub fn parse(text: &str) -> Self {
@@ -196,56 +201,40 @@ impl MemberData {
             return Self::parse_legacy(text);
         }
         let Ok(Value::Object(mut map)) = serde_json::from_str(text) else { return Self::default() };
-        let text_of = |value: Option<&Value>| value.and_then(Value::as_str).map(str::to_owned);
-        let lsn_of = |value: Option<&Value>| value.and_then(Value::as_u64).map(Lsn);
-        let reason = map
-            .get("pending_restart_reason")
-            .and_then(|value| BTreeMap::deserialize(value).ok())
-            .unwrap_or_default();
         Self {
-            conn_url: text_of(map.get("conn_url")),
-            api_url: text_of(map.get("api_url")),
+            conn_url: field(&map, "conn_url"),
+            api_url: field(&map, "api_url"),
             state: map.get("state").and_then(Value::as_str).and_then(State::from_wire),
             role: map.get("role").and_then(Value::as_str).and_then(Role::from_wire),
-            version: text_of(map.get("version")),
-            site: text_of(map.get("site")).filter(|site| !site.is_empty()),
-            proxy_url: text_of(map.get("proxy_url")),
-            checkpoint_after_promote: map.get("checkpoint_after_promote").and_then(Value::as_bool),
-            pending_restart: map.get("pending_restart").and_then(Value::as_bool).unwrap_or(false),
-            outdated_records: map.get("outdated_records").and_then(Value::as_bool).unwrap_or(false),
-            pending_restart_reason: reason,
-            xlog_location: lsn_of(map.get("xlog_location")),
-            replay_lsn: lsn_of(map.get("replay_lsn")),
-            receive_lsn: lsn_of(map.get("receive_lsn")),
-            replication_state: text_of(map.get("replication_state")),
+            version: field(&map, "version"),
+            site: field::<String>(&map, "site").filter(|site| !site.is_empty()),
+            proxy_url: field(&map, "proxy_url"),
+            checkpoint_after_promote: field(&map, "checkpoint_after_promote"),
+            pending_restart: field(&map, "pending_restart").unwrap_or(false),
+            outdated_records: field(&map, "outdated_records").unwrap_or(false),
+            pending_restart_reason: field(&map, "pending_restart_reason").unwrap_or_default(),
+            xlog_location: field(&map, "xlog_location"),
+            replay_lsn: field(&map, "replay_lsn"),
+            receive_lsn: field(&map, "receive_lsn"),
+            replication_state: field(&map, "replication_state"),
             timeline: map
                 .get("timeline")
                 .and_then(Value::as_u64)
                 .and_then(|n| u32::try_from(n).ok())
                 .map(Timeline),
             scheduled_restart: map.remove("scheduled_restart").filter(Value::is_object),
-            pause: map.get("pause").and_then(Value::as_bool).unwrap_or(false),
-            short_ttl: map.get("short_ttl").and_then(Value::as_bool).unwrap_or(false),
-            namesakes: map
-                .get("namesakes")
-                .and_then(|value| Vec::deserialize(value).ok())
-                .unwrap_or_default(),
-            waits_for: text_of(map.get("waits_for")),
-            failover_slots: map
-                .get("failover_slots")
-                .and_then(|value| Vec::deserialize(value).ok())
-                .unwrap_or_default(),
-            copies_slots: map.get("copies_slots").and_then(Value::as_bool).unwrap_or(false),
-            copy_progress: map
-                .get("copy_progress")
-                .and_then(|value| CopyProgress::deserialize(value).ok()),
-            handover: map.get("handover").and_then(|value| HandoverPart::deserialize(value).ok()),
-            fast_failover: map
-                .get("fast_failover")
-                .and_then(|value| FastFailoverRecord::deserialize(value).ok()),
-            agent: map.get("agent").and_then(|value| AgentId::deserialize(value).ok()),
-            reads_operation: map.get("reads_operation").and_then(Value::as_bool).unwrap_or(false),
-            revision: text_of(map.get("revision")),
+            pause: field(&map, "pause").unwrap_or(false),
+            short_ttl: field(&map, "short_ttl").unwrap_or(false),
+            namesakes: field(&map, "namesakes").unwrap_or_default(),
+            waits_for: field(&map, "waits_for"),
+            failover_slots: field(&map, "failover_slots").unwrap_or_default(),
+            copies_slots: field(&map, "copies_slots").unwrap_or(false),
+            copy_progress: field(&map, "copy_progress"),
+            handover: field(&map, "handover"),
+            fast_failover: field(&map, "fast_failover"),
+            agent: field(&map, "agent"),
+            reads_operation: field(&map, "reads_operation").unwrap_or(false),
+            revision: field(&map, "revision"),
             tags: match map.remove("tags") {
                 Some(Value::Object(tags)) => tags,
                 _ => Map::new(),

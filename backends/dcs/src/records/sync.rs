@@ -2,7 +2,7 @@
 
 use crate::{MemberName, json};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 
 /// The value of `sync`: the members that have every acknowledged commit. (DCS-054, section 12 of
 /// ha-loop.md)
@@ -49,14 +49,9 @@ impl SyncState {
         let mut names: Vec<&str> = self.voters.iter().map(MemberName::as_str).collect();
         names.sort_unstable();
         let voters = if names.is_empty() { Value::Null } else { Value::from(names.join(",")) };
-        let mut map = Map::new();
-        map.insert(
-            "leader".into(),
-            self.leader.as_ref().map_or(Value::Null, |n| n.as_str().into()),
-        );
-        map.insert("quorum".into(), self.quorum.into());
-        map.insert("sync_standby".into(), voters);
-        json::compact(&map)
+        json::compact(
+            &json!({"leader": self.leader, "quorum": self.quorum, "sync_standby": voters}),
+        )
     }
 
     /// True if the voters that are selected form a *blocking set*: without them the leader confirms no commit. That is
