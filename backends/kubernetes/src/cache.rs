@@ -63,6 +63,13 @@ struct Inner {
 }
 
 impl Inner {
+    fn of(&mut self, watched: WatchedKind) -> &mut CachedObjects {
+        match watched {
+            WatchedKind::Objects => &mut self.objects,
+            WatchedKind::Pods => &mut self.pods,
+        }
+    }
+
     fn lock_holder(&self, ttl: u32) -> Option<LockHolder> {
         let (record, since) = self.observed.as_ref()?;
         let name = record.leader.clone()?;
@@ -127,30 +134,20 @@ impl ObjectCache {
     /// Returns the newest version that was seen. A read that begins now cannot be older, unless the store
     /// itself was restored to an older state.
     pub fn newest(&self, watched: WatchedKind) -> u64 {
-        let inner = self.inner.lock();
-        match watched {
-            WatchedKind::Objects => inner.objects.newest,
-            WatchedKind::Pods => inner.pods.newest,
-        }
+        self.inner.lock().of(watched).newest
     }
 
     /// Takes an object from an answer or a watch; `None` is a deletion.
     pub fn put(&self, watched: WatchedKind, name: String, version: u64, object: Option<Object>) {
         let mut inner = self.inner.lock();
-        match watched {
-            WatchedKind::Objects => inner.objects.put(name, version, object),
-            WatchedKind::Pods => inner.pods.put(name, version, object),
-        }
+        inner.of(watched).put(name, version, object);
         self.observe(&mut inner);
     }
 
     /// Notes that an object does not exist. `newest_at_request` is the newest version at the time of the request.
     pub fn record_absence(&self, watched: WatchedKind, name: &str, newest_at_request: u64) {
         let mut inner = self.inner.lock();
-        let known = match watched {
-            WatchedKind::Objects => &mut inner.objects,
-            WatchedKind::Pods => &mut inner.pods,
-        };
+        let known = inner.of(watched);
         if known.slots.get(name).is_none_or(|slot| slot.version <= newest_at_request) {
             known
                 .slots
@@ -174,10 +171,7 @@ impl ObjectCache {
         let items: Result<Vec<_>, _> = items.into_iter().map(Object::of).collect();
         let items = items?;
         let mut inner = self.inner.lock();
-        let cached = match watched {
-            WatchedKind::Objects => &mut inner.objects,
-            WatchedKind::Pods => &mut inner.pods,
-        };
+        let cached = inner.of(watched);
         if version < newest_at_request {
             // The store was restored from a backup, or is another one: earlier versions say nothing about it.
             *cached = CachedObjects::default();

@@ -61,12 +61,12 @@ impl KubernetesStore {
             };
             let Some(object) = stored.filter(is_mine) else { return Ok(None) };
             let unchanged = Precondition::Version(object.version);
-            match self.patch(ClusterObject::Leader, changes, None, unchanged, false, by).await? {
-                WriteResult::Written(object) => return Ok(Some(object)),
-                WriteResult::Conflict { .. } | WriteResult::Absent { .. } => {
-                    tokio::time::sleep(RETRY_PAUSE).await
-                }
+            if let WriteResult::Written(object) =
+                self.patch(ClusterObject::Leader, changes, None, unchanged, false, by).await?
+            {
+                return Ok(Some(object));
             }
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
         Err(self.too_many_conflicts())
     }
@@ -116,12 +116,10 @@ impl LeaderKey for KubernetesStore {
             {
                 return Err(not_owner(Some(holder.name)));
             }
-            match self.claim(stored.as_ref(), by).await? {
-                WriteResult::Written(_) => return Ok(()),
-                WriteResult::Conflict { .. } | WriteResult::Absent { .. } => {
-                    tokio::time::sleep(RETRY_PAUSE).await
-                }
+            if let WriteResult::Written(_) = self.claim(stored.as_ref(), by).await? {
+                return Ok(());
             }
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
         Err(self.too_many_conflicts())
     }
@@ -129,12 +127,10 @@ impl LeaderKey for KubernetesStore {
     async fn take(&self, by: Deadline) -> Result<(), DcsError> {
         for _ in 0..MAX_ATTEMPTS {
             let stored = self.read_leader(by).await?;
-            match self.claim(stored.as_ref(), by).await? {
-                WriteResult::Written(_) => return Ok(()),
-                WriteResult::Conflict { .. } | WriteResult::Absent { .. } => {
-                    tokio::time::sleep(RETRY_PAUSE).await
-                }
+            if let WriteResult::Written(_) = self.claim(stored.as_ref(), by).await? {
+                return Ok(());
             }
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
         Err(self.too_many_conflicts())
     }
@@ -154,12 +150,10 @@ impl LeaderKey for KubernetesStore {
             if record.leader.is_some() && !is_mine(&record) {
                 return Err(not_owner(record.leader));
             }
-            match self.claim(object.as_ref(), by).await? {
-                WriteResult::Written(_) => return Ok(()),
-                WriteResult::Conflict { .. } | WriteResult::Absent { .. } => {
-                    tokio::time::sleep(RETRY_PAUSE).await
-                }
+            if let WriteResult::Written(_) = self.claim(object.as_ref(), by).await? {
+                return Ok(());
             }
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
         Err(self.too_many_conflicts())
     }

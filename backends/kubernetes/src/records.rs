@@ -183,12 +183,10 @@ impl KubernetesStore {
                     }
                 },
             };
-            match result {
-                WriteResult::Written(_) => return Ok(()),
-                WriteResult::Conflict { .. } | WriteResult::Absent { .. } => {
-                    tokio::time::sleep(RETRY_PAUSE).await
-                }
+            if let WriteResult::Written(_) = result {
+                return Ok(());
             }
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
         Err(too_many_conflicts(name))
     }

@@ -12,7 +12,7 @@ use crate::credentials::{Credentials, Keyring};
 use crate::error::StartError;
 use crate::rpc::Caller;
 use crate::state_machine::{Command, Reply, RequestId, StateOperation};
-use crate::store::condition_of;
+use crate::store::{condition_of, to_write_result};
 use crate::wire::{self, WireError};
 use async_trait::async_trait;
 use futures::StreamExt;
@@ -231,12 +231,8 @@ impl RaftClient {
     ) -> BTreeMap<String, Result<MemberReport, String>> {
         let limit = (by.left() / 2).min(Duration::from_millis(2 * CONNECT_TIMEOUT_MS));
         let requests = addrs.into_iter().map(|addr| async move {
-            let response = timeout(
-                limit,
-                client_requests::request(&addr, &self.caller, &ClientRequest::Report),
-            )
-            .await;
-            let report = match response.unwrap_or(Err(WireError::Timeout)) {
+            let response = client_requests::request(&addr, &self.caller, &ClientRequest::Report);
+            let report = match wire::within(limit, response).await {
                 Ok(ClientResponse::Report(report)) => Ok(report),
                 Ok(ClientResponse::No(why) | ClientResponse::Never(why)) => Err(why),
                 Ok(ClientResponse::OtherCluster(cluster)) => {
@@ -323,10 +319,7 @@ impl Records for RaftClient {
             cond: condition_of(expect),
             lease: None,
         };
-        match self.write(op, by).await? {
-            Reply::Done(index) => Ok(Version(index)),
-            Reply::Held(_) | Reply::Refused => Err(DcsError::conflict(name)),
-        }
+        to_write_result(self.write(op, by).await?, name)
     }
 
     async fn set_member(&self, _value: String, _by: Deadline) -> Result<(), DcsError> {
@@ -339,10 +332,7 @@ impl Records for RaftClient {
 
     async fn delete(&self, name: &str, expect: Expect, by: Deadline) -> Result<(), DcsError> {
         let op = StateOperation::Delete { key: self.key(name), cond: condition_of(expect) };
-        match self.write(op, by).await? {
-            Reply::Done(_) => Ok(()),
-            Reply::Held(_) | Reply::Refused => Err(DcsError::conflict(name)),
-        }
+        to_write_result(self.write(op, by).await?, name).map(drop)
     }
 
     async fn delete_all(&self, by: Deadline) -> Result<(), DcsError> {

@@ -19,7 +19,7 @@ use crate::node::{RaftNode, VotingPhase};
 use crate::rpc::{self, Caller, PeerRequest, PeerResponse};
 use crate::state_machine::{Command, Reply, StateOperation};
 use crate::state_storage::StateCopy;
-use crate::wire::{Conn, WireError};
+use crate::wire::{Conn, WireError, within};
 use crate::{membership, recovery, witness_passwords};
 use hathi_dcs::{Secret, StoreRecord, StoreServer};
 use serde::{Deserialize, Serialize};
@@ -99,12 +99,6 @@ pub(crate) struct StoredKey {
     pub(crate) mod_index: u64,
 }
 
-async fn with_frame_timeout<T>(
-    work: impl Future<Output = Result<T, WireError>>,
-) -> Result<T, WireError> {
-    tokio::time::timeout(FRAME_TIMEOUT, work).await.map_err(|_| WireError::Timeout)?
-}
-
 /// Sends a request to one member, and returns the whole answer.
 pub(crate) async fn request(
     addr: &str,
@@ -112,10 +106,10 @@ pub(crate) async fn request(
     request: &ClientRequest,
 ) -> Result<ClientResponse, WireError> {
     let mut conn = rpc::connect(addr, caller).await?;
-    with_frame_timeout(conn.send(request)).await?;
+    within(FRAME_TIMEOUT, conn.send(request)).await?;
     let mut all = Vec::new();
     loop {
-        match with_frame_timeout(conn.recv()).await? {
+        match within(FRAME_TIMEOUT, conn.recv()).await? {
             ClientResponse::Keys { mut keys, more } => {
                 all.append(&mut keys);
                 if !more {
@@ -135,7 +129,7 @@ pub(crate) async fn serve_client(
     permits: &Semaphore,
 ) -> Result<(), WireError> {
     // First as plain JSON, so that an unknown request of a newer client is answered, too.
-    let request: serde_json::Value = with_frame_timeout(conn.recv()).await?;
+    let request: serde_json::Value = within(FRAME_TIMEOUT, conn.recv()).await?;
     let permit = permits.try_acquire();
     let response = if permit.is_err() {
         ClientResponse::No("it answers too many other clients at the moment".to_owned())
@@ -154,12 +148,12 @@ pub(crate) async fn serve_client(
             let mut frames = frames(keys).into_iter().peekable();
             while let Some(keys) = frames.next() {
                 let more = frames.peek().is_some();
-                with_frame_timeout(conn.send(&ClientResponse::Keys { keys, more })).await?;
+                within(FRAME_TIMEOUT, conn.send(&ClientResponse::Keys { keys, more })).await?;
             }
             Ok(())
         }
         response => {
-            let sent = with_frame_timeout(conn.send(&response)).await;
+            let sent = within(FRAME_TIMEOUT, conn.send(&response)).await;
             if recovery::is_requested(&node.data.path) {
                 node.restart.notify_one();
             }

@@ -301,9 +301,7 @@ async fn connect_with(addr: &str, caller: &Caller, tls: &TlsClient) -> Result<Co
     stream.set_nodelay(true)?;
     let hello = Hello::new(&caller.cluster, &caller.from, addr);
     let greeting = wire::client_handshake(stream, tls, &hello);
-    tokio::time::timeout(limit.min(wire::HANDSHAKE_TIMEOUT), greeting)
-        .await
-        .map_err(|_| WireError::Timeout)?
+    wire::within(limit.min(wire::HANDSHAKE_TIMEOUT), greeting).await
 }
 
 async fn run(addr: String, caller: Caller, mut queue: mpsc::Receiver<Pending>) {
@@ -360,13 +358,9 @@ async fn serve(
                 return WireError::Timeout;
             }
             let limit = Duration::from_millis(dead_after_ms);
-            let sent =
-                tokio::time::timeout(limit, conn.send(&RequestFrame { id: count, ask, envelope }))
-                    .await;
-            match sent {
-                Err(_) => return WireError::Timeout,
-                Ok(Err(error)) => return error,
-                Ok(Ok(())) => {}
+            let frame = RequestFrame { id: count, ask, envelope };
+            if let Err(error) = wire::within(limit, conn.send(&frame)).await {
+                return error;
             }
         }
         let oldest = waiting.values().map(|(_, by)| *by).min();

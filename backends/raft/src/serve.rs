@@ -168,8 +168,7 @@ async fn handshake(node: &RaftNode, stream: TcpStream) -> Result<(Hello, Conn), 
         }
         Ok(())
     });
-    let greeted = tokio::time::timeout(wire::HANDSHAKE_TIMEOUT, greeting).await;
-    let (hello, conn) = greeted.map_err(|_| WireError::Timeout)??;
+    let (hello, conn) = wire::within(wire::HANDSHAKE_TIMEOUT, greeting).await?;
     Ok((hello, conn.until_withdrawal(withdrawals)))
 }
 
@@ -194,10 +193,9 @@ async fn serve_peer(node: Arc<RaftNode>, addr: Arc<str>, mut conn: Conn) -> Wire
                 };
                 if let Some(answer) = inline_response {
                     let limit = Duration::from_secs(5);
-                    match tokio::time::timeout(limit, conn.send(&ResponseFrame { id, answer })).await {
-                        Ok(Ok(())) => continue,
-                        Ok(Err(error)) => break error,
-                        Err(_) => break WireError::Timeout,
+                    match wire::within(limit, conn.send(&ResponseFrame { id, answer })).await {
+                        Ok(()) => continue,
+                        Err(error) => break error,
                     }
                 }
                 let (Some(ask), Ok(permit)) = (ask, permits.clone().try_acquire_owned()) else { continue };
@@ -215,10 +213,8 @@ async fn serve_peer(node: Arc<RaftNode>, addr: Arc<str>, mut conn: Conn) -> Wire
                 });
             }
             Some(response) = responses.recv() => {
-                match tokio::time::timeout(Duration::from_secs(5), conn.send(&response)).await {
-                    Ok(Ok(())) => {}
-                    Ok(Err(error)) => break error,
-                    Err(_) => break WireError::Timeout,
+                if let Err(error) = wire::within(Duration::from_secs(5), conn.send(&response)).await {
+                    break error;
                 }
             }
             () = tokio::time::sleep(IDLE_TIMEOUT) => break WireError::Timeout,

@@ -117,10 +117,7 @@ impl RaftStore {
             cond: condition_of(expect),
             lease: None,
         };
-        match self.run(op, by).await? {
-            Reply::Done(index) => Ok(Version(index)),
-            Reply::Held(_) | Reply::Refused => Err(DcsError::conflict(key)),
-        }
+        to_write_result(self.run(op, by).await?, key)
     }
 
     async fn put_member(&self, value: String, by: Deadline) -> Result<(), DcsError> {
@@ -156,10 +153,7 @@ impl RaftStore {
 
     async fn delete(&self, key: &str, expect: Expect, by: Deadline) -> Result<(), DcsError> {
         let op = StateOperation::Delete { key: self.key(key), cond: condition_of(expect) };
-        match self.run(op, by).await? {
-            Reply::Done(_) => Ok(()),
-            Reply::Held(_) | Reply::Refused => Err(DcsError::conflict(key)),
-        }
+        to_write_result(self.run(op, by).await?, key).map(drop)
     }
 
     async fn claim_leader(
@@ -197,6 +191,14 @@ pub(crate) fn condition_of(expect: Expect) -> Condition {
         Expect::Anything => Condition::Any,
         Expect::Absent => Condition::Absent,
         Expect::Version(Version(index)) => Condition::Index(index),
+    }
+}
+
+/// Returns the version that a write of `key` has left, or the conflict that refused it.
+pub(crate) fn to_write_result(reply: Reply, key: &str) -> Result<Version, DcsError> {
+    match reply {
+        Reply::Done(index) => Ok(Version(index)),
+        Reply::Held(_) | Reply::Refused => Err(DcsError::conflict(key)),
     }
 }
 
@@ -285,12 +287,7 @@ impl Dcs for RaftStore {
     }
 
     async fn revoke_leader(&self, version: Version, by: Deadline) -> Result<(), DcsError> {
-        let op =
-            StateOperation::Delete { key: self.key("leader"), cond: Condition::Index(version.0) };
-        match self.run(op, by).await? {
-            Reply::Done(_) => Ok(()),
-            Reply::Held(_) | Reply::Refused => Err(DcsError::conflict("leader")),
-        }
+        self.delete("leader", Expect::Version(version), by).await
     }
 
     async fn release_leader(&self, status: Option<&Status>, by: Deadline) -> Result<(), DcsError> {

@@ -97,6 +97,14 @@ enum ServerGreeting {
     Refused(String),
 }
 
+/// Runs `work` for at most `limit`, and then fails with [`WireError::Timeout`].
+pub(crate) async fn within<T>(
+    limit: Duration,
+    work: impl Future<Output = Result<T, WireError>>,
+) -> Result<T, WireError> {
+    tokio::time::timeout(limit, work).await.unwrap_or(Err(WireError::Timeout))
+}
+
 /// Returns a random number that no other process has.
 pub(crate) fn random_id() -> io::Result<u64> {
     let mut bytes = [0; 8];

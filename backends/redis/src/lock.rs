@@ -119,15 +119,7 @@ impl LeaderKey for RedisStore {
             0 => Ok(vec!["delete".to_owned(), "leader".to_owned(), version.0.to_string()]),
             untrusted_ms => Err(self.untrusted_server_error(untrusted_ms)),
         };
-        match self.servers.call_on(by, arguments).await?.reply {
-            ScriptReply::Done(revision) => {
-                self.own_writes.record_write(revision);
-                Ok(())
-            }
-            ScriptReply::Mismatch(..) | ScriptReply::Nothing | ScriptReply::All(_) => {
-                Err(DcsError::conflict("leader"))
-            }
-        }
+        self.record_reply("leader", &self.servers.call_on(by, arguments).await?.reply).map(drop)
     }
 
     /// Writes the status and deletes the key in one step, so that the lock is never free without the status.

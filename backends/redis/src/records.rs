@@ -28,17 +28,10 @@ impl Records for RedisStore {
         self.own_writes.forget(name);
         let (expect, call) = (expectation_argument(expect), self.unique_call_id());
         let args = ["set", name, &value, &expect, &call];
-        match self.servers.call(by, &args).await?.reply {
-            ScriptReply::Done(revision) => {
-                self.own_writes.record_write(revision);
-                let entry = KeyValue { value, version: revision, lease: String::new() };
-                self.own_writes.remember(name, entry);
-                Ok(version(revision))
-            }
-            ScriptReply::Mismatch(..) | ScriptReply::Nothing | ScriptReply::All(_) => {
-                Err(DcsError::conflict(name))
-            }
-        }
+        let revision = self.record_reply(name, &self.servers.call(by, &args).await?.reply)?;
+        let entry = KeyValue { value, version: revision, lease: String::new() };
+        self.own_writes.remember(name, entry);
+        Ok(version(revision))
     }
 
     async fn set_member(&self, value: String, by: Deadline) -> Result<(), DcsError> {
@@ -56,18 +49,11 @@ impl Records for RedisStore {
         }
         self.own_writes.forget(&name);
         let args = ["member", &name, &value, &self.lease, &timing.ttl_ms().to_string()];
-        match self.servers.call(by, &args).await?.reply {
-            ScriptReply::Done(revision) => {
-                self.own_writes.record_write(revision);
-                self.record_member_renewal(sent_at, timing.ttl);
-                let entry = KeyValue { value, version: revision, lease: self.lease.clone() };
-                self.own_writes.remember(&name, entry);
-                Ok(())
-            }
-            ScriptReply::Mismatch(..) | ScriptReply::Nothing | ScriptReply::All(_) => {
-                Err(DcsError::conflict(name))
-            }
-        }
+        let revision = self.record_reply(&name, &self.servers.call(by, &args).await?.reply)?;
+        self.record_member_renewal(sent_at, timing.ttl);
+        let entry = KeyValue { value, version: revision, lease: self.lease.clone() };
+        self.own_writes.remember(&name, entry);
+        Ok(())
     }
 
     async fn begin_bootstrap(&self, by: Deadline) -> Result<(), DcsError> {
@@ -77,34 +63,18 @@ impl Records for RedisStore {
             0 => Ok(vec!["begin".to_owned(), call.clone()]),
             untrusted_ms => Err(self.untrusted_server_error(untrusted_ms)),
         };
-        match self.servers.call_on(by, arguments).await?.reply {
-            ScriptReply::Done(revision) => {
-                self.own_writes.record_write(revision);
-                Ok(())
-            }
-            ScriptReply::Mismatch(..) | ScriptReply::Nothing | ScriptReply::All(_) => {
-                Err(DcsError::conflict("initialize"))
-            }
-        }
+        self.record_reply("initialize", &self.servers.call_on(by, arguments).await?.reply).map(drop)
     }
 
     async fn delete(&self, name: &str, expect: Expect, by: Deadline) -> Result<(), DcsError> {
         self.own_writes.forget(name);
         let RedisResponse { reply, was_retried } =
             self.servers.call(by, &["delete", name, &expectation_argument(expect)]).await?;
-        match reply {
-            ScriptReply::Done(revision) => {
-                self.own_writes.record_write(revision);
-                Ok(())
-            }
-            ScriptReply::Nothing if was_retried => {
-                self.own_writes.record_write(UNKNOWN_REVISION);
-                Ok(())
-            }
-            ScriptReply::Mismatch(..) | ScriptReply::Nothing | ScriptReply::All(_) => {
-                Err(DcsError::conflict(name))
-            }
+        if was_retried && reply == ScriptReply::Nothing {
+            self.own_writes.record_write(UNKNOWN_REVISION);
+            return Ok(());
         }
+        self.record_reply(name, &reply).map(drop)
     }
 
     async fn delete_all(&self, by: Deadline) -> Result<(), DcsError> {

@@ -69,6 +69,13 @@ impl RedisStore {
         *self.member.lock() = Some((sent_at, ttl));
     }
 
+    /// Notes a write of the key `name`, and returns its revision. Any other reply is a conflict.
+    pub(crate) fn record_reply(&self, name: &str, reply: &ScriptReply) -> Result<i64, DcsError> {
+        let &ScriptReply::Done(revision) = reply else { return Err(DcsError::conflict(name)) };
+        self.own_writes.record_write(revision);
+        Ok(revision)
+    }
+
     /// Reads all keys with one script. (DCS-203)
     pub(crate) async fn read_all(&self, by: Deadline) -> Result<StoreSnapshot, DcsError> {
         let ScriptReply::All(parts) = self.servers.call(by, &["load"]).await?.reply else {

@@ -216,12 +216,11 @@ impl ZooKeeperStore {
         F: Future<Output = Result<LockOwner, Error>> + Send + 'a,
     {
         let on_a_long_session = move |session: Arc<Session>| {
-            let too_short = session.too_short.clone();
-            let steps = steps(session);
+            let steps = steps(session.clone());
             async move {
-                match too_short {
+                match session.too_short.clone() {
                     Some(why) => Ok(LockOwner::TooShort(why)),
-                    None => steps.await,
+                    None => self.renew_if_owner(&session, steps.await?),
                 }
             }
         };
@@ -240,34 +239,23 @@ impl ZooKeeperStore {
 #[async_trait]
 impl LeaderKey for ZooKeeperStore {
     async fn acquire(&self, by: Deadline) -> Result<(), DcsError> {
-        let steps = |session: Arc<Session>| async move {
-            let owner = self.acquire_on(&session).await?;
-            self.renew_if_owner(&session, owner)
-        };
+        let steps = |session: Arc<Session>| async move { self.acquire_on(&session).await };
         self.run_lock_steps(by, steps).await
     }
 
     async fn take(&self, by: Deadline) -> Result<(), DcsError> {
-        let steps = |session: Arc<Session>| async move {
-            let owner = self.bind_lock_to_session(&session).await?;
-            self.renew_if_owner(&session, owner)
-        };
+        let steps =
+            |session: Arc<Session>| async move { self.bind_lock_to_session(&session).await };
         self.run_lock_steps(by, steps).await
     }
 
     async fn renew(&self, by: Deadline) -> Result<(), DcsError> {
-        let steps = |session: Arc<Session>| async move {
-            let owner = self.renew_on(&session, false).await?;
-            self.renew_if_owner(&session, owner)
-        };
+        let steps = |session: Arc<Session>| async move { self.renew_on(&session, false).await };
         self.run_lock_steps(by, steps).await
     }
 
     async fn rewrite(&self, by: Deadline) -> Result<(), DcsError> {
-        let steps = |session: Arc<Session>| async move {
-            let owner = self.renew_on(&session, true).await?;
-            self.renew_if_owner(&session, owner)
-        };
+        let steps = |session: Arc<Session>| async move { self.renew_on(&session, true).await };
         self.run_lock_steps(by, steps).await
     }
 

@@ -256,8 +256,18 @@ impl ZooKeeperStore {
         session.client.mkdir(parent, &options).await
     }
 
-    fn unexpected_error(&self, error: Error) -> DcsError {
-        DcsError::unreachable(self.sessions.store(), 0, error)
+    /// Runs the steps of a write, and counts it whatever its outcome.
+    async fn write<T, F>(
+        &self,
+        by: Deadline,
+        steps: impl Fn(Arc<Session>) -> F + Send,
+    ) -> Result<T, DcsError>
+    where
+        F: Future<Output = Result<T, Error>> + Send,
+    {
+        let result = self.call(by, steps).await;
+        self.record_write();
+        result?.map_err(|error| DcsError::unreachable(self.sessions.store(), 0, error))
     }
 }
 
@@ -276,17 +286,10 @@ impl Records for ZooKeeperStore {
             let is_repeated = is_retry.swap(true, Ordering::Relaxed);
             self.set_on(&session, name, new_value, expect, is_repeated).await
         };
-        let result = self.call(by, steps).await;
-        self.record_write();
-        match result? {
-            Ok(Some(number)) => {
-                let number = i64::from(number);
-                self.own_writes.remember(name, KeyValue { value, version: number, lease: 0 });
-                Ok(version(number))
-            }
-            Ok(None) => Err(DcsError::conflict(name)),
-            Err(error) => Err(self.unexpected_error(error)),
-        }
+        let number = self.write(by, steps).await?.ok_or_else(|| DcsError::conflict(name))?;
+        let number = i64::from(number);
+        self.own_writes.remember(name, KeyValue { value, version: number, lease: 0 });
+        Ok(version(number))
     }
 
     async fn set_member(&self, value: String, by: Deadline) -> Result<(), DcsError> {
@@ -306,9 +309,7 @@ impl Records for ZooKeeperStore {
             self.sessions.record_renewal(&session)?;
             Ok(session.id)
         };
-        let result = self.call(by, steps).await;
-        self.record_write();
-        let lease = result?.map_err(|error| self.unexpected_error(error))?;
+        let lease = self.write(by, steps).await?;
         self.own_writes.remember(&name, KeyValue { value, version: 0, lease });
         Ok(())
     }
@@ -316,13 +317,7 @@ impl Records for ZooKeeperStore {
     async fn begin_bootstrap(&self, by: Deadline) -> Result<(), DcsError> {
         let won = &AtomicBool::new(false);
         let steps = |session: Arc<Session>| async move { self.begin_on(&session, won).await };
-        let result = self.call(by, steps).await;
-        self.record_write();
-        match result? {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(DcsError::conflict("initialize")),
-            Err(error) => Err(self.unexpected_error(error)),
-        }
+        if self.write(by, steps).await? { Ok(()) } else { Err(DcsError::conflict("initialize")) }
     }
 
     async fn delete(&self, name: &str, expect: Expect, by: Deadline) -> Result<(), DcsError> {
@@ -332,20 +327,12 @@ impl Records for ZooKeeperStore {
             let is_repeated = is_retry.swap(true, Ordering::Relaxed);
             self.delete_on(&session, name, expect, is_repeated).await
         };
-        let result = self.call(by, steps).await;
-        self.record_write();
-        match result? {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(DcsError::conflict(name)),
-            Err(error) => Err(self.unexpected_error(error)),
-        }
+        if self.write(by, steps).await? { Ok(()) } else { Err(DcsError::conflict(name)) }
     }
 
     async fn delete_all(&self, by: Deadline) -> Result<(), DcsError> {
         self.own_writes.forget_all();
         let steps = |session: Arc<Session>| async move { self.delete_all_on(&session).await };
-        let result = self.call(by, steps).await;
-        self.record_write();
-        result?.map_err(|error| self.unexpected_error(error))
+        self.write(by, steps).await
     }
 }
