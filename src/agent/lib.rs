@@ -40,4 +40,4 @@ mod upgrade_service;
 
 pub use active_config::document_at_start;
 pub use replacement::is_replacement;
-pub use run::{AgentError, client_settings, run};
+pub use run::{AgentError, run};

@@ -91,7 +91,7 @@ pub async fn run(
     let is_from_patroni_raft =
         startup_checks::check_move_from_patroni_raft(&local, &dynamic, source)
             .map_err(AgentError::Fatal)?;
-    let client = HttpClient::new(&client_settings(&local))?;
+    let client = HttpClient::new(&ClientSettings::for_agent(&local.ctl))?;
     let is_taken = !is_replacement && startup_checks::is_own_address_taken(&local, &client).await;
     // A socket belongs to the runtime it was bound in.
     let server = serving.spawn(api::ApiServer::bind(local.restapi.clone()));
@@ -585,7 +585,8 @@ fn reload_handler(
     (keyring, file): (Arc<Keyring>, Option<PathBuf>),
 ) -> OnReload {
     Box::new(move |local| {
-        let client = HttpClient::new(&client_settings(local)).map_err(|why| why.to_string())?;
+        let client = HttpClient::new(&ClientSettings::for_agent(&local.ctl));
+        let client = client.map_err(|why| why.to_string())?;
         log.apply(&local.log).map_err(|why| format!("log.dir: {why}"))?;
         peers.use_client(client);
         read_secrets(&keyring, file.as_deref());
@@ -642,9 +643,4 @@ fn start_lease_keeper(
         .name("hathi-lease".into())
         .spawn(move || runtime.block_on(keeper))
         .map_err(system)
-}
-
-/// Returns the settings with which this node's agent asks other members. (REST-349)
-pub fn client_settings(local: &Local) -> ClientSettings {
-    ClientSettings::for_agent(&local.ctl)
 }

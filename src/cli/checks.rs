@@ -38,7 +38,8 @@ pub fn tls_problems(local: &Local, settings: &config::Settings) -> Vec<String> {
         let why = hathi_pgclient::check_revocation_lists(login).err()?;
         Some(format!("postgresql.authentication.{name}: {why}"))
     });
-    let client = hathi_rest::client::HttpClient::new(&hathi_agent::client_settings(local));
+    let of_client = hathi_rest::client::ClientSettings::for_agent(&local.ctl);
+    let client = hathi_rest::client::HttpClient::new(&of_client);
     let problems = [
         hathi_api::load_tls(&local.restapi).err().map(|why| why.to_string()),
         client.err().map(|why| why.to_string()),

@@ -68,20 +68,6 @@ impl ConsulStore {
         Ok(entries.collect())
     }
 
-    /// Reads every key of the cluster, as agreed by a majority of the servers. (DCS-001, DCS-120)
-    async fn read_all(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        let before = self.own_writes.write_mark();
-        let path = format!("{}?recurse=1{}", key_path(&self.key("")), self.agents.flags(true));
-        let response = self.agents.call(by, &ConsulRequest::get(path)).await?;
-        let keys = self.parse_keys(&response)?;
-        if keys.is_empty() {
-            self.check_read_access(by).await?;
-        }
-        let index = i64::try_from(response.index).unwrap_or(0);
-        self.own_writes.record_read(before, index, &keys);
-        Ok(view_of(&keys))
-    }
-
     /// Checks the right to read. Consul leaves out of a list what the token may not read, so a missing right
     /// looks like an empty cluster. A read of one key by its name is refused.
     pub(crate) async fn check_read_access(&self, by: Deadline) -> Result<(), DcsError> {
@@ -159,8 +145,18 @@ impl KvStore for ConsulStore {
         self.sessions.longest_ttl()
     }
 
+    /// Reads every key of the cluster, as agreed by a majority of the servers. (DCS-001, DCS-120)
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        self.read_all(by).await
+        let before = self.own_writes.write_mark();
+        let path = format!("{}?recurse=1{}", key_path(&self.key("")), self.agents.flags(true));
+        let response = self.agents.call(by, &ConsulRequest::get(path)).await?;
+        let keys = self.parse_keys(&response)?;
+        if keys.is_empty() {
+            self.check_read_access(by).await?;
+        }
+        let index = i64::try_from(response.index).unwrap_or(0);
+        self.own_writes.record_read(before, index, &keys);
+        Ok(view_of(&keys))
     }
 
     async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {

@@ -78,25 +78,6 @@ impl EtcdStore {
             .await
     }
 
-    /// Reads every key of the cluster, as agreed by the majority. (DCS-001)
-    async fn read_all(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        let prefix = self.key("");
-        let before = self.own_writes.write_mark();
-        let response = self
-            .endpoints
-            .call(by, |client| {
-                let prefix = prefix.clone();
-                let options = GetOptions::new().with_prefix();
-                async move { client.kv_client().get(prefix, Some(options)).await }
-            })
-            .await
-            .map_err(CallError::into_error)?;
-        let keys = self.entries(&response.value);
-        let revision = response.value.header().map_or(0, ResponseHeader::revision);
-        self.own_writes.record_read(before, revision, &keys);
-        Ok(view_of(&keys))
-    }
-
     pub(crate) fn entries(&self, response: &GetResponse) -> BTreeMap<String, Entry> {
         let entries = response.kvs().iter().filter_map(|kv| {
             let key = text(kv.key());
@@ -175,8 +156,23 @@ impl KvStore for EtcdStore {
         self.lease.set_timing(timing);
     }
 
+    /// Reads every key of the cluster, as agreed by the majority. (DCS-001)
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        self.read_all(by).await
+        let prefix = self.key("");
+        let before = self.own_writes.write_mark();
+        let response = self
+            .endpoints
+            .call(by, |client| {
+                let prefix = prefix.clone();
+                let options = GetOptions::new().with_prefix();
+                async move { client.kv_client().get(prefix, Some(options)).await }
+            })
+            .await
+            .map_err(CallError::into_error)?;
+        let keys = self.entries(&response.value);
+        let revision = response.value.header().map_or(0, ResponseHeader::revision);
+        self.own_writes.record_read(before, revision, &keys);
+        Ok(view_of(&keys))
     }
 
     async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {

@@ -159,38 +159,6 @@ impl KubernetesStore {
         Err(too_many_conflicts(name))
     }
 
-    /// Writes the empty value that begins a bootstrap. All members write the same value, so this member adds
-    /// a mark, which stays until the system identifier is written. (DCS-006, DCS-025)
-    async fn mark_bootstrap(&self, by: Deadline) -> Result<(), DcsError> {
-        let name = "initialize";
-        let changes = vec![
-            (name, Some(String::new())),
-            (BOOTSTRAP_ANNOTATION, Some(self.bootstrap_mark.clone())),
-        ];
-        for _ in 0..MAX_ATTEMPTS {
-            let result = match self.get(ClusterObject::Config, false, by).await? {
-                None => self.create(ClusterObject::Config, &changes, None, false, by).await?,
-                Some(object) => match object.annotations.get(name) {
-                    Some(value) => {
-                        let mark = object.annotations.get(BOOTSTRAP_ANNOTATION);
-                        let is_mine = value.is_empty() && mark == Some(&self.bootstrap_mark);
-                        return if is_mine { Ok(()) } else { Err(DcsError::conflict(name)) };
-                    }
-                    None => {
-                        let precondition = Precondition::Version(object.version);
-                        self.patch(ClusterObject::Config, &changes, None, precondition, false, by)
-                            .await?
-                    }
-                },
-            };
-            if let WriteResult::Written(_) = result {
-                return Ok(());
-            }
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
-        Err(too_many_conflicts(name))
-    }
-
     async fn ensure_service(&self, by: Deadline) {
         if self.is_service_ensured.load(Ordering::Relaxed) {
             return;
@@ -267,8 +235,36 @@ impl Records for KubernetesStore {
         Ok(())
     }
 
+    /// Writes the empty value that begins a bootstrap. All members write the same value, so this member adds
+    /// a mark, which stays until the system identifier is written. (DCS-006, DCS-025)
     async fn begin_bootstrap(&self, by: Deadline) -> Result<(), DcsError> {
-        self.mark_bootstrap(by).await
+        let name = "initialize";
+        let changes = vec![
+            (name, Some(String::new())),
+            (BOOTSTRAP_ANNOTATION, Some(self.bootstrap_mark.clone())),
+        ];
+        for _ in 0..MAX_ATTEMPTS {
+            let result = match self.get(ClusterObject::Config, false, by).await? {
+                None => self.create(ClusterObject::Config, &changes, None, false, by).await?,
+                Some(object) => match object.annotations.get(name) {
+                    Some(value) => {
+                        let mark = object.annotations.get(BOOTSTRAP_ANNOTATION);
+                        let is_mine = value.is_empty() && mark == Some(&self.bootstrap_mark);
+                        return if is_mine { Ok(()) } else { Err(DcsError::conflict(name)) };
+                    }
+                    None => {
+                        let precondition = Precondition::Version(object.version);
+                        self.patch(ClusterObject::Config, &changes, None, precondition, false, by)
+                            .await?
+                    }
+                },
+            };
+            if let WriteResult::Written(_) = result {
+                return Ok(());
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        Err(too_many_conflicts(name))
     }
 
     async fn delete(&self, name: &str, expect: Expect, by: Deadline) -> Result<(), DcsError> {

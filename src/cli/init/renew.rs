@@ -117,7 +117,7 @@ fn write(file: &Path, content: &str, mode: u32) -> anyhow::Result<()> {
 }
 
 fn request_reload(local: &hathi_config::Local) -> anyhow::Result<()> {
-    let settings = hathi_agent::client_settings(local);
+    let settings = hathi_rest::client::ClientSettings::for_agent(&local.ctl);
     let url =
         hathi_rest::client::endpoint(&local.api_url(), "reload").context("it has no address")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
