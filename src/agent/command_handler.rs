@@ -121,12 +121,8 @@ impl CommandHandler {
             }
             AgentCommand::FreshStatus { reply } => {
                 let requested_at = boottime();
-                if let Some(observation) = self
-                    .postgres
-                    .observer
-                    .observe_shared(Deadline(requested_at.plus(OBSERVATION_LIMIT_MS)))
-                    .await
-                {
+                let by = Deadline(requested_at.plus(OBSERVATION_LIMIT_MS));
+                if let Some(observation) = self.postgres.observer.observe_shared(by).await {
                     self.publisher.set_observation(&observation, requested_at);
                     let _ = reply.send(observation);
                 }

@@ -48,9 +48,7 @@ impl HttpPeers {
     fn client(&self) -> HttpClient {
         self.client.lock().clone()
     }
-}
 
-impl HttpPeers {
     /// Returns the paths of the values in a dynamic configuration that this member's PostgreSQL cannot use. `None`: it
     /// does not answer, or its agent does not know the request, as Patroni. (REST-477)
     pub async fn refused_paths(
@@ -68,9 +66,7 @@ impl HttpPeers {
         let refused: RefusedSettings = serde_json::from_slice(&answer.body).ok()?;
         Some(refused.paths.into_iter().collect())
     }
-}
 
-impl HttpPeers {
     /// Tells a member that the name of this agent is taken. True: an agent has answered. (HA-444)
     pub async fn announce_namesake(
         &self,
@@ -83,20 +79,7 @@ impl HttpPeers {
             (None, _) | (_, Err(_)) => false,
         }
     }
-}
 
-/// The new passwords that another member has.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MemberPasswords {
-    /// These users have a password in its configuration that is not in force yet.
-    Awaited(Vec<String>),
-    /// Its agent is Patroni, which does not tell.
-    OfPatroni,
-    /// It has no data yet, so no password of its own matters.
-    WithoutData,
-}
-
-impl HttpPeers {
     /// Asks a member which new passwords it has. `None`: it does not answer. (PG-590)
     pub async fn new_passwords(
         &self,
@@ -122,6 +105,17 @@ impl HttpPeers {
             None => MemberPasswords::Awaited(awaited),
         })
     }
+}
+
+/// The new passwords that another member has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MemberPasswords {
+    /// These users have a password in its configuration that is not in force yet.
+    Awaited(Vec<String>),
+    /// Its agent is Patroni, which does not tell.
+    OfPatroni,
+    /// It has no data yet, so no password of its own matters.
+    WithoutData,
 }
 
 #[async_trait::async_trait]
@@ -205,20 +199,17 @@ impl Peers for HttpPeers {
         members: Vec<(MemberName, String)>,
         by: Deadline,
     ) -> BoxStream<'static, (MemberName, Probe)> {
-        members
-            .into_iter()
-            .map(|(name, url)| {
-                let client = self.client();
-                async move {
-                    let probe = match client.get(&url, by).await {
-                        Ok(answer) => parse_probe(&answer.body),
-                        Err(why) => Probe::Unreachable(why.to_string()),
-                    };
-                    (name, probe)
-                }
-            })
-            .collect::<FuturesUnordered<_>>()
-            .boxed()
+        let ask = |(name, url): (MemberName, String)| {
+            let client = self.client();
+            async move {
+                let probe = match client.get(&url, by).await {
+                    Ok(answer) => parse_probe(&answer.body),
+                    Err(why) => Probe::Unreachable(why.to_string()),
+                };
+                (name, probe)
+            }
+        };
+        members.into_iter().map(ask).collect::<FuturesUnordered<_>>().boxed()
     }
 
     fn failsafe(
@@ -227,16 +218,13 @@ impl Peers for HttpPeers {
         call: FailsafeRequest,
         by: Deadline,
     ) -> BoxStream<'static, (MemberName, FailsafeReply)> {
-        members
-            .into_iter()
-            .map(|(name, url)| {
-                let (client, mut body) = (self.client(), call.to_wire());
-                // The answer does not tell who gives it, so a stranger at this address has to refuse. (HA-376)
-                body["to"] = json!({"scope": self.scope, "name": name.as_str()});
-                async move { (name, ask_twice(&client, &url, &body, by).await) }
-            })
-            .collect::<FuturesUnordered<_>>()
-            .boxed()
+        let ask = |(name, url): (MemberName, String)| {
+            let (client, mut body) = (self.client(), call.to_wire());
+            // The answer does not tell who gives it, so a stranger at this address has to refuse. (HA-376)
+            body["to"] = json!({"scope": self.scope, "name": name.as_str()});
+            async move { (name, ask_twice(&client, &url, &body, by).await) }
+        };
+        members.into_iter().map(ask).collect::<FuturesUnordered<_>>().boxed()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Gives each new view to the part of a major upgrade that runs beside the HA loop. It needs no timer in an idle agent.
 
 use hathi_api::Snapshot;
-use hathi_dcs::{Dcs, Freshness, State, boottime};
+use hathi_dcs::{Dcs, Deadline, Freshness, State, boottime};
 use hathi_model::operation::OperationKind;
 use hathi_upgrade::LocalUpgrader;
 use std::sync::Arc;
@@ -39,17 +39,9 @@ pub async fn run(
             && pg.state == State::Running
             && snapshot.status.task.is_none();
         // The cycle's view may be older than this member's last change of the record.
-        let served = match dcs
-            .load(
-                Freshness::Watched,
-                hathi_dcs::Deadline::in_ms(snapshot.settings.timing.retry_timeout_ms()),
-            )
-            .await
-        {
-            Ok(view) => upgrader.serve(&*dcs, &view, is_serving).await,
-            Err(_) => continue,
-        };
-        if let Err(why) = served {
+        let by = Deadline::in_ms(snapshot.settings.timing.retry_timeout_ms());
+        let Ok(view) = dcs.load(Freshness::Watched, by).await else { continue };
+        if let Err(why) = upgrader.serve(&*dcs, &view, is_serving).await {
             tracing::warn!("the upgrade: {why}");
             tokio::time::sleep(RETRY_PAUSE).await;
         }

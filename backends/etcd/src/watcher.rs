@@ -126,13 +126,8 @@ pub(crate) async fn run_watch(
             // An expired token is reported by such a message. After a compaction of the history, a new read
             // is enough.
             if message.compact_revision() == 0 {
-                recover_from_error(
-                    store,
-                    &client,
-                    &endpoint,
-                    classify_status(Code::Unavailable, &why),
-                )
-                .await;
+                let kind = classify_status(Code::Unavailable, &why);
+                recover_from_error(store, &client, &endpoint, kind).await;
             }
             return format!("{} cancelled the watch: {why}", endpoint.url);
         }

@@ -14,7 +14,7 @@ pub fn ha_settings(
     config_source: ConfigSource,
     agent: Option<AgentId>,
 ) -> HaSettings {
-    let database = &settings.postgresql.database;
+    let (section, database) = (&settings.postgresql, &settings.postgresql.database);
     HaSettings {
         me: local.name.clone(),
         agent,
@@ -30,16 +30,9 @@ pub fn ha_settings(
             .bootstrap
             .as_ref()
             .is_some_and(|section| section.method != config::BootstrapMethod::Never),
-        copies_without_leader: settings
-            .postgresql
-            .replica_methods
-            .values()
-            .any(|method| method.no_leader),
-        remove_data_directory_on_rewind_failure: settings
-            .postgresql
-            .remove_data_directory_on_rewind_failure,
-        remove_data_directory_on_diverged_timelines: settings
-            .postgresql
+        copies_without_leader: section.replica_methods.values().any(|method| method.no_leader),
+        remove_data_directory_on_rewind_failure: section.remove_data_directory_on_rewind_failure,
+        remove_data_directory_on_diverged_timelines: section
             .remove_data_directory_on_diverged_timelines,
         tags: local.tags.published.clone(),
         nofailover: local.tags.nofailover,
@@ -59,7 +52,7 @@ pub fn ha_settings(
             .standby_cluster
             .as_ref()
             .map(|remote| remote_primary(remote, database)),
-        reinitialize_without_wal: settings.postgresql.reinitialize_without_wal,
+        reinitialize_without_wal: section.reinitialize_without_wal,
     }
 }
 

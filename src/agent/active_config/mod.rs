@@ -114,15 +114,7 @@ fn with_previous_standby_cluster(
 impl ActiveConfig {
     /// Starts with a configuration that the consumers have already.
     pub fn new(start: StartConfig, consumers: ConfigConsumers) -> Self {
-        let StartConfig {
-            path,
-            environment,
-            local,
-            dynamic,
-            source,
-            settings: configured,
-            member_addresses,
-        } = start;
+        let StartConfig { local, dynamic, source, settings: configured, .. } = start;
         for error in &configured.slot_errors {
             tracing::warn!("{error}");
         }
@@ -134,10 +126,10 @@ impl ActiveConfig {
         Self {
             state: Mutex::new(state),
             cache_writer: Mutex::default(),
-            member_addresses: Mutex::new(member_addresses),
+            member_addresses: Mutex::new(start.member_addresses),
             member_lines_changed: Default::default(),
-            path,
-            environment,
+            path: start.path,
+            environment: start.environment,
             consumers,
         }
     }
@@ -210,12 +202,8 @@ impl ActiveConfig {
         }
         (self.consumers.on_change)(for_loop);
         self.consumers.postgres.set_settings(Arc::new(of_postgres));
-        self.consumers
-            .postgres
-            .config_files
-            .apply_configuration()
-            .await
-            .map_err(|error| error.to_string())
+        let applied = self.consumers.postgres.config_files.apply_configuration().await;
+        applied.map_err(|error| error.to_string())
     }
 
     /// Tells the DCS about a longer lease before the agent counts on it, so that the agent never

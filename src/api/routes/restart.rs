@@ -34,12 +34,8 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         });
     let deletion =
         route(context, Method::DELETE, "restart", BodyPolicy::Nothing, |context, _| async move {
-            send_member_command(
-                &context,
-                MemberCommand::CancelRestart,
-                command_timeout_ms(&context),
-            )
-            .await
+            let timeout_ms = command_timeout_ms(&context);
+            send_member_command(&context, MemberCommand::CancelRestart, timeout_ms).await
         });
     let reinitialize = route(
         context,

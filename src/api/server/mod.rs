@@ -207,22 +207,14 @@ impl<S: Routes> RunningServer<S> {
                 bound => bound?,
             };
             self.config_sender.send_replace(current);
-            std::mem::replace(
-                &mut self.tcp,
-                connection::spawn_tcp_acceptors(&self.connection_context, bound),
-            )
-            .shutdown()
-            .await;
+            let acceptors = connection::spawn_tcp_acceptors(&self.connection_context, bound);
+            std::mem::replace(&mut self.tcp, acceptors).shutdown().await;
         } else {
             self.config_sender.send_replace(current);
         }
         if let Some(local) = local {
-            std::mem::replace(
-                &mut self.local,
-                connection::spawn_unix_acceptor(&self.connection_context, local),
-            )
-            .shutdown()
-            .await;
+            let acceptor = connection::spawn_unix_acceptor(&self.connection_context, local);
+            std::mem::replace(&mut self.local, acceptor).shutdown().await;
         }
         self.certificate = tls::file_stamps(&new_config);
         self.config = new_config;
