@@ -3,8 +3,7 @@
 
 use crate::dcs_failures::DcsFailures;
 use hathi_api::AgentMetrics;
-use hathi_dcs::middleware;
-use hathi_dcs::middleware::DcsMiddleware;
+use hathi_dcs::middleware::{self, DcsMiddleware};
 use hathi_dcs::{Dcs, DcsError, Deadline};
 use parking_lot::Mutex;
 use std::future::Future;

@@ -1,11 +1,9 @@
 //! Starts the agent from its configuration, and runs it to its end.
 
-use crate::active_config;
-use crate::active_config::{ActiveConfig, ConfigConsumers, OnReload, StartConfig};
+use crate::active_config::{self, ActiveConfig, ConfigConsumers, OnReload, StartConfig};
 use crate::background_tasks::BackgroundTasks;
 use crate::clock::{RealClock, TaskSpawner};
-use crate::command_handler;
-use crate::command_handler::CommandHandler;
+use crate::command_handler::{self, CommandHandler};
 use crate::dcs_failures::DcsFailures;
 use crate::event_sources::{
     Signals, publish_leaders, reconnect_standby, serve_reload_requests, watch_dcs,
@@ -17,11 +15,9 @@ use crate::publisher::Publisher;
 use crate::replacement::{self, Replacement};
 use crate::routers::FollowingRouters;
 use crate::secret_service::SecretService;
-use crate::systemd_watchdog;
-use crate::{namesakes, problem_monitor, removal, startup_checks};
+use crate::{namesakes, problem_monitor, removal, startup_checks, systemd_watchdog};
 use hathi_api::{self as api, Snapshot};
-use hathi_config::LogControl;
-use hathi_config::{self as config, GuardMode, Local};
+use hathi_config::{self as config, GuardMode, Local, LogControl};
 use hathi_dcs::{Deadline, Scope, Timing};
 use hathi_guard::{GuardClient, NoGuard};
 use hathi_ha::{Events, Heartbeats, Lease};

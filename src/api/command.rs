@@ -4,8 +4,7 @@
 //! dropped if its client disconnects before the command is queued. The API decides nothing: the
 //! agent executes.
 
-use hathi_model::command::MemberCommand;
-use hathi_model::command::{OperatorReply, SwitchoverRequest};
+use hathi_model::command::{MemberCommand, OperatorReply, SwitchoverRequest};
 use hathi_model::observation::Observation;
 use hathi_rest::reply::RefusedSettings;
 use hathi_secret::Caller;

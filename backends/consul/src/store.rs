@@ -7,8 +7,7 @@ use crate::session::Sessions;
 use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use hathi_dcs::kv::watch_cache;
-use hathi_dcs::kv::watch_cache::view_of;
+use hathi_dcs::kv::watch_cache::{self, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::sections::ConsulSection;
 use hathi_dcs::{

@@ -7,8 +7,7 @@ use crate::tls::Credentials;
 use crate::watcher::run_watch;
 use async_trait::async_trait;
 use etcd_client::{GetOptions, GetResponse, KeyValue, ResponseHeader, Txn, TxnResponse};
-use hathi_dcs::kv::watch_cache;
-use hathi_dcs::kv::watch_cache::view_of;
+use hathi_dcs::kv::watch_cache::{self, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, StoreLease, WatchNotifier};
 use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{

@@ -10,8 +10,7 @@
 
 use crate::endpoints::Endpoint;
 use crate::error::{ErrorKind, classify, classify_status, describe_error};
-use crate::store::Entry;
-use crate::store::{EtcdStore, text};
+use crate::store::{Entry, EtcdStore, text};
 use etcd_client::{
     Client, Error, Event, EventType, GetOptions, ResponseHeader, WatchOptions, WatchResponse,
 };

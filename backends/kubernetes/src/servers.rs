@@ -4,8 +4,7 @@
 //! A `kube` client knows one address, so there is one client per server. The client's own retries are off,
 //! because this module decides whether a request may be sent twice.
 
-use crate::access;
-use crate::access::Credentials;
+use crate::access::{self, Credentials};
 use crate::objects::{ObjectKind, WireObject};
 use futures::{Stream, StreamExt};
 use hathi_dcs::kv::{MAX_ATTEMPTS, RetryBackoff, hedged};

@@ -5,8 +5,7 @@ use crate::error::StartError;
 use crate::roster::{ROSTER_KEY, Roster};
 use crate::state_machine::{Effects, StateMachine};
 use crate::types::{Applied, LogEntry, LogId, Membership, Raft};
-use hathi_dcs::StoreRecord;
-use hathi_dcs::{Millis, boottime};
+use hathi_dcs::{Millis, StoreRecord, boottime};
 use openraft::storage::{RaftStateMachine, Snapshot, SnapshotMeta};
 use openraft::{
     AnyError, BasicNode, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageError,

@@ -3,8 +3,7 @@
 use crate::config::Credentials;
 use crate::server::{ScriptReply, Servers, number, text};
 use async_trait::async_trait;
-use hathi_dcs::kv::watch_cache;
-use hathi_dcs::kv::watch_cache::view_of;
+use hathi_dcs::kv::watch_cache::{self, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchNotifier};
 use hathi_dcs::sections::RedisSection;
 use hathi_dcs::{

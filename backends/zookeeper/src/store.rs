@@ -3,8 +3,7 @@
 use crate::config::{Credentials, acl_list};
 use crate::session::{Session, Sessions};
 use async_trait::async_trait;
-use hathi_dcs::kv::watch_cache;
-use hathi_dcs::kv::watch_cache::view_of;
+use hathi_dcs::kv::watch_cache::{self, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchNotifier};
 use hathi_dcs::sections::ZooKeeperSection;
 use hathi_dcs::{

@@ -1,7 +1,7 @@
 //! Constructors for all kinds of responses. (REST-002, REST-003)
 
 use bytes::Bytes;
-use hathi_rest::SERVER_TIMING;
+use hathi_rest::{SERVER_TIMING, python_json};
 use http::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderValue, WARNING};
 use http::{Method, StatusCode};
 use hyper::ext::ReasonPhrase;
@@ -10,7 +10,6 @@ use warp::reply::Response;
 
 use hathi_model::command::OperatorReply;
 use hathi_model::handover::HandoverTimes;
-use hathi_rest::python_json;
 use hathi_rest::reply::AnswerDocument;
 use hathi_rest::traffic::SwitchoverSteps;
 

@@ -2,8 +2,7 @@
 //! computed once per change, so that a response costs only a lookup. (REST-452)
 
 use crate::command::AgentCommand;
-use crate::render::status_document;
-use crate::render::status_document::PostgresStatus;
+use crate::render::status_document::{self, PostgresStatus};
 use crate::snapshot::Snapshot;
 use bytes::Bytes;
 use futures::FutureExt;
