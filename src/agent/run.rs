@@ -1,11 +1,9 @@
 //! Starts the agent from its configuration, and runs it to its end.
 
-use crate::active_config;
-use crate::active_config::{ActiveConfig, ConfigConsumers, OnReload, StartConfig};
+use crate::active_config::{self, ActiveConfig, ConfigConsumers, OnReload, StartConfig};
 use crate::background_tasks::BackgroundTasks;
 use crate::clock::{RealClock, TaskSpawner};
-use crate::command_handler;
-use crate::command_handler::CommandHandler;
+use crate::command_handler::{self, CommandHandler};
 use crate::dcs_failures::DcsFailures;
 use crate::event_sources::{
     Signals, publish_leaders, reconnect_standby, serve_reload_requests, watch_dcs,
@@ -17,18 +15,16 @@ use crate::publisher::Publisher;
 use crate::replacement::{self, Replacement};
 use crate::routers::FollowingRouters;
 use crate::secret_service::SecretService;
-use crate::systemd_watchdog;
-use crate::{namesakes, problem_monitor, removal, startup_checks};
+use crate::{namesakes, problem_monitor, removal, startup_checks, systemd_watchdog};
 use hathi_api::{self as api, Snapshot};
-use hathi_config::LogControl;
-use hathi_config::{self as config, GuardMode, Local};
+use hathi_config::{self as config, GuardMode, Local, LogControl};
 use hathi_dcs::{Deadline, Scope, Timing};
 use hathi_guard::{GuardClient, NoGuard};
 use hathi_ha::{Events, Heartbeats, Lease};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::event::{Event, LoopExit};
 use hathi_model::namesake::NamesakeNotice;
-use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
+use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::ports::{Fence, Ports};
 use hathi_model::settings::ConfigSource;
 use hathi_postgres::{self as postgres, LocalPostgres, PostmasterHooks};
@@ -91,7 +87,7 @@ pub async fn run(
     let is_from_patroni_raft =
         startup_checks::check_move_from_patroni_raft(&local, &dynamic, source)
             .map_err(AgentError::Fatal)?;
-    let client = HttpClient::new(&client_settings(&local))?;
+    let client = HttpClient::new(&ClientSettings::for_agent(&local.ctl))?;
     let is_taken = !is_replacement && startup_checks::is_own_address_taken(&local, &client).await;
     // A socket belongs to the runtime it was bound in.
     let server = serving.spawn(api::ApiServer::bind(local.restapi.clone()));
@@ -191,7 +187,8 @@ async fn assemble(
     let systemd_fence = systemd_watchdog::SystemdFence::new(fence.clone());
     let fence =
         systemd_fence.clone().map_or(fence, |systemd_fence| systemd_fence as Arc<dyn Fence>);
-    let mut first = first_snapshot(&local);
+    let unobserved = Observation { state_since: hathi_dcs::boottime(), ..Observation::default() };
+    let mut first = Snapshot::new(local.name.clone(), local.scope.scope(), unobserved);
     let lease = Arc::new(Lease::default());
     let heartbeats = Arc::new(Heartbeats::new(lease.clone()));
     first.heartbeats = heartbeats.clone();
@@ -584,7 +581,8 @@ fn reload_handler(
     (keyring, file): (Arc<Keyring>, Option<PathBuf>),
 ) -> OnReload {
     Box::new(move |local| {
-        let client = HttpClient::new(&client_settings(local)).map_err(|why| why.to_string())?;
+        let client = HttpClient::new(&ClientSettings::for_agent(&local.ctl));
+        let client = client.map_err(|why| why.to_string())?;
         log.apply(&local.log).map_err(|why| format!("log.dir: {why}"))?;
         peers.use_client(client);
         read_secrets(&keyring, file.as_deref());
@@ -641,55 +639,4 @@ fn start_lease_keeper(
         .name("hathi-lease".into())
         .spawn(move || runtime.block_on(keeper))
         .map_err(system)
-}
-
-fn first_snapshot(local: &Local) -> Snapshot {
-    Snapshot::new(local.name.clone(), local.scope.scope(), empty_observation())
-}
-
-/// Returns the observation of a server that is down and has no data.
-pub(super) fn empty_observation() -> Observation {
-    Observation {
-        data_dir: DataDirContent::Empty,
-        alive: false,
-        state: hathi_dcs::State::Stopped,
-        state_since: hathi_dcs::boottime(),
-        role: hathi_dcs::Role::Uninitialized,
-        server: ServerStatus::Down,
-        system_id: None,
-        slots: Vec::new(),
-        pending_restart: std::collections::BTreeMap::new(),
-        details: None,
-        can_rewind: false,
-        is_primary: false,
-        replication: Default::default(),
-        fast_stop_ms: None,
-        disk_stalls_ms: 0,
-        copy_progress: None,
-        unfinished_rewind: None,
-        start_stalls_ms: 0,
-        hang: Default::default(),
-        copy_failure: None,
-        copy_choice: None,
-        tries_delta_copy: false,
-        pending_step: None,
-        is_unused_copy: false,
-        storage: Default::default(),
-    }
-}
-
-/// Returns the settings with which this node's agent asks other members. (REST-349)
-pub fn client_settings(local: &Local) -> ClientSettings {
-    ClientSettings {
-        credentials: local
-            .ctl
-            .authentication
-            .as_ref()
-            .map(|auth| (auth.username.clone(), auth.password.expose().to_owned())),
-        certfile: local.ctl.certfile.clone(),
-        keyfile: local.ctl.keyfile.clone(),
-        keyfile_password: local.ctl.keyfile_password.as_ref().map(|s| s.expose().to_owned()),
-        cafile: local.ctl.cacert.clone(),
-        ..ClientSettings::default()
-    }
 }

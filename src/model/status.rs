@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::sync::Arc;
 
 /// The state of this member after a cycle, as REST API and log show it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct LoopStatus {
     /// The last view of the DCS, and when it was read; `None` since a read failed.
     pub view: Option<(Arc<ClusterView>, Millis)>,
@@ -33,9 +33,6 @@ pub struct LoopStatus {
     pub is_upgrading: bool,
     /// The latest start of the next cycle. (REST-065)
     pub next_cycle: Millis,
-    /// True until the checkpoint after a promotion is done; shown to members and operators.
-    /// (PG-065)
-    pub checkpoint_pending: bool,
     /// End of the members' failsafe promises, by which this primary goes on without the DCS.
     /// (REST-093)
     pub failsafe_until: Option<Millis>,
@@ -63,30 +60,7 @@ pub struct LoopStatus {
 impl LoopStatus {
     /// Returns the status before the first cycle, which is due at `now`.
     pub fn initial(postgres: Observation, now: Millis) -> Self {
-        Self {
-            view: None,
-            postgres,
-            observed_at: Millis(0),
-            leader_until: None,
-            task: None,
-            line: String::new(),
-            reasons: Vec::new(),
-            demoting: false,
-            is_handing_over: false,
-            is_upgrading: false,
-            next_cycle: now,
-            checkpoint_pending: false,
-            failsafe_until: None,
-            decision: None,
-            watchdog_failed: false,
-            scheduled_restart: None,
-            unknown_slots: Vec::new(),
-            abandoned_timeline: None,
-            ineligible: None,
-            is_diverged: false,
-            namesake: None,
-            overdue: None,
-        }
+        Self { postgres, next_cycle: now, ..Self::default() }
     }
 }
 

@@ -7,9 +7,8 @@ use crate::session::Sessions;
 use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use hathi_dcs::kv::watch_cache;
-use hathi_dcs::kv::watch_cache::view_of;
-use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchEnd, WatchNotifier};
+use hathi_dcs::kv::watch_cache::{self, view_of};
+use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::sections::ConsulSection;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope,
@@ -66,20 +65,6 @@ impl ConsulStore {
             Some((name, Entry { value, version: kv.modify_index, lease: kv.session }))
         });
         Ok(entries.collect())
-    }
-
-    /// Reads every key of the cluster, as agreed by a majority of the servers. (DCS-001, DCS-120)
-    async fn read_all(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        let before = self.own_writes.write_mark();
-        let path = format!("{}?recurse=1{}", key_path(&self.key("")), self.agents.flags(true));
-        let response = self.agents.call(by, &ConsulRequest::get(path)).await?;
-        let keys = self.parse_keys(&response)?;
-        if keys.is_empty() {
-            self.check_read_access(by).await?;
-        }
-        let index = i64::try_from(response.index).unwrap_or(0);
-        self.own_writes.record_read(before, index, &keys);
-        Ok(view_of(&keys))
     }
 
     /// Checks the right to read. Consul leaves out of a list what the token may not read, so a missing right
@@ -159,12 +144,23 @@ impl KvStore for ConsulStore {
         self.sessions.longest_ttl()
     }
 
+    /// Reads every key of the cluster, as agreed by a majority of the servers. (DCS-001, DCS-120)
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        self.read_all(by).await
+        let before = self.own_writes.write_mark();
+        let path = format!("{}?recurse=1{}", key_path(&self.key("")), self.agents.flags(true));
+        let response = self.agents.call(by, &ConsulRequest::get(path)).await?;
+        let keys = self.parse_keys(&response)?;
+        if keys.is_empty() {
+            self.check_read_access(by).await?;
+        }
+        let index = i64::try_from(response.index).unwrap_or(0);
+        self.own_writes.record_read(before, index, &keys);
+        Ok(view_of(&keys))
     }
 
-    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
-        self.run_watch(notifier).await
+    async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {
+        let Err(error) = self.follow_keys(notifier, was_established).await;
+        error.to_string()
     }
 
     async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {

@@ -4,11 +4,11 @@ use crate::call::{CallError, EtcdResponse};
 use crate::endpoints::Endpoints;
 use crate::srv;
 use crate::tls::Credentials;
+use crate::watcher::run_watch;
 use async_trait::async_trait;
 use etcd_client::{GetOptions, GetResponse, KeyValue, ResponseHeader, Txn, TxnResponse};
-use hathi_dcs::kv::watch_cache;
-use hathi_dcs::kv::watch_cache::view_of;
-use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, StoreLease, WatchEnd, WatchNotifier};
+use hathi_dcs::kv::watch_cache::{self, view_of};
+use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, StoreLease, WatchNotifier};
 use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope,
@@ -75,25 +75,6 @@ impl EtcdStore {
                 async move { client.kv_client().txn(txn).await }
             })
             .await
-    }
-
-    /// Reads every key of the cluster, as agreed by the majority. (DCS-001)
-    async fn read_all(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        let prefix = self.key("");
-        let before = self.own_writes.write_mark();
-        let response = self
-            .endpoints
-            .call(by, |client| {
-                let prefix = prefix.clone();
-                let options = GetOptions::new().with_prefix();
-                async move { client.kv_client().get(prefix, Some(options)).await }
-            })
-            .await
-            .map_err(CallError::into_error)?;
-        let keys = self.entries(&response.value);
-        let revision = response.value.header().map_or(0, ResponseHeader::revision);
-        self.own_writes.record_read(before, revision, &keys);
-        Ok(view_of(&keys))
     }
 
     pub(crate) fn entries(&self, response: &GetResponse) -> BTreeMap<String, Entry> {
@@ -174,12 +155,27 @@ impl KvStore for EtcdStore {
         self.lease.set_timing(timing);
     }
 
+    /// Reads every key of the cluster, as agreed by the majority. (DCS-001)
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        self.read_all(by).await
+        let prefix = self.key("");
+        let before = self.own_writes.write_mark();
+        let response = self
+            .endpoints
+            .call(by, |client| {
+                let prefix = prefix.clone();
+                let options = GetOptions::new().with_prefix();
+                async move { client.kv_client().get(prefix, Some(options)).await }
+            })
+            .await
+            .map_err(CallError::into_error)?;
+        let keys = self.entries(&response.value);
+        let revision = response.value.header().map_or(0, ResponseHeader::revision);
+        self.own_writes.record_read(before, revision, &keys);
+        Ok(view_of(&keys))
     }
 
-    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
-        self.run_watch(notifier).await
+    async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {
+        run_watch(self, notifier, was_established).await
     }
 
     async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {

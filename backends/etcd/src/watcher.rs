@@ -10,27 +10,19 @@
 
 use crate::endpoints::Endpoint;
 use crate::error::{ErrorKind, classify, classify_status, describe_error};
-use crate::store::Entry;
-use crate::store::{EtcdStore, text};
+use crate::store::{Entry, EtcdStore, text};
 use etcd_client::{
     Client, Error, Event, EventType, GetOptions, ResponseHeader, WatchOptions, WatchResponse,
 };
-use hathi_dcs::kv::{UNKNOWN_REVISION, WatchEnd, WatchNotifier};
+use hathi_dcs::kv::{UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::{Change, Deadline};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
+use tonic::Code;
 
 /// Time limit for the connection, and again for the read and the start of the watch, milliseconds.
 const SETUP_TIMEOUT_MS: u64 = 2_000;
-
-impl EtcdStore {
-    pub(crate) async fn run_watch(&self, notifier: &WatchNotifier) -> WatchEnd {
-        let mut was_established = false;
-        let why = run_watch(self, notifier, &mut was_established).await;
-        WatchEnd { was_established, why }
-    }
-}
 
 /// Gives up the connection after a failed step of the watch, or only logs in again.
 async fn recover_from_error(
@@ -58,7 +50,7 @@ async fn recover_from_error(
 }
 
 /// Runs one watch, and returns the reason for its end.
-async fn run_watch(
+pub(crate) async fn run_watch(
     store: &EtcdStore,
     notifier: &WatchNotifier,
     was_established: &mut bool,
@@ -133,9 +125,8 @@ async fn run_watch(
             // An expired token is reported by such a message. After a compaction of the history, a new read
             // is enough.
             if message.compact_revision() == 0 {
-                const UNAVAILABLE: i32 = 14;
-                recover_from_error(store, &client, &endpoint, classify_status(UNAVAILABLE, &why))
-                    .await;
+                let kind = classify_status(Code::Unavailable, &why);
+                recover_from_error(store, &client, &endpoint, kind).await;
             }
             return format!("{} cancelled the watch: {why}", endpoint.url);
         }

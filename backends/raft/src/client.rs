@@ -12,13 +12,13 @@ use crate::credentials::{Credentials, Keyring};
 use crate::error::StartError;
 use crate::rpc::Caller;
 use crate::state_machine::{Command, Reply, RequestId, StateOperation};
-use crate::store::condition_of;
+use crate::store::{condition_of, to_write_result};
 use crate::wire::{self, WireError};
 use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hathi_dcs::kv::watch_cache::{KeyValue, differences, view_of};
-use hathi_dcs::kv::{KvDcs, KvStore, LeaderKey, OwnWrites, Records, WatchEnd, WatchNotifier};
+use hathi_dcs::kv::{KvDcs, KvStore, LeaderKey, OwnWrites, Records, WatchNotifier};
 use hathi_dcs::sections::RaftSection;
 use hathi_dcs::{
     Change, ClusterView, Dcs, DcsError, Deadline, EmbeddedStore, Expect, MemberName, Scope,
@@ -231,12 +231,8 @@ impl RaftClient {
     ) -> BTreeMap<String, Result<MemberReport, String>> {
         let limit = (by.left() / 2).min(Duration::from_millis(2 * CONNECT_TIMEOUT_MS));
         let requests = addrs.into_iter().map(|addr| async move {
-            let response = timeout(
-                limit,
-                client_requests::request(&addr, &self.caller, &ClientRequest::Report),
-            )
-            .await;
-            let report = match response.unwrap_or(Err(WireError::Timeout)) {
+            let response = client_requests::request(&addr, &self.caller, &ClientRequest::Report);
+            let report = match wire::within(limit, response).await {
                 Ok(ClientResponse::Report(report)) => Ok(report),
                 Ok(ClientResponse::No(why) | ClientResponse::Never(why)) => Err(why),
                 Ok(ClientResponse::OtherCluster(cluster)) => {
@@ -323,10 +319,7 @@ impl Records for RaftClient {
             cond: condition_of(expect),
             lease: None,
         };
-        match self.write(op, by).await? {
-            Reply::Done(index) => Ok(Version(index)),
-            Reply::Held(_) | Reply::Refused => Err(DcsError::conflict(name)),
-        }
+        to_write_result(self.write(op, by).await?, name)
     }
 
     async fn set_member(&self, _value: String, _by: Deadline) -> Result<(), DcsError> {
@@ -339,10 +332,7 @@ impl Records for RaftClient {
 
     async fn delete(&self, name: &str, expect: Expect, by: Deadline) -> Result<(), DcsError> {
         let op = StateOperation::Delete { key: self.key(name), cond: condition_of(expect) };
-        match self.write(op, by).await? {
-            Reply::Done(_) => Ok(()),
-            Reply::Held(_) | Reply::Refused => Err(DcsError::conflict(name)),
-        }
+        to_write_result(self.write(op, by).await?, name).map(drop)
     }
 
     async fn delete_all(&self, by: Deadline) -> Result<(), DcsError> {
@@ -439,19 +429,15 @@ impl KvStore for RaftClient {
     }
 
     /// Reads all keys again and again, and reports what differs.
-    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
+    async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {
         let mut previous = None;
         loop {
             let keys = match self.keys(ClientRequest::Read, Deadline::in_ms(POLL_TIMEOUT_MS)).await
             {
                 Ok(keys) => keys,
-                Err(error) => {
-                    return WatchEnd {
-                        was_established: previous.is_some(),
-                        why: error.to_string(),
-                    };
-                }
+                Err(error) => return error.to_string(),
             };
+            *was_established = true;
             let changes = match &previous {
                 None => vec![Change::Everything],
                 Some(previous) => differences(previous, &keys),

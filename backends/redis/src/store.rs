@@ -3,9 +3,8 @@
 use crate::config::Credentials;
 use crate::server::{ScriptReply, Servers, number, text};
 use async_trait::async_trait;
-use hathi_dcs::kv::watch_cache;
-use hathi_dcs::kv::watch_cache::view_of;
-use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchEnd, WatchNotifier};
+use hathi_dcs::kv::watch_cache::{self, view_of};
+use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchNotifier};
 use hathi_dcs::sections::RedisSection;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, MemberName, Millis, PendingCredentials, Renewable, Scope,
@@ -67,6 +66,13 @@ impl RedisStore {
 
     pub(crate) fn record_member_renewal(&self, sent_at: Millis, ttl: u32) {
         *self.member.lock() = Some((sent_at, ttl));
+    }
+
+    /// Notes a write of the key `name`, and returns its revision. Any other reply is a conflict.
+    pub(crate) fn record_reply(&self, name: &str, reply: &ScriptReply) -> Result<i64, DcsError> {
+        let &ScriptReply::Done(revision) = reply else { return Err(DcsError::conflict(name)) };
+        self.own_writes.record_write(revision);
+        Ok(revision)
     }
 
     /// Reads all keys with one script. (DCS-203)
@@ -142,7 +148,8 @@ impl KvStore for RedisStore {
         Ok(view_of(&snapshot.keys))
     }
 
-    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
-        self.run_watch(notifier).await
+    async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {
+        let ended = self.follow_keys(notifier, was_established).await;
+        ended.err().unwrap_or_else(|| "the subscription ended".to_owned())
     }
 }

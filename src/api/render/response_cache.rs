@@ -2,8 +2,7 @@
 //! computed once per change, so that a response costs only a lookup. (REST-452)
 
 use crate::command::AgentCommand;
-use crate::render::status_document;
-use crate::render::status_document::PostgresStatus;
+use crate::render::status_document::{self, PostgresStatus};
 use crate::snapshot::Snapshot;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -44,7 +43,6 @@ pub struct RenderedResponses {
 /// Everything that the rendering depends on, besides the snapshot's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RenderKey {
-    observed_at: Millis,
     view_is_valid: bool,
     failsafe: bool,
 }
@@ -75,7 +73,6 @@ impl RenderedResponses {
 impl RenderKey {
     fn of(effective: &Snapshot, now: Millis) -> Self {
         Self {
-            observed_at: effective.observed_at,
             view_is_valid: effective.valid_view(now).is_some(),
             failsafe: effective.failsafe_active(now),
         }

@@ -8,9 +8,7 @@ use crate::routes::switchover::parse_schedule;
 use crate::routes::write_request::{BodyPolicy, JsonObject, route, send_command};
 use chrono::{DateTime, Utc};
 use hathi_dcs::{Role, boottime, is_on, timestamp};
-use hathi_model::command::MemberCommand;
-use hathi_model::command::OperatorReply;
-use hathi_model::command::RestartConditions;
+use hathi_model::command::{MemberCommand, OperatorReply, RestartConditions};
 use hathi_rest::restart::{parse_timeout, parse_version};
 use http::Method;
 use serde_json::{Map, Value};
@@ -34,12 +32,8 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         });
     let deletion =
         route(context, Method::DELETE, "restart", BodyPolicy::Nothing, |context, _| async move {
-            send_member_command(
-                &context,
-                MemberCommand::CancelRestart,
-                command_timeout_ms(&context),
-            )
-            .await
+            let timeout_ms = command_timeout_ms(&context);
+            send_member_command(&context, MemberCommand::CancelRestart, timeout_ms).await
         });
     let reinitialize = route(
         context,

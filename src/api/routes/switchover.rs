@@ -6,11 +6,10 @@ use crate::context::ApiContext;
 use crate::pausing_routers::Acknowledgement;
 use crate::render::response;
 use crate::routes::read_request::PAUSED_ENDPOINT;
-use crate::routes::write_request::{BodyPolicy, JsonObject, route, send_command};
+use crate::routes::write_request::{BodyPolicy, JsonObject, post, route, send_command};
 use chrono::{DateTime, FixedOffset, Utc};
-use hathi_dcs::timestamp;
-use hathi_dcs::timestamp::ParsedTimestamp;
-use hathi_dcs::{Failover, MemberName, boottime};
+use hathi_dcs::timestamp::{self, ParsedTimestamp};
+use hathi_dcs::{Failover, MemberName, boottime, is_truthy};
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use hathi_rest::traffic::ClientsPaused;
 use http::{Method, StatusCode};
@@ -21,20 +20,12 @@ use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    let switchover = route(
-        context,
-        Method::POST,
-        "switchover",
-        BodyPolicy::Document,
-        |context, body| async move { change_leader(&context, true, &body).await },
-    );
-    let failover = route(
-        context,
-        Method::POST,
-        "failover",
-        BodyPolicy::Document,
-        |context, body| async move { change_leader(&context, false, &body).await },
-    );
+    let switchover = post(context, "switchover", |context, body| async move {
+        change_leader(&context, true, &body).await
+    });
+    let failover = post(context, "failover", |context, body| async move {
+        change_leader(&context, false, &body).await
+    });
     let deletion = route(
         context,
         Method::DELETE,
@@ -50,13 +41,9 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let sigterm = route(context, Method::POST, "sigterm", BodyPolicy::Nothing, |_, _| async move {
         response::text(StatusCode::ACCEPTED, "shutdown scheduled")
     });
-    let paused = route(
-        context,
-        Method::POST,
-        PAUSED_ENDPOINT,
-        BodyPolicy::Document,
-        |context, body| async move { response::command_response(acknowledge_pause(&context, &body)) },
-    );
+    let paused = post(context, PAUSED_ENDPOINT, |context, body| async move {
+        response::command_response(acknowledge_pause(&context, &body))
+    });
     let manual = switchover.or(failover).unify().or(deletion).unify().or(paused).unify();
     manual.or(reload).unify().or(sigterm).unify().boxed()
 }
@@ -121,7 +108,7 @@ pub fn parse(
     };
     // A candidate makes the site needless. (REST-567)
     let site = parse_name("site", body.get("site").filter(|_| candidate.is_none()))?;
-    let scheduled = non_empty(body.get("scheduled_at"));
+    let scheduled = body.get("scheduled_at").filter(|value| is_truthy(value));
     if !switchover && candidate.is_none() {
         return refuse(400, "Failover could be performed only to a specific candidate");
     }
@@ -167,25 +154,13 @@ pub(crate) fn parse_schedule(
     }
 }
 
-/// Filters out empty values, which count as absent.
-fn non_empty(value: Option<&Value>) -> Option<&Value> {
-    value.filter(|value| match value {
-        Value::Null | Value::Bool(false) => false,
-        Value::Bool(true) => true,
-        Value::Number(number) => number.as_f64() != Some(0.0),
-        Value::String(text) => !text.is_empty(),
-        Value::Array(items) => !items.is_empty(),
-        Value::Object(map) => !map.is_empty(),
-    })
-}
-
 /// Reads a member's name; anything but text is refused instead of guessed at. (REST-457)
 fn parse_member_name(value: Option<&Value>) -> Result<Option<MemberName>, OperatorReply> {
     Ok(parse_name("member", value)?.map(MemberName))
 }
 
 fn parse_name(of: &str, value: Option<&Value>) -> Result<Option<String>, OperatorReply> {
-    match non_empty(value) {
+    match value.filter(|value| is_truthy(value)) {
         None => Ok(None),
         Some(Value::String(name)) => Ok(Some(name.clone())),
         Some(other) => Err(OperatorReply::new(400, format!("a {of}'s name is text, not {other}"))),

@@ -68,20 +68,6 @@ impl ApiHandle {
     }
 }
 
-/// Binds and serves until `shutdown` completes, and one second more at most.
-///
-/// # Errors
-/// Only before serving: the address, the certificate, a header.
-pub async fn serve(
-    config: RestConfig,
-    snapshot: watch::Receiver<Arc<Snapshot>>,
-    commands: mpsc::Sender<AgentCommand>,
-    shutdown: impl Future<Output = ()>,
-) -> Result<(), ApiError> {
-    ApiServer::bind(config).await?.run(snapshot, commands, shutdown).await;
-    Ok(())
-}
-
 /// Minimum length of the kernel's accept queue. A client that finds the queue full gets in a second
 /// later, so the queue must hold a burst of load balancers. (REST-401)
 const MIN_ACCEPT_QUEUE: u32 = 1024;
@@ -221,22 +207,14 @@ impl<S: Routes> RunningServer<S> {
                 bound => bound?,
             };
             self.config_sender.send_replace(current);
-            std::mem::replace(
-                &mut self.tcp,
-                connection::spawn_tcp_acceptors(&self.connection_context, bound),
-            )
-            .shutdown()
-            .await;
+            let acceptors = connection::spawn_tcp_acceptors(&self.connection_context, bound);
+            std::mem::replace(&mut self.tcp, acceptors).shutdown().await;
         } else {
             self.config_sender.send_replace(current);
         }
         if let Some(local) = local {
-            std::mem::replace(
-                &mut self.local,
-                connection::spawn_unix_acceptor(&self.connection_context, local),
-            )
-            .shutdown()
-            .await;
+            let acceptor = connection::spawn_unix_acceptor(&self.connection_context, local);
+            std::mem::replace(&mut self.local, acceptor).shutdown().await;
         }
         self.certificate = tls::file_stamps(&new_config);
         self.config = new_config;
