@@ -385,10 +385,10 @@ fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlF
         control,
         major: major_version(data_dir),
         has_tablespaces: storage::has_tablespaces(data_dir),
+        operations: cluster_notes::read_note(data_dir, cluster_notes::OPERATIONS_FILE),
         notes: StorageStatus {
             kept_data: cluster_notes::read_note(data_dir, storage::DIVERGED_DATA_FILE),
             records: cluster_notes::read_note(data_dir, cluster_notes::RECORDS_FILE),
-            operations: cluster_notes::read_note(data_dir, cluster_notes::OPERATIONS_FILE),
             restore: old_data::read_marks(data_dir),
             begun_upgrade: old_data::begun_upgrade(data_dir).map(|(id, _)| id),
             ..StorageStatus::default()
