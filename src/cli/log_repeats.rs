@@ -52,9 +52,10 @@ impl Warnings {
         let entries = self.places.entry(place).or_default();
         entries.retain(|_, entry| entry.period_ends > now || entry.left_out.is_some());
         let key = Some(without_measurements(&text));
-        let entry = match entries.len() < max_texts || entries.contains_key(&key) {
-            true => entries.entry(key).or_insert(first),
-            false => entries.entry(None).or_insert(Entry { allowance: 0, ..first }),
+        let entry = if entries.len() < max_texts || entries.contains_key(&key) {
+            entries.entry(key).or_insert(first)
+        } else {
+            entries.entry(None).or_insert(Entry { allowance: 0, ..first })
         };
         if entry.allowance > 0 {
             entry.allowance -= 1;

@@ -50,9 +50,10 @@ pub fn check_dynamic(local: Option<&Local>, dynamic: &Map<String, Value>) -> Vec
     };
     let (_, warnings) = effective::with_section(section, dynamic);
     issues.extend(warnings.into_iter().map(|ConfigIssue { path, text, .. }| {
-        match foreign_keys.contains(&path) || corrected(&path) {
-            true => ConfigIssue::warning(None, &path, text),
-            false => ConfigIssue::error(None, &path, text),
+        if foreign_keys.contains(&path) || corrected(&path) {
+            ConfigIssue::warning(None, &path, text)
+        } else {
+            ConfigIssue::error(None, &path, text)
         }
     }));
     issues

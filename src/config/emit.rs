@@ -99,9 +99,8 @@ fn quote_if_needed(text: &str, in_flow: bool) -> String {
     if text.contains(needs_escape) {
         // A JSON string is a double-quoted YAML scalar, but JSON escapes fewer characters.
         let json = Value::from(text).to_string();
-        let escape = |c: char| match needs_escape(c) {
-            true => format!("\\u{:04X}", u32::from(c)),
-            false => c.to_string(),
+        let escape = |c: char| {
+            if needs_escape(c) { format!("\\u{:04X}", u32::from(c)) } else { c.to_string() }
         };
         json.chars().map(escape).collect()
     } else if has_syntax(text, in_flow) || !is_plain_text(text) || is_number_in_yaml_1_2(text) {

@@ -40,9 +40,10 @@ pub(super) fn local(section: &Reader<'_>, environment: &Environment) -> Option<P
     let data_dir = section.get("data_dir").required().map(PathBuf::from).map(absolute);
     let authentication = authentication(section);
     let connect = section.get("connect_address");
-    let connect_address = match connect.is_given() {
-        true => connect.address(Some(5432)),
-        false => listen.as_ref().map(default_address),
+    let connect_address = if connect.is_given() {
+        connect.address(Some(5432))
+    } else {
+        listen.as_ref().map(default_address)
     };
     let proxy_address = section.get("proxy_address").address(Some(5432));
     let (listen, data_dir) = (listen?, data_dir?);
@@ -200,9 +201,10 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
     let mut rewind = tool_options(&pick("rewind"), Tool::Basebackup);
     remove_forbidden(&pick("rewind"), &mut rewind, &REWIND_FORBIDDEN);
     // In the older form, the presence of the user alone decides whether to rewind. (CFG-042, CFG-572)
-    let use_pg_rewind = match has_older_users(local) {
-        true => local.has_key("pg_rewind"),
-        false => pick("use_pg_rewind").flag(),
+    let use_pg_rewind = if has_older_users(local) {
+        local.has_key("pg_rewind")
+    } else {
+        pick("use_pg_rewind").flag()
     };
     let delta_copy_modes = [
         ("auto", DeltaCopyMode::Auto),

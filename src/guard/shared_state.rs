@@ -92,9 +92,10 @@ fn path_among(directories: &[PathBuf], data_dir: &Path) -> PathBuf {
     let place = volume::place_of(data_dir).unwrap_or_default();
     let path_in = |directory: &Path| {
         // A page on a disk outlasts a reboot, after which its deadline and its pids mean nothing.
-        let boot = match directory == Path::new(SHM) {
-            true => String::new(),
-            false => std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default(),
+        let boot = if directory == Path::new(SHM) {
+            String::new()
+        } else {
+            std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
         };
         let name = format!("{prefix}-{:016x}", hash(format!("{place}{boot}").as_bytes()));
         choose_path(directory, &name)

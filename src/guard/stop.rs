@@ -85,9 +85,10 @@ impl Target {
             offset += length as u64;
             // A space follows each number.
             for byte in buffer.iter().take(length) {
-                match byte.is_ascii_digit() {
-                    true => pid = pid.saturating_mul(10).saturating_add(i32::from(byte - b'0')),
-                    false => visit(std::mem::take(&mut pid)),
+                if byte.is_ascii_digit() {
+                    pid = pid.saturating_mul(10).saturating_add(i32::from(byte - b'0'))
+                } else {
+                    visit(std::mem::take(&mut pid))
                 }
             }
         }

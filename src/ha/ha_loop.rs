@@ -454,9 +454,10 @@ impl Drop for Reporter {
         let Some(done) = self.done.take() else { return };
         let why = "the task has ended without a result, which is a fault of hathi";
         // Every bootstrap that fails ends the agent, which lets another member create the cluster. (HA-032)
-        let outcome = match self.kind == TaskKind::Bootstrap {
-            true => TaskOutcome::Fatal(format!("Failed to bootstrap cluster: {why}")),
-            false => TaskOutcome::Failed(why.to_owned()),
+        let outcome = if self.kind == TaskKind::Bootstrap {
+            TaskOutcome::Fatal(format!("Failed to bootstrap cluster: {why}"))
+        } else {
+            TaskOutcome::Failed(why.to_owned())
         };
         let _ = done.send(TaskReport { kind: self.kind, outcome });
     }

@@ -107,9 +107,10 @@ impl SwitchoverRequest {
 
     /// The operator's text when this member has become the leader. (REST-192)
     pub fn success(&self, leader: &MemberName) -> String {
-        let (done, verb) = match self.is_switchover() {
-            true => ("Switched over", "switched over"),
-            false => ("Failed over", "failed over"),
+        let (done, verb) = if self.is_switchover() {
+            ("Switched over", "switched over")
+        } else {
+            ("Failed over", "failed over")
         };
         match &self.failover.candidate {
             Some(candidate) if candidate != leader => {

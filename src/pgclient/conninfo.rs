@@ -175,9 +175,10 @@ impl Conninfo {
         let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
         let (hosts, ports): (Vec<_>, Vec<_>) = hosts.split(',').map(split_host_port).unzip();
-        let ports = match ports.iter().any(Option::is_some) {
-            true => ports.into_iter().map(Option::unwrap_or_default).collect::<Vec<_>>().join(","),
-            false => String::new(),
+        let ports = if ports.iter().any(Option::is_some) {
+            ports.into_iter().map(Option::unwrap_or_default).collect::<Vec<_>>().join(",")
+        } else {
+            String::new()
         };
         let mut info = Self::default();
         info.set("user", &decode(user)).set("password", &decode(password));

@@ -193,9 +193,10 @@ fn pg_ctl(server: &RunningServer, words: &[&str]) -> Result<(), String> {
     }
     let output = command.stdin(Stdio::null()).output().map_err(|why| format!("pg_ctl: {why}"))?;
     let said = String::from_utf8_lossy(&output.stderr);
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(said.lines().next().unwrap_or("pg_ctl failed").to_owned()),
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(said.lines().next().unwrap_or("pg_ctl failed").to_owned())
     }
 }
 

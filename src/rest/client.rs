@@ -270,9 +270,12 @@ impl HttpClient {
         request: Request<Full<Bytes>>,
     ) -> Result<HttpStream, HttpError> {
         let response = self.client.request(request).await.map_err(|error| {
-            let unreachable = |why: String| match error.is_connect() {
-                true => HttpError::NotConnected { url: url.to_owned(), why },
-                false => HttpError::Unreachable { url: url.to_owned(), why },
+            let unreachable = |why: String| {
+                if error.is_connect() {
+                    HttpError::NotConnected { url: url.to_owned(), why }
+                } else {
+                    HttpError::Unreachable { url: url.to_owned(), why }
+                }
             };
             // The operator has to know that a member refuses our TLS handshake, whatever the
             // request was for. (REST-494)

@@ -57,9 +57,10 @@ impl Source {
     /// The operator has to correct the file.
     pub fn read(&self) -> Result<(RouterSettings, Vec<hathi_config::ConfigIssue>), RouterError> {
         let (settings, warnings) = settings::load(&self.file, &self.environment)?;
-        match settings.haproxy.is_none() && settings.pgbouncer.is_none() {
-            true => Err(RouterError::NoBalancer(self.file.clone())),
-            false => Ok((settings, warnings)),
+        if settings.haproxy.is_none() && settings.pgbouncer.is_none() {
+            Err(RouterError::NoBalancer(self.file.clone()))
+        } else {
+            Ok((settings, warnings))
         }
     }
 }

@@ -203,10 +203,11 @@ impl ServerSelector {
         let is_current = |name: &&&MemberName| !self.lagging.contains_key(**name);
         let current: Vec<Server> =
             names.iter().filter(is_current).filter_map(|name| self.server(name)).collect();
-        match current.is_empty() {
+        if current.is_empty() {
             // Old rows are better for readers than no rows.
-            true => names.iter().filter_map(|name| self.server(name)).collect(),
-            false => current,
+            names.iter().filter_map(|name| self.server(name)).collect()
+        } else {
+            current
         }
     }
 

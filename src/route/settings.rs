@@ -199,18 +199,20 @@ fn haproxy(section: &Reader<'_>) -> HaproxySettings {
     let backend =
         |key: &str| section.get(key).file().and_then(|name| name.to_str().map(str::to_owned));
     // A backend that the file does not name may not exist.
-    let (writes, reads) =
-        match section.get("writes").is_present() || section.get("reads").is_present() {
-            true => (backend("writes"), backend("reads")),
-            false => (Some("writes".to_owned()), Some("reads".to_owned())),
-        };
+    let (writes, reads) = if section.get("writes").is_present() || section.get("reads").is_present()
+    {
+        (backend("writes"), backend("reads"))
+    } else {
+        (Some("writes".to_owned()), Some("reads".to_owned()))
+    };
     HaproxySettings { sockets, writes, reads }
 }
 
 fn runtime_socket(text: &str) -> Option<RuntimeSocket> {
-    match text.starts_with('/') {
-        true => Some(RuntimeSocket::Unix(text.into())),
-        false => Address::parse(text, None).map(RuntimeSocket::Tcp),
+    if text.starts_with('/') {
+        Some(RuntimeSocket::Unix(text.into()))
+    } else {
+        Address::parse(text, None).map(RuntimeSocket::Tcp)
     }
 }
 

@@ -20,9 +20,10 @@ pub struct Caller {
 
 impl std::fmt::Display for Caller {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self.is_token {
-            true => write!(f, "the token {}", self.name),
-            false => f.write_str("the cluster's secret"),
+        if self.is_token {
+            write!(f, "the token {}", self.name)
+        } else {
+            f.write_str("the cluster's secret")
         }
     }
 }

@@ -219,9 +219,10 @@ impl Agent<'_> {
         name: &str,
         apply: impl FnOnce(&mut World, usize) -> Result<T, String>,
     ) -> Result<T, String> {
-        match self.turn(name).await {
-            true => Err(format!("{name} fails")),
-            false => apply(&mut self.world.lock(), self.i),
+        if self.turn(name).await {
+            Err(format!("{name} fails"))
+        } else {
+            apply(&mut self.world.lock(), self.i)
         }
     }
 
@@ -452,10 +453,11 @@ model_dcs! {
             let mut world = self.world.lock();
             // An error ends the wait for the standbys as its time limit does, and sooner.
             world.polls += u32::from(freshness == Freshness::Watched);
-            match freshness == Freshness::Watched && world.polls.is_multiple_of(10) {
-                true => Err(DcsError::unreachable("model", 0, "silent")),
-                false => Ok(world.records().view.clone()),
-            }
+            if freshness == Freshness::Watched && world.polls.is_multiple_of(10) {
+Err(DcsError::unreachable("model", 0, "silent"))
+} else {
+Ok(world.records().view.clone())
+}
         }
         async fn write(&self, record: Record<'_>, expect: Expect, _: Deadline) -> Result<Version, DcsError> {
             assert!(!matches!(record, Record::Member(_) | Record::Failsafe(_) | Record::Failover(_)), "{record:?}");

@@ -235,12 +235,13 @@ impl Steps<'_> {
             dcs.write_history(&History { entries: Vec::new(), readable: true }, by).await?;
             if let Some(stored) = &view.sync {
                 let expect = Expect::Version(stored.version);
-                match upgrade.is_rolled_back {
-                    true => dcs.delete_sync(expect, by).await?,
-                    false => drop(
+                if upgrade.is_rolled_back {
+                    dcs.delete_sync(expect, by).await?
+                } else {
+                    drop(
                         dcs.write_sync(&upgraded_voters(&stored.value, upgrade), expect, by)
                             .await?,
-                    ),
+                    )
                 }
             }
             let expect = view.initialize_version.map_or(Expect::Anything, Expect::Version);

@@ -239,9 +239,12 @@ impl World {
     fn heartbeat_of(&self, node: usize, ping: Option<Ping>) -> Option<Option<Heartbeat>> {
         let Some(agent) = &self.nodes[node].agent else { return Some(None) };
         let has_lease = self.nodes[node].server.ready() && !self.nodes[node].server.recovering;
-        (!agent.frozen).then(|| match self.is_patroni(node) {
-            true => Some(Heartbeat { has_lease, cannot_detach: true, ..Heartbeat::default() }),
-            false => Some(agent.heartbeats.answer(ping, self.local(node))),
+        (!agent.frozen).then(|| {
+            if self.is_patroni(node) {
+                Some(Heartbeat { has_lease, cannot_detach: true, ..Heartbeat::default() })
+            } else {
+                Some(agent.heartbeats.answer(ping, self.local(node)))
+            }
         })
     }
 }

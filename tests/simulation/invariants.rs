@@ -698,10 +698,7 @@ impl World {
         let timeline = self.timeline(leader);
         let cluster = Timeline::to_wire(self.store.history.cluster_timeline());
         // A row of the history does not say which number the next timeline got.
-        let is_known = match self.wal.is_archived {
-            true => cluster <= timeline,
-            false => cluster == timeline,
-        };
+        let is_known = if self.wal.is_archived { cluster <= timeline } else { cluster == timeline };
         if !is_known && timeline > 1 {
             let what = format!("history is at {cluster}, the leader at {timeline}");
             return self.violation("INV-35", what);

@@ -43,9 +43,10 @@ pub fn plan(world: &mut World, seed: u64) -> bool {
         let absent = *random.pick(&[primary, primary, standby]);
         let late = 150 * SECOND + random.below(3_000) * MS;
         let away = *random.pick(&[80 * SECOND, late]);
-        match random.percent(50) {
-            true => world.stop_for(absent, away),
-            false => world.lose_power(absent, away),
+        if random.percent(50) {
+            world.stop_for(absent, away)
+        } else {
+            world.lose_power(absent, away)
         }
         let absent = (away > 100 * SECOND).then_some(absent);
         world.lasts(148 * SECOND, move |world| lag_and_restore(world, backup, absent, random));

@@ -84,9 +84,10 @@ impl World {
 
     /// The names that a commit waits for.
     fn effective_names(&self, node: usize) -> StandbyNames {
-        match self.has_unread_names(node) {
-            true => StandbyNames::Empty,
-            false => StandbyNames::parse(&self.nodes[node].server.names),
+        if self.has_unread_names(node) {
+            StandbyNames::Empty
+        } else {
+            StandbyNames::parse(&self.nodes[node].server.names)
         }
     }
 
@@ -451,9 +452,10 @@ impl World {
             StandbyNames::All | StandbyNames::Empty | StandbyNames::Placeholder => 0,
         };
         // Strict mode keeps its last voters if no standby is left. (HA-400)
-        let (expected, quorum) = match self.base.synchronous.strict && others.is_empty() {
-            true => (record.voters.len(), record.quorum as usize),
-            false => (expected, quorum),
+        let (expected, quorum) = if self.base.synchronous.strict && others.is_empty() {
+            (record.voters.len(), record.quorum as usize)
+        } else {
+            (expected, quorum)
         };
         if !own
             || record.voters.len() != expected

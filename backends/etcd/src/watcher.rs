@@ -95,9 +95,10 @@ pub(crate) async fn run_watch(
     store.own_writes.copy.replace(revision, store.entries(&read));
     loop {
         let next = async {
-            match *was_established {
-                true => Ok(stream.message().await),
-                false => timeout(by.left(), stream.message()).await,
+            if *was_established {
+                Ok(stream.message().await)
+            } else {
+                timeout(by.left(), stream.message()).await
             }
         };
         let message = tokio::select! {

@@ -525,9 +525,10 @@ fn addresses(endpoints: &Endpoints) -> Vec<String> {
         let port = ports.clone().find(|port| port.name.as_deref() == Some("https"));
         let Some(port) = port.or_else(|| ports.clone().next()) else { continue };
         for address in subset.addresses.iter().flatten() {
-            let ip = match address.ip.contains(':') {
-                true => format!("[{}]", address.ip),
-                false => address.ip.clone(),
+            let ip = if address.ip.contains(':') {
+                format!("[{}]", address.ip)
+            } else {
+                address.ip.clone()
             };
             urls.push(format!("https://{ip}:{}", port.port));
         }

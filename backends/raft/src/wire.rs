@@ -153,12 +153,13 @@ pub(crate) async fn server_handshake(
     let mut conn = Conn { stream, input: BytesMut::new(), withdrawals: None };
     let hello: Hello = conn.recv().await?;
     let version = *hello.versions.end().min(VERSIONS.end());
-    let verdict = match VERSIONS.contains(&version) && hello.versions.contains(&version) {
-        true => check(&hello),
-        false => Err(format!(
+    let verdict = if VERSIONS.contains(&version) && hello.versions.contains(&version) {
+        check(&hello)
+    } else {
+        Err(format!(
             "{:?} has the versions {:?} of the protocol, and {:?} has {VERSIONS:?}; update the older hathi",
             hello.from, hello.versions, hello.to
-        )),
+        ))
     };
     if let Err(why) = verdict {
         conn.send(&ServerGreeting::Refused(why.clone())).await?;

@@ -70,9 +70,10 @@ impl RedisStore {
 
     /// Like `claim`, for calls after which the lock must exist. If it does not, this server creates none yet.
     async fn claim_or_fail(&self, claim: ClaimRights, by: Deadline) -> Result<(), DcsError> {
-        match self.claim(claim, by).await? {
-            true => Ok(()),
-            false => Err(self.untrusted_server_error(self.timing().ttl_ms())),
+        if self.claim(claim, by).await? {
+            Ok(())
+        } else {
+            Err(self.untrusted_server_error(self.timing().ttl_ms()))
         }
     }
 }

@@ -51,9 +51,10 @@ impl ClientFiles<'_> {
     pub fn client(&self) -> Result<TlsClient, FileError> {
         let has_files =
             self.authorities.or(self.certificate).is_some() || !self.revocations.is_empty();
-        Ok(match has_files {
-            true => TlsClient::from_context(self.context()?, self.verify),
-            false => TlsClient { context: Arc::default(), verify: self.verify, protocols: b"" },
+        Ok(if has_files {
+            TlsClient::from_context(self.context()?, self.verify)
+        } else {
+            TlsClient { context: Arc::default(), verify: self.verify, protocols: b"" }
         })
     }
 

@@ -159,12 +159,11 @@ impl ZooKeeperStore {
             let mut writer = session.client.new_multi_writer();
             if let Some(status) = status {
                 let status = status.as_bytes();
-                match status_exists {
-                    true => writer.add_set_data(&record, status, None)?,
-                    false => {
-                        let persistent = CreateMode::Persistent.with_acls(self.acl_list());
-                        writer.add_create(&record, status, &persistent)?;
-                    }
+                if status_exists {
+                    writer.add_set_data(&record, status, None)?
+                } else {
+                    let persistent = CreateMode::Persistent.with_acls(self.acl_list());
+                    writer.add_create(&record, status, &persistent)?;
                 }
             }
             writer.add_delete(&leader, Some(version))?;

@@ -204,13 +204,14 @@ impl ZooKeeperStore {
             },
         };
         let path = self.path(name);
-        let result = match is_never_deleted {
-            true => session
+        let result = if is_never_deleted {
+            session
                 .client
                 .set_data(&path, DELETED_VALUE.as_bytes(), expected_version)
                 .await
-                .map(drop),
-            false => session.client.delete(&path, expected_version).await,
+                .map(drop)
+        } else {
+            session.client.delete(&path, expected_version).await
         };
         match result {
             Ok(()) => Ok(true),

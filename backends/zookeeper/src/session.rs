@@ -257,12 +257,11 @@ impl Sessions {
 
     /// The servers do not say which credentials they require. (DCS-142)
     pub fn refused(&self) -> DcsError {
-        let why = match self.credentials.get().is_ok_and(|current| current.auth.is_empty()) {
-            true => {
-                "it requires a login, and there is no auth_data; a \
+        let why = if self.credentials.get().is_ok_and(|current| current.auth.is_empty()) {
+            "it requires a login, and there is no auth_data; a \
                  digest and certificates (use_ssl) are supported, and SASL is not supported"
-            }
-            false => "the credentials of auth_data are not accepted (SASL is not supported)",
+        } else {
+            "the credentials of auth_data are not accepted (SASL is not supported)"
         };
         DcsError::Refused { store: self.store(), why: why.to_owned() }
     }

@@ -22,10 +22,13 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
             let context = context.clone();
             async move {
                 let rendered = match member {
-                    Some(member) => match member.is_trusted(&context, "patroni").await {
-                        true => context.responses.after_new_observation().await,
-                        false => context.responses.after_paced_observation().await,
-                    },
+                    Some(member) => {
+                        if member.is_trusted(&context, "patroni").await {
+                            context.responses.after_new_observation().await
+                        } else {
+                            context.responses.after_paced_observation().await
+                        }
+                    }
                     None => context.responses.after_recent_observation().await,
                 };
                 let response = response::json_bytes(StatusCode::OK, rendered.document.clone());

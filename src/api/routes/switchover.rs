@@ -56,9 +56,10 @@ fn acknowledge_pause(context: &ApiContext, body: &JsonObject) -> OperatorReply {
     };
     let snapshot = context.responses.at(boottime()).snapshot.clone();
     let is_announced = snapshot.handover.as_ref().is_some_and(|handover| handover.id == id);
-    let result = match is_announced {
-        true => snapshot.pausing_routers.acknowledge(&id, &router),
-        false => Acknowledgement::NotAnnounced,
+    let result = if is_announced {
+        snapshot.pausing_routers.acknowledge(&id, &router)
+    } else {
+        Acknowledgement::NotAnnounced
     };
     match result {
         Acknowledgement::Counted => OperatorReply::new(200, "paused"),

@@ -174,9 +174,10 @@ async fn authorize_and_read_body<B: Buf>(
                 let read = async {
                     // The semaphore is never closed: a permit becomes free, or the request times
                     // out.
-                    let _permit = match length > SMALL_BODY_BYTES {
-                        true => context.limits.large_bodies.acquire().await.ok(),
-                        false => None,
+                    let _permit = if length > SMALL_BODY_BYTES {
+                        context.limits.large_bodies.acquire().await.ok()
+                    } else {
+                        None
                     };
                     read_body(body.as_mut(), length).await
                 };

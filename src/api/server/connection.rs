@@ -310,10 +310,8 @@ async fn serve_connection<S, IO>(
         let is_pipelined = !read_activity.take_activity() && readable;
         let (state, context) = (&state, &context);
         async move {
-            let _permit = match is_pipelined {
-                true => context.pipelining.acquire_permit().await,
-                false => None,
-            };
+            let _permit =
+                if is_pipelined { context.pipelining.acquire_permit().await } else { None };
             if readable {
                 state.begin_read();
             }

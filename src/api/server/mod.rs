@@ -193,9 +193,10 @@ impl<S: Routes> RunningServer<S> {
     /// before any part of the old one is given up. (REST-453)
     async fn apply_config(&mut self, new_config: RestConfig) -> Result<(), ApiError> {
         let current = ReloadableConfig::of(&new_config)?;
-        let local = match new_config.unix_socket != self.config.unix_socket {
-            true => Some(bind_unix_socket(&new_config).await?),
-            false => None,
+        let local = if new_config.unix_socket != self.config.unix_socket {
+            Some(bind_unix_socket(&new_config).await?)
+        } else {
+            None
         };
         if new_config.listen != self.config.listen {
             let bound = match bind_listeners(&new_config).await {

@@ -40,9 +40,10 @@ async fn a_useless_change_needs_force() {
                     ) => {
                         assert_eq!(force, expected, "{method} {target}");
                         let why = vec!["postgresql.parameters.x: \"1\" is left out".to_owned()];
-                        let outcome = match force {
-                            true => ConfigOutcome::Stored { document, objections: why },
-                            false => ConfigOutcome::RefusedByAll(why),
+                        let outcome = if force {
+                            ConfigOutcome::Stored { document, objections: why }
+                        } else {
+                            ConfigOutcome::RefusedByAll(why)
                         };
                         reply.send(outcome).expect("it waits");
                     }

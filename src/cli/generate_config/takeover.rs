@@ -163,10 +163,8 @@ impl Takeover {
             sections,
             from_environment,
         );
-        let (document, omitted) = match is_private {
-            true => (document, Vec::new()),
-            false => without_secrets(document),
-        };
+        let (document, omitted) =
+            if is_private { (document, Vec::new()) } else { without_secrets(document) };
         self.add_todo_notes(&document, &omitted, &mut notes);
         let scope = document.get("scope").map(config::python_text).unwrap_or_default();
         self.add_difference_notes(&scope, &mut notes);

@@ -145,11 +145,10 @@ impl NodePlan<'_> {
             return format!("{}:\n  hosts: {}", self.store, json!(self.store_hosts));
         }
         // Its file will never name the nodes that join later.
-        let state = match self.others.is_empty() {
-            true => {
-                "\n  # After the loss of its disk, this node waits for the others and begins no second cluster.\n  initial_cluster_state: existing"
-            }
-            false => "",
+        let state = if self.others.is_empty() {
+            "\n  # After the loss of its disk, this node waits for the others and begins no second cluster.\n  initial_cluster_state: existing"
+        } else {
+            ""
         };
         let member = |address: &String| with_port(address, self.args.raft_port);
         format!(

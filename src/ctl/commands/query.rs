@@ -86,10 +86,8 @@ pub async fn run(context: &Context<'_>, arguments: &QueryArguments) -> Result<Ou
     }
     let sql = read_sql(arguments).await?;
     let parameters = ClientParameters::read(&context.environment).map_err(CtlError::refused)?;
-    let password = match arguments.password {
-        true => Some(context.console.ask_hidden("Password").await?),
-        false => None,
-    };
+    let password =
+        if arguments.password { Some(context.console.ask_hidden("Password").await?) } else { None };
     let login = GivenLogin {
         user: arguments.username.clone(),
         password,
@@ -125,9 +123,12 @@ async fn read_sql(arguments: &QueryArguments) -> Result<String, CtlError> {
     };
     let label = file.display().to_string();
     // stdin may keep the thread waiting, but not Ctrl-C.
-    let read = tokio::task::spawn_blocking(move || match file.as_path() == Path::new("-") {
-        true => std::io::read_to_string(std::io::stdin()),
-        false => hathi_process::owner::read_to_string(&file),
+    let read = tokio::task::spawn_blocking(move || {
+        if file.as_path() == Path::new("-") {
+            std::io::read_to_string(std::io::stdin())
+        } else {
+            hathi_process::owner::read_to_string(&file)
+        }
     });
     let read = read.await.unwrap_or_else(|why| Err(std::io::Error::other(why)));
     read.map_err(|why| {
@@ -211,11 +212,10 @@ impl Query<'_> {
                 ));
                 // The other errors name the server's reason, or tell that no server answered.
                 let may_need_one = !has_password && matches!(error, SqlError::Other(_));
-                let hint = match may_need_one {
-                    true => {
-                        "; no password is known: set PGPASSWORD, write it to ~/.pgpass, or use --password"
-                    }
-                    false => "",
+                let hint = if may_need_one {
+                    "; no password is known: set PGPASSWORD, write it to ~/.pgpass, or use --password"
+                } else {
+                    ""
                 };
                 console.print_notice(format!(
                     "Error: member {member} ({server_address}): {error}{hint}"

@@ -68,11 +68,10 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
         .scheduled
         .as_deref()
         .is_some_and(|text| matches!(schedule::parse(text), Ok(Some(_))));
-    let view = match arguments.pending && !is_scheduled {
-        true => {
-            applied_config::load_view_when_applied(context, &cluster, cluster.deadline()).await?
-        }
-        false => cluster.load_view().await?,
+    let view = if arguments.pending && !is_scheduled {
+        applied_config::load_view_when_applied(context, &cluster, cluster.deadline()).await?
+    } else {
+        cluster.load_view().await?
     };
     let selected = &arguments.members;
     let mut members =
@@ -130,15 +129,16 @@ async fn confirm_restart(
     let Some(at) = at else {
         return selection::confirm(console, "restart", members, arguments.force).await;
     };
-    let question = match arguments.pending {
-        true => "The nodes needing a restart will be identified at the scheduled time, and might be different \
+    let question = if arguments.pending {
+        "The nodes needing a restart will be identified at the scheduled time, and might be different \
                  from the ones showing pending restart right now. Is this fine?"
-            .to_owned(),
-        false => format!(
+            .to_owned()
+    } else {
+        format!(
             "Are you sure you want to schedule restart of members {} at {}?",
             selection::names(members),
             timestamp::format_for_status(&timestamp::iso(at))
-        ),
+        )
     };
     console.require_consent(arguments.force, &question, "Aborted scheduled restart").await
 }

@@ -145,11 +145,10 @@ struct RotationRun<'a> {
 
 impl RotationRun<'_> {
     async fn take_steps(&self) -> Result<(), String> {
-        let of_roles = match self.rotation.changes_roles {
-            true => "The primary has them.",
-            false => {
-                "The roles of PostgreSQL keep their passwords, because this is a standby cluster."
-            }
+        let of_roles = if self.rotation.changes_roles {
+            "The primary has them."
+        } else {
+            "The roles of PostgreSQL keep their passwords, because this is a standby cluster."
         };
         for (step, report) in [
             (RotationStep::Prepare, "All nodes accept the new passwords."),

@@ -164,11 +164,10 @@ async fn ask_candidate(
     let option = options.candidate.as_deref();
     let name = MemberName(console.option_or_ask(option, options.force, &question, "").await?);
     if name.as_str().is_empty() {
-        return match is_switchover {
-            true => Ok(None),
-            false => {
-                Err(CtlError::refused("Failover could be performed only to a specific candidate"))
-            }
+        return if is_switchover {
+            Ok(None)
+        } else {
+            Err(CtlError::refused("Failover could be performed only to a specific candidate"))
         };
     }
     if Some(&name) == leader {
@@ -303,9 +302,10 @@ pub(super) async fn send_and_report(
         }
         return Ok(Outcome::Done);
     }
-    let (how, outcome) = match leader_change::is_unknown(&reply) {
-        true => ("result unknown", Outcome::Unknown),
-        false => ("failed", Outcome::Failed),
+    let (how, outcome) = if leader_change::is_unknown(&reply) {
+        ("result unknown", Outcome::Unknown)
+    } else {
+        ("failed", Outcome::Failed)
     };
     console.print_line(format!(
         "{} {how}, details: {}, {}",

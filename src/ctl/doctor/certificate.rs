@@ -71,9 +71,10 @@ fn read_validity(path: &Path, is_authority: bool) -> Result<RangeInclusive<u64>,
     let certificates = hathi_tls::certificates(path)?;
     let times: Vec<_> =
         certificates.iter().map(|one| hathi_tls::validity(one)).collect::<Result<_, _>>()?;
-    let validity = match is_authority {
-        true => times.into_iter().max_by_key(|time| *time.end()),
-        false => times.into_iter().min_by_key(|time| *time.end()),
+    let validity = if is_authority {
+        times.into_iter().max_by_key(|time| *time.end())
+    } else {
+        times.into_iter().min_by_key(|time| *time.end())
     };
     validity.ok_or_else(|| "there is no certificate in it".to_owned())
 }

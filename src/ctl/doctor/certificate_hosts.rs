@@ -56,9 +56,10 @@ async fn fetch_certificate(view: &ClusterView, member: &Member) -> Answer {
     let mut certificate = Certificate { own: Vec::new(), shared: Vec::new() };
     for (host, found) in hosts.into_iter().zip(resolved) {
         let is_alias = !found.is_empty() && found.iter().all(|it| addresses.contains(it));
-        match is_alias || published.iter().any(|own| own.eq_ignore_ascii_case(&host)) {
-            true => certificate.own.push(host),
-            false => certificate.shared.push(host),
+        if is_alias || published.iter().any(|own| own.eq_ignore_ascii_case(&host)) {
+            certificate.own.push(host)
+        } else {
+            certificate.shared.push(host)
         }
     }
     Ok(Some(certificate))

@@ -73,12 +73,11 @@ pub fn is_slow(latency: Duration, view: &ClusterView) -> bool {
 
 fn check_latency(subject: &str, latency: Duration, view: &ClusterView) -> Finding {
     let what = format!("answers in {:.1} ms", latency.as_secs_f64() * 1000.0);
-    match is_slow(latency, view) {
-        false => Finding::good(Check::Dcs, subject, what),
-        true => {
-            let advice = "look at its disks and at the network, or raise retry_timeout and ttl";
-            Finding::warning(Check::Dcs, subject, what, advice)
-        }
+    if is_slow(latency, view) {
+        let advice = "look at its disks and at the network, or raise retry_timeout and ttl";
+        Finding::warning(Check::Dcs, subject, what, advice)
+    } else {
+        Finding::good(Check::Dcs, subject, what)
     }
 }
 

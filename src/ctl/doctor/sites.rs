@@ -43,9 +43,10 @@ fn check_loss(
 ) -> Finding {
     let store = judge_store(view, servers, site);
     let has_store = store.1.is_none();
-    let [commits, writes] = match site_of(leader) == Some(site) {
-        true => judge_failover(view, site, has_store),
-        false => judge_primary(view, leader, site, has_store),
+    let [commits, writes] = if site_of(leader) == Some(site) {
+        judge_failover(view, site, has_store)
+    } else {
+        judge_primary(view, leader, site, has_store)
     };
     let subject = format!("site {site}");
     let what = format!("without it {}, {}, and {}", store.0, commits.0, writes.0);
@@ -122,13 +123,13 @@ fn judge_failover(view: &ClusterView, site: &str, has_store: bool) -> [Consequen
         .filter(|(name, refusal)| refusal.is_none() && survives(name))
         .map(|(name, _)| name.to_string())
         .collect();
-    let writes = match has_store && !dynamic_settings::is_paused(view) && successors.len() > quorum
-    {
-        true => (format!("{} takes over", successors.join(" or ")), None),
-        false => (
+    let writes = if has_store && !dynamic_settings::is_paused(view) && successors.len() > quorum {
+        (format!("{} takes over", successors.join(" or ")), None)
+    } else {
+        (
             "there is no automatic failover".into(),
             Some("another site needs a standby that may lead, and the cluster must not be paused"),
-        ),
+        )
     };
     [commits, writes]
 }

@@ -13,9 +13,10 @@ pub fn read(view: &ClusterView) -> Arc<ClusterSettings> {
 /// Returns the timing in force. A short lease applies only while every member supports it. (HA-324)
 pub fn timing(view: &ClusterView) -> Timing {
     let settings = read(view);
-    match view.members.iter().all(|member| member.data.short_ttl) {
-        true => settings.requested_timing.adjusted_for(Timing::SHORTEST_TTL),
-        false => settings.requested_timing.within_patroni_limits(),
+    if view.members.iter().all(|member| member.data.short_ttl) {
+        settings.requested_timing.adjusted_for(Timing::SHORTEST_TTL)
+    } else {
+        settings.requested_timing.within_patroni_limits()
     }
 }
 

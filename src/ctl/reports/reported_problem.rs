@@ -53,9 +53,10 @@ async fn fetch_problems(
     };
     let is_member = is_own(status.patroni.unwrap_or_default().name, Some(member.name.as_str()))
         && is_own(status.database_system_identifier, view.initialize.as_deref());
-    match is_member {
-        true => Ok(status.problems),
-        false => Err("the server at its address has another name or system identifier".to_owned()),
+    if is_member {
+        Ok(status.problems)
+    } else {
+        Err("the server at its address has another name or system identifier".to_owned())
     }
 }
 

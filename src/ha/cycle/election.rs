@@ -137,13 +137,12 @@ async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
     // The answers of the members may be old, if this process or the DCS stood still.
     let is_view_old = cycle.now().since(cycle.observed_at.dcs_requested)
         > freshness::max_age_ms(cycle.settings.timing);
-    let is_read = match cycle.pg.is_primary {
-        true => !is_view_old || cycle.reload_view().await,
+    let is_read = if cycle.pg.is_primary {
+        !is_view_old || cycle.reload_view().await
+    } else {
         // Both at once, because no member accepts writes meanwhile.
-        false => {
-            let clearing = clear_request(cycle);
-            futures::join!(cycle.reload_view(), clearing).0
-        }
+        let clearing = clear_request(cycle);
+        futures::join!(cycle.reload_view(), clearing).0
     };
     if !is_read {
         let at = cycle.now();
@@ -699,9 +698,10 @@ async fn check_votes(
     if let Some(source) = &count.wal_source {
         succession::catch_up(cycle, source).await;
     }
-    match constraint.record.names(cycle.my_name()) {
-        true => Err(("HA-095", why)),
-        false => Err(("HA-094", format!("I am not among the synchronous members, with {why}"))),
+    if constraint.record.names(cycle.my_name()) {
+        Err(("HA-095", why))
+    } else {
+        Err(("HA-094", format!("I am not among the synchronous members, with {why}")))
     }
 }
 

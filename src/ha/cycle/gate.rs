@@ -239,11 +239,10 @@ async fn probe_members(cycle: &mut Cycle<'_>) -> PeerEvidence {
 pub async fn check_running_server(cycle: &mut Cycle<'_>) -> Option<String> {
     let evidence = probe_members(cycle).await;
     // A tablespace that is missing is no reason to stop a primary that serves the others.
-    let own = match cycle.pg.is_primary {
-        true => {
-            cycle.pg.wal_end().and_then(|end| wal_loss_in_dcs(&cycle.view, cycle.my_name(), end))
-        }
-        false => cycle.loop_state.gate.ineligible.clone(),
+    let own = if cycle.pg.is_primary {
+        cycle.pg.wal_end().and_then(|end| wal_loss_in_dcs(&cycle.view, cycle.my_name(), end))
+    } else {
+        cycle.loop_state.gate.ineligible.clone()
     };
     evidence.newer_primary.or(own.or(evidence.lost_wal).filter(|_| is_in_force(cycle)))
 }

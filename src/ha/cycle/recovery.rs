@@ -72,12 +72,11 @@ async fn recover_server(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(control) = &control {
         record_origin(cycle, control).await;
     }
-    let first = match cycle.holds_lock() {
-        true => fail_over(cycle, crashed).await,
-        false => {
-            cycle.ports.watchdog.disable();
-            yield_to_others(cycle)
-        }
+    let first = if cycle.holds_lock() {
+        fail_over(cycle, crashed).await
+    } else {
+        cycle.ports.watchdog.disable();
+        yield_to_others(cycle)
     };
     if let Some(decision) = first {
         return decision;

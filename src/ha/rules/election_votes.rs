@@ -113,9 +113,10 @@ impl SyncConstraint {
     /// What is missing, for the operator.
     pub fn verdict(&self, count: &VoteCount) -> Result<Proof, String> {
         let quorum = if self.needs_votes { self.record.quorum } else { 0 };
-        let is_waived = is_mutated(match self.needs_votes {
-            true => Mutation::VotesAreIgnored,
-            false => Mutation::AnybodyIsSynchronous,
+        let is_waived = is_mutated(if self.needs_votes {
+            Mutation::VotesAreIgnored
+        } else {
+            Mutation::AnybodyIsSynchronous
         });
         if count.voters > quorum || is_waived {
             return Ok(Proof::Voters);

@@ -243,9 +243,10 @@ pub fn requested_criteria<'a>(
     lsn: Lsn,
 ) -> CandidateCriteria<'a> {
     let criteria = candidate_criteria(settings, view, request.candidate.as_ref(), lsn);
-    match is_manual_failover(request) {
-        true => criteria.for_manual_failover(),
-        false => CandidateCriteria { site: request.site.as_deref(), ..criteria },
+    if is_manual_failover(request) {
+        criteria.for_manual_failover()
+    } else {
+        CandidateCriteria { site: request.site.as_deref(), ..criteria }
     }
 }
 

@@ -68,9 +68,10 @@ pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     let by = cycle.deadline(DETACH_LIMIT_MS);
-    let detached = match is_mutated(Mutation::ReloadDetaches) {
-        true => cycle.ports.postgres.follow_by_reload(None, by).await,
-        false => cycle.ports.postgres.detach(by).await,
+    let detached = if is_mutated(Mutation::ReloadDetaches) {
+        cycle.ports.postgres.follow_by_reload(None, by).await
+    } else {
+        cycle.ports.postgres.detach(by).await
     };
     cycle.observe_again().await;
     if let Err(error) = detached {

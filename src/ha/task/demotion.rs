@@ -41,9 +41,10 @@ pub async fn demote(context: &TaskContext, how: Demotion) -> TaskOutcome {
     match how {
         Demotion::Graceful => {
             let failover = context.view.pending_failover().map(|request| &request.value);
-            let reason = match failover.is_some_and(request::is_manual_failover) {
-                true => HandoverReason::Failover,
-                false => HandoverReason::Switchover,
+            let reason = if failover.is_some_and(request::is_manual_failover) {
+                HandoverReason::Failover
+            } else {
+                HandoverReason::Switchover
             };
             let bounded = |limit| bound_failover_step(reason, limit, ports.clock.now());
             let configured = stop_limit(ports);

@@ -84,9 +84,10 @@ impl UpgradeHost for TaskContext {
     }
 
     fn prepare_primary(&self) -> Result<(), String> {
-        match self.holds_lock() {
-            true => restart::ensure_may_write(self),
-            false => Err("the leader lock is lost".into()),
+        if self.holds_lock() {
+            restart::ensure_may_write(self)
+        } else {
+            Err("the leader lock is lost".into())
         }
     }
 

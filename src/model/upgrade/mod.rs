@@ -185,9 +185,12 @@ impl Upgrade {
 
     /// The members for which the decision waits.
     pub fn unready_members(&self) -> impl Iterator<Item = &MemberName> {
-        self.checks.keys().filter(|member| match self.request.held_back.as_ref() == Some(member) {
-            true => !self.has_reached(member, MemberProgress::CaughtUp),
-            false => !self.has_reached(member, MemberProgress::Upgraded),
+        self.checks.keys().filter(|member| {
+            if self.request.held_back.as_ref() == Some(member) {
+                !self.has_reached(member, MemberProgress::CaughtUp)
+            } else {
+                !self.has_reached(member, MemberProgress::Upgraded)
+            }
         })
     }
 

@@ -84,13 +84,14 @@ fn of_leader(upgrade: &Upgrade, view: &ClusterView, me: &MemberFacts<'_>) -> Upg
         return UpgradeWork::Abort(format!("{} has lost the leader lock", me.name));
     }
     if !upgrade.has_reached(me.name, MemberProgress::Upgraded) {
-        return match me.begun.is_none()
+        return if me.begun.is_none()
             && me.is_alive
             && !me.is_standby
             && upgrade.checkpoint.is_none()
         {
-            true => UpgradeWork::UpgradePrimary,
-            false => UpgradeWork::Abort(format!("the work on {} was interrupted", me.name)),
+            UpgradeWork::UpgradePrimary
+        } else {
+            UpgradeWork::Abort(format!("the work on {} was interrupted", me.name))
         };
     }
     let predicted_ms = upgrade.checks.get(me.name).and_then(|check| check.predicted_ms);
@@ -148,9 +149,10 @@ fn after_decision(
     }
     if are_records_outdated {
         // All upgraded members have the same data.
-        return match me.system_id == Some(current) && (me.holds_lock || view.is_unlocked()) {
-            true => Some(UpgradeWork::ResetRecords),
-            false => wait("waiting for the leader of the upgraded cluster"),
+        return if me.system_id == Some(current) && (me.holds_lock || view.is_unlocked()) {
+            Some(UpgradeWork::ResetRecords)
+        } else {
+            wait("waiting for the leader of the upgraded cluster")
         };
     }
     // If the leader is lost from here on, an ordinary election follows.

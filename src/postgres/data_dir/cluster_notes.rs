@@ -123,9 +123,10 @@ impl CreationFiles {
     /// The first file that could not be changed, and why.
     pub(crate) fn mark_seen(&self) -> Result<(), String> {
         let failed = |path: &Path, why: io::Error| format!("{}: {why}", path.display());
-        let removed = match self.permit.exists() {
-            true => remove(&self.permit).map_err(|why| failed(&self.permit, why)),
-            false => Ok(()),
+        let removed = if self.permit.exists() {
+            remove(&self.permit).map_err(|why| failed(&self.permit, why))
+        } else {
+            Ok(())
         };
         let written = replace_if_changed(&self.seen, self.scope_line.as_bytes(), 0o600);
         removed.and(written.map(drop).map_err(|why| failed(&self.seen, why)))

@@ -67,11 +67,12 @@ pub(crate) fn accept_upgraded_copy(
         // The observation can also ask pg_controldata, and starts no outdated data. (PG-882)
         tracing::warn!(target: "hathi::postgres", "whether the new copy is older than the last upgrade is not known");
     }
-    match copied.is_some_and(|id| id.as_str() == last.system_ids().1) {
-        true => Err(io::Error::other(
+    if copied.is_some_and(|id| id.as_str() == last.system_ids().1) {
+        Err(io::Error::other(
             "the backup is older than the last upgrade of the cluster; make a new one",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

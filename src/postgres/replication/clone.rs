@@ -111,9 +111,10 @@ impl Cloner {
         };
         let several = source.remote && address.as_ref().is_some_and(|at| at.host.contains(','));
         let basebackup = "basebackup".to_owned();
-        let (names, own_methods) = match source.remote {
-            true => (&settings.remote_replica_methods.0, &settings.remote_replica_methods.1),
-            false => (&settings.create_replica_methods, &settings.replica_methods),
+        let (names, own_methods) = if source.remote {
+            (&settings.remote_replica_methods.0, &settings.remote_replica_methods.1)
+        } else {
+            (&settings.create_replica_methods, &settings.replica_methods)
         };
         let methods = match (by, names.as_slice()) {
             (CloneMethod::BaseBackup, _) | (CloneMethod::ConfiguredMethods, []) => {

@@ -73,18 +73,14 @@ pub async fn print(
     environment: &Environment,
 ) -> Result<String, PrintError> {
     let file = Path::new(source);
-    let (settings, members) = match file.is_file() {
-        true => {
-            let (settings, _) = settings::load(file, environment)?;
-            let members = settings.members.clone();
-            (Some(settings), members)
-        }
-        false => {
-            let scheme = if cacert.is_some() && !source.contains("://") { "https://" } else { "" };
-            let url =
-                ApiUrl::parse(&format!("{scheme}{source}")).filter(|_| !source.starts_with('/'));
-            (None, vec![url.ok_or_else(|| PrintError::Source(source.to_owned()))?])
-        }
+    let (settings, members) = if file.is_file() {
+        let (settings, _) = settings::load(file, environment)?;
+        let members = settings.members.clone();
+        (Some(settings), members)
+    } else {
+        let scheme = if cacert.is_some() && !source.contains("://") { "https://" } else { "" };
+        let url = ApiUrl::parse(&format!("{scheme}{source}")).filter(|_| !source.starts_with('/'));
+        (None, vec![url.ok_or_else(|| PrintError::Source(source.to_owned()))?])
     };
     let mut ctl = settings.as_ref().map(|settings| settings.ctl.clone()).unwrap_or_default();
     // The balancer has another working directory.
@@ -136,9 +132,10 @@ fn parse_members(body: &[u8]) -> Result<(String, Vec<Member>), String> {
     }
     let mut members: Vec<Member> = listed_members(&document).iter().filter_map(to_member).collect();
     members.sort();
-    match members.is_empty() {
-        true => Err("the cluster has no members yet".to_owned()),
-        false => Ok((scope, members)),
+    if members.is_empty() {
+        Err("the cluster has no members yet".to_owned())
+    } else {
+        Ok((scope, members))
     }
 }
 

@@ -87,9 +87,10 @@ impl HaproxyView {
                 view.servers.push(server.ok_or_else(|| format!("unexpected: {line}"))?);
             }
         }
-        match view.process.pid.is_empty() {
-            true => Err(format!("unexpected: {}", response.lines().next().unwrap_or("nothing"))),
-            false => Ok(view),
+        if view.process.pid.is_empty() {
+            Err(format!("unexpected: {}", response.lines().next().unwrap_or("nothing")))
+        } else {
+            Ok(view)
         }
     }
 }

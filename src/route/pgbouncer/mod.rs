@@ -201,12 +201,11 @@ impl Driver {
         databases: Vec<String>,
         until: Deadline,
     ) -> Result<(), String> {
-        let limiter = match databases.is_empty() {
-            true => None,
-            false => {
-                let order = PauseOrder::new(&self.settings.admin, &databases, until);
-                Some(PauseLimiter::start(self.spawn_limiter, &order).await?)
-            }
+        let limiter = if databases.is_empty() {
+            None
+        } else {
+            let order = PauseOrder::new(&self.settings.admin, &databases, until);
+            Some(PauseLimiter::start(self.spawn_limiter, &order).await?)
         };
         let record = PauseRecord { until, databases };
         if let Err(why) = record.write(&self.settings.databases_file) {
@@ -422,9 +421,10 @@ async fn databases_to_pause(
 ) -> Result<Vec<String>, SqlError> {
     let fallback = databases_file::writes_to_all(&settings.databases);
     let mut console = Console::open(&settings.admin, by).await?;
-    let databases = match fallback {
-        true => console.databases_including_idle(by).await?,
-        false => console.run("SHOW DATABASES", by).await?,
+    let databases = if fallback {
+        console.databases_including_idle(by).await?
+    } else {
+        console.run("SHOW DATABASES", by).await?
     };
     // Another router writes its record before it pauses.
     let record = PauseRecord::read(&settings.databases_file);

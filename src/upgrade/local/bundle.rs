@@ -197,9 +197,10 @@ pub fn create(new_dir: &Path, old_files: &OldFiles, file: &Path) -> io::Result<B
 }
 
 fn copy_exactly(from: &mut impl Read, to: &mut impl Write, bytes: u64) -> io::Result<()> {
-    match io::copy(&mut from.take(bytes), to)? == bytes {
-        true => Ok(()),
-        false => Err(io::ErrorKind::UnexpectedEof.into()),
+    if io::copy(&mut from.take(bytes), to)? == bytes {
+        Ok(())
+    } else {
+        Err(io::ErrorKind::UnexpectedEof.into())
     }
 }
 

@@ -197,10 +197,11 @@ fn server_checks(upgrade: &Upgrade, from: u32, is_leader: bool) -> [(bool, Strin
 }
 
 fn advice_for(failure: &str, to: u32) -> String {
-    match failure.contains("unrecognized parameter") {
-        true => format!(
+    if failure.contains("unrecognized parameter") {
+        format!(
             "the installed release of {to} may be older than that of the old version: install the newest one"
-        ),
-        false => "fix that in the database".to_owned(),
+        )
+    } else {
+        "fix that in the database".to_owned()
     }
 }

@@ -335,9 +335,10 @@ fn explain_failure(output: &str, directories: &[&Path]) -> String {
                     })?;
                     line[start..].split_once(":  ").map(|(_, message)| message.to_owned())
                 };
-                match name.ends_with(".txt") {
-                    true => reasons.extend(text.lines().take(6).map(str::to_owned)),
-                    false => reasons.extend(text.lines().filter_map(error).take(3)),
+                if name.ends_with(".txt") {
+                    reasons.extend(text.lines().take(6).map(str::to_owned))
+                } else {
+                    reasons.extend(text.lines().filter_map(error).take(3))
                 }
             }
         }

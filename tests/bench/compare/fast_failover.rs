@@ -73,9 +73,10 @@ pub fn compare(rounds: usize, builds: &[(Contender, String)], is_wanted: impl Fn
 
 /// Waits until the standbys may take over, and returns the primary.
 async fn ready(cluster: &Cluster, is_armed: bool) -> usize {
-    match is_armed {
-        true => cluster.wait("an armed cluster", || looks_armed(cluster)).await,
-        false => cluster.wait("standbys that may take over", || looks_protected(cluster)).await,
+    if is_armed {
+        cluster.wait("an armed cluster", || looks_armed(cluster)).await
+    } else {
+        cluster.wait("standbys that may take over", || looks_protected(cluster)).await
     }
 }
 

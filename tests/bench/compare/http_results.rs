@@ -207,14 +207,15 @@ impl HttpResults {
                 let p99 = all.iter().map(|one| one.p99).fold(0.0, f64::max);
                 let longest = all.iter().map(|one| one.longest).fold(0.0, f64::max);
                 let late: u64 = all.iter().map(|one| one.late).sum();
-                match all.is_empty() {
-                    true => "-".to_owned(),
-                    false => format!(
+                if all.is_empty() {
+                    "-".to_owned()
+                } else {
+                    format!(
                         "{} ({}; longest {}; {late} late)",
                         thousands(slowest),
                         short(p99),
                         short(longest)
-                    ),
+                    )
                 }
             });
             println!("| {connections} {} | {} | {} |", how(kept), cells[0], cells[1]);

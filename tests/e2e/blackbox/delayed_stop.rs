@@ -124,9 +124,10 @@ async fn hanging_processes_do_not_delay_a_planned_stop() {
     cluster
         .wait("the scripts hear of it, and the log of the archiver", || async {
             let (told, log) = (read(&told), read(&cluster.nodes[old].log()));
-            match told.contains("on_role_change demoted") && log.contains("s for the archiver") {
-                true => Ok(()),
-                false => Err(told),
+            if told.contains("on_role_change demoted") && log.contains("s for the archiver") {
+                Ok(())
+            } else {
+                Err(told)
             }
         })
         .await;

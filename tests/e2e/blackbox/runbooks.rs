@@ -79,9 +79,10 @@ async fn execute(cluster: &Cluster, i: usize, line: &str) -> Result<String, Stri
     println!("{}$ {line}\n{text}", node.name);
     let expected = line.split_once("# exit code ").map_or("0", |(_, codes)| codes);
     let mut expected = expected.split([' ', ',']).filter_map(|code| code.parse().ok());
-    match expected.any(|code| output.status.code() == Some(code)) {
-        true => Ok(text),
-        false => Err(format!("{line}: {}\n{text}", output.status)),
+    if expected.any(|code| output.status.code() == Some(code)) {
+        Ok(text)
+    } else {
+        Err(format!("{line}: {}\n{text}", output.status))
     }
 }
 

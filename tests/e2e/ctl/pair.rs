@@ -171,9 +171,10 @@ impl<'a> Pair<'a> {
     async fn call(&mut self, call: Call, exactly: bool) {
         let (theirs, ours) = self.both(call).await;
         let [first, second] = self.clusters;
-        let (theirs, ours) = match exactly {
-            true => (theirs, ours),
-            false => (without_accidents(first, &theirs), without_accidents(second, &ours)),
+        let (theirs, ours) = if exactly {
+            (theirs, ours)
+        } else {
+            (without_accidents(first, &theirs), without_accidents(second, &ours))
         };
         let mut difference = compare(&theirs, &ours, &mut self.intended).err().unwrap_or_default();
         if let Some([first, second]) = &self.scripted {

@@ -34,18 +34,12 @@ async fn the_router_fails_at_any_moment() {
         let is_killed = moment % 2 == 0;
         let router_fails = async {
             tokio::time::sleep(duration * moment / MOMENTS).await;
-            match is_killed {
-                true => router.process.kill(),
-                false => pause_pid(router.process.pid()),
-            }
+            if is_killed { router.process.kill() } else { pause_pid(router.process.pid()) }
         };
         new = tokio::join!(switch_over(&cluster), router_fails).0;
         through_pgbouncer::has_paused(&pgbouncer, &router, &[]).await;
         balanced.write_after(timeline).await;
-        match is_killed {
-            true => router.restart(),
-            false => signal_pid(router.process.pid(), Signal::CONT),
-        }
+        if is_killed { router.restart() } else { signal_pid(router.process.pid(), Signal::CONT) }
     }
     pooled.write_after(timeline).await;
     through_pgbouncer::has_paused(&pgbouncer, &router, &[]).await;

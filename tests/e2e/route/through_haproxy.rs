@@ -58,10 +58,8 @@ async fn switchovers_are_told_at_once() {
     let mut timeline = clients.write_after(0).await;
     for reloads in [false, true, false] {
         let switchover = switch_over(&cluster);
-        let new = match reloads {
-            true => tokio::join!(switchover, haproxy.reload()).0,
-            false => switchover.await,
-        };
+        let new =
+            if reloads { tokio::join!(switchover, haproxy.reload()).0 } else { switchover.await };
         leads_to(&haproxy, &cluster, new).await;
         timeline = clients.write_after(timeline).await;
         settled(&cluster, new).await;
@@ -111,22 +109,19 @@ async fn the_router_fails_during_a_switchover() {
                 });
                 stopped.await.unwrap_or_else(|why| panic!("{why}\n{}", router.log()));
             }
-            match is_killed {
-                true => router.process.kill(),
-                false => pause_pid(router.process.pid()),
-            }
+            if is_killed { router.process.kill() } else { pause_pid(router.process.pid()) }
         };
-        let new = match is_early {
-            true => {
-                router_fails.await;
-                switch_over(&cluster).await
-            }
-            false => tokio::join!(switch_over(&cluster), router_fails).0,
+        let new = if is_early {
+            router_fails.await;
+            switch_over(&cluster).await
+        } else {
+            tokio::join!(switch_over(&cluster), router_fails).0
         };
         timeline = clients.write_after(timeline).await;
-        match is_killed {
-            true => router.restart(),
-            false => signal_pid(router.process.pid(), Signal::CONT),
+        if is_killed {
+            router.restart()
+        } else {
+            signal_pid(router.process.pid(), Signal::CONT)
         }
         leads_to(&haproxy, &cluster, new).await;
         settled(&cluster, new).await;

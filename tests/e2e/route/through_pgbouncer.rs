@@ -71,18 +71,20 @@ async fn the_router_fails_during_a_pause() {
         open.rows("BEGIN", PATIENCE).await.expect("a transaction");
         let router_fails = async {
             has_paused(&pgbouncer, &router, &["postgres"]).await;
-            match is_killed {
-                true => router.process.kill(),
-                false => pause_pid(router.process.pid()),
+            if is_killed {
+                router.process.kill()
+            } else {
+                pause_pid(router.process.pid())
             }
             has_paused(&pgbouncer, &router, &[]).await;
             // The old primary may have stopped meanwhile.
             let _ = open.rows("COMMIT", PATIENCE).await;
         };
         let new = tokio::join!(switch_over(&cluster), router_fails).0;
-        match is_killed {
-            true => router.restart(),
-            false => signal_pid(router.process.pid(), Signal::CONT),
+        if is_killed {
+            router.restart()
+        } else {
+            signal_pid(router.process.pid(), Signal::CONT)
         }
         timeline = clients.write_after(timeline).await;
         settled(&cluster, new).await;

@@ -103,9 +103,10 @@ impl NameServer {
             Record::from_rdata(owner.clone(), 1, data)
         });
         let mut known = lock(&self.shared.known);
-        match records.is_empty() {
-            true => drop(known.remove(&key(name))),
-            false => drop(known.insert(key(name), each.collect())),
+        if records.is_empty() {
+            drop(known.remove(&key(name)))
+        } else {
+            drop(known.insert(key(name), each.collect()))
         }
     }
 

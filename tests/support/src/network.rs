@@ -343,9 +343,10 @@ fn borrowing(cuts: &[Cut], here: usize, lent: &[u16]) -> String {
         return String::new();
     }
     let ports = listed(lent);
-    let lost = match cuts.iter().any(|c| c.to == here && c.from == LENT_SERVERS) {
-        true => format!("ip saddr {HUB_ADDRESS} tcp sport {ports} drop"),
-        false => String::new(),
+    let lost = if cuts.iter().any(|c| c.to == here && c.from == LENT_SERVERS) {
+        format!("ip saddr {HUB_ADDRESS} tcp sport {ports} drop")
+    } else {
+        String::new()
     };
     format!(
         "table ip borrowed {{\n chain out {{\n  type nat hook output priority -100;\n  \

@@ -186,9 +186,10 @@ impl StoreServers for Redis {
             command.args(["--bind", "127.0.0.1", "--save", "", "--dir"]).arg(&dir);
             // Clients on a machine of a test's network do not have a loopback address.
             command.args(["--protected-mode", "no"]);
-            match self.options.forgetful {
-                true => command.args(["--appendonly", "no"]),
-                false => command.args(["--appendonly", "yes", "--appendfsync", "always"]),
+            if self.options.forgetful {
+                command.args(["--appendonly", "no"])
+            } else {
+                command.args(["--appendonly", "yes", "--appendfsync", "always"])
             };
             match &self.certs {
                 None => command.args(["--port", &port]),
@@ -217,11 +218,10 @@ impl StoreServers for Redis {
         for (i, port) in self.ports.iter().enumerate().filter(|(i, _)| self.seats.runs(*i)) {
             let tls = self.options.tls;
             let serves = wait::until("redis serves", || async {
-                match tls {
-                    true => TcpStream::connect(("127.0.0.1", *port))
-                        .map(drop)
-                        .map_err(|e| e.to_string()),
-                    false => Self::says_pong(*port),
+                if tls {
+                    TcpStream::connect(("127.0.0.1", *port)).map(drop).map_err(|e| e.to_string())
+                } else {
+                    Self::says_pong(*port)
                 }
             });
             if let Err(e) = serves.await {

@@ -201,9 +201,10 @@ impl StoreServers for ZooKeeper {
             for path in [dir.clone(), file.clone(), dir.join("myid")] {
                 osuser::give(&path);
             }
-            let classes = match self.options.tls {
-                true => format!("/etc/zookeeper/conf:{JAR}:/usr/share/java/*"),
-                false => format!("/etc/zookeeper/conf:{JAR}"),
+            let classes = if self.options.tls {
+                format!("/etc/zookeeper/conf:{JAR}:/usr/share/java/*")
+            } else {
+                format!("/etc/zookeeper/conf:{JAR}")
             };
             let mut command = Command::new("java");
             command.args(["-Xmx96m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]);

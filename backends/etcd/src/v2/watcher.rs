@@ -34,9 +34,10 @@ impl EtcdV2Store {
             // A period of changes and the read after it end well within the ttl. (DCS-074)
             let period_ms = self.timing.lock().ttl_ms() / 3;
             let (read, answer) = self.read_all(Deadline::in_ms(period_ms)).await?;
-            let changes = match *was_established && !answer.was_retried {
-                true => differences(&keys, &read),
-                false => vec![Change::Everything],
+            let changes = if *was_established && !answer.was_retried {
+                differences(&keys, &read)
+            } else {
+                vec![Change::Everything]
             };
             let mut index = answer.index;
             (keys, *was_established) = (read, true);

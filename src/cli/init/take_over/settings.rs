@@ -242,11 +242,10 @@ fn choose_certificate(
     for (name, value) in CERTIFICATE_PARAMETERS.into_iter().zip([json!("on"), node.clone(), node]) {
         own[name] = value;
     }
-    changes.push(match is_on {
-        true => {
-            format!("PostgreSQL gets a certificate of the cluster's authority in place of {file}")
-        }
-        false => "TLS is turned on; clients that do not use it can still connect".to_owned(),
+    changes.push(if is_on {
+        format!("PostgreSQL gets a certificate of the cluster's authority in place of {file}")
+    } else {
+        "TLS is turned on; clients that do not use it can still connect".to_owned()
     });
 }
 

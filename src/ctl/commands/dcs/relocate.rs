@@ -249,9 +249,10 @@ async fn set_pause(cluster: &Cluster, pause: bool) -> Result<(), CtlError> {
     let Some(mut config) = view.config.clone().filter(|_| is_paused(&view) != pause) else {
         return Ok(());
     };
-    match pause {
-        true => config.value.insert("pause".to_owned(), true.into()),
-        false => config.value.shift_remove("pause"),
+    if pause {
+        config.value.insert("pause".to_owned(), true.into())
+    } else {
+        config.value.shift_remove("pause")
     };
     let expect = Expect::Version(config.version);
     cluster.dcs.write_config(&config.value, expect, cluster.deadline()).await?;

@@ -28,9 +28,10 @@ pub async fn run(
     let file = context.node_file("if no file is from `hathi init`, copy one for the new node")?;
     let token = hathi_secret::generate_token().map_err(|why| CtlError::refused(why.0))?;
     let seconds = 60 * arguments.minutes;
-    let request = match arguments.revoke {
-        true => Request::RevokeTokens,
-        false => Request::AddToken { token: token.clone(), seconds },
+    let request = if arguments.revoke {
+        Request::RevokeTokens
+    } else {
+        Request::AddToken { token: token.clone(), seconds }
     };
     let (view, credentials) = (cluster.load_view().await?, file.credentials());
     let ask = |member| ask_member(member, &credentials, &request, cluster.deadline());

@@ -38,9 +38,10 @@ pub fn explain_past(view: &ClusterView, name: &MemberName, at: DateTime<Utc>) ->
                 "the last promotion before that was that of {leader} at {}",
                 local_time(since)
             );
-            match leader == name {
-                true => (Some(true), format!("was the leader: {promotion}")),
-                false => (Some(false), format!("was not the leader: {promotion}")),
+            if leader == name {
+                (Some(true), format!("was the leader: {promotion}"))
+            } else {
+                (Some(false), format!("was not the leader: {promotion}"))
             }
         }
     };

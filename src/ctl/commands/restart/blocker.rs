@@ -32,12 +32,10 @@ pub fn check_cluster(
 ) -> Result<(), Blocker> {
     let leading = status_of(answers, leader)?;
     if !leading.is_leading() {
-        return Err(match leading.is_streaming() {
-            true => Blocker::Permanent(format!("{leader} is not the leader any more")),
-            false => Blocker::Transient(format!(
-                "{leader} does not lead (state: {})",
-                leading.state_text()
-            )),
+        return Err(if leading.is_streaming() {
+            Blocker::Permanent(format!("{leader} is not the leader any more"))
+        } else {
+            Blocker::Transient(format!("{leader} does not lead (state: {})", leading.state_text()))
         });
     }
     for MemberAnswer { member, .. } in answers.iter().filter(|answer| answer.member.name != *leader)

@@ -130,12 +130,13 @@ impl<'a> Progress<'a> {
             .names(&[StepResult::Failed, StepResult::Unknown, StepResult::NotStarted])
             .join(" ");
         let (command, options) = &self.command;
-        lines.push(match left.is_empty() {
-            true => "  next: `doctor` and the members' logs show the cause".to_owned(),
-            false => format!(
+        lines.push(if left.is_empty() {
+"  next: `doctor` and the members' logs show the cause".to_owned()
+} else {
+format!(
                 "  next: when `doctor` finds no error, `{command} {left} {options}` restarts the rest"
-            ),
-        });
+            )
+});
         lines
     }
 

@@ -181,9 +181,10 @@ impl TopState {
                     restart.ok_or_else(|| "there is no member to restart".to_owned()),
                 )
             }
-            (TopKey::Pause, None) => self.open_question(Ok(match is_paused(&self.view) {
-                true => Operation::Resume,
-                false => Operation::Pause,
+            (TopKey::Pause, None) => self.open_question(Ok(if is_paused(&self.view) {
+                Operation::Resume
+            } else {
+                Operation::Pause
             })),
         }
     }

@@ -71,9 +71,10 @@ impl ParameterChecker {
         }
         let Some(accepted) = self.check_before_write(trial_key).await else {
             self.server.mark_settings_due();
-            return match running.is_some() && is_generated(&written) {
-                true => Arc::new(with_written_values(&settings, &written)),
-                false => settings,
+            return if running.is_some() && is_generated(&written) {
+                Arc::new(with_written_values(&settings, &written))
+            } else {
+                settings
             };
         };
         let mut remarks = Vec::from_iter(missing_programs.iter().map(ToString::to_string));

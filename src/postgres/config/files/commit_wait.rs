@@ -157,9 +157,10 @@ impl CommitWait {
         if known.is_proven || waited_ms < REPORT_DELAY_MS || !self.is_check_due() {
             return None;
         }
-        let effect = match known.has_names {
-            true => "commits may not wait for a standby, and no standby can take over",
-            false => "commits may still wait for a standby",
+        let effect = if known.has_names {
+            "commits may not wait for a standby, and no standby can take over"
+        } else {
+            "commits may still wait for a standby"
         };
         let what = format!(
             "PostgreSQL's checkpointer has not read synchronous_standby_names for {} s: {effect}",

@@ -69,9 +69,10 @@ async fn try_login(
 ) -> Result<(), SqlError> {
     let mut last = SqlError::Other("no host".into());
     for target in ConnectTarget::remote(address, login, 0) {
-        let opened = match streams {
-            true => ReplicationConnection::open(&target, by).await.map(drop),
-            false => Session::open(&target, by).await.map(drop),
+        let opened = if streams {
+            ReplicationConnection::open(&target, by).await.map(drop)
+        } else {
+            Session::open(&target, by).await.map(drop)
         };
         match opened {
             Ok(()) => return Ok(()),

@@ -116,9 +116,10 @@ impl Machines {
         let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await.unwrap();
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         let expected = line.split_once("# exit status ").map_or("0", |(_, codes)| codes);
-        match expected.split([' ', ',']).any(|code| code.parse().ok() == output.status.code()) {
-            true => Ok(text),
-            false => Err(format!("db{n}# {line}: {}\n{text}", output.status)),
+        if expected.split([' ', ',']).any(|code| code.parse().ok() == output.status.code()) {
+            Ok(text)
+        } else {
+            Err(format!("db{n}# {line}: {}\n{text}", output.status))
         }
     }
 
@@ -167,9 +168,10 @@ impl Machines {
             block.check(&text).map(|()| text)
         };
         let only_reads = |line: &String| READING.iter().any(|start| line.starts_with(start));
-        let result = match block.commands.iter().all(only_reads) {
-            true => wait::until("the output of the page", once).await,
-            false => once().await,
+        let result = if block.commands.iter().all(only_reads) {
+            wait::until("the output of the page", once).await
+        } else {
+            once().await
         };
         let text = result.unwrap_or_else(|why| self.fail(&why));
         println!("db{n}# {}\n{text}", block.commands.join("\n"));

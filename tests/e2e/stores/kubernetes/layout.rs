@@ -43,9 +43,10 @@ fn object(kubernetes: &Kubernetes, path: &str) -> Value {
 /// object as recorded.
 async fn objects_are_patronis(endpoints: bool) {
     let kubernetes = start().await;
-    let (kind, leader) = match endpoints {
-        true => ("endpoints", "endpoints/golden".to_owned()),
-        false => ("configmaps", "configmaps/golden-leader".to_owned()),
+    let (kind, leader) = if endpoints {
+        ("endpoints", "endpoints/golden".to_owned())
+    } else {
+        ("configmaps", "configmaps/golden-leader".to_owned())
     };
     let config = |ip: &str, port: u16| KubernetesSection {
         use_endpoints: endpoints,
@@ -77,13 +78,16 @@ async fn objects_are_patronis(endpoints: bool) {
     same(&format!("{kind}/golden-config"), annotations, none());
 
     alpha.acquire_leader(soon()).await.expect("free");
-    let address = |ip: &str, name: &str, port: u16| match endpoints {
-        false => json!([]),
-        true => json!([{
-            "addresses": [{"ip": ip, "targetRef": {"kind": "Pod", "namespace": "default",
-                "name": name, "uid": "U", "resourceVersion": "V"}}],
-            "ports": [{"name": "postgresql", "port": port, "protocol": "TCP"}],
-        }]),
+    let address = |ip: &str, name: &str, port: u16| {
+        if endpoints {
+            json!([{
+                "addresses": [{"ip": ip, "targetRef": {"kind": "Pod", "namespace": "default",
+                    "name": name, "uid": "U", "resourceVersion": "V"}}],
+                "ports": [{"name": "postgresql", "port": port, "protocol": "TCP"}],
+            }])
+        } else {
+            json!([])
+        }
     };
     let mut held = json!({
         "leader": "alpha", "ttl": "20", "renewTime": "T", "acquireTime": "T", "transitions": "0",

@@ -63,9 +63,10 @@ impl Options {
         steps.map(move |step| {
             // Half of the faults last 0.5 to 2 s, and so end just before, in or after a revocation. `between` is the
             // source of chance, because another draw would change the schedule of every seed.
-            let hold = match is_fast && step.between < Duration::from_secs(3) {
-                true => Duration::from_millis(500) + step.between / 2,
-                false => step.hold.mul_f64(scale),
+            let hold = if is_fast && step.between < Duration::from_secs(3) {
+                Duration::from_millis(500) + step.between / 2
+            } else {
+                step.hold.mul_f64(scale)
             };
             Step { hold: hold.max(min_hold), ..step }
         })
@@ -178,10 +179,8 @@ impl Run<'_> {
         };
         self.table.begins(step.fault);
         tokio::time::sleep(step.hold).await;
-        let order: Vec<_> = match step.reversed {
-            true => remedies.iter().rev().collect(),
-            false => remedies.iter().collect(),
-        };
+        let order: Vec<_> =
+            if step.reversed { remedies.iter().rev().collect() } else { remedies.iter().collect() };
         for (i, remedy) in order.into_iter().enumerate() {
             if i > 0 {
                 tokio::time::sleep(step.between).await;

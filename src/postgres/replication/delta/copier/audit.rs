@@ -223,9 +223,12 @@ fn each_incremental(
     stage: &Stage,
     visit: &mut dyn FnMut(String, IncrementalFile) -> io::Result<()>,
 ) -> io::Result<()> {
-    relation_files::walk(&stage.backup(), &mut |path, entry| match path.contains(PREFIX) {
-        true => visit(path.replace(PREFIX, ""), IncrementalFile::open(&entry.path())?),
-        false => Ok(()),
+    relation_files::walk(&stage.backup(), &mut |path, entry| {
+        if path.contains(PREFIX) {
+            visit(path.replace(PREFIX, ""), IncrementalFile::open(&entry.path())?)
+        } else {
+            Ok(())
+        }
     })
 }
 
