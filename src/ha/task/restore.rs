@@ -45,8 +45,9 @@ async fn reset_records(context: &TaskContext, system_id: &SystemId) -> Result<()
     dcs.write_initialize(system_id.as_str(), Expect::Anything, by()).await?;
     dcs.write_status(&Status::default(), Expect::Anything, by()).await?;
     dcs.write_history(&History { entries: Vec::new(), readable: true }, by()).await?;
-    if view.sync.is_some() {
-        dcs.delete_sync(Expect::Anything, by()).await?;
+    if let Some(sync) = &view.sync {
+        // A task that was held up must not delete the record of a later leader. (INV-25)
+        dcs.delete_sync(Expect::Version(sync.version), by()).await?;
     }
     if view.pending_failover().is_some() {
         dcs.write_failover(&Failover::default(), Expect::Anything, by()).await?;
