@@ -205,6 +205,7 @@ impl World {
             let loops = StalledPart { world, process, part, work: work.boxed() };
             return self.spawned.push((process, loops.boxed()));
         }
+        self.start_upgrade_service(&agent_ports);
         let ports = agent_ports.ports_with(watchdog);
         let keeper = hathi_ha::run_keeper(ports.clone(), lease.clone(), events.clone());
         let (world, part) = (self.shared(), Part::Keeper);
@@ -369,7 +370,7 @@ impl AgentPorts {
         let all = Arc::new(self.clone());
         Ports {
             watchdog,
-            upgrader: Arc::new(hathi_model::upgrade::NoUpgrader),
+            upgrader: all.clone(),
             routers: all.clone(),
             dcs: all.clone(),
             postgres: all.clone(),

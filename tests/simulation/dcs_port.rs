@@ -2,6 +2,7 @@
 //! it arrives, even if the agent that sent it is dead by then.
 
 use crate::agent::AgentPorts;
+use crate::operations::Fault;
 use crate::store::RequestSender;
 use crate::world::{MS, SECOND, World};
 use async_trait::async_trait;
@@ -22,7 +23,10 @@ impl AgentPorts {
         apply: impl FnOnce(&mut World, &RequestSender) -> Result<T, DcsError> + Send + 'static,
     ) -> Result<T, DcsError> {
         let asked = self.local_now();
-        match self.attempt(by.0, what, apply).await {
+        let fault = self.world().reach_request(self.process.node, what);
+        let is_sent = fault != Some(Fault::Fails);
+        let answer = if is_sent { self.attempt(by.0, what, apply).await } else { None };
+        match answer.filter(|_| fault != Some(Fault::AnswerLost)) {
             Some(answer) => answer,
             None => {
                 self.sleep(by.0).await;

@@ -66,6 +66,18 @@ impl InvariantState {
         self.commits += 1;
         self.acknowledged.insert(tip.branch, (tip.lsn, now, node));
     }
+
+    /// Returns the last acknowledged commit of each branch.
+    pub fn last_commits(&self) -> impl Iterator<Item = Tip> + '_ {
+        self.acknowledged.iter().map(|(branch, (lsn, _, _))| Tip { branch: *branch, lsn: *lsn })
+    }
+
+    /// Forgets all commits, because an operation has replaced the data of the cluster.
+    pub fn forget_commits(&mut self) {
+        self.acknowledged.clear();
+        self.confirmed.forget();
+        self.clean = None;
+    }
 }
 
 impl World {
@@ -127,6 +139,7 @@ impl World {
         self.check_undisturbed();
         self.check_step_back();
         self.check_namesakes();
+        self.check_old_data();
     }
 
     fn check_belief(&mut self, node: usize) {
@@ -283,6 +296,10 @@ impl World {
     /// Checks that the new owner of the leader lock was eligible. (INV-8, INV-13, INV-14, INV-17)
     pub fn check_acquire(&mut self, node: usize) {
         self.watched.unfit = None;
+        // An operation takes the lock without an election, to reset the records. (HA-397, PG-832)
+        if self.operations.is_decided() && self.works_on_operation(node) {
+            return;
+        }
         self.note_elected(node);
         self.check_may_lead(node);
         self.check_promise(node);
@@ -392,7 +409,9 @@ impl World {
             self.violation_by(node, "INV-29", what);
         }
         // A standby leader follows the remote primary, whose position may go back in a failover.
-        let may_go_back = self.remote.is_some();
+        // An operation empties `/status` after its decision. (PG-832)
+        let may_go_back =
+            self.remote.is_some() || (optime == Lsn(0) && self.operations.is_decided());
         if !self.holds_key(node) {
             let has_owner_written =
                 self.store.leader.is_some() && self.watched.epoch_optime > Lsn(0);
@@ -421,6 +440,7 @@ impl World {
                     && primary
                     && !shuts_down
                     && !self.runs(node, "restart")
+                    && !self.runs(node, "upgrade")
                     && !self.in_hands(node) =>
             {
                 self.watched.graceful += 1;
@@ -548,6 +568,11 @@ impl World {
 
     /// INV-21: an agent does nothing to the data of another cluster.
     pub fn check_effect(&mut self, node: usize, what: &'static str) {
+        self.check_not_replaced(node, what);
+        // An upgraded standby starts before the DCS has its system identifier. (PG-821)
+        if self.has_upgraded_data(node) {
+            return;
+        }
         let Some(data) = &self.nodes[node].server.data else { return };
         let Some((cluster, _)) = &self.store.initialize else { return };
         // An operator ordered a new copy of this cluster in place of that data. (HA-055)

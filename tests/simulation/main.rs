@@ -33,6 +33,7 @@ mod many_seeds;
 mod mutations;
 mod namesakes;
 mod old_store;
+mod operations;
 mod operators;
 mod patroni;
 mod patroni_failsafe;

@@ -17,10 +17,13 @@ use hathi_model::observation::{
     ControlData, ControlState, DataDirContent, DivergedData, Observation, ReplicationStatus,
     ServerDetails, ServerStatus,
 };
+use hathi_model::operation::Operations;
 use hathi_model::ports::Postgres;
+use hathi_model::restore::{RestoreCheck, RestoreTarget, RestoreWork};
 use hathi_model::slots::{SlotFiles, SlotPlan};
 use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// Effect of the agent's death on an operation that it waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -125,7 +128,9 @@ impl AgentPorts {
         let (seen, slots) = match &server.data {
             _ if !alive => (ServerStatus::Down, Vec::new()),
             _ if silent => (ServerStatus::Unresponsive("the query timed out".into()), Vec::new()),
-            _ if !server.ready() => (ServerStatus::Starting, Vec::new()),
+            _ if !server.ready() || server.locks_clients_out => {
+                (ServerStatus::Starting, Vec::new())
+            }
             None => (ServerStatus::Unresponsive("no data".into()), Vec::new()),
             Some(data) => {
                 let lsn = Lsn(data.tip.lsn);
@@ -161,7 +166,7 @@ impl AgentPorts {
         let disk_stalls_ms = if world.base.primary_disk_timeout_ms > 0 { hangs } else { 0 };
         let now = world.local(node);
         let can_rewind = world.watched.can_rewind;
-        let storage = world.storage_status(node);
+        let storage = world.marked_storage_status(node);
         let hang = if silent { world.observe_hang(self.process) } else { Default::default() };
         let answers = matches!(seen, ServerStatus::Primary { .. } | ServerStatus::Standby(_));
         let joins = answers && std::mem::take(&mut world.nodes[node].server.joins);
@@ -297,6 +302,13 @@ impl Postgres for AgentPorts {
     fn note_records(&self, note: &hathi_model::cluster_notes::RecordsNote) {
         if let Some(data) = &mut self.world().server(self.process.node).data {
             data.records = Some(note.clone());
+        }
+    }
+
+    fn note_operations(&self, operations: &Operations) {
+        if let Some(data) = &mut self.world().server(self.process.node).data {
+            let has_any = *operations != Operations::default();
+            data.operations = has_any.then(|| Arc::new(operations.clone()));
         }
     }
 
@@ -538,6 +550,10 @@ impl Postgres for AgentPorts {
         asked.await
     }
 
+    async fn check_restore(&self, _: &str, _: Option<&RestoreTarget>, _: Deadline) -> RestoreCheck {
+        RestoreCheck::Ready { old_data: Vec::new(), method: None }
+    }
+
     fn cancel(&self) {
         let mut world = self.world();
         if let Some(agent) = world.agent_mut(self.process) {
@@ -596,6 +612,10 @@ impl Postgres for AgentPorts {
         Ok(())
     }
 
+    async fn restore(&self, work: &RestoreWork) -> Result<(), PgError> {
+        self.do_restore_work(work).await.map_err(|why| failed("restore", &why))
+    }
+
     async fn clone_from(&self, source: &Upstream, _by: CloneMethod) -> Result<(), PgError> {
         let node = self.process.node;
         let source = self.upstream_node(Some(source));
@@ -630,6 +650,7 @@ impl Postgres for AgentPorts {
                 half_written: None,
                 slots: from.slots.of_copy(from.tip.lsn),
                 records: None,
+                operations: None,
                 ..from
             });
             Ok(())
@@ -664,6 +685,7 @@ impl Postgres for AgentPorts {
         self.state(State::Stopping);
         let mut world = self.world();
         world.check_paused_stop(self.process.node);
+        world.reach_stop(self.process.node);
         world.pg_stop(self.process.node, how, steps);
         drop(world);
         let agent_ports = self.clone();

@@ -33,6 +33,10 @@ pub struct Data {
     pub kept: Option<DivergedData>,
     /// The agent's note of the newest records.
     pub records: Option<hathi_model::cluster_notes::RecordsNote>,
+    /// The agent's copy of the key `operation`. (HA-503)
+    pub operations: Option<std::sync::Arc<hathi_model::operation::Operations>>,
+    /// The restore from which these data descend. (PG-681)
+    pub origin: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,6 +54,8 @@ pub struct Server {
     pub recovering: bool,
     /// Clients may connect and write. Ends when a stop disconnects them.
     pub clients: bool,
+    /// pg_hba.conf admits only standbys, and not even the agent. (PG-834)
+    pub locks_clients_out: bool,
     pub frozen: bool,
     /// Grows with each start and each death. Events that were scheduled for an earlier epoch are ignored.
     pub epoch: u64,
@@ -115,7 +121,7 @@ impl Server {
 
     /// True if it accepts commits now.
     pub fn writable(&self) -> bool {
-        self.ready() && !self.recovering && self.clients && !self.frozen
+        self.ready() && !self.recovering && self.clients && !self.frozen && !self.locks_clients_out
     }
 }
 
@@ -581,6 +587,8 @@ impl World {
             half_written: None,
             kept: None,
             records: None,
+            operations: None,
+            origin: None,
         }
     }
 }

@@ -397,6 +397,7 @@ impl World {
         expect: Expect,
     ) -> Result<Version, DcsError> {
         meets(expect, self.store.operation.as_ref().map(|(_, version)| *version), "operation")?;
+        self.check_operation_write(&value);
         let version = self.store.revision + 1;
         self.store.operation = Some((value, version));
         self.changed(Change::Config);

@@ -1,0 +1,159 @@
+//! The rules of an operation, checked against the true state. All other invariants are checked as in every run.
+
+use super::{Fault, ID};
+use crate::wal::Tip;
+use crate::world::World;
+use hathi_dcs::Lsn;
+use hathi_model::operation::{OperationKind, OperationStep, Operations};
+use hathi_model::restore::Restore;
+use hathi_model::upgrade::Upgrade;
+use serde_json::{Map, Value};
+
+/// Returns the step of the run's operation in this value of the key.
+pub(super) fn step_in(value: &Map<String, Value>) -> Option<OperationStep> {
+    let all = Operations::from(value.clone());
+    all.find::<Restore>(ID).map(|it| it.step).or(all.find::<Upgrade>(ID).map(|it| it.step))
+}
+
+/// Lists the moves of HA-501 once more, so that the product's own list is not its judge. `None`: there is no record.
+fn is_legal(is_upgrade: bool, from: Option<OperationStep>, to: Option<OperationStep>) -> bool {
+    use OperationStep::*;
+    match (from, to) {
+        (None, Some(Checking))
+        | (Some(Checking), Some(Running))
+        | (Some(Running), Some(Failed | Starting))
+        | (Some(Checking | Running | Failed), None) => true,
+        (Some(Starting), Some(Done)) => !is_upgrade,
+        (Some(Starting), Some(Connecting | Analyzing))
+        | (Some(Connecting), Some(Analyzing))
+        | (Some(Analyzing), Some(Done)) => is_upgrade,
+        _ => from == to,
+    }
+}
+
+impl World {
+    /// HA-501: checks a value that the DCS is about to store under the key `operation`.
+    pub fn check_operation_write(&mut self, value: &Map<String, Value>) {
+        if self.operations.case.is_none() {
+            return;
+        }
+        let (from, to) = (self.operations.step, step_in(value));
+        let is_decided = to.is_some_and(OperationStep::is_decided);
+        if from != to {
+            self.say(usize::MAX, 101, |_| format!("STORE /operation: {from:?} becomes {to:?}"));
+        }
+        // A member's copy may be several steps ahead of a damaged DCS. (HA-504)
+        let is_allowed = if self.operations.is_store_damaged {
+            is_decided && from <= to
+        } else {
+            is_legal(self.operations.is(OperationKind::Upgrade), from, to)
+        };
+        if !is_allowed {
+            self.violation("HA-501", format!("the record moves from {from:?} to {to:?}"));
+        }
+        if is_decided && !self.operations.is_decided {
+            self.note_decision();
+        }
+        self.operations.step = to;
+        self.edit_config_later(value);
+    }
+
+    fn note_decision(&mut self) {
+        self.operations.is_decided = true;
+        if self.operations.has_fault(Fault::StoreFromBeforeDecision) {
+            self.operations.old_store = self.store.clone();
+        }
+        // A restore discards commits on purpose. An upgrade has taken them into WAL of its own.
+        if let Some(source) = self.operations.upgraded.as_ref().map(|(source, _)| *source) {
+            self.check_acknowledged("PG-820", source, "the data that were upgraded");
+        }
+        self.watched.forget_commits();
+        self.check_old_data();
+    }
+
+    /// Checks that data which end at `tip` have every commit that a client knows of.
+    fn check_acknowledged(&mut self, rule: &str, tip: Tip, whose: &str) {
+        let lost = self.watched.last_commits().find(|commit| !self.wal.holds(tip, *commit));
+        if let Some(commit) = lost {
+            let (end, lost) = (Lsn(tip.lsn), Lsn(commit.lsn));
+            self.violation(rule, format!("{whose} end at {end}, and lack the commit at {lost}"));
+        }
+    }
+
+    /// True if the node has the data of the new version, whose system identifier the DCS may not show yet.
+    pub fn has_upgraded_data(&self, node: usize) -> bool {
+        let both = self.nodes[node].server.data.as_ref().zip(self.operations.upgraded.as_ref());
+        both.is_some_and(|(own, (_, new))| own.system_id == new.system_id)
+    }
+
+    /// Returns the rule that forbids the use of the node's data, if the decision has replaced them.
+    fn rule_against_data(&self, node: usize) -> Option<&'static str> {
+        let data = self.nodes[node].server.data.as_ref().filter(|_| self.operations.is_decided)?;
+        if self.operations.is(OperationKind::Upgrade) {
+            (!self.has_upgraded_data(node)).then_some("PG-835")
+        } else {
+            data.origin.is_none().then_some("HA-399")
+        }
+    }
+
+    /// HA-399, PG-835: old data do not run after the decision. PG-831: new data take no write before it.
+    pub fn check_old_data(&mut self) {
+        if self.operations.case.is_none() {
+            return;
+        }
+        for node in 0..self.members() {
+            let (name, server) = (&self.nodes[node].name, &self.nodes[node].server);
+            // A DCS may lose the decision before a member has read it. That member may start its standby.
+            let runs =
+                if self.operations.is_store_damaged { server.writable() } else { server.alive() };
+            let is_new = self.has_upgraded_data(node)
+                || server.data.as_ref().is_some_and(|data| data.origin.is_some());
+            let is_primary = server.ready() && !server.recovering;
+            if let Some(rule) = self.rule_against_data(node).filter(|_| runs) {
+                let what = format!("{name} runs its old data after the decision");
+                self.violation(rule, what);
+            } else if is_new && is_primary && !self.operations.is_decided {
+                let what = format!("{name} is a primary with the new data before the decision");
+                self.violation("PG-831", what);
+            }
+        }
+    }
+
+    /// HA-399, PG-835: after the decision old data are neither started, nor recovered, nor rewound.
+    pub fn check_not_replaced(&mut self, node: usize, what: &str) {
+        if let Some(rule) =
+            self.rule_against_data(node).filter(|_| !self.operations.is_store_damaged)
+        {
+            let what = format!("{what} on the old data of {}", self.nodes[node].name);
+            self.violation(rule, what);
+        }
+    }
+
+    /// True if the operation is over, a primary serves, and the other members stream and have nothing left to do.
+    pub(super) fn is_operation_settled(&self) -> bool {
+        let is_over = if self.operations.is_decided {
+            self.operations.step == Some(OperationStep::Done)
+        } else {
+            matches!(self.operations.step, None | Some(OperationStep::Failed))
+        };
+        let is_idle = |node: usize| {
+            let machine = &self.nodes[node];
+            machine.agent.as_ref().is_some_and(|agent| agent.tasks.is_empty())
+                && !self.operations.disks[node].has_mark()
+                && (machine.server.writable() || machine.server.streaming)
+        };
+        is_over && self.primary().is_some() && (0..self.members()).all(is_idle)
+    }
+
+    /// Checks the end of every run, and that the primary has every commit that the operation has not discarded. (HA-396,
+    /// PG-833)
+    pub(super) fn check_operation_end(&mut self) {
+        self.check_end();
+        let may_lose = self.operations.has_fault(Fault::PowerLost) && !self.is_synchronous();
+        if let Some(tip) = self.primary().and_then(|node| self.tip(node)).filter(|_| !may_lose) {
+            let is_upgrade = self.operations.is(OperationKind::Upgrade);
+            let rule = if is_upgrade { "PG-833" } else { "HA-396" };
+            self.check_acknowledged(rule, tip, "the data of the last primary");
+        }
+    }
+}
