@@ -14,6 +14,7 @@ use hathi_model::decision::Lock;
 use hathi_model::observation::DataDirContent;
 use hathi_model::operation::{Operations, legacy};
 use hathi_model::restore::Restore;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upgrade::{Upgrade, UpgradeWork};
 use std::sync::Arc;
 
@@ -118,7 +119,7 @@ fn add_copy(records: &mut Operations, copy: &Operations, view: &ClusterView) -> 
     if !view.has_operation_key() && !copy.removed.is_empty() {
         records.removed.clone_from(&copy.removed);
     }
-    records.catch_up(copy)
+    !is_mutated(Mutation::IgnoresOperationCopy) && records.catch_up(copy)
 }
 
 /// True if a decided operation has replaced or made data with this identifier.

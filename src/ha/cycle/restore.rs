@@ -18,6 +18,7 @@ use hathi_model::observation::{DataDirContent, Observation};
 use hathi_model::operation::{self, OperationKind, OperationStep};
 use hathi_model::restore::{AbandonedTimeline, Restore, RestoreCheck, RestoreWork};
 use hathi_model::task::{Task, TaskKind};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Time limit in milliseconds for the check of the directories.
 const CHECK_LIMIT_MS: u64 = 2_000;
@@ -65,7 +66,8 @@ fn part_of(
     let is_old = pg.data_dir == DataDirContent::Present
         && pg.system_id.as_ref().is_some_and(|id| id.as_str() == last.system_id)
         && marks.origin.as_ref() != Some(&last.id)
-        && !marks.is_unreadable;
+        && !marks.is_unreadable
+        && !is_mutated(Mutation::OldDataReturn);
     is_old.then(|| Part::Replace(last.clone()))
 }
 

@@ -152,6 +152,10 @@ pub enum Mutation {
     NamesCountAtOnce,
     /// Reports no wait, however long it lasts. (HA-385)
     WaitsInSilence,
+    /// Takes the data from before a restore for the cluster's. (HA-399)
+    OldDataReturn,
+    /// Believes a DCS that has forgotten an operation. (HA-504)
+    IgnoresOperationCopy,
 }
 
 #[cfg(feature = "mutations")]

@@ -5,6 +5,7 @@
 
 use super::{AFTER_THE_END, Fault, OperationCase, Scenario};
 use hathi_model::operation::OperationKind::{self, Restore, Upgrade};
+use hathi_model::testing::mutation::{Mutation, set_mutation};
 use std::collections::BTreeSet;
 
 /// A fault, whether the default tier has it in a synchronous cluster, and the distance between its effects there.
@@ -139,4 +140,24 @@ fn an_upgrade_outlasts_the_records_of_the_dcs() {
         sweep(Upgrade, Scenario::Plain, OF_THE_STORE).decided > 12,
         "the faults miss the upgrade"
     );
+}
+
+/// The control: these runs must find a rule that is broken on purpose.
+#[test]
+fn the_mutations_of_operations_are_found() {
+    for (mutation, kind, fault) in [
+        (Mutation::OldDataReturn, Restore, None),
+        (
+            Mutation::IgnoresOperationCopy,
+            Upgrade,
+            Some((Fault::StoreFromBeforeRequest, AFTER_THE_END)),
+        ),
+    ] {
+        set_mutation(Some(mutation));
+        let run = OperationCase { kind, scenario: Scenario::Plain, is_synchronous: false, fault }
+            .run(false);
+        set_mutation(None);
+        println!("{mutation:?}: {:?}", run.failed);
+        assert!(run.is_decided && run.failed.is_some(), "{mutation:?} is not found");
+    }
 }
