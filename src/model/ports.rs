@@ -246,7 +246,7 @@ pub trait Postgres: Send + Sync {
 
     /// Notes the last restore and upgrade and the removed members, in the same way. A copy that begins afterwards is
     /// checked against them, also if there is no data directory for the note. (HA-503)
-    fn note_operations(&self, _operations: &Operations) {}
+    fn note_operations(&self, operations: &Operations);
 
     /// Notes beside the data directory that the cluster has data, and removes the permit for a new one, in the same way.
     /// (HA-456)
@@ -337,12 +337,10 @@ pub trait Postgres: Send + Sync {
     /// method. Changes nothing. (PG-680)
     async fn check_restore(
         &self,
-        _id: &str,
-        _target: Option<&RestoreTarget>,
-        _by: Deadline,
-    ) -> RestoreCheck {
-        RestoreCheck::Refused("not supported".into())
-    }
+        id: &str,
+        target: Option<&RestoreTarget>,
+        by: Deadline,
+    ) -> RestoreCheck;
 
     /// Ends the running long operation, and every later one until [`Postgres::clear_cancel`].
     /// (PG-091, PG-094)
@@ -380,9 +378,7 @@ pub trait Postgres: Send + Sync {
     async fn set_data_dir_aside(&self) -> Result<(), PgError>;
 
     /// Does one part of a restore of the cluster. PostgreSQL is down before and after it. (PG-681 … PG-684)
-    async fn restore(&self, _work: &RestoreWork) -> Result<(), PgError> {
-        Err(PgError::failed("restore", "not supported"))
-    }
+    async fn restore(&self, work: &RestoreWork) -> Result<(), PgError>;
 
     /// Makes the data directory a copy of `source`, after it removed the remains of a failed
     /// attempt. Does not start it. (PG-120 … PG-128)

@@ -38,6 +38,7 @@ use hathi_model::peers::PeerStatus;
 use hathi_model::peers::Probe;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
 use hathi_model::ports::*;
+use hathi_model::restore::{RestoreCheck, RestoreTarget, RestoreWork};
 use hathi_model::settings::HaSettings;
 use hathi_model::slots::SlotFiles;
 use hathi_model::slots::{SlotPlan, UnprovenSlots};
@@ -1186,6 +1187,14 @@ impl Postgres for TestPorts {
 
     async fn set_data_dir_aside(&self) -> Result<(), PgError> {
         self.note(Effect::SetAside);
+        Ok(())
+    }
+
+    async fn check_restore(&self, _: &str, _: Option<&RestoreTarget>, _: Deadline) -> RestoreCheck {
+        RestoreCheck::Ready { old_data: Vec::new(), method: None }
+    }
+
+    async fn restore(&self, _: &RestoreWork) -> Result<(), PgError> {
         Ok(())
     }
 
