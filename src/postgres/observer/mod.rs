@@ -155,6 +155,10 @@ impl Observer {
                     if matches!(why, SqlError::Server { .. }) {
                         *self.memory.login_probe.lock() = None; // An error is an answer. (PG-875)
                     }
+                    // pg_hba.conf has refused the login.
+                    if why.code() == Some("28000") {
+                        self.config_files.remove_stale_lockout();
+                    }
                     if why.is_wrong_password() {
                         self.server
                             .active_settings

@@ -143,6 +143,19 @@ async fn a_running_server_is_adopted() {
     assert!(!second.pg.observe(soon()).await.alive);
 }
 
+/// Proves PG-834: the lockout of an upgrade ends with the agent that has begun it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lockout_that_was_left_behind_is_removed() {
+    let node = Node::primary("alpha").await;
+    stop(&node, StopMode::Fast, false, None).await;
+    node.pg.start_without_clients(soon()).await.unwrap();
+    let second = node.another_agent();
+    eventually("the agent logs in", async || {
+        matches!(second.pg.observe(soon()).await.server, ServerStatus::Primary { .. })
+    })
+    .await;
+}
+
 /// Proves HA-025, PG-311, PG-451 (an observation) and the guarantee of the port: a frozen server costs the deadline, never more.
 #[tokio::test(flavor = "multi_thread")]
 async fn observing_a_frozen_server_keeps_the_deadline() {

@@ -158,6 +158,24 @@ impl ConfigFiles {
         });
     }
 
+    /// Admits clients if an upgrade has left its lockout behind, because its agent was killed or its write failed. The
+    /// lockout keeps the agent out too, and the other writes of the files wait for a login. (PG-834)
+    pub(crate) fn remove_stale_lockout(self: &Arc<Self>) {
+        let files = self.clone();
+        tokio::spawn(async move {
+            let _writing = files.server.active_settings.lock_files().await;
+            if files.server.is_busy() || files.has_client_lockout.load(Ordering::Acquire) {
+                return;
+            }
+            let settings = files.server.settings();
+            // The next login that is refused repeats a write that failed.
+            let was_there = run_blocking(move || client_lockout::set(&settings, false)).await;
+            if matches!(was_there, Some(Ok(true))) {
+                let _ = files.supervisor.signal_reload().await;
+            }
+        });
+    }
+
     /// Returns the recovery settings of a server that ran before this agent started; they stay as they are.
     pub(crate) fn recovery_on_disk(&self, settings: &PostgresSettings) -> RecoverySettings {
         if self.monitor.last_known().is_primary != Some(false) {
