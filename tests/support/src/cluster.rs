@@ -237,9 +237,7 @@ impl Cluster {
             Store::Kubernetes { .. } => Some(Kubernetes::start(KubernetesOptions::default()).await),
             _ => None,
         };
-        let redis_hosts = redis.iter().flat_map(Redis::hosts);
-        let redis_hosts: Vec<_> =
-            redis_hosts.map(|(host, port)| format!("{host}:{port}")).collect();
+        let redis_hosts = redis.as_ref().map(Redis::hosts).unwrap_or_default();
         let consul_hosts = consul.as_ref().map(Consul::hosts).unwrap_or_default();
         let zookeeper_hosts = zookeeper.as_ref().map(ZooKeeper::hosts).unwrap_or_default();
         if let Some(network) = &options.network {
