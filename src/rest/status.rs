@@ -147,10 +147,10 @@ impl StatusDocument {
 
     /// The parameters that wait for a restart. Old members do not name them.
     pub fn pending_parameters(&self) -> Vec<&str> {
-        match self.pending_restart_reason.is_empty() {
-            true if self.pending_restart => vec!["a parameter"],
-            _ => self.pending_restart_reason.keys().map(String::as_str).collect(),
+        if self.pending_restart && self.pending_restart_reason.is_empty() {
+            return vec!["a parameter"];
         }
+        self.pending_restart_reason.keys().map(String::as_str).collect()
     }
 }
 

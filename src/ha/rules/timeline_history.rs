@@ -117,7 +117,7 @@ mod tests {
         let new = merge(&stored, &[end(1, 100), end(2, 200)], &"b".into(), Some("switchover"), 0);
         assert_eq!(new.entries[0].new_leader, Some("a".into()));
         assert_eq!(new.entries[1].new_leader, Some("b".into()));
-        assert_eq!(new.cluster_timeline(), Timeline(3));
+        assert_eq!(new.cluster_timeline(), Some(Timeline(3)));
         assert_eq!(
             [&new.entries[0].reason, &new.entries[1].reason],
             ["r", "switchover (no recovery target specified)"]

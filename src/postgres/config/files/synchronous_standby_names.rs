@@ -52,12 +52,11 @@ impl ConfigFiles {
         if self.rewrite_configuration().await? {
             self.reload().await?;
         }
-        let has_names = match self.monitor.is_primary() {
-            false if self.has_standby_names(names, by).await => {
-                self.supervisor.await_reload_passed_on(by).await?;
-                names.map(|names| !names.is_empty())
-            }
-            false | true => self.await_names(names, by).await?,
+        let has_names = if !self.monitor.is_primary() && self.has_standby_names(names, by).await {
+            self.supervisor.await_reload_passed_on(by).await?;
+            names.map(|names| !names.is_empty())
+        } else {
+            self.await_names(names, by).await?
         };
         if let Some(has_names) = has_names {
             self.commit_wait.note(has_names, None);

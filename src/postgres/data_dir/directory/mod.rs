@@ -85,6 +85,7 @@ impl DataDirState {
             passfile: None,
             unfinished_rewind: None,
             has_tablespaces: false,
+            operations: None,
             notes: StorageStatus::default(),
             read_at: None,
         }
