@@ -236,12 +236,9 @@ impl Steps<'_> {
             if let Some(stored) = &view.sync {
                 let expect = Expect::Version(stored.version);
                 if upgrade.is_rolled_back {
-                    dcs.delete_sync(expect, by).await?
+                    dcs.delete_sync(expect, by).await?;
                 } else {
-                    drop(
-                        dcs.write_sync(&upgraded_voters(&stored.value, upgrade), expect, by)
-                            .await?,
-                    )
+                    dcs.write_sync(&upgraded_voters(&stored.value, upgrade), expect, by).await?;
                 }
             }
             let expect = view.initialize_version.map_or(Expect::Anything, Expect::Version);

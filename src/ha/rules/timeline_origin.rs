@@ -99,7 +99,11 @@ pub fn record_origin_when_stopped(
     let timeline = control.checkpoint_timeline;
     match control.state {
         ControlState::ShutDownInRecovery | ControlState::InArchiveRecovery => {
-            record_origin_from_history(origin, view, timeline.max_known(control.min_recovery_timeline));
+            record_origin_from_history(
+                origin,
+                view,
+                timeline.max_known(control.min_recovery_timeline),
+            );
             None
         }
         ControlState::ShutDown
