@@ -188,6 +188,9 @@ impl Steps<'_> {
     async fn upgrade_standby(&self) -> Result<(), String> {
         self.node.build_standby(self.upgrade, &self.bundle_sources()).await?;
         self.host.stop_server().await?;
+        // After the end of the upgrade the old primary runs again, and this standby may have replayed more than its
+        // control file shows.
+        self.update(|_| {}).await?;
         if !self.is_complete().await {
             return Err("its data do not end at the primary's last checkpoint".into());
         }
