@@ -17,7 +17,7 @@ use serde_json::{Map, Value};
 ///
 /// The function is pure: call it again after each change of the document. Once settings are in
 /// force, do not pass an empty document (CFG-039). The warnings concern only the document; those of
-/// the local configuration came with [`super::load`].
+/// the local configuration came with [`super::load()`].
 pub fn effective(local: &Local, dynamic: &Map<String, Value>) -> (Settings, Vec<ConfigIssue>) {
     with_section(&local.document, dynamic)
 }

@@ -150,7 +150,7 @@ pub fn load_witness(
     Ok((witness, warnings))
 }
 
-/// Loads the file of a program that is no member, such as the router. `own_keys`: its keys as [`keys`] lists them;
+/// Loads the file of a program that is no member, such as the router. `own_keys`: its keys as `keys` lists them;
 /// `sections`: sections that it has in common with the file of a node. The `PATRONI_*` variables belong to a node and
 /// are not read.
 ///

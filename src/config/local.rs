@@ -29,8 +29,8 @@ pub struct Local {
     pub guard: Guard,
     pub tags: Tags,
     pub log: LogSection,
-    /// What files and environment contain, unchanged. [`super::effective`] merges its section `postgresql` over
-    /// the dynamic document, and [`super::effective_values`] shows it.
+    /// What files and environment contain, unchanged. [`super::effective()`] merges its section `postgresql` over
+    /// the dynamic document, and [`super::effective_values()`] shows it.
     pub(super) document: LocalDocument,
 }
 

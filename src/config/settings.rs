@@ -11,7 +11,7 @@ use std::ops::Deref;
 /// (CFG-027)
 pub type Parameters = BTreeMap<String, String>;
 
-/// The settings in force. [`super::effective`] makes them again at each change of the dynamic
+/// The settings in force. [`super::effective()`] makes them again at each change of the dynamic
 /// document.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {

@@ -21,7 +21,7 @@ const EXHIBITOR_ADVICE: &str =
 pub(super) const DCS_SECTIONS: [&str; 8] =
     ["consul", "etcd", "etcd3", "exhibitor", "kubernetes", "raft", "redis", "zookeeper"];
 
-/// The Cargo features of all stores. A program passes those that it was built with to [`load`](super::load).
+/// The Cargo features of all stores. A program passes those that it was built with to [`load`](super::load()).
 pub const ALL_STORES: &[&str] = &["consul", "etcd", "kubernetes", "raft", "redis", "zookeeper"];
 
 /// Checks that this program has a backend for one of [`DCS_SECTIONS`]. The error is the advice for the operator.

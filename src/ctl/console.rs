@@ -108,7 +108,7 @@ impl Console {
     /// Asks for a text. An empty answer means the default; without one the question is repeated. (CTL-005)
     ///
     /// # Errors
-    /// [`CtlError::Aborted`] at the end of stdin.
+    /// `CtlError::Aborted` at the end of stdin.
     pub async fn ask(&self, question: &str, default: Option<&str>) -> Result<String, CtlError> {
         let default_hint = default.map(|default| format!(" [{default}]")).unwrap_or_default();
         loop {

@@ -1,4 +1,4 @@
-//! What the router knows of a cluster at one moment. Plain data: [`members`](super::members) makes it, and the
+//! What the router knows of a cluster at one moment. Plain data: `members` makes it, and the
 //! drivers of HAProxy and PgBouncer act on it.
 
 use hathi_dcs::MemberName;
