@@ -84,10 +84,11 @@ pub(crate) enum PeerResponse {
         settled: bool,
         /// The highest term that the answering member knows.
         term: u64,
-        /// No version reads this, but 0.1.0 refuses an answer without it. (DCS-333)
-        #[serde(default)]
+        /// The asking member is a voter, as far as the answering member knows. Only the version before reads this.
         voter: bool,
-        listing: Listing,
+        /// `None` from the version before.
+        #[serde(default)]
+        listing: Option<Listing>,
     },
     LastLogId(Option<LogId>),
     Written {
@@ -153,7 +154,9 @@ pub(crate) struct Envelope {
 pub(crate) struct RequestFrame<Request = PeerRequest> {
     pub(crate) id: u64,
     pub(crate) ask: Request,
-    pub(crate) envelope: Envelope,
+    /// `None` from the version before.
+    #[serde(default)]
+    pub(crate) envelope: Option<Envelope>,
 }
 
 impl RequestFrame<Option<PeerRequest>> {
@@ -178,7 +181,7 @@ type Waiter = oneshot::Sender<Result<PeerResponse, WireError>>;
 
 struct Pending {
     ask: PeerRequest,
-    envelope: Envelope,
+    envelope: Option<Envelope>,
     waiter: Waiter,
 }
 
@@ -238,7 +241,7 @@ impl Peer {
     pub(crate) async fn request(
         &self,
         ask: PeerRequest,
-        envelope: Envelope,
+        envelope: Option<Envelope>,
         limit: Duration,
     ) -> Result<PeerResponse, WireError> {
         #[cfg(test)]
