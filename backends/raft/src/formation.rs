@@ -54,18 +54,6 @@ impl Listing {
         Self { since: *membership.log_id(), members: members.collect(), voters, author: node.id }
     }
 
-    /// Returns the members of a store of the version before, which are those of the configuration.
-    fn configured(node: &RaftNode, author: &str) -> Self {
-        let members: BTreeMap<_, _> =
-            node.config.members().map(|addr| (node_id(addr), (addr.clone(), None))).collect();
-        Self {
-            since: None,
-            voters: vec![members.keys().copied().collect()],
-            members,
-            author: node_id(author),
-        }
-    }
-
     /// Returns the ID under which this node is listed. Another name at its address is another node, which may be
     /// on its way to a new address.
     fn own_id(&self, node: &RaftNode) -> Option<u64> {
@@ -133,7 +121,7 @@ pub(crate) fn initial_phase(dir: &Path, log: &LogStore) -> VotingPhase {
 }
 
 /// Tells a member without data what this member knows about the cluster. No other member asks this.
-pub(crate) fn describe_cluster(node: &RaftNode, sender: u64, addr: &str) -> PeerResponse {
+pub(crate) fn describe_cluster(node: &RaftNode, addr: &str) -> PeerResponse {
     let phase = *node.phase.lock();
     let history = log_has_history(&node.log) || phase == VotingPhase::Rejoining;
     // The sender would begin a cluster with this member, beside the one that this member is about to begin.
@@ -150,8 +138,8 @@ pub(crate) fn describe_cluster(node: &RaftNode, sender: u64, addr: &str) -> Peer
         history,
         settled: phase == VotingPhase::Member,
         term: node.log.vote().map_or(0, |vote| vote.leader_id.term),
-        voter: node.other_voters().contains(&sender),
-        listing: Some(Listing::of(node)),
+        voter: false,
+        listing: Listing::of(node),
     }
 }
 
@@ -313,7 +301,6 @@ async fn ask_contacts(node: &RaftNode) -> Round {
             }
             Ok(PeerResponse::Who { history: true, settled, term, voter: _, listing }) => {
                 round.has_history = true;
-                let listing = listing.unwrap_or_else(|| Listing::configured(node, addr));
                 let listed = listing.members.values().map(|(addr, _)| addr.clone());
                 sightings.contacts.extend(listed.filter(|addr| *addr != node.config.self_addr));
                 if settled {

@@ -34,7 +34,8 @@ impl Identity {
         let new = Self::new(cluster, &config.name, &config.self_addr);
         let other_owner =
             |actual| StartError::OtherOwner { dir: dir.clone(), actual, expected: new.to_string() };
-        let old = disk::read_single_record(&path.join(FILE))?.map(|bytes| Self::parse(&bytes));
+        let old = disk::read_single_record(&path.join(FILE))?
+            .map(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
         let identity = match old.clone() {
             None if !path.join("log").exists() && !path.join("vote").exists() => new.clone(),
             None | Some(None) => return Err(other_owner("an unknown owner".to_owned())),
@@ -73,17 +74,6 @@ impl Identity {
         }
     }
 
-    fn parse(bytes: &[u8]) -> Option<Self> {
-        serde_json::from_slice(bytes).ok().or_else(|| {
-            // The form from before members had names.
-            let (cluster, addr) = std::str::from_utf8(bytes)
-                .ok()?
-                .strip_prefix("cluster ")?
-                .rsplit_once(" member ")?;
-            Some(Self::new(cluster, addr, addr))
-        })
-    }
-
     /// Takes an ID that no member has ever had.
     pub(crate) fn renew(&mut self) -> io::Result<()> {
         (self.id, self.store_id) = (wire::random_id()?, None);
@@ -116,8 +106,6 @@ mod tests {
         assert_eq!(open("a", "typo:1"), Some(node_id("typo:1")));
         assert_eq!(open("a", "h:1"), Some(node_id("h:1")), "it has never voted");
         std::fs::write(dir.path().join("vote"), "").unwrap();
-        disk::replace(&dir.path().join(FILE), &disk::record(b"cluster /c/ member h:1").unwrap())
-            .unwrap();
         for (name, addr, is_accepted) in
             [("a", "h:1", true), ("a", "h:2", true), ("b", "h:3", false), ("b", "h:2", true)]
         {

@@ -150,7 +150,6 @@ pub(crate) async fn admit(
         )));
     }
     if listed.is_none_or(|listed| listed.addr != *addr) {
-        check_versions(node, &roster, id)?;
         match listed {
             None => tracing::info!("raft: {name} joins at {addr}, as a learner"),
             Some(old) => tracing::info!("raft: {name} has moved from {} to {addr}", old.addr),
@@ -183,7 +182,6 @@ pub(crate) async fn remove(
     if roster.removed.contains_key(&id) {
         return Ok(Ok(()));
     }
-    check_versions(node, &roster, node.id)?;
     let name = &server.name;
     let leader_key = format!("{}leader", node.cluster);
     if node.state.copy().machine.keys.get(&leader_key).is_some_and(|lock| lock.value == *name) {
@@ -205,19 +203,6 @@ pub(crate) async fn remove(
     change_roster(node, |roster| drop(roster.removed.insert(id, removal))).await?;
     node.maintenance_due.notify_one();
     Ok(Ok(()))
-}
-
-/// Fails while a member other than `id` answers that has never told its name. It is of the version before, which talks
-/// only to the members in its file, and adds those again. (DCS-333)
-fn check_versions(node: &RaftNode, roster: &Roster, id: u64) -> Result<(), String> {
-    let membership = node.membership();
-    let is_older = |other: u64| other != id && roster.name(other).is_none() && answers(node, other);
-    match membership.nodes().find(|(other, _)| is_older(**other)) {
-        Some((_, older)) => {
-            Err(format!("the members cannot change before hathi is updated on {}", older.addr))
-        }
-        None => Ok(()),
-    }
 }
 
 /// Returns once this member is known to lead, and has applied all that was committed.

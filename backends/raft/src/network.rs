@@ -94,7 +94,7 @@ impl Link {
         ask: PeerRequest,
         limit: Duration,
     ) -> Result<PeerResponse, WireError> {
-        self.accept(self.peer.request(ask, Some(self.envelope()), limit).await?)
+        self.accept(self.peer.request(ask, self.envelope(), limit).await?)
     }
 
     /// Acts on the answers that concern this member as a whole.

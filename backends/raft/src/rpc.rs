@@ -84,11 +84,10 @@ pub(crate) enum PeerResponse {
         settled: bool,
         /// The highest term that the answering member knows.
         term: u64,
-        /// The asking member is a voter, as far as the answering member knows. Only the version before reads this.
-        voter: bool,
-        /// `None` from the version before.
+        /// No version reads this, but 0.1.0 refuses an answer without it. (DCS-333)
         #[serde(default)]
-        listing: Option<Listing>,
+        voter: bool,
+        listing: Listing,
     },
     LastLogId(Option<LogId>),
     Written {
@@ -154,9 +153,7 @@ pub(crate) struct Envelope {
 pub(crate) struct RequestFrame<Request = PeerRequest> {
     pub(crate) id: u64,
     pub(crate) ask: Request,
-    /// `None` from the version before.
-    #[serde(default)]
-    pub(crate) envelope: Option<Envelope>,
+    pub(crate) envelope: Envelope,
 }
 
 impl RequestFrame<Option<PeerRequest>> {
@@ -181,7 +178,7 @@ type Waiter = oneshot::Sender<Result<PeerResponse, WireError>>;
 
 struct Pending {
     ask: PeerRequest,
-    envelope: Option<Envelope>,
+    envelope: Envelope,
     waiter: Waiter,
 }
 
@@ -241,7 +238,7 @@ impl Peer {
     pub(crate) async fn request(
         &self,
         ask: PeerRequest,
-        envelope: Option<Envelope>,
+        envelope: Envelope,
         limit: Duration,
     ) -> Result<PeerResponse, WireError> {
         #[cfg(test)]

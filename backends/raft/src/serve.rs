@@ -183,12 +183,11 @@ async fn serve_peer(node: Arc<RaftNode>, addr: Arc<str>, mut conn: Conn) -> Wire
                     Ok(frame) => frame,
                     Err(error) => break error,
                 };
-                let envelope = envelope.unwrap_or(Envelope { from: peer, to: None, store_id: None });
                 peer = envelope.from;
                 let inline_response = match &ask {
                     None => Some(PeerResponse::No("this member does not know the request".to_owned())),
                     // Its sender does not know yet who it is.
-                    Some(PeerRequest::Who) => Some(formation::describe_cluster(&node, peer, &addr)),
+                    Some(PeerRequest::Who) => Some(formation::describe_cluster(&node, &addr)),
                     Some(ask) => membership::refuse_request(&node, envelope, &addr)
                         .or_else(|| handle_heartbeat(&node, envelope, ask)),
                 };

@@ -49,7 +49,6 @@ pub enum StateOperation {
         key: String,
         lease: LeaseRequest,
         force: bool,
-        #[serde(default)]
         renewal: bool,
     },
     /// Deletes `key` if its value is `me`, after writing the key and value in `first`. (DCS-004)
@@ -337,14 +336,6 @@ mod tests {
         log.run(hold(3, "b"));
         assert_eq!(log.run(renew(1)), Reply::Held(Some("b".into())));
         assert_eq!(log.0.leases.len(), 1, "it leaves no lease");
-    }
-
-    /// A log entry from before the field `renewal` existed is read with its old meaning.
-    #[test]
-    fn an_older_log_is_read() {
-        let text = r#"{"Hold":{"key":"k","lease":{"id":1,"ttl_ms":2,"owner":"a"},"force":true}}"#;
-        let op: StateOperation = serde_json::from_str(text).expect("an older entry");
-        assert!(matches!(op, StateOperation::Hold { force: true, renewal: false, .. }), "{op:?}");
     }
 
     /// Proves DCS-193 (a racing keepalive wins).

@@ -177,7 +177,7 @@ async fn a_client_moves_no_leader() -> bool {
     let (leader, follower) = (group.leader().await, group.follower().await);
     let term = group.term(leader);
     let mut conn = rpc::connect(&group.addrs[follower], &caller()).await.expect("the password");
-    conn.send(&RequestFrame { id: 1, ask: PeerRequest::TakeOver, envelope: None })
+    conn.send(&RequestFrame { id: 1, ask: PeerRequest::TakeOver, envelope: super::OUTSIDER })
         .await
         .expect("open");
     let answer = conn.recv::<ClientResponse>().await.expect("an answer");

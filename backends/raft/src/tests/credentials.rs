@@ -1,6 +1,7 @@
 //! Who gets through the handshake, and members of other versions.
 
 use super::{Group, caller_with, passwords, undisturbed};
+use crate::config::node_id;
 use crate::credentials::{CertificateFiles, Credentials, Keyring};
 use crate::rpc::{self, PeerResponse, ResponseFrame};
 use crate::wire::{self, Hello, WireError};
@@ -98,7 +99,8 @@ async fn a_withdrawn_credential_ends_its_connections() {
     let group = Group::of(2, 1).await;
     let (node, addr) = (group.node(0), &group.addrs[0]);
     let is_served = async |conn: &mut wire::Conn| {
-        let is_sent = conn.send(&json!({"id": 7, "ask": "Who"})).await.is_ok();
+        let frame = json!({"id": 7, "ask": "Who", "envelope": super::OUTSIDER});
+        let is_sent = conn.send(&frame).await.is_ok();
         is_sent && conn.recv::<ResponseFrame>().await.is_ok()
     };
     for (client, [before, during, after]) in [
@@ -204,6 +206,7 @@ async fn a_member_of_the_next_version_is_served() {
     assert!(why.contains("update the older hathi"), "{why}");
     let mut conn = greet(3..=4).await.expect("version 3");
     let vote = json!({"leader_id": {"term": 1, "node_id": 1}, "committed": true});
+    let envelope = json!({"from": node_id(&group.addrs[1]), "to": null, "store_id": null});
     for (ask, is_known) in [
         (json!({"FromTheFuture": {"x": 1}}), false),
         (json!({"Alive": {"vote": vote, "applied": 0, "new_field": 1}}), true),
@@ -213,7 +216,8 @@ async fn a_member_of_the_next_version_is_served() {
         (json!("Who"), true),
         (json!("LastLogId"), true),
     ] {
-        conn.send(&json!({"id": 7, "ask": ask, "new_field": 1})).await.expect("open");
+        let frame = json!({"id": 7, "ask": ask, "envelope": envelope, "new_field": 1});
+        conn.send(&frame).await.expect("open");
         let ResponseFrame { id, answer } = conn.recv().await.expect("the connection stays");
         assert_eq!(
             (id, !matches!(answer, PeerResponse::No(_))),

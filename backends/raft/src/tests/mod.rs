@@ -14,7 +14,7 @@ use crate::config::RaftConfig;
 use crate::credentials::{Credentials, Keyring};
 use crate::node::RaftNode;
 use crate::raft_thread::RaftThread;
-use crate::rpc::PeerResponse;
+use crate::rpc::{Envelope, PeerResponse};
 use crate::store::RaftStore;
 use hathi_dcs::conformance::PATIENCE_MS;
 pub(crate) use hathi_dcs::conformance::soon;
@@ -80,6 +80,9 @@ pub(crate) fn config(addrs: &[String], n: usize, dir: &std::path::Path) -> RaftC
     config.connection_timeout_ms = 1_000;
     config
 }
+
+/// The envelope of a sender that is no member, and asks any member at an address.
+pub(crate) const OUTSIDER: Envelope = Envelope { from: 1, to: None, store_id: None };
 
 pub(crate) fn passwords(all: &[&str]) -> Credentials {
     Credentials {
