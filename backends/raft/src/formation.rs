@@ -303,7 +303,8 @@ async fn ask_contacts(node: &RaftNode) -> Round {
                 round.has_history = true;
                 let listed = listing.members.values().map(|(addr, _)| addr.clone());
                 sightings.contacts.extend(listed.filter(|addr| *addr != node.config.self_addr));
-                if settled {
+                // A member that has heard its first leader but not its first entry knows of nobody.
+                if settled && !listing.members.is_empty() {
                     round.term = round.term.max(term);
                     round.listings.push(listing);
                 } else {
@@ -316,6 +317,14 @@ async fn ask_contacts(node: &RaftNode) -> Round {
     }
     round.is_incomplete = sightings.contacts.len() > contacts.len();
     round
+}
+
+/// Learns the present members from the contacts, for as long as no leader has sent them.
+pub(crate) async fn refresh_contacts(node: &RaftNode) {
+    let is_rejoining = *node.phase.lock() == VotingPhase::Rejoining;
+    if is_rejoining && node.other_members().is_empty() {
+        ask_contacts(node).await;
+    }
 }
 
 impl Round {

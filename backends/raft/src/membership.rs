@@ -8,11 +8,11 @@
 //! step, so that a leader may die at any moment. A member that is to leave votes until it is out, because the change
 //! needs a majority of the old voters, too. Its lease is never revoked: its agent may count on it for the leader lock.
 
-use crate::election;
 use crate::node::{RaftNode, VotingPhase};
 use crate::roster::{ROSTER_KEY, Removal, Roster, Seat, unix_seconds};
 use crate::rpc::{Applicant, Envelope, PeerRequest, PeerResponse, TWO_STORES};
 use crate::state_machine::{Condition, Reply, StateOperation};
+use crate::{election, formation};
 use hathi_dcs::{Millis, StoreServer, Voters, boottime, json};
 use openraft::{BasicNode, ChangeMembers};
 use std::collections::BTreeSet;
@@ -106,7 +106,9 @@ pub(crate) async fn apply_for_seat(node: &RaftNode) {
         if node.is_leader() {
             let _ = admit(node, node.id, &own).await;
         } else {
-            // Only the leader acts. The others learn the address, without which there may be no election.
+            // Only the leader acts, and it may have joined after this member first asked.
+            formation::refresh_contacts(node).await;
+            // The others learn the address, without which there may be no election.
             let mut contacts = node.sightings.lock().contacts.clone();
             contacts.extend(node.other_members().iter().map(|(_, peer)| peer.addr().to_owned()));
             let requests = contacts.iter().map(|addr| async {

@@ -254,6 +254,24 @@ async fn an_early_joiner_begins_no_store() {
     }
 }
 
+/// Proves DCS-342: a node that waits to be listed finds a leader of which it has not heard before.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiting_joiner_finds_the_leader() {
+    let mut group = Group::named(3).await;
+    group.join(0, |config| config.name = "m2".to_owned());
+    let is_refused = |node: &Arc<crate::node::RaftNode>| {
+        node.obstacle.lock().as_ref().is_some_and(|why| why.contains("has a member m2 already"))
+    };
+    let joiner = until("it is refused", || group.threads[3].node().ok().filter(is_refused)).await;
+    joiner.network.cut(true);
+    group.remove(0, "m2").await.expect("accepted");
+    group.await_voters(0, &[0, 1]).await;
+    let follower = group.addrs[group.follower().await].clone();
+    joiner.sightings.lock().contacts = [follower].into();
+    joiner.network.cut(false);
+    group.await_record(0, "three voters", |record| record.voters().total == 3).await;
+}
+
 /// Proves DCS-343: the next leader finishes a removal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removal_outlives_the_leader() {
