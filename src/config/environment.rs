@@ -240,14 +240,6 @@ pub(super) fn apply_consul_variables(document: &mut Document, environment: &Envi
     });
 }
 
-/// True for a variable that hathi reads. Child processes of the agent do not inherit these
-/// variables. (CFG-004)
-pub fn is_config_variable(name: &str) -> bool {
-    let short = name.strip_prefix(PREFIX);
-    name == CONFIGURATION_VARIABLE
-        || short.is_some_and(|s| target(s).is_some() || is_store_login(s))
-}
-
 fn is_store_login(short: &str) -> bool {
     let names = [
         "ETCD_USERNAME",
@@ -464,19 +456,6 @@ mod tests {
             assert_eq!(warnings.len(), 1, "{name}");
             assert!(warnings[0].starts_with(&format!("{name}: ")), "{warnings:?}");
             assert!(!warnings[0].contains("perhaps"), "{warnings:?}");
-        }
-    }
-
-    /// Proves CFG-004.
-    #[test]
-    fn our_variables_are_known() {
-        for name in
-            ["PATRONI_CONFIGURATION", "PATRONI_SUPERUSER_PASSWORD", "PATRONI_ETCD3_PASSWORD"]
-        {
-            assert!(is_config_variable(name), "{name}");
-        }
-        for name in ["PATH", "PATRONI_", "PATRONI_WHATEVER"] {
-            assert!(!is_config_variable(name), "{name}");
         }
     }
 }

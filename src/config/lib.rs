@@ -67,7 +67,7 @@ pub use edit::with_value;
 pub use effective::effective;
 pub use effective_values::{EffectiveValue, effective_values, with_overrides};
 pub use emit::{to_flow_yaml, to_sorted_yaml, to_yaml};
-pub use environment::{Environment, is_config_variable};
+pub use environment::Environment;
 pub use error::{ConfigError, ConfigIssue, IssueSeverity, Origin};
 pub use hathi_dcs::sections::{
     ConsulConsistency, ConsulSection, ConsulService, EtcdSection, EtcdSrv, KubernetesPort,

@@ -143,7 +143,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-661 (which variables).
+    /// Proves CFG-004, PG-661 (which variables).
     #[test]
     fn secret_variables_are_known() {
         for (name, value, expected) in [

@@ -49,7 +49,7 @@ impl<'a> NewFile<'a> {
         sync_parent(self.path).map(|()| file)
     }
 
-    /// Creates the temporary file anew, so that no link in its place is followed. Nothing is synced.
+    /// Removes the temporary file and creates it again, so that no link in its place is followed. Nothing is synced.
     pub fn write(&self, content: &[u8], mode: u32) -> io::Result<File> {
         remove(&self.temporary)?;
         let mut file =
