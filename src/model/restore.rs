@@ -17,6 +17,9 @@ pub struct Restore {
     pub member: MemberName,
     /// The system identifier of the data that are replaced.
     pub system_id: String,
+    /// That of the backup, from the decision on. It differs if an upgrade lies between the two.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_id: Option<String>,
     /// Their timeline. `/history` does not tell it once a restore has skipped a number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_timeline: Option<Timeline>,
@@ -25,7 +28,7 @@ pub struct Restore {
     /// The results of the members' checks.
     #[serde(default)]
     pub checks: BTreeMap<MemberName, RestoreCheck>,
-    /// The timelines that restores have ended, the oldest first.
+    /// The timelines that operations have ended, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub abandoned: Vec<AbandonedTimeline>,
     /// Why the backup was not recovered, in the step `failed`.
@@ -64,6 +67,9 @@ pub enum RestoreCheck {
     Ready {
         /// The directories that will have the old data.
         old_data: Vec<String>,
+        /// The major versions that the cluster has had, and whose programs this member lacks. (HA-728)
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        missing_majors: Vec<u32>,
         /// The method, on the member that restores.
         #[serde(skip_serializing_if = "Option::is_none")]
         method: Option<String>,
@@ -72,11 +78,14 @@ pub enum RestoreCheck {
     Refused(String),
 }
 
-/// The timeline on which the cluster was when a restore replaced its data.
+/// The timeline on which the cluster was when a restore, an upgrade or a rollback replaced its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AbandonedTimeline {
     pub timeline: Timeline,
     pub until: DateTime<Utc>,
+    /// The major version of those data; `None`: the cluster had not been upgraded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub major: Option<u32>,
 }
 
 /// True for a text that is safe in a path and in a command line.
@@ -95,6 +104,33 @@ impl Restore {
     pub fn last(view: &ClusterView) -> Option<Self> {
         let value = view.operation_value(Self::KIND.decided_field())?;
         Self::parse(value).filter(|it| it.step.is_decided())
+    }
+
+    /// The system identifier of the restored data. An earlier hathi has not recorded it.
+    pub fn result_id(&self) -> &str {
+        self.restored_id.as_deref().unwrap_or(&self.system_id)
+    }
+
+    /// The major version that the cluster had at the target time; `None`: its present one, or not known.
+    pub fn major_at_target(&self) -> Option<u32> {
+        let time = self.target.time?;
+        self.abandoned.iter().filter(|it| time < it.until).find_map(|it| it.major)
+    }
+
+    /// Checks that no member lacks the programs for a backup of this major version. (HA-728)
+    ///
+    /// # Errors
+    /// The line for the operator.
+    pub fn check_programs(&self, major: u32) -> Result<(), String> {
+        let lacking = self.checks.iter().find(|(_, check)| match check {
+            RestoreCheck::Ready { missing_majors, .. } => missing_majors.contains(&major),
+            RestoreCheck::Refused(_) => false,
+        });
+        lacking.map_or(Ok(()), |(name, _)| {
+            Err(format!(
+                "the restored data would be of PostgreSQL {major}, whose programs are not found on {name}: install them there"
+            ))
+        })
     }
 
     /// Reads a record; `None` if it is damaged.

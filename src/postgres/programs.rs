@@ -2,9 +2,14 @@
 //! (PG-825)
 
 use crate::config::PostgresSettings;
+use crate::data_dir::atomic_files::replace_if_changed;
 use crate::data_dir::major_version;
+use crate::data_dir::old_data::with_suffix;
 use crate::data_dir::preflight::major_of;
+use hathi_model::operation::Operations;
 use hathi_model::upgrade::Upgrade;
+use hathi_process::private_file;
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -36,14 +41,16 @@ pub fn major_in(directory: &Path) -> Option<u32> {
     major_of(&String::from_utf8_lossy(&output.stdout))
 }
 
+fn directory_on_path() -> Option<PathBuf> {
+    let path = std::env::var_os("PATH")?;
+    std::env::split_paths(&path).find(|directory| directory.join("postgres").is_file())
+}
+
 /// Returns the first directory with this major version: one of `known`, one whose path differs from theirs only by the
 /// version, or the distribution's. `None` in `known` is the `PATH`.
 pub fn find(major: u32, known: &[Option<PathBuf>]) -> Option<PathBuf> {
-    let on_path = || {
-        let path = std::env::var_os("PATH")?;
-        std::env::split_paths(&path).find(|directory| directory.join("postgres").is_file())
-    };
-    let known: Vec<PathBuf> = known.iter().filter_map(|it| it.clone().or_else(on_path)).collect();
+    let known: Vec<PathBuf> =
+        known.iter().filter_map(|it| it.clone().or_else(directory_on_path)).collect();
     let siblings = known.iter().map(|it| with_major(&it.to_string_lossy(), major).into());
     let usual = usual_directories_of(major);
     known.iter().cloned().chain(siblings).chain(usual).find(|it| major_in(it) == Some(major))
@@ -59,27 +66,87 @@ fn with_major(path: &str, major: u32) -> String {
     parts.map(replace).collect()
 }
 
-/// Returns the directory of the programs for the data directory as it is now. It is `configured`, unless the cluster was
-/// upgraded by `hathi ctl upgrade` and `configured` has another version. `last`: the last such upgrade.
-pub(crate) fn for_data(
+/// The file that lists the directories of the programs that this member has used, the latest first. It lies beside the
+/// data directory, because that may be empty, or have a backup. (PG-930)
+fn used_file(settings: &PostgresSettings) -> PathBuf {
+    with_suffix(&settings.data_dir, "_cluster.programs")
+}
+
+/// Reads that file, unless another user may have written it.
+fn used_directories(settings: &PostgresSettings) -> Vec<PathBuf> {
+    let file = private_file::open(&used_file(settings), std::fs::File::options().read(true));
+    let text = file.and_then(std::io::read_to_string).unwrap_or_default();
+    text.lines().map(PathBuf::from).collect()
+}
+
+/// Adds the present programs and the `chosen` ones to that file. A member that has only used `configured` has none.
+pub(crate) fn note_used(
     settings: &PostgresSettings,
     configured: Option<&Path>,
-    last: Option<&Upgrade>,
-) -> Option<PathBuf> {
+    chosen: Option<&Path>,
+) {
+    let (present, earlier) = (settings.bin_dir.as_deref(), used_directories(settings));
+    if chosen == configured && present == configured {
+        return;
+    }
+    let all = chosen.into_iter().chain(present).chain(earlier.iter().map(PathBuf::as_path));
+    let mut seen = BTreeSet::new();
+    let lines: Vec<_> = all.filter(|it| seen.insert(*it)).map(Path::to_string_lossy).collect();
+    let file = used_file(settings);
+    if let Err(why) = replace_if_changed(&file, lines.join("\n").as_bytes(), 0o600) {
+        tracing::warn!(target: "hathi::postgres", "{}: {why}; set postgresql.bin_dir to the programs in use", file.display());
+    }
+}
+
+/// Returns the directories that upgrades have named or used.
+fn hints(settings: &PostgresSettings, operations: &Operations) -> Vec<PathBuf> {
     let noted = std::fs::read_to_string(settings.data_dir.join(PROGRAMS_FILE)).ok();
-    let major = match major_version(&settings.data_dir) {
-        0 => last.map(|upgrade| upgrade.major()),
-        major => (noted.is_some() || last.is_some()).then_some(major),
-    };
-    let configured = configured.map(Path::to_owned);
-    let hints = noted.into_iter().chain(last.and_then(|upgrade| upgrade.request.bin_dir.clone()));
+    let last = operations.last::<Upgrade>();
+    let named = noted.into_iter().chain(last.and_then(|upgrade| upgrade.request.bin_dir.clone()));
     // PostgreSQL's user can write both, and must not choose a program for root's `hathi ctl doctor`.
     let owner = settings.data_dir.metadata().map(|it| it.uid()).ok();
     let user = rustix::process::geteuid();
-    let hints = hints.filter(|_| !user.is_root() || owner == Some(user.as_raw()));
-    let known: Vec<_> =
-        [configured.clone()].into_iter().chain(hints.map(|it| Some(it.into()))).collect();
-    major.and_then(|major| find(major, &known)).or(configured)
+    let named = named.filter(|_| !user.is_root() || owner == Some(user.as_raw()));
+    named.map(PathBuf::from).chain(used_directories(settings)).collect()
+}
+
+fn find_with_hints(major: u32, configured: Option<&Path>, hints: &[PathBuf]) -> Option<PathBuf> {
+    let hints = hints.iter().cloned().map(Some);
+    find(major, &[configured.map(Path::to_owned)].into_iter().chain(hints).collect::<Vec<_>>())
+}
+
+/// Returns the directory of the programs of the `wanted` version, or else for the data directory as it is now. It is
+/// `configured`, unless the cluster was upgraded by `hathi ctl upgrade` and `configured` has another version.
+pub(crate) fn for_data(
+    settings: &PostgresSettings,
+    configured: Option<&Path>,
+    operations: &Operations,
+    wanted: Option<u32>,
+) -> Option<PathBuf> {
+    let hints = hints(settings, operations);
+    let is_upgraded = !hints.is_empty() || operations.last::<Upgrade>().is_some();
+    let of_data = Some(major_version(&settings.data_dir)).filter(|it| *it > 0 && is_upgraded);
+    let major = wanted.or(of_data).or_else(|| operations.major());
+    let found = major.and_then(|major| find_with_hints(major, configured, &hints));
+    // The old version may be uninstalled. The agent needs some programs to start, and then learns the cluster's version.
+    let has_server = |directory: &Path| directory.join("postgres").is_file();
+    let is_installed = || match configured {
+        Some(directory) => has_server(directory),
+        None => directory_on_path().is_some(),
+    };
+    let last_used = || hints.iter().find(|it| has_server(it) && !is_installed()).cloned();
+    found.or_else(last_used).or(configured.map(Path::to_owned))
+}
+
+/// Returns the major versions that the cluster has had, and whose programs are not found.
+pub(crate) fn missing_majors(
+    settings: &PostgresSettings,
+    configured: Option<&Path>,
+    operations: &Operations,
+) -> Vec<u32> {
+    let hints = hints(settings, operations);
+    let majors: BTreeSet<u32> = operations.generations().iter().map(|it| it.major).collect();
+    majors.into_iter().filter(|it| find_with_hints(*it, configured, &hints).is_none()).collect()
 }
 
 #[cfg(test)]
@@ -98,7 +165,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-825: the programs follow the data only after an upgrade, and the configured ones come first.
+    /// Proves PG-825 and PG-930: the programs follow the data only after an upgrade, and the configured ones come first.
     #[test]
     fn the_programs_follow_upgraded_data() {
         let dir = tempfile::tempdir().unwrap();
@@ -111,13 +178,27 @@ mod tests {
             std::fs::set_permissions(program, PermissionsExt::from_mode(0o755)).unwrap();
         }
         let settings = PostgresSettings::new("a", "s", dir.path(), 5432);
-        let chosen = |configured: &str| for_data(&settings, Some(&at(configured)), None);
+        let none = Operations::default();
+        let chosen = |configured: &str| for_data(&settings, Some(&at(configured)), &none, None);
         std::fs::write(at("PG_VERSION"), "36\n").unwrap();
         assert_eq!(chosen("old"), Some(at("old")), "a wrong bin_dir stays an error");
         std::fs::write(at(PROGRAMS_FILE), at("new").to_str().unwrap()).unwrap();
         assert_eq!(chosen("old"), Some(at("new")));
         assert_eq!(chosen("removed"), Some(at("new")));
         assert_eq!(chosen("own"), Some(at("own")));
+
+        // The data directory is lost, and then gets a backup.
+        let mut emptied = PostgresSettings::new("a", "s", at("data"), 5432);
+        emptied.bin_dir = Some(at("old"));
+        note_used(&emptied, Some(&at("old")), Some(&at("new")));
+        let found = |configured: &str| for_data(&emptied, Some(&at(configured)), &none, None);
+        assert_eq!([found("old"), found("removed")], [Some(at("old")), Some(at("new"))]);
+        std::fs::create_dir(at("data")).unwrap();
+        for (major, configured, expected) in [("36", "old", "new"), ("35", "new", "old")] {
+            std::fs::write(at("data/PG_VERSION"), major).unwrap();
+            assert_eq!(found(configured), Some(at(expected)));
+        }
+
         // Only root can give a directory away.
         if std::os::unix::fs::chown(dir.path(), Some(65534), None).is_ok() {
             assert_eq!(

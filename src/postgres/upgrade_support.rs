@@ -39,7 +39,7 @@ impl LocalPostgres {
     /// Takes note that other data, or none, are in the place of the data directory. No server runs there.
     pub async fn on_data_replaced(&self) {
         self.data_dir.invalidate_cache();
-        self.server.active_settings.select_programs().await;
+        self.server.active_settings.select_programs(None).await;
         let data_dir = self.server.settings().data_dir.clone();
         let role = run_blocking(move || role_on_disk(&data_dir)).await;
         self.server.set_state(State::Stopped);

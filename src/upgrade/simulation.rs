@@ -399,6 +399,10 @@ impl UpgradeHost for Agent<'_> {
 
     async fn sleep(&self, _: u64) {}
 
+    fn wall_time(&self) -> hathi_model::upgrade::WallTime {
+        Default::default()
+    }
+
     fn holds_lock(&self) -> bool {
         self.machine().has_lease
     }

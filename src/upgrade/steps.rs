@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use hathi_dcs::{ClusterView, DcsError, Expect, Freshness, History, MemberName, Status, SyncState};
 use hathi_model::operation::{self, OperationStep};
+use hathi_model::restore::AbandonedTimeline;
 use hathi_model::upgrade::{Bundle, Checkpoint, MemberProgress, Upgrade, UpgradeHost, UpgradeWork};
 
 /// Number and interval (in milliseconds) of the polls with which the new primary waits for its standbys before it admits clients.
@@ -215,7 +216,15 @@ impl Steps<'_> {
 
     /// The one write that decides. (PG-831)
     async fn decide(&self) -> Result<(), String> {
-        self.update(|upgrade| upgrade.step = OperationStep::Starting).await
+        let (until, major) = (self.host.wall_time(), Some(self.upgrade.from()));
+        // A restore to an earlier time must follow this timeline, which `/history` is about to forget. (HA-727)
+        let checkpoint = self.upgrade.checkpoint;
+        let ended = checkpoint.map(|it| AbandonedTimeline { timeline: it.timeline, until, major });
+        self.update(|upgrade| {
+            upgrade.step = OperationStep::Starting;
+            upgrade.abandoned.extend(ended);
+        })
+        .await
     }
 
     /// `/initialize` comes last, because it shows that the rest is done. (PG-832)

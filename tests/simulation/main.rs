@@ -8,6 +8,7 @@
 //! SIM_SEED=4711 SIM_REQUESTS=1                 the same with each request to the DCS
 //! SIM_SEEDS=20000                              number of seeds (default 2,000; scripts/test: 100, --full: 10,000),
 //!                                              SIM_FROM=n from n on
+//! SIM_SEQUENCE=7                               only this sequence of upgrades and restores
 //! SIM_THREADS=2                                number of threads
 //! SIM_REPLAY=1                                 records and replays every cycle of every seed
 //! SIM_UNGUARDED=1                              without the guard, as some mutations run

@@ -551,7 +551,7 @@ impl Postgres for AgentPorts {
     }
 
     async fn check_restore(&self, _: &str, _: Option<&RestoreTarget>, _: Deadline) -> RestoreCheck {
-        RestoreCheck::Ready { old_data: Vec::new(), method: None }
+        RestoreCheck::Ready { old_data: Vec::new(), missing_majors: Vec::new(), method: None }
     }
 
     fn cancel(&self) {

@@ -2,7 +2,7 @@
 
 use crate::connection::Context;
 use crate::model::cluster_health::{streaming_problems, working_leader};
-use crate::model::{dynamic_settings, schedule};
+use crate::model::{dynamic_settings, restored_version, schedule};
 use crate::operations::driver::{Driver, OperationRequest};
 use crate::outcome::{CtlError, Outcome};
 use chrono::Utc;
@@ -163,7 +163,7 @@ fn new_restore(
         let who = member.unwrap_or("a member that may lead");
         return Err(format!("no agent of {who} runs: start it, or see `hathi ctl list`"));
     };
-    let abandoned = Restore::last(view).map(|last| last.abandoned).unwrap_or_default();
+    let abandoned = Operations::of(view).abandoned();
     // The latest timeline leaves out what an earlier restore has discarded. (CTL-583)
     let then = abandoned.iter().find(|old| target.time.is_some_and(|time| time < old.until));
     target.timeline = target.timeline.or(then.map(|old| old.timeline.to_string()));
@@ -172,6 +172,7 @@ fn new_restore(
         step: OperationStep::Checking,
         member: chosen.name.clone(),
         system_id: view.initialize.clone().unwrap_or_default(),
+        restored_id: None,
         old_timeline: view.members.iter().filter_map(|member| member.data.timeline).max(),
         target,
         checks: BTreeMap::new(),
@@ -193,7 +194,7 @@ fn check_ready(restore: &Restore, view: &ClusterView) -> Result<(), String> {
         };
         return Err(format!("{name} cannot take part in the restore: {why}"));
     }
-    Ok(())
+    restore.major_at_target().map_or(Ok(()), |major| restore.check_programs(major))
 }
 
 /// The request for a new restore. (CTL-580)
@@ -225,6 +226,7 @@ impl OperationRequest for RestoreRequest<'_> {
     ) -> Result<bool, CtlError> {
         check_ready(restore, view).map_err(CtlError::refused)?;
         print_plan(driver, restore);
+        restored_version::plan(restore, view).iter().for_each(|it| driver.console.print_line(it));
         Ok(true)
     }
 
@@ -314,7 +316,7 @@ fn progress(restore: &Restore, view: &ClusterView) -> Option<String> {
 
 /// Prints the progress until the standbys stream. (CTL-582)
 async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
-    let (restore, _) = driver.wait(id, progress).await?;
+    let (restore, view) = driver.wait(id, progress).await?;
     if restore.step == OperationStep::Failed {
         return Err(CtlError::refused(format!(
             "the restore failed on {}, and the cluster goes on with its old data: {}",
@@ -328,6 +330,7 @@ async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
         cluster.name,
         describe(&restore.target)
     ));
+    restored_version::result(&restore, &view).iter().for_each(|it| console.print_line(it));
     console
         .print_line("Make a new backup now. When you have checked the data, delete the old ones:");
     for (name, places) in old_data(&restore) {

@@ -5,8 +5,9 @@ use crate::model::cluster_health::{streaming_problems, working_leader};
 use crate::model::dynamic_settings;
 use crate::operations::driver::{Driver, OperationRequest};
 use crate::outcome::{CtlError, Outcome};
-use hathi_dcs::{ClusterView, MemberName};
+use hathi_dcs::{ClusterView, MemberName, Timeline};
 use hathi_model::operation::{OperationKind, OperationStep, Operations};
+use hathi_model::restore::AbandonedTimeline;
 use hathi_model::upgrade::{MemberProgress, OLDEST_TARGET, Upgrade, UpgradeRequest};
 use serde_json::json;
 use std::time::Duration;
@@ -94,6 +95,8 @@ pub async fn run(context: &Context<'_>, arguments: &UpgradeArguments) -> Result<
         arguments.to.is_none_or(|to| to == upgrade.request.to) && !arguments.check
     };
     let running = pending.clone().filter(|it| it.step == OperationStep::Running);
+    // A restore may have returned the cluster to another version. (CTL-741)
+    let last = last.filter(|it| Operations::of(&view).major() == Some(it.major()));
     let made = running
         .or(last.filter(|it| !it.is_rolled_back || arguments.to.is_none()))
         .filter(is_requested);
@@ -393,6 +396,12 @@ async fn roll_back(driver: &Driver<'_>, last: &Upgrade) -> Result<Outcome, CtlEr
     driver
         .update(&last.id, |upgrade: &mut Upgrade, view| {
             check_rollback(upgrade, view, member)?;
+            let of_leader = view.leader_member().and_then(|it| it.data.timeline);
+            upgrade.abandoned.push(AbandonedTimeline {
+                timeline: view.history.cluster_timeline().max(of_leader).unwrap_or(Timeline(1)),
+                until: chrono::Utc::now(),
+                major: Some(upgrade.request.to),
+            });
             (upgrade.is_rolled_back, upgrade.step, upgrade.leader) =
                 (true, OperationStep::Starting, member.clone());
             (upgrade.request.held_back, upgrade.progress, upgrade.notes) = Default::default();

@@ -3,5 +3,6 @@
 pub mod cluster_health;
 pub mod copy_progress;
 pub mod dynamic_settings;
+pub mod restored_version;
 pub mod schedule;
 pub mod store_health;

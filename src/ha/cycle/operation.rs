@@ -9,13 +9,12 @@ use crate::context::Cycle;
 use crate::cycle::{restore, upgrade};
 use crate::decision::Decision;
 use crate::freshness;
-use hathi_dcs::{ClusterView, Expect, Stored, SystemId, Version};
+use hathi_dcs::{ClusterView, Expect, Stored, Version};
 use hathi_model::decision::Lock;
 use hathi_model::observation::DataDirContent;
 use hathi_model::operation::{Operations, legacy};
-use hathi_model::restore::Restore;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use hathi_model::upgrade::{Upgrade, UpgradeWork};
+use hathi_model::upgrade::UpgradeWork;
 use std::sync::Arc;
 
 /// The part of this member in an operation. It controls PostgreSQL, also in a pause.
@@ -62,7 +61,9 @@ async fn reconcile(cycle: &mut Cycle<'_>) {
     let ids = cycle.view.system_id().zip(cycle.pg.system_id.clone()).filter(|(a, b)| a != b);
     let own = copy
         .as_deref()
-        .filter(|copy| ids.as_ref().is_none_or(|(cluster_id, _)| has_id(copy, cluster_id)))
+        .filter(|copy| {
+            ids.as_ref().is_none_or(|(cluster_id, _)| copy.has_system_id(cluster_id.as_str()))
+        })
         .unwrap_or(&none);
     let has_key = cycle.view.has_operation_key();
     let is_behind = add_copy(&mut known, own, &cycle.view);
@@ -105,7 +106,7 @@ async fn reconcile(cycle: &mut Cycle<'_>) {
         note.removed.clone_from(&own.removed);
     }
     // Data that have strayed into this cluster must not carry its records back to their own.
-    let is_foreign = ids.is_some_and(|(_, own_id)| !has_id(&note, &own_id));
+    let is_foreign = ids.is_some_and(|(_, own_id)| !note.has_system_id(own_id.as_str()));
     let is_new = !is_foreign && note != *copy.as_deref().unwrap_or(&none);
     // A task may be replacing the data directory.
     if cycle.loop_state.task.is_none() && (is_new || is_empty) {
@@ -120,11 +121,4 @@ fn add_copy(records: &mut Operations, copy: &Operations, view: &ClusterView) -> 
         records.removed.clone_from(&copy.removed);
     }
     !is_mutated(Mutation::IgnoresOperationCopy) && records.catch_up(copy)
-}
-
-/// True if a decided operation has replaced or made data with this identifier.
-fn has_id(records: &Operations, id: &SystemId) -> bool {
-    let upgraded = records.last::<Upgrade>().map(Upgrade::system_ids);
-    records.last::<Restore>().is_some_and(|restore| restore.system_id == id.as_str())
-        || upgraded.is_some_and(|(current, outdated)| [current, outdated].contains(&id.as_str()))
 }

@@ -15,7 +15,7 @@ use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use hathi_dcs::{MemberName, State, Timeline};
 use hathi_model::decision::Lock;
 use hathi_model::observation::{DataDirContent, Observation};
-use hathi_model::operation::{self, OperationKind, OperationStep};
+use hathi_model::operation::{self, OperationKind, OperationStep, Operations};
 use hathi_model::restore::{AbandonedTimeline, Restore, RestoreCheck, RestoreWork};
 use hathi_model::task::{Task, TaskKind};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -42,9 +42,9 @@ fn part_of(
     me: &MemberName,
     pg: &Observation,
     running: Option<&Restore>,
-    last: Option<&Restore>,
+    operations: &Operations,
 ) -> Option<Part> {
-    let marks = &pg.storage.restore;
+    let (marks, last) = (&pg.storage.restore, operations.last::<Restore>());
     if let Some(id) = &marks.begun
         && running.is_none_or(|running| running.id != *id)
     {
@@ -62,10 +62,10 @@ fn part_of(
     if last.step == OperationStep::Starting && last.member != *me {
         return Some(Part::Wait(last.clone()));
     }
-    // Data with another identifier come from a later major upgrade, or are not the cluster's at all.
+    let origin = marks.origin.as_deref();
+    let replaced = pg.system_id.as_ref().and_then(|id| operations.replaced_by(id.as_str(), origin));
     let is_old = pg.data_dir == DataDirContent::Present
-        && pg.system_id.as_ref().is_some_and(|id| id.as_str() == last.system_id)
-        && marks.origin.as_ref() != Some(&last.id)
+        && replaced == Some(OperationKind::Restore)
         && !marks.is_unreadable
         && !is_mutated(Mutation::OldDataReturn);
     is_old.then(|| Part::Replace(last.clone()))
@@ -78,12 +78,14 @@ pub async fn find_part(cycle: &mut Cycle<'_>) -> Option<Part> {
     let has_restore_task = cycle.loop_state.task.is_some_and(|task| task.kind == TaskKind::Restore);
     cycle.loop_state.restore.has_part = false;
     let has_begun = has_restore_task || cycle.pg.storage.restore.begun.is_some();
-    if pending.is_none() && last.is_none() && !has_begun {
+    // An upgrade is first kept or undone. Its undo would remove the restored data. (HA-729)
+    let is_upgrading = cycle.pg.storage.begun_upgrade.is_some();
+    if (is_upgrading || pending.is_none() && last.is_none()) && !has_begun {
         return None;
     }
     let (me, pg) = (cycle.my_name().clone(), cycle.pg.clone());
     let running = pending.as_ref().filter(|pending| pending.step == OperationStep::Running);
-    let part = part_of(&me, &pg, running, last.as_ref());
+    let part = part_of(&me, &pg, running, &Operations::of(&cycle.view));
     let recovers = matches!(part, Some(Part::Recover(_)));
     if !recovers {
         cycle.loop_state.restore.failure = None;
@@ -233,12 +235,21 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
         let work = RestoreWork::Recover { id: restore.id.clone(), target: restore.target.clone() };
         return Decision::task("restoring the cluster from a backup", Task::Restore(work));
     }
+    let operations = Operations::of(&cycle.view);
+    let restored_id = cycle.pg.system_id.as_ref().map(|id| id.as_str().to_owned());
+    let restored_major = restored_id.as_deref().and_then(|id| operations.major_of(id));
+    if let Some(why) = restored_major.and_then(|major| restore.check_programs(major).err()) {
+        cycle.add_reason("HA-728", why.clone());
+        cycle.loop_state.restore.failure = Some(why);
+        return Decision::line("a member cannot run the restored data").again_at(cycle.now());
+    }
     let newest = cycle.view.history.cluster_timeline().max(restore.old_timeline);
     let (timeline, until) = (newest.unwrap_or(Timeline(1)), cycle.ports.clock.wall());
-    let abandoned = AbandonedTimeline { timeline, until };
+    let abandoned = AbandonedTimeline { timeline, until, major: operations.major() };
     let decide = |it: &mut Restore| {
         it.step = OperationStep::Starting;
         it.abandoned.push(abandoned);
+        it.restored_id.clone_from(&restored_id);
     };
     write(cycle, restore, decide).await;
     Decision::line("the backup is recovered")

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use hathi_dcs::{Dcs, DcsError, Deadline, MemberName, Role, State};
 use hathi_model::effects::{StopMode, StopRequest, WalReceivers};
 use hathi_model::task::TaskOutcome;
-use hathi_model::upgrade::{UpgradeHost, UpgradeWork};
+use hathi_model::upgrade::{UpgradeHost, UpgradeWork, WallTime};
 
 pub async fn run(context: &TaskContext, work: &UpgradeWork) -> TaskOutcome {
     let result = context.ports.upgrader.run(work, &context.view, context).await;
@@ -31,6 +31,10 @@ impl UpgradeHost for TaskContext {
 
     async fn sleep(&self, ms: u64) {
         self.ports.clock.sleep_until(self.ports.clock.now().plus(ms)).await;
+    }
+
+    fn wall_time(&self) -> WallTime {
+        self.ports.clock.wall()
     }
 
     fn holds_lock(&self) -> bool {

@@ -1191,7 +1191,7 @@ impl Postgres for TestPorts {
     }
 
     async fn check_restore(&self, _: &str, _: Option<&RestoreTarget>, _: Deadline) -> RestoreCheck {
-        RestoreCheck::Ready { old_data: Vec::new(), method: None }
+        RestoreCheck::Ready { old_data: Vec::new(), missing_majors: Vec::new(), method: None }
     }
 
     async fn restore(&self, _: &RestoreWork) -> Result<(), PgError> {

@@ -117,6 +117,32 @@ fn old_data_neither_lead_nor_follow() {
     }
 }
 
+/// Proves HA-728 and HA-729.
+#[test]
+fn a_restore_knows_the_last_upgrade() {
+    let crossing = |world: &mut TestWorld| {
+        let own = world.pg.system_id.as_ref().map(|id| id.as_str().to_owned());
+        let records = &mut world.view.operation.as_mut().unwrap().value;
+        let upgraded = json!({
+            "id": "u", "step": "done", "leader": "a", "system_id": own, "to": 17,
+            "checks": {"a": {"from": 15}}, "bundle": {"bytes": 1, "sha256": "", "system_id": "8"},
+        });
+        records.insert("upgraded".to_owned(), upgraded);
+        records["restore"]["checks"] =
+            json!({"b": {"ready": {"old_data": [], "missing_majors": [15]}}});
+        world.pg.storage.restore.begun = Some("x".into());
+        world.pg.storage.restore.origin = Some("x".into());
+    };
+    let mut lacking = stopped("running", "a").set(crossing);
+    assert!(!lacking.cycle().did(like!(WriteOperation(_))));
+    let line = lacking.cycle().line;
+    assert!(line.contains("PostgreSQL 15, whose programs are not found on b"), "{line}");
+
+    let upgrading = |world: &mut TestWorld| world.pg.storage.begun_upgrade = Some("u".into());
+    let came = stopped("running", "a").set(upgrading).cycle();
+    assert!(matches!(came.task, Some(Task::Upgrade { .. })), "{came:?}");
+}
+
 /// Moves the records to `/config`, as version 0.1.0 or a saved document has them.
 fn move_to_config(world: &mut TestWorld) {
     world.view.config = world.view.operation.take();

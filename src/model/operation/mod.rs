@@ -10,6 +10,7 @@
 //! time. `is_legal_move` lists the moves, and [`Operations::update`] is the only function that writes them.
 
 pub mod legacy;
+mod lineage;
 #[cfg(test)]
 mod tests;
 
@@ -296,7 +297,9 @@ impl Operations {
         if let Some(why) = self.obstacle(R::KIND) {
             return Err(UpdateError::Refused(why.to_owned()));
         }
-        self.pending = Some(record.into_operation());
+        let mut record = record.into_operation();
+        self.pass_on(&mut record);
+        self.pending = Some(record);
         Ok(())
     }
 
@@ -339,6 +342,9 @@ impl Operations {
             return Err(UpdateError::Refused(self.obstacle(R::KIND).unwrap_or_default().into()));
         }
         if after.step().is_decided() {
+            if let Some(restore) = Restore::of(&after).filter(|_| !before.step().is_decided()) {
+                self.close_upgrade(restore);
+            }
             self.pending.take_if(|pending| *pending == before);
             self.decided.insert(R::KIND, after);
         } else {

@@ -4,11 +4,11 @@
 mod port;
 mod work;
 
-pub use port::{NoUpgrader, UpgradeHost, Upgrader};
+pub use port::{NoUpgrader, UpgradeHost, Upgrader, WallTime};
 pub use work::{MemberFacts, UpgradeWork, next_work};
 
 use crate::operation::{self, Operation, OperationKind, OperationRecord, OperationStep};
-use crate::restore::is_plain_word;
+use crate::restore::{AbandonedTimeline, Restore, is_plain_word};
 use hathi_dcs::{ClusterView, Lsn, MemberName, Timeline};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -16,6 +16,8 @@ use std::collections::BTreeMap;
 
 /// The oldest version to which a cluster can be upgraded. An older pg_upgrade gives the tablespaces other OIDs.
 pub const OLDEST_TARGET: u32 = 15;
+/// Time limit in milliseconds for the archive hook, during which no client can write.
+pub const ARCHIVE_HOOK_LIMIT_MS: u64 = 60_000;
 
 /// One upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,9 +44,24 @@ pub struct Upgrade {
     /// The cluster has returned to the data of the member that was held back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rolled_back: bool,
+    /// The data on both sides of the earlier upgrades. A backup, or a member that was down, may still have them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier: Vec<Generation>,
+    /// The timelines that upgrades and rollbacks have ended, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub abandoned: Vec<AbandonedTimeline>,
     /// Sentences for the operator: why the upgrade failed, or what is left to do after it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+}
+
+/// The data that one upgrade has read or made. (HA-725)
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Generation {
+    /// The id of that upgrade.
+    pub upgrade: String,
+    pub system_id: String,
+    pub major: u32,
 }
 
 /// The request of the operator.
@@ -137,6 +154,8 @@ impl Upgrade {
             bundle: None,
             progress: BTreeMap::new(),
             is_rolled_back: false,
+            earlier: Vec::new(),
+            abandoned: Vec::new(),
             notes: Vec::new(),
         }
     }
@@ -176,6 +195,33 @@ impl Upgrade {
     pub fn system_ids(&self) -> (&str, &str) {
         let new = self.bundle.as_ref().map_or("", |bundle| &bundle.system_id);
         if self.is_rolled_back { (&self.system_id, new) } else { (new, &self.system_id) }
+    }
+
+    /// Returns the data on both sides of the earlier upgrades and of this one, the oldest first.
+    pub fn generations(&self) -> Vec<Generation> {
+        let new = self.bundle.iter().map(|bundle| (&bundle.system_id, self.request.to));
+        let own = [(&self.system_id, self.from())].into_iter().chain(new).map(|(id, major)| {
+            Generation { upgrade: self.id.clone(), system_id: id.clone(), major }
+        });
+        self.earlier.iter().cloned().chain(own).collect()
+    }
+
+    /// True if the cluster has had data with this system identifier, and has others after the decision. (HA-725)
+    pub fn has_replaced(&self, system_id: &str) -> bool {
+        let (current, outdated) = self.system_ids();
+        system_id != current
+            && (system_id == outdated || self.earlier.iter().any(|it| it.system_id == system_id))
+    }
+
+    /// False if the last restore came later. Then that says which data are the cluster's. (HA-725)
+    pub fn is_in_force(&self, last: Option<&Restore>) -> bool {
+        last.is_none_or(|restore| {
+            // An earlier hathi has allowed a rollback after a restore.
+            let is_discarded = self.is_rolled_back
+                && restore.restored_id.is_none()
+                && restore.system_id == self.system_ids().1;
+            restore.id < self.id || is_discarded
+        })
     }
 
     /// True if this member has come at least so far.

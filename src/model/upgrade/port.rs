@@ -4,6 +4,9 @@ use crate::upgrade::UpgradeWork;
 use async_trait::async_trait;
 use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, MemberName};
 
+/// A moment on the wall clock of this machine.
+pub type WallTime = chrono::DateTime<chrono::Utc>;
+
 /// The work of a major upgrade, which runs as the one task of the HA loop.
 #[async_trait]
 pub trait Upgrader: Send + Sync {
@@ -45,6 +48,8 @@ pub trait UpgradeHost: Send + Sync {
     fn dcs_deadline(&self) -> Deadline;
 
     async fn sleep(&self, ms: u64);
+
+    fn wall_time(&self) -> WallTime;
 
     /// True while the lease of the leader lock lasts.
     fn holds_lock(&self) -> bool;

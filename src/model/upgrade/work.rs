@@ -3,6 +3,7 @@
 //! It reads only the DCS and the member's disk, so an agent that was killed goes on where it was.
 
 use crate::operation::OperationStep;
+use crate::restore::Restore;
 use crate::upgrade::{MemberProgress, Upgrade};
 use hathi_dcs::{ClusterView, MemberName, Role};
 use serde::{Deserialize, Serialize};
@@ -75,7 +76,10 @@ pub fn next_work(view: &ClusterView, me: &MemberFacts<'_>) -> Option<UpgradeWork
         }
         Some(running) if running.leader == *me.name => Some(of_leader(&running, view, me)),
         Some(running) => Some(of_standby(&running, me)),
-        None => after_decision(&last?, view, me),
+        None => {
+            let last = last.filter(|last| last.is_in_force(Restore::last(view).as_ref()))?;
+            after_decision(&last, view, me)
+        }
     }
 }
 
@@ -124,7 +128,7 @@ fn after_decision(
     let wait = |why: &str| Some(UpgradeWork::Wait(why.to_owned()));
     let (current, outdated) = upgrade.system_ids();
     let are_records_outdated = view.initialize.as_deref() == Some(outdated);
-    if me.system_id == Some(outdated) {
+    if me.system_id.is_some_and(|id| upgrade.has_replaced(id)) {
         // Without a primary these may be the last data of the cluster.
         let has_primary =
             view.leader_member().is_some_and(|it| it.data.role == Some(Role::Primary))

@@ -1,14 +1,14 @@
 //! The settings in use: the configured ones, with the values of the last start and the passwords that are in force.
 //! (PG-544, PG-591)
 
-use crate::blocking::run_blocking;
+use crate::blocking::{run_blocking, run_blocking_until};
 use crate::config::known_passwords::{AgentUser, KnownPasswords, passwords_file};
 use crate::config::last_start::{RECORD_FILE, StartMemory, StartedConfiguration, record_file};
 use crate::config::{PostgresSettings, role_of_settings};
 use crate::data_dir::atomic_files::replace_if_changed;
 use crate::data_dir::cluster_notes::first_operations;
 use crate::programs;
-use hathi_dcs::Role;
+use hathi_dcs::{Deadline, Role};
 use hathi_model::operation::Operations;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ pub struct ActiveSettings {
     current: RwLock<Arc<PostgresSettings>>,
     last_start: Mutex<StartMemory>,
     /// `postgresql.bin_dir`. The settings in use have the programs of the data instead. (PG-825)
-    configured_bin_dir: Option<std::path::PathBuf>,
+    configured_bin_dir: Mutex<Option<std::path::PathBuf>>,
     /// The last restore and upgrade of the cluster. They outlast an empty data directory. (PG-681, PG-825)
     operations: Mutex<Arc<Operations>>,
     /// The passwords that the settings in use contain. (PG-591)
@@ -49,7 +49,7 @@ impl ActiveSettings {
         let configured_bin_dir = settings.bin_dir.clone();
         let operations = first_operations(&settings.data_dir);
         let bin_dir =
-            programs::for_data(&settings, configured_bin_dir.as_deref(), operations.last());
+            programs::for_data(&settings, configured_bin_dir.as_deref(), &operations, None);
         let settings = with_programs(&settings, bin_dir);
         let passwords = KnownPasswords::load(&settings);
         let last_start = StartMemory::load(settings, role_of_settings(role));
@@ -58,7 +58,7 @@ impl ActiveSettings {
             pending_users: watch::Sender::new(passwords.users_with_pending_password()),
             passwords: Mutex::new(passwords),
             last_start: Mutex::new(last_start),
-            configured_bin_dir,
+            configured_bin_dir: Mutex::new(configured_bin_dir),
             operations: Mutex::new(operations),
             files: tokio::sync::Mutex::default(),
         }
@@ -70,9 +70,11 @@ impl ActiveSettings {
 
     /// Replaces the configured settings.
     pub(crate) fn configure(self: &Arc<Self>, settings: Arc<PostgresSettings>) {
+        let before =
+            std::mem::replace(&mut *self.configured_bin_dir.lock(), settings.bin_dir.clone());
+        let is_as_configured = settings.bin_dir == before;
         self.change_start_memory_and_passwords(|memory, passwords| {
             passwords.configure(&settings);
-            let is_as_configured = settings.bin_dir == self.configured_bin_dir;
             let bin_dir =
                 if is_as_configured { &memory.all_roles.bin_dir } else { &settings.bin_dir };
             memory.configure(with_programs(&settings, bin_dir.clone()));
@@ -87,11 +89,25 @@ impl ActiveSettings {
         *self.operations.lock() = operations;
     }
 
-    /// Uses the programs of the data that are in the data directory now, or that a copy will bring. (PG-825)
-    pub(crate) async fn select_programs(&self) {
-        let (settings, configured) = (self.current(), self.configured_bin_dir.clone());
+    /// Returns the major versions that the cluster has had, and whose programs are not found. One that is not known by
+    /// `by` is left out. (HA-728)
+    pub(crate) async fn missing_majors(&self, by: Deadline) -> Vec<u32> {
+        let (settings, configured) = (self.current(), self.configured_bin_dir.lock().clone());
         let operations = self.operations();
-        let find = move || programs::for_data(&settings, configured.as_deref(), operations.last());
+        let find = move || programs::missing_majors(&settings, configured.as_deref(), &operations);
+        run_blocking_until(by, find).await.unwrap_or_default()
+    }
+
+    /// Uses the programs of this major version. `None`: of the data that are in the data directory now, or that a copy will
+    /// bring. (PG-825)
+    pub(crate) async fn select_programs(&self, major: Option<u32>) {
+        let (settings, configured) = (self.current(), self.configured_bin_dir.lock().clone());
+        let operations = self.operations();
+        let find = move || {
+            let chosen = programs::for_data(&settings, configured.as_deref(), &operations, major);
+            programs::note_used(&settings, configured.as_deref(), chosen.as_deref());
+            chosen
+        };
         let Some(bin_dir) = run_blocking(find).await else { return };
         self.change_start_memory(|memory| {
             memory.configure(with_programs(&memory.all_roles, bin_dir))

@@ -21,7 +21,8 @@ impl PostgresSettings {
             bin_dir: crate::programs::for_data(
                 &configured,
                 configured.bin_dir.as_deref(),
-                operations.last(),
+                &operations,
+                None,
             ),
             ..configured
         }

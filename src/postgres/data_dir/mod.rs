@@ -15,7 +15,9 @@ pub mod preserved_files;
 pub mod restore_progress;
 pub mod start_requirements;
 pub mod unfinished_rewind;
+pub mod upgraded_data;
 pub mod wal_dir;
+pub mod wal_link;
 
 use std::path::Path;
 

@@ -11,8 +11,10 @@
 use crate::data_dir::atomic_files::{
     ensure_writable, linked_directories, mode_for, remove_tree, replace,
 };
+use crate::data_dir::wal_link;
 use hathi_disk::{remove, rename, sync_parent};
-use hathi_model::restore::{RestoreMarks, is_plain_word};
+use hathi_model::operation::Operations;
+use hathi_model::restore::{Restore, RestoreMarks, is_plain_word};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, symlink};
@@ -57,26 +59,7 @@ pub fn begun_upgrade(data_dir: &Path) -> Option<(String, u32)> {
     Some((id.to_owned(), to.parse().ok()?))
 }
 
-/// Checks that a new copy is not of the data that the last upgrade has replaced. (PG-835)
-pub(crate) fn accept_upgraded_copy(
-    data_dir: &Path,
-    last: &hathi_model::upgrade::Upgrade,
-) -> io::Result<()> {
-    let copied = system_id(data_dir);
-    if copied.is_none() {
-        // The observation can also ask pg_controldata, and starts no outdated data. (PG-882)
-        tracing::warn!(target: "hathi::postgres", "whether the new copy is older than the last upgrade is not known");
-    }
-    if copied.is_some_and(|id| id.as_str() == last.system_ids().1) {
-        Err(io::Error::other(
-            "the backup is older than the last upgrade of the cluster; make a new one",
-        ))
-    } else {
-        Ok(())
-    }
-}
-
-fn system_id(data_dir: &Path) -> Option<hathi_dcs::SystemId> {
+pub(crate) fn system_id(data_dir: &Path) -> Option<hathi_dcs::SystemId> {
     super::control_file::parse(&fs::read(data_dir.join("global/pg_control")).ok()?).ok()?.system_id
 }
 
@@ -103,25 +86,30 @@ pub(crate) fn mark_origin(data_dir: &Path, id: &str) -> io::Result<()> {
     replace(&file, id.as_bytes(), mode_for(data_dir, &file))
 }
 
-/// Checks that a new copy descends from the last restore. An older backup may be of the history that was discarded. The
-/// source of a standby cluster knows nothing of the restore, so its data get the mark. (PG-681)
+/// Checks that a new copy is of the cluster's present data. A backup may be older than a restore or an upgrade. The source
+/// of a standby cluster knows nothing of the restore, so its data get the mark. (PG-681, PG-835)
 pub(crate) fn accept_copy(
     data_dir: &Path,
-    last: &hathi_model::restore::Restore,
+    operations: &Operations,
     is_remote: bool,
 ) -> io::Result<()> {
-    if is_remote {
-        return mark_origin(data_dir, &last.id);
+    let restore = operations.last::<Restore>();
+    if let Some(restore) = restore.filter(|_| is_remote) {
+        mark_origin(data_dir, &restore.id)?;
     }
-    // Another identifier comes from a later major upgrade.
-    let is_old = system_id(data_dir).is_none_or(|id| id.as_str() == last.system_id)
-        && read_marks(data_dir).origin.as_ref() != Some(&last.id);
-    if is_old {
-        Err(io::Error::other(
-            "the backup is older than the last restore of the cluster; make a new one",
-        ))
-    } else {
-        Ok(())
+    let copied = system_id(data_dir);
+    if copied.is_none() {
+        // The observation can also ask pg_controldata, and starts no outdated data. (PG-882)
+        tracing::warn!(target: "hathi::postgres", "whether the new copy is older than the last upgrade is not known");
+    }
+    let copied = copied.as_ref().map(|id| id.as_str()).or(restore.map(Restore::result_id));
+    let origin = read_marks(data_dir).origin;
+    match copied.and_then(|id| operations.replaced_by(id, origin.as_deref())) {
+        Some(kind) => Err(io::Error::other(format!(
+            "the backup is older than the last {} of the cluster; make a new one",
+            kind.name()
+        ))),
+        None => Ok(()),
     }
 }
 
@@ -178,6 +166,7 @@ pub fn set_aside(data_dir: &Path, id: &str) -> io::Result<()> {
     if old.try_exists()? {
         return Ok(());
     }
+    wal_link::remember(data_dir);
     for (link, usual) in links(data_dir, id) {
         let moved = place(&usual, id);
         if !moved.try_exists()? && usual.try_exists()? {
@@ -208,6 +197,7 @@ pub(crate) fn put_back(data_dir: &Path, id: &str) -> io::Result<()> {
         }
         relink(&link, &usual)?;
     }
+    wal_link::forget(data_dir)?;
     if is_aside { rename(&old, data_dir) } else { Ok(()) }
 }
 
@@ -290,7 +280,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let record =
             serde_json::json!({"id": "b", "step": "done", "member": "m", "system_id": "1"});
-        let last = hathi_model::restore::Restore::parse(&record).unwrap();
+        let last: Operations =
+            serde_json::from_value(serde_json::json!({"restored": record})).unwrap();
         assert!(accept_copy(dir.path(), &last, false).is_err());
         mark_origin(dir.path(), "a").unwrap();
         assert!(accept_copy(dir.path(), &last, false).is_err(), "of an earlier restore");

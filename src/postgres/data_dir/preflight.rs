@@ -5,7 +5,8 @@
 use crate::config::hba::{HbaClient, HbaVerdict};
 use crate::config::last_start::AccessFile;
 use crate::config::{PostgresSettings, hba};
-use crate::data_dir::{major_version, start_requirements};
+use crate::data_dir::{major_version, old_data, start_requirements};
+use crate::replication::unfinished_copy;
 use rustix::fs::{Access, access};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::unix::fs::MetadataExt;
@@ -112,7 +113,10 @@ fn check_programs(settings: &PostgresSettings) -> Result<(), String> {
     }
     let major = release(settings)?;
     let data = major_version(&settings.data_dir);
-    if data != 0 && data != major {
+    // Such data are replaced or undone, which needs a running agent. (PG-930)
+    let is_unfinished = old_data::read_marks(&settings.data_dir).begun.is_some()
+        || unfinished_copy::is_marked(&settings.data_dir);
+    if data != 0 && data != major && !is_unfinished {
         return Err(format!(
             "{} was made by PostgreSQL {data}, and {} is {major}: set postgresql.bin_dir to that of {data}",
             settings.data_dir.display(),

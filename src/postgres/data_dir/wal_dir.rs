@@ -38,12 +38,7 @@ pub(crate) fn clear_wal(
     data_dir: &Path,
     cluster: &SystemId,
 ) -> Result<(), String> {
-    let in_the_way = |why: String| {
-        let path_text = directory.display();
-        format!(
-            "waldir in postgresql.basebackup: {path_text} is not empty, and {why}; empty it or name another directory"
-        )
-    };
+    let in_the_way = |why: String| format!("{} is not empty, and {why}", directory.display());
     let failed = |why: std::io::Error| in_the_way(why.to_string());
     if let Some(owner) = owning_data_dir(directory, data_dir)
         .map_err(|why| in_the_way(format!("its owner is not known: {why}")))?
@@ -150,7 +145,7 @@ mod tests {
         let refused = |what: &str, word: &str| {
             let before = std::fs::read_dir(&wal).unwrap().count();
             let why = clear_wal(&wal, &data, &cluster).unwrap_err();
-            assert!(why.contains(word) && why.contains("waldir"), "{what}: {why}");
+            assert!(why.contains(word) && why.contains("is not empty"), "{what}: {why}");
             assert_eq!(
                 std::fs::read_dir(&wal).unwrap().count(),
                 before,

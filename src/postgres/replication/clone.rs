@@ -4,7 +4,7 @@ use crate::blocking::{run_blocking, try_blocking};
 use crate::config::files::ConfigFiles;
 use crate::config::{PostgresSettings, ReplicaMethod};
 use crate::data_dir::directory::DataDirectory;
-use crate::data_dir::{old_data, wal_dir};
+use crate::data_dir::{old_data, upgraded_data, wal_dir, wal_link};
 use crate::process::left_behind;
 use crate::process::subprocess::{LastProgress, SubprocessOptions, command_line};
 use crate::process::supervisor::Supervisor;
@@ -64,8 +64,10 @@ impl Cloner {
         self.end_earlier_tools(OPERATION).await?;
         self.server.set_state(State::CreatingReplica);
         self.server.set_role(Role::Replica);
-        if self.server.active_settings.operations().last::<Upgrade>().is_some() {
-            self.server.active_settings.select_programs().await;
+        let operations = self.server.active_settings.operations();
+        if let Some(major) = operations.major() {
+            // What an interrupted copy has left may be of another version.
+            self.server.active_settings.select_programs(Some(major)).await;
         }
         let settings = self.server.settings();
         let address = ServerAddress::from_url(&source.conn_url);
@@ -76,6 +78,12 @@ impl Cloner {
         }
         self.copy_status.forget_delta_choice();
         self.copy_target.preserve_own_files(&settings).await;
+        let data_dir = settings.data_dir.clone();
+        run_blocking(move || {
+            wal_link::remember(&data_dir);
+            upgraded_data::make_room(&data_dir, &operations);
+        })
+        .await;
         let began = boottime();
         let result = self.try_methods(&settings, source, by).await;
         match result {
@@ -156,24 +164,17 @@ impl Cloner {
                     (self.run_method(settings, &own, address.as_ref()).await, false)
                 }
             };
-            let result =
-                match result {
-                    Ok(()) if may_be_outdated => {
-                        let (settings, is_remote) = (settings.clone(), source.remote);
-                        let operations = operations.clone();
-                        try_blocking(OPERATION, move || {
-                            let data_dir = &settings.data_dir;
-                            operations.last::<Upgrade>().into_iter().try_for_each(|last| {
-                                old_data::accept_upgraded_copy(data_dir, last)
-                            })?;
-                            operations.last::<Restore>().into_iter().try_for_each(|last| {
-                                old_data::accept_copy(data_dir, last, is_remote)
-                            })
-                        })
-                        .await
-                    }
-                    result => result,
-                };
+            let result = match result {
+                Ok(()) if may_be_outdated => {
+                    let (settings, is_remote) = (settings.clone(), source.remote);
+                    let operations = operations.clone();
+                    try_blocking(OPERATION, move || {
+                        old_data::accept_copy(&settings.data_dir, &operations, is_remote)
+                    })
+                    .await
+                }
+                result => result,
+            };
             match result {
                 Ok(()) => {
                     self.copy_status.set_failure(None);
@@ -234,6 +235,11 @@ impl Cloner {
             let slot = prepare_copy_slot(&self.server, settings, address, HeldWal::Release).await;
             let mut command = basebackup_command(settings, &info);
             command.args(basebackup_target(settings)).args(&words).args(slot);
+            if wal_dir::wal_directory(&settings.basebackup).is_none() {
+                let data_dir = settings.data_dir.clone();
+                let place = run_blocking(move || wal_link::free_place(&data_dir)).await.flatten();
+                command.args(place.map(|it| format!("--waldir={}", it.display()))); // PG-932
+            }
             let progress = LastProgress::now();
             let copy = SubprocessOptions::new("pg_basebackup")
                 .cancel(&self.server.cancel)
@@ -320,7 +326,14 @@ impl Cloner {
         // reports why.
         let Some(cluster) = cluster else { return Ok(()) };
         let data_dir = settings.data_dir.clone();
-        try_blocking(OPERATION, move || wal_dir::clear_wal(&directory, &data_dir, &cluster)).await
+        try_blocking(OPERATION, move || {
+            wal_dir::clear_wal(&directory, &data_dir, &cluster).map_err(|why| {
+                format!(
+                    "waldir in postgresql.basebackup: {why}; empty it or name another directory"
+                )
+            })
+        })
+        .await
     }
 
     /// Runs a method other than `basebackup`. (PG-123, PG-124, PG-125)

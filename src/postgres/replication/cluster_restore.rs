@@ -10,7 +10,7 @@ use crate::config::postgresql_conf::{
 use crate::config::{CustomBootstrap, PostgresSettings};
 use crate::data_dir::atomic_files::{mode_for, remove_tree, replace};
 use crate::data_dir::restore_progress::{self, RestoreStep};
-use crate::data_dir::{major_version, old_data};
+use crate::data_dir::{major_version, old_data, upgraded_data, wal_link};
 use crate::process::left_behind;
 use crate::replication::bootstrap::Bootstrapper;
 use crate::sql::users::AgentUsers;
@@ -37,6 +37,7 @@ impl Bootstrapper {
         by: Deadline,
     ) -> RestoreCheck {
         let (settings, id, target) = (self.server.settings(), id.to_owned(), target.cloned());
+        let missing_majors = self.server.active_settings.missing_majors(by).await;
         let check = run_blocking_until(by, move || {
             let method = target.map(|target| find_method(&settings.bootstrap.methods, &target));
             let method = method.transpose()?;
@@ -44,6 +45,7 @@ impl Bootstrapper {
             let places = old_data::check(&settings.data_dir, &id)?;
             Ok(RestoreCheck::Ready {
                 old_data: places.iter().map(|place| place.display().to_string()).collect(),
+                missing_majors,
                 method: method.map(|method| method.name),
             })
         });
@@ -61,6 +63,12 @@ impl Bootstrapper {
         let variable = format!("{DIRECTORY_VARIABLE}={}", settings.data_dir.display());
         let ended = left_behind::end_by_variable("restore command", variable.clone().into()).await;
         ended.map_err(|why| PgError::failed(OPERATION, why))?;
+        let operations = self.server.active_settings.operations();
+        let make_room = move |data_dir: &Path| {
+            upgraded_data::make_room(data_dir, &operations);
+            Ok(())
+        };
+        self.data_dir.change(OPERATION, make_room).await?;
         let result = match work.clone() {
             RestoreWork::Recover { id, target } => {
                 self.server.set_bootstrapping(true);
@@ -80,6 +88,7 @@ impl Bootstrapper {
                 self.data_dir.change(OPERATION, undo).await
             }
             RestoreWork::Finish => {
+                self.prepare_archive().await;
                 self.data_dir.change(OPERATION, |dir| old_data::mark_begun(dir, None)).await
             }
             RestoreWork::SetAside { id } => {
@@ -89,6 +98,7 @@ impl Bootstrapper {
                 self.data_dir.change(OPERATION, work).await
             }
         };
+        self.server.active_settings.select_programs(None).await;
         self.copy_target.set_preserved_bootstrap(None);
         self.server.set_state(State::Stopped);
         self.server.set_role(self.data_dir.change(OPERATION, |dir| Ok(role_on_disk(dir))).await?);
@@ -120,11 +130,14 @@ impl Bootstrapper {
             self.run_custom(settings, &method).await?;
             let (settings, method, target) = (settings.clone(), method.clone(), target.clone());
             let record = move |data_dir: &Path| {
+                wal_link::link_again(data_dir)?;
                 write_target(&settings, &method, &target)?;
                 restore_progress::record(data_dir, RestoreStep::Restored)
             };
             self.data_dir.change(OPERATION, record).await?;
         }
+        self.select_programs_of_backup().await?;
+        let settings = &self.server.settings();
         method.keep_existing_recovery_conf = true;
         self.restore(settings, &method, AgentUsers::All).await?;
         let finish = move |data_dir: &Path| {

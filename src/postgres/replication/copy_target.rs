@@ -7,6 +7,7 @@ use crate::data_dir::atomic_files::{remove_tree, rename_tree};
 use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::preserved_files::PreservedFiles;
 use crate::data_dir::restore_progress::{self, RestoreStep};
+use crate::data_dir::wal_link;
 use crate::replication::delta::stage::Stage;
 use crate::replication::unfinished_copy;
 use hathi_model::effects::PgError;
@@ -81,6 +82,7 @@ impl CopyTarget {
         try_blocking(OPERATION, move || {
             // It belongs to the bootstrap of the source, not to this copy. (PG-541)
             restore_progress::remove_record(&task_settings.data_dir)?;
+            wal_link::link_again(&task_settings.data_dir)?;
             unfinished_copy::unmark(&task_settings.data_dir)?;
             restore_copies(&task_settings)?;
             remove_triggers(&task_settings)
@@ -105,6 +107,7 @@ impl CopyTarget {
                 let _ = unfinished_copy::mark(&data_dir);
                 stage.remove()?;
             }
+            wal_link::remember(&data_dir);
             remove_tree(&data_dir).or_else(|why| {
                 tracing::error!(target: "hathi::postgres", "removing {}: {why}", data_dir.display());
                 rename_tree(&data_dir).map(|_| ())

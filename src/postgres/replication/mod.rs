@@ -16,6 +16,7 @@ pub mod missing_wal;
 pub mod preserved_slots;
 pub mod reconnect;
 pub mod restore;
+mod restored_version;
 pub mod rewind;
 pub mod slot_copy;
 pub mod slots;

@@ -12,7 +12,7 @@
 
 use hathi_disk::{remove, rename, sync_parent, with_path};
 use hathi_postgres::data_dir::atomic_files::{ensure_writable, remove_tree, replace};
-use hathi_postgres::data_dir::{major_version, old_data};
+use hathi_postgres::data_dir::{major_version, old_data, upgraded_data, wal_link};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
@@ -158,7 +158,7 @@ impl Layout {
     }
 
     pub fn old_data(&self) -> PathBuf {
-        self.beside("old")
+        upgraded_data::place(&self.data, &self.id)
     }
 
     pub fn workspace(&self) -> PathBuf {
@@ -315,28 +315,14 @@ impl Layout {
         self.remove_mark()
     }
 
-    /// Removes the old data directory, with its WAL and its parts of the tablespaces.
-    pub fn remove_old_data(&self) -> io::Result<()> {
-        let old = self.old_data();
-        let major = major_version(&old);
-        // A later copy may have taken over a directory that an operator has emptied.
-        if major > 0 && major != major_version(&self.data) {
-            let in_use = linked_wal(&self.data);
-            let wal = linked_wal(&old).filter(|wal| Some(wal) != in_use.as_ref());
-            let linked =
-                version_directories(&old, major).unwrap_or_default().into_iter().chain(wal);
-            linked.into_iter().try_for_each(|path| remove_directory(&path))?;
-        }
-        remove_directory(&old)
-    }
-
     /// Renames the data with their WAL and tablespaces, so that a new copy finds all places empty. Returns their place, or
     /// `None` if they were removed, because a directory such as a tablespace's mount point cannot be renamed.
     pub fn set_aside(&self) -> io::Result<Option<PathBuf>> {
-        self.remove_old_data()?;
+        upgraded_data::remove(&self.data, &self.id)?;
         // An operator may have put a copy of the outdated data back.
         let id = old_data::unused_id(&self.data, self.id.clone())?;
         if old_data::check(&self.data, &id).is_err() {
+            wal_link::remember(&self.data);
             return remove_tree(&self.data).map(|()| None);
         }
         old_data::set_aside(&self.data, &id).map(|()| Some(old_data::place(&self.data, &id)))
@@ -344,7 +330,7 @@ impl Layout {
 
     /// Removes all that the upgrade has left beside the data directory. (PG-841)
     pub fn finish(&self) -> io::Result<()> {
-        self.remove_old_data()?;
+        upgraded_data::remove(&self.data, &self.id)?;
         remove_tree(&old_data::place(&self.data, &self.id))?;
         remove_directory(&self.workspace())
     }

@@ -10,7 +10,7 @@ use hathi_disk::on_disk;
 use hathi_model::effects::{StartMode, StartOutcome};
 use hathi_model::observation::{ControlState, ServerStatus, StandbyStatus};
 use hathi_model::ports::Postgres;
-use hathi_model::upgrade::{Bundle, Checkpoint, Upgrade};
+use hathi_model::upgrade::{ARCHIVE_HOOK_LIMIT_MS, Bundle, Checkpoint, Upgrade};
 use hathi_model::upstream::Upstream;
 use hathi_pgclient::session::literal;
 use std::io;
@@ -22,8 +22,6 @@ const START_LIMIT_MS: u64 = 60_000;
 const REPLAY_LIMIT_MS: u64 = 60_000;
 /// Time in milliseconds that a standby has to reach the new primary.
 const STREAM_LIMIT_MS: u64 = 5_000;
-/// Time limit in milliseconds for the archive hook, during which no client can write.
-const HOOK_LIMIT_MS: u64 = 60_000;
 
 impl LocalUpgrader {
     async fn programs(&self, upgrade: &Upgrade) -> Result<Programs, String> {
@@ -234,7 +232,7 @@ impl Node for LocalUpgrader {
 
     async fn run_archive_hook(&self, command: &str) -> Result<(), String> {
         self.postgres
-            .run_hook("the archive hook", command, Deadline::in_ms(HOOK_LIMIT_MS))
+            .run_hook("the archive hook", command, Deadline::in_ms(ARCHIVE_HOOK_LIMIT_MS))
             .await
             .map_err(|why| why.to_string())
     }

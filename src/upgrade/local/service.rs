@@ -6,6 +6,7 @@ use crate::local::{LocalUpgrader, WORK_LIMIT_MS, column};
 use hathi_dcs::{ClusterView, Dcs, Deadline};
 use hathi_disk::on_disk;
 use hathi_model::operation::{self, OperationStep};
+use hathi_model::restore::is_plain_word;
 use hathi_model::upgrade::{MemberProgress, Upgrade, UpgradeCheck};
 
 /// Time limit in milliseconds for a change of the record.
@@ -94,14 +95,20 @@ impl LocalUpgrader {
         if upgrade.step == OperationStep::Finished
             && !upgrade.has_reached(&me, MemberProgress::Cleaned)
         {
-            let (layout, current) = (self.layout(&upgrade.id), upgrade.system_ids().0.to_owned());
+            // A restore may have given the cluster other data than the upgrade did.
+            let (layout, current) = (self.layout(&upgrade.id), view.system_id());
+            // This member may have been down when those were finished.
+            let earlier = upgrade.earlier.iter().filter(|it| is_plain_word(&it.upgrade));
+            let earlier: Vec<_> = earlier.map(|it| self.layout(&it.upgrade)).collect();
             let is_cleaned = on_disk(move || {
                 // Until then the old data may be all that this member has.
                 let own = super::bundle::read_control(&layout.data)
                     .ok()
                     .and_then(|control| control.system_id);
-                let has_new_data = own.is_some_and(|id| id.as_str() == current);
-                if has_new_data { layout.finish().map(|()| true) } else { Ok(false) }
+                if own.is_none() || own != current {
+                    return Ok(false);
+                }
+                earlier.iter().chain([&layout]).try_for_each(|it| it.finish()).map(|()| true)
             });
             if is_cleaned.await? {
                 return update(&upgrade.id, &|it| {

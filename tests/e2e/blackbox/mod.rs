@@ -42,6 +42,7 @@ mod restore;
 mod routers;
 mod runbooks;
 mod security;
+mod sequences;
 mod sites;
 mod slots;
 mod standby;

@@ -1,6 +1,6 @@
 //! The rules of an operation, checked against the true state. All other invariants are checked as in every run.
 
-use super::{Fault, ID};
+use super::Fault;
 use crate::wal::Tip;
 use crate::world::World;
 use hathi_dcs::Lsn;
@@ -10,9 +10,9 @@ use hathi_model::upgrade::Upgrade;
 use serde_json::{Map, Value};
 
 /// Returns the step of the run's operation in this value of the key.
-pub(super) fn step_in(value: &Map<String, Value>) -> Option<OperationStep> {
+pub(super) fn step_in(value: &Map<String, Value>, id: &str) -> Option<OperationStep> {
     let all = Operations::from(value.clone());
-    all.find::<Restore>(ID).map(|it| it.step).or(all.find::<Upgrade>(ID).map(|it| it.step))
+    all.find::<Restore>(id).map(|it| it.step).or(all.find::<Upgrade>(id).map(|it| it.step))
 }
 
 /// Lists the moves of HA-501 once more, so that the product's own list is not its judge. `None`: there is no record.
@@ -37,7 +37,7 @@ impl World {
         if self.operations.case.is_none() {
             return;
         }
-        let (from, to) = (self.operations.step, step_in(value));
+        let (from, to) = (self.operations.step, step_in(value, &self.operations.id()));
         let is_decided = to.is_some_and(OperationStep::is_decided);
         if from != to {
             self.say(usize::MAX, 101, |_| format!("STORE /operation: {from:?} becomes {to:?}"));
@@ -88,12 +88,20 @@ impl World {
 
     /// Returns the rule that forbids the use of the node's data, if the decision has replaced them.
     fn rule_against_data(&self, node: usize) -> Option<&'static str> {
-        let data = self.nodes[node].server.data.as_ref().filter(|_| self.operations.is_decided)?;
-        if self.operations.is(OperationKind::Upgrade) {
-            (!self.has_upgraded_data(node)).then_some("PG-835")
-        } else {
-            data.origin.is_none().then_some("HA-399")
+        let data = self.nodes[node].server.data.as_ref()?;
+        if !self.operations.is_decided {
+            let before = self.operations.before.as_ref()?;
+            let is_other = (&data.system_id, &data.origin) != (&before.system_id, &before.origin);
+            return (is_other && !self.has_new_data(node)).then_some("HA-725");
         }
+        let rule = if self.operations.is(OperationKind::Upgrade) { "PG-835" } else { "HA-399" };
+        (!self.has_new_data(node)).then_some(rule)
+    }
+
+    /// True if the present operation has made the node's data.
+    fn has_new_data(&self, node: usize) -> bool {
+        let origin = self.nodes[node].server.data.as_ref().and_then(|data| data.origin.as_ref());
+        self.has_upgraded_data(node) || origin.is_some_and(|id| *id == self.operations.id())
     }
 
     /// HA-399, PG-835: old data do not run after the decision. PG-831: new data take no write before it.
@@ -106,8 +114,7 @@ impl World {
             // A DCS may lose the decision before a member has read it. That member may start its standby.
             let runs =
                 if self.operations.is_store_damaged { server.writable() } else { server.alive() };
-            let is_new = self.has_upgraded_data(node)
-                || server.data.as_ref().is_some_and(|data| data.origin.is_some());
+            let is_new = self.has_new_data(node);
             let is_primary = server.ready() && !server.recovering;
             if let Some(rule) = self.rule_against_data(node).filter(|_| runs) {
                 let what = format!("{name} runs its old data after the decision");
@@ -142,13 +149,19 @@ impl World {
                 && !self.operations.disks[node].has_mark()
                 && (machine.server.writable() || machine.server.streaming)
         };
-        is_over && self.primary().is_some() && (0..self.members()).all(is_idle)
+        is_over
+            && self.primary().is_some()
+            && (0..self.members()).filter(|node| Some(*node) != self.operations.away).all(is_idle)
     }
 
     /// Checks the end of every run, and that the primary has every commit that the operation has not discarded. (HA-396,
     /// PG-833)
     pub(super) fn check_operation_end(&mut self) {
         self.check_end();
+        self.check_commits();
+    }
+
+    pub(super) fn check_commits(&mut self) {
         let may_lose = self.operations.has_fault(Fault::PowerLost) && !self.is_synchronous();
         if let Some(tip) = self.primary().and_then(|node| self.tip(node)).filter(|_| !may_lose) {
             let is_upgrade = self.operations.is(OperationKind::Upgrade);

@@ -5,13 +5,14 @@
 //!  operator ──► /operation ──► HA loop ─┬─► Postgres::restore ──► restore.rs ─┬─► effect ──► the disk
 //!     └───────► /config                 └─► steps.rs ───────────► upgrade.rs ─┘      └─ the n-th one meets the fault
 //! ```
-//! These runs have one fault, and none of the random ones. In all other runs the functions here do nothing, and draw no
+//! Each operation has one fault, and none of the random ones. In all other runs the functions here do nothing, and draw no
 //! random number.
 
 mod checks;
 mod disk;
 mod operator;
 mod restore;
+mod sequences;
 #[path = "../../../src/upgrade/steps.rs"]
 mod steps;
 mod tests;
@@ -24,8 +25,8 @@ use crate::world::{SECOND, World, code_of};
 use hathi_model::operation::{OperationKind, OperationStep};
 use serde_json::{Map, Value};
 
-/// The id of the one operation of a run.
-const ID: &str = "1";
+/// The major version of a new cluster. Each upgrade adds 2.
+const FIRST_MAJOR: u32 = 15;
 /// Time for which a machine stays without power: longer than its lease and its member record last.
 const AWAY_US: u64 = 45 * SECOND;
 
@@ -97,6 +98,15 @@ struct OperationCase {
 pub struct OperationModel {
     /// `None`: the run has no operation.
     case: Option<OperationCase>,
+    /// The run has several operations (`sequences.rs`), and so many of them are over.
+    is_sequence: bool,
+    earlier: usize,
+    /// The member that stays down for several operations.
+    away: Option<usize>,
+    /// The major version of the cluster's data, if an earlier operation has set it.
+    major: Option<u32>,
+    /// In a sequence, the primary's data before this operation.
+    before: Option<Data>,
     /// The step that the DCS shows; `None`: it has no record.
     step: Option<OperationStep>,
     /// The DCS has once had the decision, whatever it shows now.
@@ -118,6 +128,15 @@ pub struct OperationModel {
 }
 
 impl OperationModel {
+    /// The id of the present operation.
+    fn id(&self) -> String {
+        (self.earlier + 1).to_string()
+    }
+
+    fn major(&self) -> u32 {
+        self.major.unwrap_or(FIRST_MAJOR)
+    }
+
     fn is(&self, kind: OperationKind) -> bool {
         self.case.is_some_and(|case| case.kind == kind)
     }
@@ -211,6 +230,6 @@ impl World {
         self.watched.fit_standbys = Default::default();
         self.restore_store(self.operations.old_store.clone());
         let value = self.store.operation.as_ref().map(|(value, _)| value);
-        self.operations.step = value.and_then(checks::step_in);
+        self.operations.step = value.and_then(|it| checks::step_in(it, &self.operations.id()));
     }
 }

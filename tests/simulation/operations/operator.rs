@@ -1,7 +1,7 @@
 //! The two operators of a run. One drives the operation as `hathi ctl` does. The other saves `/config`, and puts saved copies
 //! back as `patronictl` does, with the records that version 0.1.0 would have had there.
 
-use super::{AFTER_THE_END, AWAY_US, Fault, ID, OperationCase, Scenario};
+use super::{AFTER_THE_END, AWAY_US, Fault, OperationCase, Scenario};
 use crate::agent::dynamic_of;
 use crate::executor::Executor;
 use crate::world::{MS, SECOND, Shared, World};
@@ -18,7 +18,7 @@ use std::sync::MutexGuard;
 const POLL_US: u64 = 250 * MS;
 const PATIENCE_US: u64 = 200 * SECOND;
 /// A cluster that has been settled for three cycles has also written its `/sync` and its `/history`.
-const CALM_US: u64 = 15 * SECOND;
+pub(super) const CALM_US: u64 = 15 * SECOND;
 
 /// The result of one run.
 pub(super) struct OperationRun {
@@ -46,7 +46,7 @@ impl OperationCase {
     }
 
     /// All runs have one seed, so that the n-th effect of one is the n-th effect of the next.
-    fn create_cluster(self, tracing: bool) -> Shared {
+    pub(super) fn create_cluster(self, tracing: bool) -> Shared {
         let shared = World::empty(7);
         let mut world = shared.lock().unwrap();
         world.tracing = tracing;
@@ -71,12 +71,12 @@ impl OperationCase {
 }
 
 /// The operator who drives the operation. Each method returns `None` if the run has failed.
-struct Operator {
-    executor: Executor,
+pub(super) struct Operator {
+    pub executor: Executor,
 }
 
 impl Operator {
-    fn world(&self) -> MutexGuard<'_, World> {
+    pub(super) fn world(&self) -> MutexGuard<'_, World> {
         self.executor.world.lock().unwrap()
     }
 
@@ -99,7 +99,12 @@ impl Operator {
     }
 
     /// Lets the time pass until a fact has held for `for_us` microseconds.
-    fn wait(&mut self, what: &str, for_us: u64, holds: fn(&World) -> bool) -> Option<()> {
+    pub(super) fn wait(
+        &mut self,
+        what: &str,
+        for_us: u64,
+        holds: fn(&World) -> bool,
+    ) -> Option<()> {
         let began = self.world().now_us;
         let mut since = None;
         for now in (1..=PATIENCE_US / POLL_US).map(|polls| began + polls * POLL_US) {
@@ -147,7 +152,7 @@ impl World {
         Ok(())
     }
 
-    fn request_operation(&mut self, case: OperationCase, leader: usize) {
+    pub(super) fn request_operation(&mut self, case: OperationCase, leader: usize) {
         self.trace.clear();
         self.say(usize::MAX, 102, |_| format!("OPERATOR requests the {}", case.kind.name()));
         self.operations.saved_configs.push((None, dynamic_of(&self.base)));
@@ -160,14 +165,16 @@ impl World {
         }
         let member = if case.scenario == Scenario::StandbyRestores { standby } else { leader };
         let member = self.nodes[member].name.clone();
+        let (id, to) = (self.operations.id(), self.operations.major() + 2);
         let requested = self.change_operations(|all, view| {
             let system_id = view.initialize.clone().unwrap_or_default();
             match case.kind {
                 OperationKind::Restore => all.begin(Restore {
-                    id: ID.into(),
+                    id,
                     step: OperationStep::Checking,
                     member,
                     system_id,
+                    restored_id: None,
                     old_timeline: view.members.iter().filter_map(|it| it.data.timeline).max(),
                     target: RestoreTarget::default(),
                     checks: BTreeMap::new(),
@@ -176,9 +183,8 @@ impl World {
                 }),
                 OperationKind::Upgrade => {
                     let archive_hook = Some("true".to_owned());
-                    let request =
-                        UpgradeRequest { to: 17, archive_hook, ..UpgradeRequest::default() };
-                    all.begin(Upgrade::new(ID.into(), member, system_id, request))
+                    let request = UpgradeRequest { to, archive_hook, ..UpgradeRequest::default() };
+                    all.begin(Upgrade::new(id, member, system_id, request))
                 }
             }
         });
@@ -188,22 +194,23 @@ impl World {
     }
 
     /// True if every member with a record has answered, or the operation was cancelled.
-    fn has_all_checks(&self) -> bool {
+    pub(super) fn has_all_checks(&self) -> bool {
         let value = self.store.operation.as_ref().map(|(value, _)| value.clone());
         let all = Operations::from(value.unwrap_or_default());
+        let id = self.operations.id();
         let has_check = |name: &MemberName| {
-            all.find::<Restore>(ID).is_none_or(|it| it.checks.contains_key(name))
-                && all.find::<Upgrade>(ID).is_none_or(|it| it.checks.contains_key(name))
+            all.find::<Restore>(&id).is_none_or(|it| it.checks.contains_key(name))
+                && all.find::<Upgrade>(&id).is_none_or(|it| it.checks.contains_key(name))
         };
         self.store.members.keys().all(has_check)
     }
 
     /// Starts the operation if the cluster is still as the plan needs it, and otherwise withdraws the request.
-    fn confirm_operation(&mut self) {
-        let is_upgrade = self.operations.is(OperationKind::Upgrade);
+    pub(super) fn confirm_operation(&mut self) {
+        let (is_upgrade, id) = (self.operations.is(OperationKind::Upgrade), self.operations.id());
         let started = self.change_operations(|all, view| {
             if is_upgrade {
-                let started = all.advance(ID, |it: &mut Upgrade| {
+                let started = all.advance(&id, |it: &mut Upgrade| {
                     it.checks.retain(|name, _| view.member(name).is_some());
                     it.step = OperationStep::Running;
                     let is_same = view.leader_name() == Some(&it.leader);
@@ -211,7 +218,7 @@ impl World {
                 });
                 return started.map(drop);
             }
-            let started = all.advance(ID, |it: &mut Restore| {
+            let started = all.advance(&id, |it: &mut Restore| {
                 it.step = OperationStep::Running;
                 let has_answered = it.checks.contains_key(&it.member);
                 has_answered.then_some(()).ok_or_else(|| "the member does not answer".to_owned())
@@ -227,8 +234,9 @@ impl World {
     pub(super) fn cancel_operation(&mut self) {
         let Some(case) = self.operations.case else { return };
         self.operations.is_cancelled = true;
+        let id = self.operations.id();
         let cancelled =
-            self.change_operations(|all, _| all.withdraw(case.kind, ID, OperationStep::Failed));
+            self.change_operations(|all, _| all.withdraw(case.kind, &id, OperationStep::Failed));
         self.say(usize::MAX, 104, |_| format!("OPERATOR cancels: {cancelled:?}"));
     }
 

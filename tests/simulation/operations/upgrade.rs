@@ -1,6 +1,5 @@
 //! The model of the disk and the servers under the real steps of an upgrade, after `src/upgrade/local`.
 
-use super::ID;
 use super::steps::{self, Node};
 use crate::agent::AgentPorts;
 use crate::server::Data;
@@ -182,11 +181,12 @@ impl Node for AgentPorts {
 impl World {
     /// Runs pg_upgrade: a new system identifier, timeline 1, and WAL that begins in the segment after the old one.
     fn upgrade_old_data(&mut self, node: usize) -> Result<Bundle, String> {
-        let source = self.disk(node).old.as_ref().ok_or("the old data are gone")?.tip;
+        let old = self.disk(node).old.as_ref().ok_or("the old data are gone")?;
+        let (source, origin) = (old.tip, old.origin.clone());
         let fresh = self.fresh_data();
         let checkpoint = (source.lsn / WAL_SEGMENT_BYTES + 1) * WAL_SEGMENT_BYTES + 0x28;
         let tip = Tip { lsn: checkpoint + 0x70, ..fresh.tip };
-        let new = Data { tip, checkpoint, checkpoint_end: tip.lsn, ..fresh };
+        let new = Data { tip, checkpoint, checkpoint_end: tip.lsn, origin, ..fresh };
         let system_id = new.system_id.as_str().to_owned();
         self.operations.upgraded = Some((source, new.clone()));
         let disk = self.disk(node);
@@ -223,7 +223,7 @@ impl World {
 
     /// Starts what a new agent does for an upgrade beside its HA loop.
     pub fn start_upgrade_service(&mut self, ports: &AgentPorts) {
-        if self.operations.is(OperationKind::Upgrade) {
+        if self.operations.is(OperationKind::Upgrade) || self.operations.is_sequence {
             // Only the agent that has locked the clients out keeps those lines in pg_hba.conf.
             self.server(ports.process.node).locks_clients_out = false;
             self.spawned.push((ports.process, ports.clone().serve_upgrade().boxed()));
@@ -254,25 +254,27 @@ impl AgentPorts {
     async fn serve_upgrade(self) {
         use OperationStep::{Analyzing, Checking, Connecting, Done, Starting};
         let node = self.process.node;
-        let mut has_checked = false;
+        let mut checked: Option<String> = None;
         loop {
             self.sleep(self.local_now().plus(250)).await;
-            let (name, step, serves) = {
+            let (name, step, serves, id, from) = {
                 let world = self.world();
                 (
                     world.nodes[node].name.clone(),
-                    world.operations.step,
+                    world.operations.step.filter(|_| world.operations.is(OperationKind::Upgrade)),
                     world.serves_upgraded_data(node),
+                    world.operations.id(),
+                    world.operations.major(),
                 )
             };
-            if step == Some(Checking) && !has_checked {
+            if step == Some(Checking) && checked.as_ref() != Some(&id) {
                 let answered = self.update_upgrade(|it| {
                     if it.step == Checking {
-                        let check = UpgradeCheck { from: 15, ..UpgradeCheck::default() };
+                        let check = UpgradeCheck { from, ..UpgradeCheck::default() };
                         it.checks.insert(name.clone(), check);
                     }
                 });
-                has_checked = answered.await;
+                checked = answered.await.then_some(id);
             } else if serves && matches!(step, Some(Starting | Connecting | Analyzing)) {
                 let advanced = self.update_upgrade(|it| {
                     it.step = match it.step {
@@ -289,7 +291,8 @@ impl AgentPorts {
     /// Returns whether the record was changed.
     async fn update_upgrade(&self, change: impl Fn(&mut Upgrade) + Send + Sync) -> bool {
         let by = Deadline(self.local_now().plus(5_000));
-        let updated = operation::update(self, ID, by, |upgrade: &mut Upgrade, _| {
+        let id = self.world().operations.id();
+        let updated = operation::update(self, &id, by, |upgrade: &mut Upgrade, _| {
             change(upgrade);
             Ok(())
         });
