@@ -1,5 +1,6 @@
 //! The restore of the whole cluster to a point in time: its record, and the work of a member. (HA-395)
 
+use crate::cluster_history::ClusterHistory;
 use crate::operation::{self, Operation, OperationKind, OperationRecord, OperationStep};
 use chrono::{DateTime, Utc};
 use hathi_dcs::{ClusterView, MemberName, Timeline};
@@ -73,10 +74,13 @@ pub enum RestoreCheck {
 }
 
 /// The timeline on which the cluster was when a restore replaced its data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AbandonedTimeline {
     pub timeline: Timeline,
     pub until: DateTime<Utc>,
+    /// The system identifier of the data with this timeline. `None`: an earlier version has written the entry.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub system_id: Option<String>,
 }
 
 /// True for a text that is safe in a path and in a command line.
@@ -135,8 +139,8 @@ pub struct RestoreMarks {
 /// The work on the data directory, while PostgreSQL is down. Each can be repeated after an interruption.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreWork {
-    /// Sets the data aside, runs the method, and recovers the backup without clients. (PG-682)
-    Recover { id: String, target: RestoreTarget },
+    /// Sets the data aside, runs the method, recovers the backup without clients, and verifies it. (PG-682, PG-920)
+    Recover { id: String, target: RestoreTarget, history: Box<ClusterHistory> },
     /// Removes what `Recover` made, and puts the old data back. (PG-683)
     Undo { id: String },
     /// Keeps what `Recover` made.

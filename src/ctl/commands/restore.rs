@@ -64,8 +64,7 @@ pub async fn run(context: &Context<'_>, arguments: &RestoreArguments) -> Result<
     if arguments.cancel {
         return cancel(&driver, &view).await;
     }
-    let is_requested =
-        |restore: &Restore| target.as_ref().is_none_or(|it| is_same(it, &restore.target));
+    let is_requested = |restore: &Restore| target.as_ref().is_none_or(|it| *it == restore.target);
     let pending = Restore::pending(&view);
     let id = match (&pending, Restore::last(&view), &target) {
         (Some(restore @ Restore { step: OperationStep::Running, .. }), _, _) => {
@@ -116,12 +115,6 @@ fn requested_target(arguments: &RestoreArguments) -> Result<Option<RestoreTarget
     Ok((target != RestoreTarget::default()).then_some(target))
 }
 
-/// True if a restore is the requested one. Its timeline may have been chosen for it.
-fn is_same(requested: &RestoreTarget, restore: &RestoreTarget) -> bool {
-    let timeline = requested.timeline.clone().or_else(|| restore.timeline.clone());
-    RestoreTarget { timeline, ..requested.clone() } == *restore
-}
-
 fn describe(target: &RestoreTarget) -> String {
     let point = target
         .time_text()
@@ -152,7 +145,7 @@ fn new_restore(
     id: String,
     view: &ClusterView,
     member: Option<&str>,
-    mut target: RestoreTarget,
+    target: RestoreTarget,
 ) -> Result<Restore, String> {
     let may_lead = || view.members.iter().find(|member| !member.data.nofailover());
     let chosen = match member {
@@ -164,15 +157,15 @@ fn new_restore(
         return Err(format!("no agent of {who} runs: start it, or see `hathi ctl list`"));
     };
     let abandoned = Restore::last(view).map(|last| last.abandoned).unwrap_or_default();
-    // The latest timeline leaves out what an earlier restore has discarded. (CTL-583)
-    let then = abandoned.iter().find(|old| target.time.is_some_and(|time| time < old.until));
-    target.timeline = target.timeline.or(then.map(|old| old.timeline.to_string()));
+    // A standby may have followed a timeline from the archive that is not the cluster's.
+    let of_leader = view.leader_member().and_then(|leader| leader.data.timeline);
+    let newest = view.members.iter().filter_map(|member| member.data.timeline).max();
     Ok(Restore {
         id,
         step: OperationStep::Checking,
         member: chosen.name.clone(),
         system_id: view.initialize.clone().unwrap_or_default(),
-        old_timeline: view.members.iter().filter_map(|member| member.data.timeline).max(),
+        old_timeline: of_leader.or(newest),
         target,
         checks: BTreeMap::new(),
         abandoned,
@@ -231,6 +224,9 @@ impl OperationRequest for RestoreRequest<'_> {
     fn start(restore: &mut Restore, view: &ClusterView) -> Result<(), String> {
         check_ready(restore, view)?;
         restore.step = OperationStep::Running;
+        // The leader may have changed while the operator read the plan.
+        let of_leader = view.leader_member().and_then(|leader| leader.data.timeline);
+        restore.old_timeline = of_leader.or(restore.old_timeline);
         Ok(())
     }
 }
@@ -372,33 +368,6 @@ mod tests {
         ] {
             let why = check(&config, &checks).unwrap_err();
             assert!(why.contains(expected), "{why}");
-        }
-    }
-
-    /// Proves CTL-583.
-    #[test]
-    fn the_timeline_is_the_one_of_that_time() {
-        let abandoned = json!([
-            {"timeline": 2, "until": "2026-08-01T12:00:00Z"},
-            {"timeline": 5, "until": "2026-08-01T14:00:00Z"},
-        ]);
-        let last = json!({"id": "x", "step": "done", "member": "b", "system_id": "1", "abandoned": abandoned});
-        let view = view(&json!({}), &json!({"restored": last}));
-        for (hour, given, expected) in [
-            (11, None, Some("2")),
-            (13, None, Some("5")),
-            (15, None, None),
-            (11, Some("1"), Some("1")),
-        ] {
-            let time = format!("2026-08-01T{hour}:00:00Z").parse().ok();
-            let target =
-                RestoreTarget { time, timeline: given.map(Into::into), ..RestoreTarget::default() };
-            let restore = new_restore("y".into(), &view, None, target.clone()).unwrap();
-            assert_eq!(
-                (restore.target.timeline.as_deref(), restore.member.as_str()),
-                (expected, "b")
-            );
-            assert!(is_same(&target, &restore.target));
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::context::Cycle;
 use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary, is_disk_dead};
-use crate::cycle::{config_source, gate, standby_cluster};
+use crate::cycle::{config_source, gate, restore_undo, standby_cluster};
 use crate::decision::{Decision, DemotionCause};
 use crate::freshness;
 use crate::peers::PROBE_LIMIT_MS;
@@ -34,7 +34,8 @@ use std::sync::Arc;
 /// Acquires the leader lock if this member is the healthiest. PostgreSQL runs here, and no member
 /// owns the lock. (section 8)
 pub async fn run_election(cycle: &mut Cycle<'_>) -> Decision {
-    if let Some(decision) = postpone_race(cycle) {
+    if let Some(decision) = restore_undo::postpone_election(cycle).or_else(|| postpone_race(cycle))
+    {
         return decision;
     }
     if let Some(decision) = detachment::detach(cycle).await {

@@ -22,6 +22,7 @@ pub mod perform;
 mod recovery;
 mod replication_slots;
 mod restore;
+mod restore_undo;
 mod rewind;
 mod situation;
 mod standby_cluster;

@@ -6,7 +6,7 @@
 //! until the record is back.
 
 use crate::context::Cycle;
-use crate::cycle::{restore, upgrade};
+use crate::cycle::{restore, restore_undo, upgrade};
 use crate::decision::Decision;
 use crate::freshness;
 use hathi_dcs::{ClusterView, Expect, Stored, SystemId, Version};
@@ -28,7 +28,9 @@ pub enum Part {
 /// Brings the records up to date, and returns this member's part, if it has one.
 pub async fn find_part(cycle: &mut Cycle<'_>) -> Option<Part> {
     reconcile(cycle).await;
-    let part = match restore::find_part(cycle).await {
+    let of_restore = restore::find_part(cycle).await;
+    restore_undo::observe(cycle, of_restore.as_ref());
+    let part = match of_restore {
         Some(part) => Part::Restore(Box::new(part)),
         None => Part::Upgrade(upgrade::find_work(cycle)?),
     };

@@ -2,7 +2,7 @@
 
 use crate::context::Cycle;
 use crate::cycle::rewind::{is_earlier_state_of_leader, rewind_if_needed};
-use crate::cycle::{gate, leader, standby_cluster, unfinished_rewind};
+use crate::cycle::{gate, leader, restore_undo, standby_cluster, unfinished_rewind};
 use crate::decision::{Action, Decision, ReleaseCause};
 use crate::loop_state::rewind::RewindState;
 use crate::rules::timeline_origin;
@@ -72,7 +72,10 @@ async fn recover_server(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(control) = &control {
         record_origin(cycle, control).await;
     }
-    let first = if cycle.holds_lock() {
+    let resumes = restore_undo::may_resume(cycle, control.as_ref());
+    let first = if resumes {
+        restore_undo::take_lock(cycle).await
+    } else if cycle.holds_lock() {
         fail_over(cycle, crashed).await
     } else {
         cycle.ports.watchdog.disable();
@@ -85,7 +88,7 @@ async fn recover_server(cycle: &mut Cycle<'_>) -> Decision {
         return decision;
     }
     if cycle.holds_lock() {
-        if let Some(decision) = start_in_place(cycle, control.as_ref(), crashed).await {
+        if let Some(decision) = start_in_place(cycle, control.as_ref(), crashed, resumes).await {
             return decision;
         }
         cycle.ports.watchdog.disable(); // HA-044: it is not a primary any more
@@ -128,11 +131,12 @@ async fn fail_over(cycle: &mut Cycle<'_>, crashed: bool) -> Option<Decision> {
     None
 }
 
-/// Restarts a crashed primary that owns the leader lock. (HA-043)
+/// Restarts a crashed primary that owns the leader lock, or one that `resumes` after a restore. (HA-043, HA-720)
 async fn start_in_place(
     cycle: &mut Cycle<'_>,
     control: Option<&ControlData>,
     crashed: bool,
+    resumes: bool,
 ) -> Option<Decision> {
     let (settings, control) = (cycle.settings.clone(), control?);
     let was_primary = matches!(cycle.pg.role, Role::Primary | Role::Promoted);
@@ -143,11 +147,10 @@ async fn start_in_place(
             | ControlState::ShuttingDown
             | ControlState::ShutDown
     );
+    let may_restart = settings.primary_start_timeout > 0 && crashed && was_primary;
     // Never as a primary in a standby cluster. (HA-043, INV-19)
-    if settings.primary_start_timeout == 0
+    if !(may_restart || resumes)
         || settings.standby_cluster.is_some()
-        || !crashed
-        || !was_primary
         || control.has_standby_signal
         || !restartable
     {
@@ -163,8 +166,15 @@ async fn start_in_place(
         cycle.add_reason("HA-100", format!("the watchdog is required and does not work: {why}"));
         return None;
     }
-    cycle.add_reason("HA-043", "a crashed primary with the lock starts in place");
-    let by = cycle.now().plus(u64::from(settings.primary_start_timeout) * 1000);
+    let start_ms = u64::from(settings.primary_start_timeout) * 1000;
+    let (rule, why, limit_ms) = if resumes {
+        let why = "the leader that a restore has stopped starts in place";
+        ("HA-720", why, start_ms.max(settings.timing.ttl_ms()))
+    } else {
+        ("HA-043", "a crashed primary with the lock starts in place", start_ms)
+    };
+    cycle.add_reason(rule, why);
+    let by = cycle.now().plus(limit_ms);
     Some(Decision::task("starting primary after failure", Task::StartAsPrimary { by }))
 }
 

@@ -12,7 +12,8 @@
 use crate::context::Cycle;
 use crate::cycle::leader;
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
-use hathi_dcs::{MemberName, State, Timeline};
+use hathi_dcs::{MemberName, State};
+use hathi_model::cluster_history::ClusterHistory;
 use hathi_model::decision::Lock;
 use hathi_model::observation::{DataDirContent, Observation};
 use hathi_model::operation::{self, OperationKind, OperationStep};
@@ -129,7 +130,13 @@ async fn answer_check(cycle: &mut Cycle<'_>, restore: &Restore) {
             .check_restore(&restore.id, target, cycle.deadline(CHECK_LIMIT_MS))
             .await
     };
-    write(cycle, restore, |it| it.checks.extend([(me.clone(), check.clone())])).await;
+    // Without a leader the command may have found no timeline in the records of the members.
+    let timeline = cycle.pg.wal_end().map(|end| end.timeline).filter(|_| restores);
+    let answer = |it: &mut Restore| {
+        it.checks.insert(me.clone(), check.clone());
+        it.old_timeline = it.old_timeline.or(timeline);
+    };
+    write(cycle, restore, answer).await;
 }
 
 /// Changes the record, unless it has left the step of `seen`. The next cycle repeats a write that failed.
@@ -228,18 +235,39 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
     }
     let is_recovered = cycle.pg.data_dir == DataDirContent::Present
         && cycle.pg.storage.restore.origin.as_ref() == Some(&restore.id);
+    let history = Box::new(ClusterHistory::of(restore, &cycle.view));
     if !is_recovered {
         cycle.add_reason("HA-396", "all servers are down");
-        let work = RestoreWork::Recover { id: restore.id.clone(), target: restore.target.clone() };
+        let (id, target) = (restore.id.clone(), restore.target.clone());
+        let work = RestoreWork::Recover { id, target, history };
         return Decision::task("restoring the cluster from a backup", Task::Restore(work));
     }
-    let newest = cycle.view.history.cluster_timeline().max(restore.old_timeline);
-    let (timeline, until) = (newest.unwrap_or(Timeline(1)), cycle.ports.clock.wall());
-    let abandoned = AbandonedTimeline { timeline, until };
+    let abandoned = abandoned_timelines(cycle, &history).await;
     let decide = |it: &mut Restore| {
         it.step = OperationStep::Starting;
-        it.abandoned.push(abandoned);
+        it.abandoned.extend_from_slice(&abandoned);
     };
     write(cycle, restore, decide).await;
     Decision::line("the backup is recovered")
+}
+
+/// Returns the timelines that the recovered data end: the cluster's, and their own if they are from the other side of a
+/// major upgrade. (CTL-583)
+async fn abandoned_timelines(
+    cycle: &mut Cycle<'_>,
+    history: &ClusterHistory,
+) -> Vec<AbandonedTimeline> {
+    let (ports, by) = (cycle.ports, cycle.deadline(CHECK_LIMIT_MS));
+    let until = ports.clock.wall();
+    let system_id = Some(history.system_id.clone());
+    let mut all = vec![AbandonedTimeline { timeline: history.present.timeline, until, system_id }];
+    let own_id = cycle.pg.system_id.as_ref().map(|id| id.as_str().to_owned());
+    if own_id.as_ref().is_some_and(|id| *id != history.system_id)
+        && let Some(control) = ports.postgres.control(by).await
+        && let Some(ends) = ports.postgres.local_history(control.checkpoint_timeline, by).await
+        && let Some(parent) = ends.last()
+    {
+        all.push(AbandonedTimeline { timeline: parent.timeline, until, system_id: own_id });
+    }
+    all
 }

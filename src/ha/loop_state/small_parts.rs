@@ -44,4 +44,15 @@ pub struct RestoreState {
     pub has_part: bool,
     /// Why the backup was not recovered, until the record of the restore has this reason.
     pub failure: Option<String>,
+    /// Set from the stop for a restore until that is decided, or a primary runs again.
+    pub undo: Option<UndoState>,
+}
+
+/// The return of the former leader after a restore that was not decided. (HA-720, HA-721)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UndoState {
+    /// This member has taken the leader lock back.
+    pub has_had_lock: bool,
+    /// Time at which this member first postponed an election for the former leader.
+    pub waits_since: Option<hathi_dcs::Millis>,
 }

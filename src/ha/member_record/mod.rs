@@ -126,7 +126,10 @@ fn fast_failover_record(settings: &HaSettings, pg: &Observation) -> Option<FastF
 
 /// Returns what prevents PostgreSQL from starting or from streaming. (HA-350, HA-351, HA-377)
 fn waits_for(pg: &Observation, loop_state: &LoopState) -> Option<&'static str> {
-    if loop_state.restore.has_part && !pg.alive {
+    // The standbys hold no election while the former leader says so. (HA-721)
+    let comes_back = matches!(pg.role, Role::Demoted | Role::Primary)
+        && loop_state.restore.undo.as_ref().is_some_and(|undo| !undo.has_had_lock);
+    if (loop_state.restore.has_part || comes_back) && !pg.alive {
         Some(OperationKind::Restore.waits_for())
     } else if loop_state.upgrade_idle_since.is_some() && !pg.alive {
         Some(OperationKind::Upgrade.waits_for())
@@ -185,6 +188,9 @@ pub async fn publish(
         data.namesakes.clone_from(&loop_state.sync.namesakes);
     }
     data.waits_for = match loop_state.task {
+        Some(task) if task.kind == TaskKind::Restore && loop_state.restore.undo.is_some() => {
+            Some(OperationKind::Restore.waits_for().to_owned())
+        }
         Some(_) => ports.postgres.stop_blocked_by(),
         None => waits_for(pg, loop_state).map(str::to_owned),
     };

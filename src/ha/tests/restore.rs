@@ -1,13 +1,13 @@
 //! The part of a member in a restore of the whole cluster. This member is `a`.
 
 use crate::tests::effect::*;
-use crate::tests::harness::{Scenario, TestWorld, down, member};
-use hathi_dcs::{MemberName, Stored, Version};
+use crate::tests::harness::{Scenario, TestWorld, control, down, member};
+use hathi_dcs::{History, MemberName, Role, State, Stored, Version};
 use hathi_model::command::{RestartConditions, ScheduledRestart};
-use hathi_model::observation::DataDirContent;
+use hathi_model::observation::{ControlState, DataDirContent};
 use hathi_model::operation::{OperationKind, Operations};
 use hathi_model::peers::FailsafeRequest;
-use hathi_model::restore::{RestoreTarget, RestoreWork};
+use hathi_model::restore::RestoreWork;
 use hathi_model::task::{Task, TaskOutcome};
 use serde_json::json;
 use std::sync::Arc;
@@ -45,8 +45,8 @@ fn the_backup_is_restored_when_every_server_is_down() {
     );
     assert_eq!(Scenario::leaderless().set(running).cycle().task, Some(Task::StopForRestore));
 
-    let recover = RestoreWork::Recover { id: "x".into(), target: RestoreTarget::default() };
-    assert_eq!(stopped("running", "a").cycle().task, Some(Task::Restore(recover)));
+    let task = stopped("running", "a").cycle().task;
+    assert!(matches!(task, Some(Task::Restore(RestoreWork::Recover { .. }))), "{task:?}");
     let mut beside_another =
         stopped("running", "a").set(|world| world.view.members.push(member("c", "{}")));
     assert_eq!(beside_another.cycle().line, "waiting for c to stop for the restore");
@@ -91,6 +91,58 @@ fn a_restore_that_was_begun_is_kept_or_undone() {
         stopped("starting", "a").set(|world| world.acquire = Err(super::harness::unreachable()));
     let (outcome, _) = refused.perform(Task::Restore(RestoreWork::Finish));
     assert!(matches!(outcome, TaskOutcome::Failed(why) if why.contains("no answer")));
+}
+
+/// The leader `a` was stopped for a restore on `b`, which has now ended in this way.
+fn former_leader(end: fn(&mut TestWorld)) -> Scenario {
+    let mut scene = stopped("running", "b").set(|world| {
+        (world.pg.role, world.pg.state) = (Role::Demoted, State::Stopped);
+        world.control = Some(control(ControlState::ShutDown));
+    });
+    assert_eq!(scene.cycle().line, "waiting for b to restore the cluster");
+    scene.set(end)
+}
+
+/// Proves HA-720 and HA-722.
+#[test]
+fn the_former_leader_starts_in_place_after_an_undo() {
+    let ends: [fn(&mut TestWorld); 2] =
+        [|world| record(world, "failed", "b"), |world| world.view.operation = None];
+    for end in ends {
+        let mut scene = former_leader(end);
+        let came = scene.cycle();
+        assert!(came.did(Acquire) && came.task.is_none(), "{came:?}");
+        let leader = Scenario::leader().view().leader;
+        let came = scene.set(|world| world.view.leader = leader).cycle();
+        assert!(matches!(came.task, Some(Task::StartAsPrimary { .. })), "{came:?}");
+    }
+    let obstacles: [fn(&mut TestWorld); 3] = [
+        |world| world.view.history = History::parse(r#"[[1,1000,"x"]]"#),
+        |world| world.control = Some(control(ControlState::ShutDownInRecovery)),
+        |world| world.control = Some(control(ControlState::InProduction)),
+    ];
+    for obstacle in obstacles {
+        let came = former_leader(ends[1]).set(obstacle).cycle();
+        assert!(!came.did(Acquire), "{came:?}");
+    }
+}
+
+/// Proves HA-721: a standby waits for a former leader that comes back, and not for one that is gone.
+#[test]
+fn the_standbys_wait_for_the_former_leader() {
+    const LINE: &str = "waiting for the former leader to return after the restore";
+    for (is_gone, later_ms, waits) in
+        [(false, 5_000, true), (true, 5_000, false), (false, 400_000, false)]
+    {
+        let mut scene = stopped("running", "b");
+        scene.cycle();
+        let (_, standby) = Scenario::replica().facts();
+        let mut scene = scene.set(|world| (world.pg, world.view.operation) = (standby, None));
+        assert_eq!(scene.cycle().line, LINE);
+        let came =
+            scene.later(later_ms).set(|world| world.view.members.retain(|_| !is_gone)).cycle();
+        assert_eq!(came.line == LINE, waits, "{came:?}");
+    }
 }
 
 /// Proves HA-399 and CFG-546.

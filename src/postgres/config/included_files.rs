@@ -71,8 +71,8 @@ pub fn name(text: &str) -> String {
     text.get(..end.unwrap_or(text.len())).unwrap_or_default().to_lowercase()
 }
 
-/// Returns the file or directory that a line includes.
-fn argument(text: &str) -> String {
+/// Returns the value of a line, up to its first quote: the file or directory that it includes, or a plain setting.
+pub(crate) fn argument(text: &str) -> String {
     let text = text.trim_start();
     let rest = text.get(name(text).len()..).unwrap_or_default();
     let rest = rest.trim_start().trim_start_matches('=').trim_start();

@@ -13,6 +13,7 @@ pub mod old_data;
 pub mod preflight;
 pub mod preserved_files;
 pub mod restore_progress;
+pub mod second_copy;
 pub mod start_requirements;
 pub mod unfinished_rewind;
 pub mod wal_dir;

@@ -459,6 +459,7 @@ mod tests {
                 state: ControlState::ShutDown,
                 checkpoint: Lsn(1),
                 checkpoint_redo: Lsn(1),
+                checkpoint_time: None,
                 checkpoint_timeline: Timeline(1),
                 min_recovery_end: Lsn(0),
                 min_recovery_timeline: None,

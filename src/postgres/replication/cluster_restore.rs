@@ -10,13 +10,14 @@ use crate::config::postgresql_conf::{
 use crate::config::{CustomBootstrap, PostgresSettings};
 use crate::data_dir::atomic_files::{mode_for, remove_tree, replace};
 use crate::data_dir::restore_progress::{self, RestoreStep};
-use crate::data_dir::{major_version, old_data};
+use crate::data_dir::{major_version, old_data, second_copy};
 use crate::process::left_behind;
 use crate::replication::bootstrap::Bootstrapper;
-use crate::sql::users::AgentUsers;
+use crate::replication::restore_check;
 use crate::state::role_on_disk;
 use hathi_dcs::{Deadline, Role, State};
 use hathi_disk::remove;
+use hathi_model::cluster_history::ClusterHistory;
 use hathi_model::effects::PgError;
 use hathi_model::restore::{RestoreCheck, RestoreTarget, RestoreWork};
 use std::io;
@@ -29,7 +30,7 @@ const OPERATION: &str = "restore";
 const DIRECTORY_VARIABLE: &str = "HATHI_RESTORE_DIRECTORY";
 
 impl Bootstrapper {
-    /// Checks the directories, and with a `target` also the method. Changes nothing. (PG-680)
+    /// Checks the directories and the room, and with a `target` also the method. Changes nothing. (PG-680)
     pub(crate) async fn check_restore(
         &self,
         id: &str,
@@ -37,11 +38,13 @@ impl Bootstrapper {
         by: Deadline,
     ) -> RestoreCheck {
         let (settings, id, target) = (self.server.settings(), id.to_owned(), target.cloned());
+        let measure_by = Deadline::in_ms(by.left().as_millis() as u64 / 2);
         let check = run_blocking_until(by, move || {
             let method = target.map(|target| find_method(&settings.bootstrap.methods, &target));
             let method = method.transpose()?;
             method.as_ref().map(check_program).transpose()?;
             let places = old_data::check(&settings.data_dir, &id)?;
+            second_copy::check_room(&settings.data_dir, measure_by)?;
             Ok(RestoreCheck::Ready {
                 old_data: places.iter().map(|place| place.display().to_string()).collect(),
                 method: method.map(|method| method.name),
@@ -62,9 +65,10 @@ impl Bootstrapper {
         let ended = left_behind::end_by_variable("restore command", variable.clone().into()).await;
         ended.map_err(|why| PgError::failed(OPERATION, why))?;
         let result = match work.clone() {
-            RestoreWork::Recover { id, target } => {
+            RestoreWork::Recover { id, target, history } => {
                 self.server.set_bootstrapping(true);
-                let recovered = self.recover_backup(&settings, id, &target, &variable).await;
+                let recovered =
+                    self.recover_backup(&settings, id, &target, history, &variable).await;
                 self.server.set_bootstrapping(false);
                 // A failure must leave no server behind: the cycle would take it for the cluster's.
                 if let Some(left) = self.supervisor.find_postmaster().await {
@@ -101,9 +105,11 @@ impl Bootstrapper {
         settings: &Arc<PostgresSettings>,
         id: String,
         target: &RestoreTarget,
+        history: Box<ClusterHistory>,
         variable: &str,
     ) -> Result<(), PgError> {
-        let method = find_method(&settings.bootstrap.methods, target);
+        let for_method = restore_check::target_for_method(target, &history);
+        let method = find_method(&settings.bootstrap.methods, &for_method);
         let mut method = method.map_err(|why| PgError::failed(OPERATION, why))?;
         self.server.set_state(State::CustomBootstrap);
         self.server.set_role(Role::Uninitialized);
@@ -119,14 +125,17 @@ impl Bootstrapper {
             method.command = format!("env {} {}", shell_words::quote(variable), method.command);
             self.run_custom(settings, &method).await?;
             let (settings, method, target) = (settings.clone(), method.clone(), target.clone());
+            let control = self.data_dir.control_file(Deadline::in_ms(60_000)).await;
+            let old_dir = old_data::place(&settings.data_dir, &id);
             let record = move |data_dir: &Path| {
                 write_target(&settings, &method, &target)?;
+                restore_check::prepare(data_dir, &old_dir, control.as_ref(), &target, &history)?;
                 restore_progress::record(data_dir, RestoreStep::Restored)
             };
             self.data_dir.change(OPERATION, record).await?;
         }
         method.keep_existing_recovery_conf = true;
-        self.restore(settings, &method, AgentUsers::All).await?;
+        self.recover_with_log(settings, &method).await?;
         let finish = move |data_dir: &Path| {
             old_data::mark_origin(data_dir, &id)?;
             restore_progress::remove_record(data_dir)

@@ -28,6 +28,7 @@ use crate::process::subprocess::{SubprocessOptions, command_line};
 use crate::process::supervisor::wait_for_exit;
 use crate::replication::bootstrap::Bootstrapper;
 use crate::replication::copy_target::PreservedBootstrap;
+use crate::replication::{recovery_log, restore_check};
 use crate::sql::users::{self, AgentUsers};
 use hathi_dcs::{Deadline, State};
 use hathi_disk::remove;
@@ -147,7 +148,7 @@ impl Bootstrapper {
             let data_dir = settings.data_dir.clone();
             try_blocking(OPERATION, move || prepare_recovery_access(&data_dir)).await?;
             let before = self.data_dir.required_limits(by).await;
-            let words = [
+            let mut words = vec![
                 "--listen_addresses=".to_owned(),
                 socket_option(),
                 "--unix_socket_permissions=0700".to_owned(),
@@ -157,6 +158,7 @@ impl Bootstrapper {
                 ),
                 format!("--hot_standby={}", if hot_standby { "on" } else { "off" }),
             ];
+            words.extend(recovery_log::server_options(settings));
             let server = self
                 .starter
                 .launch_postmaster(settings.clone(), recovery.clone(), by, &words)
@@ -170,6 +172,7 @@ impl Bootstrapper {
             };
             match recovered {
                 Ok((server, Some(session))) => {
+                    restore_check::confirm(&settings.data_dir, &session).await?;
                     let by = Deadline::in_ms(60_000);
                     let set = users::set_users(&session, settings, logins, by).await;
                     drop(session);

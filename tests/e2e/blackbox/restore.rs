@@ -274,7 +274,7 @@ async fn a_restore_that_is_killed_at_each_step_is_finished() {
     assert_eq!([0, 1, 2].map(|i| beside_data(&cluster, i).len()), [1; 3]);
 }
 
-/// Proves CTL-581, CTL-584, HA-395, HA-398 and PG-683.
+/// Proves CTL-581, CTL-584, HA-395, HA-398, HA-720, PG-683, PG-921 and PG-923.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing() {
     let (mut cluster, leader, [first, _]) = cluster_with_backup(Store::Raft).await;
@@ -292,11 +292,16 @@ async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing() {
     }
     assert_eq!(cluster.nodes[leader].postmaster(), postmaster);
 
+    let unlogged = "CREATE UNLOGGED TABLE kept AS SELECT 7 AS n";
+    sql::query(cluster.nodes[leader].pg(), unlogged).await.expect("a table");
     switch(&cluster, "fails", true);
     is_refused(&cluster, &format!("{time} --force"), "goes on with its old data: bootstrap failed")
         .await;
     switch(&cluster, "fails", false);
-    let leader = all_have_rows(&cluster, "1 2 3").await;
+    assert_eq!(all_have_rows(&cluster, "1 2 3").await, leader, "{}", cluster.report());
+    is_refused(&cluster, "--time 2020-01-01 --force", "the backup is newer than the target").await;
+    assert_eq!(all_have_rows(&cluster, "1 2 3").await, leader, "{}", cluster.report());
+    assert_eq!(execute(&cluster, leader, "SELECT n FROM kept").await, "7");
     patch_config(&cluster, leader, json!({"pause": true})).await;
     is_refused(&cluster, &format!("{time} --force"), "the cluster is paused").await;
     patch_config(&cluster, leader, json!({"pause": null})).await;
@@ -306,7 +311,7 @@ async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing() {
     is_refused(
         &cluster,
         &format!("--time {} --force", now(&cluster, leader).await),
-        "the restore failed",
+        "recovery ended before configured recovery target was reached",
     )
     .await;
     let leader = all_have_rows(&cluster, "1 2 3 4").await;
@@ -315,7 +320,7 @@ async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing() {
     insert(&cluster, leader, 5).await;
     switch(&cluster, "holds-copy", true);
     let watching = start_command(&cluster, &format!("{time} --force"));
-    let copying = runs_of_method(&cluster, 3).await[2];
+    let copying = runs_of_method(&cluster, 4).await[3];
     cluster.kill_agent(leader);
     restore(&cluster, "--cancel").await;
     kill(watching);
@@ -325,7 +330,7 @@ async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing() {
     assert!(!alive(copying), "the command still runs");
 
     let watching = start_command(&cluster, &format!("{time} --force"));
-    runs_of_method(&cluster, 4).await;
+    runs_of_method(&cluster, 5).await;
     restore(&cluster, "--cancel").await;
     kill(watching);
     all_have_rows(&cluster, "1 2 3 4 5").await;
@@ -333,6 +338,7 @@ async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing() {
 }
 
 /// Proves PG-682 and PG-684 for a cluster that has lost all its data: without a time, the whole archive is replayed.
+/// Proves PG-922: the latest timeline of the archive is not followed, because it is not the cluster's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_cluster_without_any_data_is_restored() {
     let (mut cluster, leader, _) = cluster_with_backup(Store::Etcd { members: 1 }).await;
@@ -345,6 +351,8 @@ async fn a_cluster_without_any_data_is_restored() {
         let answers = || cluster.get(i, "/patroni");
         cluster.wait("the agent", answers).await;
     }
+    let trial = cluster.dir().join("archive/00000002.history");
+    std::fs::write(trial, "1\t0/28\ta trial restore\n").expect("a history file");
     restore(&cluster, "--method mine --force").await;
     all_have_rows(&cluster, "1 2 3").await;
 }

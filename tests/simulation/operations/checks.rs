@@ -1,6 +1,6 @@
 //! The rules of an operation, checked against the true state. All other invariants are checked as in every run.
 
-use super::{Fault, ID};
+use super::{Fault, ID, restore};
 use crate::wal::Tip;
 use crate::world::World;
 use hathi_dcs::Lsn;
@@ -145,10 +145,25 @@ impl World {
         is_over && self.primary().is_some() && (0..self.members()).all(is_idle)
     }
 
+    /// HA-720: a restore that is cancelled late, or whose recovery fails, leaves the primary on its timeline.
+    fn check_undo_is_no_failover(&mut self) {
+        let operations = &self.operations;
+        let is_plain = operations.struck.as_ref().is_none_or(|place| {
+            operations.has_fault(Fault::Fails) && place.ends_with(restore::RECOVERY)
+        });
+        let applies = is_plain && operations.is(OperationKind::Restore) && !operations.is_decided;
+        let before = operations.backup.as_ref().map(|backup| backup.tip.branch);
+        if applies && self.primary().and_then(|node| self.tip(node)).map(|tip| tip.branch) != before
+        {
+            self.violation("HA-720", "the undo of the restore was a failover".to_owned());
+        }
+    }
+
     /// Checks the end of every run, and that the primary has every commit that the operation has not discarded. (HA-396,
     /// PG-833)
     pub(super) fn check_operation_end(&mut self) {
         self.check_end();
+        self.check_undo_is_no_failover();
         let may_lose = self.operations.has_fault(Fault::PowerLost) && !self.is_synchronous();
         if let Some(tip) = self.primary().and_then(|node| self.tip(node)).filter(|_| !may_lose) {
             let is_upgrade = self.operations.is(OperationKind::Upgrade);

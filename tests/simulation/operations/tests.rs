@@ -101,7 +101,7 @@ fn operations_without_a_fault() {
     report.assert_passed();
 }
 
-/// Proves HA-396, HA-397, HA-398, HA-399 and HA-501.
+/// Proves HA-396, HA-397, HA-398, HA-399, HA-501 and HA-720.
 #[test]
 fn a_restore_with_a_fault_at_each_effect() {
     let report = sweep(Restore, Scenario::Plain, AT_EACH_EFFECT);
