@@ -1,5 +1,6 @@
 //! The restore of the whole cluster to a point in time: its record, and the work of a member. (HA-395)
 
+use crate::cluster_history::ClusterHistory;
 use crate::operation::{self, Operation, OperationKind, OperationRecord, OperationStep};
 use chrono::{DateTime, Utc};
 use hathi_dcs::{ClusterView, MemberName, Timeline};
@@ -79,13 +80,13 @@ pub enum RestoreCheck {
 }
 
 /// The timeline on which the cluster was when a restore, an upgrade or a rollback replaced its data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AbandonedTimeline {
     pub timeline: Timeline,
     pub until: DateTime<Utc>,
-    /// The major version of those data; `None`: the cluster had not been upgraded.
+    /// The system identifier of the data with this timeline. `None`: an earlier version has written the entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub major: Option<u32>,
+    pub system_id: Option<String>,
 }
 
 /// True for a text that is safe in a path and in a command line.
@@ -109,12 +110,6 @@ impl Restore {
     /// The system identifier of the restored data. An earlier hathi has not recorded it.
     pub fn result_id(&self) -> &str {
         self.restored_id.as_deref().unwrap_or(&self.system_id)
-    }
-
-    /// The major version that the cluster had at the target time; `None`: its present one, or not known.
-    pub fn major_at_target(&self) -> Option<u32> {
-        let time = self.target.time?;
-        self.abandoned.iter().filter(|it| time < it.until).find_map(|it| it.major)
     }
 
     /// Checks that no member lacks the programs for a backup of this major version. (HA-728)
@@ -171,8 +166,8 @@ pub struct RestoreMarks {
 /// The work on the data directory, while PostgreSQL is down. Each can be repeated after an interruption.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreWork {
-    /// Sets the data aside, runs the method, and recovers the backup without clients. (PG-682)
-    Recover { id: String, target: RestoreTarget },
+    /// Sets the data aside, runs the method, recovers the backup without clients, and verifies it. (PG-682, PG-920)
+    Recover { id: String, target: RestoreTarget, history: Box<ClusterHistory> },
     /// Removes what `Recover` made, and puts the old data back. (PG-683)
     Undo { id: String },
     /// Keeps what `Recover` made.

@@ -216,13 +216,14 @@ impl Steps<'_> {
 
     /// The one write that decides. (PG-831)
     async fn decide(&self) -> Result<(), String> {
-        let (until, major) = (self.host.wall_time(), Some(self.upgrade.from()));
+        let (until, system_id) = (self.host.wall_time(), Some(self.upgrade.system_id.clone()));
         // A restore to an earlier time must follow this timeline, which `/history` is about to forget. (HA-727)
         let checkpoint = self.upgrade.checkpoint;
-        let ended = checkpoint.map(|it| AbandonedTimeline { timeline: it.timeline, until, major });
+        let ended =
+            checkpoint.map(|it| AbandonedTimeline { timeline: it.timeline, until, system_id });
         self.update(|upgrade| {
             upgrade.step = OperationStep::Starting;
-            upgrade.abandoned.extend(ended);
+            upgrade.abandoned.extend(ended.clone());
         })
         .await
     }

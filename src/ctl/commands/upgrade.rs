@@ -400,7 +400,7 @@ async fn roll_back(driver: &Driver<'_>, last: &Upgrade) -> Result<Outcome, CtlEr
             upgrade.abandoned.push(AbandonedTimeline {
                 timeline: view.history.cluster_timeline().max(of_leader).unwrap_or(Timeline(1)),
                 until: chrono::Utc::now(),
-                major: Some(upgrade.request.to),
+                system_id: upgrade.bundle.as_ref().map(|it| it.system_id.clone()),
             });
             (upgrade.is_rolled_back, upgrade.step, upgrade.leader) =
                 (true, OperationStep::Starting, member.clone());

@@ -9,7 +9,8 @@ use hathi_model::upgrade::Upgrade;
 pub fn plan(restore: &Restore, view: &ClusterView) -> Vec<String> {
     let operations = Operations::of(view);
     let Some(present) = operations.major() else { return Vec::new() };
-    let version = match (restore.major_at_target(), restore.target.time) {
+    let time = restore.target.time;
+    let version = match (time.and_then(|time| operations.major_at(time)), time) {
         (Some(major), _) if major != present => Some(format!(
             "The cluster ran PostgreSQL {major} at that time, so it returns from {present} to {major}."
         )),
@@ -46,7 +47,7 @@ mod tests {
         let upgraded = json!({
             "id": "1", "step": "done", "leader": "a", "system_id": "7", "to": 17, "held_back": "b",
             "checks": {"a": {"from": 15}}, "bundle": {"bytes": 1, "sha256": "", "system_id": "8"},
-            "abandoned": [{"timeline": 3, "until": "2026-08-01T12:00:00Z", "major": 15}],
+            "abandoned": [{"timeline": 3, "until": "2026-08-01T12:00:00Z", "system_id": "7"}],
         });
         let mut builder = ViewBuilder::default();
         builder.put("operation", &json!({"upgraded": upgraded}).to_string(), Version(1));
@@ -58,11 +59,13 @@ mod tests {
         ] {
             let record = json!({
                 "id": "2", "step": "checking", "member": "a", "system_id": "8", "time": time,
-                "abandoned": Operations::of(&view).abandoned(),
                 "checks": {"b": {"ready": {"old_data": [], "missing_majors": [15]}}},
             });
             let mut restore = Restore::parse(&record).unwrap();
-            assert_eq!(restore.major_at_target(), major);
+            assert_eq!(
+                restore.target.time.and_then(|it| Operations::of(&view).major_at(it)),
+                major
+            );
             assert!(plan(&restore, &view)[0].contains(expected), "{time:?}");
             assert!(restore.check_programs(15).unwrap_err().contains("not found on b"));
             assert_eq!((restore.check_programs(17), result(&restore, &view)), (Ok(()), None));

@@ -9,6 +9,7 @@
 use super::{Operation, OperationKind, OperationStep, Operations};
 use crate::restore::{AbandonedTimeline, Restore};
 use crate::upgrade::{Generation, Upgrade};
+use chrono::{DateTime, Utc};
 
 impl Operations {
     /// Returns the last upgrade, unless a restore has replaced the data since.
@@ -64,11 +65,17 @@ impl Operations {
         let mut all = self.last::<Restore>().map(|it| it.abandoned.clone()).unwrap_or_default();
         for ended in self.last::<Upgrade>().into_iter().flat_map(|it| &it.abandoned) {
             if !all.contains(ended) {
-                all.push(*ended);
+                all.push(ended.clone());
             }
         }
         all.sort_by_key(|it| it.until);
         all
+    }
+
+    /// Returns the major version that the cluster had at this time; `None`: its present one, or not known.
+    pub fn major_at(&self, time: DateTime<Utc>) -> Option<u32> {
+        let later = self.abandoned().into_iter().filter(|it| time < it.until);
+        later.filter_map(|it| it.system_id).find_map(|id| self.major_of(&id))
     }
 
     /// Gives a new upgrade what the last one knows, because its record will replace that one.

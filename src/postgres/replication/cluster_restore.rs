@@ -10,13 +10,14 @@ use crate::config::postgresql_conf::{
 use crate::config::{CustomBootstrap, PostgresSettings};
 use crate::data_dir::atomic_files::{mode_for, remove_tree, replace};
 use crate::data_dir::restore_progress::{self, RestoreStep};
-use crate::data_dir::{major_version, old_data, upgraded_data, wal_link};
+use crate::data_dir::{major_version, old_data, second_copy, upgraded_data, wal_link};
 use crate::process::left_behind;
 use crate::replication::bootstrap::Bootstrapper;
-use crate::sql::users::AgentUsers;
+use crate::replication::restore_check;
 use crate::state::role_on_disk;
 use hathi_dcs::{Deadline, Role, State};
 use hathi_disk::remove;
+use hathi_model::cluster_history::ClusterHistory;
 use hathi_model::effects::PgError;
 use hathi_model::restore::{RestoreCheck, RestoreTarget, RestoreWork};
 use std::io;
@@ -29,7 +30,7 @@ const OPERATION: &str = "restore";
 const DIRECTORY_VARIABLE: &str = "HATHI_RESTORE_DIRECTORY";
 
 impl Bootstrapper {
-    /// Checks the directories, and with a `target` also the method. Changes nothing. (PG-680)
+    /// Checks the directories and the room, and with a `target` also the method. Changes nothing. (PG-680)
     pub(crate) async fn check_restore(
         &self,
         id: &str,
@@ -38,11 +39,13 @@ impl Bootstrapper {
     ) -> RestoreCheck {
         let (settings, id, target) = (self.server.settings(), id.to_owned(), target.cloned());
         let missing_majors = self.server.active_settings.missing_majors(by).await;
+        let measure_by = Deadline::in_ms(by.left().as_millis() as u64 / 2);
         let check = run_blocking_until(by, move || {
             let method = target.map(|target| find_method(&settings.bootstrap.methods, &target));
             let method = method.transpose()?;
             method.as_ref().map(check_program).transpose()?;
             let places = old_data::check(&settings.data_dir, &id)?;
+            second_copy::check_room(&settings.data_dir, measure_by)?;
             Ok(RestoreCheck::Ready {
                 old_data: places.iter().map(|place| place.display().to_string()).collect(),
                 missing_majors,
@@ -70,9 +73,10 @@ impl Bootstrapper {
         };
         self.data_dir.change(OPERATION, make_room).await?;
         let result = match work.clone() {
-            RestoreWork::Recover { id, target } => {
+            RestoreWork::Recover { id, target, history } => {
                 self.server.set_bootstrapping(true);
-                let recovered = self.recover_backup(&settings, id, &target, &variable).await;
+                let recovered =
+                    self.recover_backup(&settings, id, &target, history, &variable).await;
                 self.server.set_bootstrapping(false);
                 // A failure must leave no server behind: the cycle would take it for the cluster's.
                 if let Some(left) = self.supervisor.find_postmaster().await {
@@ -111,9 +115,11 @@ impl Bootstrapper {
         settings: &Arc<PostgresSettings>,
         id: String,
         target: &RestoreTarget,
+        history: Box<ClusterHistory>,
         variable: &str,
     ) -> Result<(), PgError> {
-        let method = find_method(&settings.bootstrap.methods, target);
+        let for_method = restore_check::target_for_method(target, &history);
+        let method = find_method(&settings.bootstrap.methods, &for_method);
         let mut method = method.map_err(|why| PgError::failed(OPERATION, why))?;
         self.server.set_state(State::CustomBootstrap);
         self.server.set_role(Role::Uninitialized);
@@ -129,9 +135,12 @@ impl Bootstrapper {
             method.command = format!("env {} {}", shell_words::quote(variable), method.command);
             self.run_custom(settings, &method).await?;
             let (settings, method, target) = (settings.clone(), method.clone(), target.clone());
+            let control = self.data_dir.control_file(Deadline::in_ms(60_000)).await;
+            let old_dir = old_data::place(&settings.data_dir, &id);
             let record = move |data_dir: &Path| {
                 wal_link::link_again(data_dir)?;
                 write_target(&settings, &method, &target)?;
+                restore_check::prepare(data_dir, &old_dir, control.as_ref(), &target, &history)?;
                 restore_progress::record(data_dir, RestoreStep::Restored)
             };
             self.data_dir.change(OPERATION, record).await?;
@@ -139,7 +148,7 @@ impl Bootstrapper {
         self.select_programs_of_backup().await?;
         let settings = &self.server.settings();
         method.keep_existing_recovery_conf = true;
-        self.restore(settings, &method, AgentUsers::All).await?;
+        self.recover_with_log(settings, &method).await?;
         let finish = move |data_dir: &Path| {
             old_data::mark_origin(data_dir, &id)?;
             restore_progress::remove_record(data_dir)
