@@ -11,6 +11,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod active_config;
+mod archive;
 mod background_tasks;
 mod clock;
 mod command_handler;

@@ -55,6 +55,7 @@ pub async fn run(
         let latest = snapshots.borrow_and_update().clone();
         let mut problems = postgres.known_problems(&latest.postgres);
         problems.extend_from_slice(&of_disk);
+        crate::archive::add_problem(&mut problems, &latest);
         problems.extend(tasks.problem());
         problems.extend(dcs.problem(hathi_dcs::boottime(), latest.settings.timing.ttl_ms()));
         let unusable = credentials.failure();

@@ -471,6 +471,7 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
         "namesakes",
         namesakes::run(peers.clone(), namesake_notice(local), snapshot.clone()),
     );
+    tasks.spawn("archive", crate::archive::run(postgres.clone(), dcs.clone(), snapshot.clone()));
     tasks.spawn("node count", crate::node_count::adjust(dcs.clone(), snapshot.clone()));
     tokio::spawn(async {
         tokio::time::sleep(MEMORY_TRIM_DELAY).await;

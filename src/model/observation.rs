@@ -1,5 +1,6 @@
 //! The result of one observation of the local PostgreSQL. It contains no decisions.
 
+use crate::archive::ArchiveProgress;
 use crate::cluster_notes::{CreationMarks, RecordsNote};
 use crate::delta_copy::PendingStep;
 use crate::operation::Operations;
@@ -138,6 +139,9 @@ pub struct StorageStatus {
     pub target_timeline: Option<Timeline>,
     /// A `restore_command` is configured.
     pub has_archive: bool,
+    /// How far this primary has archived its WAL. (HA-740)
+    #[serde(default)]
+    pub archive: ArchiveProgress,
     pub restore: RestoreMarks,
     /// The id of a major upgrade that this member has begun, and has neither committed nor undone. (PG-823)
     pub begun_upgrade: Option<String>,

@@ -18,7 +18,7 @@ pub enum ProblemKind {
     Parameters,
     /// PostgreSQL runs and does not answer.
     Unresponsive,
-    /// WAL of the primary waits for the archive.
+    /// WAL of the primary waits for the archive, or the archive has a gap.
     Archive,
     /// A script of the user does not end.
     Script,
@@ -176,7 +176,7 @@ impl Problem {
         Self::with_advice(kind, what, kind.advice())
     }
 
-    fn with_advice(kind: ProblemKind, what: &str, advice: &str) -> Self {
+    pub(crate) fn with_advice(kind: ProblemKind, what: &str, advice: &str) -> Self {
         let what = what.lines().next().unwrap_or_default().to_owned();
         Self {
             kind,

@@ -49,6 +49,15 @@ impl LocalPostgres {
         problems
     }
 
+    /// Records why the WAL of the former primary cannot be archived; `None` ends that problem. (PG-950)
+    pub fn set_archive_failure(&self, why: Option<String>) {
+        if let Some(why) = why {
+            self.server.record_failure(ProblemKind::Archive, why);
+        } else {
+            self.server.forget_failure(ProblemKind::Archive);
+        }
+    }
+
     /// Returns the problems of the free space and of the archive. Blocks on the disk.
     pub fn disk_problems(&self) -> Vec<Problem> {
         let data_dir = &self.server.settings().data_dir;

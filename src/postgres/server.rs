@@ -7,6 +7,7 @@ use crate::config::files::ConfigFiles;
 use crate::config::files::commit_wait::CommitWait;
 use crate::data_dir::directory::DataDirectory;
 use crate::observer::{Observer, ObserverMemory};
+use crate::process::archive_catch_up::ArchiveCatchUp;
 use crate::process::archiver::Archiver;
 use crate::process::promote::Promoter;
 use crate::process::single_user::SingleUserMode;
@@ -26,6 +27,8 @@ use crate::replication::slots::SlotManager;
 use crate::sql::monitor::Monitor;
 use crate::sql::password_change::PasswordChanger;
 use crate::state::ServerState;
+use hathi_dcs::Timeline;
+use hathi_model::effects::PgError;
 use std::sync::Arc;
 
 /// Creates a part, and gives it a handle to each of the parts that it uses.
@@ -128,6 +131,18 @@ impl LocalPostgres {
     /// Returns the settings in use: the configured ones, except for those that are reverted. (PG-544)
     pub fn settings(&self) -> Arc<PostgresSettings> {
         self.server.settings()
+    }
+
+    /// Returns the archiving of this server as the primary on `timeline`. (PG-950)
+    ///
+    /// # Errors
+    /// The server does not answer.
+    pub async fn open_archive_catch_up(
+        &self,
+        timeline: Timeline,
+    ) -> Result<ArchiveCatchUp, PgError> {
+        let (server, supervisor) = (self.server.clone(), self.supervisor.clone());
+        ArchiveCatchUp::open(server, supervisor, self.monitor.clone(), timeline).await
     }
 
     /// Sets other settings; [`ConfigFiles::apply_configuration`] puts them in force.

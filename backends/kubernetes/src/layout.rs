@@ -63,7 +63,8 @@ impl ClusterObject {
     }
 }
 
-const STATUS_ANNOTATIONS: &[&str] = &["optime", "slots", "retain_slots", "current_site"];
+const STATUS_ANNOTATIONS: &[&str] =
+    &["optime", "slots", "retain_slots", "current_site", "archived"];
 const FAILOVER_ANNOTATIONS: &[&str] = &["leader", "member", "scheduled_at", "site"];
 
 /// Converts the scope to the beginning of the objects' names.
@@ -131,6 +132,7 @@ pub(crate) fn status(status: &Status) -> Changes {
         ("slots", slots),
         ("retain_slots", retained),
         ("current_site", status.current_site.clone()),
+        ("archived", text_of(status.archived.map(|lsn| lsn.0))),
     ]
 }
 

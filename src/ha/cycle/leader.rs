@@ -134,6 +134,7 @@ pub async fn write_status(cycle: &mut Cycle<'_>) {
     );
     if let Some(mut status) = status {
         status.current_site.clone_from(&cycle.settings.site);
+        status.archived = hathi_model::archive::position_to_publish(&cycle.view.status, &cycle.pg);
         let by = cycle.dcs_deadline();
         // The lock may have been revoked since the renewal, and a successor may have written. (INV-29)
         let expect = cycle.view.status_version.map_or(Expect::Absent, Expect::Version);

@@ -307,6 +307,9 @@ fn plan_member_slots(
         let published = view.status.slots.get(&name).filter(|_| !is_leader).copied();
         let position = published.max(published_by_member.get(&name).copied());
         let position = position.filter(|_| !read_here.contains(&name));
+        // The next primary archives what the leader has not archived. (HA-741)
+        let retained = hathi_model::archive::retained_from(&view.status).filter(|_| !is_leader);
+        let position = position.map(|lsn| retained.map_or(lsn, |from| lsn.min(from)));
         plan.slots.physical.insert(name, position);
     }
 }

@@ -571,6 +571,22 @@ fn slots_beside_an_old_leader_move() {
     }
 }
 
+/// Proves HA-741: a standby keeps the WAL that the leader has not archived, but no more than a gigabyte of it.
+#[test]
+fn a_standby_keeps_what_the_leader_has_not_archived() {
+    const END: u64 = 5 << 30;
+    for (archived, expected) in [(None, END), (Some(END - 64), END - 64), (Some(64), 4 << 30)] {
+        let mut scene = with_slots(Scenario::replica(), json!({})).set(|script| {
+            script.view.status.optime = Lsn(END);
+            script.view.status.slots = [("c".to_owned(), Lsn(END))].into();
+            script.view.status.archived = archived.map(Lsn);
+            script.pg.slots.clear();
+        });
+        let came = scene.cycle();
+        assert!(came.did(KeepPhysical("c", Some(expected))), "{archived:?}: {came:?}");
+    }
+}
+
 /// Proves PG-395: PostgreSQL does not copy a failover slot while this server still has one of that name from
 /// its time as a primary. The old slot is dropped if the leader has one. A reader or a pause keeps it.
 #[test]

@@ -13,6 +13,7 @@ pub mod legacy;
 #[cfg(test)]
 mod tests;
 
+use crate::archive::ArchiveGap;
 use crate::restore::Restore;
 use crate::upgrade::Upgrade;
 use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, MemberData, Removal};
@@ -195,6 +196,8 @@ pub struct Operations {
     decided: BTreeMap<OperationKind, Operation>,
     /// The entries of [`Removal`], by the name of the member.
     pub removed: Map<String, Value>,
+    /// The last gap that was found in the WAL archive. (HA-742)
+    pub archive_gap: Option<ArchiveGap>,
 }
 
 /// Returns the unread record of the pending operation of this kind. A check that an earlier version has requested in
@@ -224,6 +227,7 @@ impl Operations {
                 .map(|it| (it.kind(), it))
                 .collect(),
             removed: field(Removal::KEY).and_then(Value::as_object).cloned().unwrap_or_default(),
+            archive_gap: field(ArchiveGap::KEY).and_then(|gap| ArchiveGap::deserialize(gap).ok()),
         }
     }
 
@@ -404,6 +408,8 @@ impl From<Operations> for Map<String, Value> {
             operations.decided.values().map(|it| (it.kind().decided_field(), it.to_value()));
         // It is written also without entries, because an empty object counts as an absent key.
         let removed = (Removal::KEY, Value::Object(operations.removed));
+        let gap = operations.archive_gap.and_then(|gap| serde_json::to_value(gap).ok());
+        let decided = decided.chain(gap.map(|gap| (ArchiveGap::KEY, gap)));
         let fields = pending.chain(decided).chain([removed]);
         fields.map(|(name, value)| (name.to_owned(), value)).collect()
     }

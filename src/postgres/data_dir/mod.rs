@@ -8,6 +8,7 @@ pub mod control_file;
 pub mod directory;
 pub mod disk_health;
 pub mod disk_space;
+pub(crate) mod inherited_wal;
 pub mod modes;
 pub mod old_data;
 pub mod preflight;

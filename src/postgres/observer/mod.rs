@@ -195,7 +195,8 @@ impl Observer {
         };
         let hang = self.detect_hang(tracked.as_ref(), &server, by).await;
         let target = self.monitor.last_known().target_timeline;
-        let storage = self.data_dir.storage_status(&settings, &disk, &server, target, by).await;
+        let mut storage = self.data_dir.storage_status(&settings, &disk, &server, target, by).await;
+        storage.archive = self.monitor.archive_progress(&server, by).await;
         let mut observation = self.build_observation(&settings, &disk, server, alive);
         observation.replication.is_unproven =
             alive && (was_unproven || self.config_files.commit_wait.is_unproven());

@@ -1,9 +1,8 @@
 //! Archives the WAL that PostgreSQL does not archive itself: that of a stopped server, and what a former primary
 //! had not archived when it stopped leading. (PG-141, PG-603)
 //!
-//! With `archive_mode=on` a standby archives nothing, and its restartpoints remove the segments that wait. No other
-//! member archives them either, because for a standby all received WAL counts as archived. So a switchover while the
-//! archive was out of reach would leave a gap, across which no backup can be recovered.
+//! With `archive_mode=on` a standby archives nothing, and its restartpoints remove the segments that wait. The new
+//! primary archives them too (`archive_catch_up`), but it may lack the oldest ones, or run Patroni.
 
 use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
@@ -254,12 +253,17 @@ fn waiting_files(wal: &Path) -> Vec<(Timeline, String)> {
 
 /// Replaces `%p`, `%f`, `%r` and `%%`.
 pub(crate) fn expand_placeholders(command: &str, segment: &str) -> String {
+    expand_with_path(command, segment, &format!("pg_wal/{segment}"))
+}
+
+/// Like [`expand_placeholders`], with another path for `%p`.
+pub(super) fn expand_with_path(command: &str, segment: &str, path: &str) -> String {
     let mut out = String::new();
     let mut chars = command.chars();
     while let Some(c) = chars.next() {
         match (c, c == '%') {
             (_, true) => match chars.next() {
-                Some('p') => out.push_str(&format!("pg_wal/{segment}")),
+                Some('p') => out.push_str(path),
                 Some('f') => out.push_str(segment),
                 Some('r') => out.push_str("000000010000000000000001"),
                 Some('%') => out.push('%'),

@@ -141,7 +141,7 @@ impl Rewinder {
     }
 }
 
-pub(super) fn file_name(timeline: Timeline) -> String {
+pub(crate) fn file_name(timeline: Timeline) -> String {
     format!("{:08X}.history", timeline.0)
 }
 

@@ -6,6 +6,7 @@
 //! `HATHI_TEST_AGENT=patroni` runs the etcd half against real Patroni 4.1.5. This showed that the scenarios
 //! themselves are fair. (`guard_*` fail there, as they must.)
 
+mod archive_gap;
 mod backup_tools;
 mod bad_input;
 mod book;

@@ -22,6 +22,9 @@ pub struct Status {
     /// The site of the leader that wrote this record. (HA-404)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current_site: Option<String>,
+    /// Only hathi writes this, and only with archiving: the WAL before this position needs no archiving. (HA-740)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub archived: Option<Lsn>,
 }
 
 impl Status {
@@ -57,7 +60,8 @@ impl Status {
                 };
                 let current_site = map.get("current_site").and_then(Value::as_str);
                 let current_site = current_site.filter(|site| !site.is_empty()).map(str::to_owned);
-                Self { optime: Lsn(optime), slots, retain_slots, current_site }
+                let archived = unpack(map.get("archived")).and_then(|lsn| lsn.as_u64()).map(Lsn);
+                Self { optime: Lsn(optime), slots, retain_slots, current_site, archived }
             }
             _ => Self::default(),
         }
@@ -78,6 +82,7 @@ mod tests {
     fn status_is_read_in_all_its_forms() {
         let wire = r#"{"optime":50331744,"slots":{"pg1":1,"pg2":2},"retain_slots":["pg1","pg2"],"current_site":"dc1"}"#;
         assert_eq!(Status::parse(wire).to_wire(), wire);
+        assert_eq!(Status::parse(r#"{"archived":"7"}"#).to_wire(), r#"{"optime":0,"archived":7}"#);
         assert_eq!(Status::parse("42").optime, Lsn(42));
         assert_eq!(Status::parse("garbage"), Status::default());
         let nested = r#"{"optime":"7","slots":"{\"a\":3}","retain_slots":"[\"a\"]"}"#;

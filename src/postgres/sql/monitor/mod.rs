@@ -3,13 +3,16 @@
 pub mod reasons;
 pub mod standby_status;
 
+use crate::blocking::run_blocking_until;
 use crate::data_dir::control_file::ControlFile;
 use crate::data_dir::directory::DataDirectory;
+use crate::data_dir::inherited_wal::PrimaryWal;
 use crate::process::supervisor::Supervisor;
 use crate::sql::monitoring::{self, MonitoringRow};
 use crate::sql::replication_protocol::ReplicationConnection;
 use crate::state::ServerState;
-use hathi_dcs::{Deadline, PendingChange, Timeline};
+use hathi_dcs::{Deadline, Lsn, PendingChange, Timeline};
+use hathi_model::archive::ArchiveProgress;
 use hathi_model::observation::ServerStatus;
 use hathi_pgclient::session::{Session, SqlError};
 use parking_lot::Mutex;
@@ -17,6 +20,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio_postgres::error::SqlState;
+
+/// Time in milliseconds that an observation waits for the marks of the archiver.
+const MARKS_LIMIT_MS: u64 = 100;
 
 /// Facts that are kept from one observation to the next.
 #[derive(Clone, Debug, Default)]
@@ -38,6 +44,8 @@ pub(crate) struct LastKnown {
     pub pending: BTreeMap<String, PendingChange>,
     /// The parameters from which `pending` was computed.
     pub pending_of: BTreeMap<String, String>,
+    /// The WAL of this primary, and the position before which it needs no archiving. (HA-740)
+    pub archived: Option<(PrimaryWal, Lsn)>,
 }
 
 /// Queries the running server, and keeps what is known of it between the queries.
@@ -46,6 +54,8 @@ pub struct Monitor {
     data_dir: Arc<DataDirectory>,
     supervisor: Arc<Supervisor>,
     last_known: Mutex<LastKnown>,
+    /// Held while the marks of the archiver are read, so that a disk that hangs takes only one thread.
+    marks_reader: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Monitor {
@@ -54,7 +64,13 @@ impl Monitor {
         data_dir: Arc<DataDirectory>,
         supervisor: Arc<Supervisor>,
     ) -> Self {
-        Self { server, data_dir, supervisor, last_known: Mutex::default() }
+        Self {
+            server,
+            data_dir,
+            supervisor,
+            last_known: Mutex::default(),
+            marks_reader: Arc::default(),
+        }
     }
 
     pub(crate) fn last_known(&self) -> LastKnown {
@@ -145,6 +161,7 @@ impl Monitor {
         known.pending.clear(); // PG-246
         known.pending_of.clear();
         known.row = None;
+        known.archived = None;
         let own = control.map(|it| it.checkpoint_timeline.max_known(it.min_recovery_timeline));
         known.target_timeline =
             known.next_target_timeline.filter(|it| own.is_some_and(|own| own <= *it));
@@ -177,6 +194,51 @@ impl Monitor {
     ) {
         let mut known = self.last_known.lock();
         (known.pending, known.pending_of) = (pending, pending_of);
+    }
+
+    pub(crate) fn set_archived(&self, wal: PrimaryWal, before: Lsn) {
+        self.last_known.lock().archived = Some((wal, before));
+    }
+
+    /// Returns how far the server that has given this answer has archived its WAL. It reads the disk only while a
+    /// finished segment is not known to be archived. (HA-740)
+    pub(crate) async fn archive_progress(
+        &self,
+        server: &ServerStatus,
+        by: Deadline,
+    ) -> ArchiveProgress {
+        let archived = {
+            let known = self.last_known.lock();
+            if known.row.as_ref().is_some_and(|row| row.archive_mode == "off") {
+                return ArchiveProgress::Off;
+            }
+            known.archived.clone()
+        };
+        let (&ServerStatus::Primary { timeline, lsn }, Some((wal, mut before))) =
+            (server, archived)
+        else {
+            return ArchiveProgress::Unknown;
+        };
+        if timeline != wal.timeline {
+            return ArchiveProgress::Unknown;
+        }
+        if before < wal.segment_start(lsn)
+            && let Ok(turn) = self.marks_reader.clone().try_lock_owned()
+        {
+            let read = move || {
+                let _turn = turn;
+                wal.first_waiting(before, lsn)
+            };
+            let by = by.earlier(Deadline::in_ms(MARKS_LIMIT_MS));
+            before = run_blocking_until(by, read).await.unwrap_or(before);
+            let mut known = self.last_known.lock();
+            if let Some((_, stored)) =
+                known.archived.as_mut().filter(|(it, _)| it.timeline == timeline)
+            {
+                *stored = before;
+            }
+        }
+        ArchiveProgress::Before(before)
     }
 
     pub(crate) fn set_next_target_timeline(&self, timeline: Option<Timeline>) {

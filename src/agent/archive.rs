@@ -1,0 +1,165 @@
+//! Keeps the WAL archive whole across a change of the leader, or records the gap. (HA-740, HA-742, HA-743)
+//!
+//! It works beside the HA loop while this member is the primary and archives. It wakes with the snapshots, so it needs
+//! no timer in an idle agent.
+
+use chrono::Utc;
+use hathi_api::Snapshot;
+use hathi_dcs::{Dcs, Deadline, Freshness, Millis, State, Timeline, boottime};
+use hathi_model::archive::{ArchiveGap, ArchiveProgress, end_gap};
+use hathi_model::effects::PgError;
+use hathi_model::observation::ServerStatus;
+use hathi_model::problem::{Problem, ProblemKind};
+use hathi_postgres::LocalPostgres;
+use hathi_postgres::process::archive_catch_up::{ArchiveCatchUp, Predecessor};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Pause after a failure.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// Failures in a row that are no problem yet, because a server that is being stopped causes some.
+const QUIET_FAILURES: usize = 3;
+/// Time between two searches for the files of a gap.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(20);
+/// Time limit for a write to the DCS, in milliseconds.
+const WRITE_LIMIT_MS: u64 = 5_000;
+
+type Snapshots = watch::Receiver<Arc<Snapshot>>;
+
+/// Runs until the agent ends.
+pub async fn run(postgres: LocalPostgres, dcs: Arc<dyn Dcs>, mut snapshots: Snapshots) {
+    // The last leader before this member, if it has not published how far it had archived.
+    let mut unpublished = None;
+    while snapshots.changed().await.is_ok() {
+        let snapshot = snapshots.borrow_and_update().clone();
+        let Some((view, _)) = &snapshot.view else { continue };
+        if snapshot.settings.standby_cluster.is_some() {
+            unpublished = Some(Predecessor::Remote);
+        } else if let Some(leader) = view.leader_member()
+            && leader.name != snapshot.settings.me
+        {
+            unpublished = (!leader.data.reads_operation).then_some(Predecessor::Silent);
+        }
+        let Some(timeline) = archiving_timeline(&snapshot) else { continue };
+        let predecessor =
+            unpublished.take().unwrap_or(Predecessor::Published(view.status.archived));
+        tokio::select! {
+            () = serve(&postgres, &*dcs, timeline, predecessor) => {}
+            () = wait_for_end(&mut snapshots, snapshot.postgres.state_since) => {}
+        }
+        postgres.set_archive_failure(None);
+    }
+}
+
+/// Returns the timeline if this member is the primary of the cluster and archives. The private servers of a bootstrap,
+/// a restore and an upgrade run in a task.
+fn archiving_timeline(snapshot: &Snapshot) -> Option<Timeline> {
+    let pg = &snapshot.postgres;
+    let ServerStatus::Primary { timeline, .. } = pg.server else { return None };
+    let is_serving = snapshot.holds_lease(boottime())
+        && pg.state == State::Running
+        && snapshot.status.task.is_none();
+    (is_serving && pg.storage.archive != ArchiveProgress::Off).then_some(timeline)
+}
+
+/// Waits until the server has left the state that it has had `since`. A server that is only slow to answer has not.
+async fn wait_for_end(snapshots: &mut Snapshots, since: Millis) {
+    while snapshots.changed().await.is_ok() {
+        let snapshot = snapshots.borrow_and_update().clone();
+        if snapshot.postgres.state_since != since || !snapshot.postgres.is_primary {
+            return;
+        }
+    }
+}
+
+/// Sees to the WAL of the predecessor, and never returns. The published position passes a gap only after the DCS has
+/// that gap.
+async fn serve(
+    postgres: &LocalPostgres,
+    dcs: &dyn Dcs,
+    timeline: Timeline,
+    predecessor: Predecessor,
+) {
+    let archive = repeat(postgres, || postgres.open_archive_catch_up(timeline)).await;
+    let missing = repeat(postgres, || archive.run(predecessor)).await;
+    let own_gap = record_gap(dcs, &missing).await;
+    repeat(postgres, || archive.publish_progress()).await;
+    if let Some(gap) = own_gap {
+        wait_for_missing_files(&archive, dcs, &gap, missing).await;
+    }
+    std::future::pending::<()>().await;
+}
+
+/// Repeats a step until it succeeds. Failures that last are a problem.
+async fn repeat<T, F>(postgres: &LocalPostgres, step: impl Fn() -> F) -> T
+where
+    F: Future<Output = Result<T, PgError>>,
+{
+    let mut failures = 0;
+    loop {
+        let why = match step().await {
+            Ok(result) => {
+                postgres.set_archive_failure(None);
+                return result;
+            }
+            Err(why) => why.to_string(),
+        };
+        tracing::debug!("{why}");
+        failures += 1;
+        postgres.set_archive_failure((failures > QUIET_FAILURES).then_some(why));
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Stores the gap of these files, if there are any. Returns it, unless it was joined with an earlier one.
+async fn record_gap(dcs: &dyn Dcs, missing: &[String]) -> Option<ArchiveGap> {
+    let (first, last) = (missing.first()?.clone(), missing.last()?.clone());
+    let gap = ArchiveGap { found_at: Utc::now(), first, last };
+    tracing::warn!("{}", gap.problem().what);
+    loop {
+        match gap.record(dcs, Deadline::in_ms(WRITE_LIMIT_MS)).await {
+            Ok(is_joined) => return (!is_joined).then_some(gap),
+            Err(why) => tracing::debug!("the gap in the archive was not stored: {why}"),
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Ends the gap when the archive has its files after all. The former primary may still archive them. (PG-603)
+async fn wait_for_missing_files(
+    archive: &ArchiveCatchUp,
+    dcs: &dyn Dcs,
+    gap: &ArchiveGap,
+    mut missing: Vec<String>,
+) {
+    loop {
+        tokio::time::sleep(SEARCH_INTERVAL).await;
+        let by = || Deadline::in_ms(WRITE_LIMIT_MS);
+        let Ok(view) = dcs.load(Freshness::Watched, by()).await else { continue };
+        if ArchiveGap::open(&view).as_ref() != Some(gap)
+            || !archive.forget_archived(&mut missing).await
+        {
+            return;
+        }
+        if missing.is_empty() && end_gap(dcs, gap, by()).await.is_ok() {
+            tracing::info!("the archive has {} now", gap.files());
+            return;
+        }
+    }
+}
+
+/// Adds the open gap to the problems of the leader, and joins the problems of the archive into one.
+pub fn add_problem(problems: &mut Vec<Problem>, snapshot: &Snapshot) {
+    let view = snapshot.last_view.as_ref();
+    let of_leader = view.filter(|view| view.leader_name() == Some(&snapshot.settings.me));
+    problems.extend(of_leader.and_then(|view| ArchiveGap::open(view)).map(|gap| gap.problem()));
+    let (of_archive, others): (Vec<Problem>, Vec<Problem>) =
+        problems.drain(..).partition(|problem| problem.kind == ProblemKind::Archive);
+    *problems = others;
+    let join = |first: Problem, next: Problem| Problem {
+        what: format!("{}; {}", first.what, next.what),
+        ..first
+    };
+    problems.extend(of_archive.into_iter().reduce(join));
+}

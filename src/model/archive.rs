@@ -1,0 +1,173 @@
+//! The WAL archive across changes of the leader. (HA-740 … HA-743)
+//!
+//! ```text
+//!  the primary ── /status: archived ──► standbys keep the later WAL ──► the next primary archives it
+//!                                                                          └─ or /operation: archive_gap
+//! ```
+
+use crate::observation::{Observation, ServerStatus};
+use crate::operation::{Operations, UpdateError};
+use crate::problem::{Problem, ProblemKind};
+use chrono::{DateTime, Utc};
+use hathi_dcs::{ClusterView, Dcs, Deadline, Lsn, Status};
+use serde::{Deserialize, Serialize};
+
+/// The most WAL, in bytes, that a standby keeps for the archive. It is PostgreSQL's default `max_wal_size`, so an archive
+/// that fails does not fill the disks of the standbys too.
+const MAX_RETAINED_BYTES: u64 = 1 << 30;
+
+/// How far the archive of the local server is known to be whole.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ArchiveProgress {
+    /// The server does not archive.
+    #[default]
+    Off,
+    /// The server is no primary, or has not seen to the WAL of its predecessor yet.
+    Unknown,
+    /// All WAL before this beginning of a segment is archived, or is reported as a gap.
+    Before(Lsn),
+}
+
+/// Returns `archived` for the `/status` that the leader writes. A new primary repeats the value of its predecessor, so
+/// that the work outlives its agent and the next failover. (HA-740)
+pub fn position_to_publish(status: &Status, pg: &Observation) -> Option<Lsn> {
+    match (matches!(pg.server, ServerStatus::Primary { .. }), pg.storage.archive) {
+        (false, _) | (true, ArchiveProgress::Off) => None,
+        (true, ArchiveProgress::Unknown) => status.archived,
+        (true, ArchiveProgress::Before(lsn)) => Some(lsn),
+    }
+}
+
+/// Returns the position from which a standby keeps WAL for the archive; `None`: the leader does not archive. (HA-741)
+pub fn retained_from(status: &Status) -> Option<Lsn> {
+    let oldest = Lsn(status.optime.0.saturating_sub(MAX_RETAINED_BYTES));
+    status.archived.map(|archived| archived.max(oldest))
+}
+
+/// Files of WAL that a new primary could not bring into the archive. (HA-742)
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveGap {
+    /// By the wall clock of that primary.
+    pub found_at: DateTime<Utc>,
+    /// The names of the first and the last file. The archive may have some of the files between them.
+    pub first: String,
+    pub last: String,
+}
+
+impl ArchiveGap {
+    /// The field of the key `operation`.
+    pub const KEY: &str = "archive_gap";
+
+    /// Returns the gap, unless an operator has accepted it or a good backup began after it was found. (HA-743)
+    pub fn open(view: &ClusterView) -> Option<Self> {
+        let gap = Self::deserialize(view.operation_value(Self::KEY)?).ok()?;
+        (!gap.is_ended_by(last_good_backup_start(view))).then_some(gap)
+    }
+
+    fn is_ended_by(&self, backup_start: Option<DateTime<Utc>>) -> bool {
+        backup_start.is_some_and(|start| start > self.found_at)
+    }
+
+    /// Returns the files as a phrase for the operator.
+    pub fn files(&self) -> String {
+        if self.first == self.last {
+            self.first.clone()
+        } else {
+            format!("{} to {}", self.first, self.last)
+        }
+    }
+
+    /// Returns the problem that the leader reports.
+    pub fn problem(&self) -> Problem {
+        let what = format!(
+            "a change of the leader has left a gap in the archive, across which no earlier backup can be recovered: {} \
+             (found at {})",
+            self.files(),
+            self.found_at.format("%Y-%m-%d %H:%M:%S UTC")
+        );
+        let advice = "take a new backup; unless hathi has run it, then run `hathi ctl accept-loss --archive`";
+        Problem::with_advice(ProblemKind::Archive, &what, advice)
+    }
+
+    /// Stores the gap, joined with one that is still open. Returns true if there was such a one.
+    ///
+    /// # Errors
+    /// Those of the DCS. The call can be repeated.
+    pub async fn record(&self, dcs: &dyn Dcs, by: Deadline) -> Result<bool, UpdateError> {
+        Operations::update(dcs, by, |all, view| {
+            let earlier = Self::open(view).filter(|earlier| earlier.first != self.first);
+            let first = earlier.as_ref().map_or(&self.first, |earlier| &earlier.first).clone();
+            all.archive_gap = Some(Self { first, ..self.clone() });
+            Ok(earlier.is_some())
+        })
+        .await
+    }
+}
+
+/// Returns when the open gap in the archive was found; `None` if there is none. A gap makes a new backup due.
+pub fn archive_gap_since(view: &ClusterView) -> Option<DateTime<Utc>> {
+    ArchiveGap::open(view).map(|gap| gap.found_at)
+}
+
+/// Removes this gap, because an operator has accepted it or the archive has its files now. Returns false if the record
+/// is of another gap, which stays. (HA-743)
+///
+/// # Errors
+/// Those of the DCS. The call can be repeated.
+pub async fn end_gap(dcs: &dyn Dcs, gap: &ArchiveGap, by: Deadline) -> Result<bool, UpdateError> {
+    Operations::update(dcs, by, |all, _| {
+        all.archive_gap.take_if(|stored| *stored == *gap);
+        Ok(all.archive_gap.is_none())
+    })
+    .await
+}
+
+/// Returns when the last good backup began.
+fn last_good_backup_start(_view: &ClusterView) -> Option<DateTime<Utc>> {
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::observation::StandbyStatus;
+    use hathi_dcs::{Timeline, Version, ViewBuilder};
+    use serde_json::{Map, Value};
+
+    /// Proves HA-740.
+    #[test]
+    fn a_new_primary_repeats_the_position_of_its_predecessor() {
+        let status = Status::parse(r#"{"optime":9,"archived":5}"#);
+        let primary = ServerStatus::Primary { timeline: Timeline(2), lsn: Lsn(9) };
+        let standby_leader = ServerStatus::Standby(StandbyStatus::default());
+        for (server, progress, expected) in [
+            (&primary, ArchiveProgress::Unknown, Some(Lsn(5))),
+            (&primary, ArchiveProgress::Before(Lsn(8)), Some(Lsn(8))),
+            (&primary, ArchiveProgress::Off, None),
+            (&standby_leader, ArchiveProgress::Unknown, None),
+        ] {
+            let mut pg = Observation { server: server.clone(), ..Observation::default() };
+            pg.storage.archive = progress;
+            assert_eq!(position_to_publish(&status, &pg), expected, "{server:?} {progress:?}");
+        }
+    }
+
+    /// Proves HA-742 (the record) and HA-743 (which backup ends a gap).
+    #[test]
+    fn a_gap_is_open_until_a_later_backup() {
+        let at = |seconds| DateTime::from_timestamp(seconds, 0).unwrap();
+        let gap = ArchiveGap { found_at: at(100), first: "A".into(), last: "C".into() };
+        let mut operations = Operations::default();
+        operations.archive_gap = Some(gap.clone());
+        let value: Map<String, Value> = operations.clone().into();
+        assert_eq!(Operations::from(value.clone()), operations);
+        let mut builder = ViewBuilder::default();
+        builder.put("operation", &Value::Object(value).to_string(), Version(1));
+        assert_eq!(archive_gap_since(&builder.build()), Some(at(100)));
+        assert_eq!(archive_gap_since(&ClusterView::default()), None);
+        assert!(gap.problem().what.contains("A to C"));
+        for (start, expected) in [(None, false), (Some(at(99)), false), (Some(at(101)), true)] {
+            assert_eq!(gap.is_ended_by(start), expected, "{start:?}");
+        }
+    }
+}

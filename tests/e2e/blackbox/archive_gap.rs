@@ -1,0 +1,108 @@
+//! The WAL archive is whole after a failover, or the operator knows.
+
+use super::faults::{
+    has_marks, has_no_problem, key_has, leads, lose, make_directory, mark, prepare, start,
+};
+use super::problems::reports;
+use hathi_test_support::{Cluster, sql};
+use serde_json::json;
+use std::fs;
+use std::path::Path;
+
+/// Prepares two nodes with the command of PostgreSQL's manual, which refuses a file that the archive has. The first
+/// node cannot archive while the file `away` is in its directory.
+async fn with_strict_archive(has_restore_command: bool) -> Cluster {
+    let cluster = prepare(2, json!({})).await;
+    let archive = cluster.dir().join("archive");
+    make_directory(&archive);
+    let file_name = format!("{}/%f", archive.display());
+    for i in 0..2 {
+        cluster.change_file(i, |file| {
+            let postgresql = &mut file["postgresql"];
+            postgresql["parameters"]["archive_mode"] = json!("on");
+            postgresql["parameters"]["archive_command"] =
+                json!(format!("test ! -e ../away && test ! -f {file_name} && cp %p {file_name}"));
+            if has_restore_command {
+                postgresql["recovery_conf"] =
+                    json!({"restore_command": format!("test -e {file_name} && cp {file_name} %p")});
+            }
+        });
+    }
+    cluster
+}
+
+/// Commits a mark on node `i`, and returns the name of the segment that this has finished.
+async fn finish_segment(cluster: &Cluster, i: usize, name: &str) -> String {
+    mark(cluster, i, name).await;
+    let switch = "SELECT pg_walfile_name(pg_switch_wal())";
+    sql::value(cluster.nodes[i].pg(), switch).await.expect("a new segment")
+}
+
+async fn is_archived(cluster: &Cluster, name: &str) {
+    let file = cluster.dir().join("archive").join(name);
+    let probe = || async { file.metadata().map_err(|why| why.to_string()) };
+    cluster.wait(&format!("{name} in the archive"), probe).await;
+}
+
+/// Lets the leader finish three segments that it cannot archive, and returns their names. The archive gets the first
+/// one all the same, as if the leader had not published that any more.
+async fn fall_behind(cluster: &mut Cluster) -> [String; 3] {
+    start(cluster).await;
+    is_archived(cluster, &finish_segment(cluster, 0, "a").await).await;
+    let query = "SELECT (div(pg_current_wal_lsn() - '0/0', size) * size)::bigint \
+                 FROM pg_size_bytes(current_setting('wal_segment_size')) size";
+    let next = sql::value(cluster.nodes[0].pg(), query).await.expect("a position");
+    key_has(cluster, "status", &format!("\"archived\":{next}")).await;
+    fs::write(cluster.nodes[0].dir.join("away"), "").expect("a file");
+    let names = [
+        finish_segment(cluster, 0, "b").await,
+        finish_segment(cluster, 0, "c").await,
+        finish_segment(cluster, 0, "d").await,
+    ];
+    mark(cluster, 0, "e").await;
+    has_marks(cluster, 1, "first a b c d e").await;
+    let segment = fs::read(cluster.nodes[0].data().join("pg_wal").join(&names[0]));
+    put(&cluster.dir().join("archive").join(&names[0]), &segment.expect("a segment"));
+    names
+}
+
+fn put(path: &Path, content: &[u8]) {
+    fs::write(path, content).expect("a file in the archive");
+    hathi_test_support::osuser::give(path);
+}
+
+/// Proves PG-953 and HA-742, and PG-950 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_half_written_segment_is_a_gap_and_the_others_are_archived() {
+    let mut cluster = with_strict_archive(true).await;
+    let [_, half_written, absent] = fall_behind(&mut cluster).await;
+    put(&cluster.dir().join("archive").join(&half_written), &[0; 8192]);
+    lose(&mut cluster, &[0]).await;
+    leads(&cluster, 1).await;
+    reports(&cluster, 1, "archive", &format!("recovered: {half_written} (found at")).await;
+    let read = |directory: &Path| fs::read(directory.join(&absent)).expect("the segment");
+    let original = read(&cluster.nodes[0].data().join("pg_wal"));
+    assert!(read(&cluster.dir().join("archive")) == original, "{absent} differs");
+    is_archived(&cluster, &finish_segment(&cluster, 1, "f").await).await;
+
+    let mut accept = tokio::process::Command::new(cluster.hathi());
+    accept.args(["ctl", "-c"]).arg(cluster.nodes[1].yaml());
+    let output = accept.args(["accept-loss", "--archive"]).output().await;
+    let output = output.expect("hathi ctl");
+    assert!(output.status.success(), "{output:?}");
+    has_no_problem(&cluster, 1).await;
+}
+
+/// Proves PG-952, and PG-951 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_segment_neither_stops_the_archiver_nor_is_a_gap() {
+    let mut cluster = with_strict_archive(false).await;
+    let [present, second, third] = fall_behind(&mut cluster).await;
+    lose(&mut cluster, &[0]).await;
+    leads(&cluster, 1).await;
+    cluster.logged(1, &format!("refuses {present}")).await;
+    for name in [second, third, finish_segment(&cluster, 1, "f").await] {
+        is_archived(&cluster, &name).await;
+    }
+    has_no_problem(&cluster, 1).await;
+}
