@@ -20,7 +20,7 @@ use crate::process::start_attempts::FailedStart;
 use crate::process::subprocess::SubprocessOptions;
 use crate::process::supervisor::Supervisor;
 use crate::replication::delta::copier::fetch::discard_stage;
-use crate::replication::slots::SlotManager;
+use crate::replication::slots::{SlotManager, conflict_slot};
 use crate::sql::monitor::Monitor;
 use crate::sql::monitor::reasons::{LIMIT_MS, last_error, tail};
 use crate::state::ServerState;
@@ -128,6 +128,9 @@ impl Starter {
             return Err(why);
         }
         discard_stage(&self.server.settings()).await;
+        if matches!(recovery, RecoverySettings::Standby(_)) {
+            conflict_slot::discard(&self.server.settings().data_dir).await;
+        }
         self.server.set_state(state);
         let mut failed: Option<FailedStart> = None;
         loop {

@@ -1,6 +1,7 @@
 //! The one query of a cycle, and the parser of its row. (PG-300 … PG-313)
 
 use crate::config::postgresql_conf::slot_names;
+use crate::replication::slots::conflict_slot;
 use hathi_dcs::{Lsn, MemberName, Timeline};
 use hathi_model::observation::{
     ALIAS_PREFIX, FailoverSlots, ReplicationStatus, ServerDetails, ServerStatus, StandbyStatus,
@@ -168,7 +169,10 @@ pub fn parse(row: &SimpleQueryRow, known: Option<&MonitoringRow>) -> Option<Moni
         latest_end_lsn: lsn("latest_end").filter(|lsn| *lsn > Lsn(0)),
         replication,
     };
-    let slots = slots.iter().filter_map(parse_slot).collect();
+    let mut slots: Vec<Slot> = slots.iter().filter_map(parse_slot).collect();
+    if matches!(server, ServerStatus::Primary { .. }) {
+        slots.retain(|slot| slot.name != conflict_slot::NAME); // PG-942
+    }
     let loaded = owned("loaded");
     let pending = match (json("pending"), known) {
         (Some(Value::Object(map)), _) => pairs(map),

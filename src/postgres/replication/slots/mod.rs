@@ -1,6 +1,7 @@
 //! Applies the HA core's plan for replication slots: physical ones here, logical ones through
 //! `logical_slots`. (PG-261 … PG-273)
 
+pub mod conflict_slot;
 pub mod failover_slots;
 pub mod logical_slots;
 pub mod retained_rows;
