@@ -63,6 +63,7 @@ pub async fn run(
             problems.extend(gone_members.problems(view, chrono::Utc::now().timestamp()));
         }
         problems.extend(crate::namesakes::problem(&latest, hathi_dcs::boottime()));
+        problems.extend(latest.status.missing_slots.clone());
         let lacks_tablespace = latest.postgres.storage.missing_tablespace.is_some();
         let ineligible =
             |why: &String| Problem::ineligible(why, lacks_tablespace, latest.status.is_diverged);

@@ -537,6 +537,7 @@ fn publish_status(
             .as_ref()
             .map(hathi_model::command::ScheduledRestart::to_wire),
         unknown_slots: loop_state.slots.unknown_names(),
+        missing_slots: loop_state.slot_maintenance.missing.problem().filter(|_| is_serving),
         abandoned_timeline,
         ineligible: loop_state.gate.ineligible.clone(),
         // The timeline of old data says nothing about the restored cluster. (HA-399)

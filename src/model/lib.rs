@@ -26,6 +26,7 @@ pub mod problem;
 pub mod restore;
 pub mod serde_help;
 pub mod settings;
+pub mod slot_conditions;
 pub mod slots;
 pub mod status;
 pub mod task;

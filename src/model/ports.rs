@@ -301,7 +301,7 @@ pub trait Postgres: Send + Sync {
     /// returned. (PG-261 … PG-273)
     async fn set_slots(&self, plan: &SlotPlan, by: Deadline) -> Result<(), PgError>;
 
-    /// Returns the failover slots with which consumers can continue on `member`: a primary has them,
+    /// Returns the logical slots with which consumers can continue on `member`: a primary has them,
     /// and a standby would have them after its promotion. If this server is a primary, it also
     /// writes what a standby has to see before it can use the slot of an idle consumer. (PG-572)
     async fn ready_failover_slots(

@@ -24,6 +24,10 @@ pub enum ProblemKind {
     Script,
     /// A standby has a failover slot that the leader lacks.
     Slot,
+    /// A declared logical slot is lost, and the operator has not accepted that.
+    SlotLost,
+    /// A standby that may become the leader has long lacked a declared logical slot.
+    SlotCopy,
     /// Two agents have one name.
     Namesake,
     /// The data here lack something that a leader must have.
@@ -65,6 +69,8 @@ impl ProblemKind {
             Self::Archive => "archive",
             Self::Script => "script",
             Self::Slot => "slot",
+            Self::SlotLost => "slot_lost",
+            Self::SlotCopy => "slot_copy",
             Self::Namesake => "namesake",
             Self::Ineligible => "ineligible",
             Self::Election => "election",
@@ -104,6 +110,13 @@ impl ProblemKind {
                 "the agent's log has the reason; correct the configuration, or remove the cause and restart this member"
             }
             Self::Slot => "call pg_drop_replication_slot here, unless this member shall lead again",
+            Self::SlotLost => {
+                "stop the consumer, run `hathi ctl accept-loss --slot NAME`, and give the consumer a new copy of the \
+                 data; or remove the slot from the configuration"
+            }
+            Self::SlotCopy => {
+                "the log of this agent shows why the copy fails; give a member that shall never lead the tag nofailover"
+            }
             Self::Unresponsive => "look at its processes, its disk and its log",
             Self::Archive => {
                 "PostgreSQL's log shows why archive_command fails; until it works, WAL fills the disk"
@@ -188,6 +201,17 @@ impl Problem {
     /// The problem that these members are gone. (HA-391)
     pub fn gone(kind: ProblemKind, what: &str, names: &[&str]) -> Self {
         Self::with_advice(kind, what, &kind.advice_for(names))
+    }
+
+    /// The problem that these declared logical slots are lost. (HA-731)
+    pub fn lost_slots(names: &[String]) -> Self {
+        let what = format!(
+            "the logical slots {} are lost, and their consumers cannot continue without missing changes",
+            names.join(", ")
+        );
+        let commands = names.join("` and `hathi ctl accept-loss --slot ");
+        let advice = ProblemKind::SlotLost.advice().replace("NAME", &commands);
+        Self::with_advice(ProblemKind::SlotLost, &what, &advice)
     }
 
     /// The problem of a member that the gate excludes for this reason. (HA-371)

@@ -243,6 +243,12 @@ impl PermanentSlot {
         Ok(Self { kind, cluster_type })
     }
 
+    /// True if this is a logical slot that the cluster has while it is no standby cluster.
+    pub fn is_logical_on_primary(&self) -> bool {
+        matches!(self.kind, PermanentSlotKind::Logical { .. })
+            && self.cluster_type != Some(ClusterType::Standby)
+    }
+
     /// True if `slot` has the declared kind.
     pub fn is(&self, slot: &Slot) -> bool {
         match (&self.kind, &slot.logical) {

@@ -63,6 +63,8 @@ pub struct SlotPlan {
     pub releases: BTreeMap<String, RowRelease>,
     /// Dropped, unless a client reads from them. (PG-267)
     pub unwanted: Vec<String>,
+    /// Those of `unwanted` whose readers are disconnected. (HA-732)
+    pub outdated: Vec<String>,
     /// Dropped as soon as the leader has slots with these names, which PostgreSQL can then copy.
     /// (PG-395)
     pub unsynced: Option<UnsyncedSlots>,

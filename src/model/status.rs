@@ -44,6 +44,8 @@ pub struct LoopStatus {
     pub scheduled_restart: Option<Value>,
     /// The slots that belong to no member and are not declared. (PG-456)
     pub unknown_slots: Vec<String>,
+    /// The declared logical slots that are lost, or that this standby lacks. (HA-731, HA-734)
+    pub missing_slots: Option<Problem>,
     /// The timeline of this standby, if the cluster continued on a different timeline with the same
     /// number. (PG-147)
     pub abandoned_timeline: Option<Timeline>,

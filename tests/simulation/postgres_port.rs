@@ -447,7 +447,7 @@ impl Postgres for AgentPorts {
         let takes = self.world().random.between(2, 20) * MS;
         let asked = self.work(WorkKind::Child, takes, Some(by), "failover slots", move |world| {
             let member = answers(world, node, member)?;
-            Ok(world.failover_slots(member).ready)
+            Ok(world.ready_logical_slots(member))
         });
         asked.await
     }

@@ -6,10 +6,12 @@
 use crate::random::Random;
 use crate::wal::Tip;
 use crate::world::{MS, SECOND, World};
-use hathi_dcs::{Lsn, MemberName};
+use hathi_dcs::{Expect, Lsn, MemberName};
 use hathi_model::effects::PgError;
 use hathi_model::observation::FailoverSlots;
+use hathi_model::operation::Operations;
 use hathi_model::settings::{PermanentSlot, PermanentSlotKind};
+use hathi_model::slot_conditions::{self, SlotCondition};
 use hathi_model::slots::{LogicalSlot, Slot, SlotFiles, SlotPlan};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -179,7 +181,38 @@ impl World {
                 self.remove_wal(node);
             }
         }
+        self.accept_lost_slot();
         self.consumer_reads();
+    }
+
+    /// The condition of the consumer's slot in the store. (HA-730)
+    fn slot_condition(&self) -> Option<SlotCondition> {
+        let (value, _) = self.store.operation.as_ref()?;
+        slot_conditions::parse(value.get(slot_conditions::FIELD)).get(CONSUMERS_SLOT).copied()
+    }
+
+    /// Runs `hathi ctl accept-loss` as soon as the slot is lost.
+    fn accept_lost_slot(&mut self) {
+        if !self.slot_condition().is_some_and(SlotCondition::is_lost) {
+            return;
+        }
+        let mut all = Operations::of(&self.store.view());
+        all.logical_slots.insert(CONSUMERS_SLOT.to_owned(), SlotCondition::Accepted);
+        self.op_operation(all.into(), Expect::Anything).expect("a write without a condition");
+        self.say(usize::MAX, 93, |_| "OPERATOR accepts the loss of the slot".into());
+        self.count("lost slots that the operator accepted");
+    }
+
+    /// INV-40: the leader creates a slot that has had a position only after the operator has accepted its loss.
+    fn check_new_slot(&mut self, node: usize) {
+        let name = self.nodes[node].name.clone();
+        let leads = self.store.leader.as_ref().is_some_and(|held| held.name == name);
+        if leads && self.slot_condition().is_some_and(|it| it != SlotCondition::Accepted) {
+            self.violation(
+                "INV-40",
+                format!("{name} creates the slot again, unknown to the operator"),
+            );
+        }
     }
 
     /// The server from which the node streams.
@@ -345,6 +378,13 @@ impl World {
         }
     }
 
+    /// The logical slots with which a consumer could continue on the node. (PG-941)
+    pub fn ready_logical_slots(&self, node: usize) -> Vec<String> {
+        let observed = self.observed_slots(node).into_iter();
+        let copies = observed.filter(|slot| slot.logical.is_some() && !slot.lost && !slot.unsynced);
+        copies.map(|slot| slot.name).chain(self.failover_slots(node).ready).collect()
+    }
+
     // What the agent does.
 
     pub fn apply_slot_plan(&mut self, node: usize, plan: &SlotPlan) {
@@ -398,6 +438,7 @@ impl World {
         }
         if is_new {
             self.say(node, 95, |_| format!("creates the slot {CONSUMERS_SLOT}"));
+            self.check_new_slot(node);
             self.slots.consumer.note_new_slot(node);
         }
         if plan.unsynced.is_some() {

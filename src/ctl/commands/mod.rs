@@ -1,5 +1,6 @@
 //! The commands, one file each.
 
+mod accept_loss;
 mod completions;
 mod dcs;
 mod doctor;
@@ -64,6 +65,8 @@ pub enum CtlCommand {
     Reinit(reinit::ReinitArguments),
     /// Discard scheduled restarts or a scheduled switchover
     Flush(flush::FlushArguments),
+    /// Accept the loss of a logical slot, so that the leader creates it anew
+    AcceptLoss(accept_loss::AcceptLossArguments),
     /// Switch automatic failover off
     Pause(pause::PauseArguments),
     /// Switch automatic failover on again
@@ -149,6 +152,7 @@ impl CtlCommand {
             Self::Reload(arguments) => reload::run(context, arguments).await,
             Self::Reinit(arguments) => reinit::run(context, arguments).await,
             Self::Flush(arguments) => flush::run(context, arguments).await,
+            Self::AcceptLoss(arguments) => accept_loss::run(context, arguments).await,
             Self::Pause(arguments) => pause::run(context, arguments, true).await,
             Self::Resume(arguments) => pause::run(context, arguments, false).await,
             Self::Remove(arguments) => remove::run(context, arguments).await,

@@ -99,7 +99,8 @@ fn check_slots(view: &ClusterView) -> Vec<Finding> {
     let missing = plan::permanent_slots(view).into_iter().filter(is_missing);
     findings.extend(missing.map(|name| {
         let what = "is a permanent slot, and the leader does not have it";
-        let advice = "the leader's log shows why; a slot that lost its WAL has to be dropped first";
+        let advice =
+            "the leader's log shows why; a lost logical slot waits for `hathi ctl accept-loss`";
         Finding::warning(Check::Slot, format!("slot {name}"), what, advice)
     }));
     findings

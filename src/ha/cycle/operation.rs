@@ -114,12 +114,17 @@ async fn reconcile(cycle: &mut Cycle<'_>) {
 }
 
 /// Adds a member's copy to the records of this view. Returns whether they lacked an operation or one of its steps.
-fn add_copy(records: &mut Operations, copy: &Operations, view: &ClusterView) -> bool {
+pub(super) fn add_copy(records: &mut Operations, copy: &Operations, view: &ClusterView) -> bool {
     // Removals have no order, so the copy serves only if the key is lost.
     if !view.has_operation_key() && !copy.removed.is_empty() {
         records.removed.clone_from(&copy.removed);
     }
-    !is_mutated(Mutation::IgnoresOperationCopy) && records.catch_up(copy)
+    let is_behind = !is_mutated(Mutation::IgnoresOperationCopy) && records.catch_up(copy);
+    // Nor have the conditions of slots, but an operation may have changed them. (HA-732)
+    if is_behind || !view.has_operation_key() {
+        records.logical_slots.extend(copy.logical_slots.clone());
+    }
+    is_behind
 }
 
 /// True if a decided operation has replaced or made data with this identifier.

@@ -1,12 +1,14 @@
 //! The end of a cycle: the replication slots of this server. (HA-016)
 
 use crate::context::Cycle;
+use crate::cycle::{config_source, operation};
 use crate::rules::failover_slots::{first_synchronized_slots, is_usable};
 use crate::rules::slot_copies::{self, CopyTurn};
-use crate::rules::{retained_rows, slots};
+use crate::rules::{retained_rows, slot_loss, slots};
 use crate::switchover::failover_slots;
 use hathi_dcs::State;
 use hathi_model::effects::PgError;
+use hathi_model::operation::{Operations, UpdateError, legacy};
 use hathi_model::slots::{SlotPlan, UnprovenSlots, UnsyncedSlots};
 use hathi_model::task::Task;
 
@@ -30,7 +32,12 @@ impl Cycle<'_> {
             || self.view.leader.is_none()
             || !self.loop_state.has_joined
             || self.settings.pause;
+        self.record_slot_conditions().await;
         let now = self.now();
+        let missing = &mut self.loop_state.slot_maintenance.missing;
+        if let Some(at) = missing.update(&self.settings, &self.view, &self.pg, now) {
+            self.wake_at(at);
+        }
         let (has_joined, state) = (self.loop_state.has_joined, &mut self.loop_state.slots);
         let mut plan = slots::plan(
             &self.settings,
@@ -92,6 +99,36 @@ impl Cycle<'_> {
         self.add_reason("PG-272", format!("logical slots are copied from {}", source.name));
         self.loop_state.slots.on_copy_started(&plan.to_copy);
         Some(Task::CopySlots { source, names: plan.to_copy })
+    }
+
+    /// Writes the conditions of the declared logical slots if they have changed. The next cycle repeats a failure. (HA-730)
+    async fn record_slot_conditions(&mut self) {
+        let (settings, view, pg) = (&self.settings, &self.view, &self.pg);
+        if !self.holds_lock()
+            || slot_loss::judge(settings, view, pg) == slot_loss::recorded(view, pg)
+            || config_source::unknown_reason(self).is_some()
+            // The key would part the other members from one that reads `/config`. (HA-505)
+            || (!view.has_operation_key() && legacy::earlier_member(view).is_some())
+        {
+            return;
+        }
+        let by = self.begin_write();
+        let (settings, pg) = (&self.settings, &self.pg);
+        let written = Operations::update(&*self.ports.dcs, by, |all, view| {
+            if view.leader_name() != Some(&settings.me) {
+                return Err(UpdateError::Refused("the leader lock is gone".to_owned()));
+            }
+            if let Some(copy) = pg.storage.operations.as_deref() {
+                operation::add_copy(all, copy, view);
+            }
+            all.logical_slots = slot_loss::judge(settings, view, pg);
+            Ok(())
+        });
+        let why = match written.await {
+            Ok(()) => "the conditions of the logical slots are recorded".to_owned(),
+            Err(error) => format!("the conditions of the logical slots were not recorded: {error}"),
+        };
+        self.add_reason("HA-730", why);
     }
 
     /// Sets `synchronized_standby_slots` before the promotion, because a consumer may connect before the first cycle

@@ -1,6 +1,7 @@
 //! The parts of the loop state that are only a few plain fields.
 
 use crate::rules::slot_copies::AwaitedMember;
+use crate::rules::slot_loss::MissingSlots;
 use hathi_dcs::Version;
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +36,8 @@ pub struct SlotMaintenance {
     pub awaited_member: AwaitedMember,
     /// The start time of the postmaster whose unknown slots were judged last. (PG-267)
     pub judged_postmaster: Option<String>,
+    /// The declared logical slots that this server lacks. (HA-731, HA-734)
+    pub missing: MissingSlots,
 }
 
 /// The part of this member in a restore of the cluster. (HA-395)

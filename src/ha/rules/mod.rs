@@ -18,6 +18,7 @@ pub mod retained_rows;
 pub mod schedule;
 pub mod sites;
 pub mod slot_copies;
+pub mod slot_loss;
 pub mod slots;
 pub mod sync;
 pub mod target_timeline;

@@ -124,7 +124,7 @@ pub struct CycleEnd<'a> {
 }
 
 /// The time after which a wait is reported, in milliseconds.
-fn report_delay_ms(settings: &HaSettings) -> u64 {
+pub(super) fn report_delay_ms(settings: &HaSettings) -> u64 {
     settings.timing.ttl_ms().max(MIN_REPORT_DELAY_MS)
 }
 

@@ -5,10 +5,11 @@
 //! that, and [`status`] what the leader publishes about it.
 
 use crate::rules::repeat_backoff::RepeatBackoff;
-use crate::rules::{cascade, failover_slots, retained_rows, unknown_slots};
+use crate::rules::{cascade, failover_slots, retained_rows, slot_loss, unknown_slots};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Millis, Status};
 use hathi_model::observation::{Observation, ServerStatus, StandbyStatus};
 use hathi_model::settings::{ClusterType, HaSettings, PermanentSlot, PermanentSlotKind};
+use hathi_model::slot_conditions::SlotCondition;
 use hathi_model::slots::{Slot, SlotPlan, WantedLogicalSlot};
 use hathi_model::status::Reason;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -88,6 +89,7 @@ pub fn is_plan_done(plan: &SlotPlan, pg: &Observation) -> bool {
         && logical_done
         && plan.releases.is_empty()
         && plan.unwanted.iter().all(|name| slot(name).is_none_or(|slot| slot.active))
+        && !plan.unwanted.iter().any(|name| plan.outdated.contains(name))
         && !plan.unwanted.iter().any(|name| pg.replication.failover.ready.contains(name))
         && plan.unsynced.is_none()
         && plan.unproven.is_none()
@@ -201,6 +203,11 @@ pub fn plan(
         plan_member_slots(settings, view, &state.last_wanted, now, &mut plan);
         declared = plan_permanent_slots(settings, view, pg, &mut plan);
         delay_repeated_copies(state, now, &mut plan);
+    } else if view.leader_name() == Some(&settings.me)
+        || matches!(pg.server, ServerStatus::Primary { .. })
+    {
+        // Only the removal of its declaration drops the slot of a consumer. (PG-940)
+        declared.extend(slot_loss::declared(settings).map(|(name, _)| name.clone()));
     }
     exclude_protected_slots(settings, pg, &mut plan);
     plan.slots.releases =
@@ -333,10 +340,10 @@ fn plan_permanent_slots(
     plan: &mut PlannedSlots,
 ) -> BTreeSet<String> {
     let mut declared = BTreeSet::new();
+    let is_primary = matches!(pg.server, ServerStatus::Primary { .. });
     // A primary whose leader key has vanished for a moment must not drop the slots of its consumers.
-    if never_leads(settings, view) && !matches!(pg.server, ServerStatus::Primary { .. }) {
-        return declared;
-    }
+    let gets_no_slots = never_leads(settings, view) && !is_primary;
+    let conditions = slot_loss::judge(settings, view, pg);
     let is_leader = view.leader_name() == Some(&settings.me);
     let mine = settings.me.slot_name();
     for (name, slot) in settings.slots.iter().filter(|(name, _)| **name != mine) {
@@ -344,12 +351,20 @@ fn plan_permanent_slots(
             continue;
         }
         let published = view.status.slots.get(name).copied();
+        let existing = pg.slots.iter().find(|slot| slot.name == *name && !slot.unsynced);
+        let is_usable = existing.is_some_and(|it| it.logical.is_some() && slot.is(it) && !it.lost);
+        // A tag keeps a standby from getting a logical slot, and takes none away: it may be the last one. (PG-940)
+        if gets_no_slots && !is_usable {
+            continue;
+        }
         match &slot.kind {
             PermanentSlotKind::Physical => {
                 let position = published.filter(|_| !is_leader);
                 plan.slots.physical.entry(name.clone()).or_insert(position);
             }
-            PermanentSlotKind::Logical { .. } if plan.slots.physical.contains_key(name) => {
+            PermanentSlotKind::Logical { .. }
+                if plan.slots.physical.contains_key(name) && !is_usable =>
+            {
                 let why = format!("the slot {name} is a member's, and not logical");
                 plan.remarks.push(Reason::warning("PG-271", why));
             }
@@ -361,10 +376,33 @@ fn plan_permanent_slots(
                     | ServerStatus::Starting
                     | ServerStatus::Unresponsive(_) => None,
                 };
+                plan.slots.physical.remove(name);
+                let condition = conditions.get(name).copied();
+                if condition == Some(SlotCondition::Outdated) {
+                    declared.insert(name.clone());
+                    // A standby cannot drop PostgreSQL's copy of a failover slot.
+                    let is_failover_slot = pg.replication.failover.ready.contains(name);
+                    if pg.slots.iter().any(|it| it.name == *name)
+                        || (is_primary && is_failover_slot)
+                    {
+                        plan.slots.unwanted.push(name.clone());
+                        plan.slots.outdated.push(name.clone());
+                    }
+                    continue;
+                }
                 if standby.is_some() && !gets_logical_slots(settings, view) {
+                    // Nothing protects the rows of this copy, so it stays only until another server has the slot.
+                    if is_usable && (is_leader || !slot_loss::is_on_leader(view, name)) {
+                        declared.insert(name.clone());
+                    }
                     continue;
                 }
                 declared.insert(name.clone());
+                // Even a slot that is there stays out of the plan, because it may be gone when the plan is applied.
+                // (HA-731)
+                if is_primary && condition.is_some_and(|it| it != SlotCondition::Accepted) {
+                    continue;
+                }
                 if failover_slots::is_synchronized(view, pg, name) {
                     // PostgreSQL copies it only if no slot of that name is here. (PG-458)
                     let copied = |slot: &&Slot| slot.name == *name && !slot.unsynced;
@@ -373,7 +411,6 @@ fn plan_permanent_slots(
                         .extend(pg.slots.iter().filter(copied).map(|slot| slot.name.clone()));
                     continue;
                 }
-                let existing = pg.slots.iter().find(|slot| slot.name == *name && !slot.unsynced);
                 if existing.is_some_and(|existing| !slot.is(existing)) {
                     // A later cycle that finds it gone creates it again. (PG-271)
                     plan.slots.unwanted.push(name.clone());
@@ -386,7 +423,7 @@ fn plan_permanent_slots(
                     position,
                 };
                 match (standby, published) {
-                    (None, _) if matches!(pg.server, ServerStatus::Primary { .. }) => {
+                    (None, _) if is_primary => {
                         plan.slots.logical.insert(name.clone(), wanted(None));
                     }
                     (None, _) => {}
@@ -566,6 +603,7 @@ pub fn status(
         .filter(|slot| !slot.lost && (is_member(&slot.name) || is_permanent(slot)))
         .filter_map(|slot| Some((slot.name.clone(), position(slot)?)))
         .collect();
+    slots.extend(slot_loss::unrecorded_positions(settings, view, pg));
     if !retained {
         return Some(Status { optime: lsn, slots, ..Status::default() });
     }

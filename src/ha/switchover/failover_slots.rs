@@ -1,13 +1,15 @@
-//! The failover slots in a planned switchover: a consumer continues on the next leader only if its
-//! slot is ready there. (PG-572)
+//! The failover slots and the declared logical slots in a planned switchover: a consumer continues on the
+//! next leader only if its slot is ready there. (PG-572, PG-941)
 //!
 //! PostgreSQL's copy of a slot is of use once the consumer has confirmed more than the standby had
 //! when the copy began, which can take minutes. So the leader waits for a while, and goes on
-//! leading meanwhile, and the standbys copy the slots at once.
+//! leading meanwhile, and the standbys copy the slots at once. After that time the switchover is refused
+//! for a declared slot, because the operator has asked that this slot survives.
 
 use crate::context::Cycle;
 use crate::rules::failover_slots::{describe_with_consumers, lacks_slots_of_leader};
 use crate::rules::schedule::ScheduleState;
+use crate::rules::slot_loss;
 use crate::switchover::request;
 use hathi_dcs::{ClusterView, Deadline, Expect, Failover, MemberName, Millis, State, Stored};
 use hathi_model::ports::Ports;
@@ -21,33 +23,56 @@ const RECHECK_INTERVAL_MS: u64 = 500;
 /// Time limit for the answer of one candidate's PostgreSQL, in milliseconds.
 const ANSWER_LIMIT_MS: u64 = 2_000;
 
-/// A member that may take over, and the failover slots that would not exist there.
+/// A member that may take over, and the slots that would not exist there.
 struct Successor {
     name: MemberName,
     lacks: Vec<String>,
+    /// Those of `lacks` that are declared.
+    lacks_declared: Vec<String>,
 }
 
-/// True if the switchover may begin now. `candidate` can take over.
+impl Successor {
+    /// Orders the successors: the best one comes first.
+    fn rank(&self) -> (usize, usize) {
+        (self.lacks_declared.len(), self.lacks.len())
+    }
+}
+
+/// What the logical slots of the leader mean for a switchover.
+pub enum SlotReadiness {
+    Begin,
+    Wait,
+    /// The request fails for this reason.
+    Refuse(String),
+}
+
+/// Decides whether the switchover may begin now. `candidate` can take over.
 ///
 /// If the operator named no candidate, the request gets the one with the most slots, so that the
 /// others leave the leader lock to it. The next cycle continues with that request.
-pub async fn may_begin_switchover(
+pub async fn check_slots(
     cycle: &mut Cycle<'_>,
     stored: &Stored<Failover>,
     candidate: &MemberName,
-) -> bool {
-    let slots = cycle.pg.replication.failover.ready.clone();
+) -> SlotReadiness {
+    let mut declared = slot_loss::usable_here(&cycle.settings, &cycle.pg);
+    declared.retain(|_| cycle.settings.use_slots && cycle.settings.standby_cluster.is_none());
+    let mut slots = cycle.pg.replication.failover.ready.clone();
+    slots.retain(|slot| !declared.contains(slot));
+    slots.extend_from_slice(&declared);
     if slots.is_empty() {
-        return true;
+        return SlotReadiness::Begin;
     }
     let names = find_candidates(cycle, &stored.value, candidate).await;
     let mut successors = Vec::new();
     for name in names {
         let lacks = missing_slots(cycle, &name, &slots).await;
-        successors.push(Successor { name, lacks });
+        let lacks_declared = lacks.iter().filter(|it| declared.contains(it)).cloned().collect();
+        successors.push(Successor { name, lacks, lacks_declared });
     }
-    let fewest = |one: &&Successor| one.lacks.len();
-    let Some(best) = successors.iter().min_by_key(fewest) else { return true };
+    let Some(best) = successors.iter().min_by_key(|one| one.rank()) else {
+        return SlotReadiness::Begin;
+    };
     let now = cycle.now();
     let last_wait = cycle.loop_state.switchover.slot_wait;
     let since =
@@ -56,21 +81,38 @@ pub async fn may_begin_switchover(
     let lost = describe_with_consumers(&cycle.pg, &best.lacks);
     let limit = wait_limit_ms(&stored.value, cycle.settings.timing.loop_wait_ms());
     if !best.lacks.is_empty() && now.since(since) < limit {
-        let why = format!("the switchover waits until {} has the failover slots {lost}", best.name);
+        let why = format!("the switchover waits until {} has the slots {lost}", best.name);
         add_slot_reason(cycle, why);
         cycle.wake_at(now.plus(RECHECK_INTERVAL_MS));
-        return false;
+        return SlotReadiness::Wait;
     }
-    let others_lack_more = successors.iter().any(|other| other.lacks.len() > best.lacks.len());
-    if others_lack_more && name_candidate(cycle, stored, &best.name, since).await {
-        return false;
+    let would_be_refused = |successor: &Successor| {
+        !successor.lacks_declared.is_empty() && !request::is_manual_failover(&stored.value)
+    };
+    if would_be_refused(best) {
+        return SlotReadiness::Refuse(describe_refusal(&best.name, &best.lacks_declared));
+    }
+    if successors.iter().any(|other| other.rank() > best.rank()) {
+        let is_named = name_candidate(cycle, stored, &best.name, since).await;
+        if is_named || successors.iter().any(would_be_refused) {
+            return SlotReadiness::Wait;
+        }
     }
     if !best.lacks.is_empty() {
+        let kind = if best.lacks_declared.is_empty() { "failover" } else { "logical" };
         let why =
-            format!("consumers lose their place: {} lacks the failover slots {lost}", best.name);
+            format!("consumers lose their place: {} lacks the {kind} slots {lost}", best.name);
         add_slot_reason(cycle, why);
     }
-    true
+    SlotReadiness::Begin
+}
+
+fn describe_refusal(member: &MemberName, slots: &[String]) -> String {
+    format!(
+        "{member} lacks the logical slots {}, whose consumers would miss changes; wait until it has them, or give them \
+         up with `hathi ctl failover --candidate {member}`",
+        slots.join(", ")
+    )
 }
 
 /// True if this standby must copy the failover slots of the leader now: an operator's switchover
@@ -149,14 +191,13 @@ async fn missing_slots(cycle: &mut Cycle<'_>, name: &MemberName, slots: &[String
         None => Err("it has no address".to_owned()),
     };
     let ready = reply.unwrap_or_else(|why| {
-        add_slot_reason(cycle, format!("the failover slots of {name} are not known: {why}"));
+        add_slot_reason(cycle, format!("the logical slots of {name} are not known: {why}"));
         recorded.unwrap_or_default()
     });
     slots.iter().filter(|slot| !ready.contains(slot)).cloned().collect()
 }
 
-/// Writes the candidate into the operator's request. False: it was not written, and the switchover
-/// goes on without.
+/// Writes the candidate into the operator's request. False: it was not written.
 async fn name_candidate(
     cycle: &mut Cycle<'_>,
     stored: &Stored<Failover>,
@@ -168,7 +209,7 @@ async fn name_candidate(
     match cycle.ports.dcs.write_failover(&request, Expect::Version(stored.version), by).await {
         Ok(version) => {
             cycle.loop_state.switchover.slot_wait = Some((version, since));
-            add_slot_reason(cycle, format!("{best} takes over: it has the most failover slots"));
+            add_slot_reason(cycle, format!("{best} takes over: it has the most logical slots"));
             let at = cycle.now();
             cycle.wake_at(at);
             true
@@ -191,17 +232,10 @@ pub async fn report_lost_slots(
     if slots.is_empty() {
         return None;
     }
-    // PG-882
-    let unchecked = |why: &str| format!("the failover slots of {leader} were not checked: {why}");
-    let Some(conn_url) = view.member(leader).and_then(|member| member.data.conn_url.clone()) else {
-        return Some(unchecked("it has no address"));
-    };
-    let server =
-        Upstream { name: leader.clone(), conn_url, remote: false, alias: false, lacks_slot: false };
-    let by = Deadline(ports.clock.now().plus(ANSWER_LIMIT_MS));
-    let ready = match ports.postgres.ready_failover_slots(&server, by).await {
+    let ready = match ask_for_slots(ports, view, leader).await {
         Ok(ready) => ready,
-        Err(error) => return Some(unchecked(&error.to_string())),
+        // PG-882
+        Err(why) => return Some(format!("the failover slots of {leader} were not checked: {why}")),
     };
     let lost: Vec<&str> =
         slots.iter().filter(|slot| !ready.contains(slot)).map(String::as_str).collect();
@@ -211,4 +245,55 @@ pub async fn report_lost_slots(
             lost.join(", ")
         )
     })
+}
+
+/// Tells the operator which candidates of a failed switchover lack declared logical slots. (PG-941)
+pub async fn report_missing_slots(
+    ports: &Ports,
+    view: &ClusterView,
+    request: &Failover,
+) -> Vec<String> {
+    let settings = ports.configuration.settings();
+    let declared = slot_loss::declared(&settings).map(|(name, _)| name.clone());
+    let slots: Vec<String> = declared.filter(|name| slot_loss::is_on_leader(view, name)).collect();
+    if slots.is_empty() || request::is_manual_failover(request) {
+        return Vec::new();
+    }
+    let mut questions = Vec::new();
+    for member in &view.members {
+        let name = &member.name;
+        let is_requested = request.candidate.as_ref().is_none_or(|candidate| candidate == name);
+        if is_requested && Some(name) != view.leader_name() && !member.data.nofailover() {
+            questions.push(async move { (name, ask_for_slots(ports, view, name).await) });
+        }
+    }
+    let mut lines = Vec::new();
+    for (name, answer) in futures::future::join_all(questions).await {
+        let mut lacks = slots.clone();
+        match answer {
+            Ok(ready) => {
+                lacks.retain(|slot| !ready.contains(slot));
+                lines.extend((!lacks.is_empty()).then(|| describe_refusal(name, &lacks)));
+            }
+            Err(why) => {
+                let slots = lacks.join(", ");
+                lines.push(format!("{name} is not known to have the logical slots {slots}: {why}"));
+            }
+        }
+    }
+    lines
+}
+
+/// Returns the logical slots that are ready on a member, or why they are not known.
+async fn ask_for_slots(
+    ports: &Ports,
+    view: &ClusterView,
+    name: &MemberName,
+) -> Result<Vec<String>, String> {
+    let conn_url = view.member(name).and_then(|member| member.data.conn_url.clone());
+    let conn_url = conn_url.ok_or("it has no address")?;
+    let server =
+        Upstream { name: name.clone(), conn_url, remote: false, alias: false, lacks_slot: false };
+    let by = Deadline(ports.clock.now().plus(ANSWER_LIMIT_MS));
+    ports.postgres.ready_failover_slots(&server, by).await.map_err(|error| error.to_string())
 }

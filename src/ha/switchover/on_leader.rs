@@ -4,6 +4,7 @@
 use crate::context::Cycle;
 use crate::decision::{Decision, DemotionCause};
 use crate::rules::schedule::ScheduleState;
+use crate::switchover::failover_slots::SlotReadiness;
 use crate::switchover::request::CandidateSearch;
 use crate::switchover::{failover_slots, request};
 use hathi_dcs::Failover;
@@ -51,8 +52,10 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     let search = find_requested_candidate(cycle, &request).await;
     if let Some(target) = &search.candidate {
-        if !failover_slots::may_begin_switchover(cycle, &stored, target).await {
-            return None;
+        match failover_slots::check_slots(cycle, &stored, target).await {
+            SlotReadiness::Begin => {}
+            SlotReadiness::Wait => return None,
+            SlotReadiness::Refuse(why) => return reject_request(cycle, "PG-941", &why).await,
         }
         cycle.add_reason("HA-070", format!("{target} can take over"));
         let line = match request.leader {

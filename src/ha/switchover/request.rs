@@ -492,7 +492,12 @@ fn end_of_handover(
 async fn failure_reasons(ports: &Ports, view: &ClusterView, request: &Failover) -> Vec<String> {
     let settings = ports.configuration.settings();
     let criteria = requested_criteria(&settings, view, request, view.status.optime);
-    find_candidate(ports, view, view.leader_name(), criteria).await.refusal_lines().collect()
+    let search = find_candidate(ports, view, view.leader_name(), criteria).await;
+    let mut lines: Vec<String> = search.refusal_lines().collect();
+    if search.candidate.is_some() {
+        lines.extend(failover_slots::report_missing_slots(ports, view, request).await);
+    }
+    lines
 }
 
 async fn wait_for_change(

@@ -29,6 +29,7 @@ mod restore;
 mod rolling_update;
 mod rules;
 mod sites;
+mod slot_loss;
 mod slots;
 mod slots_of_standbys;
 mod standby;

@@ -108,8 +108,8 @@ fn a_leader_creates_and_publishes() {
     assert!(only.retain_slots.is_empty());
 }
 
-/// Proves PG-271: a logical slot cannot have the name of a member's slot. A slot of another database is
-/// created again.
+/// Proves PG-271: a logical slot cannot have the name of a member's slot. A slot of another database
+/// stays until its loss is accepted.
 #[test]
 fn slots_that_cannot_be_created() {
     let taken = json!({"b": {"database": "app", "plugin": "pgoutput"}});
@@ -122,10 +122,15 @@ fn slots_that_cannot_be_created() {
     });
     let came = scene.cycle();
     assert!(
-        came.did(DropSlot("cdc")) && !came.did(like!(KeepLogical("cdc", ..))),
+        !came.did(DropSlot("cdc")) && !came.did(like!(KeepLogical("cdc", ..))),
         "{:?}",
         came.done
     );
+    let mut scene = scene.set(|script| {
+        let value = json!({"logical_slots": {"cdc": "accepted"}}).as_object().cloned().unwrap();
+        script.view.operation = Some(hathi_dcs::Stored { value, version: hathi_dcs::Version(1) });
+    });
+    assert!(scene.cycle().did(DropSlot("cdc")));
 }
 
 /// Proves PG-264, PG-272, PG-273 and HA-016: on a replica, existing slots move with the leader's, and
@@ -340,7 +345,7 @@ fn a_useless_slot_is_created_again() {
         }
     }
     let lost: Change = |slot| slot.lost = true;
-    assert_eq!(works(Scenario::leader, "cdc", lost), (true, false), "made anew by a primary");
+    assert_eq!(works(Scenario::leader, "cdc", lost), (false, false), "it waits for the operator");
     assert_eq!(works(Scenario::replica, "cdc", lost), (false, true), "copied by the others");
     assert_eq!(works(Scenario::replica, "cdc", |slot| slot.expires = true), (true, false));
     let pause = |scene: Scenario, change: Change| {
@@ -451,11 +456,12 @@ fn a_slot_goes_with_its_declaration() {
         });
         assert!(drops(&scene.cycle()).is_empty());
         let mut scene = declared().set(|script| script.settings.use_slots = false);
-        assert_eq!(drops(&scene.cycle()), ["b", "c", "keep", "cdc"]);
+        let leads = scene.view().leader_name().is_some_and(|name| name.as_str() == "a");
+        let expected = if leads { vec!["b", "c", "keep"] } else { vec!["b", "c", "keep", "cdc"] };
+        assert_eq!(drops(&scene.cycle()), expected);
         let mut scene = declared().set(|script| script.settings.nofailover = true);
         // The standbys and the consumers of a leader need their slots, whatever its tags are.
-        let leads = scene.view().leader_name().is_some_and(|name| name.as_str() == "a");
-        let expected = if leads { Vec::new() } else { vec!["b", "c", "keep", "cdc"] };
+        let expected = if leads { Vec::new() } else { vec!["b", "c", "keep"] };
         assert_eq!(drops(&scene.cycle()), expected);
     }
 }

@@ -14,6 +14,7 @@ pub mod legacy;
 mod tests;
 
 use crate::restore::Restore;
+use crate::slot_conditions::{self, SlotCondition, SlotConditions};
 use crate::upgrade::Upgrade;
 use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, MemberData, Removal};
 use serde::{Deserialize, Serialize};
@@ -195,6 +196,8 @@ pub struct Operations {
     decided: BTreeMap<OperationKind, Operation>,
     /// The entries of [`Removal`], by the name of the member.
     pub removed: Map<String, Value>,
+    /// The declared logical slots that have had a position. (HA-730)
+    pub logical_slots: SlotConditions,
 }
 
 /// Returns the unread record of the pending operation of this kind. A check that an earlier version has requested in
@@ -224,6 +227,7 @@ impl Operations {
                 .map(|it| (it.kind(), it))
                 .collect(),
             removed: field(Removal::KEY).and_then(Value::as_object).cloned().unwrap_or_default(),
+            logical_slots: slot_conditions::parse(field(slot_conditions::FIELD)),
         }
     }
 
@@ -338,6 +342,7 @@ impl Operations {
         {
             return Err(UpdateError::Refused(self.obstacle(R::KIND).unwrap_or_default().into()));
         }
+        self.outdate_slots(&before, &after);
         if after.step().is_decided() {
             self.pending.take_if(|pending| *pending == before);
             self.decided.insert(R::KIND, after);
@@ -345,6 +350,22 @@ impl Operations {
             self.pending = Some(after);
         }
         Ok(record)
+    }
+
+    /// Marks the logical slots as outdated if this move discards WAL that their consumers may have read. (HA-732)
+    fn outdate_slots(&mut self, before: &Operation, after: &Operation) {
+        let is_restored = after.kind() == OperationKind::Restore
+            && after.step().is_decided()
+            && !before.step().is_decided();
+        let is_rolled_back = after.is_rolled_back()
+            && !before.is_rolled_back()
+            && before.step() >= OperationStep::Analyzing;
+        for condition in self.logical_slots.values_mut() {
+            // The consumer of a slot that the upgrade has lost has read nothing of the new version.
+            if is_restored || (is_rolled_back && !condition.is_lost()) {
+                *condition = SlotCondition::Outdated;
+            }
+        }
     }
 
     /// Changes the key by a compare-and-set, and returns the result of `change`. That gets the present records and
@@ -404,7 +425,9 @@ impl From<Operations> for Map<String, Value> {
             operations.decided.values().map(|it| (it.kind().decided_field(), it.to_value()));
         // It is written also without entries, because an empty object counts as an absent key.
         let removed = (Removal::KEY, Value::Object(operations.removed));
-        let fields = pending.chain(decided).chain([removed]);
+        let slots = Some(&operations.logical_slots).filter(|slots| !slots.is_empty());
+        let slots = slots.map(|slots| (slot_conditions::FIELD, serde_json::json!(slots)));
+        let fields = pending.chain(decided).chain([removed]).chain(slots);
         fields.map(|(name, value)| (name.to_owned(), value)).collect()
     }
 }

@@ -189,3 +189,35 @@ fn a_member_of_the_earlier_version_finds_the_last_records() {
         assert_eq!(legacy::check_members(&view).is_err(), *member == earlier);
     }
 }
+
+/// Proves HA-732 (which moves outdate a slot).
+#[test]
+fn discarded_wal_outdates_the_logical_slots() {
+    use SlotCondition::{Kept, Lost, Outdated};
+    let with_slots = |field: &str, step: OperationStep| {
+        let slots = json!({"a": "kept", "b": "lost"});
+        operations(&json!({field: record("1", step), "logical_slots": slots}))
+    };
+    let conditions = |all: Operations| {
+        let stored = Operations::from(Map::<String, Value>::from(all));
+        stored.logical_slots.into_values().collect::<Vec<_>>()
+    };
+    for (step, expected) in [(Starting, [Outdated, Outdated]), (Failed, [Kept, Lost])] {
+        let mut all = with_slots("restore", Running);
+        let moved = all.advance("1", |restore: &mut Restore| {
+            restore.step = step;
+            Ok(())
+        });
+        moved.unwrap();
+        assert_eq!(conditions(all), expected, "{step:?}");
+    }
+    for (step, expected) in [(Connecting, [Kept, Lost]), (Done, [Outdated, Lost])] {
+        let mut all = with_slots("upgraded", step);
+        let moved = all.advance("1", |upgrade: &mut Upgrade| {
+            (upgrade.step, upgrade.is_rolled_back) = (Starting, true);
+            Ok(())
+        });
+        moved.unwrap();
+        assert_eq!(conditions(all), expected, "a rollback from {step:?}");
+    }
+}

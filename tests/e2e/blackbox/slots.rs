@@ -1,6 +1,7 @@
 //! Permanent slots on real servers: the next leader has the slots of backups and of readers of changes, with
 //! everything that they have not confirmed.
 
+use super::problems::reports;
 use super::{TTL, options};
 use hathi_test_support::{Cluster, Store, sql, wait};
 use rustix::process::Signal;
@@ -37,6 +38,19 @@ async fn read(cluster: &Cluster, i: usize, rows: &mut BTreeSet<u32>) {
         let number = line.rsplit(':').next().and_then(|text| text.trim().parse::<u32>().ok());
         number.unwrap_or_else(|| panic!("{line}"))
     }));
+}
+
+/// Waits until the leader reports that `cdc` is lost, and accepts that.
+async fn accept_loss(cluster: &Cluster, leader: usize) {
+    reports(cluster, leader, "slot_lost", "slots cdc are lost").await;
+    let usable = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc' \
+                  AND wal_status <> 'lost' AND to_jsonb(pg_replication_slots) ->> 'invalidation_reason' IS NULL";
+    let count = || sql::value(cluster.nodes[leader].pg(), usable);
+    assert_eq!(count().await.as_deref(), Ok("0"), "no new slot yet\n{}", cluster.report());
+    let (code, said) = cluster.run_ctl(leader, "accept-loss --slot cdc").await;
+    assert_eq!(code, 0, "{said}\n{}", cluster.report());
+    assert_eq!(count().await.as_deref(), Ok("1"), "{said}\n{}", cluster.report());
+    cluster.logged(leader, "problem (slot_lost) has ended").await;
 }
 
 /// Waits until the slots of all standbys have reached the positions of the leader's.
@@ -185,6 +199,35 @@ async fn a_slot_older_than_the_standbys_is_whole() {
     assert_eq!(rows, (0..100).collect(), "{}", cluster.report());
 }
 
+/// No standby copies a slot in a pause, so a switchover would lose it. Then the slot is dropped by hand.
+///
+/// Proves PG-941, HA-731 and CTL-745 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_declared_slot_is_not_lost_in_silence() {
+    let mut options = options(Store::Etcd { members: 1 });
+    options.nodes = 2;
+    options.dcs = json!({"postgresql": {"parameters": {"wal_level": "logical"}}});
+    let cluster = Cluster::start(options).await;
+    let leader = cluster.healthy().await;
+    let (code, said) = cluster.run_ctl(leader, "accept-loss --slot cdc").await;
+    assert!(code == 1 && said.contains("cdc is no logical slot"), "{code}: {said}");
+    let slots = json!({"cdc": {"database": "postgres", "plugin": "test_decoding"}});
+    let change = json!({"pause": true, "slots": slots});
+    let patched = cluster.send(leader, "PATCH", "/config", change).await.expect("an answer");
+    assert_eq!(patched.status, 200);
+    let created = "SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn IS NOT NULL";
+    cluster.wait("the slot", || sql::value(cluster.nodes[leader].pg(), created)).await;
+
+    let candidate = &cluster.nodes[1 - leader].name;
+    let words = format!("switchover --force --candidate {candidate}");
+    let (_, said) = cluster.run_ctl(leader, &words).await;
+    assert!(said.contains("lacks the logical slots cdc"), "{said}\n{}", cluster.report());
+    assert_eq!(cluster.leader().await.expect("a leader"), leader);
+
+    run(&cluster, leader, "SELECT pg_drop_replication_slot('cdc')").await;
+    accept_loss(&cluster, leader).await;
+}
+
 /// Undeclared slots are dropped when the server starts again, ignored slots stay, declared slots are created
 /// and dropped with the configuration, and slots that PostgreSQL invalidated are created again.
 ///
@@ -252,8 +295,8 @@ async fn unknown_slots_are_dropped_and_ignored_ones_stay() {
 }
 
 /// Writes more WAL than slots without a reader may keep. PostgreSQL invalidates them, on the leader and on
-/// each standby that made a restartpoint. They are created again, and no standby restarts more than once for
-/// it.
+/// each standby that made a restartpoint. They are created again, the logical one when its loss is accepted, and
+/// no standby restarts more than once for it.
 async fn lost_slots_come_back(cluster: &Cluster, leader: usize) {
     let standbys: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
     let copies = |i: usize| {
@@ -280,6 +323,7 @@ async fn lost_slots_come_back(cluster: &Cluster, leader: usize) {
             .await;
         run(cluster, i, "CHECKPOINT").await;
     }
+    accept_loss(cluster, leader).await;
     let anew = format!(
         "SELECT coalesce(string_agg(slot_name || ' ' || (wal_status <> 'lost' AND coalesce(confirmed_flush_lsn, restart_lsn) >= '{end}'), ', ' ORDER BY slot_name), '') \
          FROM pg_replication_slots WHERE slot_name IN ('backup', 'cdc')"
@@ -410,6 +454,9 @@ async fn slots_come_back_after_other_invalidations_on_18() {
         run(&cluster, node, "ALTER SYSTEM RESET ALL").await;
         run(&cluster, node, "SELECT pg_reload_conf()").await;
         cluster.signal_agent(node, Signal::CONT);
+        if node == leader {
+            accept_loss(&cluster, leader).await;
+        }
         cluster.wait("new slots", || sql::value(server, &valid)).await;
     }
 }

@@ -64,7 +64,7 @@ async fn confirm(context: &Context<'_>, force: bool, question: &str) -> Result<(
 }
 
 /// Repeats `probe` until it finds a value. `None`: it has found none within `limit_ms`.
-async fn poll<T>(limit_ms: u64, probe: impl AsyncFn() -> Option<T>) -> Option<T> {
+pub(super) async fn poll<T>(limit_ms: u64, probe: impl AsyncFn() -> Option<T>) -> Option<T> {
     let end = Deadline::in_ms(limit_ms);
     while !end.left().is_zero() {
         if let Some(found) = probe().await {

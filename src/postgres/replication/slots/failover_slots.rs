@@ -32,6 +32,14 @@ const READY_SLOTS_QUERY: &str = concat!(
     lost!(),
     " IS NOT TRUE"
 );
+/// Selects these slots, and the usable logical slots that PostgreSQL does not copy. (PG-941)
+const READY_LOGICAL_SLOTS_QUERY: &str = concat!(
+    "SELECT slot_name FROM pg_get_replication_slots() s CROSS JOIN LATERAL to_jsonb(s) j \
+     WHERE NOT temporary AND slot_type = 'logical' \
+     AND (j ->> 'failover' IS DISTINCT FROM 'true' OR NOT pg_is_in_recovery() OR j ->> 'synced' = 'true') AND ",
+    lost!(),
+    " IS NOT TRUE"
+);
 /// Copies the slots at once. Fails if PostgreSQL's worker runs. Does nothing on a server that does not stream:
 /// it may be promoted at this moment, and the promotion would wait. Without `sync_replication_slots` a copy would
 /// never move again, and would keep WAL without end.
@@ -42,7 +50,8 @@ const WAKE_WORKER_QUERY: &str = "SELECT pg_reload_conf()";
 const SNAPSHOT_QUERY: &str = "SELECT pg_log_standby_snapshot() WHERE NOT pg_is_in_recovery()";
 
 impl SlotManager {
-    /// Returns the failover slots of `member` that are ready. Before, a primary here writes a snapshot.
+    /// Returns the logical slots of `member` that are ready. Before, a primary here writes a snapshot for its failover
+    /// slots.
     pub(crate) async fn ready_failover_slots(
         &self,
         member: &Upstream,
@@ -51,6 +60,8 @@ impl SlotManager {
         // A former primary that stops after a switchover refuses, and has nothing to write any more.
         let soon = by.earlier(Deadline::in_ms(SNAPSHOT_LIMIT_MS));
         if let Ok(here) = self.supervisor.connect(0, soon).await
+            // Servers before PostgreSQL 16 lack the function.
+            && here.rows(READY_SLOTS_QUERY, soon).await.is_ok_and(|rows| !rows.is_empty())
             && let Err(why) = here.run(SNAPSHOT_QUERY, soon).await
         {
             tracing::debug!(target: "hathi::postgres", "{OPERATION}: {why}");
@@ -58,7 +69,7 @@ impl SlotManager {
         let there = connect_to_member(&self.server, member, by)
             .await
             .map_err(|why| PgError::failed(OPERATION, why))?;
-        let rows = there.rows(READY_SLOTS_QUERY, by).await;
+        let rows = there.rows(READY_LOGICAL_SLOTS_QUERY, by).await;
         Ok(names(&rows.map_err(|why| PgError::failed(OPERATION, why))?))
     }
 

@@ -123,8 +123,8 @@ async fn apply_plan_now(
                 (None, Some(why)) => {
                     tracing::warn!(
                         target: "hathi::postgres",
-                        "the logical slot {name} was lost ({why}) and is created again; its consumer misses \
-                         the changes after {}",
+                        "the logical slot {name} was lost ({why}), and a new one will replace it; its consumer \
+                         misses the changes after {}",
                         slot.confirmed.unwrap_or_default()
                     );
                     defer_server_error(session.run(&drop_slot_query(name), by).await)?;
@@ -145,7 +145,7 @@ async fn apply_plan_now(
             Some(slot) if slot.active => continue,
             Some(slot) => {
                 if let Some(why) = slot.is_useless() {
-                    tracing::info!(target: "hathi::postgres", "the slot {name} {why}: created again");
+                    tracing::info!(target: "hathi::postgres", "the slot {name} {why}: creating it again");
                     defer_server_error(session.run(&drop_slot_query(name), by).await)?;
                     create_slot_query(name)
                 } else if let (Some(to), Some(restart)) = (position, slot.restart)
@@ -161,10 +161,18 @@ async fn apply_plan_now(
         defer_server_error(session.run(&sql, by).await)?;
     }
     for name in &plan.unwanted {
-        if existing.get(name).is_some_and(|slot| !slot.active) {
-            tracing::info!(target: "hathi::postgres", "the slot {name} is no longer needed, and was dropped");
-            defer_server_error(session.run(&drop_slot_query(name), by).await)?;
+        let Some(slot) = existing.get(name) else { continue };
+        if slot.active {
+            if !plan.outdated.contains(name) {
+                continue;
+            }
+            defer_server_error(session.run(&disconnect_reader_query(name), by).await)?;
         }
+        let dropped = session.run(&drop_slot_query(name), by).await;
+        if dropped.is_ok() {
+            tracing::info!(target: "hathi::postgres", "the slot {name} is no longer needed, and was dropped");
+        }
+        defer_server_error(dropped)?;
     }
     first_error.map_or(Ok(()), Err)
 }
@@ -183,6 +191,15 @@ impl ServerSlot {
 
 fn create_slot_query(name: &str) -> String {
     format!("SELECT pg_create_physical_replication_slot({}, true)", literal(name))
+}
+
+/// Ends the process that reads the slot, and gives it a moment to release the slot.
+fn disconnect_reader_query(name: &str) -> String {
+    format!(
+        "SELECT pg_terminate_backend(active_pid), pg_sleep(0.1) FROM pg_get_replication_slots() \
+         WHERE slot_name = {} AND active",
+        literal(name)
+    )
 }
 
 fn drop_slot_query(name: &str) -> String {

@@ -1,0 +1,86 @@
+//! Accepts a loss that the cluster reports as a problem. (CTL-745)
+
+use super::dcs::poll;
+use crate::connection::{Cluster, Context};
+use crate::model::dynamic_settings;
+use crate::outcome::{CtlError, Outcome};
+use hathi_dcs::ClusterView;
+use hathi_model::operation::{Operations, UpdateError, legacy};
+use hathi_model::settings::PermanentSlot;
+use hathi_model::slot_conditions::{self, SlotCondition};
+
+/// Time in milliseconds that the leader gets to create a slot, in addition to one `loop_wait`.
+const CREATION_LIMIT_MS: u64 = 20_000;
+
+/// `accept-loss`
+#[derive(Clone, Debug, clap::Args)]
+pub struct AcceptLossArguments {
+    /// Name of the cluster [default: scope of the configuration]
+    pub cluster_name: Option<String>,
+    /// A lost logical slot of the configuration; the leader creates it anew, without the changes since its loss
+    #[arg(long, value_name = "NAME")]
+    pub slot: String,
+}
+
+/// Runs the command.
+pub async fn run(
+    context: &Context<'_>,
+    arguments: &AcceptLossArguments,
+) -> Result<Outcome, CtlError> {
+    let cluster =
+        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    accept_slot(context, &cluster, &arguments.slot).await
+}
+
+/// Records the operator's consent, and waits until the leader has the slot. The leader keeps a usable slot, so the
+/// command may be repeated, and may come before the leader has noticed the loss.
+async fn accept_slot(
+    context: &Context<'_>,
+    cluster: &Cluster,
+    name: &str,
+) -> Result<Outcome, CtlError> {
+    let accepted = Operations::update(&*cluster.dcs, cluster.deadline(), |all, view| {
+        check_slot(view, name).map_err(UpdateError::Refused)?;
+        all.logical_slots.insert(name.to_owned(), SlotCondition::Accepted);
+        Ok(dynamic_settings::timing(view).loop_wait_ms())
+    });
+    let loop_wait_ms = accepted.await.map_err(|error| match error {
+        UpdateError::Dcs(error) => error.into(),
+        refusal => CtlError::refused(refusal.to_string()),
+    })?;
+    let is_kept = async || {
+        let view = cluster.load_view().await.ok()?;
+        (slot_conditions::stored(&view).get(name) == Some(&SlotCondition::Kept)).then_some(())
+    };
+    if poll(loop_wait_ms + CREATION_LIMIT_MS, is_kept).await.is_none() {
+        context.console.print_notice(format!(
+            "Error: the loss is accepted, and the leader does not have the slot {name} yet; it waits for running \
+             transactions and for the end of a pause, and its log shows any other reason"
+        ));
+        return Ok(Outcome::Unknown);
+    }
+    context.console.print_line(format!(
+        "Success: the leader has the slot {name}. If it was lost, its consumer needs a new copy of the data"
+    ));
+    Ok(Outcome::Done)
+}
+
+/// Checks that the leader would create this slot.
+///
+/// # Errors
+/// The line for the operator.
+fn check_slot(view: &ClusterView, name: &str) -> Result<(), String> {
+    let settings = dynamic_settings::read(view);
+    if !settings.slots.get(name).is_some_and(PermanentSlot::is_logical_on_primary) {
+        return Err(format!(
+            "{name} is no logical slot in `slots` of `hathi ctl show-config`, so no agent creates it; nothing was changed"
+        ));
+    }
+    if dynamic_settings::is_standby_cluster(view) {
+        return Err(
+            "a standby cluster has no logical slots: run this command after `hathi ctl promote-cluster`"
+                .to_owned(),
+        );
+    }
+    legacy::check_members(view)
+}
