@@ -41,9 +41,12 @@ pub async fn run(postgres: LocalPostgres, dcs: Arc<dyn Dcs>, mut snapshots: Snap
         {
             unpublished = (!leader.data.reads_operation).then_some(Predecessor::Silent);
         }
-        let Some(timeline) = archiving_timeline(&snapshot) else { continue };
+        let Some(timeline) = serving_timeline(&snapshot) else { continue };
         let predecessor =
             unpublished.take().unwrap_or(Predecessor::Published(view.status.archived));
+        if snapshot.postgres.storage.archive == ArchiveProgress::Off {
+            continue;
+        }
         tokio::select! {
             () = serve(&postgres, &*dcs, timeline, predecessor) => {}
             () = wait_for_end(&mut snapshots, snapshot.postgres.state_since) => {}
@@ -52,15 +55,15 @@ pub async fn run(postgres: LocalPostgres, dcs: Arc<dyn Dcs>, mut snapshots: Snap
     }
 }
 
-/// Returns the timeline if this member is the primary of the cluster and archives. The private servers of a bootstrap,
+/// Returns the timeline if this member is the primary of the cluster. The private servers of a bootstrap,
 /// a restore and an upgrade run in a task.
-fn archiving_timeline(snapshot: &Snapshot) -> Option<Timeline> {
+fn serving_timeline(snapshot: &Snapshot) -> Option<Timeline> {
     let pg = &snapshot.postgres;
     let ServerStatus::Primary { timeline, .. } = pg.server else { return None };
     let is_serving = snapshot.holds_lease(boottime())
         && pg.state == State::Running
         && snapshot.status.task.is_none();
-    (is_serving && pg.storage.archive != ArchiveProgress::Off).then_some(timeline)
+    is_serving.then_some(timeline)
 }
 
 /// Waits until the server has left the state that it has had `since`. A server that is only slow to answer has not.

@@ -8,6 +8,7 @@
 //!  Cloner   Rewinder   Bootstrapper   Observer   Follower     observer/, replication/
 //!  CopyStatus   CopyTarget   DeltaCopier   PageLsnService     replication/
 //!  Starter   Stopper   Promoter   SingleUserMode   SlotCopier process/, replication/
+//!  ArchiveCatchUp                                             process/
 //!  ConfigFiles   PasswordChanger   Archiver   SlotManager     config/, sql/, process/, replication/
 //!  Supervisor   Monitor   ParameterChecker                    process/, sql/, config/
 //!  ServerState   CallbackRunner   DataDirectory               state, callbacks, data_dir/

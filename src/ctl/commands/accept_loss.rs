@@ -5,6 +5,7 @@ use crate::connection::{Cluster, Context};
 use crate::model::dynamic_settings;
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::ClusterView;
+use hathi_model::archive::{ArchiveGap, end_gap};
 use hathi_model::operation::{Operations, UpdateError, legacy};
 use hathi_model::settings::PermanentSlot;
 use hathi_model::slot_conditions::{self, SlotCondition};
@@ -18,8 +19,11 @@ pub struct AcceptLossArguments {
     /// Name of the cluster [default: scope of the configuration]
     pub cluster_name: Option<String>,
     /// A lost logical slot of the configuration; the leader creates it anew, without the changes since its loss
-    #[arg(long, value_name = "NAME")]
-    pub slot: String,
+    #[arg(long, value_name = "NAME", required_unless_present = "archive")]
+    pub slot: Option<String>,
+    /// The gap in the WAL archive that the leader reports; take a new backup first
+    #[arg(long, conflicts_with = "slot")]
+    pub archive: bool,
 }
 
 /// Runs the command.
@@ -29,7 +33,34 @@ pub async fn run(
 ) -> Result<Outcome, CtlError> {
     let cluster =
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
-    accept_slot(context, &cluster, &arguments.slot).await
+    match (&arguments.slot, arguments.archive) {
+        (Some(name), false) => accept_slot(context, &cluster, name).await,
+        (None, _) | (_, true) => accept_archive_gap(context, &cluster).await,
+    }
+}
+
+/// Removes the gap that is open now, and no later one. (HA-743)
+async fn accept_archive_gap(context: &Context<'_>, cluster: &Cluster) -> Result<Outcome, CtlError> {
+    let Some(gap) = ArchiveGap::open(&cluster.load_view().await?) else {
+        context.console.print_line("No gap in the archive is reported; nothing was changed");
+        return Ok(Outcome::Done);
+    };
+    if !end_gap(&*cluster.dcs, &gap, cluster.deadline()).await.map_err(to_ctl_error)? {
+        let why = "another gap was found meanwhile: see `hathi ctl doctor`; nothing was changed";
+        return Err(CtlError::refused(why));
+    }
+    context.console.print_line(format!(
+        "Success: the gap of {} is accepted. No backup from before it can be recovered past it",
+        gap.files()
+    ));
+    Ok(Outcome::Done)
+}
+
+fn to_ctl_error(error: UpdateError) -> CtlError {
+    match error {
+        UpdateError::Dcs(error) => error.into(),
+        refusal => CtlError::refused(refusal.to_string()),
+    }
 }
 
 /// Records the operator's consent, and waits until the leader has the slot. The leader keeps a usable slot, so the
@@ -44,10 +75,7 @@ async fn accept_slot(
         all.logical_slots.insert(name.to_owned(), SlotCondition::Accepted);
         Ok(dynamic_settings::timing(view).loop_wait_ms())
     });
-    let loop_wait_ms = accepted.await.map_err(|error| match error {
-        UpdateError::Dcs(error) => error.into(),
-        refusal => CtlError::refused(refusal.to_string()),
-    })?;
+    let loop_wait_ms = accepted.await.map_err(to_ctl_error)?;
     let is_kept = async || {
         let view = cluster.load_view().await.ok()?;
         (slot_conditions::stored(&view).get(name) == Some(&SlotCondition::Kept)).then_some(())

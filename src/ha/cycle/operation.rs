@@ -119,6 +119,9 @@ pub(super) fn add_copy(records: &mut Operations, copy: &Operations, view: &Clust
     if !view.has_operation_key() && !copy.removed.is_empty() {
         records.removed.clone_from(&copy.removed);
     }
+    if !view.has_operation_key() && records.archive_gap.is_none() {
+        records.archive_gap.clone_from(&copy.archive_gap); // HA-742
+    }
     let is_behind = !is_mutated(Mutation::IgnoresOperationCopy) && records.catch_up(copy);
     // Nor have the conditions of slots, but an operation may have changed them. (HA-732)
     if is_behind || !view.has_operation_key() {

@@ -117,7 +117,11 @@ impl ArchiveCatchUp {
             return Ok(Vec::new());
         }
         let retain = move |wal: &PrimaryWal| {
-            let text = fs_err::read_to_string(wal.path.join(history_name(wal.timeline)))?;
+            let text = match fs_err::read_to_string(wal.path.join(history_name(wal.timeline))) {
+                // Data from a backup may lack the file, and have no earlier WAL either.
+                Err(why) if why.kind() == std::io::ErrorKind::NotFound => String::new(),
+                text => text?,
+            };
             let history = timeline_history::parse(&text);
             let from = first_position(wal, &history, predecessor);
             wal.retain(&history, from)

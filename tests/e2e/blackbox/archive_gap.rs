@@ -85,11 +85,8 @@ async fn a_half_written_segment_is_a_gap_and_the_others_are_archived() {
     assert!(read(&cluster.dir().join("archive")) == original, "{absent} differs");
     is_archived(&cluster, &finish_segment(&cluster, 1, "f").await).await;
 
-    let mut accept = tokio::process::Command::new(cluster.hathi());
-    accept.args(["ctl", "-c"]).arg(cluster.nodes[1].yaml());
-    let output = accept.args(["accept-loss", "--archive"]).output().await;
-    let output = output.expect("hathi ctl");
-    assert!(output.status.success(), "{output:?}");
+    let (code, said) = cluster.run_ctl(1, "accept-loss --archive").await;
+    assert!(code == 0 && said.contains(&format!("the gap of {half_written}")), "{said}");
     has_no_problem(&cluster, 1).await;
 }
 
