@@ -55,6 +55,7 @@ pub async fn run(
         let latest = snapshots.borrow_and_update().clone();
         let mut problems = postgres.known_problems(&latest.postgres);
         problems.extend_from_slice(&of_disk);
+        crate::archive::add_problem(&mut problems, &latest);
         problems.extend(tasks.problem());
         problems.extend(dcs.problem(hathi_dcs::boottime(), latest.settings.timing.ttl_ms()));
         let unusable = credentials.failure();
@@ -63,6 +64,7 @@ pub async fn run(
             problems.extend(gone_members.problems(view, chrono::Utc::now().timestamp()));
         }
         problems.extend(crate::namesakes::problem(&latest, hathi_dcs::boottime()));
+        problems.extend(latest.status.missing_slots.clone());
         let lacks_tablespace = latest.postgres.storage.missing_tablespace.is_some();
         let ineligible =
             |why: &String| Problem::ineligible(why, lacks_tablespace, latest.status.is_diverged);

@@ -5,6 +5,7 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::disallowed_methods))]
 
+pub mod archive;
 pub mod cluster_history;
 pub mod cluster_notes;
 pub mod cluster_settings;
@@ -27,6 +28,7 @@ pub mod problem;
 pub mod restore;
 pub mod serde_help;
 pub mod settings;
+pub mod slot_conditions;
 pub mod slots;
 pub mod status;
 pub mod task;

@@ -14,7 +14,9 @@ mod lineage;
 #[cfg(test)]
 mod tests;
 
+use crate::archive::ArchiveGap;
 use crate::restore::Restore;
+use crate::slot_conditions::{self, SlotCondition, SlotConditions};
 use crate::upgrade::Upgrade;
 use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, MemberData, Removal};
 use serde::{Deserialize, Serialize};
@@ -196,6 +198,10 @@ pub struct Operations {
     decided: BTreeMap<OperationKind, Operation>,
     /// The entries of [`Removal`], by the name of the member.
     pub removed: Map<String, Value>,
+    /// The last gap that was found in the WAL archive. (HA-742)
+    pub archive_gap: Option<ArchiveGap>,
+    /// The declared logical slots that have had a position. (HA-730)
+    pub logical_slots: SlotConditions,
 }
 
 /// Returns the unread record of the pending operation of this kind. A check that an earlier version has requested in
@@ -225,6 +231,8 @@ impl Operations {
                 .map(|it| (it.kind(), it))
                 .collect(),
             removed: field(Removal::KEY).and_then(Value::as_object).cloned().unwrap_or_default(),
+            archive_gap: field(ArchiveGap::KEY).and_then(|gap| ArchiveGap::deserialize(gap).ok()),
+            logical_slots: slot_conditions::parse(field(slot_conditions::FIELD)),
         }
     }
 
@@ -341,6 +349,7 @@ impl Operations {
         {
             return Err(UpdateError::Refused(self.obstacle(R::KIND).unwrap_or_default().into()));
         }
+        self.outdate_slots(&before, &after);
         if after.step().is_decided() {
             if let Some(restore) = Restore::of(&after).filter(|_| !before.step().is_decided()) {
                 self.close_upgrade(restore);
@@ -351,6 +360,22 @@ impl Operations {
             self.pending = Some(after);
         }
         Ok(record)
+    }
+
+    /// Marks the logical slots as outdated if this move discards WAL that their consumers may have read. (HA-732)
+    fn outdate_slots(&mut self, before: &Operation, after: &Operation) {
+        let is_restored = after.kind() == OperationKind::Restore
+            && after.step().is_decided()
+            && !before.step().is_decided();
+        let is_rolled_back = after.is_rolled_back()
+            && !before.is_rolled_back()
+            && before.step() >= OperationStep::Analyzing;
+        for condition in self.logical_slots.values_mut() {
+            // The consumer of a slot that the upgrade has lost has read nothing of the new version.
+            if is_restored || (is_rolled_back && !condition.is_lost()) {
+                *condition = SlotCondition::Outdated;
+            }
+        }
     }
 
     /// Changes the key by a compare-and-set, and returns the result of `change`. That gets the present records and
@@ -410,7 +435,11 @@ impl From<Operations> for Map<String, Value> {
             operations.decided.values().map(|it| (it.kind().decided_field(), it.to_value()));
         // It is written also without entries, because an empty object counts as an absent key.
         let removed = (Removal::KEY, Value::Object(operations.removed));
-        let fields = pending.chain(decided).chain([removed]);
+        let gap = operations.archive_gap.and_then(|gap| serde_json::to_value(gap).ok());
+        let decided = decided.chain(gap.map(|gap| (ArchiveGap::KEY, gap)));
+        let slots = Some(&operations.logical_slots).filter(|slots| !slots.is_empty());
+        let slots = slots.map(|slots| (slot_conditions::FIELD, serde_json::json!(slots)));
+        let fields = pending.chain(decided).chain([removed]).chain(slots);
         fields.map(|(name, value)| (name.to_owned(), value)).collect()
     }
 }
