@@ -25,7 +25,8 @@ pub fn read(data_dir: &Path) -> Vec<(PathBuf, io::Result<DiskSpace>)> {
     paths.map(|path| (path.to_owned(), measure(path))).collect()
 }
 
-fn measure(path: &Path) -> io::Result<DiskSpace> {
+/// Measures the file system of this path. Blocks on the disk.
+pub fn measure(path: &Path) -> io::Result<DiskSpace> {
     let space = statvfs(path)?;
     let used = space.f_blocks.saturating_sub(space.f_bfree);
     let bytes = |blocks: u64| blocks.saturating_mul(space.f_frsize);

@@ -9,6 +9,7 @@ pub mod directory;
 pub mod disk_health;
 pub mod disk_space;
 pub mod modes;
+pub mod mounts;
 pub mod old_data;
 pub mod preflight;
 pub mod preserved_files;

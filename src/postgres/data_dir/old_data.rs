@@ -140,13 +140,6 @@ fn links(data_dir: &Path, id: &str) -> Vec<(PathBuf, PathBuf)> {
 
 /// Checks that every directory can be renamed, and returns the places of the old data. (PG-680)
 pub fn check(data_dir: &Path, id: &str) -> Result<Vec<PathBuf>, String> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_else(|why| {
-        // No refusal: an upgrade removes data that cannot be renamed. (PG-835, PG-882)
-        tracing::warn!(target: "hathi::postgres", "mount points were not checked: /proc/self/mountinfo: {why}");
-        String::new()
-    });
-    let mounts = mounts.lines().filter_map(|line| line.split(' ').nth(4));
-    let mounts: Vec<PathBuf> = mounts.map(|path| path.replace("\\040", " ").into()).collect();
     let linked = links(data_dir, id).into_iter().map(|(_, target)| target);
     let check_one = |directory: PathBuf| {
         let refuse = |why: String| Err(format!("{} cannot be renamed: {why}", directory.display()));
@@ -155,7 +148,12 @@ pub fn check(data_dir: &Path, id: &str) -> Result<Vec<PathBuf>, String> {
         if directory.is_symlink() {
             return refuse(format!("it is a symbolic link; use {} in its place", real.display()));
         }
-        if let Some(mount) = mounts.iter().find(|mount| mount.starts_with(&real)) {
+        let mount = super::mounts::find_within(&real).unwrap_or_else(|why| {
+            // No refusal: an upgrade removes data that cannot be renamed. (PG-835, PG-882)
+            tracing::warn!(target: "hathi::postgres", "mount points were not checked: {why}");
+            None
+        });
+        if let Some(mount) = mount {
             let mount = mount.display();
             return refuse(format!(
                 "{mount} is a mount point; keep the data in a directory below it"
