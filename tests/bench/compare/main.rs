@@ -37,7 +37,7 @@ const CONTENDERS: [Contender; 3] = [
     Contender { name: "hathi-etcd", agent: Agent::Hathi, store: Store::Etcd { members: 1 } },
     Contender { name: "patroni-etcd", agent: Agent::Patroni, store: Store::Etcd { members: 1 } },
 ];
-/// Another build of hathi on the same stores, for the parts `idle`, `failover`, `switchover` and `fast…`.
+/// Another build of hathi on the same stores, for the parts `idle`, `failover`, `switchover`, `upgrade` and `fast…`.
 const BASELINES: [Contender; 2] = [
     Contender { name: "baseline-raft", ..CONTENDERS[0] },
     Contender { name: "baseline-etcd", ..CONTENDERS[1] },
@@ -94,7 +94,7 @@ async fn main() {
         delta_copy::compare(rounds).await;
     }
     if wanted("upgrade") {
-        upgrade::compare().await;
+        upgrade::compare(baseline.as_deref()).await;
     }
     if wanted("drivers") {
         drivers::compare(rounds);

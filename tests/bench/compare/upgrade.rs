@@ -1,13 +1,14 @@
 //! `hathi ctl upgrade` on three nodes in quorum mode, beside a bare `pg_upgrade --link` of a copy of the same data.
 //!
 //! An upgrade cannot be repeated, so the rounds are those from each major version to the next.
+//! PostgreSQL has `fsync` on, so `TMPDIR` must be on a disk.
 
 use crate::ctl::milliseconds;
 use crate::measure::writing;
 use crate::table::Table;
-use crate::{CONTENDERS, Contender, hathi_binary, options};
+use crate::{BASELINES, CONTENDERS, Contender, hathi_binary, options};
 use hathi_test_support::fast_failover::looks_protected;
-use hathi_test_support::{Cluster, check, osuser, postgresql, sql, wait};
+use hathi_test_support::{Cluster, check, osuser, postgresql, sql, wait, yaml};
 use serde_json::json;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -17,12 +18,23 @@ const LIMIT: Duration = Duration::from_secs(600);
 const TABLES: u32 = 300;
 const MAJORS: [u32; 4] = [14, 16, 18, 19];
 
-/// Measures and prints the medians.
-pub async fn compare() {
-    let mut table = Table::new(MAJORS.len() - 1);
-    for (name, megabytes) in [("100 MB", 100), ("3 GB", 3072)] {
-        let who = Contender { name, ..CONTENDERS[1] };
-        let cluster = filled_cluster(who, megabytes).await;
+/// Measures and prints the medians. Beside a baseline only the smaller cluster is measured, with the builds in turn.
+pub async fn compare(baseline: Option<&str>) {
+    let own = hathi_binary();
+    let sized = |name: &'static str| Contender { name, ..CONTENDERS[1] };
+    let (runs, repeats) = match baseline {
+        Some(baseline) => {
+            let (before, after) =
+                ((BASELINES[1], baseline, 100), (CONTENDERS[1], own.as_str(), 100));
+            (vec![before, after, after, before], 2)
+        }
+        None => {
+            (vec![(sized("100 MB"), own.as_str(), 100), (sized("3 GB"), own.as_str(), 3072)], 1)
+        }
+    };
+    let mut table = Table::new(repeats * (MAJORS.len() - 1));
+    for (who, program, megabytes) in runs {
+        let cluster = filled_cluster(who, program, megabytes).await;
         let copied = copy_primary(&cluster);
         for (from, to) in MAJORS.into_iter().zip(MAJORS.into_iter().skip(1)) {
             let bare = upgrade_copy(&cluster, from, to);
@@ -62,8 +74,9 @@ pub async fn compare() {
     table.print();
 }
 
-async fn filled_cluster(who: Contender, megabytes: u32) -> Cluster {
-    let mut options = options(who, &hathi_binary()).postgresql(MAJORS[0]);
+async fn filled_cluster(who: Contender, program: &str, megabytes: u32) -> Cluster {
+    let mut options = options(who, program).postgresql(MAJORS[0]);
+    yaml::merge(&mut options.local, &json!({"postgresql": {"parameters": {"fsync": "on"}}}));
     options.dcs["synchronous_mode"] = json!("quorum");
     let mut cluster = Cluster::prepare(options).await;
     cluster.start_agent(0);
