@@ -249,6 +249,7 @@ impl OperationRequest for NewUpgrade {
             ));
         }
         print_plan(driver, upgrade);
+        upgrade.warning_lines().into_iter().for_each(|line| driver.console.print_line(line));
         if self.only_checks {
             driver.console.print_line("Success: no obstacle was found; nothing was changed");
         }
@@ -298,7 +299,7 @@ async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
                 working_leader(view).err().map(|_| "the cluster returns to the old version".into())
             }
             OperationStep::Done | OperationStep::Finished => None,
-            _ => Some(upgrade.describe_step()),
+            _ => Some(upgrade.describe_progress(view)),
         })
         .await?;
     driver.console.set_json_field("upgrade", json!(upgrade));
@@ -315,6 +316,7 @@ async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
     ));
     if upgrade.step == OperationStep::Done {
         upgrade.notes.iter().for_each(|note| driver.console.print_line(note));
+        upgrade.warning_lines().into_iter().for_each(|line| driver.console.print_line(line));
         if let Some(member) = &upgrade.request.held_back {
             driver.console.print_line(format!(
                 "{member} is stopped with the old version, and the primary keeps all WAL for it. --rollback returns to it."
@@ -334,6 +336,7 @@ async fn finish(driver: &Driver<'_>, last: &Upgrade) -> Result<Outcome, CtlError
             "the upgrade is not done yet: watch it with `hathi ctl upgrade`",
         ));
     }
+    last.warning_lines().into_iter().for_each(|line| driver.console.print_line(line));
     // Before the way back is given up.
     let mut others = driver.cluster.load_view().await?;
     others.members.retain(|it| Some(&it.name) != last.request.held_back.as_ref());
@@ -463,6 +466,21 @@ mod tests {
         let tagged =
             json!({"waits_for": OperationKind::Upgrade.waits_for(), "tags": {"nofailover": true}});
         assert!(check(tagged).unwrap_err().contains("forbid it to lead"));
+    }
+
+    /// Proves CTL-730 and CTL-731.
+    #[test]
+    fn warnings_are_named_once_and_only_a_primary_serves() {
+        let mut upgrade =
+            Upgrade::new("1".into(), "a".into(), "7".into(), UpgradeRequest::default());
+        let check = UpgradeCheck { warnings: vec!["Reindex.".into()], ..UpgradeCheck::default() };
+        upgrade.checks.insert("a".into(), check.clone());
+        upgrade.checks.insert("b".into(), check);
+        assert_eq!(upgrade.warning_lines(), ["Warning from a, b: Reindex."]);
+        upgrade.step = OperationStep::Analyzing;
+        assert!(upgrade.describe_progress(&view(&[])).contains("the cluster serves"));
+        let failed = view(&[("members/a", r#"{"state":"start failed","role":"primary"}"#)]);
+        assert!(upgrade.describe_progress(&failed).contains("no primary runs"));
     }
 
     /// Proves CTL-611 (the members together).

@@ -9,7 +9,7 @@ pub use work::{MemberFacts, UpgradeWork, next_work};
 
 use crate::operation::{self, Operation, OperationKind, OperationRecord, OperationStep};
 use crate::restore::is_plain_word;
-use hathi_dcs::{ClusterView, Lsn, MemberName, Timeline};
+use hathi_dcs::{ClusterView, Lsn, MemberName, Role, State, Timeline};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -97,6 +97,9 @@ pub struct UpgradeCheck {
     /// What prevents the upgrade, each with what to do about it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub obstacles: Vec<String>,
+    /// What does not prevent it, but does harm unless the operator acts, such as indexes that must be rebuilt.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl UpgradeCheck {
@@ -233,11 +236,44 @@ impl Upgrade {
         }
     }
 
+    /// Describes the present step as this view shows it. The record goes on although a start has failed, so it alone
+    /// does not show that the cluster serves. (CTL-731)
+    pub fn describe_progress(&self, view: &ClusterView) -> String {
+        let has_primary = view.leader_member().is_some_and(|leader| {
+            leader.data.state == Some(State::Running) && leader.data.role == Some(Role::Primary)
+        });
+        if self.step == OperationStep::Analyzing && !has_primary {
+            format!(
+                "decided, but no primary runs yet; if that lasts, `hathi ctl doctor` and the log of {} say why",
+                self.leader
+            )
+        } else {
+            self.describe_step()
+        }
+    }
+
+    /// Returns the warnings of the checks as lines, each once, with the members that have given it. (CTL-730)
+    pub fn warning_lines(&self) -> Vec<String> {
+        let mut members: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for (name, check) in self.checks.iter().filter(|_| !self.is_rolled_back) {
+            for warning in &check.warnings {
+                members.entry(warning.as_str()).or_default().push(name.as_str());
+            }
+        }
+        let lines = members.into_iter();
+        lines
+            .map(|(warning, names)| format!("Warning from {}: {warning}", names.join(", ")))
+            .collect()
+    }
+
     /// Returns the line that `list`, `top` and `/ui` show until an upgrade is finished. (PG-842)
     pub fn status_line(view: &ClusterView) -> Option<String> {
         let upgrade = Self::pending(view).or_else(|| Self::last(view))?;
-        let line =
-            format!("Upgrade to PostgreSQL {}: {}", upgrade.request.to, upgrade.describe_step());
+        let line = format!(
+            "Upgrade to PostgreSQL {}: {}",
+            upgrade.request.to,
+            upgrade.describe_progress(view)
+        );
         (upgrade.step != OperationStep::Finished).then_some(line)
     }
 }

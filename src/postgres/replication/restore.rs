@@ -147,7 +147,7 @@ impl Bootstrapper {
             let data_dir = settings.data_dir.clone();
             try_blocking(OPERATION, move || prepare_recovery_access(&data_dir)).await?;
             let before = self.data_dir.required_limits(by).await;
-            let words = [
+            let mut words = vec![
                 "--listen_addresses=".to_owned(),
                 socket_option(),
                 "--unix_socket_permissions=0700".to_owned(),
@@ -156,7 +156,10 @@ impl Bootstrapper {
                     settings.data_dir.join(RESTORE_DIR).join("pg_hba.conf").display()
                 ),
                 format!("--hot_standby={}", if hot_standby { "on" } else { "off" }),
+                "--max_logical_replication_workers=0".to_owned(),
             ];
+            // No worker of an extension runs. PostgreSQL refuses that limit for a hot standby. (PG-912)
+            words.extend((!hot_standby).then(|| "--max_worker_processes=0".to_owned()));
             let server = self
                 .starter
                 .launch_postmaster(settings.clone(), recovery.clone(), by, &words)

@@ -1,24 +1,28 @@
-//! Finds what would prevent an upgrade on this member, while its server runs. (PG-810 … PG-813)
+//! Finds what would prevent an upgrade on this member, while its server runs. (PG-810 … PG-813, PG-910 … PG-915)
 
 use crate::local::layout::{Layout, remove_directory};
 use crate::local::programs::{Programs, end_processes};
-use crate::local::{LocalUpgrader, QUERY_LIMIT_MS, column, hollow_copy};
+use crate::local::{LocalUpgrader, QUERY_LIMIT_MS, column, hollow_copy, indexes, reports, room};
 use hathi_dcs::{ClusterView, Deadline, boottime};
 use hathi_disk::on_disk;
 use hathi_model::upgrade::{Upgrade, UpgradeCheck};
 use hathi_pgclient::session::literal;
-use hathi_postgres::data_dir::{disk_space, major_version};
+use hathi_postgres::data_dir::major_version;
 use hathi_postgres::process::subprocess::CancelSwitch;
 use std::collections::BTreeSet;
 
-/// Bytes that a new cluster needs beside its catalogs: its WAL, and what it writes until the old WAL is removed.
-const RESERVE_BYTES: u64 = 256 << 20;
 /// Time in milliseconds for all that the rehearsal leaves out: the stops and starts, and the work of the standbys.
 const UNREHEARSED_MS: u64 = 2_200;
 
 /// Lists the shared libraries that functions of this database need.
 const LIBRARIES_QUERY: &str =
     "SELECT DISTINCT probin FROM pg_proc WHERE prolang = 13 AND oid >= 16384";
+/// Lists the libraries that the server loads only later: for the archiver, for a logical slot, or for some sessions.
+const LATER_LIBRARIES_QUERY: &str = "\
+SELECT nullif(current_setting('archive_library', true), '') WHERE current_setting('archive_mode') <> 'off' \
+UNION SELECT plugin::text FROM pg_replication_slots \
+UNION SELECT nullif(trim(library, ' \"'), '') FROM pg_db_role_setting, unnest(setconfig) setting, \
+unnest(string_to_array(substring(setting FROM '^session_preload_libraries=(.*)'), ',')) library";
 
 impl LocalUpgrader {
     /// Checks this member. The leader also rehearses. Leaves nothing behind.
@@ -31,9 +35,9 @@ impl LocalUpgrader {
     }
 
     pub(super) async fn remove_check(&self, id: &str) -> Result<(), String> {
-        let directory = self.layout(id).check_space();
+        let (directory, trial) = (self.layout(id).check_space(), self.layout(id).trial());
         end_processes(&directory).await?;
-        on_disk(move || remove_directory(&directory)).await
+        on_disk(move || remove_directory(&trial).and_then(|()| remove_directory(&directory))).await
     }
 
     async fn try_check(
@@ -65,26 +69,15 @@ impl LocalUpgrader {
         let (relations, data_dir) =
             (hollow_copy::hollow_relations(self).await?, layout.data.clone());
         let (relations, lacking) = on_disk(move || {
-            // The copy, the new catalogs, and their bundle.
-            let needed = 3 * hollow_copy::size(&data_dir, &relations)? + RESERVE_BYTES;
-            let mut disks = disk_space::read(&data_dir).into_iter().zip([needed, RESERVE_BYTES]);
-            Ok((
-                relations,
-                disks.find(|((_, space), needed)| {
-                    !space.as_ref().is_ok_and(|it| it.free >= *needed)
-                }),
-            ))
+            room::obstacles(&data_dir, &relations).map(|lacking| (relations, lacking))
         })
         .await?;
-        if let Some(((path, space), needed)) = lacking {
-            // PG-882
-            space.map_err(|why| format!("the room in {} is not known: {why}", path.display()))?;
-            return Err(format!(
-                "the upgrade needs {} MB in {}: make room there",
-                needed >> 20,
-                path.display()
-            ));
+        if !lacking.is_empty() {
+            check.obstacles.extend(lacking);
+            return Ok(());
         }
+        let config_file = settings.config_file();
+        check.warnings.extend(on_disk(move || Ok(debian_warning(&config_file))).await?);
 
         self.remove_check(&upgrade.id).await?;
         let programs = Programs::find(
@@ -95,7 +88,13 @@ impl LocalUpgrader {
         )
         .await?;
         check.bin_dir = programs.new.display().to_string();
-        check.obstacles.extend(self.try_new_version(&programs, &layout, to).await?);
+        let new_collations = self.try_new_version(&programs, &layout, to, check).await?;
+        let old_collations = indexes::collation_versions(&self.connect(None).await?).await?;
+        let mut changes = indexes::library_changes(&old_collations, &new_collations);
+        if is_leader {
+            changes.extend(indexes::version_changes(check.from, to));
+        }
+        check.warnings.extend(indexes::warnings(self, changes).await?);
         if is_leader && check.obstacles.is_empty() {
             let (old_dir, new_dir) =
                 (layout.check_space().join("old"), layout.check_space().join("new"));
@@ -104,34 +103,50 @@ impl LocalUpgrader {
             programs.stop_server(&old_dir).await?;
             programs.create_cluster(self, &new_dir, None).await?;
             let began = boottime();
+            let work_dir = layout.check_space();
+            // Without that option pg_upgrade deletes the lists of its warnings.
             let upgraded =
-                programs.upgrade(&old_dir, &new_dir, &layout.check_space().join("bundle")).await;
-            upgraded.map_err(|why| format!("in the rehearsal {why}; {}", advice_for(&why, to)))?;
+                programs.upgrade(&old_dir, &new_dir, &work_dir.join("bundle"), &["--retain"]).await;
+            let (_, output) = upgraded
+                .map_err(|why| format!("in the rehearsal {why}; {}", advice_for(&why, to)))?;
             check.predicted_ms = Some(boottime().since(began) + UNREHEARSED_MS);
+            check
+                .warnings
+                .extend(on_disk(move || Ok(reports::warnings(&output, &work_dir))).await?);
         }
         Ok(())
     }
 
-    /// Starts an empty cluster of the new version with this member's configuration, and returns what it lacks. (PG-812)
+    /// Starts an empty cluster of the new version with this member's configuration, and adds what it lacks to `check`.
+    /// (PG-812, PG-911)
     async fn try_new_version(
         &self,
         programs: &Programs,
         layout: &Layout,
         to: u32,
-    ) -> Result<Vec<String>, String> {
+        check: &mut UpgradeCheck,
+    ) -> Result<indexes::CollationVersions, String> {
         let (mut extensions, mut libraries) = (BTreeSet::new(), BTreeSet::new());
         for database in self.databases().await? {
             let session = self.connect(Some(&database)).await?;
             extensions.extend(column(&session, "SELECT extname FROM pg_extension").await?);
             libraries.extend(column(&session, LIBRARIES_QUERY).await?);
         }
-        let directory = layout.check_space().join("trial");
+        libraries.extend(column(&self.connect(None).await?, LATER_LIBRARIES_QUERY).await?);
+        let directory = layout.trial();
         programs.create_cluster(self, &directory, None).await?;
         programs.configure(&layout.data, &directory).await?;
-        let started = programs.start_server(&directory, "").await;
-        let session = started.map_err(|why| {
-            format!("PostgreSQL {to} refuses the configuration, so fix that: {why}")
-        })?;
+        // The operator knows the files by their real place.
+        let (copy, real) = (directory.display().to_string(), layout.data.display().to_string());
+        let refusal = |why: String| {
+            format!(
+                "PostgreSQL {to} refuses the configuration, so fix that: {}",
+                why.replace(&copy, &real)
+            )
+        };
+        let refused = programs.try_configuration(&directory).await.map_err(refusal)?;
+        check.obstacles.extend(refused.into_iter().map(refusal));
+        let session = programs.start_server(&directory, "").await.map_err(refusal)?;
         let available = column(&session, "SELECT name FROM pg_available_extensions").await?;
         let missing = extensions.iter().filter(|name| !available.contains(name));
         let mut obstacles: Vec<String> = missing
@@ -149,9 +164,22 @@ impl LocalUpgrader {
                     .map(|why| format!("PostgreSQL {to} lacks a library, so install it: {why}")),
             );
         }
+        check.obstacles.extend(obstacles);
+        let collations = indexes::collation_versions(&session).await?;
         drop(session);
-        programs.stop_server(&directory).await.map(|()| obstacles)
+        programs.stop_server(&directory).await.map(|()| collations)
     }
+}
+
+/// Warns if Debian's tools take the upgraded data for a cluster of the old version. (CFG-710)
+fn debian_warning(config_file: &std::path::Path) -> Option<String> {
+    hathi_postgres::take_over::is_listed_by_debian(config_file).then(|| {
+        format!(
+            "Do not purge the old package, and do not run pg_dropcluster: Debian's tools would delete the upgraded data while {} \
+             exists. \"Make a cluster of a running server\" in the book says how to move it.",
+            config_file.display()
+        )
+    })
 }
 
 /// Returns queries whose rows are obstacles, each with whether it applies to this member.
@@ -203,5 +231,20 @@ fn advice_for(failure: &str, to: u32) -> String {
         )
     } else {
         "fix that in the database".to_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves CFG-710 (the upgrade).
+    #[test]
+    fn a_cluster_of_debian_is_warned_of_the_purge() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("postgresql.conf");
+        assert_eq!(debian_warning(&file), None);
+        std::fs::write(dir.path().join("start.conf"), "manual").unwrap();
+        assert!(debian_warning(&file).unwrap().contains("purge"));
     }
 }

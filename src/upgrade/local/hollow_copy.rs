@@ -31,19 +31,10 @@ pub async fn hollow_relations(node: &LocalUpgrader) -> Result<HashSet<String>, S
     Ok(relations)
 }
 
-fn is_hollow(relations: &HashSet<String>, path: &str) -> bool {
+/// True if the copy leaves out the content of this file.
+pub fn is_hollow(relations: &HashSet<String>, path: &str) -> bool {
     split_relation(path)
         .is_some_and(|(relation, rest)| rest != "_init" && relations.contains(relation))
-}
-
-/// Returns the bytes of a data directory without these relations and without WAL. Blocks on the disk.
-pub fn size(data_dir: &Path, relations: &HashSet<String>) -> io::Result<u64> {
-    let mut bytes = 0;
-    walk(data_dir, &mut |path, meta| {
-        bytes += if is_hollow(relations, path) { 0 } else { meta.len() };
-        Ok(())
-    })?;
-    Ok(bytes)
 }
 
 /// Makes the copy in `copy_dir`, and its tablespaces beside it. Its first start replays the WAL of the backup.

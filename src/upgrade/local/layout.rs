@@ -5,14 +5,15 @@
 //!  DATA.new-ID          the new data directory until it takes the place of DATA
 //!  DATA.old-ID          the old one from then on; it shares the files of the tables with the new one
 //!  DATA.upgrade-ID      the bundle, and the logs of pg_upgrade
-//!  DATA.check-ID        the trial and the rehearsal
+//!  DATA.check-ID        the rehearsal, and the logs of the trial
+//!  DATA.check-ID-trial  the trial; as deep as DATA, so that a relative path in the configuration names the same file
 //!  WAL.upgraded-ID      the new WAL directory, if the old one is elsewhere
 //! ```
 //! `DATA` is the old data if `DATA.old-ID` does not exist, and is never the old data if it does.
 
 use hathi_disk::{remove, rename, sync_parent, with_path};
 use hathi_postgres::data_dir::atomic_files::{ensure_writable, remove_tree, replace};
-use hathi_postgres::data_dir::{major_version, old_data};
+use hathi_postgres::data_dir::{major_version, mounts, old_data};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
@@ -169,6 +170,10 @@ impl Layout {
         self.beside("check")
     }
 
+    pub fn trial(&self) -> PathBuf {
+        old_data::with_suffix(&self.check_space(), "-trial")
+    }
+
     pub fn bundle(&self) -> PathBuf {
         self.workspace().join("bundle")
     }
@@ -197,13 +202,22 @@ impl Layout {
         let real = fs_err::canonicalize(&self.data)?;
         for directory in [Some(real.clone()), linked_wal(&self.data)].into_iter().flatten() {
             let (name, parent) = (directory.display(), directory.parent().unwrap_or(&directory));
-            if fs_err::metadata(&directory)?.dev() != fs_err::metadata(parent)?.dev() {
-                obstacles.push(format!(
-                    "{name} is a mount point: move its content to a directory below it"
-                ));
-            } else if let Err(why) = ensure_writable(parent) {
+            if let Err(why) = ensure_writable(parent) {
                 obstacles.push(format!("no directory can be made beside {name}: {why}; let the agent's user write there"));
             }
+        }
+        // A tablespace itself may be a mount point, because the new version gets a directory inside it. (PG-910)
+        let replaced = [real.clone()].into_iter().chain(linked_wal(&self.data));
+        for directory in replaced.chain(version_directories(&self.data, major_version(&self.data))?)
+        {
+            obstacles.extend(mounts::find_within(&directory)?.map(|mount| {
+                let advice = if mount == directory {
+                    "move its content to a directory below it"
+                } else {
+                    "mount it elsewhere, and link to a directory below it"
+                };
+                format!("{} is a mount point: {advice}", mount.display())
+            }));
         }
         let linked = tablespaces(&self.data)?
             .into_iter()

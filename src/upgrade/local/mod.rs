@@ -3,7 +3,8 @@
 //! ```text
 //!  service   check, statistics, removal: beside the HA loop      node       the effects that `steps` orders
 //!  check     obstacles, the trial of the new version             transfer   the bundle between two agents
-//!  hollow_copy   the copy without rows for the rehearsal
+//!  hollow_copy   the copy without rows for the rehearsal        room       what the file systems lack
+//!  indexes   what changes under existing indexes                 reports    warnings and errors of the programs
 //!  programs  initdb, pg_upgrade and private servers              bundle     what a standby lacks of the new directory
 //!  layout    the directories, and their exchange
 //! ```
@@ -11,9 +12,12 @@
 mod bundle;
 mod check;
 mod hollow_copy;
+mod indexes;
 mod layout;
 mod node;
 mod programs;
+mod reports;
+mod room;
 mod service;
 pub mod transfer;
 

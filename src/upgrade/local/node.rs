@@ -101,7 +101,9 @@ impl Node for LocalUpgrader {
         self.with_layout(&upgrade.id, Layout::ensure_archived).await?;
         // Otherwise the agent would take the servers of pg_upgrade for its own.
         self.with_layout(&upgrade.id, Layout::move_old_data).await?;
-        programs.upgrade(&layout.old_data(), &layout.new_data(), &layout.bundle()).await
+        let upgraded =
+            programs.upgrade(&layout.old_data(), &layout.new_data(), &layout.bundle(), &[]).await;
+        upgraded.map(|(bundle, _)| bundle)
     }
 
     async fn create_slots(&self, upgrade: &Upgrade, members: &[MemberName]) -> Result<(), String> {

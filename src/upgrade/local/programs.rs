@@ -1,10 +1,11 @@
 //! Runs initdb, pg_upgrade, and servers that no client can reach. (PG-812, PG-820)
 //!
-//! Every such server reads the member's real configuration. So the new version proves that it accepts it, and the limits in
-//! the new control file are those that the standbys have.
+//! Every such server reads the member's real configuration. So the new version proves that it accepts it, and no limit in
+//! the new control file is above those that the standbys have.
 
 use crate::local::bundle::{self, OldFiles};
-use crate::local::layout::{copy_own_files, create_directory, entries};
+use crate::local::layout::{copy_own_files, create_directory};
+use crate::local::reports;
 use crate::local::{LocalUpgrader, QUERY_LIMIT_MS, WORK_LIMIT_MS};
 use hathi_dcs::Deadline;
 use hathi_disk::on_disk;
@@ -32,14 +33,19 @@ const OLD_SERVER_LIMIT_MS: u64 = 10_000;
 const PORT: u16 = 50432;
 /// The file in the directory of the work with the name of the user that made the cluster, whom pg_upgrade needs.
 const USER_FILE: &str = "user";
+/// The file in the directory of the work with the output of the last private server.
+const LOG_FILE: &str = "server.log";
 
 /// The settings that keep a server to itself. They are on the command line, because `ALTER SYSTEM` overrides any file.
-const PRIVATE_SETTINGS: [&str; 10] = [
+const PRIVATE_SETTINGS: [&str; 12] = [
     "archive_mode=off",
-    "ssl=off",
     "logging_collector=off",
     "log_destination=stderr",
+    "log_min_messages=warning",
+    "log_error_verbosity=default",
     "lc_messages=C",
+    // The libraries are loaded, but their workers find no slot. pg_upgrade would not notice what they commit. (PG-912)
+    "max_worker_processes=0",
     "max_logical_replication_workers=0",
     "synchronous_standby_names=",
     "default_transaction_read_only=off",
@@ -130,19 +136,28 @@ impl Programs {
         command
     }
 
-    async fn run(&self, what: &'static str, command: Command) -> Result<(), String> {
+    /// Returns the program's standard output. `logs`: the file or the directory in which it leaves its errors.
+    async fn run(
+        &self,
+        what: &'static str,
+        command: Command,
+        logs: Option<PathBuf>,
+    ) -> Result<String, String> {
         let options = SubprocessOptions::new(what)
             .cancel(&self.cancel)
             .by(Deadline::in_ms(WORK_LIMIT_MS))
             .quiet();
         let ended = options.run(command.into()).await.map_err(|why| why.to_string())?;
         if ended.status.success() {
-            return Ok(());
+            return Ok(ended.stdout);
         }
         tracing::warn!("{what}: {}", ended.last_lines);
-        let (work_dir, output) = (self.work_dir.clone(), ended.last_lines);
-        let new_dir = PathBuf::from(command_directory(&output));
-        let reason = on_disk(move || Ok(explain_failure(&output, &[&work_dir, &new_dir]))).await?;
+        let has_own_report = ended.stdout.contains(reports::FAILURE_LINE);
+        let output = if has_own_report { ended.stdout } else { ended.last_lines };
+        let work_dir = self.work_dir.clone();
+        let reason =
+            on_disk(move || Ok(reports::explain_failure(&output, &work_dir, logs.as_deref())))
+                .await?;
         Err(format!("{what} failed: {reason}"))
     }
 
@@ -181,7 +196,7 @@ impl Programs {
         })
         .await?;
         command.args((mode & 0o050 != 0).then_some("--allow-group-access"));
-        self.run("initdb", command).await
+        self.run("initdb", command, None).await.map(drop)
     }
 
     async fn user(&self) -> Result<String, String> {
@@ -219,10 +234,7 @@ impl Programs {
             let private = private.display();
             let mut settings: Vec<String> = PRIVATE_SETTINGS.map(str::to_owned).into();
             settings.push(format!("config_file={}", file.display()));
-            settings.extend(
-                ["hba", "ident", "external_pid"]
-                    .map(|name| format!("{name}_file={private}/{name}")),
-            );
+            settings.push(format!("external_pid_file={private}/external_pid"));
             settings.extend(match major {
                 ..15 => Some("stats_temp_directory=pg_stat_tmp".into()),
                 17.. => Some("synchronized_standby_slots=".into()),
@@ -233,20 +245,49 @@ impl Programs {
         .await
     }
 
-    /// Starts a private server in this directory, without autovacuum, and logs in. `more`: further options.
-    pub async fn start_server(&self, directory: &Path, more: &str) -> Result<Session, String> {
+    /// Returns the options with which only the agent's user can log in, and needs no password.
+    fn private_access(&self) -> String {
+        let private = self.private_dir.path().display();
+        format!("-c ssl=off -c hba_file={private}/hba -c ident_file={private}/ident ")
+    }
+
+    /// Starts a server in this directory that no client can reach.
+    async fn launch(&self, directory: &Path, more: &str) -> Result<(), String> {
         let (private, log) =
-            (self.private_dir.path().display().to_string(), self.work_dir.join("server.log"));
+            (self.private_dir.path().display().to_string(), self.work_dir.join(LOG_FILE));
         let options = self.server_options(directory).await?;
         let options = format!(
-            "-b -p {PORT} -c listen_addresses= -c unix_socket_directories={private} -c fsync=off {options}{more}"
+            "-p {PORT} -c listen_addresses= -c unix_socket_directories={private} -c fsync=off {options}{more}"
         );
+        let earlier = log.clone();
+        on_disk(move || std::fs::write(earlier, "")).await?;
         let mut command = self.pg_ctl(directory).await?;
-        command.args(["start", "--options", &options, "--log"]).arg(log);
-        self.run("the start of a private server", command).await?;
+        command.args(["start", "--options", &options, "--log"]).arg(&log);
+        self.run("the start of a private server", command, Some(log)).await.map(drop)
+    }
+
+    /// Starts and stops a server in this directory with the member's access rules and TLS files. Returns the lines of
+    /// those rules that it refuses. A wrong line of pg_ident.conf prevents no start, but every mapping. (PG-911)
+    ///
+    /// # Errors
+    /// It does not start for another reason.
+    pub async fn try_configuration(&self, directory: &Path) -> Result<Vec<String>, String> {
+        let started = self.launch(directory, "").await;
+        let log = self.work_dir.join(LOG_FILE);
+        let refused = on_disk(move || Ok(reports::refused_lines(&log))).await?;
+        match started {
+            Ok(()) => self.stop_server(directory).await.map(|()| refused),
+            Err(why) if refused.is_empty() => Err(why),
+            Err(_) => Ok(refused),
+        }
+    }
+
+    /// Starts a private server in this directory, without autovacuum, and logs in. `more`: further options.
+    pub async fn start_server(&self, directory: &Path, more: &str) -> Result<Session, String> {
+        self.launch(directory, &format!("-b {}{more}", self.private_access())).await?;
         let login = Login { username: Some(self.user().await?), ..Login::default() };
         let target = ConnectTarget {
-            host: private,
+            host: self.private_dir.path().display().to_string(),
             port: PORT,
             dbname: "template1".into(),
             login,
@@ -258,7 +299,7 @@ impl Programs {
     pub async fn stop_server(&self, directory: &Path) -> Result<(), String> {
         let mut command = self.pg_ctl(directory).await?;
         command.args(["stop", "--mode=fast"]);
-        self.run("the stop of a private server", command).await
+        self.run("the stop of a private server", command, None).await.map(drop)
     }
 
     async fn pg_ctl(&self, directory: &Path) -> Result<Command, String> {
@@ -269,13 +310,15 @@ impl Programs {
         Ok(command)
     }
 
-    /// Upgrades a stopped cluster into an empty one by hard links, and writes the bundle.
+    /// Upgrades a stopped cluster into an empty one by hard links, and writes the bundle. Also returns the output of
+    /// pg_upgrade. `more`: further options for it.
     pub async fn upgrade(
         &self,
         old_dir: &Path,
         new_dir: &Path,
         bundle_file: &Path,
-    ) -> Result<Bundle, String> {
+        more: &[&str],
+    ) -> Result<(Bundle, String), String> {
         self.configure(old_dir, new_dir).await?;
         let read = old_dir.to_owned();
         let (old_files, from) =
@@ -283,7 +326,10 @@ impl Programs {
         // The dump locks every table. More workers enlarge the lock table, and unlike the usual settings for that they are
         // not written to the WAL, at which the standbys would pause after a way back.
         let workers = if from >= 18 { "autovacuum_worker_slots" } else { "autovacuum_max_workers" };
-        let old_options = format!("{}-c {workers}=200", self.server_options(old_dir).await?);
+        let access = self.private_access();
+        let old_options =
+            format!("{}{access}-c {workers}=200", self.server_options(old_dir).await?);
+        let new_options = format!("{}{access}", self.server_options(new_dir).await?);
         let jobs = std::thread::available_parallelism().map_or(1, |count| count.get().min(8));
         let mut command = self.command(self.new.join("pg_upgrade"));
         command.args([
@@ -300,68 +346,11 @@ impl Programs {
             .arg("--old-datadir")
             .arg(old_dir)
             .args(["--old-options", &old_options]);
-        command
-            .arg("--new-datadir")
-            .arg(new_dir)
-            .args(["--new-options", &self.server_options(new_dir).await?]);
-        command.arg("--socketdir").arg(self.private_dir.path());
-        self.run("pg_upgrade", command).await?;
+        command.arg("--new-datadir").arg(new_dir).args(["--new-options", &new_options]);
+        command.arg("--socketdir").arg(self.private_dir.path()).args(more);
+        let output =
+            self.run("pg_upgrade", command, Some(new_dir.join("pg_upgrade_output.d"))).await?;
         let (new_dir, file) = (new_dir.to_owned(), bundle_file.to_owned());
-        on_disk(move || bundle::create(&new_dir, &old_files, &file)).await
+        Ok((on_disk(move || bundle::create(&new_dir, &old_files, &file)).await?, output))
     }
-}
-
-/// Returns the directory of pg_upgrade's reports, which its last lines name; else nothing.
-fn command_directory(output: &str) -> &str {
-    const NAME: &str = "/pg_upgrade_output.d";
-    let line = output.lines().find(|line| line.contains(NAME)).unwrap_or_default();
-    let path = line.find('/').map_or("", |start| &line[start..]);
-    path.find(NAME).map_or("", |end| &path[..end + NAME.len()])
-}
-
-/// Returns the reason of a failure in one line. A program's own output often names only a file, which is removed soon.
-fn explain_failure(output: &str, directories: &[&Path]) -> String {
-    fn collect(directory: &Path, depth: u32, reasons: &mut Vec<String>) {
-        for (name, path) in entries(directory).unwrap_or_default() {
-            if path.is_dir() && depth > 0 {
-                collect(&path, depth - 1, reasons);
-            } else if name.ends_with(".txt") || name.ends_with(".log") {
-                let text =
-                    String::from_utf8_lossy(&std::fs::read(&path).unwrap_or_default()).into_owned();
-                let error = |line: &str| {
-                    let marks = ["ERROR:  ", "FATAL:  ", "LOG:  unrecognized", "LOG:  invalid"];
-                    let start = marks.iter().find_map(|mark| {
-                        line.find(mark).filter(|_| !line.contains("the database system"))
-                    })?;
-                    line[start..].split_once(":  ").map(|(_, message)| message.to_owned())
-                };
-                if name.ends_with(".txt") {
-                    reasons.extend(text.lines().take(6).map(str::to_owned))
-                } else {
-                    reasons.extend(text.lines().filter_map(error).take(3))
-                }
-            }
-        }
-    }
-    let mut reasons = Vec::new();
-    for (directory, depth) in directories.iter().zip([0, 2]) {
-        collect(directory, depth, &mut reasons);
-    }
-    let is_noise = |line: &&str| {
-        line.ends_with(" ok")
-            || line.contains("pg_upgrade_output.d")
-            || line.starts_with("Failure, exiting")
-    };
-    let own = output
-        .lines()
-        .map(str::trim)
-        .filter(|line| !is_noise(line) && line.contains(|c: char| c.is_alphabetic()));
-    let own = own.flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ");
-    let mut unique = vec![own];
-    for reason in reasons.iter().map(|reason| reason.trim().to_owned()) {
-        if !unique.contains(&reason) {
-            unique.push(reason);
-        }
-    }
-    unique.join("; ").chars().take(900).collect()
 }

@@ -2,7 +2,7 @@
 //! not wait for a rehearsal or for ANALYZE. (PG-810, PG-840, PG-841)
 
 use crate::local::layout::entries;
-use crate::local::{LocalUpgrader, WORK_LIMIT_MS, column};
+use crate::local::{LocalUpgrader, WORK_LIMIT_MS, column, reports};
 use hathi_dcs::{ClusterView, Dcs, Deadline};
 use hathi_disk::on_disk;
 use hathi_model::operation::{self, OperationStep};
@@ -133,7 +133,6 @@ impl LocalUpgrader {
     async fn conclude(&self, upgrade: &Upgrade) -> Vec<String> {
         let mut notes = Vec::new();
         if !upgrade.is_rolled_back {
-            notes.extend(debian_note(&self.postgres.settings().config_file()));
             let analyzed = self.analyze(upgrade, &mut notes).await;
             notes.extend(analyzed.err().map(|why| {
                 format!("Run `vacuumdb --all --analyze-only`, because ANALYZE failed: {why}")
@@ -163,12 +162,13 @@ impl LocalUpgrader {
         let targets: &[&str] =
             if upgrade.request.to < 18 { &["1", "10", "DEFAULT"] } else { &["DEFAULT"] };
         let databases = self.databases().await?;
+        let mut updates = Vec::new();
         for database in &databases {
-            notes.extend(column(&self.connect(Some(database)).await?, OUTDATED_EXTENSIONS).await?);
+            updates
+                .extend(column(&self.connect(Some(database)).await?, OUTDATED_EXTENSIONS).await?);
         }
+        notes.extend(reports::shorten(updates));
         notes.extend(column(&self.connect(None).await?, DISABLED_SUBSCRIPTIONS).await?);
-        // Every cycle reads the record, so it must stay small.
-        notes.truncate(20);
         for (target, database) in targets
             .iter()
             .flat_map(|target| databases.iter().map(move |it| (target, it)))
@@ -184,31 +184,5 @@ impl LocalUpgrader {
             }
         }
         Ok(())
-    }
-}
-
-/// Warns if Debian's tools take the upgraded data for a cluster of the old version. (CFG-710)
-fn debian_note(config_file: &std::path::Path) -> Option<String> {
-    hathi_postgres::take_over::is_listed_by_debian(config_file).then(|| {
-        format!(
-            "Do not purge the old package, and do not run pg_dropcluster: Debian's tools would delete the upgraded data while {} \
-             exists. \"Make a cluster of a running server\" in the book says how to move it.",
-            config_file.display()
-        )
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Proves CFG-710 (the upgrade).
-    #[test]
-    fn a_cluster_of_debian_is_warned_of_the_purge() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("postgresql.conf");
-        assert_eq!(debian_note(&file), None);
-        std::fs::write(dir.path().join("start.conf"), "manual").unwrap();
-        assert!(debian_note(&file).unwrap().contains("purge"));
     }
 }

@@ -612,6 +612,52 @@ async fn obstacles_are_named_before_the_stop() {
     assert_eq!(stranger.expect("an answer").status, 403);
 }
 
+/// Proves PG-911, PG-912, PG-914, PG-915 and CTL-730 on real servers. Debian builds the two versions with different releases
+/// of ICU, and pg_prewarm has a worker.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_check_uses_the_real_rules_and_warns_of_indexes() {
+    let mut options = options(ETCD);
+    options.nodes = 1;
+    options.dcs = json!({"postgresql": {"parameters": {"shared_preload_libraries": "pg_prewarm"}}});
+    let cluster = Cluster::start(options).await;
+    let leader = cluster.healthy().await;
+    for text in [
+        "CREATE EXTENSION amcheck VERSION '1.2'",
+        "CREATE TABLE words (word text)",
+        "CREATE INDEX german ON words (word COLLATE \"de-x-icu\")",
+        "CREATE INDEX stems ON words USING gin (to_tsvector('english', word))",
+        "CREATE INDEX unaffected ON words (word)",
+    ] {
+        statement(&cluster, leader, text).await;
+    }
+    // PostgreSQL 15 takes this for the name of a user, and 16 and later for a regular expression.
+    let ident = cluster.nodes[leader].data().join("pg_ident.conf");
+    std::fs::write(&ident, "staff anna /(\n").expect("a mapping");
+    let line = format!("line 1 of {} (staff anna /()", ident.display());
+    is_refused(&cluster, &request(17, ""), &[line.as_str(), "nothing was changed"]).await;
+    std::fs::write(&ident, "").expect("no mapping");
+
+    let printed = upgrade(&cluster, 17, "").await;
+    let (plan, result) = printed.split_once("has begun").expect("an upgrade");
+    for text in ["public.german in postgres", "public.stems in postgres", "\"amcheck\" UPDATE"] {
+        assert!(plan.contains(text) && result.contains(text), "{text}: {printed}");
+    }
+    assert!(!printed.contains("unaffected"), "{printed}");
+    let mut beside = std::fs::read_dir(&cluster.nodes[leader].dir).expect("a directory").flatten();
+    let old = beside.find(|it| it.file_name().to_string_lossy().starts_with("data.old-"));
+    // The last server on the old data was that of pg_upgrade.
+    let started =
+        std::fs::read_to_string(old.expect("the old data").path().join("postmaster.opts"));
+    assert!(started.expect("its options").contains("max_worker_processes=0"));
+    let workers =
+        "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'logical replication launcher'";
+    let place = cluster.nodes[leader].pg();
+    let runs = || async {
+        sql::value(place, workers).await.and_then(|it| if it == "1" { Ok(()) } else { Err(it) })
+    };
+    cluster.wait("the workers of the real server", runs).await;
+}
+
 /// Proves PG-811 and PG-820 (the archive): an archive that begins to hang after the check ends the upgrade, and gets all WAL
 /// later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
