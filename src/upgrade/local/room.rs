@@ -81,7 +81,9 @@ mod tests {
     /// Proves PG-913, with a tablespace on another file system, and a file that no disk can hold twice.
     #[test]
     fn each_file_system_is_measured() {
-        let (root, far) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
+        // `TMPDIR` may be in memory too.
+        let (root, far) =
+            (tempfile::tempdir_in("/var/tmp").unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
         let (data, space) = (root.path().join("data"), fs::canonicalize(far.path()).unwrap());
         for directory in ["pg_wal", "pg_tblspc", "base"] {
             fs::create_dir_all(data.join(directory)).unwrap();
