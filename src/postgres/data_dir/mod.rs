@@ -10,6 +10,7 @@ pub mod disk_health;
 pub mod disk_space;
 pub(crate) mod inherited_wal;
 pub mod modes;
+pub mod mounts;
 pub mod old_data;
 pub mod preflight;
 pub mod preserved_files;

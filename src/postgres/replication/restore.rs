@@ -157,8 +157,11 @@ impl Bootstrapper {
                     settings.data_dir.join(RESTORE_DIR).join("pg_hba.conf").display()
                 ),
                 format!("--hot_standby={}", if hot_standby { "on" } else { "off" }),
+                "--max_logical_replication_workers=0".to_owned(),
             ];
             words.extend(recovery_log::server_options(settings));
+            // No worker of an extension runs. PostgreSQL refuses that limit for a hot standby. (PG-912)
+            words.extend((!hot_standby).then(|| "--max_worker_processes=0".to_owned()));
             let server = self
                 .starter
                 .launch_postmaster(settings.clone(), recovery.clone(), by, &words)
