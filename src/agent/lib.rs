@@ -35,6 +35,7 @@ mod routers;
 mod run;
 mod secret_service;
 mod startup_checks;
+mod survey_service;
 pub(crate) mod systemd_watchdog;
 mod upgrade_service;
 

@@ -454,6 +454,10 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
         "upgrade service",
         crate::upgrade_service::run(agent.upgrader.clone(), dcs.clone(), snapshot.clone()),
     );
+    tasks.spawn(
+        "survey service",
+        crate::survey_service::run(postgres.clone(), dcs.clone(), snapshot.clone()),
+    );
     let password_change = PasswordChange {
         me: local.name.clone(),
         postgres: postgres.clone(),

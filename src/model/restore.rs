@@ -1,5 +1,6 @@
 //! The restore of the whole cluster to a point in time: its record, and the work of a member. (HA-395)
 
+use crate::operation::replication::ReplicationSurvey;
 use crate::operation::{self, Operation, OperationKind, OperationRecord, OperationStep};
 use chrono::{DateTime, Utc};
 use hathi_dcs::{ClusterView, MemberName, Timeline};
@@ -25,6 +26,9 @@ pub struct Restore {
     /// The results of the members' checks.
     #[serde(default)]
     pub checks: BTreeMap<MemberName, RestoreCheck>,
+    /// The slots, subscriptions and protections of the cluster, before and afterwards.
+    #[serde(default, skip_serializing_if = "ReplicationSurvey::is_empty")]
+    pub replication: ReplicationSurvey,
     /// The timelines that restores have ended, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub abandoned: Vec<AbandonedTimeline>,
@@ -118,6 +122,14 @@ impl OperationRecord for Restore {
 
     fn into_operation(self) -> Operation {
         Operation::Restore(self)
+    }
+
+    fn replication(&self) -> &ReplicationSurvey {
+        &self.replication
+    }
+
+    fn replication_mut(&mut self) -> &mut ReplicationSurvey {
+        &mut self.replication
     }
 }
 

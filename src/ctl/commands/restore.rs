@@ -1,7 +1,7 @@
 //! Restores the whole cluster to a point in time. (CTL-580 … CTL-584)
 
 use crate::connection::Context;
-use crate::model::cluster_health::{streaming_problems, working_leader};
+use crate::model::consumers::DataChange;
 use crate::model::{dynamic_settings, schedule};
 use crate::operations::driver::{Driver, OperationRequest};
 use crate::outcome::{CtlError, Outcome};
@@ -175,6 +175,7 @@ fn new_restore(
         old_timeline: view.members.iter().filter_map(|member| member.data.timeline).max(),
         target,
         checks: BTreeMap::new(),
+        replication: Default::default(),
         abandoned,
         failure: None,
     })
@@ -225,6 +226,7 @@ impl OperationRequest for RestoreRequest<'_> {
     ) -> Result<bool, CtlError> {
         check_ready(restore, view).map_err(CtlError::refused)?;
         print_plan(driver, restore);
+        driver.print_consequences(restore, DataChange::Return, view);
         Ok(true)
     }
 
@@ -289,16 +291,7 @@ fn progress(restore: &Restore, view: &ClusterView) -> Option<String> {
         .filter(|it| OperationKind::awaited_by(&it.data) != Some(OperationKind::Restore));
     let awake: Vec<&str> = awake.map(|member| member.name.as_str()).collect();
     Some(match (restore.step, state) {
-        (OperationStep::Failed, _) => return None,
-        (OperationStep::Done, _) => match working_leader(view) {
-            Ok(leader) => {
-                let mut view = view.clone();
-                view.members
-                    .retain(|it| it.name == leader.name || !it.data.tag_is_truthy("nostream"));
-                Some(streaming_problems(&view).join("; ")).filter(|text| !text.is_empty())?
-            }
-            Err(why) => why,
-        },
+        (OperationStep::Failed | OperationStep::Done, _) => return None,
         (_, None) => {
             format!("the agent of {name} does not run: start it, or restore on another member")
         }
@@ -312,7 +305,7 @@ fn progress(restore: &Restore, view: &ClusterView) -> Option<String> {
     })
 }
 
-/// Prints the progress until the standbys stream. (CTL-582)
+/// Prints the progress until the cluster is as safe as before. (CTL-582)
 async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
     let (restore, _) = driver.wait(id, progress).await?;
     if restore.step == OperationStep::Failed {
@@ -323,18 +316,15 @@ async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
         )));
     }
     let (console, cluster) = (driver.console, &driver.cluster);
-    console.print_line(format!(
-        "Success: cluster {} is restored to {}",
-        cluster.name,
-        describe(&restore.target)
-    ));
+    let result = format!("cluster {} is restored to {}", cluster.name, describe(&restore.target));
+    let outcome = driver.conclude::<Restore>(id, DataChange::Return, None, &result).await?;
     console
         .print_line("Make a new backup now. When you have checked the data, delete the old ones:");
     for (name, places) in old_data(&restore) {
         console.print_line(format!("  on {name}: rm -r {places}"));
     }
     console.set_json_field("restore", serde_json::to_value(&restore).unwrap_or_default());
-    Ok(Outcome::Done)
+    Ok(outcome)
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use crate::connection::Context;
 use crate::model::cluster_health::{streaming_problems, working_leader};
+use crate::model::consumers::{self, DataChange};
 use crate::model::dynamic_settings;
 use crate::operations::driver::{Driver, OperationRequest};
 use crate::outcome::{CtlError, Outcome};
@@ -240,7 +241,8 @@ impl OperationRequest for NewUpgrade {
         upgrade: &Upgrade,
         view: &ClusterView,
     ) -> Result<bool, CtlError> {
-        let found = obstacles(upgrade, view);
+        let found =
+            [obstacles(upgrade, view), consumers::upgrade_obstacles(upgrade, view)].concat();
         driver.console.set_json_field("upgrade", json!(upgrade));
         if !found.is_empty() {
             found.iter().for_each(|obstacle| driver.console.print_line(format!("  {obstacle}")));
@@ -249,6 +251,7 @@ impl OperationRequest for NewUpgrade {
             ));
         }
         print_plan(driver, upgrade);
+        driver.print_consequences(upgrade, DataChange::of(upgrade), view);
         if self.only_checks {
             driver.console.print_line("Success: no obstacle was found; nothing was changed");
         }
@@ -260,6 +263,7 @@ impl OperationRequest for NewUpgrade {
             return Err("the leader has changed since the check: run the command again".into());
         }
         obstacles(upgrade, view).into_iter().next().map_or(Ok(()), Err)?;
+        consumers::upgrade_obstacles(upgrade, view).into_iter().next().map_or(Ok(()), Err)?;
         upgrade.checks.retain(|name, _| view.member(name).is_some());
         upgrade.step = OperationStep::Running;
         Ok(())
@@ -308,11 +312,9 @@ async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
             "the upgrade failed, and the cluster goes on with the old version: {why}"
         )));
     }
-    driver.console.print_line(format!(
-        "Success: cluster {} runs PostgreSQL {}",
-        driver.cluster.name,
-        upgrade.major()
-    ));
+    let result = format!("cluster {} runs PostgreSQL {}", driver.cluster.name, upgrade.major());
+    let (change, held_back) = (DataChange::of(&upgrade), upgrade.request.held_back.as_ref());
+    let outcome = driver.conclude::<Upgrade>(id, change, held_back, &result).await?;
     if upgrade.step == OperationStep::Done {
         upgrade.notes.iter().for_each(|note| driver.console.print_line(note));
         if let Some(member) = &upgrade.request.held_back {
@@ -324,7 +326,7 @@ async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
             "When you have checked the data, remove the old data directories: hathi ctl upgrade --finish",
         );
     }
-    Ok(Outcome::Done)
+    Ok(outcome)
 }
 
 /// The bundle is removed with the old data, so the member that was held back joins first. (CTL-613)
@@ -389,6 +391,8 @@ async fn roll_back(driver: &Driver<'_>, last: &Upgrade) -> Result<Outcome, CtlEr
         "{member} becomes the primary with PostgreSQL {}. All writes since the upgrade are lost, and the other members are copied.",
         last.from()
     ));
+    let (surveyed, view) = driver.survey::<Upgrade>(&last.id).await?;
+    driver.print_consequences(&surveyed, DataChange::Return, &view);
     driver.confirm("Are you sure you want to roll the upgrade back?").await?;
     driver
         .update(&last.id, |upgrade: &mut Upgrade, view| {
@@ -396,6 +400,7 @@ async fn roll_back(driver: &Driver<'_>, last: &Upgrade) -> Result<Outcome, CtlEr
             (upgrade.is_rolled_back, upgrade.step, upgrade.leader) =
                 (true, OperationStep::Starting, member.clone());
             (upgrade.request.held_back, upgrade.progress, upgrade.notes) = Default::default();
+            upgrade.replication.begin(view);
             Ok(())
         })
         .await?;

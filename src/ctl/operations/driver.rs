@@ -107,13 +107,21 @@ impl<'a> Driver<'a> {
         let awaited = |record: &R::Record, view: &ClusterView| {
             R::awaited_checks(record, view, began.elapsed())
         };
-        let (record, view) = self.wait(id, awaited).await?;
+        self.wait(id, awaited).await?;
+        let (record, view) = self.survey::<R::Record>(id).await?;
         if !request.show_plan(self, &record, &view)? {
             return Ok(false);
         }
         self.confirm(&format!("Are you sure you want to {} the cluster?", self.kind.name()))
             .await?;
-        self.update(id, R::start).await.map(|()| true)
+        if !self.is_forced {
+            // The operator may have taken hours.
+            self.survey::<R::Record>(id).await?;
+        }
+        let start = |record: &mut R::Record, view: &ClusterView| {
+            R::start(record, view).map(|()| record.replication_mut().begin(view))
+        };
+        self.update(id, start).await.map(|()| true)
     }
 
     /// Asks the operator, unless the command is forced.
@@ -191,7 +199,7 @@ impl<'a> Driver<'a> {
         CtlError::refused(format!("another command has cancelled or replaced this {name}"))
     }
 
-    fn to_error(&self, error: UpdateError) -> CtlError {
+    pub(super) fn to_error(&self, error: UpdateError) -> CtlError {
         let advice = match self.kind {
             OperationKind::Restore => "run the command again",
             OperationKind::Upgrade => "see `hathi ctl upgrade`",

@@ -7,3 +7,4 @@ pub mod new_copy;
 pub mod ongoing_operation;
 pub mod replies;
 pub mod selection;
+pub mod survey;

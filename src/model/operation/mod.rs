@@ -10,9 +10,11 @@
 //! time. `is_legal_move` lists the moves, and [`Operations::update`] is the only function that writes them.
 
 pub mod legacy;
+pub mod replication;
 #[cfg(test)]
 mod tests;
 
+use crate::operation::replication::ReplicationSurvey;
 use crate::restore::Restore;
 use crate::upgrade::Upgrade;
 use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, MemberData, Removal};
@@ -171,6 +173,10 @@ pub trait OperationRecord: Clone + Send + Sync {
     fn of(operation: &Operation) -> Option<&Self>;
 
     fn into_operation(self) -> Operation;
+
+    fn replication(&self) -> &ReplicationSurvey;
+
+    fn replication_mut(&mut self) -> &mut ReplicationSurvey;
 }
 
 /// The reason why the key was not changed.

@@ -7,6 +7,7 @@ mod work;
 pub use port::{NoUpgrader, UpgradeHost, Upgrader};
 pub use work::{MemberFacts, UpgradeWork, next_work};
 
+use crate::operation::replication::ReplicationSurvey;
 use crate::operation::{self, Operation, OperationKind, OperationRecord, OperationStep};
 use crate::restore::is_plain_word;
 use hathi_dcs::{ClusterView, Lsn, MemberName, Timeline};
@@ -32,6 +33,9 @@ pub struct Upgrade {
     /// The results of the members' checks. Exactly these members take part.
     #[serde(default)]
     pub checks: BTreeMap<MemberName, UpgradeCheck>,
+    /// The slots, subscriptions and protections of the cluster, before and afterwards.
+    #[serde(default, skip_serializing_if = "ReplicationSurvey::is_empty")]
+    pub replication: ReplicationSurvey,
     /// The last record in the old version's WAL, once the primary has stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<Checkpoint>,
@@ -133,6 +137,7 @@ impl Upgrade {
             system_id,
             request,
             checks: BTreeMap::new(),
+            replication: ReplicationSurvey::default(),
             checkpoint: None,
             bundle: None,
             progress: BTreeMap::new(),
@@ -254,5 +259,13 @@ impl OperationRecord for Upgrade {
 
     fn into_operation(self) -> Operation {
         Operation::Upgrade(self)
+    }
+
+    fn replication(&self) -> &ReplicationSurvey {
+        &self.replication
+    }
+
+    fn replication_mut(&mut self) -> &mut ReplicationSurvey {
+        &mut self.replication
     }
 }

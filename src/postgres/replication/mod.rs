@@ -19,6 +19,7 @@ pub mod restore;
 pub mod rewind;
 pub mod slot_copy;
 pub mod slots;
+pub mod survey;
 pub mod timeline_history;
 pub mod unfinished_copy;
 pub mod wal_end;

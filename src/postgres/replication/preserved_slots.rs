@@ -52,7 +52,7 @@ impl PreservedSlots {
 }
 
 /// `None`: this is no file of a slot.
-fn is_physical(state: &[u8]) -> Option<bool> {
+pub(super) fn is_physical(state: &[u8]) -> Option<bool> {
     let number = |at: usize| Some(u32::from_ne_bytes(state.get(at..at + 4)?.try_into().ok()?));
     (number(0)? == FILE_MAGIC).then_some(number(DATABASE_AT)? == 0)
 }

@@ -28,6 +28,7 @@ use crate::process::subprocess::{SubprocessOptions, command_line};
 use crate::process::supervisor::wait_for_exit;
 use crate::replication::bootstrap::Bootstrapper;
 use crate::replication::copy_target::PreservedBootstrap;
+use crate::replication::survey::end_logical_replication;
 use crate::sql::users::{self, AgentUsers};
 use hathi_dcs::{Deadline, State};
 use hathi_disk::remove;
@@ -151,6 +152,8 @@ impl Bootstrapper {
                 "--listen_addresses=".to_owned(),
                 socket_option(),
                 "--unix_socket_permissions=0700".to_owned(),
+                // A subscription would take changes from its publisher that the old data may still need. (PG-947)
+                "--max_logical_replication_workers=0".to_owned(),
                 format!(
                     "--hba_file={}",
                     settings.data_dir.join(RESTORE_DIR).join("pg_hba.conf").display()
@@ -172,8 +175,11 @@ impl Bootstrapper {
                 Ok((server, Some(session))) => {
                     let by = Deadline::in_ms(60_000);
                     let set = users::set_users(&session, settings, logins, by).await;
-                    drop(session);
                     set.map_err(|why| PgError::failed("setting the superuser's password", why))?;
+                    if logins == AgentUsers::All {
+                        end_logical_replication(&session, by).await?;
+                    }
+                    drop(session);
                     return self.stop_recovered_server(server).await;
                 }
                 Ok((server, None)) => {

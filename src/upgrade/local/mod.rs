@@ -21,7 +21,7 @@ use crate::local::layout::Layout;
 use crate::local::transfer::BundleClient;
 use async_trait::async_trait;
 use hathi_dcs::{ClusterView, Deadline};
-use hathi_model::upgrade::{UpgradeHost, UpgradeWork, Upgrader};
+use hathi_model::upgrade::{Upgrade, UpgradeHost, UpgradeWork, Upgrader};
 use hathi_pgclient::session::{ConnectTarget, Session};
 use hathi_postgres::LocalPostgres;
 use std::sync::Arc;
@@ -80,6 +80,12 @@ impl Upgrader for LocalUpgrader {
         view: &ClusterView,
         host: &dyn UpgradeHost,
     ) -> Result<(), String> {
+        // Before the new records, so that an interruption repeats it. No server runs yet. (PG-948)
+        if matches!(work, UpgradeWork::ResetRecords)
+            && Upgrade::last(view).is_some_and(|upgrade| upgrade.is_rolled_back)
+        {
+            self.postgres.discard_logical_slots().await.map_err(|why| why.to_string())?;
+        }
         crate::steps::run(work, view, host, self).await
     }
 }

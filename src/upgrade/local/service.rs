@@ -13,8 +13,6 @@ const UPDATE_LIMIT_MS: u64 = 30_000;
 
 const OUTDATED_EXTENSIONS: &str = "SELECT format('In the database %s, run: ALTER EXTENSION %I UPDATE;', current_database(), \
      name) FROM pg_available_extensions WHERE installed_version <> default_version";
-const DISABLED_SUBSCRIPTIONS: &str = "SELECT format('The subscription %s is disabled: enable it, and refresh its publication.', \
-     subname) FROM pg_subscription WHERE NOT subenabled";
 
 impl LocalUpgrader {
     /// Does what this view asks of the member, which is usually nothing. `is_serving`: it is the leader, and its primary
@@ -166,7 +164,6 @@ impl LocalUpgrader {
         for database in &databases {
             notes.extend(column(&self.connect(Some(database)).await?, OUTDATED_EXTENSIONS).await?);
         }
-        notes.extend(column(&self.connect(None).await?, DISABLED_SUBSCRIPTIONS).await?);
         // Every cycle reads the record, so it must stay small.
         notes.truncate(20);
         for (target, database) in targets

@@ -10,6 +10,7 @@ mod backup_tools;
 mod bad_input;
 mod book;
 mod configuration;
+mod consumers;
 mod crashes;
 mod decisions;
 mod delayed_stop;

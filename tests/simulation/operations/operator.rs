@@ -171,6 +171,7 @@ impl World {
                     old_timeline: view.members.iter().filter_map(|it| it.data.timeline).max(),
                     target: RestoreTarget::default(),
                     checks: BTreeMap::new(),
+                    replication: Default::default(),
                     abandoned: Vec::new(),
                     failure: None,
                 }),

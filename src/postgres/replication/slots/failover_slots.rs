@@ -39,7 +39,8 @@ const SYNCHRONIZE_QUERY: &str = "SELECT pg_sync_replication_slots() FROM pg_stat
      WHERE status = 'streaming' AND current_setting('sync_replication_slots') = 'on'";
 /// Wakes PostgreSQL's worker, as every reload does.
 const WAKE_WORKER_QUERY: &str = "SELECT pg_reload_conf()";
-const SNAPSHOT_QUERY: &str = "SELECT pg_log_standby_snapshot() WHERE NOT pg_is_in_recovery()";
+pub(crate) const SNAPSHOT_QUERY: &str =
+    "SELECT pg_log_standby_snapshot() WHERE NOT pg_is_in_recovery()";
 
 impl SlotManager {
     /// Returns the failover slots of `member` that are ready. Before, a primary here writes a snapshot.
@@ -136,7 +137,7 @@ fn drop_unsynced_query(name: &str) -> String {
 ///
 /// # Errors
 /// The connection is unusable. If the server refuses, its own worker copies the slots later.
-async fn synchronize(standby: &Session, by: Deadline) -> Result<(), SqlError> {
+pub(crate) async fn synchronize(standby: &Session, by: Deadline) -> Result<(), SqlError> {
     // From 19 on the function waits for the consumers.
     standby.run("SET statement_timeout = '500ms'", by).await?;
     for query in [SYNCHRONIZE_QUERY, WAKE_WORKER_QUERY] {

@@ -1,0 +1,162 @@
+//! Asks the members for their slots, subscriptions and archive: for the plan of a restore or an upgrade, and afterwards until
+//! the cluster is as safe as before. (CTL-750, CTL-753, CTL-754)
+
+use crate::model::consumers::{self, DataChange};
+use crate::model::protection::{Expectation, Shortfall};
+use crate::model::{dynamic_settings, schedule};
+use crate::operations::driver::Driver;
+use crate::outcome::{CtlError, Outcome};
+use hathi_dcs::{ClusterView, MemberName};
+use hathi_model::operation::{self, OperationRecord};
+use serde_json::json;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Time for the answer of a member, beyond one `loop_wait`.
+const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+/// Time after which a missing protection is reported. The time in which a standby is copied or starts does not count.
+const PROTECTION_LIMIT: Duration = Duration::from_secs(60);
+/// The pause between two looks at the cluster grows from the first to the second.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// The exit code if the data are replaced, and the cluster is less safe than before.
+const UNPROTECTED_EXIT_CODE: u8 = 3;
+
+impl Driver<'_> {
+    /// Asks the members for new reports, and returns the record when they have answered or the time is up. (PG-945)
+    pub async fn survey<R: OperationRecord>(&self, id: &str) -> Result<(R, ClusterView), CtlError> {
+        let (dcs, by) = (&*self.cluster.dcs, self.cluster.deadline());
+        let asked = operation::update(dcs, id, by, |record: &mut R, view| {
+            record.replication_mut().ask(view);
+            Ok(())
+        });
+        asked.await.map_err(|error| self.to_error(error))?;
+        let began = Instant::now();
+        let awaited = |record: &R, view: &ClusterView| {
+            let loop_wait = Duration::from_millis(dynamic_settings::timing(view).loop_wait_ms());
+            let is_awaited = record.replication().asked.iter().any(|it| view.member(it).is_some());
+            (is_awaited && began.elapsed() < loop_wait + ANSWER_LIMIT).then(String::new)
+        };
+        self.wait(id, awaited).await
+    }
+
+    /// Prints what will become of each slot, subscription and receiver that the members have reported. (CTL-750)
+    pub fn print_consequences<R: OperationRecord>(
+        &self,
+        record: &R,
+        change: DataChange,
+        view: &ClusterView,
+    ) {
+        let reports = record.replication().answers();
+        let mut lines = consumers::consequences(change, &reports, view);
+        lines.extend(consumers::unknown_members(&reports, view));
+        consumers::section(lines).iter().for_each(|line| self.console.print_line(line));
+    }
+
+    /// Ends an operation that is done: waits until the cluster is as safe as before, and prints `result` as a success, or
+    /// with what is missing. `result`: a clause such as "cluster main runs PostgreSQL 17". (CTL-753, CTL-754)
+    pub async fn conclude<R: OperationRecord>(
+        &self,
+        id: &str,
+        change: DataChange,
+        held_back: Option<&MemberName>,
+        result: &str,
+    ) -> Result<Outcome, CtlError> {
+        let (record, view) = self.wait(id, |_: &R, _| None).await?;
+        let survey = record.replication();
+        let mut missing = Vec::new();
+        if let Some(before) = survey.before.as_ref().filter(|_| !survey.is_confirmed) {
+            missing = self
+                .wait_for_protection::<R>(id, &Expectation { before, change, held_back })
+                .await?;
+        }
+        let console = self.console;
+        let outcome = if missing.is_empty() {
+            console.print_line(format!("Success: {result}"));
+            Outcome::Done
+        } else {
+            console.print_line(format!("Warning: {result}, but is not as safe as before:"));
+            missing
+                .iter()
+                .for_each(|it| console.print_line(format!("  {}: {}", it.what, it.advice)));
+            let command = R::KIND.name();
+            console.print_line(format!(
+                "The agents go on trying, and `hathi ctl {command}` waits again."
+            ));
+            let clauses: Vec<&str> = missing.iter().map(|it| it.what.as_str()).collect();
+            console.set_json_field("missing", json!(clauses));
+            Outcome::Finding(UNPROTECTED_EXIT_CODE)
+        };
+        if let Some(before) = &survey.before {
+            let lines = consumers::consequences(change, &before.reports, &view);
+            consumers::section(lines).iter().for_each(|line| console.print_line(line));
+        }
+        Ok(outcome)
+    }
+
+    /// Prints what is missing until nothing is, or the time is up. Returns what is missing then.
+    async fn wait_for_protection<R: OperationRecord>(
+        &self,
+        id: &str,
+        expectation: &Expectation<'_>,
+    ) -> Result<Vec<Shortfall>, CtlError> {
+        let (mut waited, mut pause, mut printed) = (Duration::ZERO, FIRST_PAUSE, String::new());
+        loop {
+            let began = Instant::now();
+            let (_, view) = self.wait(id, |_: &R, _| None).await?;
+            let mut missing = expectation.missing_standbys(&view);
+            let is_at_work = expectation.is_standby_at_work(&view);
+            // Each question wakes all members, and a copy may take hours.
+            if !is_at_work || missing.is_empty() {
+                missing = self.ask_for_shortfalls::<R>(id, expectation).await;
+            }
+            if missing.is_empty() {
+                let (dcs, by) = (&*self.cluster.dcs, self.cluster.deadline());
+                let confirmed = operation::update(dcs, id, by, |record: &mut R, _| {
+                    let survey = record.replication_mut();
+                    // A rollback may have begun meanwhile.
+                    survey.is_confirmed |= survey.before.as_ref() == Some(expectation.before);
+                    survey.asked.clear();
+                    survey.reports.clear();
+                    Ok(())
+                });
+                // Without the note a later command only looks again.
+                let _ = confirmed.await;
+            }
+            if missing.is_empty() || waited >= PROTECTION_LIMIT {
+                return Ok(missing);
+            }
+            let line = missing.iter().map(|it| it.what.as_str()).collect::<Vec<_>>().join("; ");
+            if line != printed {
+                self.console
+                    .print_line(format!("{} waiting: {line}", schedule::message_timestamp()));
+                printed = line;
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(LONGEST_PAUSE);
+            if !is_at_work {
+                waited += began.elapsed();
+            }
+        }
+    }
+
+    async fn ask_for_shortfalls<R: OperationRecord>(
+        &self,
+        id: &str,
+        expectation: &Expectation<'_>,
+    ) -> Vec<Shortfall> {
+        match self.survey::<R>(id).await {
+            Ok((record, view)) => {
+                let mut missing = expectation.missing_standbys(&view);
+                let reports = record.replication().answers();
+                missing.extend(expectation.missing_slots_and_archive(&reports, &view));
+                missing.dedup();
+                missing
+            }
+            Err(error) => {
+                let what = format!("the members were not asked ({error})");
+                vec![Shortfall { what, advice: "see `hathi ctl health`" }]
+            }
+        }
+    }
+}
