@@ -1,7 +1,7 @@
 //! Restores the whole cluster to a point in time. (CTL-580 … CTL-584)
 
 use crate::connection::Context;
-use crate::model::cluster_health::{streaming_problems, working_leader};
+use crate::model::consumers::DataChange;
 use crate::model::{dynamic_settings, restored_version, schedule};
 use crate::operations::driver::{Driver, OperationRequest};
 use crate::outcome::{CtlError, Outcome};
@@ -169,6 +169,7 @@ fn new_restore(
         old_timeline: of_leader.or(newest),
         target,
         checks: BTreeMap::new(),
+        replication: Default::default(),
         abandoned,
         failure: None,
     })
@@ -221,6 +222,7 @@ impl OperationRequest for RestoreRequest<'_> {
         check_ready(restore, view).map_err(CtlError::refused)?;
         print_plan(driver, restore);
         restored_version::plan(restore, view).iter().for_each(|it| driver.console.print_line(it));
+        driver.print_consequences(restore, DataChange::Return, view);
         Ok(true)
     }
 
@@ -288,16 +290,7 @@ fn progress(restore: &Restore, view: &ClusterView) -> Option<String> {
         .filter(|it| OperationKind::awaited_by(&it.data) != Some(OperationKind::Restore));
     let awake: Vec<&str> = awake.map(|member| member.name.as_str()).collect();
     Some(match (restore.step, state) {
-        (OperationStep::Failed, _) => return None,
-        (OperationStep::Done, _) => match working_leader(view) {
-            Ok(leader) => {
-                let mut view = view.clone();
-                view.members
-                    .retain(|it| it.name == leader.name || !it.data.tag_is_truthy("nostream"));
-                Some(streaming_problems(&view).join("; ")).filter(|text| !text.is_empty())?
-            }
-            Err(why) => why,
-        },
+        (OperationStep::Failed | OperationStep::Done, _) => return None,
         (_, None) => {
             format!("the agent of {name} does not run: start it, or restore on another member")
         }
@@ -311,7 +304,7 @@ fn progress(restore: &Restore, view: &ClusterView) -> Option<String> {
     })
 }
 
-/// Prints the progress until the standbys stream. (CTL-582)
+/// Prints the progress until the cluster is as safe as before. (CTL-582)
 async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
     let (restore, view) = driver.wait(id, progress).await?;
     if restore.step == OperationStep::Failed {
@@ -322,11 +315,8 @@ async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
         )));
     }
     let (console, cluster) = (driver.console, &driver.cluster);
-    console.print_line(format!(
-        "Success: cluster {} is restored to {}",
-        cluster.name,
-        describe(&restore.target)
-    ));
+    let result = format!("cluster {} is restored to {}", cluster.name, describe(&restore.target));
+    let outcome = driver.conclude::<Restore>(id, DataChange::Return, None, &result).await?;
     restored_version::result(&restore, &view).iter().for_each(|it| console.print_line(it));
     console
         .print_line("Make a new backup now. When you have checked the data, delete the old ones:");
@@ -334,7 +324,7 @@ async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
         console.print_line(format!("  on {name}: rm -r {places}"));
     }
     console.set_json_field("restore", serde_json::to_value(&restore).unwrap_or_default());
-    Ok(Outcome::Done)
+    Ok(outcome)
 }
 
 #[cfg(test)]

@@ -11,10 +11,12 @@
 
 pub mod legacy;
 mod lineage;
+pub mod replication;
 #[cfg(test)]
 mod tests;
 
 use crate::archive::ArchiveGap;
+use crate::operation::replication::ReplicationSurvey;
 use crate::restore::Restore;
 use crate::slot_conditions::{self, SlotCondition, SlotConditions};
 use crate::upgrade::Upgrade;
@@ -174,6 +176,10 @@ pub trait OperationRecord: Clone + Send + Sync {
     fn of(operation: &Operation) -> Option<&Self>;
 
     fn into_operation(self) -> Operation;
+
+    fn replication(&self) -> &ReplicationSurvey;
+
+    fn replication_mut(&mut self) -> &mut ReplicationSurvey;
 }
 
 /// The reason why the key was not changed.

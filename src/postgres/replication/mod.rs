@@ -22,6 +22,7 @@ mod restored_version;
 pub mod rewind;
 pub mod slot_copy;
 pub mod slots;
+pub mod survey;
 pub mod timeline_history;
 pub mod unfinished_copy;
 pub mod wal_end;
