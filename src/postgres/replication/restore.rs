@@ -160,7 +160,6 @@ impl Bootstrapper {
                     settings.data_dir.join(RESTORE_DIR).join("pg_hba.conf").display()
                 ),
                 format!("--hot_standby={}", if hot_standby { "on" } else { "off" }),
-                "--max_logical_replication_workers=0".to_owned(),
             ];
             words.extend(recovery_log::server_options(settings));
             // No worker of an extension runs. PostgreSQL refuses that limit for a hot standby. (PG-912)
