@@ -80,6 +80,18 @@ tests:
     exp_samples:
     - {labels: '{alertname="HathiNotStreaming"}', value: 1}
     - {labels: '{alertname="HathiStandbyLags"}', value: 1}
+- name: the backups of one cluster have stopped
+  input_series:
+  - {series: 'hathi_backup_age_seconds{scope="main",name="a"}', values: 172230+60x99}
+  - {series: 'hathi_backup_max_age_seconds{scope="main",name="a"}', values: 172800x99}
+  - {series: 'hathi_backup_age_seconds{scope="weekly",name="a"}', values: 172230+60x99}
+  - {series: 'hathi_backup_max_age_seconds{scope="weekly",name="a"}', values: 1209600x99}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m}
+  - expr: count by (alertname, scope) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - {labels: '{alertname="HathiBackupTooOld",scope="main"}', value: 1}
 - name: maintenance is not finished
   input_series:
   - {series: 'patroni_is_paused{scope="main",name="a"}', values: 0x9 1x99}

@@ -45,6 +45,13 @@ groups:
     annotations:
       summary: "{{ $labels.name }} of {{ $labels.scope }} has the problem {{ $labels.kind }}"
       runbook_url: file:///usr/share/doc/hathi/docs/problems.md
+  - alert: HathiBackupTooOld
+    expr: max by (scope) (hathi_backup_age_seconds > hathi_backup_max_age_seconds)
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "The last good backup of {{ $labels.scope }} began {{ $value | humanizeDuration }} ago"
+      runbook_url: file:///usr/share/doc/hathi/docs/backups.md
   - alert: HathiPostgresDown
     expr: patroni_postgres_running == 0
     for: 5m

@@ -12,6 +12,7 @@
 
 mod active_config;
 mod background_tasks;
+mod backup_service;
 mod clock;
 mod command_handler;
 #[cfg(test)]

@@ -56,6 +56,7 @@ pub async fn run(
         let mut problems = postgres.known_problems(&latest.postgres);
         problems.extend_from_slice(&of_disk);
         problems.extend(tasks.problem());
+        problems.extend(latest.backup.problem.clone());
         problems.extend(dcs.problem(hathi_dcs::boottime(), latest.settings.timing.ttl_ms()));
         let unusable = credentials.failure();
         problems.extend(unusable.map(|why| Problem::new(ProblemKind::DcsCredentials, &why)));

@@ -2,6 +2,7 @@
 
 use crate::active_config::{self, ActiveConfig, ConfigConsumers, OnReload, StartConfig};
 use crate::background_tasks::BackgroundTasks;
+use crate::backup_service::BackupService;
 use crate::clock::{RealClock, TaskSpawner};
 use crate::command_handler::{self, CommandHandler};
 use crate::dcs_failures::DcsFailures;
@@ -454,6 +455,9 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
         "upgrade service",
         crate::upgrade_service::run(agent.upgrader.clone(), dcs.clone(), snapshot.clone()),
     );
+    let backups =
+        BackupService::new(dcs.clone(), active_config.clone(), publisher.clone(), snapshot.clone());
+    tasks.spawn("backups", backups.run());
     let password_change = PasswordChange {
         me: local.name.clone(),
         postgres: postgres.clone(),

@@ -10,6 +10,7 @@ use crate::metrics::agent_metrics::AgentMetrics;
 use crate::pausing_routers::PausingRouters;
 use hathi_dcs::{ClusterView, Failsafe, Lsn, MemberName, Millis, Role, Timing, boottime};
 use hathi_ha::{CompletedHandover, DecisionLog, Heartbeats, PromiseGuard, find_completed};
+use hathi_model::backup::BackupStatus;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::handover::AnnouncedHandover;
 use hathi_model::observation::Observation;
@@ -69,6 +70,8 @@ pub struct Snapshot {
     pub refused_settings: Vec<String>,
     /// What needs an operator on this member. (REST-521)
     pub problems: Vec<Problem>,
+    /// The cluster's backups; empty without the section `backup`. (REST-750)
+    pub backup: BackupStatus,
     /// Identifies the `/config` whose effect the member record shows. (REST-522)
     pub config_hash: u32,
     /// The last view, however old it is; it outlives `view`. (REST-501)
@@ -110,6 +113,7 @@ impl Snapshot {
             awaited_passwords: Vec::new(),
             refused_settings: Vec::new(),
             problems: Vec::new(),
+            backup: BackupStatus::default(),
             config_hash: 0,
             last_view: None,
             handover: None,

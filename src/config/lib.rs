@@ -25,6 +25,7 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+mod backup;
 mod ctl;
 mod dcs_url;
 mod document;
@@ -59,6 +60,7 @@ mod tests;
 mod yaml;
 mod yaml_traps;
 
+pub use backup::{BackupSection, Schedule};
 pub use ctl::{CtlConfig, load_ctl};
 pub use dcs_url::DcsUrl;
 pub use document::merge;

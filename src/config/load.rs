@@ -10,7 +10,7 @@ use super::yaml::{self, YamlValue};
 use super::yaml_traps::find_yaml_traps;
 use super::{
     ConfigError, ConfigIssue, DcsSection, Environment, Local, LogSection, Origin, RaftSection,
-    effective, keys, postgresql, secret_files, services, stores,
+    backup, effective, keys, postgresql, secret_files, services, stores,
 };
 use hathi_dcs::{MemberName, Scope};
 use hathi_process::owner;
@@ -314,6 +314,7 @@ fn read_local(
     let postgresql = if section.is_map() { postgresql::local(&section, environment) } else { None };
     let watchdog = services::watchdog(&root.get("watchdog"));
     let guard = services::guard(&root.get("guard"));
+    let backup = backup::read(&root.get("backup"));
     let tags = services::tags(&root.get("tags"));
     let log = services::log(&root.get("log"));
     let site = root.get("site").text();
@@ -328,6 +329,7 @@ fn read_local(
         postgresql: postgresql?,
         watchdog,
         guard,
+        backup,
         tags,
         log,
         document: LocalDocument::default(),

@@ -2,12 +2,13 @@
 //! changes afterwards.
 
 use super::document::Origins;
-use super::{Address, DcsSection, Listen, Secret, WatchdogDriver, WatchdogMode};
+use super::{Address, BackupSection, DcsSection, Listen, Secret, WatchdogDriver, WatchdogMode};
 use hathi_dcs::{MemberName, Scope};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The local configuration of one member.
@@ -27,6 +28,8 @@ pub struct Local {
     pub postgresql: PostgresqlLocal,
     pub watchdog: WatchdogSection,
     pub guard: Guard,
+    /// `None`: this member takes no backups. (CFG-750)
+    pub backup: Option<Arc<BackupSection>>,
     pub tags: Tags,
     pub log: LogSection,
     /// What files and environment contain, unchanged. [`super::effective()`] merges its section `postgresql` over

@@ -50,6 +50,8 @@ pub enum ProblemKind {
     DcsVoters,
     /// Another member has lost its record.
     MemberGone,
+    /// The last backup has failed, or one is overdue.
+    Backup,
 }
 
 impl ProblemKind {
@@ -78,12 +80,13 @@ impl ProblemKind {
             Self::NoData => "no_data",
             Self::DcsVoters => "dcs_voters",
             Self::MemberGone => "member_gone",
+            Self::Backup => "backup",
         }
     }
 
     /// True if the problem of this name is one of the cluster, so that every member reports it.
     pub fn is_of_cluster(name: &str) -> bool {
-        [Self::DcsVoters, Self::MemberGone].map(Self::as_str).contains(&name)
+        [Self::DcsVoters, Self::MemberGone, Self::Backup].map(Self::as_str).contains(&name)
     }
 
     /// Returns what the operator should do about these members, which are gone. (CTL-723)
@@ -146,6 +149,9 @@ impl ProblemKind {
             }
             Self::DcsVoters | Self::MemberGone => {
                 "start its agent, or if it is permanently lost, run `hathi ctl dcs remove NAME`"
+            }
+            Self::Backup => {
+                "`hathi ctl backup --list` shows the errors; remove the cause, and run `hathi ctl backup`"
             }
             Self::Dcs => {
                 "repair the DCS, and restart no agent until then: a leader that cannot get a new lease stops PostgreSQL"

@@ -139,6 +139,11 @@ impl ActiveConfig {
         !self.state.lock().configured.postgresql.pg_hba_members.is_empty()
     }
 
+    /// Returns the section `backup` of the file that is in force.
+    pub fn backup_section(&self) -> Option<Arc<config::BackupSection>> {
+        self.state.lock().local.backup.clone()
+    }
+
     pub fn member_addresses(&self) -> BTreeSet<IpAddr> {
         self.member_addresses.lock().clone()
     }

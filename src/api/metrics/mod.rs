@@ -12,6 +12,7 @@ use crate::render::response_cache::RenderedResponses;
 use crate::render::status_document::{Positions, is_unlocked};
 use crate::routes::read_request::get;
 use hathi_dcs::{Millis, Role, State, Timeline, boottime, timestamp};
+use hathi_model::backup::BackupStatus;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use hathi_model::problem::Problem;
@@ -31,6 +32,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         render_voters(&rendered, now, &mut page);
         render_fast_failover(&rendered, now, &mut page);
         rendered.snapshot.agent_metrics.render(&mut page);
+        render_backup(&rendered.snapshot.backup, &mut page);
         render_problems(&rendered.snapshot.problems, &mut page);
         let help =
             "Hash of the dynamic configuration that this member has applied; 0 before the first.";
@@ -63,6 +65,20 @@ fn render_fast_failover(rendered: &RenderedResponses, now: Millis, page: &mut Me
     page.header("gauge", name, help);
     let labels = format!(",mode=\"{}\",obstacle=\"{obstacle}\"", mode.as_str());
     page.series(name, &labels, u8::from(obstacle.is_empty()));
+}
+
+/// Adds the age of the last good backup, by this member's wall clock. Nothing before the first one. (REST-750)
+fn render_backup(status: &BackupStatus, page: &mut MetricsPage) {
+    let Some(started) = status.last_good else { return };
+    let age = chrono::Utc::now().signed_duration_since(started).num_seconds().max(0);
+    page.gauge("hathi_backup_age_seconds", "Time since the last good backup began.", age);
+    if let Some(too_old_at) = status.too_old_at {
+        page.gauge(
+            "hathi_backup_max_age_seconds",
+            "Age of the last good backup at which the second time of the schedule after it comes.",
+            too_old_at.signed_duration_since(started).num_seconds(),
+        );
+    }
 }
 
 /// Adds one series for each problem that lasts. (REST-521)

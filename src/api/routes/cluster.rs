@@ -43,5 +43,6 @@ fn with_slots(snapshot: &Snapshot, view: &ClusterView) -> ClusterDocument {
     document.retain_slots = Some(view.status.retain_slots.clone());
     document.fast_failover = FastFailoverDocument::of(view);
     document.operation = view.operation.as_ref().map(|stored| stored.value.clone());
+    document.operation.iter_mut().for_each(hathi_model::backup::hide_output);
     document
 }

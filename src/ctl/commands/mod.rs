@@ -1,5 +1,6 @@
 //! The commands, one file each.
 
+mod backup;
 mod completions;
 mod dcs;
 mod doctor;
@@ -70,6 +71,8 @@ pub enum CtlCommand {
     Resume(pause::PauseArguments),
     /// Remove a cluster from the DCS
     Remove(remove::RemoveArguments),
+    /// Take a backup now, or list the last ones
+    Backup(backup::BackupArguments),
     /// Restore the whole cluster to a point in time
     Restore(restore::RestoreArguments),
     /// Upgrade the cluster to another major version of PostgreSQL
@@ -152,6 +155,7 @@ impl CtlCommand {
             Self::Pause(arguments) => pause::run(context, arguments, true).await,
             Self::Resume(arguments) => pause::run(context, arguments, false).await,
             Self::Remove(arguments) => remove::run(context, arguments).await,
+            Self::Backup(arguments) => backup::run(context, arguments).await,
             Self::Restore(arguments) => restore::run(context, arguments).await,
             Self::Upgrade(arguments) => upgrade::run(context, arguments).await,
             Self::ChangePasswords(arguments) => {

@@ -23,6 +23,7 @@ pub enum Severity {
 #[serde(rename_all = "lowercase")]
 pub enum Check {
     Archive,
+    Backup,
     Balancer,
     Certificate,
     Clock,

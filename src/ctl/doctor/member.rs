@@ -72,7 +72,7 @@ fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
             return vec![Finding::error(Check::Member, name, what, advice)];
         }
     };
-    // `replication` reports those of the cluster.
+    // `replication` and `backup` report those of the cluster.
     let problems =
         status.problems.iter().filter(|problem| !ProblemKind::is_of_cluster(&problem.kind));
     let mut findings: Vec<Finding> = problems

@@ -8,6 +8,7 @@
 //! limit. Never in here: a change of anything. A check that needs a login to the databases is left to `query`.
 
 mod archive;
+mod backup;
 mod balancer;
 mod certificate;
 mod certificate_hosts;
@@ -32,6 +33,7 @@ use crate::connection::Context;
 use finding::{Check, Finding};
 use futures::future::join_all;
 use hathi_dcs::ClusterView;
+use hathi_model::backup::Backups;
 use std::time::Duration;
 
 /// Time limit of a check that reads files or runs a program of PostgreSQL.
@@ -70,6 +72,7 @@ async fn check_cluster(context: &Context<'_>, name: &str, view: &ClusterView) ->
     findings.extend(clock::check_clocks(&members));
     findings.extend(failover_slots::check_slots(view, &members));
     findings.extend(fencing::check_members(view, &members));
+    findings.extend(backup::check(&Backups::of(view), &members, chrono::Utc::now()));
     findings.extend(balancer::check_routing(view, &health_checks));
     findings.extend(certificates);
     findings

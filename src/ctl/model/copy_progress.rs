@@ -25,7 +25,7 @@ pub fn describe(progress: &CopyProgress) -> String {
 }
 
 /// Formats seconds in the unit that suits them.
-fn format_duration(seconds: u64) -> String {
+pub fn format_duration(seconds: u64) -> String {
     match seconds {
         0..100 => format!("{seconds} s"),
         100..6_000 => format!("{} min", (seconds + 30) / 60),

@@ -20,7 +20,7 @@ pub struct ReportedProblems {
     pub known: Vec<String>,
     /// A line for each member that does not answer. (CTL-630)
     pub unknown: Vec<String>,
-    /// A problem of the whole cluster is among the known ones. It names the members that are gone.
+    /// A known problem of the whole cluster names the members that are gone.
     pub names_gone_members: bool,
 }
 
@@ -83,7 +83,7 @@ fn describe(
             }
         }
     }
-    reported.names_gone_members = !kinds.is_empty();
+    reported.names_gone_members = kinds.iter().any(|kind| kind != ProblemKind::Backup.as_str());
     reported
 }
 

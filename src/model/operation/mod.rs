@@ -13,6 +13,7 @@ pub mod legacy;
 #[cfg(test)]
 mod tests;
 
+use crate::backup::Backups;
 use crate::restore::Restore;
 use crate::upgrade::Upgrade;
 use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, MemberData, Removal};
@@ -195,6 +196,8 @@ pub struct Operations {
     decided: BTreeMap<OperationKind, Operation>,
     /// The entries of [`Removal`], by the name of the member.
     pub removed: Map<String, Value>,
+    /// The backups, which share the key and are no operation. (DCS-740)
+    pub backups: Backups,
 }
 
 /// Returns the unread record of the pending operation of this kind. A check that an earlier version has requested in
@@ -224,6 +227,7 @@ impl Operations {
                 .map(|it| (it.kind(), it))
                 .collect(),
             removed: field(Removal::KEY).and_then(Value::as_object).cloned().unwrap_or_default(),
+            backups: Backups::parse(field(Backups::KEY)),
         }
     }
 
@@ -237,9 +241,10 @@ impl Operations {
         self.decided.values().chain(&self.pending).filter(|it| it.id() == id).find_map(R::of)
     }
 
-    /// Returns the records that a member keeps on its disk. A copy must never begin an operation again. (HA-503)
+    /// Returns the records that a member keeps on its disk. A copy must never begin an operation again, nor bring back
+    /// the claim of a backup. (HA-503, DCS-740)
     pub fn without_pending(self) -> Self {
-        Self { pending: None, ..self }
+        Self { pending: None, backups: Backups::default(), ..self }
     }
 
     /// Takes over each decided operation that `copy` knows better, and returns whether there was one. A pending
@@ -404,7 +409,9 @@ impl From<Operations> for Map<String, Value> {
             operations.decided.values().map(|it| (it.kind().decided_field(), it.to_value()));
         // It is written also without entries, because an empty object counts as an absent key.
         let removed = (Removal::KEY, Value::Object(operations.removed));
-        let fields = pending.chain(decided).chain([removed]);
+        let backups = (operations.backups != Backups::default())
+            .then(|| (Backups::KEY, serde_json::to_value(&operations.backups).unwrap_or_default()));
+        let fields = pending.chain(decided).chain([removed]).chain(backups);
         fields.map(|(name, value)| (name.to_owned(), value)).collect()
     }
 }

@@ -19,7 +19,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 
 /// Time that a child has to end after SIGTERM. (PG-091)
-const GRACE_PERIOD: Duration = Duration::from_secs(10);
+pub const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Lines kept for the error.
 const MAX_LAST_LINES: usize = 12;
 /// A line longer than this is cut; a tool that prints no line breaks must not fill the memory.
@@ -97,6 +97,8 @@ pub struct SubprocessOptions<'a> {
     /// The name of the operation in errors and logs.
     pub what: &'static str,
     pub stdin: Option<&'a [u8]>,
+    /// Without `stdin`: the child reads from a pipe that stays open for as long as the agent waits for the child.
+    pub holds_stdin: bool,
     pub cancel: Option<&'a CancelSwitch>,
     pub by: Option<Deadline>,
     /// Ends the child when it has shown no progress for this time. (PG-602)
@@ -107,7 +109,15 @@ pub struct SubprocessOptions<'a> {
 
 impl<'a> SubprocessOptions<'a> {
     pub fn new(what: &'static str) -> Self {
-        Self { what, stdin: None, cancel: None, by: None, idle_limit: None, log_output: true }
+        Self {
+            what,
+            stdin: None,
+            holds_stdin: false,
+            cancel: None,
+            by: None,
+            idle_limit: None,
+            log_output: true,
+        }
     }
 
     pub fn cancel(self, cancel: &'a CancelSwitch) -> Self {
@@ -148,13 +158,16 @@ impl<'a> SubprocessOptions<'a> {
             cancel.check()?;
         }
         let began = boottime();
-        command.stdin(if self.stdin.is_some() { Stdio::piped() } else { Stdio::null() });
+        let has_pipe = self.stdin.is_some() || self.holds_stdin;
+        command.stdin(if has_pipe { Stdio::piped() } else { Stdio::null() });
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
         let program = command.as_std().get_program().to_string_lossy().into_owned();
         let mut child =
             command.spawn().map_err(|why| failed(format!("cannot start {program}: {why}")))?;
         *has_started = true;
-        let input = child.stdin.take();
+        let mut input = child.stdin.take();
+        // It is declared before the reaper, so that an early end sends SIGTERM first.
+        let _held = input.take_if(|_| self.stdin.is_none());
         let lines = Arc::new(Mutex::new(VecDeque::new()));
         let output = Arc::new(Mutex::new(String::new()));
         let log = self.log_output.then_some(what);
@@ -373,6 +386,21 @@ pub fn command_line(what: &'static str, text: &str) -> Result<Command, PgError> 
     Ok(command)
 }
 
+/// Runs its arguments beside a process that kills the whole group at the end of the standard input.
+const TETHER: &str =
+    r#"exec 3<&0 </dev/null; (read -r line <&3; kill -KILL 0) >/dev/null 2>&1 & exec "$@" 3<&-"#;
+
+/// Runs a command line of the operator that must not outlive the agent. The kernel closes the agent's end of a pipe also
+/// after SIGKILL and at an exec, and the process group of the command is killed then. (HA-755)
+///
+/// # Errors
+/// The shell cannot be started. A program that is missing has the exit code 127.
+pub async fn run_tethered(what: &'static str, text: &str) -> Result<ProcessOutput, PgError> {
+    let command =
+        command_line(what, &format!("/bin/sh -c {} sh {text}", shell_words::quote(TETHER)))?;
+    SubprocessOptions { holds_stdin: true, ..SubprocessOptions::new(what) }.run(command).await
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -387,6 +415,20 @@ mod tests {
         let text =
             SubprocessOptions::new("script").run_checked(missing).await.unwrap_err().to_string();
         assert!(text.contains("/no/such/program"), "{text}");
+    }
+
+    /// Proves HA-755 (the pipe): what a command leaves in its process group ends when the agent lets go of it.
+    #[tokio::test]
+    async fn a_tethered_command_leaves_no_process() {
+        let ended = run_tethered("backup", "sh -c 'sleep 600 & echo $!; exit 3'").await.unwrap();
+        assert_eq!(ended.status.code(), Some(3));
+        let (stat, by) = (format!("/proc/{}/stat", ended.last_lines), Deadline::in_ms(30_000));
+        while std::fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z")) {
+            assert!(!by.left().is_zero(), "{stat} still runs");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        let missing = run_tethered("backup", "/no/such/program").await.unwrap();
+        assert_eq!(missing.status.code(), Some(127));
     }
 
     /// Proves PG-661 (scripts).

@@ -5,6 +5,7 @@ use crate::local::layout::entries;
 use crate::local::{LocalUpgrader, WORK_LIMIT_MS, column};
 use hathi_dcs::{ClusterView, Dcs, Deadline};
 use hathi_disk::on_disk;
+use hathi_model::backup::last_good_backup_start;
 use hathi_model::operation::{self, OperationStep};
 use hathi_model::upgrade::{MemberProgress, Upgrade, UpgradeCheck};
 
@@ -82,7 +83,7 @@ impl LocalUpgrader {
                 };
                 return update(&upgrade.id, &advance).await;
             }
-            let notes = self.conclude(&upgrade).await;
+            let notes = self.conclude(&upgrade, view).await;
             let conclude = |it: &mut Upgrade| {
                 if is_same(it) {
                     it.step = OperationStep::Done;
@@ -130,7 +131,7 @@ impl LocalUpgrader {
     }
 
     /// Collects statistics and runs the backup hook. Returns what is left to the operator.
-    async fn conclude(&self, upgrade: &Upgrade) -> Vec<String> {
+    async fn conclude(&self, upgrade: &Upgrade, view: &ClusterView) -> Vec<String> {
         let mut notes = Vec::new();
         if !upgrade.is_rolled_back {
             notes.extend(debian_note(&self.postgres.settings().config_file()));
@@ -150,6 +151,11 @@ impl LocalUpgrader {
         match ran {
             Some(Ok(())) => {}
             Some(Err(why)) => notes.push(format!("Take a full backup, because {why}")),
+            // The section `backup` does what the hook would. (HA-750)
+            None if last_good_backup_start(view).is_some() => notes.push(
+                "A new backup is due, because the earlier ones are of another cluster: see `hathi ctl backup --list`."
+                    .into(),
+            ),
             None => {
                 notes.push("Take a full backup: the earlier ones are of another cluster.".into())
             }

@@ -256,7 +256,7 @@ async fn pgbackrest_follows_a_major_upgrade_from_14() {
     has_rows(&cluster, 1, "1 2 3").await;
 }
 
-/// Proves PG-123 and PG-682 with the real Barman.
+/// Proves PG-123, PG-682 and CTL-760 with the real Barman. The latest backup is newer than the target of the restore.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn barman_makes_a_standby_and_restores_a_point_in_time() {
     const SECTION: &str = "Back up with Barman";
@@ -294,15 +294,26 @@ async fn barman_makes_a_standby_and_restores_a_point_in_time() {
     );
     std::fs::write(format!("{home}/.barman.conf"), global + &server).expect("the configuration");
     let path = programs.display();
+    let ssh = ("ssh barman@", format!("env PATH={path}:/usr/bin:/bin ssh barman@"));
+    let script = example(SECTION, "bash", std::slice::from_ref(&ssh));
+    write_program(&programs.join("barman-restore"), &script);
     let here = |cluster: &Cluster, i: usize| {
         [
             ("barman-wal-", format!("PATH={path}:$PATH barman-wal-")),
-            ("ssh barman@", format!("env PATH={path}:/usr/bin:/bin ssh barman@")),
+            ssh.clone(),
+            ("/usr/local/bin", path.to_string()),
             (DATA_DIR, cluster.nodes[i].data().display().to_string()),
         ]
     };
     for i in 0..2 {
         add_to_file(&cluster, i, &example(SECTION, "yaml", &here(&cluster, i)));
+    }
+    // The section comes when Barman is ready, so that no backup fails.
+    let mut section = Value::Null;
+    for i in 0..2 {
+        cluster.change_file(i, |file| {
+            section = file.as_object_mut().and_then(|it| it.remove("backup")).expect("the section");
+        });
     }
     let barman =
         |text: &str| [words(&format!("{path}/ssh backup-host barman")), words(text)].concat();
@@ -316,16 +327,20 @@ async fn barman_makes_a_standby_and_restores_a_point_in_time() {
             attempt(&cluster, &barman("check main"), "").await
         })
         .await;
-    run(&cluster, &barman("backup --wait main"), "").await;
+    cluster.change_file(0, |file| file["backup"] = section);
+    cluster.logged(0, "the backup succeeded").await;
     insert(&cluster, 0, 2).await;
     cluster.start_agent(1);
     cluster.healthy().await;
     has_rows(&cluster, 1, "1 2").await;
     assert!(cluster.nodes[1].data().join(".barman-recover.info").exists(), "Barman made it");
 
+    // The script takes a backup only if it ended in an earlier second.
+    execute(&cluster, 0, "SELECT 1 FROM pg_sleep(1)").await;
     let moment = now(&cluster, 0).await;
     insert(&cluster, 0, 3).await;
-    // PostgreSQL archives the last segment when it stops.
+    let (code, printed) = cluster.run_ctl(0, "backup").await;
+    assert_eq!(code, 0, "{printed}\n{}", cluster.report());
     restore_to(&cluster, &moment).await;
 }
 

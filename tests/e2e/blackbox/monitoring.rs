@@ -87,6 +87,7 @@ fn has_results(cluster: &Cluster, pages: &str, queries: &[String]) {
     assert!(output.status.success(), "{output:?}");
 }
 
+/// Proves REST-750.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_book_describes_the_metrics_that_members_serve() {
     let mut options = options(Store::Etcd { members: 1 });
@@ -112,6 +113,9 @@ async fn the_book_describes_the_metrics_that_members_serve() {
     observing.dcs = json!({"fast_failover": "observe"});
     let mut embedded = Cluster::start(observing).await;
     let leader = embedded.healthy().await;
+    let backup = json!({"command": "true", "schedule": "@daily"});
+    embedded.change_file(leader, |file| file["backup"] = backup);
+    scrape(&embedded, leader, "hathi_backup_max_age_seconds{").await;
     let at_risk = "ALERTS{alertname='HathiStoreAtRisk'}";
     has_results(
         &embedded,

@@ -224,14 +224,11 @@ async fn backups_a_restore_and_a_rebuild() {
         machines.write(n, "/etc/pgbackrest.conf", file).await;
     }
     machines.edit_and_follow(&mut page, "2. Configure hathi", &ALL).await;
-    for heading in [
-        "3. Create the stanza",
-        "4. Restart the servers",
-        "5. Take a backup, and check it",
-        "6. Schedule regular backups",
-    ] {
+    for heading in ["3. Create the stanza", "4. Restart the servers"] {
         machines.follow(&mut page, heading, &[1]).await;
     }
+    machines.edit_and_follow(&mut page, "5. Schedule the backups", &ALL).await;
+    machines.follow(&mut page, "6. Take a backup, and check it", &[2]).await;
 
     // pgBackRest takes a backup only if it ended in an earlier second.
     machines.sql(1, "SELECT pg_sleep(1)").await;
@@ -241,6 +238,8 @@ async fn backups_a_restore_and_a_rebuild() {
     let [restore] = steps(&mut page, "1. Run the restore");
     machines.type_block(2, &restore.with("2026-08-01T12:00:00+00:00", moment.trim())).await;
     machines.follow(&mut page, "2. Check the result", &[2]).await;
+    let automatic = "hathi ctl backup --list | grep 'restore or upgrade'";
+    machines.shows(2, automatic, "succeeded").await;
     machines.follow(&mut page, "3. Take a new backup", &[1]).await;
     machines.follow(&mut page, "4. Delete the old data", &ALL).await;
 

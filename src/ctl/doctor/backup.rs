@@ -1,0 +1,53 @@
+//! The age of the last good backup, and the problem that the members report about their backups. (CTL-762)
+
+use super::finding::{Check, Finding};
+use super::member::MemberFacts;
+use crate::model::copy_progress::format_duration;
+use chrono::{DateTime, Utc};
+use hathi_model::backup::Backups;
+use hathi_model::problem::ProblemKind;
+
+/// Returns nothing for a cluster whose agents take no backups: another program may take them.
+pub fn check(backups: &Backups, members: &[MemberFacts], now: DateTime<Utc>) -> Option<Finding> {
+    let age = backups.last_good.as_ref().map(|run| {
+        let seconds = now.signed_duration_since(run.started).num_seconds().max(0).unsigned_abs();
+        format!("the last good backup began {} ago, on {}", format_duration(seconds), run.member)
+    });
+    let statuses = members.iter().filter_map(|member| member.status.as_ref().ok());
+    let mut problems = statuses.flat_map(|status| &status.problems);
+    match problems.find(|problem| problem.kind == ProblemKind::Backup.as_str()) {
+        Some(problem) => {
+            let age = age.as_deref().unwrap_or("there is no good backup");
+            let what = format!("{age}, and {}", problem.what);
+            Some(Finding::error(Check::Backup, "backup", what, &problem.advice))
+        }
+        None => age.map(|age| Finding::good(Check::Backup, "backup", age)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::member::tests::answered;
+    use super::*;
+    use serde_json::json;
+
+    /// Proves CTL-762.
+    #[test]
+    fn the_age_and_the_problem_are_one_line() {
+        let good = json!({"member": "a", "reason": "first", "started": "2026-08-01T02:00:00Z", "data": ""});
+        let some: Backups = serde_json::from_value(json!({"last_good": good})).unwrap();
+        let status =
+            json!({"problems": [{"kind": "backup", "what": "one failed", "advice": "look"}]});
+        let failing = [answered("a", status.clone()), answered("b", status)];
+        let now: DateTime<Utc> = "2026-08-01T05:00:00Z".parse().unwrap();
+        let line = |backups: &Backups, members: &[MemberFacts]| {
+            check(backups, members, now).map(|finding| finding.to_string()).unwrap_or_default()
+        };
+        assert_eq!(line(&Backups::default(), &[]), "");
+        assert_eq!(line(&some, &[]), "ok: backup: the last good backup began 3 h ago, on a");
+        assert_eq!(
+            line(&Backups::default(), &failing),
+            "error: backup: there is no good backup, and one failed; look"
+        );
+    }
+}

@@ -1,0 +1,409 @@
+//! The backups that the agents take with the operator's command: their record in the key `operation`, and the rule that
+//! says when one is due and which member takes it. (HA-750 … HA-756)
+//!
+//! ```text
+//!  due ── claim (compare-and-set) ──► running ── the runner renews its claim ──► a result
+//!                                        └─ no renewal: the runner ends the command, and then another member
+//!                                           records the failure
+//! ```
+//! Only the schedule depends on a wall clock. Every wait is measured by the member that waits.
+
+#[cfg(test)]
+mod tests;
+
+use crate::cluster_settings::ClusterSettings;
+use crate::observation::{Observation, ServerStatus};
+use crate::operation::{OperationStep, legacy};
+use crate::problem::{Problem, ProblemKind};
+use crate::restore::Restore;
+use crate::upgrade::Upgrade;
+use chrono::{DateTime, TimeDelta, Utc};
+use hathi_dcs::{ClusterView, MemberName, State};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+/// Milliseconds between two renewals of a claim.
+pub const RENEWAL_INTERVAL_MS: u64 = 15_000;
+/// Milliseconds after its last renewal at which the runner ends the command.
+pub const CLAIM_LIFETIME_MS: u64 = 45_000;
+/// Milliseconds without a renewal after which other members end a claim. The command has had its time to end by then.
+const CLAIM_EXPIRY_MS: u64 = 60_000;
+/// The pause after the first failure, and the longest one, in milliseconds. It doubles with each failure.
+const RETRY_PAUSE_MS: (u64, u64) = (30_000, 3_600_000);
+/// Milliseconds after which a due backup that has not begun is a problem.
+const OVERDUE_MS: u64 = 600_000;
+/// Bytes of WAL that a standby may have left to replay when it begins a backup.
+const MAX_LAG_BYTES: u64 = 256 << 20;
+/// Every cycle reads the record, so it must stay small.
+const MAX_RESULTS: usize = 10;
+
+/// Why a backup is due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BackupReason {
+    /// `hathi ctl backup` has asked for it.
+    Request,
+    /// The record has no good backup.
+    First,
+    /// A restore, an upgrade or a rollback has replaced the data since the last good backup.
+    NewData,
+    /// The archive may lack WAL from after the last good backup.
+    ArchiveGap,
+    /// The last backup failed.
+    Retry,
+    Schedule,
+}
+
+impl BackupReason {
+    /// Returns the words for the operator.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Request => "request",
+            Self::First => "first backup",
+            Self::NewData => "restore or upgrade",
+            Self::ArchiveGap => "gap in the archive",
+            Self::Retry => "retry",
+            Self::Schedule => "schedule",
+        }
+    }
+}
+
+/// One run of the command.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupRun {
+    pub member: MemberName,
+    pub reason: BackupReason,
+    /// By the clock of that member.
+    pub started: DateTime<Utc>,
+    /// Identifies the cluster's data at the start. Each restore, upgrade and rollback changes it.
+    pub data: String,
+    /// The request that this run serves.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request: Option<DateTime<Utc>>,
+}
+
+/// A run that has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupResult {
+    #[serde(flatten)]
+    pub run: BackupRun,
+    /// The duration; `None` if the runner was lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seconds: Option<u64>,
+    /// Why it failed, in hathi's words; `None`: the command exited with 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
+    /// The command's last error line. It may contain a secret, so the REST API never shows it. (PG-661)
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub output: Option<String>,
+}
+
+/// The field `backups` of the key `operation`. (DCS-740)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Backups {
+    /// The time of a request that no member has taken yet. It only identifies the request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub requested: Option<DateTime<Utc>>,
+    /// The claim of the member that runs the command.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub running: Option<BackupRun>,
+    /// Counts the renewals of the claim, so that the other members see each one.
+    pub renewals: u64,
+    /// The newest first.
+    pub results: Vec<BackupResult>,
+    /// It may be older than all `results`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_good: Option<BackupRun>,
+}
+
+impl Backups {
+    pub const KEY: &str = "backups";
+
+    /// Reads the record of the cluster; an empty one if it is absent or damaged.
+    pub fn of(view: &ClusterView) -> Self {
+        Self::parse(view.operation_value(Self::KEY))
+    }
+
+    pub(crate) fn parse(value: Option<&Value>) -> Self {
+        value.and_then(|value| Self::deserialize(value).ok()).unwrap_or_default()
+    }
+
+    /// Claims the next backup for this member, and takes over the request if there is one.
+    pub fn begin(
+        &mut self,
+        member: MemberName,
+        reason: BackupReason,
+        started: DateTime<Utc>,
+        view: &ClusterView,
+    ) -> BackupRun {
+        let request = self.requested.take();
+        let run = BackupRun { member, reason, started, data: data_identity(view), request };
+        (self.running, self.renewals) = (Some(run.clone()), 0);
+        run
+    }
+
+    /// Replaces the claim by its result.
+    pub fn end(&mut self, result: BackupResult) {
+        self.running = None;
+        if result.failure.is_none() {
+            self.last_good = Some(result.run.clone());
+        }
+        self.results.insert(0, result);
+        self.results.truncate(MAX_RESULTS);
+    }
+
+    /// The failures since the last good backup, the newest first.
+    fn failures(&self) -> impl Iterator<Item = &BackupResult> {
+        self.results.iter().take_while(|result| result.failure.is_some())
+    }
+}
+
+/// Removes the output of the commands from a value of the key `operation`. (PG-661)
+pub fn hide_output(operation: &mut Map<String, Value>) {
+    let results = operation.get_mut(Backups::KEY).and_then(|it| it.get_mut("results"));
+    let results = results.and_then(Value::as_array_mut).into_iter().flatten();
+    for result in results.filter_map(Value::as_object_mut) {
+        result.shift_remove("output");
+    }
+}
+
+/// Returns when the last good backup began, by the clock of the member that took it.
+pub fn last_good_backup_start(view: &ClusterView) -> Option<DateTime<Utc>> {
+    Backups::of(view).last_good.map(|run| run.started)
+}
+
+/// Stands in for `crate::archive::archive_gap_since`.
+fn archive_gap_since(_view: &ClusterView) -> Option<DateTime<Utc>> {
+    None
+}
+
+fn data_identity(view: &ClusterView) -> String {
+    let restore = Restore::last(view).map(|it| it.id).unwrap_or_default();
+    let upgrade = Upgrade::last(view).map(|it| format!("{}/{}", it.id, it.is_rolled_back));
+    let system_id = view.initialize.as_deref().unwrap_or_default();
+    format!("{system_id}/{restore}/{}", upgrade.unwrap_or_default())
+}
+
+/// Names the operation during which no backup may run. An upgrade includes its backup hook. (HA-754)
+pub fn running_operation(view: &ClusterView) -> Option<&'static str> {
+    let is_restoring = Restore::pending(view).is_some_and(|it| it.step == OperationStep::Running)
+        || Restore::last(view).is_some_and(|it| it.step < OperationStep::Done);
+    let is_upgrading = Upgrade::pending(view).is_some_and(|it| it.step == OperationStep::Running)
+        || Upgrade::last(view).is_some_and(|it| it.step < OperationStep::Done);
+    if is_restoring {
+        Some("a restore is under way")
+    } else {
+        is_upgrading.then_some("an upgrade is under way")
+    }
+}
+
+/// Returns why no backup may begin now. (HA-754)
+pub fn obstacle(view: &ClusterView, is_requested: bool) -> Option<&'static str> {
+    if let Some(operation) = running_operation(view) {
+        Some(operation)
+    } else if view.is_unlocked() || view.system_id().is_none() {
+        Some("the cluster has no leader")
+    } else if !view.has_operation_key() && legacy::earlier_member(view).is_some() {
+        // The first write would create the key, and part that member from the others. (HA-505)
+        Some("a member runs an earlier version of hathi")
+    } else {
+        // During `dcs move`, which pauses the cluster, each of the two stores would grant a claim.
+        (ClusterSettings::stored(view).pause && !is_requested).then_some("the cluster is paused")
+    }
+}
+
+/// What a member is, as far as a backup is concerned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupSource {
+    /// The leader, with a server that runs. `has_standbys`: another member streams.
+    Leader {
+        has_standbys: bool,
+    },
+    /// A standby that streams on the leader's timeline, and is not far behind.
+    Standby,
+    Unfit,
+}
+
+impl BackupSource {
+    /// Judges this member's server. (HA-752)
+    pub fn of(view: &ClusterView, me: &MemberName, postgres: &Observation) -> Self {
+        let leads = view.leader_name() == Some(me);
+        let mut others = view.members.iter().filter(|member| member.name != *me);
+        let has_standbys =
+            others.any(|member| member.data.replication_state.as_deref() == Some("streaming"));
+        let timeline = view.leader_member().and_then(|leader| leader.data.timeline);
+        match &postgres.server {
+            _ if postgres.state != State::Running => Self::Unfit,
+            ServerStatus::Primary { .. } if leads => Self::Leader { has_standbys },
+            ServerStatus::Standby(_) if leads && is_standby_cluster(view) => {
+                Self::Leader { has_standbys }
+            }
+            ServerStatus::Standby(standby)
+                if !leads
+                    && standby.streaming
+                    && !standby.replay_paused
+                    && Some(standby.timeline) == timeline
+                    && standby.replayed.is_some_and(|replayed| {
+                        view.status.optime.0.saturating_sub(replayed.0) <= MAX_LAG_BYTES
+                    }) =>
+            {
+                Self::Standby
+            }
+            ServerStatus::Primary { .. }
+            | ServerStatus::Standby(_)
+            | ServerStatus::Down
+            | ServerStatus::Starting
+            | ServerStatus::Unresponsive(_) => Self::Unfit,
+        }
+    }
+}
+
+/// True if the cluster has no primary of its own, so that only a command that works on a standby can back it up.
+pub fn is_standby_cluster(view: &ClusterView) -> bool {
+    ClusterSettings::stored(view).standby_cluster.is_some()
+}
+
+/// What every member knows alike about the backups. A change of it begins all waits again.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BackupSituation {
+    pub record: Backups,
+    /// Why the last good backup does not suffice: any reason but `Request` and `Retry`.
+    pub outdated: Option<BackupReason>,
+    pub obstacle: Option<&'static str>,
+}
+
+/// The member that asks the rule.
+#[derive(Clone, Copy, Debug)]
+pub struct BackupCandidate<'a> {
+    pub name: &'a MemberName,
+    pub source: BackupSource,
+    /// `backup.from_standby` in its file.
+    pub from_standby: bool,
+    /// Milliseconds for which this member has seen the same situation.
+    pub unchanged_ms: u64,
+    /// Milliseconds that it leaves to each better choice.
+    pub turn_ms: u64,
+}
+
+/// The next step of a member that does not run the command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupStep {
+    Wait,
+    /// Claim the backup, and run the command.
+    Begin(BackupReason),
+    /// Record that the runner was lost.
+    EndClaim,
+}
+
+impl BackupSituation {
+    /// Reads the situation. `next_after` returns the first time of the schedule after a given one. (HA-750)
+    pub fn of(
+        view: &ClusterView,
+        now: DateTime<Utc>,
+        next_after: impl Fn(DateTime<Utc>) -> Option<DateTime<Utc>>,
+    ) -> Self {
+        let record = Backups::of(view);
+        let outdated = record.last_good.as_ref().map_or(Some(BackupReason::First), |good| {
+            let (gap, scheduled) = (archive_gap_since(view), next_after(good.started));
+            find_outdated(good, &data_identity(view), gap, scheduled, now)
+        });
+        let obstacle = obstacle(view, record.requested.is_some());
+        Self { record, outdated, obstacle }
+    }
+
+    fn due(&self) -> Option<BackupReason> {
+        let retry = self.record.failures().next().map(|_| BackupReason::Retry);
+        self.record.requested.map(|_| BackupReason::Request).or(retry).or(self.outdated)
+    }
+
+    /// Decides whether a backup is due, and whether this member takes it. (HA-750 … HA-754)
+    pub fn next_step(&self, member: &BackupCandidate<'_>) -> BackupStep {
+        if let Some(run) = &self.record.running {
+            // A claim under the own name is of an earlier agent, whose command has ended with it. (HA-755)
+            let is_lost = run.member == *member.name || member.unchanged_ms >= CLAIM_EXPIRY_MS;
+            return if is_lost { BackupStep::EndClaim } else { BackupStep::Wait };
+        }
+        match (self.due(), self.obstacle, self.turn_of(member)) {
+            (Some(reason), None, Some(turn))
+                if member.unchanged_ms >= self.retry_pause_ms() + turn * member.turn_ms =>
+            {
+                BackupStep::Begin(reason)
+            }
+            _ => BackupStep::Wait,
+        }
+    }
+
+    /// Returns the place of a member among those that may take the backup, from 0 to 2. (HA-752)
+    fn turn_of(&self, member: &BackupCandidate<'_>) -> Option<u64> {
+        // A standby's backup begins at its last restartpoint, which may be from before the gap or the restore.
+        let prefers_leader =
+            matches!(self.outdated, Some(BackupReason::NewData | BackupReason::ArchiveGap));
+        let has_failed = self.record.failures().any(|result| result.run.member == *member.name);
+        match (member.source, member.from_standby) {
+            (BackupSource::Unfit, _) | (BackupSource::Standby, false) => None,
+            (BackupSource::Leader { .. }, false)
+            | (BackupSource::Leader { has_standbys: false }, true) => Some(0),
+            (BackupSource::Leader { .. } | BackupSource::Standby, true) if has_failed => Some(2),
+            (BackupSource::Leader { .. }, true) => Some(u64::from(!prefers_leader)),
+            (BackupSource::Standby, true) => Some(u64::from(prefers_leader)),
+        }
+    }
+
+    /// Returns the pause after the failures so far. An operator who asks has repaired something, and does not wait. (HA-753)
+    fn retry_pause_ms(&self) -> u64 {
+        let (first, longest) = RETRY_PAUSE_MS;
+        match self.record.failures().take(MAX_RESULTS).count() {
+            failures if failures == 0 || self.record.requested.is_some() => 0,
+            failures => (first << (failures - 1)).min(longest),
+        }
+    }
+
+    /// Returns the problem of a backup that has failed, or is due and does not begin. (HA-756)
+    pub fn problem(&self, unchanged_ms: u64) -> Option<Problem> {
+        let what = if let Some(last) = self.record.failures().next() {
+            let why = last.failure.as_deref().unwrap_or_default();
+            format!("the last backup failed on {}: {why}", last.run.member)
+        } else if self.record.running.is_none() && unchanged_ms >= OVERDUE_MS {
+            format!(
+                "a backup ({}) has been due for more than {} minutes, but {}",
+                self.due()?.as_str(),
+                OVERDUE_MS / 60_000,
+                self.obstacle.unwrap_or("no healthy member may take it")
+            )
+        } else {
+            return None;
+        };
+        Some(Problem::new(ProblemKind::Backup, &what))
+    }
+}
+
+/// Returns why this good backup does not suffice for the data `data`. `gap`: since when the archive may lack WAL;
+/// `scheduled`: the first time of the schedule after the backup. (HA-750)
+fn find_outdated(
+    good: &BackupRun,
+    data: &str,
+    gap: Option<DateTime<Utc>>,
+    scheduled: Option<DateTime<Utc>>,
+    now: DateTime<Utc>,
+) -> Option<BackupReason> {
+    // One clock that was years ahead must not end all backups until then.
+    let is_from_future = good.started.signed_duration_since(now) > TimeDelta::days(1);
+    if good.data != data {
+        Some(BackupReason::NewData)
+    } else if gap.is_some_and(|since| good.started <= since && since < now) {
+        Some(BackupReason::ArchiveGap)
+    } else {
+        (is_from_future || scheduled.is_some_and(|at| at <= now)).then_some(BackupReason::Schedule)
+    }
+}
+
+/// What a member with the section `backup` shows of the cluster's backups. (HA-756, REST-750)
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BackupStatus {
+    pub problem: Option<Problem>,
+    /// The start of the last good backup.
+    pub last_good: Option<DateTime<Utc>>,
+    /// The second time of the schedule after that: by then one backup has been missed altogether.
+    pub too_old_at: Option<DateTime<Utc>>,
+}

@@ -1,0 +1,230 @@
+use super::BackupReason::*;
+use super::BackupStep::*;
+use super::*;
+use crate::observation::StandbyStatus;
+use crate::operation::Operations;
+use hathi_dcs::{Lsn, Timeline, Version, ViewBuilder};
+use serde_json::json;
+
+const LEADER: BackupSource = BackupSource::Leader { has_standbys: true };
+
+fn hour(n: i64) -> DateTime<Utc> {
+    DateTime::from_timestamp(n * 3_600, 0).unwrap()
+}
+
+/// A cluster that `a` leads, and in which `b` streams.
+fn view(config: &Value, operation: &Value) -> ClusterView {
+    let mut builder = ViewBuilder::default();
+    builder
+        .put("initialize", "7277694203142172922", Version(1))
+        .put("leader", "a", Version(1))
+        .put("status", r#"{"optime":1000000000}"#, Version(1))
+        .put("members/a", r#"{"timeline":1}"#, Version(1))
+        .put("members/b", r#"{"replication_state":"streaming"}"#, Version(1))
+        .put("config", &config.to_string(), Version(1))
+        .put("operation", &operation.to_string(), Version(1));
+    builder.build()
+}
+
+fn plain_view() -> ClusterView {
+    view(&json!({}), &json!({}))
+}
+
+/// A record that both a restore and an upgrade can read.
+fn operation(step: &str) -> Value {
+    let bundle = json!({"bytes": 1, "sha256": "", "system_id": "2"});
+    json!({"id": "x", "step": step, "member": "a", "leader": "a", "system_id": "1", "to": 17, "bundle": bundle})
+}
+
+/// A record after runs on these members, each with whether it succeeded.
+fn record(runs: &[(&str, bool)]) -> Backups {
+    let mut record = Backups::default();
+    for (member, is_good) in runs {
+        let run = record.begin((*member).into(), Schedule, hour(100), &plain_view());
+        let failure = (!is_good).then(|| "exit status: 3".to_owned());
+        record.end(BackupResult { run, seconds: Some(1), failure, output: Some("dummy".into()) });
+    }
+    record
+}
+
+fn situation(runs: &[(&str, bool)], outdated: Option<BackupReason>) -> BackupSituation {
+    BackupSituation { record: record(runs), outdated, obstacle: None }
+}
+
+/// Returns after how many seconds the member `a` acts, and how.
+fn first_step(
+    situation: &BackupSituation,
+    source: BackupSource,
+    from_standby: bool,
+) -> Option<(u64, BackupStep)> {
+    let name = MemberName::from("a");
+    let step = |seconds: u64| {
+        let unchanged_ms = seconds * 1_000;
+        let member =
+            BackupCandidate { name: &name, source, from_standby, unchanged_ms, turn_ms: 20_000 };
+        (seconds, situation.next_step(&member))
+    };
+    (0..5_000).map(step).find(|(_, step)| *step != Wait)
+}
+
+/// Proves HA-750.
+#[test]
+fn a_backup_is_due_for_these_reasons() {
+    let good = record(&[("a", true)]).last_good.unwrap();
+    for (data, gap, now, expected) in [
+        (good.data.as_str(), None, 123, None),
+        (good.data.as_str(), None, 124, Some(Schedule)),
+        (good.data.as_str(), None, 99, None),
+        (good.data.as_str(), None, 75, Some(Schedule)),
+        (good.data.as_str(), Some(99), 102, None),
+        (good.data.as_str(), Some(101), 102, Some(ArchiveGap)),
+        (good.data.as_str(), Some(103), 102, None),
+        ("other", None, 101, Some(NewData)),
+    ] {
+        let actual = find_outdated(&good, data, gap.map(hour), Some(hour(124)), hour(now));
+        assert_eq!(actual, expected, "{data} {gap:?} {now}");
+    }
+    assert_eq!(BackupSituation::of(&plain_view(), hour(0), |_| None).outdated, Some(First));
+
+    let mut rolled_back = operation("done");
+    rolled_back["is_rolled_back"] = json!(true);
+    let identities = [
+        json!({}),
+        json!({"restored": operation("done")}),
+        json!({"upgraded": operation("done")}),
+        json!({"upgraded": rolled_back}),
+    ]
+    .map(|key| data_identity(&view(&json!({}), &key)));
+    assert_eq!(std::collections::BTreeSet::from(identities).len(), 4);
+}
+
+/// Proves HA-751, HA-752 and HA-753.
+#[test]
+fn the_members_take_a_due_backup_in_their_turns() {
+    use BackupSource::{Standby, Unfit};
+    let alone = BackupSource::Leader { has_standbys: false };
+    let (idle, due) = (situation(&[("a", true)], None), situation(&[("a", true)], Some(Schedule)));
+    let gap = situation(&[("a", true)], Some(ArchiveGap));
+    let (failed_here, failed_there) = (
+        situation(&[("a", false)], None),
+        situation(&[("a", false), ("a", true), ("b", false)], None),
+    );
+    let (failed_twice, failed_often) =
+        (situation(&[("a", false); 2], None), situation(&[("a", false); 30], None));
+    let mut requested = failed_often.clone();
+    requested.record.requested = Some(hour(0));
+    let hindered = BackupSituation { obstacle: Some("paused"), ..due.clone() };
+    let running_on = |member: &str| {
+        let mut running = requested.clone();
+        running.record.begin(member.into(), Request, hour(0), &plain_view());
+        running
+    };
+    let (own_claim, other_claim) = (running_on("a"), running_on("b"));
+    for (situation, source, from_standby, expected) in [
+        (&idle, LEADER, false, None),
+        (&due, LEADER, false, Some((0, Begin(Schedule)))),
+        (&due, Standby, false, None),
+        (&due, Unfit, true, None),
+        (&due, Standby, true, Some((0, Begin(Schedule)))),
+        (&due, LEADER, true, Some((20, Begin(Schedule)))),
+        (&due, alone, true, Some((0, Begin(Schedule)))),
+        (&gap, LEADER, true, Some((0, Begin(ArchiveGap)))),
+        (&gap, Standby, true, Some((20, Begin(ArchiveGap)))),
+        (&hindered, LEADER, false, None),
+        (&failed_here, LEADER, false, Some((30, Begin(Retry)))),
+        (&failed_here, Standby, true, Some((70, Begin(Retry)))),
+        (&failed_there, Standby, true, Some((30, Begin(Retry)))),
+        (&failed_twice, LEADER, false, Some((60, Begin(Retry)))),
+        (&failed_often, LEADER, false, Some((3_600, Begin(Retry)))),
+        (&requested, LEADER, false, Some((0, Begin(Request)))),
+        (&own_claim, Unfit, false, Some((0, EndClaim))),
+        (&other_claim, LEADER, false, Some((60, EndClaim))),
+    ] {
+        let actual = first_step(situation, source, from_standby);
+        assert_eq!(actual, expected, "{situation:?} {source:?} {from_standby}");
+    }
+    assert_eq!(failed_often.record.results.len(), MAX_RESULTS);
+    assert_eq!(own_claim.record.requested, None);
+}
+
+/// Proves HA-752 (which servers are healthy).
+#[test]
+fn only_a_healthy_server_is_a_source() {
+    use BackupSource::{Standby, Unfit};
+    let replayed = Some(Lsn(999_000_000));
+    let good = StandbyStatus { streaming: true, replayed, ..StandbyStatus::default() };
+    let standby_cluster = json!({"standby_cluster": {"host": "far"}});
+    for (config, name, standby, expected) in [
+        (json!({}), "b", good.clone(), Standby),
+        (json!({}), "b", StandbyStatus { streaming: false, ..good.clone() }, Unfit),
+        (json!({}), "b", StandbyStatus { replay_paused: true, ..good.clone() }, Unfit),
+        (json!({}), "b", StandbyStatus { timeline: Timeline(2), ..good.clone() }, Unfit),
+        (json!({}), "b", StandbyStatus { replayed: Some(Lsn(1)), ..good.clone() }, Unfit),
+        (json!({}), "a", good.clone(), Unfit),
+        (standby_cluster, "a", good.clone(), LEADER),
+    ] {
+        let server = ServerStatus::Standby(standby);
+        let postgres = Observation { server, state: State::Running, ..Observation::default() };
+        let actual = BackupSource::of(&view(&config, &json!({})), &name.into(), &postgres);
+        assert_eq!(actual, expected, "{name} {:?}", postgres.server);
+    }
+    assert_eq!(BackupSource::of(&plain_view(), &"a".into(), &Observation::default()), Unfit);
+}
+
+/// Proves HA-754.
+#[test]
+fn operations_and_a_pause_hold_backups_back() {
+    let (restore, upgrade) = (Some("a restore is under way"), Some("an upgrade is under way"));
+    for (field, step, expected) in [
+        ("restore", "checking", None),
+        ("restore", "running", restore),
+        ("restore", "failed", None),
+        ("restored", "starting", restore),
+        ("restored", "done", None),
+        ("upgrade", "checking", None),
+        ("upgrade", "running", upgrade),
+        ("upgraded", "analyzing", upgrade),
+        ("upgraded", "done", None),
+    ] {
+        let view = view(&json!({}), &json!({field: operation(step)}));
+        assert_eq!(obstacle(&view, true), expected, "{field} {step}");
+    }
+    let paused = view(&json!({"pause": true}), &json!({}));
+    assert_eq!(obstacle(&paused, false), Some("the cluster is paused"));
+    assert_eq!(obstacle(&paused, true), None);
+    assert_eq!(obstacle(&ClusterView::default(), true), Some("the cluster has no leader"));
+}
+
+/// Proves HA-756.
+#[test]
+fn a_failed_or_overdue_backup_is_a_problem() {
+    let due = situation(&[("a", true)], Some(Schedule));
+    let mut running = due.clone();
+    running.record.begin("a".into(), Schedule, hour(0), &plain_view());
+    let overdue = "a backup (schedule) has been due for more than 10 minutes, but no healthy member may take it";
+    for (situation, unchanged_ms, expected) in [
+        (situation(&[("a", false), ("a", true)], None), OVERDUE_MS, None),
+        (situation(&[("b", false)], None), 0, Some("the last backup failed on b: exit status: 3")),
+        (due.clone(), OVERDUE_MS - 1, None),
+        (due, OVERDUE_MS, Some(overdue)),
+        (running, OVERDUE_MS, None),
+    ] {
+        assert_eq!(situation.problem(unchanged_ms).map(|it| it.what).as_deref(), expected);
+    }
+}
+
+/// Proves DCS-740.
+#[test]
+fn the_record_is_a_field_of_the_key_operation() {
+    let backups = record(&[("a", true), ("b", false)]);
+    let view = view(&json!({}), &json!({"backups": backups}));
+    assert_eq!(last_good_backup_start(&view), Some(hour(100)));
+    let mut written: Map<String, Value> = Operations::of(&view).into();
+    assert_eq!(Backups::parse(written.get("backups")), backups);
+    hide_output(&mut written);
+    assert_eq!(Backups::parse(written.get("backups")).results[0].output, None);
+
+    let copy: Map<String, Value> = Operations::of(&view).without_pending().into();
+    assert!(!copy.contains_key("backups"));
+    assert_eq!(Backups::parse(Some(&json!({"results": 5}))), Backups::default());
+}
