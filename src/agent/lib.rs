@@ -13,6 +13,7 @@
 mod active_config;
 mod archive;
 mod background_tasks;
+mod backup_service;
 mod clock;
 mod command_handler;
 #[cfg(test)]

@@ -57,6 +57,7 @@ pub async fn run(
         problems.extend_from_slice(&of_disk);
         crate::archive::add_problem(&mut problems, &latest);
         problems.extend(tasks.problem());
+        problems.extend(latest.backup.problem.clone());
         problems.extend(dcs.problem(hathi_dcs::boottime(), latest.settings.timing.ttl_ms()));
         let unusable = credentials.failure();
         problems.extend(unusable.map(|why| Problem::new(ProblemKind::DcsCredentials, &why)));

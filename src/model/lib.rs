@@ -7,6 +7,7 @@
 
 pub mod archive;
 pub mod cluster_history;
+pub mod backup;
 pub mod cluster_notes;
 pub mod cluster_settings;
 pub mod command;

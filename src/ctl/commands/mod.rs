@@ -1,6 +1,7 @@
 //! The commands, one file each.
 
 mod accept_loss;
+mod backup;
 mod completions;
 mod dcs;
 mod doctor;
@@ -73,6 +74,8 @@ pub enum CtlCommand {
     Resume(pause::PauseArguments),
     /// Remove a cluster from the DCS
     Remove(remove::RemoveArguments),
+    /// Take a backup now, or list the last ones
+    Backup(backup::BackupArguments),
     /// Restore the whole cluster to a point in time
     Restore(restore::RestoreArguments),
     /// Upgrade the cluster to another major version of PostgreSQL
@@ -156,6 +159,7 @@ impl CtlCommand {
             Self::Pause(arguments) => pause::run(context, arguments, true).await,
             Self::Resume(arguments) => pause::run(context, arguments, false).await,
             Self::Remove(arguments) => remove::run(context, arguments).await,
+            Self::Backup(arguments) => backup::run(context, arguments).await,
             Self::Restore(arguments) => restore::run(context, arguments).await,
             Self::Upgrade(arguments) => upgrade::run(context, arguments).await,
             Self::ChangePasswords(arguments) => {

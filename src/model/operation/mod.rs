@@ -17,6 +17,7 @@ mod tests;
 
 use crate::archive::ArchiveGap;
 use crate::operation::replication::ReplicationSurvey;
+use crate::backup::Backups;
 use crate::restore::Restore;
 use crate::slot_conditions::{self, SlotCondition, SlotConditions};
 use crate::upgrade::Upgrade;
@@ -208,6 +209,8 @@ pub struct Operations {
     pub archive_gap: Option<ArchiveGap>,
     /// The declared logical slots that have had a position. (HA-730)
     pub logical_slots: SlotConditions,
+    /// The backups, which share the key and are no operation. (DCS-740)
+    pub backups: Backups,
 }
 
 /// Returns the unread record of the pending operation of this kind. A check that an earlier version has requested in
@@ -239,6 +242,7 @@ impl Operations {
             removed: field(Removal::KEY).and_then(Value::as_object).cloned().unwrap_or_default(),
             archive_gap: field(ArchiveGap::KEY).and_then(|gap| ArchiveGap::deserialize(gap).ok()),
             logical_slots: slot_conditions::parse(field(slot_conditions::FIELD)),
+            backups: Backups::parse(field(Backups::KEY)),
         }
     }
 
@@ -252,9 +256,10 @@ impl Operations {
         self.decided.values().chain(&self.pending).filter(|it| it.id() == id).find_map(R::of)
     }
 
-    /// Returns the records that a member keeps on its disk. A copy must never begin an operation again. (HA-503)
+    /// Returns the records that a member keeps on its disk. A copy must never begin an operation again, nor bring back
+    /// the claim of a backup. (HA-503, DCS-740)
     pub fn without_pending(self) -> Self {
-        Self { pending: None, ..self }
+        Self { pending: None, backups: Backups::default(), ..self }
     }
 
     /// Takes over each decided operation that `copy` knows better, and returns whether there was one. A pending
@@ -445,7 +450,9 @@ impl From<Operations> for Map<String, Value> {
         let decided = decided.chain(gap.map(|gap| (ArchiveGap::KEY, gap)));
         let slots = Some(&operations.logical_slots).filter(|slots| !slots.is_empty());
         let slots = slots.map(|slots| (slot_conditions::FIELD, serde_json::json!(slots)));
-        let fields = pending.chain(decided).chain([removed]).chain(slots);
+        let backups = (operations.backups != Backups::default())
+            .then(|| (Backups::KEY, serde_json::to_value(&operations.backups).unwrap_or_default()));
+        let fields = pending.chain(decided).chain([removed]).chain(slots).chain(backups);
         fields.map(|(name, value)| (name.to_owned(), value)).collect()
     }
 }

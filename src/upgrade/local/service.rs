@@ -5,6 +5,7 @@ use crate::local::layout::entries;
 use crate::local::{LocalUpgrader, WORK_LIMIT_MS, column, reports};
 use hathi_dcs::{ClusterView, Dcs, Deadline};
 use hathi_disk::on_disk;
+use hathi_model::backup::last_good_backup_start;
 use hathi_model::operation::{self, OperationStep};
 use hathi_model::restore::is_plain_word;
 use hathi_model::upgrade::{MemberProgress, Upgrade, UpgradeCheck};
@@ -81,7 +82,7 @@ impl LocalUpgrader {
                 };
                 return update(&upgrade.id, &advance).await;
             }
-            let notes = self.conclude(&upgrade).await;
+            let notes = self.conclude(&upgrade, view).await;
             let conclude = |it: &mut Upgrade| {
                 if is_same(it) {
                     it.step = OperationStep::Done;
@@ -135,7 +136,7 @@ impl LocalUpgrader {
     }
 
     /// Collects statistics and runs the backup hook. Returns what is left to the operator.
-    async fn conclude(&self, upgrade: &Upgrade) -> Vec<String> {
+    async fn conclude(&self, upgrade: &Upgrade, view: &ClusterView) -> Vec<String> {
         let mut notes = Vec::new();
         if !upgrade.is_rolled_back {
             let analyzed = self.analyze(upgrade, &mut notes).await;
@@ -154,6 +155,11 @@ impl LocalUpgrader {
         match ran {
             Some(Ok(())) => {}
             Some(Err(why)) => notes.push(format!("Take a full backup, because {why}")),
+            // The section `backup` does what the hook would. (HA-750)
+            None if last_good_backup_start(view).is_some() => notes.push(
+                "A new backup is due, because the earlier ones are of another cluster: see `hathi ctl backup --list`."
+                    .into(),
+            ),
             None => {
                 notes.push("Take a full backup: the earlier ones are of another cluster.".into())
             }

@@ -8,6 +8,7 @@
 
 mod archive_gap;
 mod backup_tools;
+mod backups;
 mod bad_input;
 mod book;
 mod configuration;
