@@ -5,6 +5,7 @@
 //!                                                                          └─ or /operation: archive_gap
 //! ```
 
+use crate::backup::last_good_backup_start;
 use crate::observation::{Observation, ServerStatus};
 use crate::operation::{Operations, UpdateError};
 use crate::problem::{Problem, ProblemKind};
@@ -120,11 +121,6 @@ pub async fn end_gap(dcs: &dyn Dcs, gap: &ArchiveGap, by: Deadline) -> Result<bo
         Ok(all.archive_gap.is_none())
     })
     .await
-}
-
-/// Returns when the last good backup began.
-fn last_good_backup_start(_view: &ClusterView) -> Option<DateTime<Utc>> {
-    None
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@
 #[cfg(test)]
 mod tests;
 
+use crate::archive::archive_gap_since;
 use crate::cluster_settings::ClusterSettings;
 use crate::observation::{Observation, ServerStatus};
 use crate::operation::{OperationStep, legacy};
@@ -171,11 +172,6 @@ pub fn hide_output(operation: &mut Map<String, Value>) {
 /// Returns when the last good backup began, by the clock of the member that took it.
 pub fn last_good_backup_start(view: &ClusterView) -> Option<DateTime<Utc>> {
     Backups::of(view).last_good.map(|run| run.started)
-}
-
-/// Stands in for `crate::archive::archive_gap_since`.
-fn archive_gap_since(_view: &ClusterView) -> Option<DateTime<Utc>> {
-    None
 }
 
 fn data_identity(view: &ClusterView) -> String {

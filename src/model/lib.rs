@@ -6,8 +6,8 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::disallowed_methods))]
 
 pub mod archive;
-pub mod cluster_history;
 pub mod backup;
+pub mod cluster_history;
 pub mod cluster_notes;
 pub mod cluster_settings;
 pub mod command;

@@ -16,8 +16,8 @@ pub mod replication;
 mod tests;
 
 use crate::archive::ArchiveGap;
-use crate::operation::replication::ReplicationSurvey;
 use crate::backup::Backups;
+use crate::operation::replication::ReplicationSurvey;
 use crate::restore::Restore;
 use crate::slot_conditions::{self, SlotCondition, SlotConditions};
 use crate::upgrade::Upgrade;
