@@ -48,6 +48,8 @@ pub struct ClusterHistory {
     pub other_ids: Vec<String>,
     pub present: Lineage,
     pub abandoned: Vec<AbandonedTimeline>,
+    /// The archive should have the WAL of the present data up to here. (PG-925)
+    pub archived: Option<Lsn>,
 }
 
 impl ClusterHistory {
@@ -68,6 +70,7 @@ impl ClusterHistory {
             other_ids,
             present: Lineage { timeline: timeline.unwrap_or(Timeline(1)), ends },
             abandoned: restore.abandoned.clone(),
+            archived: restore.positions.archived,
         }
     }
 
@@ -103,6 +106,7 @@ mod tests {
             other_ids: vec!["old".into()],
             present: Lineage { timeline: Timeline(6), ends: Vec::new() },
             abandoned: vec![ended(9, 11, "old"), ended(2, 13, "new"), ended(5, 15, "new")],
+            archived: None,
         };
         for (id, hour, expected) in [
             ("new", Some(10), Some(2)),

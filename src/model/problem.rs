@@ -195,7 +195,8 @@ impl Problem {
         Self::with_advice(kind, what, kind.advice())
     }
 
-    pub(crate) fn with_advice(kind: ProblemKind, what: &str, advice: &str) -> Self {
+    /// Makes a problem whose advice is not the usual one of its kind.
+    pub fn with_advice(kind: ProblemKind, what: &str, advice: &str) -> Self {
         let what = what.lines().next().unwrap_or_default().to_owned();
         Self {
             kind,

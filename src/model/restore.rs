@@ -4,7 +4,7 @@ use crate::cluster_history::ClusterHistory;
 use crate::operation::replication::ReplicationSurvey;
 use crate::operation::{self, Operation, OperationKind, OperationRecord, OperationStep};
 use chrono::{DateTime, Utc};
-use hathi_dcs::{ClusterView, MemberName, Timeline};
+use hathi_dcs::{ClusterView, Lsn, MemberName, Timeline};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -25,6 +25,8 @@ pub struct Restore {
     /// Their timeline. `/history` does not tell it once a restore has skipped a number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_timeline: Option<Timeline>,
+    #[serde(default, skip_serializing_if = "RestorePositions::is_empty")]
+    pub positions: RestorePositions,
     #[serde(flatten)]
     pub target: RestoreTarget,
     /// The results of the members' checks.
@@ -39,6 +41,24 @@ pub struct Restore {
     /// Why the backup was not recovered, in the step `failed`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
+}
+
+/// Where the WAL of the old data and that of the recovery end. (PG-925)
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestorePositions {
+    /// The cluster had archived its WAL up to here. `None`: it did not archive, or the operator accepts a gap.
+    pub archived: Option<Lsn>,
+    /// The last position that a leader had published.
+    pub written: Option<Lsn>,
+    /// The end of the recovery, from the decision on.
+    pub recovered: Option<Lsn>,
+}
+
+impl RestorePositions {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// The request of the operator.

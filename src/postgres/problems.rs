@@ -1,7 +1,7 @@
 //! Finds the problems of the local server that need an operator. (PG-620)
 
-use crate::data_dir::archive_backlog;
 use crate::data_dir::disk_space::{self, DiskSpace};
+use crate::data_dir::{archive_backlog, wal_link};
 use crate::server::LocalPostgres;
 use hathi_dcs::State;
 use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
@@ -70,7 +70,8 @@ impl LocalPostgres {
             Err(why) => describe_unchecked("pg_wal/archive_status", &why),
         });
         let archive = what.map(|what| Problem::new(ProblemKind::Archive, &what));
-        self.space_problem().into_iter().chain(archive).collect()
+        let link = || self.supervisor.postmaster().and_then(|_| wal_link::problem(data_dir));
+        self.space_problem().or_else(link).into_iter().chain(archive).collect()
     }
 
     /// Returns the problem of a disk that is almost full. Blocks on the disk.

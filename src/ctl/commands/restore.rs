@@ -8,7 +8,7 @@ use crate::outcome::{CtlError, Outcome};
 use chrono::Utc;
 use hathi_dcs::{ClusterView, MemberName, State};
 use hathi_model::operation::{OperationKind, OperationStep, Operations};
-use hathi_model::restore::{Restore, RestoreCheck, RestoreTarget, is_plain_word};
+use hathi_model::restore::{Restore, RestoreCheck, RestorePositions, RestoreTarget, is_plain_word};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -35,6 +35,9 @@ pub struct RestoreArguments {
     /// Restore although the last restore had the same target
     #[arg(long)]
     again: bool,
+    /// Without --time: keep the result although the archive ends before WAL that the cluster has archived
+    #[arg(long, conflicts_with_all = ["time", "cancel"])]
+    accept_gap: bool,
     /// End the restore that is under way; the cluster goes on with its old data
     #[arg(long, conflicts_with_all = ["time", "method", "backup", "timeline", "member", "again"])]
     cancel: bool,
@@ -86,7 +89,7 @@ pub async fn run(context: &Context<'_>, arguments: &RestoreArguments) -> Result<
             last.id
         }
         (_, _, Some(target)) => {
-            let request = RestoreRequest { member: arguments.member.as_deref(), target };
+            let request = RestoreRequest { arguments, target };
             let Some(id) = driver.begin(&request).await? else { return Ok(Outcome::Done) };
             id
         }
@@ -166,6 +169,7 @@ fn new_restore(
         member: chosen.name.clone(),
         system_id: view.initialize.clone().unwrap_or_default(),
         restored_id: None,
+        positions: RestorePositions::default(),
         old_timeline: of_leader.or(newest),
         target,
         checks: BTreeMap::new(),
@@ -194,7 +198,7 @@ fn check_ready(restore: &Restore, view: &ClusterView) -> Result<(), String> {
 
 /// The request for a new restore. (CTL-580)
 struct RestoreRequest<'a> {
-    member: Option<&'a str>,
+    arguments: &'a RestoreArguments,
     target: &'a RestoreTarget,
 }
 
@@ -203,7 +207,10 @@ impl OperationRequest for RestoreRequest<'_> {
 
     fn new_record(&self, id: String, view: &ClusterView) -> Result<Restore, String> {
         check_cluster(view)?;
-        new_restore(id, view, self.member, self.target.clone())
+        let member = self.arguments.member.as_deref();
+        let mut restore = new_restore(id, view, member, self.target.clone())?;
+        restore.positions.archived = view.status.archived.filter(|_| !self.arguments.accept_gap);
+        Ok(restore)
     }
 
     fn awaited_checks(restore: &Restore, view: &ClusterView, waited: Duration) -> Option<String> {
@@ -232,6 +239,8 @@ impl OperationRequest for RestoreRequest<'_> {
         // The leader may have changed while the operator read the plan.
         let of_leader = view.leader_member().and_then(|leader| leader.data.timeline);
         restore.old_timeline = of_leader.or(restore.old_timeline);
+        restore.positions.archived = restore.positions.archived.and(view.status.archived);
+        restore.positions.written = Some(view.status.optime);
         Ok(())
     }
 }
@@ -304,6 +313,18 @@ fn progress(restore: &Restore, view: &ClusterView) -> Option<String> {
     })
 }
 
+/// Returns the line that says where a recovery without `--time` has ended. (PG-925)
+fn describe_end(restore: &Restore) -> Option<String> {
+    let end = restore.positions.recovered.filter(|_| restore.target.time.is_none())?;
+    Some(match restore.positions.written.filter(|written| end < *written) {
+        Some(written) => format!(
+            "Warning: the recovery ended at {end}, and the cluster had written WAL up to {written}; commits between the \
+             two are not restored."
+        ),
+        None => format!("The recovery ended at {end}."),
+    })
+}
+
 /// Prints the progress until the cluster is as safe as before. (CTL-582)
 async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
     let (restore, view) = driver.wait(id, progress).await?;
@@ -317,6 +338,7 @@ async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
     let (console, cluster) = (driver.console, &driver.cluster);
     let result = format!("cluster {} is restored to {}", cluster.name, describe(&restore.target));
     let outcome = driver.conclude::<Restore>(id, DataChange::Return, None, &result).await?;
+    describe_end(&restore).iter().for_each(|it| console.print_line(it));
     restored_version::result(&restore, &view).iter().for_each(|it| console.print_line(it));
     console
         .print_line("Make a new backup now. When you have checked the data, delete the old ones:");

@@ -34,7 +34,8 @@ use std::sync::Arc;
 /// Acquires the leader lock if this member is the healthiest. PostgreSQL runs here, and no member
 /// owns the lock. (section 8)
 pub async fn run_election(cycle: &mut Cycle<'_>) -> Decision {
-    if let Some(decision) = restore_undo::postpone_election(cycle).or_else(|| postpone_race(cycle))
+    if let Some(decision) =
+        restore_undo::postpone_election(cycle).await.or_else(|| postpone_race(cycle))
     {
         return decision;
     }

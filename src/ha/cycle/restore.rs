@@ -20,6 +20,7 @@ use hathi_model::operation::{self, OperationKind, OperationStep, Operations};
 use hathi_model::restore::{AbandonedTimeline, Restore, RestoreCheck, RestoreWork};
 use hathi_model::task::{Task, TaskKind};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
+use hathi_model::upstream::TimelineEnd;
 
 /// Time limit in milliseconds for the check of the directories.
 const CHECK_LIMIT_MS: u64 = 2_000;
@@ -252,33 +253,27 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
         cycle.loop_state.restore.failure = Some(why);
         return Decision::line("a member cannot run the restored data").again_at(cycle.now());
     }
-    let abandoned = abandoned_timelines(cycle, &history).await;
+    let end = end_of_recovery(cycle).await;
+    let until = cycle.ports.clock.wall();
+    let ended = |timeline, system_id| AbandonedTimeline { timeline, until, system_id };
+    // Data from the other side of a major upgrade also end a timeline of their own. (CTL-583)
+    let other_id = restored_id.clone().filter(|id| *id != history.system_id);
+    let own = end.as_ref().zip(other_id).map(|(end, id)| ended(end.timeline, Some(id)));
+    let mut abandoned = vec![ended(history.present.timeline, Some(history.system_id.clone()))];
+    abandoned.extend(own);
     let decide = |it: &mut Restore| {
         it.step = OperationStep::Starting;
         it.abandoned.extend_from_slice(&abandoned);
         it.restored_id.clone_from(&restored_id);
+        it.positions.recovered = end.as_ref().map(|end| end.switch_lsn);
     };
     write(cycle, restore, decide).await;
     Decision::line("the backup is recovered")
 }
 
-/// Returns the timelines that the recovered data end: the cluster's, and their own if they are from the other side of a
-/// major upgrade. (CTL-583)
-async fn abandoned_timelines(
-    cycle: &mut Cycle<'_>,
-    history: &ClusterHistory,
-) -> Vec<AbandonedTimeline> {
+/// Returns the last line in the history of the recovered data; `None`: it was not read in time.
+async fn end_of_recovery(cycle: &mut Cycle<'_>) -> Option<TimelineEnd> {
     let (ports, by) = (cycle.ports, cycle.deadline(CHECK_LIMIT_MS));
-    let until = ports.clock.wall();
-    let system_id = Some(history.system_id.clone());
-    let mut all = vec![AbandonedTimeline { timeline: history.present.timeline, until, system_id }];
-    let own_id = cycle.pg.system_id.as_ref().map(|id| id.as_str().to_owned());
-    if own_id.as_ref().is_some_and(|id| *id != history.system_id)
-        && let Some(control) = ports.postgres.control(by).await
-        && let Some(ends) = ports.postgres.local_history(control.checkpoint_timeline, by).await
-        && let Some(parent) = ends.last()
-    {
-        all.push(AbandonedTimeline { timeline: parent.timeline, until, system_id: own_id });
-    }
-    all
+    let control = ports.postgres.control(by).await?;
+    ports.postgres.local_history(control.checkpoint_timeline, by).await?.last().cloned()
 }

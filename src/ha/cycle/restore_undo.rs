@@ -13,7 +13,9 @@ use crate::cycle::{config_source, gate};
 use crate::decision::Decision;
 use crate::freshness;
 use crate::loop_state::small_parts::UndoState;
+use crate::peers::PROBE_LIMIT_MS;
 use crate::rules::sync;
+use futures::StreamExt;
 use hathi_dcs::{Role, State};
 use hathi_model::decision::Lock;
 use hathi_model::observation::{ControlData, ControlState};
@@ -91,20 +93,32 @@ pub async fn take_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
     Some(Decision::line("taking the leader lock back after the restore").again_at(again_at))
 }
 
-/// Postpones the election while the former leader may come back. The record of a dead agent expires. (HA-721)
-pub fn postpone_election(cycle: &mut Cycle<'_>) -> Option<Decision> {
+/// Postpones the election while the former leader may come back. (HA-721)
+pub async fn postpone_election(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if cycle.pg.is_primary || gate::is_overruled(cycle) {
         return None;
     }
     let now = cycle.now();
-    let since = *cycle.loop_state.restore.undo.as_mut()?.waits_since.get_or_insert(now);
-    let is_announced = cycle.view.members.iter().any(|member| {
+    let waited_ms =
+        now.since(*cycle.loop_state.restore.undo.as_mut()?.waits_since.get_or_insert(now));
+    let announced = cycle.view.members.iter().filter(|member| {
         member.name != *cycle.my_name()
             && OperationKind::awaited_by(&member.data) == Some(OperationKind::Restore)
     });
-    let start_ms = u64::from(cycle.settings.primary_start_timeout) * 1000;
-    let limit_ms =
-        if is_announced { start_ms.max(cycle.settings.timing.ttl_ms()) } else { NOTICE_MS };
+    let announced: Vec<_> =
+        announced.map(|it| (it.name.clone(), it.data.api_url.clone())).collect();
+    let waits = if announced.is_empty() {
+        waited_ms < NOTICE_MS
+    } else if waited_ms < cycle.settings.timing.ttl_ms() {
+        true
+    } else if waited_ms < u64::from(cycle.settings.primary_start_timeout) * 1000 {
+        // The record of a dead agent has expired by now, but not on Kubernetes.
+        let asked = announced.into_iter().filter_map(|(name, url)| Some((name, url?))).collect();
+        let answers = cycle.ports.peers.heartbeats(asked, None, cycle.deadline(PROBE_LIMIT_MS));
+        answers.collect::<Vec<_>>().await.iter().any(|(_, answer)| answer.is_some())
+    } else {
+        false
+    };
     let line = "waiting for the former leader to return after the restore";
-    (now.since(since) < limit_ms).then(|| Decision::line(line).again_at(now.plus(POLL_MS)))
+    waits.then(|| Decision::line(line).again_at(cycle.now().plus(POLL_MS)))
 }

@@ -4,6 +4,7 @@ use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, control, down, member};
 use hathi_dcs::{History, MemberName, Role, State, Stored, Version};
 use hathi_model::command::{RestartConditions, ScheduledRestart};
+use hathi_model::heartbeat::Heartbeat;
 use hathi_model::observation::{ControlState, DataDirContent};
 use hathi_model::operation::{OperationKind, Operations};
 use hathi_model::peers::FailsafeRequest;
@@ -131,16 +132,27 @@ fn the_former_leader_starts_in_place_after_an_undo() {
 #[test]
 fn the_standbys_wait_for_the_former_leader() {
     const LINE: &str = "waiting for the former leader to return after the restore";
-    for (is_gone, later_ms, waits) in
-        [(false, 5_000, true), (true, 5_000, false), (false, 400_000, false)]
-    {
+    for (is_gone, answers, later_ms, waits) in [
+        (false, false, 5_000, true),
+        (true, false, 5_000, false),
+        (false, true, 100_000, true),
+        (false, false, 100_000, false),
+        (false, true, 400_000, false),
+    ] {
         let mut scene = stopped("running", "b");
         scene.cycle();
         let (_, standby) = Scenario::replica().facts();
         let mut scene = scene.set(|world| (world.pg, world.view.operation) = (standby, None));
         assert_eq!(scene.cycle().line, LINE);
-        let came =
-            scene.later(later_ms).set(|world| world.view.members.retain(|_| !is_gone)).cycle();
+        let meanwhile = |world: &mut TestWorld| {
+            world.view.members.retain(|_| !is_gone);
+            for member in &mut world.view.members {
+                member.data.api_url = Some("http://b:8008/patroni".into());
+            }
+            world.probes.clear();
+            world.heartbeats = answers.then(|| ("b", Heartbeat::default())).into_iter().collect();
+        };
+        let came = scene.later(later_ms).set(meanwhile).cycle();
         assert_eq!(came.line == LINE, waits, "{came:?}");
     }
 }

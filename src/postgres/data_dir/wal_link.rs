@@ -11,6 +11,7 @@ use crate::data_dir::old_data::{system_id, with_suffix};
 use crate::data_dir::wal_dir;
 use crate::replication::unfinished_copy;
 use hathi_disk::{remove, sync, sync_parent};
+use hathi_model::problem::{Problem, ProblemKind};
 use rustix::fs::{Access, access};
 use std::ffi::OsString;
 use std::io;
@@ -61,7 +62,7 @@ pub(crate) fn free_place(data_dir: &Path) -> Option<PathBuf> {
 }
 
 /// Moves the WAL of new data to the noted place and links it, unless the method has made a link itself. The server must
-/// be down. If that place cannot be used, the WAL stays where it is, and the log says so.
+/// be down. If that place cannot be used, the WAL stays where it is, and so does the note.
 ///
 /// # Errors
 /// The data have no `pg_wal` now. They are marked as an unfinished copy.
@@ -70,20 +71,30 @@ pub(crate) fn link_again(data_dir: &Path) -> io::Result<()> {
     if let Some(place) = noted_place(data_dir).filter(|_| !wal.is_symlink()) {
         // An agent that is killed meanwhile copies again.
         unfinished_copy::mark(data_dir)?;
-        match clear_place(data_dir, &place).and_then(|()| copy_tree(&wal, &place)) {
-            Ok(()) => {
-                fs_err::remove_dir_all(&wal)?;
-                symlink(&place, &wal)?;
-                sync_parent(&wal)?;
-            }
-            Err(why) => tracing::error!(
-                target: "hathi::postgres",
-                "pg_wal is no longer a link to {}, and the WAL is in the data directory: {why}", place.display()
-            ),
+        if let Err(why) = clear_place(data_dir, &place).and_then(|()| copy_tree(&wal, &place)) {
+            tracing::error!(target: "hathi::postgres", "the WAL is not moved to {}: {why}", place.display());
+            return unfinished_copy::unmark(data_dir);
         }
+        fs_err::remove_dir_all(&wal)?;
+        symlink(&place, &wal)?;
+        sync_parent(&wal)?;
         unfinished_copy::unmark(data_dir)?;
     }
     forget(data_dir)
+}
+
+/// Returns the problem of data that have not got their link back. During a copy that is not known yet.
+pub(crate) fn problem(data_dir: &Path) -> Option<Problem> {
+    let place = noted_place(data_dir).filter(|_| !data_dir.join("pg_wal").is_symlink())?;
+    let what = format!(
+        "pg_wal is no longer a link to {}, so the WAL fills the disk of the data",
+        place.display()
+    );
+    let advice = format!(
+        "make that directory usable and copy this member again, or remove {} to accept it",
+        note_file(data_dir).display()
+    );
+    Some(Problem::with_advice(ProblemKind::DiskSpace, &what, &advice))
 }
 
 /// Removes the WAL of the old data, which a method that keeps the data leaves behind.
@@ -151,7 +162,9 @@ mod tests {
             assert_eq!(fs::read_to_string(at("data/pg_wal/segment")).unwrap(), "new");
             assert!(at("data/pg_wal/archive_status").is_dir());
             assert_eq!(at("volume/thesis").exists(), is_taken);
-            assert!(!unfinished_copy::is_marked(&at("data")) && !note_file(&at("data")).exists());
+            assert!(!unfinished_copy::is_marked(&at("data")));
+            assert_eq!(note_file(&at("data")).exists(), is_taken);
+            assert_eq!(problem(&at("data")).is_some(), is_taken);
         }
     }
 }

@@ -129,7 +129,11 @@ impl Bootstrapper {
             set_aside(data_dir, &begun)?;
             // Without a record the command did not end, and what it left has no target.
             let is_partial = restore_progress::unfinished(data_dir).is_none();
-            if is_partial { remove_tree(data_dir).map(|()| true) } else { Ok(false) }
+            if is_partial {
+                wal_link::remember(data_dir);
+                remove_tree(data_dir)?;
+            }
+            Ok(is_partial)
         });
         if needs_command.await? {
             method.command = format!("env {} {}", shell_words::quote(variable), method.command);
@@ -138,9 +142,9 @@ impl Bootstrapper {
             let control = self.data_dir.control_file(Deadline::in_ms(60_000)).await;
             let old_dir = old_data::place(&settings.data_dir, &id);
             let record = move |data_dir: &Path| {
-                wal_link::link_again(data_dir)?;
                 write_target(&settings, &method, &target)?;
                 restore_check::prepare(data_dir, &old_dir, control.as_ref(), &target, &history)?;
+                wal_link::link_again(data_dir)?;
                 restore_progress::record(data_dir, RestoreStep::Restored)
             };
             self.data_dir.change(OPERATION, record).await?;

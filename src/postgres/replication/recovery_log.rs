@@ -4,6 +4,7 @@
 
 use crate::blocking::run_blocking;
 use crate::config::{CustomBootstrap, PostgresSettings};
+use crate::data_dir::major_version;
 use crate::data_dir::restore_progress::RESTORE_DIR;
 use crate::replication::bootstrap::Bootstrapper;
 use crate::replication::restore_check::NAME_OLDER_BACKUP;
@@ -23,13 +24,15 @@ fn log_file(settings: &PostgresSettings) -> PathBuf {
     settings.data_dir.join(RESTORE_DIR).join("log")
 }
 
-/// Returns the options that make a server write to that file, in English, if these settings ask for it.
+/// Returns the options that make a server write to that file, in English, if these settings ask for it. Such a server
+/// archives nothing: its timeline may yet be undone, and its files wait for the real server. (PG-926)
 pub(super) fn server_options(settings: &PostgresSettings) -> Vec<String> {
     if settings.server_output != Some(log_file(settings)) {
         return Vec::new();
     }
     let options = ["--logging_collector=off", "--log_destination=stderr", "--lc_messages=C"];
-    options.map(str::to_owned).into()
+    let library = (major_version(&settings.data_dir) >= 15).then_some("--archive_library=");
+    options.into_iter().chain(["--archive_command="]).chain(library).map(str::to_owned).collect()
 }
 
 impl Bootstrapper {

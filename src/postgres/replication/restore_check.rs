@@ -1,4 +1,4 @@
-//! Verifies that a restore of the cluster gives the data that were asked for. (PG-920 … PG-923)
+//! Verifies that a restore of the cluster gives the data that were asked for. (PG-920 … PG-925)
 //!
 //! ```text
 //!  the method ──► prepare: pg_control, backup_label ──► the recovery ──► confirm: what it has replayed ──► the decision
@@ -59,6 +59,8 @@ struct Expectation {
     began_before: Option<i64>,
     /// `None`: the operator or the method has chosen the timeline, or the cluster's is not known.
     lineage: Option<Lineage>,
+    /// The position that a recovery without a target has to reach, because the cluster has archived its WAL up to there.
+    archived: Option<Lsn>,
 }
 
 fn expectation_file(data_dir: &Path) -> PathBuf {
@@ -184,7 +186,13 @@ fn judge(
         ));
     }
     let began_before = backup.checkpoint_time.map(|second| second.saturating_add(1));
-    Ok(Expectation { time: time_text, began_before, lineage })
+    let has_target = ["", "_lsn", "_name", "_time", "_xid"]
+        .iter()
+        .any(|kind| setting(&format!("recovery_target{kind}")).is_some());
+    // That is the command of a backup that is meant to be restored without the archive.
+    let reads_archive = setting("restore_command").is_none_or(|command| command != "false");
+    let archived = history.archived.filter(|_| !has_target && reads_archive && lineage.is_some());
+    Ok(Expectation { time: time_text, began_before, lineage, archived })
 }
 
 /// Checks a server that has ended its recovery. A custom bootstrap has no expectation, and passes. (PG-921, PG-922)
@@ -196,14 +204,15 @@ pub(super) async fn confirm(data_dir: &Path, session: &Session) -> Result<(), Pg
             bytes => Ok(Some(serde_json::from_slice(&bytes?)?)),
         }
     };
-    let Some(Expectation { time, began_before, lineage }) = try_blocking(OPERATION, read).await?
+    let Some(Expectation { time, began_before, lineage, archived }) =
+        try_blocking(OPERATION, read).await?
     else {
         return Ok(());
     };
     // A transaction that was replayed has ended after the beginning of the backup, and not after the target.
     let sql = format!(
         "SELECT pg_last_xact_replay_timestamp() IS NOT NULL OR {}::timestamptz >= to_timestamp({}), \
-         left(pg_walfile_name(pg_current_wal_lsn()), 8)",
+         left(pg_walfile_name(pg_current_wal_lsn()), 8), pg_size_bytes(current_setting('wal_segment_size'))",
         time.as_deref().map_or_else(|| "NULL".to_owned(), literal),
         began_before.map_or_else(|| "NULL".to_owned(), |seconds| seconds.to_string()),
     );
@@ -224,7 +233,7 @@ pub(super) async fn confirm(data_dir: &Path, session: &Session) -> Result<(), Pg
     let text = try_blocking(OPERATION, move || fs::read_to_string(file)).await?;
     let mut ancestors = timeline_history::parse(&text);
     // The last line is the end of this recovery.
-    ancestors.pop();
+    let end = ancestors.pop().map(|last| last.switch_lsn);
     if lineage.contradicts(&ancestors) {
         let why = format!(
             "timeline {} in the archive is not the cluster's: compare `hathi ctl history` with the history files \
@@ -233,7 +242,24 @@ pub(super) async fn confirm(data_dir: &Path, session: &Session) -> Result<(), Pg
         );
         return Err(PgError::failed(OPERATION, why));
     }
-    Ok(())
+    let segment_bytes = row.get(2).and_then(|digits| digits.parse::<u64>().ok());
+    let segment_bytes = segment_bytes.unwrap_or(1 << 24);
+    let gap =
+        end.zip(archived).and_then(|(end, archived)| describe_gap(end, archived, segment_bytes));
+    gap.map_or(Ok(()), |why| Err(PgError::failed(OPERATION, why)))
+}
+
+/// Says that the recovery has missed a segment which was archived; `None`: it has not. PostgreSQL takes the first file that
+/// it does not get for the end of the archive. (PG-925)
+fn describe_gap(end: Lsn, archived: Lsn, segment_bytes: u64) -> Option<String> {
+    // The last record that begins in the archive may end in a segment that is not archived.
+    (end.0.saturating_add(segment_bytes) <= archived.0).then(|| {
+        format!(
+            "the archive has a gap, or restore_command fails: the recovery ended at {end}, and the cluster had archived \
+             its WAL up to {archived}; repair that, name a later backup with --backup, or give up the later commits \
+             with --accept-gap"
+        )
+    })
 }
 
 #[cfg(test)]
@@ -250,6 +276,7 @@ mod tests {
             other_ids: vec!["upgraded".into()],
             present: Lineage { timeline: Timeline(3), ends: vec![(Timeline(1), Lsn(0x500))] },
             abandoned: Vec::new(),
+            archived: Some(Lsn(0x900)),
         };
         let usual = Backup {
             system_id: "ours".into(),
@@ -292,6 +319,23 @@ mod tests {
                 Err(why) => why,
             };
             assert!(found.contains(expected), "{backup:?} {auto_conf}: {found}");
+        }
+        for (auto_conf, must_reach_end) in [
+            ("restore_command = 'fetch %f %p'\nrecovery_target_action = 'promote'", true),
+            ("restore_command = 'false'", false),
+            ("recovery_target = 'immediate'", false),
+            ("recovery_target_timeline = '2'", false),
+        ] {
+            let left = judge(&usual, auto_conf, &RestoreTarget::default(), &history).unwrap();
+            assert_eq!(left.archived.is_some(), must_reach_end, "{auto_conf}");
+        }
+    }
+
+    /// Proves PG-925.
+    #[test]
+    fn only_a_whole_segment_is_a_gap() {
+        for (end, is_gap) in [(0x200, true), (0x300, true), (0x3F0, false), (0x500, false)] {
+            assert_eq!(describe_gap(Lsn(end), Lsn(0x400), 0x100).is_some(), is_gap, "{end:X}");
         }
     }
 }

@@ -339,9 +339,31 @@ async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing() {
 
 /// Proves PG-682 and PG-684 for a cluster that has lost all its data: without a time, the whole archive is replayed.
 /// Proves PG-922: the latest timeline of the archive is not followed, because it is not the cluster's.
+/// Proves PG-925 and PG-926: a recovery that ends at a gap fails, and leaves no timeline in the archive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_cluster_without_any_data_is_restored() {
     let (mut cluster, leader, _) = cluster_with_backup(Store::Etcd { members: 1 }).await;
+    let switch_wal =
+        "SELECT pg_walfile_name(pg_switch_wal()) || ' ' || (pg_current_wal_insert_lsn() - '0/0')";
+    let switched = execute(&cluster, leader, switch_wal).await;
+    let (segment, next) = switched.split_once(' ').expect("two words");
+    // The position is a little after the beginning of the next segment.
+    let next = next.parse::<u64>().expect("a position") >> 20 << 20;
+    let etcd = cluster.etcd.as_ref().expect("etcd");
+    let is_published = || async {
+        let status = etcd.value(&format!("/service/{}/status", yaml::SCOPE)).unwrap_or_default();
+        let archived =
+            serde_json::from_str::<Value>(&status).unwrap_or_default()["archived"].as_u64();
+        if archived >= Some(next) { Ok(()) } else { Err(status) }
+    };
+    cluster.wait("the position of the archive", is_published).await;
+    let (archive, hidden) = (cluster.dir().join("archive"), cluster.dir().join("hidden"));
+    std::fs::rename(archive.join(segment), &hidden).expect("a gap");
+    is_refused(&cluster, "--method mine --force", "the archive has a gap").await;
+    assert_eq!(all_have_rows(&cluster, "1 2 3").await, leader, "{}", cluster.report());
+    assert!(!archive.join("00000002.history").exists());
+    std::fs::rename(&hidden, archive.join(segment)).expect("the segment returns");
+
     for i in [(leader + 1) % 3, (leader + 2) % 3, leader] {
         cluster.stop_agent(i).await;
         std::fs::remove_dir_all(cluster.nodes[i].data()).expect("the data go");
@@ -353,6 +375,7 @@ async fn a_cluster_without_any_data_is_restored() {
     }
     let trial = cluster.dir().join("archive/00000002.history");
     std::fs::write(trial, "1\t0/28\ta trial restore\n").expect("a history file");
-    restore(&cluster, "--method mine --force").await;
+    let printed = restore(&cluster, "--method mine --force").await;
+    assert!(printed.contains("recovery ended at"), "{printed}");
     all_have_rows(&cluster, "1 2 3").await;
 }

@@ -175,6 +175,7 @@ impl World {
                     member,
                     system_id,
                     restored_id: None,
+                    positions: Default::default(),
                     old_timeline: view.members.iter().filter_map(|it| it.data.timeline).max(),
                     target: RestoreTarget::default(),
                     checks: BTreeMap::new(),
