@@ -149,6 +149,7 @@ fn the_standbys_wait_for_the_former_leader() {
             for member in &mut world.view.members {
                 member.data.api_url = Some("http://b:8008/patroni".into());
             }
+            world.settings.primary_start_timeout = 300;
             world.probes.clear();
             world.heartbeats = answers.then(|| ("b", Heartbeat::default())).into_iter().collect();
         };
