@@ -318,8 +318,8 @@ fn describe_end(restore: &Restore) -> Option<String> {
     let end = restore.positions.recovered.filter(|_| restore.target.time.is_none())?;
     Some(match restore.positions.written.filter(|written| end < *written) {
         Some(written) => format!(
-            "Warning: the recovery ended at {end}, and the cluster had written WAL up to {written}; commits between the \
-             two are not restored."
+            "Warning: the recovery ended at {end}, and the cluster had written WAL up to {written}; any commit between the \
+             two is not restored."
         ),
         None => format!("The recovery ended at {end}."),
     })
