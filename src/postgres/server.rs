@@ -133,6 +133,11 @@ impl LocalPostgres {
         self.server.settings()
     }
 
+    /// Returns the configured settings in each role that this member can get. (PG-392)
+    pub fn settings_in_each_role(&self) -> Vec<Arc<PostgresSettings>> {
+        Arc::unwrap_or_clone(self.server.active_settings.of_all_roles()).in_each_role()
+    }
+
     /// Returns the archiving of this server as the primary on `timeline`. (PG-950)
     ///
     /// # Errors

@@ -103,7 +103,10 @@ impl Driver<'_> {
         let (mut waited, mut pause, mut printed) = (Duration::ZERO, FIRST_PAUSE, String::new());
         loop {
             let began = Instant::now();
-            let (_, view) = self.wait(id, |_: &R, _| None).await?;
+            let (record, view) = self.wait(id, |_: &R, _| None).await?;
+            if record.replication().before.as_ref() != Some(expectation.before) {
+                return Err(CtlError::refused("the upgrade was rolled back meanwhile"));
+            }
             let mut missing = expectation.missing_standbys(&view);
             let is_at_work = expectation.is_standby_at_work(&view);
             // Each question wakes all members, and a copy may take hours.

@@ -68,6 +68,11 @@ impl ActiveSettings {
         self.current.read().clone()
     }
 
+    /// Returns the configured settings, without those of any one role.
+    pub(crate) fn of_all_roles(&self) -> Arc<PostgresSettings> {
+        self.last_start.lock().all_roles.clone()
+    }
+
     /// Replaces the configured settings.
     pub(crate) fn configure(self: &Arc<Self>, settings: Arc<PostgresSettings>) {
         let before =

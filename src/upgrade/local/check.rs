@@ -7,9 +7,11 @@ use hathi_dcs::{ClusterView, Deadline, boottime};
 use hathi_disk::on_disk;
 use hathi_model::upgrade::{Upgrade, UpgradeCheck};
 use hathi_pgclient::session::literal;
+use hathi_postgres::PostgresSettings;
 use hathi_postgres::data_dir::major_version;
 use hathi_postgres::process::subprocess::CancelSwitch;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// Time in milliseconds for all that the rehearsal leaves out: the stops and starts, and the work of the standbys.
 const UNREHEARSED_MS: u64 = 2_200;
@@ -144,7 +146,18 @@ impl LocalUpgrader {
                 why.replace(&copy, &real)
             )
         };
-        let refused = programs.try_configuration(&directory).await.map_err(refusal)?;
+        let mut refused = programs.try_configuration(&directory).await.map_err(refusal)?;
+        let untried =
+            rules_of_other_roles(&self.postgres.settings(), &self.postgres.settings_in_each_role());
+        if untried.iter().any(|lines| !lines.is_empty()) {
+            let lines = programs.try_access_rules(&directory, untried).await.map_err(refusal)?;
+            // The number of such a line and its file mean nothing to the operator.
+            refused.extend(lines.iter().filter_map(|line| line.split_once(" (")).map(
+                |(_, rest)| {
+                    format!("a line of postgresql.pg_hba or pg_ident for another role ({rest}")
+                },
+            ));
+        }
         check.obstacles.extend(refused.into_iter().map(refusal));
         let session = programs.start_server(&directory, "").await.map_err(refusal)?;
         let available = column(&session, "SELECT name FROM pg_available_extensions").await?;
@@ -169,6 +182,26 @@ impl LocalUpgrader {
         drop(session);
         programs.stop_server(&directory).await.map(|()| collations)
     }
+}
+
+/// Returns the lines of pg_hba.conf and of pg_ident.conf that the member gets when its role changes. Even a lone primary
+/// starts as a standby after a crash. Lines that name a file are left out, because they are tried in another directory.
+fn rules_of_other_roles(
+    own: &PostgresSettings,
+    roles: &[Arc<PostgresSettings>],
+) -> [Vec<String>; 2] {
+    let names_file = |line: &String| {
+        line.trim_start().starts_with("include")
+            || line.split([' ', '\t', ',']).any(|word| word.starts_with('@'))
+    };
+    let untried = |mut lists: BTreeSet<&Vec<String>>, in_use: &Vec<String>| -> Vec<String> {
+        lists.retain(|list| *list != in_use);
+        lists.into_iter().flatten().filter(|line| !names_file(line)).cloned().collect()
+    };
+    [
+        untried(roles.iter().map(|role| &role.pg_hba).collect(), &own.pg_hba),
+        untried(roles.iter().map(|role| &role.pg_ident).collect(), &own.pg_ident),
+    ]
 }
 
 /// Warns if Debian's tools take the upgraded data for a cluster of the old version. (CFG-710)
@@ -237,6 +270,22 @@ fn advice_for(failure: &str, to: u32) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Proves PG-911 (the rules of the other roles).
+    #[test]
+    fn the_rules_of_other_roles_are_tried_once() {
+        let role = |lines: &[&str]| {
+            let mut settings = PostgresSettings::new("a", "main", "/data", 5432);
+            settings.pg_hba = lines.iter().map(|line| (*line).to_owned()).collect();
+            Arc::new(settings)
+        };
+        let primary = role(&["local all all peer"]);
+        let standby = role(&["host all a ::/0 radius", "include more", "local all a,@staff peer"]);
+        let [hba, ident] =
+            rules_of_other_roles(&primary, &[primary.clone(), standby.clone(), standby]);
+        assert_eq!(hba, ["host all a ::/0 radius"]);
+        assert!(ident.is_empty());
+    }
 
     /// Proves CFG-710 (the upgrade).
     #[test]

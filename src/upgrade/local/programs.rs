@@ -272,7 +272,30 @@ impl Programs {
     /// # Errors
     /// It does not start for another reason.
     pub async fn try_configuration(&self, directory: &Path) -> Result<Vec<String>, String> {
-        let started = self.launch(directory, "").await;
+        self.try_start(directory, "").await
+    }
+
+    /// The same with these lines of pg_hba.conf and of pg_ident.conf in place of the member's files.
+    pub async fn try_access_rules(
+        &self,
+        directory: &Path,
+        [hba, ident]: [Vec<String>; 2],
+    ) -> Result<Vec<String>, String> {
+        let private = self.private_dir.path().to_owned();
+        let options =
+            format!("-c hba_file={0}/tried_hba -c ident_file={0}/tried_ident", private.display());
+        on_disk(move || {
+            // A file without an entry is refused.
+            let hba = format!("local all all reject\n{}\n", hba.join("\n"));
+            std::fs::write(private.join("tried_hba"), hba)?;
+            std::fs::write(private.join("tried_ident"), ident.join("\n") + "\n")
+        })
+        .await?;
+        self.try_start(directory, &options).await
+    }
+
+    async fn try_start(&self, directory: &Path, more: &str) -> Result<Vec<String>, String> {
+        let started = self.launch(directory, more).await;
         let log = self.work_dir.join(LOG_FILE);
         let refused = on_disk(move || Ok(reports::refused_lines(&log))).await?;
         match started {

@@ -634,8 +634,16 @@ async fn the_check_uses_the_real_rules_and_warns_of_indexes() {
     let ident = cluster.nodes[leader].data().join("pg_ident.conf");
     std::fs::write(&ident, "staff anna /(\n").expect("a mapping");
     let line = format!("line 1 of {} (staff anna /()", ident.display());
-    is_refused(&cluster, &request(17, ""), &[line.as_str(), "nothing was changed"]).await;
+    let for_replicas = async |lines: serde_json::Value| {
+        let change = json!({"postgresql": {"pg_ident_replica": lines}});
+        let answer = cluster.send(leader, "PATCH", "/config", change).await.expect("an answer");
+        assert_eq!(answer.status, 200, "{}", answer.body);
+    };
+    for_replicas(json!(["staff bert /("])).await;
+    let expected = [line.as_str(), "for another role (staff bert /()", "nothing was changed"];
+    is_refused(&cluster, &request(17, ""), &expected).await;
     std::fs::write(&ident, "").expect("no mapping");
+    for_replicas(json!(null)).await;
 
     let printed = upgrade(&cluster, 17, "").await;
     let (plan, result) = printed.split_once("has begun").expect("an upgrade");
