@@ -5,11 +5,12 @@
 
 use chrono::Utc;
 use hathi_api::Snapshot;
-use hathi_dcs::{Dcs, Deadline, Freshness, Millis, State, Timeline, boottime};
+use hathi_dcs::{Dcs, Deadline, Freshness, Member, Millis, State, Timeline, boottime};
 use hathi_model::archive::{ArchiveGap, ArchiveProgress, end_gap};
 use hathi_model::effects::PgError;
 use hathi_model::observation::ServerStatus;
 use hathi_model::problem::{Problem, ProblemKind};
+use hathi_model::upstream::Upstream;
 use hathi_postgres::LocalPostgres;
 use hathi_postgres::process::archive_catch_up::{ArchiveCatchUp, Predecessor};
 use std::sync::Arc;
@@ -31,6 +32,7 @@ type Snapshots = watch::Receiver<Arc<Snapshot>>;
 pub async fn run(postgres: LocalPostgres, dcs: Arc<dyn Dcs>, mut snapshots: Snapshots) {
     // The last leader before this member, if it has not published how far it had archived.
     let mut unpublished = None;
+    let mut last_leader = None;
     while snapshots.changed().await.is_ok() {
         let snapshot = snapshots.borrow_and_update().clone();
         let Some((view, _)) = &snapshot.view else { continue };
@@ -40,19 +42,30 @@ pub async fn run(postgres: LocalPostgres, dcs: Arc<dyn Dcs>, mut snapshots: Snap
             && leader.name != snapshot.settings.me
         {
             unpublished = (!leader.data.reads_operation).then_some(Predecessor::Silent);
+            last_leader = Some(leader.name.clone());
         }
         let Some(timeline) = serving_timeline(&snapshot) else { continue };
         let predecessor =
             unpublished.take().unwrap_or(Predecessor::Published(view.status.archived));
+        let former = last_leader.take().and_then(|name| server_after_handover(view.member(&name)?));
         if snapshot.postgres.storage.archive == ArchiveProgress::Off {
             continue;
         }
         tokio::select! {
-            () = serve(&postgres, &*dcs, timeline, predecessor) => {}
+            () = serve(&postgres, &*dcs, timeline, predecessor, former.as_ref()) => {}
             () = wait_for_end(&mut snapshots, snapshot.postgres.state_since) => {}
         }
         postgres.set_archive_failure(None);
     }
+}
+
+/// Returns the server of a former leader that has announced its handover. After a crash it may be rewound, and then has
+/// the marks of the new primary in place of its own. (PG-955)
+fn server_after_handover(member: &Member) -> Option<Upstream> {
+    let is_announced = member.data.handover.as_ref().is_some_and(|part| part.announced.is_some());
+    let conn_url = member.data.conn_url.clone().filter(|_| is_announced)?;
+    let name = member.name.clone();
+    Some(Upstream { name, conn_url, remote: false, alias: false, lacks_slot: false })
 }
 
 /// Returns the timeline if this member is the primary of the cluster. The private servers of a bootstrap,
@@ -83,9 +96,10 @@ async fn serve(
     dcs: &dyn Dcs,
     timeline: Timeline,
     predecessor: Predecessor,
+    handed_over_by: Option<&Upstream>,
 ) {
     let archive = repeat(postgres, || postgres.open_archive_catch_up(timeline)).await;
-    let missing = repeat(postgres, || archive.run(predecessor)).await;
+    let missing = repeat(postgres, || archive.run(predecessor, handed_over_by)).await;
     let own_gap = record_gap(dcs, &missing).await;
     repeat(postgres, || archive.publish_progress()).await;
     if let Some(gap) = own_gap {

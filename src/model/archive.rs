@@ -25,7 +25,8 @@ pub enum ArchiveProgress {
     Off,
     /// The server is no primary, or has not seen to the WAL of its predecessor yet.
     Unknown,
-    /// All WAL before this beginning of a segment is archived, or is reported as a gap.
+    /// Each segment that ends before this position is archived, or is reported as a gap. While no segment waits, it is
+    /// the end of the WAL.
     Before(Lsn),
 }
 
@@ -39,10 +40,12 @@ pub fn position_to_publish(status: &Status, pg: &Observation) -> Option<Lsn> {
     }
 }
 
-/// Returns the position from which a standby keeps WAL for the archive; `None`: the leader does not archive. (HA-741)
-pub fn retained_from(status: &Status) -> Option<Lsn> {
-    let oldest = Lsn(status.optime.0.saturating_sub(MAX_RETAINED_BYTES));
-    status.archived.map(|archived| archived.max(oldest))
+/// Returns how far a standby advances a slot that could be at `position`. It stays behind only while segments wait for
+/// the leader's archiver. In an outage of the DCS, `position` goes on while `status` does not. (HA-741)
+pub fn limit_slot_position(status: &Status, position: Lsn) -> Lsn {
+    let oldest = Lsn(position.0.saturating_sub(MAX_RETAINED_BYTES));
+    let waiting = status.archived.filter(|archived| *archived < status.optime);
+    waiting.map_or(position, |archived| position.min(archived.max(oldest)))
 }
 
 /// Files of WAL that a new primary could not bring into the archive. (HA-742)

@@ -118,7 +118,8 @@ impl ProblemKind {
                  data; or remove the slot from the configuration"
             }
             Self::SlotCopy => {
-                "the log of this agent shows why the copy fails; give a member that shall never lead the tag nofailover"
+                "the log of this agent shows why the copy fails, and a failover slot is copied only while its consumer \
+                 reads; give a member that shall never lead the tag nofailover"
             }
             Self::Unresponsive => "look at its processes, its disk and its log",
             Self::Archive => {

@@ -16,6 +16,7 @@ use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State};
 use hathi_ha::{OTHER_SITE, SitePreference, is_in_site, overrule_gate};
 use hathi_model::command::SwitchoverRequest;
 use hathi_model::peers::{PeerStatus, Probe};
+use hathi_model::problem::ProblemKind;
 use hathi_rest::client::HttpAnswer;
 use hathi_rest::decision::{ALL_DECISIONS_PATH, DecisionDocument, parse_log};
 use hathi_rest::status::{StatusDocument, parse_probe};
@@ -114,6 +115,8 @@ struct MemberReport {
     receivers: Vec<(String, String)>,
     /// Its slots that belong to no member and are not declared. (REST-479)
     unknown_slots: Vec<String>,
+    /// Its problem `slot_copy`, which names the declared logical slots that it lacks. (HA-734)
+    slot_problem: Option<String>,
     /// Empty for members that keep no decisions.
     decisions: Vec<DecisionDocument>,
 }
@@ -138,6 +141,11 @@ async fn fetch_report(context: &Context<'_>, member: &Member) -> MemberReport {
         has_status,
         receivers: receivers(&document),
         unknown_slots: document.unknown_slots,
+        slot_problem: document
+            .problems
+            .into_iter()
+            .find(|problem| problem.kind == ProblemKind::SlotCopy.as_str())
+            .map(|problem| problem.what),
         decisions: decisions.and_then(|answer| parse_log(&answer.body)).unwrap_or_default(),
     }
 }
@@ -166,6 +174,7 @@ fn report_of_record(member: &Member) -> MemberReport {
         has_status: false,
         receivers: Vec::new(),
         unknown_slots: Vec::new(),
+        slot_problem: None,
         decisions: Vec::new(),
     }
 }
@@ -427,6 +436,8 @@ fn candidates(
             Some(OTHER_SITE.to_owned())
         } else if !is_synchronous {
             Some("not a synchronous standby".to_owned())
+        } else if request.is_switchover() && report.slot_problem.is_some() {
+            report.slot_problem.clone() // PG-941
         } else {
             let probe =
                 if is_forced { &overrule_gate(report.probe.clone(), view) } else { &report.probe };
@@ -514,6 +525,7 @@ mod tests {
             has_status: true,
             receivers: ["b", "audit"].map(|name| (name.to_owned(), "streaming".to_owned())).into(),
             unknown_slots: Vec::new(),
+            slot_problem: None,
             decisions: Vec::new(),
         };
         ["a", "b", "c", "d"].into_iter().zip(lsns).map(report).collect()
@@ -573,6 +585,19 @@ mod tests {
         let expected = "  failover slots that c does not report as ready: cdc; their consumers may lose their place";
         assert!(has_line(expected), "{lines:?}");
         assert_eq!(lines.iter().filter(|line| line.contains("slots that")).count(), 1, "{lines:?}");
+    }
+
+    /// Proves PG-941 (the plan).
+    #[test]
+    fn a_member_without_a_declared_slot_is_no_candidate_of_a_switchover() {
+        let mut reports = reports([9; 4]);
+        reports[2].slot_problem = Some("no copy of cdc".into());
+        for is_switchover in [true, false] {
+            let request = request(is_switchover, Some("c"));
+            let operation = PlannedOperation::LeaderChange(&request);
+            let lines = Plan::new(&view("a", &json!({})), operation, &reports).lines().join("\n");
+            assert_eq!(lines.contains("c cannot lead: no copy of cdc"), is_switchover, "{lines}");
+        }
     }
 
     /// Proves CTL-370 (slots that are not declared): only those of the leader have consumers.

@@ -331,8 +331,12 @@ impl Cycle<'_> {
         // In an upgrade the positions in `/status` may be those of the other version.
         if !idle || !self.pg.alive || self.loop_state.upgrade_idle_since.is_some() {
             self.loop_state.slot_maintenance.announces_copy = false;
-        } else if let Some(copy) = self.maintain_slots().await {
-            outcome.start = perform::perform(self, Decision::task(copy.name(), copy)).await.start;
+        } else {
+            self.record_slot_conditions().await;
+            if let Some(copy) = self.maintain_slots().await {
+                outcome.start =
+                    perform::perform(self, Decision::task(copy.name(), copy)).await.start;
+            }
         }
         // A slow DCS must not delay a task. It starts now, and the next cycle publishes the record. (HA-317)
         if outcome.start.is_some() || self.is_lease_running_out() {

@@ -32,7 +32,6 @@ impl Cycle<'_> {
             || self.view.leader.is_none()
             || !self.loop_state.has_joined
             || self.settings.pause;
-        self.record_slot_conditions().await;
         let now = self.now();
         let missing = &mut self.loop_state.slot_maintenance.missing;
         if let Some(at) = missing.update(&self.settings, &self.view, &self.pg, now) {
@@ -101,10 +100,12 @@ impl Cycle<'_> {
         Some(Task::CopySlots { source, names: plan.to_copy })
     }
 
-    /// Writes the conditions of the declared logical slots if they have changed. The next cycle repeats a failure. (HA-730)
-    async fn record_slot_conditions(&mut self) {
+    /// Writes the conditions of the declared logical slots if they have changed. The next cycle repeats a failure. It is
+    /// no part of `maintain_slots`, which also runs while the DCS does not answer. (HA-154, HA-730)
+    pub(super) async fn record_slot_conditions(&mut self) {
         let (settings, view, pg) = (&self.settings, &self.view, &self.pg);
         if !self.holds_lock()
+            || pg.state != State::Running
             || slot_loss::judge(settings, view, pg) == slot_loss::recorded(view, pg)
             || config_source::unknown_reason(self).is_some()
             // The key would part the other members from one that reads `/config`. (HA-505)

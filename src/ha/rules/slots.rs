@@ -7,6 +7,7 @@
 use crate::rules::repeat_backoff::RepeatBackoff;
 use crate::rules::{cascade, failover_slots, retained_rows, slot_loss, unknown_slots};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Millis, Status};
+use hathi_model::archive::limit_slot_position;
 use hathi_model::observation::{Observation, ServerStatus, StandbyStatus};
 use hathi_model::settings::{ClusterType, HaSettings, PermanentSlot, PermanentSlotKind};
 use hathi_model::slot_conditions::SlotCondition;
@@ -315,8 +316,8 @@ fn plan_member_slots(
         let position = published.max(published_by_member.get(&name).copied());
         let position = position.filter(|_| !read_here.contains(&name));
         // The next primary archives what the leader has not archived. (HA-741)
-        let retained = hathi_model::archive::retained_from(&view.status).filter(|_| !is_leader);
-        let position = position.map(|lsn| retained.map_or(lsn, |from| lsn.min(from)));
+        let position = position
+            .map(|lsn| if is_leader { lsn } else { limit_slot_position(&view.status, lsn) });
         plan.slots.physical.insert(name, position);
     }
 }

@@ -109,8 +109,8 @@ pub async fn check_slots(
 
 fn describe_refusal(member: &MemberName, slots: &[String]) -> String {
     format!(
-        "{member} lacks the logical slots {}, whose consumers would miss changes; wait until it has them, or give them \
-         up with `hathi ctl failover --candidate {member}`",
+        "{member} lacks the logical slots {}, whose consumers would miss changes; wait until it has them (a failover \
+         slot is copied only while its consumer reads), or give them up with `hathi ctl failover --candidate {member}`",
         slots.join(", ")
     )
 }

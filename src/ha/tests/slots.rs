@@ -581,9 +581,17 @@ fn slots_beside_an_old_leader_move() {
 #[test]
 fn a_standby_keeps_what_the_leader_has_not_archived() {
     const END: u64 = 5 << 30;
-    for (archived, expected) in [(None, END), (Some(END - 64), END - 64), (Some(64), 4 << 30)] {
+    // In an outage of the DCS the positions of the slots come from the leader, and are ahead of `optime`.
+    for (archived, optime, expected) in [
+        (None, END, END),
+        (Some(END), END, END),
+        (Some(END - 64), END, END - 64),
+        (Some(64), END, 4 << 30),
+        (Some(128), 128, END),
+        (Some(64), 128, 4 << 30),
+    ] {
         let mut scene = with_slots(Scenario::replica(), json!({})).set(|script| {
-            script.view.status.optime = Lsn(END);
+            script.view.status.optime = Lsn(optime);
             script.view.status.slots = [("c".to_owned(), Lsn(END))].into();
             script.view.status.archived = archived.map(Lsn);
             script.pg.slots.clear();

@@ -1,4 +1,4 @@
-//! A new primary archives the WAL that its predecessor may not have archived. (PG-950 … PG-954)
+//! A new primary archives the WAL that its predecessor may not have archived. (PG-950 … PG-955)
 //!
 //! PostgreSQL's own archiver does the work, because `archive_library` and the asynchronous mode of pgBackRest work in
 //! no other way. It gets one file at a time, and loses a file with which it fails: a command that refuses a file that
@@ -14,12 +14,14 @@ use crate::replication::divergence::file_name as history_name;
 use crate::replication::timeline_history;
 use crate::replication::wal_record::{is_segment_name, segment_name};
 use crate::sql::monitor::Monitor;
+use crate::sql::remote::connect_to_member;
 use crate::state::ServerState;
 use hathi_dcs::{Deadline, Lsn, Timeline};
 use hathi_model::effects::PgError;
-use hathi_model::upstream::TimelineEnd;
+use hathi_model::upstream::{TimelineEnd, Upstream};
 use hathi_pgclient::session::{Session, SqlError, literal};
 use rustix::process::Signal;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::Command;
@@ -29,6 +31,10 @@ const OPERATION: &str = "archiving the WAL of the former primary";
 const QUERY_LIMIT_MS: u64 = 10_000;
 const FETCH_LIMIT_MS: u64 = 60_000;
 const FILE_LIMIT_MS: u64 = 600_000;
+/// Time in milliseconds that the former primary of a switchover gets to answer as a standby.
+const RETURN_LIMIT_MS: u64 = 15_000;
+/// Lists the marks of a server's archiver. The user for pg_rewind may do that.
+const MARKS_QUERY: &str = "SELECT pg_ls_dir('pg_wal/archive_status', true, false)";
 /// Pause between two looks at the archiver: the first, and the longest.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
 /// Attempts for each file. The archiver succeeds with another file before and after each, so a file that fails in all of
@@ -109,10 +115,15 @@ impl ArchiveCatchUp {
 
     /// Archives the files of earlier timelines, and returns the names of those that the archive still lacks, the oldest
     /// first. It waits as long as the archiver fails, which is a problem of its own. (PG-620)
+    /// `handed_over_by`: the former primary, if it has stopped for a planned change of the leader.
     ///
     /// # Errors
     /// The server or its disk does not answer. The call can be repeated.
-    pub async fn run(&self, predecessor: Predecessor) -> Result<Vec<String>, PgError> {
+    pub async fn run(
+        &self,
+        predecessor: Predecessor,
+        handed_over_by: Option<&Upstream>,
+    ) -> Result<Vec<String>, PgError> {
         if self.has_archived_as_standby || self.wal.timeline.0 < 2 {
             return Ok(Vec::new());
         }
@@ -127,6 +138,12 @@ impl ArchiveCatchUp {
             wal.retain(&history, from)
         };
         let mut files = self.on_disk(retain).await?;
+        if let Some(former) = handed_over_by
+            && !files.is_empty()
+            && self.restore_command().is_none()
+        {
+            files = self.without_archived_by(former, files).await?;
+        }
         // A segment that is not here only shows whether a silent predecessor was further behind. (PG-954)
         let mut may_be_behind = predecessor != Predecessor::Silent;
         let mut fetch: Option<String> = None;
@@ -164,6 +181,37 @@ impl ArchiveCatchUp {
             }
         }
         Ok(missing)
+    }
+
+    /// Returns the files that the former primary has not marked as archived. It archives its last segment while it
+    /// stops, and a strict command would fail with a second copy. (PG-955)
+    async fn without_archived_by(
+        &self,
+        former: &Upstream,
+        files: Vec<InheritedFile>,
+    ) -> Result<Vec<InheritedFile>, PgError> {
+        let (by, mut pause) = (Deadline::in_ms(RETURN_LIMIT_MS), PAUSES.0);
+        let rows = loop {
+            sleep_longer(&mut pause).await;
+            if by.left().is_zero() {
+                return Ok(files);
+            }
+            if let Ok(session) = connect_to_member(&self.server, former, by).await
+                && let Ok(rows) = session.rows(MARKS_QUERY, by).await
+            {
+                break rows;
+            }
+        };
+        let done: BTreeSet<String> = rows
+            .iter()
+            .filter_map(|row| row.try_get(0).ok().flatten()?.strip_suffix(".done"))
+            .map(str::to_owned)
+            .collect();
+        let (archived, left): (Vec<InheritedFile>, Vec<InheritedFile>) =
+            files.into_iter().partition(|file| done.contains(&file.name));
+        self.on_disk(move |wal| archived.iter().try_for_each(|file| wal.mark_done(&file.name)))
+            .await?;
+        Ok(left)
     }
 
     /// True if the archive has one of the segments that are here. Older ones that it lacks have expired then.
@@ -384,7 +432,7 @@ fn first_position(
     predecessor: Predecessor,
 ) -> Option<Lsn> {
     match predecessor {
-        Predecessor::Published(position) => position,
+        Predecessor::Published(position) => position.map(|at| wal.segment_start(at)),
         // The segment before the oldest one here shows whether the predecessor was further behind.
         Predecessor::Silent => {
             wal.oldest_local(history).map(|oldest| Lsn(oldest.0.saturating_sub(wal.segment_bytes)))
@@ -414,7 +462,7 @@ mod tests {
         let history = timeline_history::parse("1\t0/5000100\tx\n");
         for (predecessor, expected) in [
             (Predecessor::Published(None), None),
-            (Predecessor::Published(Some(Lsn(SIZE))), Some(Lsn(SIZE))),
+            (Predecessor::Published(Some(Lsn(SIZE + 64))), Some(Lsn(SIZE))),
             (Predecessor::Remote, Some(Lsn(4 * SIZE))),
             (Predecessor::Silent, Some(Lsn(3 * SIZE))),
         ] {

@@ -1,11 +1,11 @@
 //! The WAL archive is whole after a failover, or the operator knows.
 
 use super::faults::{
-    has_marks, has_no_problem, key_has, leads, lose, make_directory, mark, prepare, start,
+    has_marks, has_no_problem, key, leads, lose, make_directory, mark, prepare, start,
 };
 use super::problems::reports;
 use hathi_test_support::{Cluster, sql};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;
 
@@ -44,15 +44,24 @@ async fn is_archived(cluster: &Cluster, name: &str) {
     cluster.wait(&format!("{name} in the archive"), probe).await;
 }
 
+/// Waits until `/status` says that node `i` has archived all segments that it has finished by now.
+async fn publishes_no_backlog(cluster: &Cluster, i: usize) {
+    let end = sql::value(cluster.nodes[i].pg(), "SELECT pg_current_wal_flush_lsn() - '0/0'").await;
+    let end: u64 = end.expect("a position").parse().expect("a number");
+    let probe = || async {
+        let text = key(cluster, "status").unwrap_or_default();
+        let status: Value = serde_json::from_str(&text).unwrap_or_default();
+        if status["archived"].as_u64() >= Some(end) { Ok(()) } else { Err(text) }
+    };
+    cluster.wait(&format!("{end} as the archived position"), probe).await;
+}
+
 /// Lets the leader finish three segments that it cannot archive, and returns their names. The archive gets the first
 /// one all the same, as if the leader had not published that any more.
 async fn fall_behind(cluster: &mut Cluster) -> [String; 3] {
     start(cluster).await;
     is_archived(cluster, &finish_segment(cluster, 0, "a").await).await;
-    let query = "SELECT (div(pg_current_wal_lsn() - '0/0', size) * size)::bigint \
-                 FROM pg_size_bytes(current_setting('wal_segment_size')) size";
-    let next = sql::value(cluster.nodes[0].pg(), query).await.expect("a position");
-    key_has(cluster, "status", &format!("\"archived\":{next}")).await;
+    publishes_no_backlog(cluster, 0).await;
     fs::write(cluster.nodes[0].dir.join("away"), "").expect("a file");
     let names = [
         finish_segment(cluster, 0, "b").await,
@@ -102,4 +111,22 @@ async fn a_refused_segment_neither_stops_the_archiver_nor_is_a_gap() {
         is_archived(&cluster, &name).await;
     }
     has_no_problem(&cluster, 1).await;
+}
+
+/// Proves PG-955.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switchover_archives_nothing_twice() {
+    let mut cluster = with_strict_archive(false).await;
+    start(&mut cluster).await;
+    mark(&cluster, 0, "a").await;
+    let current = "SELECT pg_walfile_name(pg_current_wal_lsn())";
+    let last = sql::value(cluster.nodes[0].pg(), current).await.expect("a segment");
+    let order = json!({"leader": cluster.nodes[0].name});
+    let answer = cluster.send(0, "POST", "/switchover", order).await.expect("an answer");
+    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    leads(&cluster, 1).await;
+    publishes_no_backlog(&cluster, 1).await;
+    is_archived(&cluster, &last).await;
+    let failures = sql::value(cluster.nodes[1].pg(), "SELECT failed_count FROM pg_stat_archiver");
+    assert_eq!(failures.await.as_deref(), Ok("0"), "{}", cluster.report());
 }

@@ -22,7 +22,7 @@ pub struct Status {
     /// The site of the leader that wrote this record. (HA-404)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current_site: Option<String>,
-    /// Only hathi writes this, and only with archiving: the WAL before this position needs no archiving. (HA-740)
+    /// Only hathi writes this, and only with archiving: each segment that ends before this position is archived. (HA-740)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archived: Option<Lsn>,
 }

@@ -222,7 +222,8 @@ impl Monitor {
         if timeline != wal.timeline {
             return ArchiveProgress::Unknown;
         }
-        if before < wal.segment_start(lsn)
+        let current = wal.segment_start(lsn);
+        if before < current
             && let Ok(turn) = self.marks_reader.clone().try_lock_owned()
         {
             let read = move || {
@@ -238,7 +239,7 @@ impl Monitor {
                 *stored = before;
             }
         }
-        ArchiveProgress::Before(before)
+        ArchiveProgress::Before(if before < current { before } else { lsn })
     }
 
     pub(crate) fn set_next_target_timeline(&self, timeline: Option<Timeline>) {
