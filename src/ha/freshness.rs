@@ -10,6 +10,7 @@ use crate::context::Cycle;
 use crate::decision::Decision;
 use crate::rules::leader_trace::{LeaderTrace, find_leader_trace};
 use hathi_dcs::{ClusterView, Millis, Timeline, Timing};
+use hathi_model::backup::Backups;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -71,7 +72,13 @@ pub fn check_same_cluster(before: &ClusterView, now: &ClusterView) -> Result<(),
     if version(before) != version(now) {
         return Err("/config changed");
     }
-    if before.operation != now.operation {
+    // The claim of a backup is renewed all the time, and no decision depends on it.
+    let records = |view: &ClusterView| {
+        let mut records = view.operation.as_ref()?.value.clone();
+        records.shift_remove(Backups::KEY);
+        Some(records)
+    };
+    if records(before) != records(now) {
         return Err("/operation changed");
     }
     if before.failover != now.failover {
@@ -144,8 +151,14 @@ mod tests {
             |name: &str, version| Some(Leader { name: name.into(), version: Version(version) });
         let status = Status { optime: Lsn(7), ..Status::default() };
         let request = Stored { value: Failover::default(), version: Version(3) };
+        let with = |field: &str, n: u64| {
+            let value = [(field.to_owned(), serde_json::Value::from(n))].into_iter().collect();
+            ClusterView { operation: Some(Stored { value, version: Version(n) }), ..led.clone() }
+        };
         let table = [
             ("nothing", led.clone(), led.clone(), true),
+            ("a backup goes on", with("backups", 1), with("backups", 2), true),
+            ("a restore goes on", with("restore", 1), with("restore", 2), false),
             (
                 "another leader",
                 led.clone(),

@@ -14,7 +14,7 @@ mod tests;
 use crate::archive::archive_gap_since;
 use crate::cluster_settings::ClusterSettings;
 use crate::observation::{Observation, ServerStatus};
-use crate::operation::{OperationStep, legacy};
+use crate::operation::{OperationStep, Operations, legacy};
 use crate::problem::{Problem, ProblemKind};
 use crate::restore::Restore;
 use crate::upgrade::Upgrade;
@@ -28,7 +28,7 @@ pub const RENEWAL_INTERVAL_MS: u64 = 15_000;
 /// Milliseconds after its last renewal at which the runner ends the command.
 pub const CLAIM_LIFETIME_MS: u64 = 45_000;
 /// Milliseconds without a renewal after which other members end a claim. The command has had its time to end by then.
-const CLAIM_EXPIRY_MS: u64 = 60_000;
+pub const CLAIM_EXPIRY_MS: u64 = 60_000;
 /// The pause after the first failure, and the longest one, in milliseconds. It doubles with each failure.
 const RETRY_PAUSE_MS: (u64, u64) = (30_000, 3_600_000);
 /// Milliseconds after which a due backup that has not begun is a problem.
@@ -198,7 +198,8 @@ pub fn running_operation(view: &ClusterView) -> Option<&'static str> {
 pub fn obstacle(view: &ClusterView, is_requested: bool) -> Option<&'static str> {
     if let Some(operation) = running_operation(view) {
         Some(operation)
-    } else if view.is_unlocked() || view.system_id().is_none() {
+    } else if view.is_unlocked() || view.system_id().is_none() || view.config.is_none() {
+        // In a new store the leader takes its lock before it writes `/config`, which may have a pause.
         Some("the cluster has no leader")
     } else if !view.has_operation_key() && legacy::earlier_member(view).is_some() {
         // The first write would create the key, and part that member from the others. (HA-505)
@@ -229,8 +230,15 @@ impl BackupSource {
         let has_standbys =
             others.any(|member| member.data.replication_state.as_deref() == Some("streaming"));
         let timeline = view.leader_member().and_then(|leader| leader.data.timeline);
+        // The leader writes lost records back only while the key is absent, so no claim may create it first. (HA-504)
+        let awaits_key = !view.has_operation_key()
+            && postgres
+                .storage
+                .operations
+                .as_deref()
+                .is_some_and(|it| *it != Operations::default());
         match &postgres.server {
-            _ if postgres.state != State::Running => Self::Unfit,
+            _ if postgres.state != State::Running || awaits_key => Self::Unfit,
             ServerStatus::Primary { .. } if leads => Self::Leader { has_standbys },
             ServerStatus::Standby(_) if leads && is_standby_cluster(view) => {
                 Self::Leader { has_standbys }

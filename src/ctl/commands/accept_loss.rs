@@ -18,7 +18,7 @@ const CREATION_LIMIT_MS: u64 = 20_000;
 pub struct AcceptLossArguments {
     /// Name of the cluster [default: scope of the configuration]
     pub cluster_name: Option<String>,
-    /// A lost logical slot of the configuration; the leader creates it anew, without the changes since its loss
+    /// A lost logical slot of the configuration; the leader creates it again, without the changes since its loss
     #[arg(long, value_name = "NAME", required_unless_present = "archive")]
     pub slot: Option<String>,
     /// The gap in the WAL archive that the leader reports; take a new backup first

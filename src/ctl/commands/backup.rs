@@ -7,7 +7,7 @@ use crate::model::{dynamic_settings, schedule};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Column, Format, Table};
 use chrono::{DateTime, Utc};
-use hathi_model::backup::{self, BackupResult, BackupRun, Backups};
+use hathi_model::backup::{self, BackupResult, BackupRun, Backups, CLAIM_EXPIRY_MS};
 use hathi_model::operation::{Operations, UpdateError};
 use serde_json::Value;
 use std::time::Duration;
@@ -79,7 +79,7 @@ async fn wait(
     request: DateTime<Utc>,
 ) -> Result<BackupResult, CtlError> {
     let (mut changes, mut printed) = (ClusterChanges::of([cluster]), String::new());
-    let mut idle_since = Instant::now();
+    let (mut seen, mut idle_since) = (Backups::default(), Instant::now());
     let serves = |run: &BackupRun| run.request == Some(request);
     loop {
         let line = match cluster.load_view().await {
@@ -90,10 +90,17 @@ async fn wait(
                 }
                 // The last member has its turn after four times `loop_wait`, and notices that within one more.
                 let patience_ms = 6 * dynamic_settings::timing(&view).loop_wait_ms() + 10_000;
-                if backups.running.is_some() {
-                    idle_since = Instant::now();
+                let expiry = Duration::from_millis(CLAIM_EXPIRY_MS + patience_ms);
+                if backups != seen {
+                    (seen, idle_since) = (backups.clone(), Instant::now());
                 }
                 match &backups.running {
+                    Some(run) if idle_since.elapsed() > expiry => {
+                        return Err(CtlError::refused(format!(
+                            "the agent of {} has stopped during a backup, and no other member takes over: start it, or {ADD_SECTION}",
+                            run.member
+                        )));
+                    }
                     Some(run) if serves(run) => format!("{} takes the backup", run.member),
                     _ if backups.requested != Some(request) => {
                         return Err(CtlError::refused(

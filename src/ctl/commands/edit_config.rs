@@ -82,7 +82,14 @@ pub async fn run(
             }
             Err(error) => return Err(error),
         }
-        match write_config(&cluster, &stored, &after).await? {
+        let mut outcome = write_config(&cluster, &stored, &after).await?;
+        // On Kubernetes the version also changes with `/operation`, which a running backup writes every few seconds.
+        if let WriteOutcome::Conflict(now) = &outcome
+            && now.value == stored.value
+        {
+            outcome = write_config(&cluster, now, &after).await?;
+        }
+        match outcome {
             WriteOutcome::Stored => {
                 context.console.print_line("Configuration changed");
                 context.console.set_json_field("changed", true);

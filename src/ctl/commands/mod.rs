@@ -66,7 +66,7 @@ pub enum CtlCommand {
     Reinit(reinit::ReinitArguments),
     /// Discard scheduled restarts or a scheduled switchover
     Flush(flush::FlushArguments),
-    /// Accept the loss of a logical slot, so that the leader creates it anew
+    /// Accept the loss of a logical slot, or a gap in the WAL archive
     AcceptLoss(accept_loss::AcceptLossArguments),
     /// Switch automatic failover off
     Pause(pause::PauseArguments),

@@ -7,6 +7,7 @@ use crate::operations::driver::{Driver, OperationRequest};
 use crate::outcome::{CtlError, Outcome};
 use chrono::Utc;
 use hathi_dcs::{ClusterView, MemberName, State};
+use hathi_model::backup::last_good_backup_start;
 use hathi_model::operation::{OperationKind, OperationStep, Operations};
 use hathi_model::restore::{Restore, RestoreCheck, RestoreTarget, is_plain_word};
 use std::collections::BTreeMap;
@@ -318,8 +319,11 @@ async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
     let result = format!("cluster {} is restored to {}", cluster.name, describe(&restore.target));
     let outcome = driver.conclude::<Restore>(id, DataChange::Return, None, &result).await?;
     restored_version::result(&restore, &view).iter().for_each(|it| console.print_line(it));
-    console
-        .print_line("Make a new backup now. When you have checked the data, delete the old ones:");
+    console.print_line(match last_good_backup_start(&view) {
+        Some(_) => "A new backup is due: see `hathi ctl backup --list`.",
+        None => "Make a new backup now.",
+    });
+    console.print_line("When you have checked the data, delete the old ones:");
     for (name, places) in old_data(&restore) {
         console.print_line(format!("  on {name}: rm -r {places}"));
     }

@@ -2,7 +2,6 @@ use super::BackupReason::*;
 use super::BackupStep::*;
 use super::*;
 use crate::observation::StandbyStatus;
-use crate::operation::Operations;
 use hathi_dcs::{Lsn, Timeline, Version, ViewBuilder};
 use serde_json::json;
 
@@ -169,6 +168,24 @@ fn only_a_healthy_server_is_a_source() {
         assert_eq!(actual, expected, "{name} {:?}", postgres.server);
     }
     assert_eq!(BackupSource::of(&plain_view(), &"a".into(), &Observation::default()), Unfit);
+}
+
+/// Proves HA-754 (a lost key).
+#[test]
+fn no_claim_creates_the_key_before_its_records_are_back() {
+    let records = json!({"removed_members": {"c": {"at": ""}}});
+    let server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(1) };
+    let mut postgres = Observation { server, state: State::Running, ..Observation::default() };
+    for (copy, key, expected) in [
+        (json!({}), json!({}), LEADER),
+        (records.clone(), json!({}), BackupSource::Unfit),
+        (records.clone(), records, LEADER),
+    ] {
+        postgres.storage.operations = Some(Operations::of(&view(&json!({}), &copy)).into());
+        let actual = BackupSource::of(&view(&json!({}), &key), &"a".into(), &postgres);
+        assert_eq!(actual, expected, "{copy} {key}");
+    }
+    assert!(obstacle(&ClusterView { config: None, ..plain_view() }, false).is_some());
 }
 
 /// Proves HA-754.

@@ -386,9 +386,11 @@ pub fn command_line(what: &'static str, text: &str) -> Result<Command, PgError> 
     Ok(command)
 }
 
-/// Runs its arguments beside a process that kills the whole group at the end of the standard input.
-const TETHER: &str =
-    r#"exec 3<&0 </dev/null; (read -r line <&3; kill -KILL 0) >/dev/null 2>&1 & exec "$@" 3<&-"#;
+/// Runs its arguments beside a process that kills the whole group at the end of the standard input. After SIGTERM it
+/// does that at the end of [`GRACE_PERIOD`], because the agent may have ended by then.
+const TETHER: &str = r#"exec 3<&0 </dev/null
+(trap 'sleep 10; kill -KILL 0' TERM; read -r line <&3; kill -KILL 0) >/dev/null 2>&1 &
+exec "$@" 3<&-"#;
 
 /// Runs a command line of the operator that must not outlive the agent. The kernel closes the agent's end of a pipe also
 /// after SIGKILL and at an exec, and the process group of the command is killed then. (HA-755)

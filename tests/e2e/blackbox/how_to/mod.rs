@@ -42,8 +42,8 @@ async fn start_etcd(machines: &mut Machines) -> String {
 #[test]
 fn each_page_has_a_test() {
     let contents = std::fs::read_to_string(crate::checkout().join("docs/SUMMARY.md")).unwrap();
-    // scripts.rs has packages, containers and Kubernetes.
-    let elsewhere = ["install.md", "containers.md", "kubernetes.md"];
+    // scripts.rs has packages, containers and Kubernetes, and consumers.rs runs the SQL of its page.
+    let elsewhere = ["install.md", "containers.md", "kubernetes.md", "consumers.md"];
     let tests =
         [include_str!("mod.rs"), include_str!("set_up.rs"), include_str!("everyday.rs")].concat();
     for title in ["Tutorial", "How to set up a cluster", "How to run a cluster"] {
