@@ -104,7 +104,7 @@ fn draw_case(first: OperationCase, is_complete: bool, random: &mut Random) -> Op
 }
 
 impl World {
-    fn stored_operations(&self) -> Operations {
+    fn stored_operations(&mut self) -> Operations {
         Operations::of(&self.store.view())
     }
 
