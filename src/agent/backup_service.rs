@@ -3,8 +3,9 @@
 //! The service wakes with the views that the cycles publish, and has a timer only while its command runs.
 
 use crate::active_config::ActiveConfig;
+use crate::cycle_views::next_view;
 use crate::publisher::Publisher;
-use chrono::Utc;
+use chrono::{DateTime, Utc};
 use hathi_api::Snapshot;
 use hathi_config::BackupSection;
 use hathi_dcs::{ClusterView, Dcs, Deadline, Millis, boottime};
@@ -34,6 +35,8 @@ pub struct BackupService {
     snapshots: watch::Receiver<Arc<Snapshot>>,
     /// The last situation, and since when this member has seen it.
     seen: Option<(BackupSituation, Millis)>,
+    /// The start of the last good backup, and when this member first saw that by its own wall clock.
+    good_seen: (Option<DateTime<Utc>>, DateTime<Utc>),
 }
 
 impl BackupService {
@@ -43,22 +46,16 @@ impl BackupService {
         publisher: Arc<Publisher>,
         snapshots: watch::Receiver<Arc<Snapshot>>,
     ) -> Self {
-        Self { dcs, configuration, publisher, snapshots, seen: None }
+        Self { dcs, configuration, publisher, snapshots, seen: None, good_seen: (None, Utc::now()) }
     }
 
     /// Runs until the agent ends.
     pub async fn run(mut self) {
         let mut served_at = None;
-        while self.snapshots.changed().await.is_ok() {
-            let snapshot = self.snapshots.borrow_and_update().clone();
-            let Some((view, read_at)) = &snapshot.view else { continue };
-            // Clients of `GET /patroni` cause many snapshots between two cycles.
-            if served_at.replace(*read_at) == Some(*read_at) {
-                continue;
-            }
+        while let Some((snapshot, view)) = next_view(&mut self.snapshots, &mut served_at).await {
             let section = self.configuration.backup_section();
-            match section.filter(|it| it.from_standby || !backup::is_standby_cluster(view)) {
-                Some(section) => self.serve(&section, &snapshot, view).await,
+            match section.filter(|it| it.from_standby || !backup::is_standby_cluster(&view)) {
+                Some(section) => self.serve(&section, &snapshot, &view).await,
                 None => {
                     self.seen = None;
                     self.show(BackupStatus::default());
@@ -87,11 +84,12 @@ impl BackupService {
         if step == BackupStep::Wait {
             return;
         }
-        let sent_at = boottime();
+        let (sent_at, good_seen_at) = (boottime(), self.good_seen.1);
         let take_step = |record: &mut Backups, latest: &ClusterView| {
             let now = Utc::now();
-            let is_same = BackupSituation::of(latest, now, |it| section.schedule.next_after(it))
-                == situation
+            let is_same = BackupSituation::of(latest, now, good_seen_at, |it| {
+                section.schedule.next_after(it)
+            }) == situation
                 && source_in(latest) == member.source;
             if !is_same {
                 return None;
@@ -120,11 +118,14 @@ impl BackupService {
     /// Shows the state of the backups. Returns the situation, and the milliseconds for which it has been the same.
     fn observe(&mut self, section: &BackupSection, view: &ClusterView) -> (BackupSituation, u64) {
         let next_after = |time| section.schedule.next_after(time);
-        let situation = BackupSituation::of(view, Utc::now(), next_after);
+        let (last_good, now) = (backup::last_good_backup_start(view), Utc::now());
+        if last_good != self.good_seen.0 || now < self.good_seen.1 {
+            self.good_seen = (last_good, now);
+        }
+        let situation = BackupSituation::of(view, now, self.good_seen.1, next_after);
         self.seen.take_if(|(seen, _)| *seen != situation);
         let since = self.seen.get_or_insert_with(|| (situation.clone(), boottime())).1;
         let unchanged_ms = boottime().since(since);
-        let last_good = backup::last_good_backup_start(view);
         let too_old_at = last_good.and_then(next_after).and_then(next_after);
         self.show(BackupStatus { problem: situation.problem(unchanged_ms), last_good, too_old_at });
         (situation, unchanged_ms)

@@ -18,6 +18,7 @@ mod clock;
 mod command_handler;
 #[cfg(test)]
 mod config_changes_test;
+mod cycle_views;
 mod dcs_failures;
 mod event_sources;
 mod gone_members;

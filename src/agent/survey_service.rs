@@ -1,6 +1,7 @@
 //! Answers when `hathi ctl restore` or `hathi ctl upgrade` asks for this member's slots, subscriptions and archive. It runs
 //! beside the HA loop, and needs no timer. (PG-945)
 
+use crate::cycle_views::next_view;
 use hathi_api::Snapshot;
 use hathi_dcs::{ClusterView, Dcs, Deadline};
 use hathi_model::operation::{self, OperationRecord, Operations, UpdateError};
@@ -20,16 +21,9 @@ pub async fn run(
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
 ) {
     let mut served_at = None;
-    while snapshots.changed().await.is_ok() {
-        let snapshot = snapshots.borrow_and_update().clone();
-        // Clients of `GET /patroni` cause many snapshots between two cycles.
-        let Some((view, read_at)) = snapshot.view.as_ref().filter(|(_, at)| served_at != Some(*at))
-        else {
-            continue;
-        };
-        served_at = Some(*read_at);
-        let restore = answer::<Restore>(&postgres, &*dcs, view).await;
-        let upgrade = answer::<Upgrade>(&postgres, &*dcs, view).await;
+    while let Some((_, view)) = next_view(&mut snapshots, &mut served_at).await {
+        let restore = answer::<Restore>(&postgres, &*dcs, &view).await;
+        let upgrade = answer::<Upgrade>(&postgres, &*dcs, &view).await;
         if let Err(why) = restore.and(upgrade) {
             tracing::debug!("the report on slots and subscriptions was not written: {why}");
         }

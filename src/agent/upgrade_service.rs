@@ -1,5 +1,6 @@
 //! Gives each new view to the part of a major upgrade that runs beside the HA loop. It needs no timer in an idle agent.
 
+use crate::cycle_views::next_view;
 use hathi_api::Snapshot;
 use hathi_dcs::{Dcs, Deadline, Freshness, State, boottime};
 use hathi_model::operation::OperationKind;
@@ -21,14 +22,7 @@ pub async fn run(
         tracing::warn!("the files of an earlier check for an upgrade stay: {why}");
     }
     let mut served_at = None;
-    while snapshots.changed().await.is_ok() {
-        let snapshot = snapshots.borrow_and_update().clone();
-        // Clients of `GET /patroni` cause many snapshots between two cycles.
-        let Some((view, read_at)) = snapshot.view.as_ref().filter(|(_, at)| served_at != Some(*at))
-        else {
-            continue;
-        };
-        served_at = Some(*read_at);
+    while let Some((snapshot, view)) = next_view(&mut snapshots, &mut served_at).await {
         let fields = [OperationKind::Upgrade.name(), OperationKind::Upgrade.decided_field()];
         if fields.into_iter().all(|field| view.operation_value(field).is_none()) {
             continue;

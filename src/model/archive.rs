@@ -5,7 +5,7 @@
 //!                                                                          └─ or /operation: archive_gap
 //! ```
 
-use crate::backup::last_good_backup_start;
+use crate::backup::Backups;
 use crate::observation::{Observation, ServerStatus};
 use crate::operation::{Operations, UpdateError};
 use crate::problem::{Problem, ProblemKind};
@@ -62,14 +62,10 @@ impl ArchiveGap {
     /// The field of the key `operation`.
     pub const KEY: &str = "archive_gap";
 
-    /// Returns the gap, unless an operator has accepted it or a good backup began after it was found. (HA-743)
+    /// Returns the gap, unless an operator has accepted it or the leader has since taken a good backup. (HA-743)
     pub fn open(view: &ClusterView) -> Option<Self> {
         let gap = Self::deserialize(view.operation_value(Self::KEY)?).ok()?;
-        (!gap.is_ended_by(last_good_backup_start(view))).then_some(gap)
-    }
-
-    fn is_ended_by(&self, backup_start: Option<DateTime<Utc>>) -> bool {
-        backup_start.is_some_and(|start| start > self.found_at)
+        (Backups::of(view).ended_gap != Some(gap.found_at)).then_some(gap)
     }
 
     /// Returns the files as a phrase for the operator.
@@ -151,9 +147,9 @@ mod tests {
         }
     }
 
-    /// Proves HA-742 (the record) and HA-743 (which backup ends a gap).
+    /// Proves HA-742 (the record).
     #[test]
-    fn a_gap_is_open_until_a_later_backup() {
+    fn a_gap_is_a_field_of_the_key_operation() {
         let at = |seconds| DateTime::from_timestamp(seconds, 0).unwrap();
         let gap = ArchiveGap { found_at: at(100), first: "A".into(), last: "C".into() };
         let mut operations = Operations::default();
@@ -165,8 +161,5 @@ mod tests {
         assert_eq!(archive_gap_since(&builder.build()), Some(at(100)));
         assert_eq!(archive_gap_since(&ClusterView::default()), None);
         assert!(gap.problem().what.contains("A to C"));
-        for (start, expected) in [(None, false), (Some(at(99)), false), (Some(at(101)), true)] {
-            assert_eq!(gap.is_ended_by(start), expected, "{start:?}");
-        }
     }
 }

@@ -18,7 +18,7 @@ use crate::operation::{OperationStep, Operations, legacy};
 use crate::problem::{Problem, ProblemKind};
 use crate::restore::Restore;
 use crate::upgrade::Upgrade;
-use chrono::{DateTime, TimeDelta, Utc};
+use chrono::{DateTime, Utc};
 use hathi_dcs::{ClusterView, MemberName, State};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -81,6 +81,9 @@ pub struct BackupRun {
     /// The request that this run serves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<DateTime<Utc>>,
+    /// `found_at` of the gap in the archive that this run ends if it succeeds. (HA-743)
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gap: Option<DateTime<Utc>>,
 }
 
 /// A run that has ended.
@@ -116,6 +119,9 @@ pub struct Backups {
     /// It may be older than all `results`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_good: Option<BackupRun>,
+    /// `found_at` of the last gap in the archive that a backup has ended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ended_gap: Option<DateTime<Utc>>,
 }
 
 impl Backups {
@@ -139,7 +145,9 @@ impl Backups {
         view: &ClusterView,
     ) -> BackupRun {
         let request = self.requested.take();
-        let run = BackupRun { member, reason, started, data: data_identity(view), request };
+        // A standby's backup begins at its last restartpoint, which may be from before the gap.
+        let gap = archive_gap_since(view).filter(|_| view.leader_name() == Some(&member));
+        let run = BackupRun { member, reason, started, data: data_identity(view), request, gap };
         (self.running, self.renewals) = (Some(run.clone()), 0);
         run
     }
@@ -149,6 +157,7 @@ impl Backups {
         self.running = None;
         if result.failure.is_none() {
             self.last_good = Some(result.run.clone());
+            self.ended_gap = result.run.gap.or(self.ended_gap);
         }
         self.results.insert(0, result);
         self.results.truncate(MAX_RESULTS);
@@ -301,16 +310,29 @@ pub enum BackupStep {
 }
 
 impl BackupSituation {
-    /// Reads the situation. `next_after` returns the first time of the schedule after a given one. (HA-750)
+    /// Reads the situation. `next_after` returns the first time of the schedule after a given one. `good_seen_at`: when
+    /// this member first saw the last good backup, by the same clock as `now`. (HA-750)
     pub fn of(
         view: &ClusterView,
         now: DateTime<Utc>,
+        good_seen_at: DateTime<Utc>,
         next_after: impl Fn(DateTime<Utc>) -> Option<DateTime<Utc>>,
     ) -> Self {
         let record = Backups::of(view);
         let outdated = record.last_good.as_ref().map_or(Some(BackupReason::First), |good| {
-            let (gap, scheduled) = (archive_gap_since(view), next_after(good.started));
-            find_outdated(good, &data_identity(view), gap, scheduled, now)
+            // One clock that was years ahead must not end all backups until then. But while that member keeps the schedule
+            // by its own clock, each backup here would make its next one due. So a whole period must pass without one.
+            let missed = next_after(good_seen_at).and_then(&next_after);
+            let is_scheduled =
+                next_after(good.started).into_iter().chain(missed).any(|at| at <= now);
+            if good.data != data_identity(view) {
+                Some(BackupReason::NewData)
+            } else if is_scheduled {
+                // Before the gap, so that standbys keep the schedule while the leader takes no backups.
+                Some(BackupReason::Schedule)
+            } else {
+                archive_gap_since(view).map(|_| BackupReason::ArchiveGap)
+            }
         });
         let obstacle = obstacle(view, record.requested.is_some());
         Self { record, outdated, obstacle }
@@ -344,7 +366,9 @@ impl BackupSituation {
         let prefers_leader =
             matches!(self.outdated, Some(BackupReason::NewData | BackupReason::ArchiveGap));
         let has_failed = self.record.failures().any(|result| result.run.member == *member.name);
-        match (member.source, member.from_standby) {
+        let needs_leader =
+            self.outdated == Some(BackupReason::ArchiveGap) && self.record.requested.is_none();
+        match (member.source, member.from_standby && !needs_leader) {
             (BackupSource::Unfit, _) | (BackupSource::Standby, false) => None,
             (BackupSource::Leader { .. }, false)
             | (BackupSource::Leader { has_standbys: false }, true) => Some(0),
@@ -379,26 +403,6 @@ impl BackupSituation {
             return None;
         };
         Some(Problem::new(ProblemKind::Backup, &what))
-    }
-}
-
-/// Returns why this good backup does not suffice for the data `data`. `gap`: since when the archive may lack WAL;
-/// `scheduled`: the first time of the schedule after the backup. (HA-750)
-fn find_outdated(
-    good: &BackupRun,
-    data: &str,
-    gap: Option<DateTime<Utc>>,
-    scheduled: Option<DateTime<Utc>>,
-    now: DateTime<Utc>,
-) -> Option<BackupReason> {
-    // One clock that was years ahead must not end all backups until then.
-    let is_from_future = good.started.signed_duration_since(now) > TimeDelta::days(1);
-    if good.data != data {
-        Some(BackupReason::NewData)
-    } else if gap.is_some_and(|since| good.started <= since && since < now) {
-        Some(BackupReason::ArchiveGap)
-    } else {
-        (is_from_future || scheduled.is_some_and(|at| at <= now)).then_some(BackupReason::Schedule)
     }
 }
 

@@ -7,7 +7,7 @@ use chrono::{DateTime, Utc};
 use hathi_model::backup::Backups;
 use hathi_model::problem::ProblemKind;
 
-/// Returns nothing for a cluster whose agents take no backups: another program may take them.
+/// Returns nothing for a cluster whose agents have taken no backups: another program may take them.
 pub fn check(backups: &Backups, members: &[MemberFacts], now: DateTime<Utc>) -> Option<Finding> {
     let age = backups.last_good.as_ref().map(|run| {
         let seconds = now.signed_duration_since(run.started).num_seconds().max(0).unsigned_abs();
@@ -15,18 +15,29 @@ pub fn check(backups: &Backups, members: &[MemberFacts], now: DateTime<Utc>) -> 
     });
     let statuses = members.iter().filter_map(|member| member.status.as_ref().ok());
     let mut problems = statuses.flat_map(|status| &status.problems);
-    match problems.find(|problem| problem.kind == ProblemKind::Backup.as_str()) {
-        Some(problem) => {
-            let age = age.as_deref().unwrap_or("there is no good backup");
-            let what = format!("{age}, and {}", problem.what);
-            Some(Finding::error(Check::Backup, "backup", what, &problem.advice))
-        }
-        None => age.map(|age| Finding::good(Check::Backup, "backup", age)),
+    let age = age.as_deref().unwrap_or("there is no good backup");
+    if let Some(problem) = problems.find(|problem| problem.kind == ProblemKind::Backup.as_str()) {
+        let what = format!("{age}, and {}", problem.what);
+        return Some(Finding::error(Check::Backup, "backup", what, &problem.advice));
     }
+    if backups.last_good.is_none() && backups.results.is_empty() {
+        return None;
+    }
+    // Only a member that takes backups has this metric. Before the first good backup it would report the failure.
+    let mut pages = members.iter().filter_map(|member| member.metrics.as_ref().ok());
+    Some(if pages.any(|page| page.sum("hathi_backup_age_seconds").is_some()) {
+        Finding::good(Check::Backup, "backup", age)
+    } else {
+        let what = format!("{age}, and no member that answers takes backups");
+        let advice = "unless another program takes them now, add the section `backup` to the file of each node, \
+                      and reload; a standby cluster also needs backup.from_standby";
+        Finding::warning(Check::Backup, "backup", what, advice)
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::member::Metrics;
     use super::super::member::tests::answered;
     use super::*;
     use serde_json::json;
@@ -44,7 +55,13 @@ mod tests {
             check(backups, members, now).map(|finding| finding.to_string()).unwrap_or_default()
         };
         assert_eq!(line(&Backups::default(), &[]), "");
-        assert_eq!(line(&some, &[]), "ok: backup: the last good backup began 3 h ago, on a");
+        let metrics = Ok(Metrics(r#"hathi_backup_age_seconds{name="b"} 10800"#.into()));
+        let members =
+            [answered("a", json!({})), MemberFacts { metrics, ..answered("b", json!({})) }];
+        let age = "backup: the last good backup began 3 h ago, on a";
+        assert_eq!(line(&some, &members), format!("ok: {age}"));
+        let warning = format!("warning: {age}, and no member that answers takes backups;");
+        assert!(line(&some, &members[..1]).starts_with(&warning));
         assert_eq!(
             line(&Backups::default(), &failing),
             "error: backup: there is no good backup, and one failed; look"

@@ -3,13 +3,27 @@
 use crate::model::cluster_health::{streaming_problems, working_leader};
 use crate::model::consumers::{DataChange, is_declared};
 use crate::model::dynamic_settings;
-use hathi_dcs::{ClusterView, Member, MemberName, State};
+use hathi_dcs::{ClusterView, CopyProgress, Member, MemberName, State};
 use hathi_model::operation::replication::{Archiving, Baseline, ReplicationReport, Reports};
+use std::collections::BTreeMap;
 
 const MEMBER_ADVICE: &str = "`hathi ctl explain` and the log of the member tell why";
 const SLOT_ADVICE: &str = "after a failover its consumer would lose its place; start the consumer, and see `hathi ctl doctor`";
 const ARCHIVE_ADVICE: &str =
     "no later commit could be restored; PostgreSQL's log there shows what archive_command does";
+/// The attempts of a standby that count as progress. One that is well may start, be copied, and start again.
+const MAX_ATTEMPTS: u64 = 3;
+
+/// What a command has seen of the copies and starts of each standby.
+pub type Attempts = BTreeMap<MemberName, StandbyAttempts>;
+
+/// How often a standby has begun a copy or a start, and where it was last.
+#[derive(Debug, Default)]
+pub struct StandbyAttempts {
+    count: u64,
+    is_at_work: bool,
+    progress: Option<CopyProgress>,
+}
 
 /// One protection that is missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,12 +55,31 @@ impl Expectation<'_> {
         self.before.members.iter().filter(is_expected).collect()
     }
 
-    /// True while a standby is copied or starts, which may take hours.
-    pub fn is_standby_at_work(&self, view: &ClusterView) -> bool {
-        self.standbys(view).into_iter().filter_map(|name| view.member(name)).any(|member| {
-            matches!(member.data.state, Some(State::CreatingReplica | State::Starting))
-                && member.data.waits_for.is_none()
-        })
+    /// True while a standby is copied or starts, which may take hours, unless it has had to begin again too often.
+    /// `attempts`: what the earlier calls have seen. (CTL-754)
+    pub fn is_standby_at_work(&self, view: &ClusterView, attempts: &mut Attempts) -> bool {
+        let mut is_at_work = false;
+        for name in self.standbys(view) {
+            let data = view.member(name).map(|member| &member.data).filter(|data| {
+                matches!(data.state, Some(State::CreatingReplica | State::Starting))
+                    && data.waits_for.is_none()
+            });
+            let seen = attempts.entry(name.clone()).or_default();
+            let progress = data.and_then(|data| data.copy_progress.as_ref());
+            let has_gone_back = progress.zip(seen.progress.as_ref()).is_some_and(|(new, old)| {
+                new.step == old.step && new.copied_bytes < old.copied_bytes
+            });
+            if data.is_some() && (!seen.is_at_work || has_gone_back) {
+                seen.count += 1;
+            }
+            // A new attempt may have no progress at first, so the last one is kept.
+            if progress.is_some() || data.is_none() {
+                seen.progress = progress.copied();
+            }
+            seen.is_at_work = data.is_some();
+            is_at_work |= seen.is_at_work && seen.count <= MAX_ATTEMPTS;
+        }
+        is_at_work
     }
 
     /// Returns what the records of the members show: no primary, or standbys that do not stream or are not synchronous.
@@ -199,6 +232,37 @@ mod tests {
             let (before, held_back) = (&before, held_back.as_ref());
             let expectation = Expectation { before, change: DataChange::Return, held_back };
             assert_eq!(clauses(expectation.missing_standbys(&cluster(&changes))), expected);
+        }
+    }
+
+    /// Proves CTL-754 (what counts as progress). Each number is the bytes copied at one look; 0: the copy has failed.
+    #[test]
+    fn a_copy_that_begins_again_and_again_is_no_progress() {
+        let before = baseline(json!({}));
+        let expectation =
+            Expectation { before: &before, change: DataChange::Return, held_back: None };
+        for (looks, expected) in [
+            (vec![1, 2, 2, 2, 2, 3], true),
+            (vec![1, 0], false),
+            (vec![5, 0, 1, 0, 1], true),
+            (vec![1, 0, 1, 0, 1, 0, 1], false),
+            (vec![5, 1, 5, 1, 5, 1, 5], false),
+        ] {
+            let (mut attempts, mut is_at_work) = (Attempts::new(), false);
+            for &copied_bytes in &looks {
+                let state = if copied_bytes == 0 { "stopped" } else { "creating replica" };
+                let mut view = cluster(&[("members/p3", Some(json!({"state": state})))]);
+                view.members.iter_mut().for_each(|member| {
+                    member.data.copy_progress = Some(CopyProgress {
+                        copied_bytes,
+                        total_bytes: None,
+                        remaining_seconds: None,
+                        step: None,
+                    });
+                });
+                is_at_work = expectation.is_standby_at_work(&view, &mut attempts);
+            }
+            assert_eq!(is_at_work, expected, "{looks:?}");
         }
     }
 

@@ -2,7 +2,7 @@
 //! the cluster is as safe as before. (CTL-750, CTL-753, CTL-754)
 
 use crate::model::consumers::{self, DataChange};
-use crate::model::protection::{Expectation, Shortfall};
+use crate::model::protection::{Attempts, Expectation, Shortfall};
 use crate::model::{dynamic_settings, schedule};
 use crate::operations::driver::Driver;
 use crate::outcome::{CtlError, Outcome};
@@ -16,6 +16,8 @@ use tokio::time::Instant;
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 /// Time after which a missing protection is reported. The time in which a standby is copied or starts does not count.
 const PROTECTION_LIMIT: Duration = Duration::from_secs(60);
+/// Time after which a wait without a limit tells how to leave it.
+const HINT_DELAY: Duration = Duration::from_secs(20);
 /// The pause between two looks at the cluster grows from the first to the second.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
@@ -101,6 +103,7 @@ impl Driver<'_> {
         expectation: &Expectation<'_>,
     ) -> Result<Vec<Shortfall>, CtlError> {
         let (mut waited, mut pause, mut printed) = (Duration::ZERO, FIRST_PAUSE, String::new());
+        let (mut attempts, mut hint_at) = (Attempts::new(), Some(Instant::now() + HINT_DELAY));
         loop {
             let began = Instant::now();
             let (record, view) = self.wait(id, |_: &R, _| None).await?;
@@ -108,7 +111,7 @@ impl Driver<'_> {
                 return Err(CtlError::refused("the upgrade was rolled back meanwhile"));
             }
             let mut missing = expectation.missing_standbys(&view);
-            let is_at_work = expectation.is_standby_at_work(&view);
+            let is_at_work = expectation.is_standby_at_work(&view, &mut attempts);
             // Each question wakes all members, and a copy may take hours.
             if !is_at_work || missing.is_empty() {
                 missing = self.ask_for_shortfalls::<R>(id, expectation).await;
@@ -134,6 +137,13 @@ impl Driver<'_> {
                 self.console
                     .print_line(format!("{} waiting: {line}", schedule::message_timestamp()));
                 printed = line;
+            }
+            if hint_at.take_if(|at| is_at_work && *at <= began).is_some() {
+                self.console.print_line(format!(
+                    "{} waiting: a copy or a start has no time limit. Ctrl-C is safe: the agents go on, and `hathi ctl {}` waits again",
+                    schedule::message_timestamp(),
+                    R::KIND.name()
+                ));
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(LONGEST_PAUSE);

@@ -91,6 +91,8 @@ pub struct TestWorld {
     pub next_history: bool,
     pub archives: bool,
     pub waits_for: Option<String>,
+    /// What another writer puts into the key `operation` just before this member's next write of it.
+    pub operation_of_another: Option<Stored<Map<String, Value>>>,
     /// The position with which the leader lock was released.
     pub released: Option<Lsn>,
     pub broken_fence: Option<String>,
@@ -355,6 +357,7 @@ impl Scenario {
             next_history: false,
             archives: false,
             waits_for: None,
+            operation_of_another: None,
             released: None,
             broken_fence: None,
             bad_watchdog: None,
@@ -893,7 +896,16 @@ impl Dcs for TestPorts {
             Record::Status(_) => self.note(Effect::WriteStatus(wire())),
             Record::Failsafe(_) => self.note(Effect::WriteFailsafe(wire())),
             Record::Config(_) => self.note(Effect::WriteConfig),
-            Record::Operation(_) => self.note(Effect::WriteOperation(wire())),
+            Record::Operation(_) => {
+                self.note(Effect::WriteOperation(wire()));
+                if let Some(other) = self.with(|script| script.operation_of_another.take()) {
+                    let is_conflict = matches!(expect, Expect::Absent | Expect::Version(_));
+                    self.with(|script| script.view.operation = Some(other));
+                    if is_conflict {
+                        return Err(DcsError::conflict("operation"));
+                    }
+                }
+            }
             Record::Failover(_) => self.note(Effect::WriteFailover(wire())),
             Record::History(_) => self.note(Effect::WriteHistory(wire())),
             Record::Initialize(value) => {

@@ -93,6 +93,19 @@ fn a_lost_slot_waits_for_the_operator() {
     assert_eq!(problem(&scene), None, "it is not declared any more");
 }
 
+/// Proves HA-502: after a conflict the change is made again, on the records of the other writer.
+#[test]
+fn a_write_of_the_key_is_repeated_after_a_conflict() {
+    let other = json!({"removed_members": {"gone": {"at": ""}}});
+    let other = Stored { value: other.as_object().cloned().unwrap(), version: Version(5) };
+    let mut scene = declared(Scenario::leader(), None, Some(cdc()))
+        .set(|script| script.operation_of_another = Some(other));
+    let came = scene.cycle();
+    let has_both =
+        came.did(like!(WriteOperation(json) if json.contains("gone") && json.contains("kept")));
+    assert!(has_both, "{came:?}");
+}
+
 /// Proves HA-730 (without the key) and HA-733.
 #[test]
 fn a_loss_is_known_without_a_recorded_condition() {

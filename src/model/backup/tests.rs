@@ -2,6 +2,7 @@ use super::BackupReason::*;
 use super::BackupStep::*;
 use super::*;
 use crate::observation::StandbyStatus;
+use chrono::TimeDelta;
 use hathi_dcs::{Lsn, Timeline, Version, ViewBuilder};
 use serde_json::json;
 
@@ -66,24 +67,58 @@ fn first_step(
     (0..5_000).map(step).find(|(_, step)| *step != Wait)
 }
 
+fn gap(found_at: i64) -> Value {
+    json!({"found_at": hour(found_at), "first": "A", "last": "B"})
+}
+
+/// Proves HA-743 (which backup ends a gap). Each run has its member, the gap at its start, and whether it succeeds.
+#[test]
+fn only_a_later_backup_of_the_leader_ends_a_gap() {
+    for (runs, is_open) in [
+        (vec![("a", 2, true)], false),
+        (vec![("a", 2, true), ("b", 2, true)], false),
+        (vec![("b", 2, true)], true),
+        (vec![("a", 2, false)], true),
+        (vec![("a", 1, true)], true),
+    ] {
+        let with = |backups: &Backups, found_at: i64| {
+            view(&json!({}), &json!({"backups": backups, "archive_gap": gap(found_at)}))
+        };
+        let mut backups = Backups::default();
+        for (member, found_at, is_good) in &runs {
+            let view = with(&backups, *found_at);
+            let run = backups.begin((*member).into(), Request, hour(100), &view);
+            let failure = (!is_good).then(String::new);
+            backups.end(BackupResult { run, seconds: None, failure, output: None });
+        }
+        assert_eq!(archive_gap_since(&with(&backups, 2)).is_some(), is_open, "{runs:?}");
+    }
+}
+
 /// Proves HA-750.
 #[test]
 fn a_backup_is_due_for_these_reasons() {
-    let good = record(&[("a", true)]).last_good.unwrap();
-    for (data, gap, now, expected) in [
-        (good.data.as_str(), None, 123, None),
-        (good.data.as_str(), None, 124, Some(Schedule)),
-        (good.data.as_str(), None, 99, None),
-        (good.data.as_str(), None, 75, Some(Schedule)),
-        (good.data.as_str(), Some(99), 102, None),
-        (good.data.as_str(), Some(101), 102, Some(ArchiveGap)),
-        (good.data.as_str(), Some(103), 102, None),
-        ("other", None, 101, Some(NewData)),
+    let daily = |time: DateTime<Utc>| Some(time + TimeDelta::days(1));
+    let backups = record(&[("a", true)]);
+    let (plain, with_gap) =
+        (json!({"backups": backups}), json!({"backups": backups, "archive_gap": gap(101)}));
+    let restored = json!({"backups": backups, "restored": operation("done")});
+    // The backup began at 100. A member that saw it at 50 has a clock that is two days behind.
+    for (key, seen_at, now, expected) in [
+        (&plain, 100, 123, None),
+        (&plain, 100, 124, Some(Schedule)),
+        (&plain, 124, 124, Some(Schedule)),
+        (&plain, 50, 50, None),
+        (&plain, 50, 97, None),
+        (&plain, 50, 98, Some(Schedule)),
+        (&with_gap, 100, 102, Some(ArchiveGap)),
+        (&with_gap, 100, 124, Some(Schedule)),
+        (&restored, 100, 101, Some(NewData)),
+        (&json!({}), 0, 0, Some(First)),
     ] {
-        let actual = find_outdated(&good, data, gap.map(hour), Some(hour(124)), hour(now));
-        assert_eq!(actual, expected, "{data} {gap:?} {now}");
+        let actual = BackupSituation::of(&view(&json!({}), key), hour(now), hour(seen_at), daily);
+        assert_eq!(actual.outdated, expected, "{key} {seen_at} {now}");
     }
-    assert_eq!(BackupSituation::of(&plain_view(), hour(0), |_| None).outdated, Some(First));
 
     let mut rolled_back = operation("done");
     rolled_back["is_rolled_back"] = json!(true);
@@ -128,7 +163,7 @@ fn the_members_take_a_due_backup_in_their_turns() {
         (&due, LEADER, true, Some((20, Begin(Schedule)))),
         (&due, alone, true, Some((0, Begin(Schedule)))),
         (&gap, LEADER, true, Some((0, Begin(ArchiveGap)))),
-        (&gap, Standby, true, Some((20, Begin(ArchiveGap)))),
+        (&gap, Standby, true, None),
         (&hindered, LEADER, false, None),
         (&failed_here, LEADER, false, Some((30, Begin(Retry)))),
         (&failed_here, Standby, true, Some((70, Begin(Retry)))),

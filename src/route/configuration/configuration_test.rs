@@ -68,7 +68,7 @@ fn haproxy_accepts_its_configuration() {
     );
 }
 
-/// Proves CTL-700 (the compose files).
+/// Proves CTL-770 (the compose files).
 #[test]
 fn the_containers_have_the_same_timing() {
     let file = include_str!("../../../docker/haproxy.cfg");

@@ -1,4 +1,4 @@
-//! Finds and ends the transactions that wait for a dead machine. (CTL-702)
+//! Finds and ends the transactions that wait for a dead machine. (CTL-772)
 //!
 //! After `RELOAD` a transaction keeps its server. Keepalives do not end it once a statement is on its way, so it would
 //! hold its place in the pool until the kernel gives up, after a quarter of an hour. `tcp_user_timeout` is no remedy,
@@ -85,7 +85,7 @@ mod tests {
         columns.map(str::to_owned).into_iter().zip(values.map(str::to_owned)).collect()
     }
 
-    /// Proves CTL-702 (which connections count).
+    /// Proves CTL-772 (which connections count).
     #[test]
     fn only_transactions_on_former_servers_count() {
         let servers = [
@@ -101,7 +101,7 @@ mod tests {
         assert_eq!(former_servers(&servers, &databases), BTreeMap::from([expected]));
     }
 
-    /// Proves CTL-702 (a running machine is left alone).
+    /// Proves CTL-772 (a running machine is left alone).
     #[tokio::test]
     async fn a_machine_that_accepts_or_refuses_is_running() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -281,7 +281,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Closes the connections of each database in which a transaction waits for a dead machine. (CTL-702)
+    /// Closes the connections of each database in which a transaction waits for a dead machine. (CTL-772)
     async fn kill_stuck_databases(&mut self) -> Result<(), String> {
         let databases = dead_servers::stuck_databases(&self.settings.admin).await;
         let databases = databases.map_err(|why| self.describe_error(&why))?;
