@@ -107,7 +107,10 @@ async fn cluster_with_backup(store: Store) -> (Cluster, usize, [String; 2]) {
     let fetch = format!("touch {dir}/notes/replays; {}; cp {dir}/archive/%f %p", hold("holds-wal"));
     let change = json!({
         "bootstrap": {"mine": {"command": format!("{dir}/method"), "recovery_conf": {"restore_command": fetch}}},
-        "postgresql": {"parameters": {"archive_mode": "on", "archive_command": format!("cp %p {dir}/archive/%f")}}
+        // An automatic ANALYZE commits, and would end a recovery that must find no commit after its target.
+        "postgresql": {"parameters": {
+            "archive_mode": "on", "archive_command": format!("cp %p {dir}/archive/%f"), "autovacuum": "off"
+        }}
     });
     for i in 0..cluster.nodes.len() {
         cluster.change_file(i, |file| yaml::merge(file, &change));
