@@ -261,6 +261,9 @@ impl World {
         }
         let name = self.nodes[node].name.clone();
         let plans = orders.planned.remove(&(node, life)).unwrap_or_default();
+        // The agent may take a schedule that is still on its way after this restart has begun. (seed 892)
+        let on_its_way = plans.iter().filter(|plan| !plan.accepted).copied().collect();
+        orders.planned.insert((node, life), on_its_way);
         let window = self.window_us(node);
         // The clock was set a moment ago, and the agent may have read it before or after.
         let Some(now) = self.wall_of(node, window) else { return };
