@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  no entry ──► kept ──► lost, or outdated ──► accepted ──► kept
-//!     the leader has it    the leader lacks it   the operator    the leader has made it anew
+//!     the leader has it    the leader lacks it   the operator    the leader has created it again
 //! ```
 //! `/status` cannot remember this: a restore, an upgrade and every Patroni that leads replace that key.
 

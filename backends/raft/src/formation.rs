@@ -303,7 +303,7 @@ async fn ask_contacts(node: &RaftNode) -> Round {
                 round.has_history = true;
                 let listed = listing.members.values().map(|(addr, _)| addr.clone());
                 sightings.contacts.extend(listed.filter(|addr| *addr != node.config.self_addr));
-                // A member that has heard its first leader but not its first entry knows of nobody.
+                // The list is empty between the first message of a leader and the first entry of the log.
                 if settled && !listing.members.is_empty() {
                     round.term = round.term.max(term);
                     round.listings.push(listing);

@@ -13,7 +13,7 @@ const RESERVE_BYTES: u64 = 16 << 20;
 /// The most WAL that is counted: the default of `max_wal_size`. A new copy has no backlog for slots or for the archive.
 const MAX_WAL_BYTES: u64 = 1 << 30;
 
-/// Measures each file system that has the data directory, the WAL or a tablespace. The present data stand in for the backup,
+/// Measures each file system that has the data directory, the WAL or a tablespace. It takes the size of the present data for that of the backup,
 /// whose size is not known. Files that were not reached at `by` do not count. Blocks on the disk.
 ///
 /// # Errors

@@ -14,7 +14,7 @@ const RESERVE_BYTES: u64 = 256 << 20;
 /// Bytes of the empty relation that pg_upgrade makes before it links the old file in its place.
 const EMPTY_RELATION_BYTES: u64 = 8 << 10;
 
-/// Returns what the file systems lack, each with what to do. `relations` are linked, and all other files are made anew.
+/// Returns what the file systems lack, each with what to do. `relations` are linked, and all other files are written again.
 pub fn obstacles(data_dir: &Path, relations: &HashSet<String>) -> io::Result<Vec<String>> {
     let (mut obstacles, mut catalogs) = (Vec::new(), 0_u64);
     let device = |path: &Path| fs_err::metadata(path).map(|meta| meta.dev());
