@@ -107,7 +107,7 @@ impl World {
         let needed = self.timeline(source) != self.timeline(node);
         self.say(node, 32, |_| format!("rewound to {name} (needed: {needed})"));
         if needed {
-            self.rewind_slots(node, source);
+            self.rewind_slots(node, source, self.wal.shared(mine, from));
         }
         if let Some(data) = &mut self.server(node).data {
             data.half_written = None;

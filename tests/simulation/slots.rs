@@ -94,12 +94,16 @@ impl SlotDirectory {
     }
 
     /// Applies pg_rewind, and what the agent does about slots before the next start. (PG-573)
-    fn rewind_to(&mut self, source: &Self) {
+    /// `shared`: the last position that both histories have.
+    fn rewind_to(&mut self, source: &Self, shared: u64) {
         self.oldest = source.oldest;
         for from in self.kept_from.values_mut() {
             *from = (*from).max(source.oldest);
         }
         self.slots.retain(|_, slot| slot.logical.is_none());
+        for slot in self.slots.values_mut() {
+            slot.restart = slot.restart.min(shared);
+        }
         let logical = source.slots.iter().filter(|(_, slot)| slot.logical == Some(Decoding::Plain));
         for (name, slot) in logical.filter(|(_, slot)| !slot.lost) {
             self.slots.insert(name.clone(), slot.clone());
@@ -310,10 +314,10 @@ impl World {
     }
 
     /// Applies what pg_rewind and the agent do to the slots of the node.
-    pub fn rewind_slots(&mut self, node: usize, source: usize) {
+    pub fn rewind_slots(&mut self, node: usize, source: usize, shared: Tip) {
         let from = self.slot_directory(source).cloned();
         if let (Some(from), Some(directory)) = (from, self.slot_directory(node)) {
-            directory.rewind_to(&from);
+            directory.rewind_to(&from, shared.lsn);
         }
         self.slots.consumer.forget_copy(node);
     }

@@ -1,16 +1,19 @@
 //! The slots of a server that pg_rewind returns to another server's history. (PG-573)
 //!
 //! pg_rewind removes all slots of its target. Without its slot a cascading standby waits for 5 s before it asks
-//! again, and nothing keeps the WAL of an absent member. So physical slots come back as they were. The state
-//! of a logical slot belongs to the old history: it is read from the source. PostgreSQL copies failover slots
-//! itself.
+//! again, and nothing keeps the WAL of an absent member. So physical slots come back, at a position that both
+//! histories share. The state of a logical slot belongs to the old history: it is read from the source. PostgreSQL
+//! copies failover slots itself.
 
 use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
+use crate::data_dir::backup_label::redo_start;
 use crate::replication::slots::logical_slots::{slot_files_after_rewind, write_slot};
 use crate::state::ServerState;
+use hathi_dcs::Lsn;
 use hathi_model::slots::SlotFiles;
 use hathi_model::upstream::Upstream;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -19,6 +22,10 @@ const FILE_MAGIC: u32 = 0x0105_1CA1;
 /// The place of the database's oid in that file, behind a header of 16 bytes and the name. A physical slot has
 /// the oid 0. All versions from 13 to 19 have it there.
 const DATABASE_AT: usize = 80;
+/// The place of `restart_lsn`, in the same versions.
+const RESTART_LSN: Range<usize> = 96..104;
+/// The place of the checksum, which covers all that follows it.
+const CHECKSUM: Range<usize> = 4..8;
 /// PostgreSQL's default of `max_replication_slots`.
 const DEFAULT_MAX_SLOTS: usize = 10;
 
@@ -57,6 +64,20 @@ pub(super) fn is_physical(state: &[u8]) -> Option<bool> {
     (number(0)? == FILE_MAGIC).then_some(number(DATABASE_AT)? == 0)
 }
 
+/// Returns the file of a physical slot with a position of at most `limit`. A position on the discarded timeline would
+/// keep no WAL, and PostgreSQL moves no slot back. `None`: the file is damaged, and PostgreSQL would not start with it.
+fn limit_position(mut state: Vec<u8>, limit: Lsn) -> Option<Vec<u8>> {
+    let checksum = |state: &[u8]| crc32c::crc32c(&state[CHECKSUM.end..]).to_ne_bytes();
+    let position = u64::from_ne_bytes(state.get(RESTART_LSN)?.try_into().ok()?);
+    if state[CHECKSUM] != checksum(&state) {
+        return None;
+    }
+    state[RESTART_LSN].copy_from_slice(&position.min(limit.0).to_ne_bytes());
+    let new_checksum = checksum(&state);
+    state[CHECKSUM].copy_from_slice(&new_checksum);
+    Some(state)
+}
+
 /// Writes the slots that pg_rewind removed. A failure is only logged, because the agent creates missing
 /// slots after the start.
 pub(super) async fn restore_slots(
@@ -66,7 +87,11 @@ pub(super) async fn restore_slots(
     source: &Upstream,
 ) {
     let value = |name: &str| settings.parameters.get(name).map(String::as_str);
-    let mut files = own.physical;
+    let data_dir = settings.data_dir.clone();
+    // Without a label pg_rewind had nothing to do, and has left the slots alone.
+    let Some(redo) = run_blocking(move || redo_start(&data_dir)).await.flatten() else { return };
+    let limited = |(name, state)| Some((name, limit_position(state, redo.lsn)?));
+    let mut files: SlotFiles = own.physical.into_iter().filter_map(limited).collect();
     // Without this level PostgreSQL does not start with a logical slot.
     if !own.logical.is_empty() && !source.remote && value("wal_level") == Some("logical") {
         match slot_files_after_rewind(server, source, &own.logical).await {
@@ -123,7 +148,7 @@ mod tests {
         state
     }
 
-    /// Proves PG-573 (which slots come back): physical ones as they were, unless pg_rewind had nothing to do.
+    /// Proves PG-573 (which slots come back): the physical ones, unless pg_rewind had nothing to do.
     #[test]
     fn physical_slots_come_back() {
         let dir = tempfile::tempdir().unwrap();
@@ -145,6 +170,23 @@ mod tests {
         std::fs::remove_dir_all(slots.join("node2")).unwrap();
         assert_eq!(write_missing(dir.path(), &own.physical).unwrap(), ["node2"]);
         assert_eq!(std::fs::read(slots.join("node2/state")).unwrap(), physical);
+    }
+
+    /// Proves PG-573 (the position).
+    #[test]
+    fn a_slot_comes_back_on_the_common_history() {
+        let slot_at = |position: u64| {
+            let mut state = state(0);
+            state[RESTART_LSN].copy_from_slice(&position.to_ne_bytes());
+            let checksum = crc32c::crc32c(&state[8..]);
+            state[CHECKSUM].copy_from_slice(&checksum.to_ne_bytes());
+            state
+        };
+        for (before, after) in [(0, 0), (400, 400), (500, 500), (9_000, 500)] {
+            assert_eq!(limit_position(slot_at(before), Lsn(500)), Some(slot_at(after)), "{before}");
+        }
+        assert_eq!(limit_position(state(0), Lsn(500)), None, "a wrong checksum");
+        assert_eq!(limit_position(vec![0; 90], Lsn(500)), None, "too short");
     }
 
     #[test]

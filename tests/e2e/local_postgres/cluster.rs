@@ -101,6 +101,8 @@ async fn a_diverged_primary_is_rewound() {
     beta.sql("CREATE TABLE new_way(x int)").await;
     beta.pg.checkpoint(soon()).await.unwrap();
     alpha.sql("CREATE TABLE old_way(x int)").await;
+    alpha.sql("CHECKPOINT").await;
+    alpha.sql("SELECT pg_create_physical_replication_slot('on_old_way', true)").await;
     alpha.kill_postmaster();
     alpha.exited().await;
     assert_eq!(alpha.pg.local_end(soon()).await, None, "not before it is recovered");
@@ -123,6 +125,8 @@ async fn a_diverged_primary_is_rewound() {
     let now = alpha.observe().await;
     assert_eq!(now.role, Role::Replica);
     assert!(now.slots.iter().any(|slot| slot.name == "beta"), "pg_rewind removed it: {now:?}");
+    let slot = now.slots.iter().find(|slot| slot.name == "on_old_way").unwrap();
+    assert!(slot.restart_lsn.is_some_and(|lsn| lsn <= source.ends[0].switch_lsn), "{slot:?}");
     eventually("the new table is there", async || {
         alpha.try_sql("SELECT * FROM new_way").await.is_ok()
     })
