@@ -74,7 +74,9 @@ async fn sessions_outlast_a_replacement_and_a_stall() {
     ] {
         machines.run(1, event).await;
         machines.shows(1, "hathi ctl health", "db1 leads, 2 replicas stream").await;
-        assert_eq!(ended().await, before, "{event}");
+        let after = ended().await;
+        let logs = machines.run(1, "tail -n 30 /mnt/db1.log /mnt/db4.log").await;
+        assert_eq!(after, before, "{event}\n{logs}");
     }
 }
 
