@@ -7,12 +7,12 @@ use crate::cycle::{config_source, gate, restore_undo, standby_cluster};
 use crate::decision::{Decision, DemotionCause};
 use crate::freshness;
 use crate::peers::PROBE_LIMIT_MS;
-use crate::rules::election_votes::{Proof, SyncConstraint, VoteCount};
+use crate::rules::election_votes::{self, Proof, SyncConstraint, VoteCount};
 use crate::rules::eligibility::{Ineligible, LocalCandidate, RaceCriteria};
 use crate::rules::leader_trace::{LeaderTrace, find_leader_trace};
 use crate::rules::schedule::ScheduleState;
 use crate::rules::sites::SitePreference;
-use crate::rules::sync::{self, active_record};
+use crate::rules::sync::active_record;
 use crate::rules::{eligibility, race_backoff, timeline_origin};
 use crate::switchover::request;
 use crate::sync::{detachment, succession};
@@ -25,7 +25,6 @@ use hathi_dcs::{
 };
 use hathi_model::decision::Lock;
 use hathi_model::observation::{ServerStatus, SynchronousCommit};
-use hathi_model::peers::Probe;
 use hathi_model::task::Task;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::BTreeSet;
@@ -310,9 +309,7 @@ fn is_named_in_sync(cycle: &Cycle<'_>) -> bool {
 
 /// The `/sync` that binds this election, if there is one. (8.2, 8.3)
 fn sync_constraint(cycle: &Cycle<'_>) -> Option<SyncConstraint> {
-    let record = active_record(&cycle.settings, &cycle.view)?.value.clone();
-    let needs_votes = sync::needs_votes(&cycle.settings, &record);
-    Some(SyncConstraint { record, needs_votes })
+    SyncConstraint::of(&cycle.settings, &cycle.view)
 }
 
 /// Checks whether this member may lead when an operator requested a switchover or failover and
@@ -525,7 +522,8 @@ async fn compare_with_peers(
     cycle: &mut Cycle<'_>,
     request: Option<&Failover>,
 ) -> Result<(), RaceRefusal> {
-    let constraint = sync_constraint(cycle);
+    let automatic = RaceCriteria::of(&cycle.settings, &cycle.view);
+    let constraint = automatic.constraint.clone();
     let me = local_candidate(cycle)?;
     let mut sites = SitePreference::of(&cycle.view, request);
     // A member of the preferred site may answer, and yet be cut off from the DCS. (HA-404)
@@ -538,26 +536,19 @@ async fn compare_with_peers(
     if !updated_members.is_empty() && is_leaderless_for(cycle, UPDATED_FIRST_MS) {
         updated_members.clear();
     }
-    let lag = cycle.settings.maximum_lag_on_failover;
-    let lag_limit = request.is_none().then_some((cycle.view.status.optime, lag));
-    // Then the votes show what a failover loses, and the lag does not. (HA-461)
-    let do_votes_decide = constraint.is_some()
-        && cycle.settings.standby_cluster.is_none()
-        && sync::do_commits_wait(&cycle.view)
+    let lag_limit = automatic.leader_lsn_and_lag.filter(|_| request.is_none());
+    let do_votes_decide = election_votes::do_votes_decide(&cycle.settings, &cycle.view)
         && cycle.pg.replication.commit != SynchronousCommit::Local;
     // The better member may be cut off from the DCS, or may run Patroni and refuse. (HA-466)
     let is_overdue = do_votes_decide && is_leaderless_for_ttl(cycle);
     let yielded_races = std::mem::take(&mut cycle.loop_state.election.yielded_races);
+    let last_leader = old_view.as_ref().and_then(|view| view.leader_name().cloned());
     let criteria = RaceCriteria {
         leader_lsn_and_lag: lag_limit.filter(|_| !do_votes_decide),
-        cluster_timeline: eligibility::required_timeline(&cycle.settings, &cycle.view),
-        former_leader: match &constraint {
-            Some(constraint) => constraint.record.leader.clone(),
-            None => old_view.as_ref().and_then(|view| view.leader_name().cloned()),
-        },
-        constraint: constraint.clone(),
+        former_leader: automatic.former_leader.clone().or(last_leader),
         sites,
         updated_members,
+        ..automatic
     };
     let refusal = |ineligible: Ineligible| (ineligible.rule(), ineligible.to_string());
     eligibility::check_self(&me, &criteria).map_err(refusal)?;
@@ -600,7 +591,10 @@ async fn compare_with_peers(
                     let me = refresh_own_position(cycle, &me, lsn).await;
                     eligibility::check_peer(&me, &criteria, &peer, &probe)
                 }
-                Ok(()) => check_last_resort(cycle, &criteria, &peer, &probe),
+                Ok(()) => {
+                    let (name, view) = (cycle.my_name(), &cycle.view);
+                    eligibility::check_last_resort(name, view, &criteria, &peer, &probe)
+                }
                 checked => checked,
             };
             match checked {
@@ -669,21 +663,6 @@ fn may_be_own_status(cycle: &Cycle<'_>, me: &LocalCandidate) -> bool {
     let is_other = |name| sync_constraint(cycle).is_some_and(|it| !it.is_leader(name));
     me.timeline <= history.cluster_timeline().unwrap_or(Timeline(1))
         && !last_promoted.is_some_and(is_other)
-}
-
-/// Lets a member outside `/sync` give way to one that is named, can lead, and is not about to stop. (HA-094)
-fn check_last_resort(
-    cycle: &Cycle<'_>,
-    criteria: &RaceCriteria,
-    peer: &MemberName,
-    probe: &Probe,
-) -> Result<(), Ineligible> {
-    let gives_way =
-        criteria.constraint.as_ref().is_some_and(|it| it.is_last_resort(cycle.my_name()))
-            && eligibility::can_take_over(probe, Lsn(0), u64::MAX, criteria.cluster_timeline)
-                .is_ok()
-            && !cycle.view.member(peer).is_some_and(|member| member.data.nosync());
-    if gives_way { Err(Ineligible::NotSynchronous(peer.clone())) } else { Ok(()) }
 }
 
 /// Checks that the votes prove that this member has every confirmed commit. If they do not, it fetches the WAL that it lacks.

@@ -169,9 +169,8 @@ pub fn is_outside_map(cycle: &Cycle<'_>, member: &MemberName) -> bool {
     let promise_ms = promise::max_promise_duration_ms(cycle.settings.timing);
     let was_on =
         cycle.loop_state.failsafe.last_enabled_at.is_some_and(|at| now.since(at) <= promise_ms);
-    let map = cycle.view.failsafe.as_ref().map(|map| &map.0);
     (cycle.settings.failsafe_mode || was_on)
-        && map.is_some_and(|map| !map.is_empty() && !map.contains_key(member.as_str()))
+        && cycle.view.failsafe.as_ref().is_some_and(|map| map.excludes(member))
         && !is_mutated(Mutation::RaceOutsideFailsafe)
 }
 

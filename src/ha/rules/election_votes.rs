@@ -5,9 +5,10 @@
 //! lead, or whose PostgreSQL is down, votes like any other.
 
 use crate::rules::eligibility::LocalCandidate;
-use crate::rules::sync::is_same_name;
+use crate::rules::sync::{self, is_same_name};
 use hathi_dcs::{ClusterView, Lsn, MemberName, SyncState, Timeline};
 use hathi_model::peers::{PeerStatus, Probe};
+use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// The `/sync` that binds this election.
@@ -44,7 +45,21 @@ pub struct VoteCount {
     pub wal_source: Option<MemberName>,
 }
 
+/// True if the votes show what a failover loses, so that the lag of a candidate does not count. (HA-461)
+pub fn do_votes_decide(settings: &HaSettings, view: &ClusterView) -> bool {
+    sync::active_record(settings, view).is_some()
+        && settings.standby_cluster.is_none()
+        && sync::do_commits_wait(view)
+}
+
 impl SyncConstraint {
+    /// Returns the `/sync` that binds an election, if there is one.
+    pub fn of(settings: &HaSettings, view: &ClusterView) -> Option<Self> {
+        let record = sync::active_record(settings, view)?.value.clone();
+        let needs_votes = sync::needs_votes(settings, &record);
+        Some(Self { record, needs_votes })
+    }
+
     pub fn is_leader(&self, member: &MemberName) -> bool {
         self.record.leader.as_ref().is_some_and(|leader| is_same_name(leader, member))
     }

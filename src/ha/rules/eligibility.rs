@@ -35,6 +35,21 @@ pub struct RaceCriteria {
     pub updated_members: Vec<MemberName>,
 }
 
+impl RaceCriteria {
+    /// Returns the criteria of an automatic failover, as far as the settings and the view give them.
+    pub fn of(settings: &HaSettings, view: &ClusterView) -> Self {
+        let constraint = SyncConstraint::of(settings, view);
+        Self {
+            leader_lsn_and_lag: Some((view.status.optime, settings.maximum_lag_on_failover)),
+            cluster_timeline: required_timeline(settings, view),
+            former_leader: constraint.as_ref().and_then(|it| it.record.leader.clone()),
+            constraint,
+            sites: SitePreference::of(view, None),
+            updated_members: Vec::new(),
+        }
+    }
+}
+
 /// A reason why this member may not lead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ineligible {
@@ -213,6 +228,20 @@ pub fn check_peer(
         return Err(Ineligible::NotUpdated(peer.clone()));
     }
     Ok(())
+}
+
+/// Lets `me`, if it is outside `/sync`, give way to a member that is named, can lead, and is not about to stop. (HA-094)
+pub fn check_last_resort(
+    me: &MemberName,
+    view: &ClusterView,
+    criteria: &RaceCriteria,
+    peer: &MemberName,
+    probe: &Probe,
+) -> Result<(), Ineligible> {
+    let gives_way = criteria.constraint.as_ref().is_some_and(|it| it.is_last_resort(me))
+        && can_take_over(probe, Lsn(0), u64::MAX, criteria.cluster_timeline).is_ok()
+        && !view.member(peer).is_some_and(|member| member.data.nosync());
+    if gives_way { Err(Ineligible::NotSynchronous(peer.clone())) } else { Ok(()) }
 }
 
 /// Returns the members that a rolling update has replaced, if it has yet to replace `me`. That is concluded if `me` has

@@ -1,6 +1,6 @@
 //! The record `failsafe`: the members that a leader asks while the DCS is down.
 
-use crate::json;
+use crate::{MemberName, json};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -20,6 +20,11 @@ impl Failsafe {
                 .filter_map(|(name, url)| Some((name, url.as_str()?.to_owned())))
                 .collect(),
         ))
+    }
+
+    /// True if the map keeps this member out of elections. An empty map excludes no member. (HA-092)
+    pub fn excludes(&self, member: &MemberName) -> bool {
+        !self.0.is_empty() && !self.0.contains_key(member.as_str())
     }
 
     /// The value as it is written to the DCS.
