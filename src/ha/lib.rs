@@ -39,7 +39,7 @@
 //! peers
 //! failsafe    freshness    upstream
 //! context     member_record
-//! lease       loop_state   promise
+//! lease       loop_state   promise    survival
 //! decision    events       rules
 //! ```
 //!
@@ -61,6 +61,7 @@
 //! | `member_record` | what this member publishes about itself |
 //! | `lease` | the lease of the leader lock, and the keeper that renews it |
 //! | `loop_state` | what one cycle leaves to the next, in one part for each situation |
+//! | `survival` | the rules of the election, run on the records: what a loss of machines would lead to |
 //! | `decision` | what a situation asks for: the `Action`, and every cause of a demotion or of a release of the lock |
 //! | `events` | the queue into the loop |
 //! | `rules` | small decisions from facts alone: eligibility, divergence, slots, schedules, backoffs |
@@ -86,6 +87,7 @@ mod promise;
 mod recording;
 mod rules;
 mod shutdown;
+pub mod survival;
 mod switchover;
 mod sync;
 mod task;

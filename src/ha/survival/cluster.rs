@@ -1,0 +1,365 @@
+//! The cluster as its records show it, and the forecast for one loss.
+
+use crate::rules::election_votes;
+use crate::rules::eligibility::RaceCriteria;
+use crate::rules::sites::{StandbyPlace, place_standby};
+use crate::rules::sync::{self, is_same_name};
+use crate::survival::election;
+use crate::survival::outcome::{Cause, Forecast};
+use hathi_dcs::{ClusterView, Lsn, Member, MemberData, MemberName, Role, State, Timeline, Voters};
+use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::fast_failover::{FastFailoverMode, Obstacle, check_armed};
+use hathi_model::peers::{PeerStatus, Probe};
+use hathi_model::settings::{CrossSiteMode, HaSettings, RemotePrimary, SynchronousMode};
+use std::collections::BTreeSet;
+
+/// Bytes by which a standby that streams may exceed `maximum_lag_on_failover` and still count as level. The position of its
+/// slot is as old as the leader's, so the first margin only has to cover a burst of WAL. Its own record may be a `loop_wait`
+/// older. (HA-761)
+const SLOT_MARGIN: u64 = 16 << 20;
+const RECORD_MARGIN: u64 = 256 << 20;
+
+/// A member whose PostgreSQL runs as a standby. No other member is counted on, because its record has no position.
+pub struct Standby<'a> {
+    pub name: &'a MemberName,
+    pub data: &'a MemberData,
+    /// The answer that it would give in an election, and below the same as the rules take it.
+    pub status: PeerStatus,
+    pub probe: Probe,
+    /// `/failsafe` keeps it out of elections. (HA-092)
+    pub is_outside_map: bool,
+    /// `/sync` names it, or binds no election.
+    pub is_named: bool,
+    /// It would stream from a leader.
+    follows: bool,
+}
+
+impl Standby<'_> {
+    /// True if this standby would get an answer from the other one.
+    pub fn reaches(&self, other: &Standby<'_>) -> bool {
+        !self.data.unreachable_members.contains(other.name)
+    }
+}
+
+/// What all forecasts for one view have in common.
+pub struct Cluster<'a> {
+    pub view: &'a ClusterView,
+    /// The owner of the leader lock, unless it is known to be down.
+    pub leader: Option<&'a Member>,
+    /// Sorted by name.
+    pub standbys: Vec<Standby<'a>>,
+    /// With the limit of the lag, even if the votes decide.
+    pub criteria: RaceCriteria,
+    pub do_votes_decide: bool,
+    /// The position of the standbys of which any one may be ahead of the others. (HA-761)
+    pub level: Lsn,
+    settings: HaSettings,
+    /// The servers of the embedded store that do not answer.
+    gone: Vec<&'a str>,
+}
+
+/// All that the rules know of a machine. The losses of two machines with equal traits have the same effect.
+#[derive(PartialEq)]
+struct Traits<'a> {
+    /// Set if a record refers to the machine by its name, as that of the leader does.
+    name: Option<MemberName>,
+    is_store_voter: bool,
+    is_in_failsafe: bool,
+    is_named_in_sync: bool,
+    standby: Option<StandbyTraits<'a>>,
+}
+
+#[derive(PartialEq)]
+struct StandbyTraits<'a> {
+    position: (Option<Timeline>, Lsn),
+    abstains: bool,
+    can_vote: bool,
+    follows: bool,
+    nosync: bool,
+    refuses_sessions: bool,
+    replicatefrom: Option<MemberName>,
+    unreachable_members: &'a [MemberName],
+    /// Set only if the site decides whether commits are confirmed.
+    site: Option<&'a str>,
+}
+
+impl<'a> Cluster<'a> {
+    pub fn of(view: &'a ClusterView) -> Self {
+        let settings = stored_settings(view);
+        let gone = view.store.as_ref().map(|store| store.gone_names()).unwrap_or_default();
+        let is_there = |member: &&Member| !gone.contains(&member.name.as_str());
+        let leader = view.leader_member().filter(is_there).filter(|it| !is_down(it.data.state));
+        let criteria = RaceCriteria::of(&settings, view);
+        // Only this obstacle shows a `synchronous_commit` that is not set in `/config`.
+        let obstacle = leader.and_then(|it| it.data.fast_failover.as_ref()?.obstacle.as_deref());
+        let do_votes_decide = election_votes::do_votes_decide(&settings, view)
+            && obstacle != Some(Obstacle::SynchronousCommit.as_str());
+        let running: Vec<&Member> = view
+            .members
+            .iter()
+            .filter(is_there)
+            .filter(|member| leader.is_none_or(|leader| leader.name != member.name))
+            .filter(|member| member.data.state == Some(State::Running))
+            .filter(|member| matches!(member.data.role, Some(Role::Replica | Role::StandbyLeader)))
+            .collect();
+        // A leader goes on writing, so a standby that does not stream falls behind those that do.
+        let furthest =
+            running.iter().filter_map(|it| it.data.lsn()).fold(view.status.optime, Lsn::max);
+        let level = Lsn(furthest.0.saturating_add(u64::from(leader.is_some())));
+        let as_standby = |member: &'a Member| {
+            let (name, data) = (&member.name, &member.data);
+            let is_streaming = data.replication_state.as_deref() == Some("streaming");
+            let lsn = if is_streaming {
+                lagging_position(&settings, view, member).unwrap_or(level)
+            } else {
+                data.lsn()?
+            };
+            let status = PeerStatus {
+                in_recovery: true,
+                lsn,
+                timeline: data.timeline,
+                nofailover: data.nofailover(),
+                failover_priority: data.failover_priority(),
+                site: data.site.clone(),
+                // The record does not tell WAL that is missing from WAL that has diverged.
+                ineligible: data.waits_for.clone(),
+                is_diverged: data.waits_for.is_some(),
+                ..PeerStatus::default()
+            };
+            Some(Standby {
+                name,
+                data,
+                probe: Probe::Answered(status.clone()),
+                status,
+                is_outside_map: settings.failsafe_mode
+                    && view.failsafe.as_ref().is_some_and(|map| map.excludes(name)),
+                is_named: criteria.constraint.as_ref().is_none_or(|it| it.record.names(name)),
+                follows: (is_streaming || leader.is_none())
+                    && data.waits_for.is_none()
+                    && !data.tag_is_truthy("nostream"),
+            })
+        };
+        let standbys = running.into_iter().filter_map(as_standby).collect();
+        Self { view, leader, standbys, criteria, do_votes_decide, level, settings, gone }
+    }
+
+    pub fn is_gone(&self, name: &MemberName) -> bool {
+        self.gone.contains(&name.as_str())
+    }
+
+    pub fn survivors(&self, lost: &[MemberName]) -> Vec<&Standby<'a>> {
+        self.standbys.iter().filter(|standby| !lost.contains(standby.name)).collect()
+    }
+
+    /// Returns what follows from this loss. (HA-760)
+    pub fn forecast(&self, lost: &[MemberName]) -> Forecast {
+        let outcome = match self.leader.filter(|leader| !lost.contains(&leader.name)) {
+            Some(leader) => self.keep_leader(leader, lost),
+            None => self.fail_over(lost),
+        };
+        outcome.unwrap_or_else(Forecast::Outage)
+    }
+
+    fn keep_leader(&self, leader: &Member, lost: &[MemberName]) -> Result<Forecast, Cause> {
+        let survivors = self.survivors(lost);
+        let is_missing = |voter: &MemberName| {
+            !survivors.iter().any(|it| it.follows && is_same_name(it.name, voter))
+        };
+        let constraint = self.criteria.constraint.as_ref();
+        let commits_wait = self.do_votes_decide
+            && constraint.is_some_and(|it| it.record.is_blocking_set(is_missing));
+        // A leader gives up a standby only after it has written `/sync`. (HA-762)
+        let needs_no_store = self.settings.pause || self.is_accepted_by_all(leader, lost);
+        if commits_wait || !needs_no_store {
+            self.check_majority(lost)?;
+        }
+        self.check_commits(&leader.name, &leader.data, &survivors)?;
+        Ok(Forecast::LeaderStays { leader: leader.name.clone(), commits_wait })
+    }
+
+    fn fail_over(&self, lost: &[MemberName]) -> Result<Forecast, Cause> {
+        let survivors = self.survivors(lost);
+        if survivors.is_empty() {
+            return Err(Cause::NoCandidate(Vec::new()));
+        }
+        self.check_election_is_held(lost)?;
+        let candidates = election::find_candidates(self, &survivors)?;
+        for candidate in &candidates {
+            self.check_commits(candidate.name, candidate.data, &survivors)?;
+        }
+        let at_once = self.leader.is_some()
+            && self.settings.fast_failover == FastFailoverMode::On
+            && check_armed(self.view).is_ok()
+            && survivors.iter().all(|one| survivors.iter().all(|other| one.reaches(other)));
+        Ok(Forecast::Failover {
+            candidates: candidates.iter().map(|it| it.name.clone()).collect(),
+            // A standby cluster confirms no commits.
+            may_lose_commits: !self.do_votes_decide && self.settings.standby_cluster.is_none(),
+            at_once,
+        })
+    }
+
+    /// Checks what any automatic election needs.
+    pub fn check_election_is_held(&self, lost: &[MemberName]) -> Result<(), Cause> {
+        if self.settings.pause || self.settings.pause_is_unclear {
+            return Err(Cause::Paused);
+        }
+        self.check_majority(lost)
+    }
+
+    /// The servers of another DCS are not among the machines of the cluster. (HA-762)
+    fn check_majority(&self, lost: &[MemberName]) -> Result<(), Cause> {
+        let servers = self.view.store.iter().flat_map(|store| &store.servers);
+        let servers = servers.filter(|server| server.is_voter);
+        let voters = Voters::count(servers.clone().map(|server| {
+            server.gone_since.is_none() && !lost.iter().any(|name| name.as_str() == server.name)
+        }));
+        if voters.total == 0 || voters.failures_survived().is_some() {
+            return Ok(());
+        }
+        let gone = servers.filter(|server| server.gone_since.is_some());
+        let gone = gone.map(|server| MemberName::from(server.name.as_str())).collect();
+        Err(Cause::NoMajority { voters, gone })
+    }
+
+    /// True if failsafe mode lets the leader go on without the DCS. (HA-154)
+    fn is_accepted_by_all(&self, leader: &Member, lost: &[MemberName]) -> bool {
+        let answers = |name: MemberName| {
+            self.view.member(&name).is_some()
+                && !self.is_gone(&name)
+                && !lost.contains(&name)
+                && !leader.data.unreachable_members.contains(&name)
+        };
+        self.settings.failsafe_mode
+            && self.view.failsafe.as_ref().is_some_and(|map| {
+                map.0.contains_key(leader.name.as_str())
+                    && map.0.keys().all(|name| answers(name.as_str().into()))
+            })
+    }
+
+    fn is_strict(&self) -> bool {
+        sync::is_requested(&self.settings)
+            && self.settings.synchronous.strict
+            && self.settings.do_commits_wait
+    }
+
+    /// Checks that a client could commit with this member as the leader. (HA-763)
+    fn check_commits(
+        &self,
+        primary: &MemberName,
+        data: &MemberData,
+        survivors: &[&Standby<'_>],
+    ) -> Result<(), Cause> {
+        if data.refuses_sessions {
+            return Err(Cause::RefusesSessions(primary.clone()));
+        }
+        let others = || survivors.iter().filter(|it| it.follows && it.name != primary);
+        let can_be_chosen = |standby: &Standby<'_>| {
+            let mode = self.settings.synchronous.cross_site;
+            let place = place_standby(mode, data.site.as_deref(), standby.data.site.as_deref());
+            let upstream = standby.data.replicatefrom().filter(|from| from != standby.name);
+            let cascades = upstream.is_some_and(|from| others().any(|it| *it.name == from));
+            place != StandbyPlace::Excluded && !standby.data.nosync() && !cascades
+        };
+        if self.is_strict() && !others().any(|standby| can_be_chosen(standby)) {
+            return Err(Cause::NoSynchronousStandby(primary.clone()));
+        }
+        Ok(())
+    }
+
+    /// Groups the machines that no rule tells apart, with the leader first. Those that are gone are left out. (HA-764)
+    pub fn group(&self, mut machines: Vec<MemberName>) -> Vec<Vec<MemberName>> {
+        let leader = self.leader.map(|leader| &leader.name);
+        machines.retain(|name| !self.is_gone(name));
+        machines.sort_by_key(|name| Some(name) != leader);
+        let mut referred_to: BTreeSet<MemberName> = leader.into_iter().cloned().collect();
+        referred_to.extend(self.criteria.former_leader.clone());
+        for member in &self.view.members {
+            referred_to.extend(member.data.unreachable_members.iter().cloned());
+            referred_to.extend(member.data.replicatefrom());
+        }
+        let mut groups: Vec<(Traits<'a>, Vec<MemberName>)> = Vec::new();
+        for name in machines {
+            let traits = self.traits(&name, &referred_to);
+            match groups.iter().position(|(known, _)| *known == traits) {
+                Some(index) => groups[index].1.push(name),
+                None => groups.push((traits, vec![name])),
+            }
+        }
+        groups.into_iter().map(|(_, names)| names).collect()
+    }
+
+    fn traits(&self, name: &MemberName, referred_to: &BTreeSet<MemberName>) -> Traits<'a> {
+        let view = self.view;
+        let do_sites_count =
+            self.is_strict() && self.settings.synchronous.cross_site != CrossSiteMode::Any;
+        let standby = self.standbys.iter().find(|standby| standby.name == name).map(|standby| {
+            let data: &'a MemberData = standby.data;
+            StandbyTraits {
+                position: (standby.status.timeline, standby.status.lsn),
+                abstains: standby.status.abstains(),
+                can_vote: standby.status.ineligible.is_none(),
+                follows: standby.follows,
+                nosync: data.nosync(),
+                refuses_sessions: data.refuses_sessions,
+                replicatefrom: data.replicatefrom(),
+                unreachable_members: &data.unreachable_members,
+                site: data.site.as_deref().filter(|_| do_sites_count),
+            }
+        });
+        let server = view.store.as_ref().and_then(|store| store.server(name.as_str()));
+        let constraint = self.criteria.constraint.as_ref();
+        Traits {
+            name: referred_to.get(name).cloned(),
+            is_store_voter: server.is_some_and(|server| server.is_voter),
+            is_in_failsafe: view.failsafe.as_ref().is_some_and(|map| !map.excludes(name)),
+            is_named_in_sync: constraint.is_some_and(|it| it.record.names(name)),
+            standby,
+        }
+    }
+}
+
+/// Returns the settings of a member that has applied `/config`, as far as the rules of an election read them.
+fn stored_settings(view: &ClusterView) -> HaSettings {
+    let mut settings = HaSettings::new(MemberName::from(""), String::new());
+    settings.cluster = ClusterSettings::clone(&ClusterSettings::stored(view));
+    settings.standby_cluster =
+        settings.cluster.standby_cluster.as_ref().map(|_| RemotePrimary { conn_url: None });
+    // The members go by their copies then, and only `/sync` shows whether the cluster is synchronous. (CFG-494)
+    if view.config.is_none() {
+        settings.cluster.synchronous.mode = SynchronousMode::Priority;
+    }
+    settings
+}
+
+/// True if a leader in this state is neither running nor in the middle of a start, a restart or a handover.
+fn is_down(state: Option<State>) -> bool {
+    match state.unwrap_or(State::Stopped) {
+        State::Stopped
+        | State::Crashed
+        | State::StartFailed
+        | State::RestartFailed
+        | State::StopFailed
+        | State::InitdbFailed
+        | State::CustomBootstrapFailed => true,
+        State::Running
+        | State::Starting
+        | State::Restarting
+        | State::Stopping
+        | State::Initdb
+        | State::CustomBootstrap
+        | State::BootstrapStarting
+        | State::CreatingReplica => false,
+    }
+}
+
+/// Returns the position of a standby that streams, if it is further behind than the age of the records explains. (HA-761)
+fn lagging_position(settings: &HaSettings, view: &ClusterView, member: &Member) -> Option<Lsn> {
+    // The leader moves the slot of a cascading standby by that standby's record.
+    let slot = view.status.slots.get(&member.name.slot_name()).copied();
+    let slot = slot.filter(|_| member.data.replicatefrom().is_none());
+    let margin = if slot.is_some() { SLOT_MARGIN } else { RECORD_MARGIN };
+    let position = slot.max(member.data.lsn())?;
+    let behind = view.status.optime.0.saturating_sub(position.0);
+    (behind > settings.maximum_lag_on_failover.saturating_add(margin)).then_some(position)
+}

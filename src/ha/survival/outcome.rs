@@ -1,0 +1,207 @@
+//! The results, and their words for the operator.
+
+use hathi_dcs::{MemberName, Voters};
+use std::fmt;
+
+/// The number of names, and of reasons, that one line spells out.
+const MAX_NAMES: usize = 6;
+const MAX_REASONS: usize = 3;
+
+/// What follows from a loss of machines. It is displayed as one line without a full stop. (HA-760)
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Forecast {
+    /// The leader goes on. `commits_wait`: only after it has given up a lost synchronous standby.
+    LeaderStays { leader: MemberName, commits_wait: bool },
+    /// One of `candidates`, which are sorted and not empty, is elected. `at_once`: by fast failover, and otherwise after the
+    /// lease.
+    Failover { candidates: Vec<MemberName>, may_lose_commits: bool, at_once: bool },
+    /// There are no writes without an operator, or it depends on chance whether there are any.
+    Outage(Cause),
+}
+
+/// The cause of an outage. It is displayed as a clause.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// Too few voters of the embedded store are left. `gone`: those that do not answer even now. (HA-762)
+    NoMajority { voters: Voters, gone: Vec<MemberName> },
+    /// No member is promoted in a pause.
+    Paused,
+    /// `/sync` vouches for no standby.
+    NoVoters,
+    /// Fewer than `needed` of the `voters` of `/sync` are left. `down`: those that do not run even now. (HA-460)
+    TooFewVotes { needed: u64, voters: Vec<MemberName>, down: Vec<MemberName> },
+    /// No standby would be elected, each for its reason. Empty: no running standby is left.
+    NoCandidate(Vec<(MemberName, String)>),
+    /// In strict mode this leader or candidate has no standby that it can choose. (HA-763)
+    NoSynchronousStandby(MemberName),
+    /// This leader or candidate lets no new session in. (HA-763)
+    RefusesSessions(MemberName),
+    /// The search has ended before this case, so the cluster may survive more. It is the cause of no forecast. (HA-764)
+    NotExamined,
+}
+
+/// The failures that a cluster survives. (HA-764)
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Survival {
+    /// The cluster goes on accepting writes, unattended, after the loss of any set of this many machines.
+    pub failures: usize,
+    /// A failover among those cases may lose confirmed commits.
+    pub may_lose_commits: bool,
+    /// The first smallest case that is not survived.
+    pub limit: Limit,
+    /// The loss of each site; empty unless there are two sites or more.
+    pub sites: Vec<(String, Forecast)>,
+}
+
+/// A loss that a cluster does not survive.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Limit {
+    /// Sorted. Empty if the cluster accepts no writes even now, and no election will change that.
+    pub lost: Vec<MemberName>,
+    pub cause: Cause,
+}
+
+/// Returns "a, b and c", with this conjunction. The end of a long list is only counted.
+pub fn enumerate(names: &[MemberName], conjunction: &str) -> String {
+    let mut words: Vec<String> = names.iter().map(MemberName::to_string).collect();
+    if words.len() > MAX_NAMES {
+        words.truncate(MAX_NAMES - 1);
+        words.push(format!("{} others", names.len() - words.len()));
+    }
+    let last = words.pop().unwrap_or_default();
+    if words.is_empty() { last } else { format!("{} {conjunction} {last}", words.join(", ")) }
+}
+
+impl Cause {
+    /// Returns what would raise the figure, as an instruction without a full stop.
+    pub fn advice(&self) -> String {
+        match self {
+            Self::NoMajority { gone: absent, .. } | Self::TooFewVotes { down: absent, .. }
+                if !absent.is_empty() =>
+            {
+                format!("repair or replace {}", enumerate(absent, "and"))
+            }
+            Self::NoMajority { voters, .. } => {
+                let total = 2 * voters.total.saturating_sub(voters.answering) + 1;
+                format!("add nodes or witnesses until the store has {total} voters")
+            }
+            Self::Paused => "end the pause with `hathi ctl resume`".to_owned(),
+            Self::NoVoters => {
+                "let a standby catch up that may be synchronous by its tags and its site".to_owned()
+            }
+            Self::TooFewVotes { needed, voters, .. } => {
+                // Each commit waits for all voters but `needed` - 1.
+                let count = (voters.len() as u64 + 2).saturating_sub(*needed);
+                format!("raise synchronous_node_count to {count}")
+            }
+            Self::NoCandidate(reasons) if reasons.is_empty() => {
+                "add a standby, or start one that is down".to_owned()
+            }
+            Self::NoCandidate(reasons) => {
+                let names: Vec<MemberName> = reasons.iter().map(|(name, _)| name.clone()).collect();
+                format!(
+                    "remove what keeps {} from leading, or add a standby",
+                    enumerate(&names, "or")
+                )
+            }
+            Self::NoSynchronousStandby(primary) => format!(
+                "add a standby that may be synchronous for {primary}, or turn synchronous_mode_strict off"
+            ),
+            Self::RefusesSessions(member) => {
+                format!("look for the reason in the log of PostgreSQL on {member}")
+            }
+            Self::NotExamined => {
+                "ask for a single case with `hathi ctl explain --if-lost`".to_owned()
+            }
+        }
+    }
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoMajority { voters: Voters { total, answering }, gone } => {
+                write!(f, "the store has no majority with {answering} of {total} voters")?;
+                match gone.as_slice() {
+                    [] => Ok(()),
+                    [one] => write!(f, " ({one} is gone already)"),
+                    many => write!(f, " ({} are gone already)", enumerate(many, "and")),
+                }
+            }
+            Self::Paused => f.write_str("the cluster is paused, so no member is promoted"),
+            Self::NoVoters => f.write_str("no standby is known to have every confirmed commit"),
+            Self::TooFewVotes { voters, .. } if voters.len() == 1 => {
+                let voter = enumerate(voters, "and");
+                write!(f, "an election needs the only synchronous standby, {voter}")
+            }
+            Self::TooFewVotes { needed, voters, .. } => {
+                let voters = enumerate(voters, "and");
+                write!(f, "an election needs {needed} of the synchronous standbys {voters}")
+            }
+            Self::NoCandidate(reasons) if reasons.is_empty() => {
+                f.write_str("no running standby is left")
+            }
+            Self::NoCandidate(reasons) => {
+                let shown = reasons.iter().take(MAX_REASONS);
+                let mut shown: Vec<String> =
+                    shown.map(|(name, why)| format!("{name}: {why}")).collect();
+                if reasons.len() > MAX_REASONS {
+                    shown.push(format!("and {} more", reasons.len() - MAX_REASONS));
+                }
+                write!(f, "no standby can be elected ({})", shown.join("; "))
+            }
+            Self::NoSynchronousStandby(primary) => {
+                write!(
+                    f,
+                    "commits on {primary} wait in strict mode, and no standby can confirm them"
+                )
+            }
+            Self::RefusesSessions(member) => write!(f, "{member} lets no new session in"),
+            Self::NotExamined => f.write_str("there are too many such cases to examine them all"),
+        }
+    }
+}
+
+impl fmt::Display for Forecast {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::LeaderStays { leader, commits_wait: false } => {
+                write!(f, "{leader} would remain the leader")
+            }
+            Self::LeaderStays { leader, commits_wait: true } => write!(
+                f,
+                "{leader} would remain the leader, and commits would wait until it has given up the lost standbys"
+            ),
+            Self::Failover { candidates, may_lose_commits, at_once } => {
+                let when = if *at_once { "at once" } else { "after the lease" };
+                let loss = if *may_lose_commits {
+                    "and commits may be lost"
+                } else {
+                    "without lost commits"
+                };
+                write!(f, "{} would lead {when}, {loss}", enumerate(candidates, "or"))
+            }
+            Self::Outage(cause) => write!(f, "writes would stop: {cause}"),
+        }
+    }
+}
+
+impl fmt::Display for Survival {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.failures {
+            0 if self.limit.lost.is_empty() => f.write_str("accepts no writes"),
+            0 => f.write_str("survives no failure"),
+            1 => f.write_str("survives 1 failure"),
+            count => write!(f, "survives {count} failures"),
+        }
+    }
+}
+
+impl fmt::Display for Limit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.lost.is_empty() {
+            write!(f, "without {}: ", enumerate(&self.lost, "and"))?;
+        }
+        write!(f, "{}", self.cause)
+    }
+}

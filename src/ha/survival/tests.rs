@@ -1,0 +1,341 @@
+//! Tables of clusters and losses. The simulator checks that the forecasts come true (tests/simulation/forecasts.rs).
+
+use crate::survival::{Cause, Forecast, can_take_over, forecast, machines, survival};
+use hathi_dcs::{
+    ClusterView, Failsafe, FastFailoverRecord, Leader, Lsn, Member, MemberData, MemberName, Role,
+    State, StoreRecord, StoreServer, Stored, SyncState, Timeline, Version,
+};
+use serde_json::{Value, json};
+
+const MB: u64 = 1 << 20;
+const OPTIME: u64 = 4096 * MB;
+
+fn names(text: &str) -> Vec<MemberName> {
+    text.split_whitespace().map(MemberName::from).collect()
+}
+
+/// Builds views in which db1 leads.
+#[derive(Clone)]
+struct Case(ClusterView);
+
+impl Case {
+    /// A healthy cluster of db1, db2, ... on an external store.
+    fn new(size: usize, config: Value) -> Self {
+        let member = |number: usize| Member {
+            name: MemberName(format!("db{number}")),
+            data: MemberData {
+                state: Some(State::Running),
+                role: Some(if number == 1 { Role::Primary } else { Role::Replica }),
+                replication_state: (number > 1).then(|| "streaming".to_owned()),
+                xlog_location: Some(Lsn(OPTIME)),
+                timeline: Some(Timeline(1)),
+                fast_failover: Some(FastFailoverRecord::default()),
+                ..MemberData::default()
+            },
+        };
+        let mut view = ClusterView {
+            config: Some(Stored {
+                value: config.as_object().unwrap().clone(),
+                version: Version(1),
+            }),
+            leader: Some(Leader { name: "db1".into(), version: Version(1) }),
+            members: (1..=size).map(member).collect(),
+            ..ClusterView::default()
+        };
+        view.members.sort_by(|one, other| one.name.cmp(&other.name));
+        view.status.optime = Lsn(OPTIME);
+        Self(view)
+    }
+
+    fn asynchronous(size: usize) -> Self {
+        Self::new(size, json!({}))
+    }
+
+    /// Each commit waits for `count` of all standbys.
+    fn quorum(size: usize, count: usize) -> Self {
+        let voters: Vec<String> = (2..=size).map(|number| format!("db{number}")).collect();
+        Self::new(size, json!({"synchronous_mode": "quorum", "synchronous_node_count": count}))
+            .sync(&voters.join(" "), (size - 1 - count) as u64)
+    }
+
+    fn priority(size: usize) -> Self {
+        Self::new(size, json!({"synchronous_mode": true})).sync("db2", 0)
+    }
+
+    fn sync(mut self, voters: &str, quorum: u64) -> Self {
+        let value = SyncState { leader: Some("db1".into()), quorum, voters: names(voters) };
+        self.0.sync = Some(Stored { value, version: Version(1) });
+        self
+    }
+
+    fn set(mut self, key: &str, value: impl Into<Value>) -> Self {
+        self.0.config.as_mut().unwrap().value.insert(key.to_owned(), value.into());
+        self
+    }
+
+    /// Makes all members and these witnesses the voters of the embedded store.
+    fn embedded(mut self, witnesses: &str) -> Self {
+        let server = |name: MemberName| StoreServer {
+            name: name.0,
+            is_voter: true,
+            ..StoreServer::default()
+        };
+        let servers = machines(&self.0).into_iter().chain(names(witnesses)).map(server).collect();
+        self.0.store = Some(StoreRecord { servers, removed: Vec::new() });
+        self
+    }
+
+    /// The store misses this machine. Its record has not expired yet.
+    fn gone(mut self, name: &str) -> Self {
+        let servers = &mut self.0.store.as_mut().unwrap().servers;
+        servers.iter_mut().find(|server| server.name == name).unwrap().gone_since = Some(1);
+        self
+    }
+
+    fn failsafe(mut self, members: &str) -> Self {
+        let map = names(members).into_iter().map(|name| (name.0, String::new())).collect();
+        self.0.failsafe = Some(Failsafe(map));
+        self.set("failsafe_mode", true)
+    }
+
+    fn edit(mut self, members: &str, change: impl Fn(&mut MemberData)) -> Self {
+        let members = names(members);
+        for member in self.0.members.iter_mut().filter(|it| members.contains(&it.name)) {
+            change(&mut member.data);
+        }
+        self
+    }
+
+    fn tag(self, members: &str, tag: &str) -> Self {
+        self.edit(members, |data| {
+            data.tags.insert(tag.to_owned(), true.into());
+        })
+    }
+
+    fn behind(self, members: &str, bytes: u64) -> Self {
+        self.edit(members, |data| data.xlog_location = Some(Lsn(OPTIME - bytes)))
+    }
+
+    fn slot_behind(mut self, member: &str, bytes: u64) -> Self {
+        self.0.status.slots.insert(member.to_owned(), Lsn(OPTIME - bytes));
+        self
+    }
+
+    fn not_streaming(self, members: &str) -> Self {
+        self.edit(members, |data| data.replication_state = None)
+    }
+
+    fn cannot_reach(self, members: &str, others: &str) -> Self {
+        self.edit(members, |data| data.unreachable_members = names(others))
+    }
+
+    fn site(self, members: &str, site: &str) -> Self {
+        self.edit(members, |data| data.site = Some(site.to_owned()))
+    }
+
+    fn leaderless(mut self) -> Self {
+        self.0.leader = None;
+        self.0.members.remove(0);
+        self.not_streaming("db2 db3")
+    }
+
+    /// Returns the forecast in short.
+    fn without(&self, lost: &str) -> String {
+        match forecast(&self.0, &names(lost)) {
+            Forecast::LeaderStays { commits_wait: false, .. } => "stays".to_owned(),
+            Forecast::LeaderStays { commits_wait: true, .. } => "waits".to_owned(),
+            Forecast::Failover { candidates, may_lose_commits, at_once } => {
+                let mut words: Vec<&str> = candidates.iter().map(MemberName::as_str).collect();
+                words.extend(may_lose_commits.then_some("lossy"));
+                words.extend(at_once.then_some("fast"));
+                words.join(" ")
+            }
+            Forecast::Outage(cause) => {
+                format!("{cause:?}").chars().take_while(char::is_ascii_alphabetic).collect()
+            }
+        }
+    }
+}
+
+fn assert_forecasts(table: &[(Case, &str, &str)]) {
+    for (row, (case, lost, expected)) in table.iter().enumerate() {
+        assert_eq!(case.without(lost), *expected, "row {row}");
+    }
+}
+
+/// Proves HA-760.
+#[test]
+fn the_rules_of_the_election_say_who_would_lead() {
+    let fast = || Case::quorum(3, 1).set("fast_failover", "on");
+    let local = || {
+        Case::quorum(3, 1).set("postgresql", json!({"parameters": {"synchronous_commit": "local"}}))
+    };
+    assert_forecasts(&[
+        (Case::asynchronous(3), "db1", "db2 db3 lossy"),
+        (Case::asynchronous(3), "db2 db3 stranger", "stays"),
+        (Case::asynchronous(3).tag("db2", "nofailover"), "db1", "db3 lossy"),
+        (Case::asynchronous(2).tag("db2", "nofailover"), "db1", "NoCandidate"),
+        (Case::asynchronous(3).failsafe("db1 db2"), "db1", "db2 lossy"),
+        (Case::asynchronous(3).set("pause", true), "db1", "Paused"),
+        (Case::asynchronous(3).set("standby_cluster", json!({"host": "far"})), "db1", "db2 db3"),
+        (Case::priority(3), "db1", "db2"),
+        (Case::priority(3), "db2", "waits"),
+        (Case::priority(3), "db3", "stays"),
+        (Case::priority(3), "db1 db2", "TooFewVotes"),
+        (Case::priority(3).tag("db2", "nofailover"), "db1", "db3"),
+        (Case::priority(3).sync("", 0), "db1", "NoVoters"),
+        (Case::quorum(3, 1), "db1", "db2 db3"),
+        (Case::quorum(3, 1), "db2", "stays"),
+        (Case::quorum(3, 1), "db2 db3", "waits"),
+        (Case::quorum(3, 1).cannot_reach("db2 db3", "db2 db3"), "db1", "NoCandidate"),
+        (Case::quorum(3, 1).leaderless().behind("db2", 1), "", "db3"),
+        (fast(), "db1", "db2 db3 fast"),
+        (fast().edit("db3", |data| data.fast_failover = None), "db1", "db2 db3"),
+        (fast().cannot_reach("db2", "db3"), "db1", "db3"),
+        (local(), "db1", "db2 db3 lossy"),
+        // If db2 is ahead, db3 waits for it indefinitely.
+        (local().cannot_reach("db2", "db3"), "db1", "NoCandidate"),
+    ]);
+}
+
+/// Proves HA-761.
+#[test]
+fn an_old_record_is_no_lag() {
+    let two = || Case::asynchronous(2);
+    assert_forecasts(&[
+        (two().behind("db2", 200 * MB), "db1", "db2 lossy"),
+        (two().behind("db2", 300 * MB), "db1", "NoCandidate"),
+        (two().behind("db2", 2000 * MB).slot_behind("db2", 10 * MB), "db1", "db2 lossy"),
+        (two().behind("db2", 20 * MB).slot_behind("db2", 20 * MB), "db1", "NoCandidate"),
+        (two().behind("db2", 2 * MB).not_streaming("db2"), "db1", "NoCandidate"),
+        (two().not_streaming("db2"), "db1", "db2 lossy"),
+        (Case::asynchronous(3).not_streaming("db2"), "db1", "db3 lossy"),
+        (Case::quorum(3, 1).behind("db2", 100 * MB), "db1", "db2 db3"),
+        (Case::quorum(3, 1).behind("db2", 300 * MB), "db1", "db3"),
+        (Case::priority(3).behind("db2", 300 * MB), "db1", "db2"),
+    ]);
+}
+
+/// Proves HA-762.
+#[test]
+fn the_majority_of_the_store_counts() {
+    let three = || Case::asynchronous(3).embedded("");
+    let witnessed = || Case::asynchronous(2).embedded("w1 w2");
+    assert_forecasts(&[
+        (three(), "db2", "stays"),
+        (three(), "db2 db3", "NoMajority"),
+        (three(), "db1 db2", "NoMajority"),
+        (three().gone("db3"), "db2", "NoMajority"),
+        (three().gone("db1"), "", "db2 db3 lossy"),
+        (three().set("pause", true), "db2 db3", "stays"),
+        (Case::priority(3).embedded("").set("pause", true), "db2 db3", "NoMajority"),
+        (witnessed(), "w1 w2", "NoMajority"),
+        (witnessed().failsafe("db1 db2"), "w1 w2", "stays"),
+        (witnessed().failsafe("db1 db2"), "w1 db2", "NoMajority"),
+        (witnessed().failsafe("db1 db2").cannot_reach("db1", "db2"), "w1 w2", "NoMajority"),
+    ]);
+}
+
+/// Proves HA-763.
+#[test]
+fn a_leader_counts_only_if_a_client_can_commit() {
+    let strict = |size: usize| Case::quorum(size, 1).set("synchronous_mode_strict", true);
+    let refusing = |name: &str| Case::quorum(3, 1).edit(name, |data| data.refuses_sessions = true);
+    let remote = || {
+        let case = strict(3).set("synchronous_cross_site", "remote_only").sync("db3", 0);
+        case.site("db1 db2", "east").site("db3", "west")
+    };
+    assert_forecasts(&[
+        (strict(2), "db1", "NoSynchronousStandby"),
+        (strict(2), "db2", "NoSynchronousStandby"),
+        (strict(3), "db1", "db2 db3"),
+        (strict(3).sync("db2", 0).tag("db3", "nosync"), "db2", "NoSynchronousStandby"),
+        (remote(), "db2", "stays"),
+        (remote(), "db3", "NoSynchronousStandby"),
+        (refusing("db1"), "", "RefusesSessions"),
+        (refusing("db2"), "", "stays"),
+        (refusing("db2"), "db1", "RefusesSessions"),
+    ]);
+}
+
+/// Proves HA-764.
+#[test]
+fn the_figure_ends_at_the_first_loss_that_is_not_survived() {
+    let refusing = Case::quorum(3, 1).edit("db1", |data| data.refuses_sessions = true);
+    for (case, figure, lost, may_lose_commits) in [
+        (Case::asynchronous(0), "accepts no writes", "", false),
+        (refusing, "accepts no writes", "", false),
+        (Case::asynchronous(1).embedded(""), "survives no failure", "db1", false),
+        (Case::priority(2).embedded(""), "survives no failure", "db1", false),
+        (Case::priority(2).embedded("w"), "survives 1 failure", "db1 db2", false),
+        (Case::quorum(3, 1).embedded(""), "survives 1 failure", "db1 db2", false),
+        (Case::quorum(3, 1).embedded("").gone("db3"), "survives no failure", "db1", false),
+        (Case::quorum(5, 1).embedded(""), "survives 1 failure", "db1 db2", false),
+        (Case::quorum(5, 2).embedded(""), "survives 2 failures", "db1 db2 db3", false),
+        (Case::asynchronous(3), "survives 2 failures", "db1 db2 db3", true),
+        (Case::asynchronous(3).tag("db2", "nofailover"), "survives 1 failure", "db1 db3", true),
+    ] {
+        let found = survival(&case.0);
+        assert_eq!(found.to_string(), figure, "{found:?}");
+        assert_eq!(found.limit.lost, names(lost), "{found:?}");
+        assert_eq!(found.may_lose_commits, may_lose_commits, "{found:?}");
+    }
+}
+
+/// Proves HA-764.
+#[test]
+fn a_large_cluster_is_judged_by_few_cases() {
+    assert_eq!(survival(&Case::asynchronous(50).0).failures, 49);
+    assert_eq!(survival(&Case::quorum(50, 3).0).failures, 3);
+    // No two of these standbys are alike. Twelve machines have 794 losses of up to four.
+    let mut unlike = Case::asynchronous(12);
+    for number in 2..=12 {
+        let name = format!("db{number}");
+        unlike = unlike.not_streaming(&name).behind(&name, number);
+    }
+    let found = survival(&unlike.0);
+    assert_eq!((found.failures, found.limit.cause), (4, Cause::NotExamined));
+}
+
+#[test]
+fn the_words_have_the_real_names() {
+    let five = Case::quorum(5, 1).embedded("").site("db1 db2", "east").site("db3", "west");
+    let found = survival(&five.0);
+    assert_eq!(
+        found.limit.to_string(),
+        "without db1 and db2: an election needs 4 of the synchronous standbys db2, db3, db4 and db5"
+    );
+    assert_eq!(found.limit.cause.advice(), "raise synchronous_node_count to 2");
+    let stays = Forecast::LeaderStays { leader: "db1".into(), commits_wait: false };
+    let lost = Forecast::Outage(found.limit.cause.clone());
+    assert_eq!(found.sites, [("east".to_owned(), lost), ("west".to_owned(), stays)]);
+
+    let limit = survival(&Case::quorum(3, 1).embedded("").gone("db3").0).limit;
+    assert_eq!(
+        limit.to_string(),
+        "without db1: the store has no majority with 1 of 3 voters (db3 is gone already)"
+    );
+    assert_eq!(limit.cause.advice(), "repair or replace db3");
+
+    let fast = Case::quorum(3, 1).set("fast_failover", "on");
+    let line = forecast(&fast.0, &names("db1")).to_string();
+    assert_eq!(line, "db2 or db3 would lead at once, without lost commits");
+}
+
+/// Proves HA-760.
+#[test]
+fn a_member_can_take_over_only_if_it_could_be_elected() {
+    let judge = |case: Case, name: &str| can_take_over(&case.0, &name.into());
+    assert_eq!(judge(Case::priority(3), "db2"), Ok(()));
+    assert_eq!(judge(Case::priority(3).leaderless(), "db2"), Ok(()));
+    for (case, name, words) in [
+        (Case::priority(3), "db1", "it is the leader"),
+        (Case::priority(3), "db3", "not among the synchronous members"),
+        (Case::priority(3), "db9", "it is gone"),
+        (Case::priority(2).embedded(""), "db2", "no majority"),
+        (Case::quorum(3, 1).cannot_reach("db2", "db3"), "db2", "cannot reach db3"),
+    ] {
+        let why = judge(case, name).unwrap_err();
+        assert!(why.contains(words), "{why}");
+    }
+}
