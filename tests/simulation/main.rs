@@ -27,6 +27,7 @@ mod executor;
 mod failsafe;
 mod fast_failover;
 mod faults;
+mod forecasts;
 mod freshness;
 mod invariants;
 mod judge;
