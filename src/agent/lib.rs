@@ -14,6 +14,7 @@ mod active_config;
 mod archive;
 mod background_tasks;
 mod backup_service;
+mod certificate_expiry;
 mod clock;
 mod command_handler;
 #[cfg(test)]
@@ -28,6 +29,7 @@ mod member_addresses;
 mod namesakes;
 mod node_count;
 mod password_change;
+mod peer_checks;
 pub mod peers;
 mod problem_monitor;
 mod publisher;

@@ -3,13 +3,13 @@
 
 use futures::future::{BoxFuture, Either};
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
-use hathi_dcs::{Deadline, Lsn, MemberData, MemberName};
+use hathi_dcs::{Deadline, Lsn, MemberData, MemberName, boottime};
 use hathi_model::heartbeat::{Heartbeat, Ping};
 use hathi_model::namesake::NamesakeNotice;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Probe};
 use hathi_model::ports::Peers;
 use hathi_postgres::PageLsnClient;
-use hathi_rest::client::{HttpAnswer, HttpClient, endpoint};
+use hathi_rest::client::{HttpAnswer, HttpClient, HttpError, endpoint};
 use hathi_rest::cluster::host_and_port;
 use hathi_rest::heartbeat::parse_heartbeat;
 use hathi_rest::reply::RefusedSettings;
@@ -18,6 +18,49 @@ use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::Notify;
+
+/// Number of slow pings in a row that suggest that the round trips have changed.
+const SLOW_PINGS: u64 = 8;
+
+/// Notices a change of the round trips from the pings, which a standby sends anyway. (HA-783)
+#[derive(Debug, Default)]
+struct PingTimes {
+    slow_in_a_row: AtomicU64,
+    changed: Notify,
+}
+
+impl PingTimes {
+    /// Notifies at growing distances while the pings are slow, and once when that ends.
+    fn record(&self, is_slow: bool) {
+        let is_change = if is_slow {
+            let count = self.slow_in_a_row.fetch_add(1, Ordering::Relaxed) + 1;
+            count >= SLOW_PINGS && count.is_power_of_two()
+        } else {
+            self.slow_in_a_row.swap(0, Ordering::Relaxed) >= SLOW_PINGS
+        };
+        if is_change {
+            self.changed.notify_one();
+        }
+    }
+}
+
+/// The reason why the check of a member has failed. (HA-780)
+#[derive(Clone, Debug)]
+pub(crate) struct CheckFailure {
+    pub why: String,
+    /// A certificate or the login was refused, which does not happen with an agent that is merely down.
+    pub is_refusal: bool,
+}
+
+/// Returns the path of a request for a heartbeat.
+fn heartbeat_path(ping: Option<Ping>) -> String {
+    let Some(Ping { from, has_missed }) = ping else { return "heartbeat".to_owned() };
+    let from = utf8_percent_encode(from.as_str(), NON_ALPHANUMERIC);
+    format!("heartbeat?from={from}{}", if has_missed { "&missed=1" } else { "" })
+}
 
 /// The port [`Peers`] over HTTP.
 #[derive(Debug)]
@@ -25,6 +68,7 @@ pub struct HttpPeers {
     client: Mutex<HttpClient>,
     /// A TLS handshake for each ping would cost an idle agent several times as much as everything else.
     heartbeat_client: Mutex<HttpClient>,
+    ping_times: Arc<PingTimes>,
     /// The name of this cluster.
     scope: String,
 }
@@ -34,6 +78,7 @@ impl HttpPeers {
         Self {
             heartbeat_client: Mutex::new(client.with_kept_connections()),
             client: Mutex::new(client),
+            ping_times: Arc::default(),
             scope: scope.to_owned(),
         }
     }
@@ -46,6 +91,39 @@ impl HttpPeers {
 
     fn client(&self) -> HttpClient {
         self.client.lock().clone()
+    }
+
+    /// Asks the member `name` over a new connection, with the certificates and the login of this member, `me`. (HA-780)
+    pub(crate) async fn check(
+        &self,
+        me: &MemberName,
+        name: &MemberName,
+        api_url: &str,
+        by: Deadline,
+    ) -> Result<(), CheckFailure> {
+        let failure = |why: String, is_refusal: bool| CheckFailure { why, is_refusal };
+        // Such a ping runs through the access checks, and changes nothing. (REST-701)
+        let path = heartbeat_path(Some(Ping { from: me.clone(), has_missed: true }));
+        let url = endpoint(api_url, &path)
+            .ok_or_else(|| failure(format!("{api_url:.200} is not a URL"), false))?;
+        let answer = self.client().get(&url, by).await.map_err(|error| {
+            let is_refusal = matches!(error, HttpError::Tls { .. });
+            failure(error.to_string().replacen(&url, api_url, 1), is_refusal)
+        })?;
+        match parse_heartbeat(&answer.body, &self.scope, name) {
+            Some(Heartbeat { refuses_ping: true, .. }) => {
+                let why = "it refuses the login, the certificate or the address of this member, and its log says which";
+                Err(failure(format!("{api_url}: {why}"), true))
+            }
+            Some(_) => Ok(()),
+            // The address of a member that is gone may have passed to another program.
+            None => Err(failure(format!("{api_url}: the answer is not that of {name}"), false)),
+        }
+    }
+
+    /// Waits until the pings of this standby suggest that the round trips have changed. (HA-783)
+    pub(crate) async fn round_trips_changed(&self) {
+        self.ping_times.changed.notified().await;
     }
 
     /// Returns the paths of the values in a dynamic configuration that this member's PostgreSQL cannot use. `None`: it
@@ -160,21 +238,22 @@ impl Peers for HttpPeers {
         ping: Option<Ping>,
         by: Deadline,
     ) -> BoxStream<'static, (MemberName, Option<Heartbeat>)> {
-        let path = ping.map_or_else(
-            || "heartbeat".to_owned(),
-            |Ping { from, has_missed }| {
-                let from = utf8_percent_encode(from.as_str(), NON_ALPHANUMERIC);
-                format!("heartbeat?from={from}{}", if has_missed { "&missed=1" } else { "" })
-            },
-        );
+        let ping_times = ping.is_some().then(|| self.ping_times.clone());
+        // A new connection with TLS needs up to four round trips for what a kept one does in one.
+        let slow_at = Deadline(by.0.minus(by.0.since(boottime()) * 3 / 4));
+        let path = heartbeat_path(ping);
         let ask = |(name, url): (MemberName, String)| {
             let (client, scope, url) =
                 (self.heartbeat_client.lock().clone(), self.scope.clone(), endpoint(&url, &path));
+            let ping_times = ping_times.clone();
             async move {
                 let answer = async {
                     parse_heartbeat(&client.get(&url?, by).await.ok()?.body, &scope, &name)
                 }
                 .await;
+                if let Some(ping_times) = ping_times {
+                    ping_times.record(slow_at.left().is_zero());
+                }
                 (name, answer)
             }
         };

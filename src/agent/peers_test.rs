@@ -112,6 +112,45 @@ async fn members_are_asked_concurrently() {
     assert!(request.contains("authorization: Basic YWRtaW46ZHVtbXktcmVzdA=="), "{request}");
 }
 
+/// Proves HA-780 (the request, and its reasons).
+#[tokio::test]
+async fn a_check_tells_a_refusal_from_an_absence() {
+    let peers = HttpPeers::new(client(), "s");
+    let check = async |url: &str| {
+        let outcome = peers.check(&"a".into(), &"b".into(), url, Deadline::in_ms(60_000)).await;
+        outcome.err().map(|failure| (failure.is_refusal, failure.why))
+    };
+    for (body, expected) in [
+        (r#"{"scope":"s","name":"b","may_write":false}"#, None),
+        (r#"{"state":"running","patroni":{"scope":"s","name":"b"}}"#, None),
+        (r#"{"scope":"s","name":"b","may_write":false,"refuses_ping":true}"#, Some(true)),
+        (r#"{"scope":"s","name":"c","may_write":false}"#, Some(false)),
+    ] {
+        let (url, server) = answering(http(body)).await;
+        assert_eq!(check(&url).await.map(|(is_refusal, _)| is_refusal), expected, "{body}");
+        assert!(server.await.expect("the server").starts_with("GET /heartbeat?from=a&missed=1 "));
+    }
+    let (url, _server) = answering(http("")).await;
+    let url = url.replace("http:", "https:");
+    assert_eq!(check(&url).await, Some((true, format!("{url}: it does not speak TLS"))));
+    let gone = format!("http://127.0.0.1:{}/patroni", hathi_test_support::ports::free_port());
+    assert!(matches!(check(&gone).await, Some((false, _))));
+}
+
+/// Proves HA-783 (the pings).
+#[test]
+fn slow_pings_ask_for_a_measurement_ever_more_rarely() {
+    use futures::FutureExt;
+    let times = PingTimes::default();
+    let notifies = |is_slow: bool| {
+        times.record(is_slow);
+        times.changed.notified().now_or_never().is_some()
+    };
+    assert!(!notifies(true) && !notifies(false));
+    assert_eq!((1..=40).filter(|_| notifies(true)).collect::<Vec<u32>>(), [8, 16, 32]);
+    assert!(notifies(false) && !notifies(false));
+}
+
 #[tokio::test]
 async fn an_endless_answer_is_cut_off() {
     let (url, server) = answering(http(&"x".repeat(3 * BODY_LIMIT))).await;

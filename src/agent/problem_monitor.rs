@@ -63,8 +63,10 @@ pub async fn run(
         problems.extend(unusable.map(|why| Problem::new(ProblemKind::DcsCredentials, &why)));
         if let Some(view) = latest.valid_view(hathi_dcs::boottime()) {
             problems.extend(gone_members.problems(view, chrono::Utc::now().timestamp()));
+            problems.extend(latest.unreachable_problem.clone());
         }
         problems.extend(crate::namesakes::problem(&latest, hathi_dcs::boottime()));
+        problems.extend(latest.certificate_problem.clone());
         problems.extend(latest.status.missing_slots.clone());
         let lacks_tablespace = latest.postgres.storage.missing_tablespace.is_some();
         let ineligible =

@@ -479,6 +479,14 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
         "namesakes",
         namesakes::run(peers.clone(), namesake_notice(local), snapshot.clone()),
     );
+    tasks.spawn(
+        "member checks",
+        crate::peer_checks::run(peers.clone(), publisher.clone(), events.clone(), snapshot.clone()),
+    );
+    tasks.spawn(
+        "certificates",
+        crate::certificate_expiry::run(active_config.clone(), publisher.clone(), snapshot.clone()),
+    );
     tasks.spawn("archive", crate::archive::run(postgres.clone(), dcs.clone(), snapshot.clone()));
     tasks.spawn("node count", crate::node_count::adjust(dcs.clone(), snapshot.clone()));
     tokio::spawn(async {

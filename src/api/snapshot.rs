@@ -70,6 +70,12 @@ pub struct Snapshot {
     pub refused_settings: Vec<String>,
     /// What needs an operator on this member. (REST-521)
     pub problems: Vec<Problem>,
+    /// The members whose REST API this member cannot use. (HA-781)
+    pub unreachable_problem: Option<Problem>,
+    /// The certificates that expire soon. (CFG-760)
+    pub certificate_problem: Option<Problem>,
+    /// Each setting that names a certificate, and the time at which that expires, in seconds since 1970. (REST-770)
+    pub certificate_expiries: Vec<(String, u64)>,
     /// The cluster's backups; empty without the section `backup`. (REST-750)
     pub backup: BackupStatus,
     /// Identifies the `/config` whose effect the member record shows. (REST-522)
@@ -113,6 +119,9 @@ impl Snapshot {
             awaited_passwords: Vec::new(),
             refused_settings: Vec::new(),
             problems: Vec::new(),
+            unreachable_problem: None,
+            certificate_problem: None,
+            certificate_expiries: Vec::new(),
             backup: BackupStatus::default(),
             config_hash: 0,
             last_view: None,

@@ -26,6 +26,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod backup;
+mod certificates;
 mod ctl;
 mod dcs_url;
 mod document;
@@ -61,6 +62,9 @@ mod yaml;
 mod yaml_traps;
 
 pub use backup::{BackupSection, Schedule};
+pub use certificates::{
+    CertificateFile, EXPIRY_WARNING_DAYS, certificate_files, node_certificate_files,
+};
 pub use ctl::{CtlConfig, load_ctl};
 pub use dcs_url::DcsUrl;
 pub use document::merge;

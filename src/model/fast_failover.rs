@@ -8,6 +8,9 @@ use hathi_dcs::{ClusterView, Member, MemberName};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
+/// Number of rounds in `fast_failover_timeout`. A request between two members has the time of one round. (HA-421)
+pub const ROUNDS: u64 = 5;
+
 /// `fast_failover`: what the standbys do about a silent primary. (CFG-590)
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FastFailoverMode {
@@ -44,11 +47,12 @@ pub enum Obstacle {
     NoPrimary,
     Switchover,
     NoSynchronousStandby,
+    RoundTrip,
 }
 
 impl Obstacle {
     /// Each obstacle, with its name in member records and metrics, and its description.
-    const ALL: [(Self, &str, &str); 12] = [
+    const ALL: [(Self, &str, &str); 13] = [
         (Self::Pause, "pause", "the cluster is paused"),
         (Self::StandbyCluster, "standby_cluster", "a standby cluster has no commits to fence"),
         (Self::Asynchronous, "asynchronous", "synchronous_mode is off"),
@@ -76,6 +80,11 @@ impl Obstacle {
             Self::NoSynchronousStandby,
             "no_synchronous_standby",
             "too few synchronous standbys are there",
+        ),
+        (
+            Self::RoundTrip,
+            "round_trip",
+            "the standbys do not reach each other within a fifth of fast_failover_timeout",
         ),
     ];
 
@@ -110,11 +119,36 @@ impl fmt::Display for NotArmed {
     }
 }
 
-/// Checks whether the standbys may revoke the lock of a silent primary, whatever the mode is. Returns the primary.
+/// Checks whether the standbys would revoke the lock of a silent primary, whatever the mode is. Returns the primary.
+/// (HA-420, HA-784)
 ///
 /// # Errors
 /// The first obstacle. The lease decides then.
 pub fn check_armed(view: &ClusterView) -> Result<&Member, NotArmed> {
+    let primary = check_watched(view)?;
+    // One standby is enough, if a blocking set answers it within a round. A distant member thus disarms nothing.
+    let can_revoke = |standby: &Member| {
+        let answers = |voter: &MemberName| {
+            let is_voter = |name: &MemberName| name.as_str().eq_ignore_ascii_case(voter.as_str());
+            view.members.iter().any(|member| is_voter(&member.name))
+                && !standby.data.slow_members.iter().any(is_voter)
+                && !standby.data.unreachable_members.iter().any(is_voter)
+        };
+        view.sync.as_ref().is_some_and(|record| record.value.is_blocking_set(answers))
+    };
+    if view.members.iter().filter(|member| member.name != primary.name).any(can_revoke) {
+        Ok(primary)
+    } else {
+        Err(NotArmed { obstacle: Obstacle::RoundTrip, member: None })
+    }
+}
+
+/// Checks whether the standbys watch the primary, and may revoke its lock. Returns the primary. Round trips do not
+/// count here: an attempt costs nothing, and a measurement may be out of date. (HA-420, HA-784)
+///
+/// # Errors
+/// The first obstacle.
+pub fn check_watched(view: &ClusterView) -> Result<&Member, NotArmed> {
     let refuse = |obstacle| Err(NotArmed { obstacle, member: None });
     // The members may not have seen a change of `/config` yet.
     let stored = ClusterSettings::stored(view);
@@ -156,7 +190,7 @@ mod tests {
     use super::*;
     use hathi_dcs::{Version, ViewBuilder};
 
-    fn verdict(changes: &[(&str, Option<&str>)]) -> Result<String, String> {
+    fn view(changes: &[(&str, Option<&str>)]) -> ClusterView {
         let mut keys = std::collections::BTreeMap::from([
             ("leader", Some("a")),
             ("sync", Some(r#"{"leader":"a","quorum":1,"sync_standby":"b,c"}"#)),
@@ -169,10 +203,35 @@ mod tests {
         for (key, value) in keys.into_iter().filter_map(|(key, value)| Some((key, value?))) {
             builder.put(key, value, Version(1));
         }
-        let view = builder.build();
-        check_armed(&view)
+        builder.build()
+    }
+
+    fn verdict(changes: &[(&str, Option<&str>)]) -> Result<String, String> {
+        check_armed(&view(changes))
             .map(|it| it.name.to_string())
             .map_err(|why| format!("{}: {why}", why.obstacle.as_str()))
+    }
+
+    /// Proves HA-784.
+    #[test]
+    fn one_standby_must_reach_a_blocking_set_in_time() {
+        let b = ("members/b", Some(r#"{"fast_failover":{},"slow_members":["c"]}"#));
+        let c = ("members/c", Some(r#"{"fast_failover":{},"slow_members":["b"]}"#));
+        let cut = ("members/c", Some(r#"{"fast_failover":{},"unreachable_members":["b"]}"#));
+        let distant = ("members/d", Some(r#"{"fast_failover":{},"slow_members":["b","c"]}"#));
+        let one_voter = ("sync", Some(r#"{"leader":"a","sync_standby":"b"}"#));
+        for (what, changes, is_armed) in [
+            ("slow in both directions", vec![b, c], false),
+            ("slow in one direction, and cut in the other", vec![b, cut], false),
+            ("slow in one direction", vec![b], true),
+            ("a distant member without a vote", vec![distant], true),
+            ("the only voter asks no other one", vec![b, c, one_voter], true),
+        ] {
+            let view = view(&changes);
+            let obstacle = check_armed(&view).err().map(|why| why.obstacle);
+            assert_eq!(obstacle, (!is_armed).then_some(Obstacle::RoundTrip), "{what}");
+            assert!(check_watched(&view).is_ok(), "{what}");
+        }
     }
 
     /// Proves HA-420 (what follows from the view).

@@ -72,6 +72,15 @@ impl Probe {
     }
 }
 
+/// What the checks of the other members have found, as the member record shows it. (HA-781, HA-783)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerFindings {
+    /// The members whose check has failed for long.
+    pub unreachable: Vec<MemberName>,
+    /// The standbys that answer this standby too slowly for a fast failover.
+    pub slow: Vec<MemberName>,
+}
+
 /// The request of a primary that wants to go on without the DCS: the body of POST /failsafe.
 /// (HA-156)
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -30,6 +30,10 @@ pub enum ProblemKind {
     SlotCopy,
     /// Two agents have one name.
     Namesake,
+    /// This member cannot use the REST API of another one that has a record.
+    Unreachable,
+    /// A certificate expires soon, or has expired.
+    Certificate,
     /// The data here lack something that a leader must have.
     Ineligible,
     /// The cluster has had no leader for long.
@@ -74,6 +78,8 @@ impl ProblemKind {
             Self::SlotLost => "slot_lost",
             Self::SlotCopy => "slot_copy",
             Self::Namesake => "namesake",
+            Self::Unreachable => "unreachable",
+            Self::Certificate => "certificate",
             Self::Ineligible => "ineligible",
             Self::Election => "election",
             Self::Promotion => "promotion",
@@ -130,6 +136,14 @@ impl ProblemKind {
             }
             Self::Namesake => {
                 "give one of the two another name; if the other agent is gone for good, restart the one that stays out"
+            }
+            Self::Unreachable => {
+                "correct the certificate, the login or the network before a failover needs them, and reload the agent \
+                 after a change of its files"
+            }
+            Self::Certificate => {
+                "replace it and reload the agent; `hathi renew-certificate` with the file of this node does both for a \
+                 certificate of `hathi init`"
             }
             Self::Ineligible => {
                 "start a member that has the missing WAL, so that it can lead; if there is none, `hathi ctl failover \

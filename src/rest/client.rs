@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hathi_config::Ctl;
 use hathi_dcs::Deadline;
-use hathi_tls::{ClientFiles, HttpsConnector, TlsClient, TlsFile, Verify, alert};
+use hathi_tls::{ClientFiles, HandshakeError, HttpsConnector, TlsClient, TlsFile, Verify, alert};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
@@ -105,6 +105,10 @@ pub enum HttpError {
     /// No connection: the server has not seen the request.
     #[error("{url}: {why}")]
     NotConnected { url: String, why: String },
+    /// One side has refused the certificate of the other, or the server has no TLS. `is_sent`: the request had left
+    /// by then, as in TLS 1.3, where the server's refusal arrives after the handshake.
+    #[error("{url}: {why}")]
+    Tls { url: String, why: String, is_sent: bool },
     #[error("{url}: {why}")]
     Unreachable { url: String, why: String },
     #[error("{url}: no answer in time")]
@@ -270,18 +274,21 @@ impl HttpClient {
         request: Request<Full<Bytes>>,
     ) -> Result<HttpStream, HttpError> {
         let response = self.client.request(request).await.map_err(|error| {
-            let unreachable = |why: String| {
-                if error.is_connect() {
-                    HttpError::NotConnected { url: url.to_owned(), why }
-                } else {
-                    HttpError::Unreachable { url: url.to_owned(), why }
-                }
-            };
+            let (url, is_sent) = (url.to_owned(), !error.is_connect());
             // The operator has to know that a member refuses our TLS handshake, whatever the
             // request was for. (REST-494)
-            let Some(why) = alert(&error) else { return unreachable(root_cause(&error)) };
-            tracing::warn!(target: "hathi::agent::http", "{url}: {why}");
-            unreachable(why)
+            if let Some(why) = alert(&error) {
+                tracing::warn!(target: "hathi::agent::http", "{url}: {why}");
+                return HttpError::Tls { url, why, is_sent };
+            }
+            let why = root_cause(&error);
+            if is_refused_handshake(&error) {
+                HttpError::Tls { url, why, is_sent }
+            } else if error.is_connect() {
+                HttpError::NotConnected { url, why }
+            } else {
+                HttpError::Unreachable { url, why }
+            }
         })?;
         let (head, body) = response.into_parts();
         Ok(HttpStream { url: url.to_owned(), status: head.status, headers: head.headers, body })
@@ -309,6 +316,15 @@ async fn within_deadline<T>(
         Ok(outcome) => outcome,
         Err(_) => Err(HttpError::TooLate { url: url.to_owned() }),
     }
+}
+
+/// True if a TLS handshake has failed for a reason that another attempt would meet as well.
+fn is_refused_handshake(error: &(dyn std::error::Error + 'static)) -> bool {
+    let mut causes = std::iter::successors(Some(error), |&cause| cause.source());
+    matches!(
+        causes.find_map(|cause| cause.downcast_ref::<HandshakeError>()),
+        Some(HandshakeError::Certificate(_) | HandshakeError::OtherHost(_) | HandshakeError::NoTls)
+    )
 }
 
 /// Returns the innermost reason: `connection refused`, not "client error".

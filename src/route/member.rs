@@ -276,7 +276,9 @@ fn is_event_stream(stream: &HttpStream) -> bool {
 fn describe_error(error: &HttpError) -> String {
     match error {
         HttpError::Url { .. } => "this is not an address of a REST API".to_owned(),
-        HttpError::NotConnected { why, .. } | HttpError::Unreachable { why, .. } => why.clone(),
+        HttpError::NotConnected { why, .. }
+        | HttpError::Tls { why, .. }
+        | HttpError::Unreachable { why, .. } => why.clone(),
         HttpError::TooLate { .. } => "no answer in time".to_owned(),
         HttpError::TooLarge { .. } => "its answer is too large".to_owned(),
     }

@@ -88,3 +88,19 @@ pub fn validity(certificate: &X509Ref) -> Result<RangeInclusive<u64>, String> {
     };
     Ok(seconds(certificate.not_before())?..=seconds(certificate.not_after())?)
 }
+
+/// Returns the time in which a file is of use, as [`validity`] does. Of a chain every certificate is needed, and of
+/// authorities the one that lasts longest. Blocks on the file.
+///
+/// # Errors
+/// What is wrong with the file, without its name.
+pub fn file_validity(file: &Path, is_authority: bool) -> Result<RangeInclusive<u64>, String> {
+    let all = certificates(file)?;
+    let times: Vec<_> = all.iter().map(|one| validity(one)).collect::<Result<_, _>>()?;
+    let time = if is_authority {
+        times.into_iter().max_by_key(|time| *time.end())
+    } else {
+        times.into_iter().min_by_key(|time| *time.end())
+    };
+    time.ok_or_else(|| "there is no certificate in it".to_owned())
+}

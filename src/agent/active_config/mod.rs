@@ -144,6 +144,12 @@ impl ActiveConfig {
         self.state.lock().local.backup.clone()
     }
 
+    /// Returns the files with certificates that the configuration in force names. (CFG-760)
+    pub fn certificate_files(&self) -> Vec<config::CertificateFile> {
+        let state = self.state.lock();
+        config::node_certificate_files(&state.local, &state.configured.postgresql.parameters)
+    }
+
     pub fn member_addresses(&self) -> BTreeSet<IpAddr> {
         self.member_addresses.lock().clone()
     }

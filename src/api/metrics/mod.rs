@@ -33,6 +33,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         render_fast_failover(&rendered, now, &mut page);
         rendered.snapshot.agent_metrics.render(&mut page);
         render_backup(&rendered.snapshot.backup, &mut page);
+        render_certificates(&rendered.snapshot.certificate_expiries, &mut page);
         render_problems(&rendered.snapshot.problems, &mut page);
         let help =
             "Hash of the dynamic configuration that this member has applied; 0 before the first.";
@@ -78,6 +79,17 @@ fn render_backup(status: &BackupStatus, page: &mut MetricsPage) {
             "Age of the last good backup at which the second time of the schedule after it comes.",
             too_old_at.signed_duration_since(started).num_seconds(),
         );
+    }
+}
+
+/// Adds one series for each file with certificates. (REST-770)
+fn render_certificates(expiries: &[(String, u64)], page: &mut MetricsPage) {
+    let name = "hathi_certificate_expiry_timestamp_seconds";
+    if !expiries.is_empty() {
+        page.header("gauge", name, "Time at which the certificate of this setting expires.");
+    }
+    for (setting, expires_at) in expiries {
+        page.series(name, &format!(",setting=\"{setting}\""), expires_at);
     }
 }
 

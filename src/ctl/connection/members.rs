@@ -159,6 +159,7 @@ fn published_url(member: &Member, path: &str) -> Result<String, MemberError> {
 fn member_error(member: &Member, error: &HttpError) -> MemberError {
     let may_have_acted = match error {
         HttpError::Url { .. } | HttpError::NotConnected { .. } => false,
+        HttpError::Tls { is_sent, .. } => *is_sent,
         HttpError::Unreachable { .. } | HttpError::TooLate { .. } | HttpError::TooLarge { .. } => {
             true
         }

@@ -2,52 +2,17 @@
 
 use super::finding::{Check, Finding};
 use chrono::{DateTime, TimeDelta, Utc};
-use hathi_config::{CtlConfig, Local};
+use hathi_config::{CertificateFile, CtlConfig, EXPIRY_WARNING_DAYS, Local, certificate_files};
+use hathi_tls::file_validity;
 use std::io::ErrorKind;
 use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
-
-/// How long before its end a certificate is a finding.
-const EXPIRY_WARNING: TimeDelta = TimeDelta::days(30);
 
 const RENEWAL: &str =
     "replace it; `hathi renew-certificate FILE` does that for one of `hathi init`";
 
-/// A file with certificates.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CertificateFile {
-    /// The setting that names it.
-    setting: String,
-    path: PathBuf,
-    /// It holds authorities. One that has ended does no harm as long as another one has replaced it.
-    is_authority: bool,
-}
-
 /// Lists the files: of this tool, of the DCS, and of this node's REST API.
 pub fn files(config: &CtlConfig, local: Option<&Local>) -> Vec<CertificateFile> {
-    let (ctl, restapi) = (&config.ctl, local.map(|local| &local.restapi));
-    let (store, store_files) = match &config.dcs {
-        Some(section) => (section.name(), section.certificate_files()),
-        None => ("", (None, None)),
-    };
-    let all = [
-        ("restapi.certfile".to_owned(), restapi.and_then(|api| api.certfile.as_deref()), false),
-        ("restapi.cafile".to_owned(), restapi.and_then(|api| api.cafile.as_deref()), true),
-        ("ctl.certfile".to_owned(), ctl.certfile.as_deref(), false),
-        ("ctl.cacert".to_owned(), ctl.cacert.as_deref(), true),
-        (format!("{store}.cert"), store_files.1, false),
-        (format!("{store}.cacert"), store_files.0, true),
-    ];
-    let mut files: Vec<CertificateFile> = Vec::new();
-    for (setting, path, is_authority) in all {
-        // `ctl` takes over the authorities of `restapi`.
-        if let Some(path) = path
-            && !files.iter().any(|file| file.path == path)
-        {
-            files.push(CertificateFile { setting, path: path.to_owned(), is_authority });
-        }
-    }
-    files
+    certificate_files(local.map(|local| &local.restapi), &config.ctl, config.dcs.as_ref())
 }
 
 /// Reads and judges all files. Blocks on the disk.
@@ -59,24 +24,10 @@ pub fn check(files: &[CertificateFile], now: DateTime<Utc>) -> Vec<Finding> {
                 let what = "this user may not read it; run doctor as the user of the agent";
                 Finding::skipped(Check::Certificate, subject, what)
             }
-            _ => check_validity(&subject, read_validity(&file.path, file.is_authority), now),
+            _ => check_validity(&subject, file_validity(&file.path, file.is_authority), now),
         }
     };
     files.iter().map(finding).collect()
-}
-
-/// Returns the time in which the file is of use, in seconds since 1970. Of a chain every certificate is needed, of
-/// authorities the one that lasts longest.
-fn read_validity(path: &Path, is_authority: bool) -> Result<RangeInclusive<u64>, String> {
-    let certificates = hathi_tls::certificates(path)?;
-    let times: Vec<_> =
-        certificates.iter().map(|one| hathi_tls::validity(one)).collect::<Result<_, _>>()?;
-    let validity = if is_authority {
-        times.into_iter().max_by_key(|time| *time.end())
-    } else {
-        times.into_iter().min_by_key(|time| *time.end())
-    };
-    validity.ok_or_else(|| "there is no certificate in it".to_owned())
 }
 
 fn check_validity(
@@ -105,7 +56,7 @@ fn check_validity(
     if now > end {
         return error(format!("ended on {day}"), &format!("connections fail: {RENEWAL}"));
     }
-    if end - now < EXPIRY_WARNING {
+    if end - now < TimeDelta::days(EXPIRY_WARNING_DAYS.into()) {
         let what = format!("expires on {day}, in {} days", (end - now).num_days());
         return Finding::warning(Check::Certificate, subject, what, RENEWAL);
     }

@@ -24,17 +24,15 @@ use crate::loop_state::LoopState;
 use futures::channel::oneshot;
 use hathi_dcs::{ClusterView, MemberName, Millis};
 use hathi_model::event::Event;
-use hathi_model::fast_failover::{FastFailoverMode, check_armed};
+use hathi_model::fast_failover::{FastFailoverMode, ROUNDS, check_watched};
 use hathi_model::heartbeat::{Detachment, Heartbeat, Ping};
 use hathi_model::observation::Observation;
+use hathi_model::peers::PeerFindings;
 use hathi_model::ports::Ports;
 use hathi_model::settings::HaSettings;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-
-/// Number of rounds in `fast_failover_timeout`.
-const ROUNDS: u64 = 5;
 
 fn round_ms(ports: &Ports) -> u64 {
     ports.configuration.settings().fast_failover_timeout_ms / ROUNDS
@@ -62,6 +60,8 @@ struct SharedState {
     pinged_at: BTreeMap<MemberName, Millis>,
     /// The last answer of the primary said that the ping of this standby does not count. (HA-700)
     is_ping_refused: bool,
+    /// The last result of the agent's checks of the other members. (HA-780)
+    peer_findings: PeerFindings,
     /// [`run`] has ended, as by a panic.
     has_ended: bool,
 }
@@ -109,7 +109,7 @@ impl Heartbeats {
             state.armed_view = None;
         } else if let Some(view) = view.filter(|view| !view.is_unlocked()) {
             state.is_ping_refused &= view.leader_name() != Some(&settings.me);
-            let takes_part = state.is_ping_refused || check_armed(view).is_ok();
+            let takes_part = state.is_ping_refused || check_watched(view).is_ok();
             state.armed_view = takes_part.then(|| view.clone());
             state.pinged_at.retain(|name, _| view.member(name).is_some());
         }
@@ -140,6 +140,19 @@ impl Heartbeats {
         if was_refused != is_refused {
             events.post(Event::Poke("the primary's answer to a ping"));
         }
+    }
+
+    /// Notes what the checks of the other members have found, and starts the cycle that publishes a change.
+    /// (HA-781, HA-783)
+    pub fn set_peer_findings(&self, findings: &PeerFindings, events: &Events) {
+        let before = std::mem::replace(&mut self.state.lock().peer_findings, findings.clone());
+        if before != *findings {
+            events.post(Event::Poke("a check of the other members"));
+        }
+    }
+
+    pub(crate) fn peer_findings(&self) -> PeerFindings {
+        self.state.lock().peer_findings.clone()
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -226,6 +239,26 @@ mod tests {
             let came = scene.cycle();
             let is_shown = came.done.publishes("no_heartbeats");
             assert_eq!(is_shown, has_ended, "{came:?}");
+        }
+    }
+
+    /// Proves HA-781 and HA-783 (the record).
+    #[test]
+    fn the_findings_about_other_members_are_published() {
+        let (heartbeats, (events, mut queue)) = (Heartbeats::default(), Events::new());
+        let found = PeerFindings { unreachable: vec!["cut".into()], slow: vec!["far".into()] };
+        let none = PeerFindings::default();
+        for (findings, is_change) in
+            [(&none, false), (&found, true), (&found, false), (&none, true)]
+        {
+            heartbeats.set_peer_findings(findings, &events);
+            assert_eq!(queue.try_recv().is_ok(), is_change);
+            let mut scene = Scenario::replica()
+                .remember(|state| state.detach.peer_findings = heartbeats.peer_findings());
+            let came = scene.cycle();
+            for name in ["\"cut\"", "\"far\""] {
+                assert_eq!(came.done.publishes(name), *findings == found, "{came:?}");
+            }
         }
     }
 

@@ -7,7 +7,7 @@ use futures::future::OptionFuture;
 use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, Deadline, Freshness, Leader, Member, MemberName, Millis};
 use hathi_model::cluster_settings::ClusterSettings;
-use hathi_model::fast_failover::{FastFailoverMode, check_armed};
+use hathi_model::fast_failover::{FastFailoverMode, check_watched};
 use hathi_model::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
 use hathi_model::ports::Ports;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -147,7 +147,7 @@ async fn revoke_if_unchanged(
         return None;
     }
     silence.has_read_lock = true;
-    if !has_read_before || !is_agreed || check_armed(&view).is_err() {
+    if !has_read_before || !is_agreed || check_watched(&view).is_err() {
         return None;
     }
     match (settings.fast_failover, ClusterSettings::stored(&view).fast_failover) {

@@ -2,6 +2,7 @@
 
 use hathi_dcs::{MemberName, Millis, Version};
 use hathi_model::heartbeat::Detachment;
+use hathi_model::peers::PeerFindings;
 use serde::{Deserialize, Serialize};
 
 /// The part of the loop state about detachment and heartbeats.
@@ -19,6 +20,9 @@ pub struct DetachState {
     /// The primary does not count the pings of this member, so the cluster is not armed. (HA-700)
     #[serde(default)]
     pub is_ping_refused: bool,
+    /// What the checks of the other members had found when the cycle began. It is only published. (HA-781, HA-783)
+    #[serde(default)]
+    pub peer_findings: PeerFindings,
     /// The version of `/sync` under which the last election needed no detachment.
     pub waived_for: Option<Version>,
 }

@@ -187,6 +187,8 @@ pub async fn publish(
     if pg.is_primary {
         data.namesakes.clone_from(&loop_state.sync.namesakes);
     }
+    data.unreachable_members.clone_from(&loop_state.detach.peer_findings.unreachable);
+    data.slow_members.clone_from(&loop_state.detach.peer_findings.slow);
     data.waits_for = match loop_state.task {
         Some(task) if task.kind == TaskKind::Restore && loop_state.restore.undo.is_some() => {
             Some(OperationKind::Restore.waits_for().to_owned())

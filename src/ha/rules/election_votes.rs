@@ -9,6 +9,7 @@ use crate::rules::sync::is_same_name;
 use hathi_dcs::{ClusterView, Lsn, MemberName, SyncState, Timeline};
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
+use std::collections::BTreeMap;
 
 /// The `/sync` that binds this election.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +41,8 @@ pub struct VoteCount {
     is_stray: bool,
     /// The last position that a leader has published.
     optime: Lsn,
+    /// The members of `/sync` that gave no position, each with the reason. (HA-782)
+    missing: BTreeMap<MemberName, String>,
     /// A running member of `/sync` that has more of the candidate's timeline. (HA-462)
     pub wal_source: Option<MemberName>,
 }
@@ -84,6 +87,11 @@ impl SyncConstraint {
         peer: &MemberName,
         probe: &Probe,
     ) {
+        if let Probe::Unreachable(why) = probe
+            && self.record.names(peer)
+        {
+            count.missing.insert(peer.clone(), why.clone());
+        }
         let Some(answer) = probe.status() else { return };
         let PeerStatus { lsn, timeline, .. } = answer;
         let is_running = probe.running().is_ok();
@@ -126,7 +134,11 @@ impl SyncConstraint {
             return Ok(Proof::Leader);
         }
         let needed = quorum.saturating_add(1);
-        Err(format!("{votes} of {needed} votes: the last commits may be elsewhere"))
+        let mut text = format!("{votes} of {needed} votes: the last commits may be elsewhere");
+        for (peer, why) in &count.missing {
+            text += &format!("; no vote of {peer} ({why})");
+        }
+        Err(text)
     }
 }
 
@@ -179,6 +191,29 @@ mod tests {
             let proof = judge(1, "b", mine, &[("c", Probe::Answered(answer))]);
             assert_eq!(proof.is_some(), is_vote, "{what}");
         }
+    }
+
+    /// Proves HA-782.
+    #[test]
+    fn a_missing_vote_is_named_with_its_reason() {
+        let voters = vec!["b".into(), "c".into()];
+        let record = SyncState { leader: Some("a".into()), quorum: 1, voters };
+        let constraint = SyncConstraint { record, needs_votes: true };
+        let me = LocalCandidate {
+            lsn: Lsn(100),
+            timeline: Timeline(1),
+            failover_priority: 1,
+            site: None,
+        };
+        let mut count = constraint.count(&"b".into(), &me, &ClusterView::default());
+        for (peer, why) in [("c", "certificate has expired"), ("x", "late"), ("a", "refused")] {
+            constraint.add(&mut count, &me, &peer.into(), &Probe::Unreachable(why.to_owned()));
+        }
+        assert_eq!(
+            constraint.verdict(&count).unwrap_err(),
+            "1 of 2 votes: the last commits may be elsewhere; no vote of a (refused); \
+             no vote of c (certificate has expired)"
+        );
     }
 
     /// Proves HA-460.

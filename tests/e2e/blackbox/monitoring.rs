@@ -3,6 +3,7 @@
 
 use super::options;
 use super::problems::set_mode;
+use hathi_test_support::certs::Certs;
 use hathi_test_support::{Cluster, Store, etcd::cache_dir, yaml};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,7 +88,7 @@ fn has_results(cluster: &Cluster, pages: &str, queries: &[String]) {
     assert!(output.status.success(), "{output:?}");
 }
 
-/// Proves REST-750.
+/// Proves REST-750 and REST-770.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_book_describes_the_metrics_that_members_serve() {
     let mut options = options(Store::Etcd { members: 1 });
@@ -114,7 +115,12 @@ async fn the_book_describes_the_metrics_that_members_serve() {
     let mut embedded = Cluster::start(observing).await;
     let leader = embedded.healthy().await;
     let backup = json!({"command": "true", "schedule": "@daily"});
-    embedded.change_file(leader, |file| file["backup"] = backup);
+    let authority = Certs::make(embedded.dir()).ca;
+    embedded.change_file(leader, |file| {
+        file["backup"] = backup;
+        file["ctl"]["cacert"] = json!(authority);
+    });
+    scrape(&embedded, leader, "setting=\"ctl.cacert\"").await;
     scrape(&embedded, leader, "hathi_backup_max_age_seconds{").await;
     let at_risk = "ALERTS{alertname='HathiStoreAtRisk'}";
     has_results(

@@ -86,6 +86,21 @@ async fn recovers(cluster: &Cluster) -> usize {
     cluster.healthy().await
 }
 
+/// Proves HA-780 and HA-781: a login that only an emergency would have used is found wrong before one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_login_between_members_is_reported() {
+    let mut cluster = two_nodes(json!({})).await;
+    start(&mut cluster).await;
+    let login = |password: &str| json!({"username": rest::USER, "password": password});
+    cluster.change_file(0, |file| file["restapi"]["authentication"] = login(rest::PASSWORD));
+    // The second node checks the first one at its own reload.
+    cluster.logged(0, "configuration reloaded").await;
+    cluster.change_file(1, |file| file["ctl"]["authentication"] = login("dummy-other"));
+    reports(&cluster, 1, "unreachable", "refuses the login").await;
+    cluster.change_file(1, |file| file["ctl"]["authentication"] = login(rest::PASSWORD));
+    recovers(&cluster).await;
+}
+
 fn succeeds(command: &mut Command) {
     assert!(command.status().expect("the program starts").success(), "{command:?}");
 }

@@ -157,6 +157,13 @@ pub struct MemberData {
     /// members stream from the primary under an alias. (HA-341)
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub namesakes: Vec<MemberName>,
+    /// Only hathi writes this: the members with a record whose REST API this member has repeatedly failed to use
+    /// as an election would. (HA-781)
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreachable_members: Vec<MemberName>,
+    /// Only hathi writes this, on a standby: the other standbys that answer it too slowly for a fast failover. (HA-783)
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub slow_members: Vec<MemberName>,
     /// Only hathi writes this: the process for which the stop of this member's PostgreSQL is
     /// waiting, or what keeps PostgreSQL from starting. (PG-520, HA-350, HA-351)
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -226,6 +233,8 @@ impl MemberData {
             pause: field(&map, "pause").unwrap_or(false),
             short_ttl: field(&map, "short_ttl").unwrap_or(false),
             namesakes: field(&map, "namesakes").unwrap_or_default(),
+            unreachable_members: field(&map, "unreachable_members").unwrap_or_default(),
+            slow_members: field(&map, "slow_members").unwrap_or_default(),
             waits_for: field(&map, "waits_for"),
             failover_slots: field(&map, "failover_slots").unwrap_or_default(),
             copies_slots: field(&map, "copies_slots").unwrap_or(false),

@@ -1,0 +1,127 @@
+//! Reports the certificates of this member before they expire. (CFG-760, REST-770)
+
+use crate::active_config::ActiveConfig;
+use crate::publisher::Publisher;
+use hathi_api::Snapshot;
+use hathi_config::{CertificateFile, EXPIRY_WARNING_DAYS};
+use hathi_dcs::{Millis, boottime, timestamp};
+use hathi_model::problem::{Problem, ProblemKind};
+use hathi_model::settings::HaSettings;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+const DAY_SECONDS: u64 = 86_400;
+/// A certificate with at most this life, in seconds, is renewed by a program. It would be a problem all the time.
+const SHORT_LIFE_SECONDS: u64 = 7 * DAY_SECONDS;
+/// Time in milliseconds between two reads of the files. A file with all authorities of a system is slow to parse.
+const READ_INTERVAL_MS: u64 = 3_600_000;
+/// The same time while a certificate is due for its renewal.
+const DUE_READ_INTERVAL_MS: u64 = 5_000;
+
+/// A file, with the first and the last second in which it is of use, counted from 1970.
+type Certificate = (CertificateFile, RangeInclusive<u64>);
+
+/// Runs until the agent ends. It wakes with the snapshots, and needs no timer.
+pub async fn run(
+    configuration: Arc<ActiveConfig>,
+    publisher: Arc<Publisher>,
+    mut snapshots: watch::Receiver<Arc<Snapshot>>,
+) {
+    let mut certificates: Vec<Certificate> = Vec::new();
+    let mut last_read: Option<(Arc<HaSettings>, Millis)> = None;
+    while snapshots.changed().await.is_ok() {
+        let snapshot = snapshots.borrow_and_update().clone();
+        let now = u64::try_from(chrono::Utc::now().timestamp()).unwrap_or(0);
+        let is_due = snapshot.certificate_problem.is_some()
+            || certificates.iter().any(|(_, validity)| is_expiring(validity, now));
+        let interval_ms = if is_due { DUE_READ_INTERVAL_MS } else { READ_INTERVAL_MS };
+        // Each reload makes new settings.
+        if last_read.as_ref().is_some_and(|(settings, at)| {
+            Arc::ptr_eq(settings, &snapshot.settings) && boottime().since(*at) < interval_ms
+        }) {
+            continue;
+        }
+        let files = configuration.certificate_files();
+        // There is no time limit, so that a disk that hangs holds only one thread. Nothing waits for this task.
+        certificates = tokio::task::spawn_blocking(move || read(files)).await.unwrap_or_default();
+        last_read = Some((snapshot.settings.clone(), boottime()));
+        let problem = find_problem(&certificates, now);
+        let expiries: Vec<_> =
+            certificates.iter().map(|(file, time)| (file.setting.clone(), *time.end())).collect();
+        if problem != snapshot.certificate_problem || expiries != snapshot.certificate_expiries {
+            publisher.change(|snapshot| {
+                (snapshot.certificate_problem, snapshot.certificate_expiries) = (problem, expiries);
+            });
+        }
+    }
+}
+
+/// Blocks on the files. One that cannot be read is left out, because the part that uses it reports that.
+fn read(files: Vec<CertificateFile>) -> Vec<Certificate> {
+    let with_validity = |file: CertificateFile| {
+        let validity = hathi_tls::file_validity(&file.path, file.is_authority).ok()?;
+        Some((file, validity))
+    };
+    files.into_iter().filter_map(with_validity).collect()
+}
+
+fn is_expiring(validity: &RangeInclusive<u64>, now: u64) -> bool {
+    let life = validity.end().saturating_sub(*validity.start());
+    let notice = if life <= SHORT_LIFE_SECONDS {
+        life / 10
+    } else {
+        u64::from(EXPIRY_WARNING_DAYS) * DAY_SECONDS
+    };
+    now.saturating_add(notice) > *validity.end()
+}
+
+fn find_problem(certificates: &[Certificate], now: u64) -> Option<Problem> {
+    let describe = |(file, validity): &Certificate| {
+        let verb = if now > *validity.end() { "expired" } else { "expires" };
+        let time = timestamp::utc(i64::try_from(*validity.end()).unwrap_or(0));
+        format!("the certificate in {} ({}) {verb} on {time}", file.path.display(), file.setting)
+    };
+    let expiring = certificates.iter().filter(|(_, validity)| is_expiring(validity, now));
+    let clauses: Vec<String> = expiring.map(describe).collect();
+    (!clauses.is_empty()).then(|| Problem::new(ProblemKind::Certificate, &clauses.join("; ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hathi_test_support::certs::Certs;
+
+    /// Proves CFG-760 (the time).
+    #[test]
+    fn a_certificate_is_reported_a_month_ahead_unless_its_life_is_short() {
+        for (life_hours, left_hours, is_reported) in [
+            (365 * 24, 31 * 24, false),
+            (365 * 24, 29 * 24, true),
+            (20 * 24, 20 * 24, true),
+            (48, 5, false),
+            (48, 4, true),
+        ] {
+            let end: u64 = life_hours * 3600;
+            let is_found = is_expiring(&(0..=end), end - left_hours * 3600);
+            assert_eq!(is_found, is_reported, "{left_hours} of {life_hours} hours");
+        }
+    }
+
+    /// Proves CFG-760 (the problem).
+    #[test]
+    fn the_problem_names_the_file_and_its_setting() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = [Certs::make(dir.path()).cert, dir.path().join("missing")].map(|path| {
+            CertificateFile { setting: "ctl.certfile".to_owned(), path, is_authority: false }
+        });
+        let certificates = read(files.to_vec());
+        assert_eq!(certificates.len(), 1);
+        let (start, end) = certificates[0].1.clone().into_inner();
+        assert_eq!(find_problem(&certificates, start), None);
+        for (now, words) in [(end, "expires on 2"), (end + 1, "expired on 2")] {
+            let what = find_problem(&certificates, now).unwrap().what;
+            assert!(what.contains(&format!("leaf.crt (ctl.certfile) {words}")), "{what}");
+        }
+    }
+}
