@@ -618,10 +618,14 @@ fn postmaster_hooks(
     events: Events,
 ) -> PostmasterHooks {
     let (starter, stopping, refusing) = (guard.clone(), publisher.clone(), publisher.clone());
+    let of_sessions = events.clone();
     PostmasterHooks {
         parent: Box::new(move || starter.as_ref().map(|guard| guard.parent()).unwrap_or_default()),
         on_stop: Box::new(move || stopping.stop_begins()),
         on_refusals: Box::new(move |refusals| refusing.set_refused_settings(refusals)),
+        on_session_verdict: Box::new(move || {
+            of_sessions.post(Event::Poke("the check of new sessions"));
+        }),
         on_postmaster: Box::new(move |process| {
             if let Some(guard) = &guard {
                 guard.postmaster(process);

@@ -233,6 +233,9 @@ pub struct Observation {
     /// not starting. (PG-611)
     pub start_stalls_ms: u64,
     pub hang: HangStatus,
+    /// New sessions fail again and again, for a fault of this server. The old ones may work. (PG-961)
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_sessions: bool,
     pub storage: StorageStatus,
 }
 
@@ -255,6 +258,11 @@ impl Observation {
                 self.storage.wal_end
             }
         }
+    }
+
+    /// True if the server runs and lets no client in. One that is only full or busy does not count. (PG-875, PG-961)
+    pub fn admits_no_session(&self) -> bool {
+        self.refuses_sessions || self.hang.ignores_logins
     }
 
     /// True if the server is starting and has made no progress for long: it waits for something that

@@ -1,4 +1,4 @@
-//! Problems of a member that last until an operator removes their cause. No decision depends on them. (PG-620)
+//! Problems of a member that last until an operator removes their cause. The HA loop decides nothing by them. (PG-620)
 
 use serde::Serialize;
 
@@ -18,6 +18,12 @@ pub enum ProblemKind {
     Parameters,
     /// PostgreSQL runs and does not answer.
     Unresponsive,
+    /// New sessions fail.
+    Sessions,
+    /// A command has made the sessions of the primary read-only.
+    ReadOnly,
+    /// The file system of the data or of the WAL is read-only.
+    ReadOnlyDisk,
     /// WAL of the primary waits for the archive, or the archive has a gap.
     Archive,
     /// A script of the user does not end.
@@ -68,6 +74,9 @@ impl ProblemKind {
             Self::Start => "start",
             Self::Parameters => "parameters",
             Self::Unresponsive => "unresponsive",
+            Self::Sessions => "sessions",
+            Self::ReadOnly => "read_only",
+            Self::ReadOnlyDisk => "read_only_disk",
             Self::Archive => "archive",
             Self::Script => "script",
             Self::Slot => "slot",
@@ -122,6 +131,16 @@ impl ProblemKind {
                  reads; give a member that shall never lead the tag nofailover"
             }
             Self::Unresponsive => "look at its processes, its disk and its log",
+            Self::Sessions => {
+                "remove the cause, and see in PostgreSQL's log whether clients fail too; a restart is unlikely to help"
+            }
+            Self::ReadOnly => {
+                "reset the parameter with the same command, and reload; if this is intended, set it in \
+                 postgresql.parameters instead"
+            }
+            Self::ReadOnlyDisk => {
+                "if this is the primary, run `hathi ctl failover`; the kernel's log shows the error of the disk"
+            }
             Self::Archive => {
                 "PostgreSQL's log shows why archive_command fails; until it works, WAL fills the disk"
             }

@@ -81,7 +81,10 @@ pub struct Session {
     client: Client,
     /// TLS for the cancel request, which opens a new connection.
     tls: Connector,
-    driver: JoinHandle<()>,
+    /// `None` only while the session is being closed.
+    driver: Option<JoinHandle<()>>,
+    /// The error of the login before this one, which went past the login triggers.
+    login_trigger_error: Option<SqlError>,
     /// The last query has no answer, and was not cancelled.
     is_busy: AtomicBool,
 }
@@ -92,7 +95,9 @@ impl Drop for Session {
         if *self.is_busy.get_mut() {
             self.cancel_query();
         }
-        self.driver.abort();
+        if let Some(driver) = &self.driver {
+            driver.abort();
+        }
     }
 }
 
@@ -159,9 +164,13 @@ impl Session {
             Err(SqlError::Server { code, message }) if may_come_from_login_trigger(&code) => {
                 let options = format!("{} -c event_triggers=off", target.options);
                 let without_triggers = ConnectTarget { options, ..target.clone() };
+                let error = SqlError::Server { code, message };
                 // Only a superuser may do this, and only since PostgreSQL 17.
-                let opened = Self::log_in(&without_triggers, by).await;
-                opened.map_err(|_| SqlError::Server { code, message })
+                let Ok(mut session) = Self::log_in(&without_triggers, by).await else {
+                    return Err(error);
+                };
+                session.login_trigger_error = Some(error);
+                Ok(session)
             }
             other => other,
         }
@@ -199,11 +208,32 @@ impl Session {
             // The next query reports the error.
             let _ = connection.await;
         });
-        let session = Self { client, tls: tls.connector, driver, is_busy: AtomicBool::new(false) };
+        let session = Self {
+            client,
+            tls: tls.connector,
+            driver: Some(driver),
+            login_trigger_error: None,
+            is_busy: AtomicBool::new(false),
+        };
         if !lift_limits.is_empty() {
             session.run(&lift_limits, by).await?;
         }
         Ok(session)
+    }
+
+    /// Returns the error with which a login trigger refused this session, before it logged in without triggers. (PG-523)
+    pub fn login_trigger_error(&self) -> Option<&SqlError> {
+        self.login_trigger_error.as_ref()
+    }
+
+    /// Ends the session as the protocol demands. A server may log a session that is only dropped. (PG-960)
+    pub async fn close(mut self, by: Deadline) {
+        let Some(mut driver) = self.driver.take() else { return };
+        // The driver sends the last message when its client is gone.
+        drop(self);
+        if tokio::time::timeout(by.left(), &mut driver).await.is_err() {
+            driver.abort();
+        }
     }
 
     pub fn is_closed(&self) -> bool {

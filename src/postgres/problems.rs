@@ -43,6 +43,7 @@ impl LocalPostgres {
         if let Some(what) = self.callbacks.scripts.describe_slow() {
             add(ProblemKind::Script, what);
         }
+        problems.extend(self.observer.session_problem());
         if matches!(observation.server, ServerStatus::Primary { .. }) {
             problems.extend(self.config_files.sync_names_problem(&observation.replication.names));
         }
@@ -71,7 +72,15 @@ impl LocalPostgres {
         });
         let archive = what.map(|what| Problem::new(ProblemKind::Archive, &what));
         let link = || self.supervisor.postmaster().and_then(|_| wal_link::problem(data_dir));
-        self.space_problem().or_else(link).into_iter().chain(archive).collect()
+        let space = self.space_problem().or_else(link);
+        space.into_iter().chain(archive).chain(self.read_only_disk_problem()).collect()
+    }
+
+    /// Returns the problem of a file system on which the running server cannot write. Blocks on the disk. (PG-964)
+    fn read_only_disk_problem(&self) -> Option<Problem> {
+        let name = disk_space::find_read_only(self.supervisor.postmaster()?.id.pid)?;
+        let what = format!("the file system of {name} is read-only");
+        Some(Problem::new(ProblemKind::ReadOnlyDisk, &what))
     }
 
     /// Returns the problem of a disk that is almost full. Blocks on the disk.

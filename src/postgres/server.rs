@@ -113,7 +113,7 @@ impl LocalPostgres {
         });
         let observer = wire!(Observer {
             server, callbacks, data_dir, supervisor, monitor, parameter_checker, config_files, slots, starter, stopper,
-            copy_status; memory: ObserverMemory::default()
+            copy_status, hooks; memory: ObserverMemory::default()
         });
         let follower = wire!(Follower {
             server, callbacks, data_dir, supervisor, monitor, config_files, observer; is_detached: false.into()

@@ -33,6 +33,7 @@ fn primary() -> Snapshot {
         unfinished_rewind: None,
         start_stalls_ms: 0,
         hang: Default::default(),
+        refuses_sessions: false,
         copy_failure: None,
         copy_choice: None,
         tries_delta_copy: false,

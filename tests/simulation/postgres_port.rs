@@ -215,6 +215,7 @@ impl AgentPorts {
             unfinished_rewind: unfinished_rewind.filter(|_| !is_primary),
             start_stalls_ms: 0,
             hang,
+            refuses_sessions: false,
             copy_failure: None,
             copy_choice: None,
             tries_delta_copy: false,

@@ -10,6 +10,7 @@ use crate::snapshot::Snapshot;
 use hathi_config::parse_size;
 use hathi_dcs::{Millis, Role, State, boottime, is_truthy};
 use hathi_model::observation::ServerStatus;
+use hathi_model::problem::ProblemKind;
 use http::{Method, StatusCode};
 use serde_json::Value;
 use warp::Filter;
@@ -122,11 +123,12 @@ impl NodeRoles {
             Self {
                 leader: primary || standby,
                 primary: primary && serves_writes(snapshot),
-                standby,
+                standby: standby && !is_out_of_service(snapshot),
                 ..none
             }
         } else if snapshot.holds_lease(now) && snapshot.settings.standby_cluster.is_some() {
-            let standby = matches!(pg_status.role, Role::Replica | Role::StandbyLeader);
+            let standby = matches!(pg_status.role, Role::Replica | Role::StandbyLeader)
+                && !is_out_of_service(snapshot);
             Self { leader: true, primary: false, standby, may_be_replica: false }
         } else if snapshot.holds_lease(now) && !snapshot.is_isolated {
             Self { leader: true, primary: serves_writes(snapshot), ..none }
@@ -136,6 +138,14 @@ impl NodeRoles {
     }
 }
 
+/// True if PostgreSQL runs, but has a fault from which only a restart or another member frees its clients: it lets no
+/// session in, or it is a primary on a read-only disk. (REST-585, REST-775)
+pub fn is_out_of_service(snapshot: &Snapshot) -> bool {
+    let has_read_only_disk =
+        snapshot.problems.iter().any(|problem| problem.kind == ProblemKind::ReadOnlyDisk);
+    snapshot.postgres.admits_no_session() || (snapshot.postgres.is_primary && has_read_only_disk)
+}
+
 /// True if PostgreSQL would accept writes. The lease alone is not enough: PostgreSQL must run as a
 /// primary, and stay one. A query that timed out does not prove the opposite, but a server that lets no client in
 /// does. (REST-455, REST-490, REST-585)
@@ -143,7 +153,7 @@ fn serves_writes(snapshot: &Snapshot) -> bool {
     let observation = &snapshot.postgres;
     let is_primary = match &observation.server {
         ServerStatus::Primary { .. } => true,
-        ServerStatus::Unresponsive(_) => observation.is_primary && !observation.hang.ignores_logins,
+        ServerStatus::Unresponsive(_) => observation.is_primary,
         ServerStatus::Down | ServerStatus::Starting | ServerStatus::Standby(_) => false,
     };
     // The last observation may be older than the stop.
@@ -153,6 +163,7 @@ fn serves_writes(snapshot: &Snapshot) -> bool {
         && observation.state == State::Running
         && !snapshot.status.demoting
         && !is_stopping
+        && !is_out_of_service(snapshot)
 }
 
 /// Everything that the answer of a health check or of `/readiness` depends on.
@@ -223,6 +234,7 @@ fn serves_reads(input: &HealthInput<'_>) -> bool {
         && pg_status.state == Some(State::Running)
         && !snapshot.settings.tags.get("noloadbalance").is_some_and(is_truthy)
         && !snapshot.status.is_diverged // HA-382
+        && !is_out_of_service(snapshot)
         && !is_lagging(input)
         && query
             .get("replication_state")

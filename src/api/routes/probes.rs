@@ -4,7 +4,7 @@
 use crate::context::ApiContext;
 use crate::render::response;
 use crate::render::status_document::Positions;
-use crate::routes::health::{HealthInput, NodeRoles};
+use crate::routes::health::{HealthInput, NodeRoles, is_out_of_service};
 use crate::routes::read_request::get;
 use hathi_config::parse_size;
 use hathi_dcs::{State, boottime};
@@ -34,6 +34,9 @@ fn probe_response(is_healthy: bool) -> Response {
 /// True if traffic may be sent to this node. The first row that applies decides. (REST-066)
 pub fn is_ready(input: &HealthInput<'_>) -> bool {
     let HealthInput { query, snapshot, pg_status, now, http_metrics } = *input;
+    if is_out_of_service(snapshot) {
+        return false; // REST-775
+    }
     // Row 1. In pause without the DCS the role replaces the lease. (REST-456)
     if snapshot.holds_lease(now) && !snapshot.is_isolated
         || NodeRoles::of(snapshot, pg_status, now).primary

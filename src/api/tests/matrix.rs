@@ -8,6 +8,7 @@ use crate::routes::probes::is_ready;
 use crate::routes::read_request::Query;
 use hathi_dcs::{Lsn, Role, State, Timeline, boottime};
 use hathi_model::observation::{ServerStatus, StandbyStatus};
+use hathi_model::problem::{Problem, ProblemKind};
 use serde_json::{Value, json};
 
 const COLUMNS: [&str; 13] = [
@@ -353,6 +354,30 @@ fn primary_means_that_writes_are_served() {
     assert_eq!(code(&frozen, "/health", ""), 503);
     frozen.postgres.hang.ignores_logins = true;
     assert_eq!(both(&frozen), (503, 200), "REST-585");
+}
+
+/// Proves REST-775.
+#[test]
+fn a_server_leaves_the_service_only_where_that_helps() {
+    let codes = |snapshot: &Snapshot| {
+        ["/primary", "/replica", "/read-only", "/readiness", "/leader", "/liveness"]
+            .map(|path| code(snapshot, path, ""))
+    };
+    let refusing = |mut snapshot: Snapshot| {
+        snapshot.postgres.refuses_sessions = true;
+        codes(&snapshot)
+    };
+    let reporting = |mut snapshot: Snapshot, kind| {
+        snapshot.problems.push(Problem::new(kind, ""));
+        codes(&snapshot)
+    };
+    assert_eq!(refusing(primary()), [503, 503, 503, 503, 200, 200]);
+    assert_eq!(refusing(replica()), [503, 503, 503, 503, 503, 200]);
+    assert_eq!(reporting(primary(), ProblemKind::ReadOnlyDisk), refusing(primary()));
+    assert_eq!(reporting(replica(), ProblemKind::ReadOnlyDisk), codes(&replica()));
+    for kind in [ProblemKind::Sessions, ProblemKind::ReadOnly, ProblemKind::DiskSpace] {
+        assert_eq!(reporting(primary(), kind), [200, 503, 200, 200, 200, 200], "{kind:?}");
+    }
 }
 
 /// Proves HA-312: a primary whose HA loop has hung since before its lease ended shows its old state for a ttl

@@ -78,6 +78,7 @@ pub fn observation(role: Role, server: ServerStatus) -> Observation {
         unfinished_rewind: None,
         start_stalls_ms: 0,
         hang: Default::default(),
+        refuses_sessions: false,
         copy_failure: None,
         copy_choice: None,
         tries_delta_copy: false,

@@ -27,6 +27,9 @@ pub fn working_leader(view: &ClusterView) -> Result<&Member, String> {
         return Err(format!("{name} has the leader lock, but no record: its agent does not run"));
     };
     match (leader.data.state, leader.data.role) {
+        (Some(State::Running), _) if leader.data.refuses_sessions => {
+            Err(format!("{name} has the leader lock, but its PostgreSQL lets no new session in"))
+        }
         (Some(State::Running), Some(Role::Primary)) => Ok(leader),
         (Some(State::Running), Some(Role::StandbyLeader)) if is_standby_cluster(view) => Ok(leader),
         (Some(State::Running), _) => {
@@ -240,6 +243,13 @@ pub(crate) mod tests {
             assert!(actual.contains(expected), "{actual} instead of {expected}");
         }
         assert!(working_leader(&ClusterView::default()).unwrap_err().contains("no such cluster"));
+    }
+
+    /// Proves HA-790 (the tools).
+    #[test]
+    fn a_leader_that_lets_no_session_in_does_not_work() {
+        let record = json!({"state": "running", "role": "primary", "refuses_sessions": true});
+        assert!(leader(&[("members/p1", Some(record))]).ends_with("lets no new session in"));
     }
 
     /// Proves CTL-363 (replicas), CTL-367 (`top`), CTL-375 (all-streaming, no-pending-restart).

@@ -39,6 +39,7 @@ pub fn build_record(
         scheduled_restart: scheduled_restart.map(ScheduledRestart::to_wire),
         pause: settings.pause,
         short_ttl: settings.short_ttl,
+        refuses_sessions: pg.admits_no_session(), // HA-790
         fast_failover: fast_failover_record(settings, pg),
         failover_slots: pg.replication.failover.ready.clone(),
         copy_progress: pg.copy_progress,
@@ -286,6 +287,21 @@ async fn publish_withdrawal(ports: &Ports, complete: fn(MemberData) -> MemberDat
 mod tests {
     use super::*;
     use hathi_dcs::{CopyProgress, Lsn};
+
+    /// Proves HA-790 (the record).
+    #[test]
+    fn the_record_tells_that_no_session_gets_in() {
+        let settings = HaSettings::new("a".into(), "demo".to_owned());
+        let is_told = |pg: &Observation| {
+            let text = serde_json::to_string(&build_record(&settings, pg, false, true, None));
+            MemberData::parse(&text.unwrap()).refuses_sessions
+        };
+        let mut pg = Observation::default();
+        assert!(!is_told(&pg));
+        assert!(is_told(&Observation { refuses_sessions: true, ..pg.clone() }));
+        pg.hang.ignores_logins = true;
+        assert!(is_told(&pg));
+    }
 
     /// Proves HA-317 (what waits for `loop_wait`): positions, and the progress of a copy.
     #[test]

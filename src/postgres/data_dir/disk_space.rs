@@ -1,6 +1,6 @@
 //! The space that is left for the data directory and its WAL.
 
-use rustix::fs::{stat, statvfs};
+use rustix::fs::{StatVfsMountFlags, stat, statvfs};
 use rustix::io::Errno;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,6 +23,17 @@ pub fn read(data_dir: &Path) -> Vec<(PathBuf, io::Result<DiskSpace>)> {
     };
     let paths = std::iter::once(data_dir).chain(is_apart.then_some(wal.as_path()));
     paths.map(|path| (path.to_owned(), measure(path))).collect()
+}
+
+/// Names the directory of this postmaster that is on a read-only file system. The path leads through the working
+/// directory of the process, because the agent may see other mounts than the server. Blocks on the disk. (PG-964)
+pub fn find_read_only(postmaster_pid: i32) -> Option<&'static str> {
+    let is_read_only = |entry: &str| {
+        let status = statvfs(format!("/proc/{postmaster_pid}/cwd/{entry}"));
+        status.is_ok_and(|status| status.f_flag.contains(StatVfsMountFlags::RDONLY))
+    };
+    let directories = [(".", "the data directory"), ("pg_wal", "pg_wal")];
+    directories.into_iter().find(|(entry, _)| is_read_only(entry)).map(|(_, name)| name)
 }
 
 /// Measures the file system of this path. Blocks on the disk.

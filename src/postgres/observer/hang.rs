@@ -9,6 +9,7 @@ use crate::observer::Observer;
 use hathi_dcs::{Deadline, Millis, boottime};
 use hathi_model::observation::{HangStatus, ServerStatus};
 use hathi_pgclient::ping::wait_for_reaction;
+use hathi_pgclient::session::ConnectTarget;
 use hathi_process::{Postmaster, ProcessId, children, title};
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -73,14 +74,17 @@ impl Observer {
     fn start_login_probe(&self, postmaster: ProcessId) -> LoginProbe {
         // A replication connection needs no place among the clients, and reads no catalog of a database.
         let target = self.supervisor.reachable_settings().replication_target();
-        let task = tokio::spawn(async move {
-            let earlier = run_blocking(move || children(postmaster.pid)).await.unwrap_or_default();
-            tokio::select! {
-                () = wait_for_reaction(&target) => {}
-                () = wait_for_locked_login(postmaster, earlier) => {}
-            }
-        });
+        let task = tokio::spawn(wait_for_answer(target, postmaster));
         LoginProbe { postmaster, silent_since: boottime(), task }
+    }
+}
+
+/// Asks to log in, and ends at any answer of the server. The caller limits the time.
+pub(super) async fn wait_for_answer(target: ConnectTarget, postmaster: ProcessId) {
+    let earlier = run_blocking(move || children(postmaster.pid)).await.unwrap_or_default();
+    tokio::select! {
+        () = wait_for_reaction(&target) => {}
+        () = wait_for_locked_login(postmaster, earlier) => {}
     }
 }
 

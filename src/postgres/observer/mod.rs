@@ -2,6 +2,7 @@
 
 mod hang;
 pub mod pending_restart;
+mod session_check;
 pub mod start_progress;
 
 use crate::blocking::run_blocking_until;
@@ -12,10 +13,11 @@ use crate::config::files::ConfigFiles;
 use crate::config::known_passwords::KnownPasswords;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::data_dir::directory::{DataDirState, DataDirectory};
+use crate::observer::session_check::{Occasion, SessionCheck, is_server_fault};
 use crate::observer::start_progress::StartProgress;
 use crate::process::start::Starter;
 use crate::process::stop::Stopper;
-use crate::process::supervisor::Supervisor;
+use crate::process::supervisor::{PostmasterHooks, Supervisor};
 use crate::replication::copy_progress::CopyStatus;
 use crate::replication::delta::unused_copy;
 use crate::replication::slots::SlotManager;
@@ -52,6 +54,8 @@ pub(crate) struct ObserverMemory {
     start_progress: Mutex<Option<StartProgress>>,
     /// The login that waits for a server which has not answered. (PG-875)
     login_probe: Mutex<Option<hang::LoginProbe>>,
+    /// What new sessions have shown of the running server. (PG-960)
+    session_check: Mutex<Option<SessionCheck>>,
 }
 
 /// Combines what the other parts know into one observation, and updates the state by it.
@@ -67,6 +71,7 @@ pub struct Observer {
     pub(crate) starter: Arc<Starter>,
     pub(crate) stopper: Arc<Stopper>,
     pub(crate) copy_status: Arc<CopyStatus>,
+    pub(crate) hooks: Arc<PostmasterHooks>,
     pub(crate) memory: ObserverMemory,
 }
 
@@ -95,6 +100,7 @@ impl Observer {
         }
         // A proof counts only if it is older than the position that the query returns.
         let was_unproven = self.config_files.commit_wait.is_unproven();
+        let mut occasion = None;
         let server = match &tracked {
             None => ServerStatus::Down,
             Some(postmaster) if postmaster.is_frozen() => {
@@ -109,6 +115,8 @@ impl Observer {
                 }
                 Ok(ServerAnswer::Row(row)) => {
                     self.update_from_row(&row);
+                    let is_primary = matches!(row.server, ServerStatus::Primary { .. });
+                    occasion = Some(Occasion::Row { loaded: row.loaded.clone(), is_primary });
                     self.update_pending_restart(&settings, &row, by).await;
                     self.resume_if_stuck(&disk, &row, by).await;
                     let mut server = row.server;
@@ -155,6 +163,7 @@ impl Observer {
                     if matches!(why, SqlError::Server { .. }) {
                         *self.memory.login_probe.lock() = None; // An error is an answer. (PG-875)
                     }
+                    occasion = is_server_fault(&why).then_some(Occasion::Fault);
                     // pg_hba.conf has refused the login.
                     if why.code() == Some("28000") {
                         self.config_files.remove_stale_lockout();
@@ -194,13 +203,14 @@ impl Observer {
             Some(_) | None => 0,
         };
         let hang = self.detect_hang(tracked.as_ref(), &server, by).await;
+        let refuses_sessions = self.check_sessions(tracked.as_ref(), &server, occasion);
         let target = self.monitor.last_known().target_timeline;
         let mut storage = self.data_dir.storage_status(&settings, &disk, &server, target, by).await;
         storage.archive = self.monitor.archive_progress(&server, by).await;
         let mut observation = self.build_observation(&settings, &disk, server, alive);
         observation.replication.is_unproven =
             alive && (was_unproven || self.config_files.commit_wait.is_unproven());
-        Observation { start_stalls_ms, hang, storage, ..observation }
+        Observation { start_stalls_ms, hang, refuses_sessions, storage, ..observation }
     }
 
     /// True if `data_dir` names other data than those of this postmaster, after a mount or a rename. A postmaster that a
@@ -297,6 +307,7 @@ impl Observer {
             unfinished_rewind: disk.unfinished_rewind.clone().filter(|_| !is_primary),
             start_stalls_ms: 0,
             hang: Default::default(),
+            refuses_sessions: false,
             storage: StorageStatus::default(),
             copy_failure: self.copy_status.failure(),
             pending_step: disk.pending_step,

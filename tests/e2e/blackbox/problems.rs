@@ -241,6 +241,65 @@ async fn archive_server_and_permissions_fail_in_turn() {
     assert_eq!(recovers(&cluster).await, 1);
 }
 
+/// Proves PG-961, HA-790 and REST-775 on a cluster, and that the advice can be followed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_lets_no_new_session_in() {
+    let mut cluster = two_nodes(json!({})).await;
+    start(&mut cluster).await;
+    let old = sql::connect(cluster.nodes[0].pg(), PATIENCE).await.expect("a session");
+    // Each login ends with an ordinary error.
+    for statement in
+        ["ALTER SYSTEM SET session_preload_libraries = 'absent_library'", "SELECT pg_reload_conf()"]
+    {
+        old.rows(statement, PATIENCE).await.expect(statement);
+    }
+    reports(&cluster, 0, "sessions", "absent_library").await;
+    let is_told = || async {
+        let status = cluster.get(0, "/primary").await?.status;
+        let mut health = tokio::process::Command::new(cluster.hathi());
+        health.args(["ctl", "-c"]).arg(cluster.nodes[0].yaml()).arg("health");
+        let output = health.output().await.expect("hathi ctl");
+        let is_critical = status == 503 && output.status.code() == Some(2);
+        if is_critical { Ok(()) } else { Err(format!("{status}, {output:?}")) }
+    };
+    cluster.wait("503, and a critical health", is_told).await;
+
+    // Without a reload this takes effect at the next start, so the former primary can follow.
+    old.rows("ALTER SYSTEM RESET session_preload_libraries", PATIENCE).await.expect("a reset");
+    let order = json!({"candidate": cluster.nodes[1].name});
+    let answer = cluster.send(1, "POST", "/failover", order).await.expect("an answer");
+    assert_eq!(answer.status, 200, "{}", cluster.report());
+    assert_eq!(recovers(&cluster).await, 1);
+}
+
+/// Proves PG-964: the mounts of the process count, and not those of the agent.
+#[test]
+fn a_read_only_file_system_is_found() {
+    use hathi_postgres::data_dir::disk_space::find_read_only;
+    use std::io::Read;
+    use std::process::Stdio;
+
+    let dir = tempfile::tempdir().expect("a directory");
+    fs::create_dir(dir.path().join("pg_wal")).expect("a directory");
+    for (mode, place, expected) in [
+        ("rw", ".", None),
+        ("ro", ".", Some("the data directory")),
+        ("ro", "pg_wal", Some("pg_wal")),
+    ] {
+        let script = r#"mount -t tmpfs -o "$1" tmpfs "$0/$2" && cd "$0" && echo && exec cat"#;
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", script]).arg(dir.path()).args([mode, place]);
+        let mut process =
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("unshare");
+        let ready = process.stdout.as_mut().expect("a pipe").read_exact(&mut [0]);
+        let found = find_read_only(i32::try_from(process.id()).expect("a pid"));
+        // The wait closes its input.
+        process.wait().expect("its end");
+        ready.expect("this test needs root");
+        assert_eq!(found, expected, "{mode} at {place}");
+    }
+}
+
 /// Proves PG-620 (scripts) and PG-621.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scripts_do_not_end() {

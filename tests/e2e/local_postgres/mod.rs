@@ -15,5 +15,6 @@ mod restore;
 mod rewinds;
 mod roles;
 mod running;
+mod sessions;
 mod settings;
 mod wal_end;

@@ -153,6 +153,10 @@ pub struct MemberData {
     /// dynamic configuration asks for such a `ttl`. (HA-324)
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub short_ttl: bool,
+    /// Only hathi writes this: the member's PostgreSQL runs and lets no new session in. A server that is only full or
+    /// busy does not count. (HA-790)
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_sessions: bool,
     /// Only hathi writes this, on a primary: members whose name another standby uses as well. These
     /// members stream from the primary under an alias. (HA-341)
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -225,6 +229,7 @@ impl MemberData {
             scheduled_restart: map.remove("scheduled_restart").filter(Value::is_object),
             pause: field(&map, "pause").unwrap_or(false),
             short_ttl: field(&map, "short_ttl").unwrap_or(false),
+            refuses_sessions: field(&map, "refuses_sessions").unwrap_or(false),
             namesakes: field(&map, "namesakes").unwrap_or_default(),
             waits_for: field(&map, "waits_for"),
             failover_slots: field(&map, "failover_slots").unwrap_or_default(),

@@ -37,6 +37,8 @@ pub struct PostmasterHooks {
     /// A stop begins: clients are ended from this moment on. (REST-455)
     pub on_stop: Box<dyn Fn() + Send + Sync>,
     pub on_refusals: OnRefusals,
+    /// New sessions have begun or ceased to fail: run the next cycle at once. (PG-961)
+    pub on_session_verdict: Box<dyn Fn() + Send + Sync>,
 }
 
 /// Gets the configured values that this PostgreSQL refuses, one sentence each, whenever they were checked. (PG-454)
@@ -50,6 +52,7 @@ impl Default for PostmasterHooks {
             parent: Box::new(Vec::new),
             on_stop: Box::new(|| {}),
             on_refusals: Box::new(|_| {}),
+            on_session_verdict: Box::new(|| {}),
         }
     }
 }
