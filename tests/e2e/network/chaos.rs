@@ -30,6 +30,7 @@ fn ends_clean(usual_seed: u64, store: Store, mode: Mode, only: &[Fault]) {
     on_machines(3, |network| async move {
         let outcome = run(network, &options, &|line| println!("{line}")).await;
         let (seed, why, table) = (options.seed, &outcome.why, &outcome.table);
+        println!("{table}");
         assert_eq!(
             outcome.verdict,
             Verdict::Clean,

@@ -8,6 +8,7 @@ mod clocks;
 mod control;
 mod cuts;
 mod election;
+mod false_alarms;
 mod fast_failover;
 mod frozen;
 mod identity;

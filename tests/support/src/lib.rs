@@ -23,6 +23,7 @@ pub mod osuser;
 pub mod pgbouncer;
 pub mod ports;
 pub mod postgresql;
+pub mod problems;
 pub mod process;
 pub mod program;
 pub mod proxy;

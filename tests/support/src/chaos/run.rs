@@ -7,6 +7,7 @@ use crate::check::{Loss, longest_gap, one_primary, rows_agree};
 use crate::cluster::{Agent, Cluster, ClusterOptions, Store};
 use crate::fast_failover::looks_armed;
 use crate::network::Network;
+use crate::problems::ProblemLog;
 use crate::writers::{Pace, TABLE, Writers};
 use crate::{sql, wait, yaml};
 use serde_json::json;
@@ -111,6 +112,9 @@ struct Run<'a> {
     windows: Vec<Loss>,
     /// Time since which the primary is being lost; `None` when the cluster is healthy.
     losing: Option<Instant>,
+    problems: ProblemLog,
+    /// There has been a fault since the cluster was last healthy. A switchover is none.
+    is_disturbed: bool,
     say: &'a (dyn Fn(&str) + Sync),
 }
 
@@ -125,7 +129,19 @@ pub async fn run(network: Arc<Network>, options: &Options, say: &(dyn Fn(&str) +
         cluster.wait("an armed cluster", || looks_armed(&cluster)).await;
     }
     let (mode, table, windows) = (options.mode, Table::default(), Vec::new());
-    let mut run = Run { network, mode, cluster, writers, table, windows, losing: None, say };
+    let problems = ProblemLog::from_now(&cluster);
+    let mut run = Run {
+        network,
+        mode,
+        cluster,
+        writers,
+        table,
+        windows,
+        losing: None,
+        problems,
+        is_disturbed: false,
+        say,
+    };
     let end = Instant::now() + options.lasts;
     let mut broken = None;
     let interrupted = tokio::signal::ctrl_c();
@@ -170,6 +186,8 @@ impl Run<'_> {
         if step.fault.may_lose() {
             self.losing.get_or_insert(Loss::just_before(start).from);
         }
+        self.count_problems();
+        self.is_disturbed |= step.fault != Fault::Switchover;
         let remedies = match inject(&mut self.cluster, &self.network, step, roles).await {
             Ok(remedies) => remedies,
             Err(e) => {
@@ -226,7 +244,14 @@ impl Run<'_> {
         if let Some(from) = self.losing.take() {
             self.windows.push(Loss { from, to: Instant::now() });
         }
+        self.count_problems();
+        self.is_disturbed = false;
         Ok(())
+    }
+
+    /// Counts the problems that have begun since the last call.
+    fn count_problems(&mut self) {
+        self.table.count_problems(self.problems.read_new(&self.cluster), self.is_disturbed);
     }
 
     /// Waits until `probe` succeeds, and restarts agents that ended by themselves, as systemd would.
@@ -269,6 +294,7 @@ impl Run<'_> {
                 self.windows.push(Loss { from, to: Instant::now() });
             }
         }
+        self.count_problems();
         let Self { mode, cluster, writers, table, windows, .. } = self;
         let written = writers.stop().await;
         let present = rows_of_the_primary(&cluster).await;

@@ -1,6 +1,7 @@
 //! Table of the faults that the cluster survived.
 
 use crate::chaos::Fault;
+use crate::problems::RaisedProblem;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
@@ -21,6 +22,10 @@ pub struct Table {
     rows: BTreeMap<Fault, Row>,
     /// Number of agents that ended by themselves and were started again.
     pub agents_ended: u32,
+    /// Number of problems that agents have raised.
+    problems: usize,
+    /// The lines of those that had no cause.
+    false_alarms: Vec<String>,
 }
 
 impl Table {
@@ -41,6 +46,13 @@ impl Table {
     /// Notes that two primaries acknowledged rows after this fault had begun.
     pub fn two_writers(&mut self, fault: Fault) {
         self.rows.entry(fault).or_default().two_writers += 1;
+    }
+
+    /// Counts problems. `is_disturbed`: the cluster has had a fault, and had not recovered from it.
+    pub fn count_problems(&mut self, raised: Vec<RaisedProblem>, is_disturbed: bool) {
+        self.problems += raised.len();
+        let has_no_cause = |it: &RaisedProblem| !is_disturbed || !it.may_follow_fault();
+        self.false_alarms.extend(raised.into_iter().filter(has_no_cause).map(|it| it.line));
     }
 
     pub fn faults(&self) -> u32 {
@@ -67,6 +79,8 @@ impl fmt::Display for Table {
         if self.agents_ended > 0 {
             writeln!(f, "\nagents that ended by themselves: {}", self.agents_ended)?;
         }
-        Ok(())
+        let (raised, false_alarms) = (self.problems, self.false_alarms.len());
+        writeln!(f, "\nproblems raised: {raised}, without a cause: {false_alarms}")?;
+        self.false_alarms.iter().try_for_each(|line| writeln!(f, "  {line}"))
     }
 }
