@@ -92,6 +92,16 @@ tests:
     eval_time: 20m
     exp_samples:
     - {labels: '{alertname="HathiBackupTooOld",scope="main"}', value: 1}
+- name: the transaction IDs are almost used up
+  input_series:
+  - {series: 'hathi_wraparound_age{scope="main",name="a",counter="xid"}', values: 1700000000x9 1900000000x99}
+  - {series: 'hathi_wraparound_age{scope="main",name="a",counter="multixact"}', values: 1000x99}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m}
+  - expr: count by (alertname, counter) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - {labels: '{alertname="HathiWraparound",counter="xid"}', value: 1}
 - name: maintenance is not finished
   input_series:
   - {series: 'patroni_is_paused{scope="main",name="a"}', values: 0x9 1x99}

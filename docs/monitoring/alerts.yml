@@ -38,6 +38,13 @@ groups:
     annotations:
       summary: "Only {{ $value }} voters of the store of {{ $labels.scope }} answer: the next failure stops writes"
       runbook_url: file:///usr/share/doc/hathi/docs/nodes.md
+  - alert: HathiWraparound
+    expr: hathi_wraparound_age > 1.8e9
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: "The counter {{ $labels.counter }} of {{ $labels.scope }} is close to a wraparound, which stops writes"
+      runbook_url: file:///usr/share/doc/hathi/docs/problems.md#wraparound
   - alert: HathiProblem
     expr: hathi_problem == 1
     for: 1m

@@ -37,6 +37,7 @@ mod replacement;
 mod routers;
 mod run;
 mod secret_service;
+mod server_checks;
 mod startup_checks;
 mod survey_service;
 pub(crate) mod systemd_watchdog;

@@ -8,6 +8,7 @@ use crate::dcs_failures::DcsFailures;
 use crate::gone_members::GoneMembers;
 use crate::publisher::Publisher;
 use hathi_api::Snapshot;
+use hathi_dcs::Millis;
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_postgres::LocalPostgres;
 use hathi_stores::StoreCredentials;
@@ -20,6 +21,8 @@ use tokio::task::JoinSet;
 const DISK_INTERVAL: Duration = Duration::from_secs(3);
 /// Shortest time between two searches for PostgreSQL's reason for a wait. A search may log in to the upstream.
 const REASON_INTERVAL: Duration = Duration::from_secs(10);
+/// Time in milliseconds for which observations must have failed before that is a problem.
+const SILENCE_GRACE_MS: u64 = 3_000;
 
 /// Runs until the task is aborted.
 pub async fn run(
@@ -36,6 +39,7 @@ pub async fn run(
     // The last search for a reason: the kind of the wait, when the search ended, and its result.
     let mut searched: Option<(ProblemKind, Instant, Option<String>)> = None;
     let mut gone_members = GoneMembers::default();
+    let mut silent_since = None;
     loop {
         if reading.is_empty() && Instant::now() >= next_read {
             let postgres = postgres.clone();
@@ -54,10 +58,12 @@ pub async fn run(
         }
         let latest = snapshots.borrow_and_update().clone();
         let mut problems = postgres.known_problems(&latest.postgres);
+        omit_short_silence(&mut problems, &mut silent_since, &latest);
         problems.extend_from_slice(&of_disk);
         crate::archive::add_problem(&mut problems, &latest);
         problems.extend(tasks.problem());
         problems.extend(latest.backup.problem.clone());
+        problems.extend(latest.checked_problems.values().cloned());
         problems.extend(dcs.problem(hathi_dcs::boottime(), latest.settings.timing.ttl_ms()));
         let unusable = credentials.failure();
         problems.extend(unusable.map(|why| Problem::new(ProblemKind::DcsCredentials, &why)));
@@ -91,6 +97,17 @@ pub async fn run(
     }
 }
 
+/// Removes the problem `unresponsive` until a later observation confirms it. A busy server misses one deadline now and
+/// then, above all the short one of a request. `since`: the start of the first observation that failed. (PG-994)
+fn omit_short_silence(problems: &mut Vec<Problem>, since: &mut Option<Millis>, latest: &Snapshot) {
+    let is_silence = |problem: &Problem| problem.kind == ProblemKind::Unresponsive;
+    *since = problems.iter().any(is_silence).then_some(since.unwrap_or(latest.observed_at));
+    let is_short = since.is_some_and(|since| latest.observed_at.since(since) < SILENCE_GRACE_MS);
+    if is_short && !latest.postgres.hang.ignores_logins {
+        problems.retain(|problem| !is_silence(problem));
+    }
+}
+
 /// Shows a problem without the monitor, which may be the task that has ended.
 pub fn show(publisher: &Publisher, problem: Problem) {
     log_changes(&[], std::slice::from_ref(&problem));
@@ -109,5 +126,33 @@ fn log_changes(before: &[Problem], now: &[Problem]) {
     }
     for problem in before.iter().filter(|problem| lacks(now, problem)) {
         tracing::info!(target: "hathi::postgres", "problem ({}) has ended", problem.kind.as_str());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hathi_model::observation::Observation;
+
+    /// Proves PG-994.
+    #[test]
+    fn one_late_answer_is_no_problem() {
+        let mut latest = Snapshot::new("a".into(), "demo", Observation::default());
+        let mut since = None;
+        for (at, is_silent, ignores_logins, is_reported) in [
+            (0, true, false, false),
+            (1_000, false, false, false),
+            (4_000, true, false, false),
+            (7_000, true, false, true),
+            (8_000, false, false, false),
+            (9_000, true, true, true),
+        ] {
+            (latest.observed_at, latest.postgres.hang.ignores_logins) =
+                (Millis(at), ignores_logins);
+            let silence = is_silent.then(|| Problem::new(ProblemKind::Unresponsive, "late"));
+            let mut problems = Vec::from_iter(silence);
+            omit_short_silence(&mut problems, &mut since, &latest);
+            assert_eq!(problems.len(), usize::from(is_reported), "{at}");
+        }
     }
 }

@@ -480,6 +480,10 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
         namesakes::run(peers.clone(), namesake_notice(local), snapshot.clone()),
     );
     tasks.spawn("archive", crate::archive::run(postgres.clone(), dcs.clone(), snapshot.clone()));
+    tasks.spawn(
+        "server checks",
+        crate::server_checks::run(postgres.clone(), publisher.clone(), snapshot.clone()),
+    );
     tasks.spawn("node count", crate::node_count::adjust(dcs.clone(), snapshot.clone()));
     tokio::spawn(async {
         tokio::time::sleep(MEMORY_TRIM_DELAY).await;

@@ -14,10 +14,12 @@ use hathi_model::backup::BackupStatus;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::handover::AnnouncedHandover;
 use hathi_model::observation::Observation;
-use hathi_model::problem::Problem;
+use hathi_model::problem::{Problem, ProblemKind};
 use hathi_model::settings::HaSettings;
 use hathi_model::status::LoopStatus;
+use hathi_model::wraparound::CounterAge;
 use hathi_rest::cluster::ClusterDocument;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Everything that the REST API may answer. Times are on the clock of [`hathi_dcs::boottime`]
@@ -72,6 +74,10 @@ pub struct Snapshot {
     pub problems: Vec<Problem>,
     /// The cluster's backups; empty without the section `backup`. (REST-750)
     pub backup: BackupStatus,
+    /// What the checks of the server have found. The problem monitor adds it to `problems`. (PG-985, PG-986, PG-990)
+    pub checked_problems: BTreeMap<ProblemKind, Problem>,
+    /// The distance of this primary from a wraparound; `None` on a standby. (REST-790)
+    pub counter_ages: Option<[CounterAge; 2]>,
     /// Identifies the `/config` whose effect the member record shows. (REST-522)
     pub config_hash: u32,
     /// The last view, however old it is; it outlives `view`. (REST-501)
@@ -114,6 +120,8 @@ impl Snapshot {
             refused_settings: Vec::new(),
             problems: Vec::new(),
             backup: BackupStatus::default(),
+            checked_problems: BTreeMap::new(),
+            counter_ages: None,
             config_hash: 0,
             last_view: None,
             handover: None,

@@ -36,3 +36,4 @@ pub mod task;
 pub mod testing;
 pub mod upgrade;
 pub mod upstream;
+pub mod wraparound;

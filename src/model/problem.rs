@@ -40,6 +40,12 @@ pub enum ProblemKind {
     Replication,
     /// Commits do not wait for the standbys that the agent has named, or may not.
     Synchronous,
+    /// A commit has waited long for a standby.
+    CommitWait,
+    /// This standby should get its WAL from an archive, and gets none.
+    ArchiveRecovery,
+    /// The primary's transaction IDs or multixact IDs are almost used up.
+    Wraparound,
     /// A background task of the agent has ended.
     AgentTask,
     /// The DCS does not answer, or refuses writes.
@@ -79,6 +85,9 @@ impl ProblemKind {
             Self::Promotion => "promotion",
             Self::Replication => "replication",
             Self::Synchronous => "synchronous",
+            Self::CommitWait => "commit_wait",
+            Self::ArchiveRecovery => "archive_recovery",
+            Self::Wraparound => "wraparound",
             Self::AgentTask => "agent_task",
             Self::Dcs => "dcs",
             Self::DcsCredentials => "dcs_credentials",
@@ -147,6 +156,16 @@ impl ProblemKind {
             }
             Self::Synchronous => {
                 "see whether a checkpoint is slow or the disk hangs, and remove a value that ALTER SYSTEM has set"
+            }
+            Self::CommitWait => {
+                "start the standby, or look at its disk and its network; a commit that is cancelled is not undone"
+            }
+            Self::ArchiveRecovery => {
+                "check restore_command, its access to the archive, and the archiver of the source"
+            }
+            Self::Wraparound => {
+                "end the transaction, or advance or drop the slot, if one is named; then run VACUUM in that database; \
+                 a failover does not help"
             }
             Self::AgentTask => {
                 "restart the agent, and report this fault of hathi with the agent's log"

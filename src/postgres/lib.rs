@@ -51,4 +51,5 @@ pub use crate::process::supervisor::PostmasterHooks;
 pub use crate::replication::delta::page_lsns::PageLsnClient;
 pub use crate::running_server::RunningServer;
 pub use crate::server::LocalPostgres;
+pub use crate::sql::monitor::checks::WaitingCommits;
 pub use config::member_lines::admitted_members;

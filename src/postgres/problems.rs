@@ -3,7 +3,7 @@
 use crate::data_dir::disk_space::{self, DiskSpace};
 use crate::data_dir::{archive_backlog, wal_link};
 use crate::server::LocalPostgres;
-use hathi_dcs::State;
+use hathi_dcs::{State, Timeline};
 use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
 use hathi_model::problem::{Problem, ProblemKind};
 use std::io;
@@ -56,6 +56,14 @@ impl LocalPostgres {
         } else {
             self.server.forget_failure(ProblemKind::Archive);
         }
+    }
+
+    /// Tests the `restore_command` of this standby, which is on `timeline`. (PG-987)
+    ///
+    /// # Errors
+    /// There is no command, or it fails. The text has neither the command nor its output, which may contain secrets.
+    pub async fn probe_restore_command(&self, timeline: Timeline) -> Result<(), String> {
+        self.archiver.probe_restore_command(timeline).await
     }
 
     /// Returns the problems of the free space and of the archive. Blocks on the disk.

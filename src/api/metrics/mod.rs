@@ -17,6 +17,7 @@ use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use hathi_model::problem::Problem;
 use hathi_model::settings::EMULATED_VERSION;
+use hathi_model::wraparound::CounterAge;
 use hathi_rest::config_hash;
 use http::StatusCode;
 use warp::filters::BoxedFilter;
@@ -33,6 +34,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         render_fast_failover(&rendered, now, &mut page);
         rendered.snapshot.agent_metrics.render(&mut page);
         render_backup(&rendered.snapshot.backup, &mut page);
+        render_wraparound(rendered.snapshot.counter_ages, &mut page);
         render_problems(&rendered.snapshot.problems, &mut page);
         let help =
             "Hash of the dynamic configuration that this member has applied; 0 before the first.";
@@ -78,6 +80,17 @@ fn render_backup(status: &BackupStatus, page: &mut MetricsPage) {
             "Age of the last good backup at which the second time of the schedule after it comes.",
             too_old_at.signed_duration_since(started).num_seconds(),
         );
+    }
+}
+
+/// Adds the ages of the oldest IDs of a primary. (REST-790)
+fn render_wraparound(ages: Option<[CounterAge; 2]>, page: &mut MetricsPage) {
+    let Some(ages) = ages else { return };
+    let name = "hathi_wraparound_age";
+    let help = "Age of the oldest unfrozen transaction ID or multixact ID of a primary; writes stop near 2.1 billion.";
+    page.header("gauge", name, help);
+    for CounterAge { counter, age, .. } in ages {
+        page.series(name, &format!(",counter=\"{}\"", counter.as_str()), age);
     }
 }
 

@@ -604,6 +604,13 @@ fn keys_of_the_dynamic_document() {
         ("member_slots_ttl: 0", |it| shown(it.cluster.member_slots_ttl), "1800", "0"),
         // CFG-489
         ("unknown_slots_ttl: 1h", |it| shown(it.cluster.unknown_slots_ttl), "0", "3600"),
+        // Proves CFG-770.
+        (
+            "archive_recovery_timeout: 2h",
+            |it| shown(it.cluster.archive_recovery_timeout),
+            "0",
+            "7200",
+        ),
         // CFG-279
         (
             "{postgresql: {walg: {command: fetch-all}}, standby_cluster: {host: far, \

@@ -337,5 +337,13 @@ settings! {
                 "list of names | | next copy | The methods that copy the remote cluster; see \
                  `postgresql.create_replica_methods`.";
         }
+        /// Seconds for which a standby that only reads an archive may replay nothing; 0: no limit. (CFG-770)
+        archive_recovery_timeout: u32 = seconds {
+            "archive_recovery_timeout" = 0 =>
+                "seconds, or a time such as `2h` | | at once | The time without new WAL after which a standby leader \
+                 without `host`, or a member with the tag `nostream`, reports a \
+                 [problem](../problems.md#archive_recovery). With 0 it reports only a `restore_command` that fails. \
+                 | no such key.";
+        }
     }
 }

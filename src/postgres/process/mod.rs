@@ -1,6 +1,7 @@
 //! The postmaster: its start, its promotion and its stop, and the other programs of PostgreSQL that the agent runs.
 
 pub mod archive_catch_up;
+mod archive_probe;
 pub mod archiver;
 pub mod left_behind;
 pub mod listen_addresses;

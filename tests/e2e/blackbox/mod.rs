@@ -48,6 +48,7 @@ mod security;
 mod sequences;
 mod sites;
 mod slots;
+mod stalls;
 mod standby;
 mod store_changes;
 mod sync;

@@ -87,7 +87,7 @@ fn has_results(cluster: &Cluster, pages: &str, queries: &[String]) {
     assert!(output.status.success(), "{output:?}");
 }
 
-/// Proves REST-750.
+/// Proves REST-750 and REST-790.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_book_describes_the_metrics_that_members_serve() {
     let mut options = options(Store::Etcd { members: 1 });
@@ -100,6 +100,7 @@ async fn the_book_describes_the_metrics_that_members_serve() {
     };
     let mut pages = scrape(&cluster, leader, &is_on("patroni_primary", leader)).await;
     pages += &scrape(&cluster, standby, &is_on("patroni_postgres_streaming", standby)).await;
+    pages += &scrape(&cluster, leader, "hathi_wraparound_age{").await;
     has_results(&cluster, &pages, &["absent(ALERTS{severity='critical'})".to_owned()]);
 
     // Some series exist only after a fault.

@@ -87,3 +87,26 @@ async fn an_observation_is_what_sql_says() {
     let seen = standby(&beta).await;
     assert!(seen.received.is_some_and(|lsn| lsn >= received), "{seen:?}");
 }
+
+/// Proves PG-990 (the ages) and PG-992 (a transaction, and no holder).
+#[tokio::test(flavor = "multi_thread")]
+async fn the_holder_of_the_oldest_transaction_id_is_found() {
+    let node = Node::primary("alpha").await;
+    let holder = node.client().await;
+    let pid: i32 = holder.query_one("SELECT pg_backend_pid()", &[]).await.unwrap().get(0);
+    holder.batch_execute("BEGIN; SELECT txid_current()").await.unwrap();
+    node.sql("DO $$ BEGIN FOR i IN 1..2000 LOOP PERFORM txid_current(); COMMIT; END LOOP; END $$")
+        .await;
+    // An observation opens the session.
+    node.observe().await;
+
+    let monitor = &node.pg.monitor;
+    let [xid, multixact] = monitor.counter_ages().await.unwrap();
+    assert!((2_000..4_000).contains(&xid.age) && multixact.age < 100, "{xid:?} {multixact:?}");
+    assert_eq!((xid.freeze_max_age, multixact.freeze_max_age), (200_000_000, 400_000_000));
+    let oldest = monitor.oldest_id(xid.counter).await.unwrap();
+    assert_eq!(oldest.holder, Some(format!("the session with the process ID {pid}")));
+    assert_eq!(monitor.oldest_id(multixact.counter).await.unwrap().holder, None);
+    holder.batch_execute("ROLLBACK").await.unwrap();
+    assert_eq!(monitor.oldest_id(xid.counter).await.unwrap().holder, None);
+}

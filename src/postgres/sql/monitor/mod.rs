@@ -1,5 +1,6 @@
 //! Queries the running server, and keeps its last answers. (PG-300 … PG-312)
 
+pub mod checks;
 pub mod reasons;
 pub mod standby_status;
 

@@ -1,0 +1,139 @@
+//! Watches a standby that is meant to get its WAL from an archive only. (PG-986)
+//!
+//! An idle source sends nothing either, so a replay that stands still is no fault. It is the reason to test the command.
+
+use super::Snapshots;
+use crate::publisher::Publisher;
+use hathi_api::Snapshot;
+use hathi_dcs::{Lsn, Millis, State, boottime};
+use hathi_model::observation::{ServerStatus, StandbyStatus};
+use hathi_model::problem::{Problem, ProblemKind};
+use hathi_postgres::LocalPostgres;
+
+/// Time in milliseconds without progress before the command is tested.
+const STALL_MS: u64 = 20_000;
+/// Time in milliseconds until the next test: after a success, and after a failure.
+const PROBE_INTERVAL_MS: u64 = 60_000;
+const RETRY_INTERVAL_MS: u64 = 4_000;
+/// Failures in a row that are a problem.
+const REPORTED_FAILURES: u32 = 3;
+
+pub(super) async fn run(postgres: &LocalPostgres, publisher: &Publisher, mut snapshots: Snapshots) {
+    let mut stall = Stall::default();
+    while snapshots.changed().await.is_ok() {
+        let snapshot = snapshots.borrow_and_update().clone();
+        let Some(standby) = fed_by_archive(&snapshot) else {
+            stall = Stall::default();
+            publisher.set_checked_problem(ProblemKind::ArchiveRecovery, None);
+            continue;
+        };
+        if stall.is_probe_due(standby.replayed.unwrap_or_default(), boottime()) {
+            tokio::select! {
+                result = postgres.probe_restore_command(standby.timeline) => stall.record_probe(result, boottime()),
+                () = wait_for_other_role(snapshots.clone()) => continue,
+            }
+        }
+        let problem = stall.problem(snapshot.settings.archive_recovery_timeout, boottime());
+        publisher.set_checked_problem(ProblemKind::ArchiveRecovery, problem);
+    }
+}
+
+/// Returns the standby if it does not stream and need not, so that the problem `replication` does not cover it. (HA-385)
+fn fed_by_archive(snapshot: &Snapshot) -> Option<&StandbyStatus> {
+    let (settings, pg) = (&snapshot.settings, &snapshot.postgres);
+    let ServerStatus::Standby(standby) = &pg.server else { return None };
+    let is_leader_without_host = snapshot.leader_until.is_some()
+        && settings.standby_cluster.as_ref().is_some_and(|it| !it.remote().has_address());
+    let is_settled =
+        pg.state == State::Running && snapshot.status.task.is_none() && !settings.pause;
+    (is_settled && !standby.streaming && (settings.nostream || is_leader_without_host))
+        .then_some(standby)
+}
+
+/// Ends when the command must not run any more: a promotion, a rewind or a copy may have begun.
+async fn wait_for_other_role(mut snapshots: Snapshots) {
+    while snapshots.changed().await.is_ok() {
+        let snapshot = snapshots.borrow_and_update().clone();
+        if fed_by_archive(&snapshot).is_none() {
+            return;
+        }
+    }
+}
+
+/// The time for which the replay has stood still, and the tests of the command in that time.
+#[derive(Debug, Default)]
+struct Stall {
+    /// `None` before the first observation.
+    replayed: Option<Lsn>,
+    since: Millis,
+    next_probe: Millis,
+    failures: u32,
+    last_failure: String,
+}
+
+impl Stall {
+    /// Takes over the position of the replay. True if the command should be tested now.
+    fn is_probe_due(&mut self, replayed: Lsn, now: Millis) -> bool {
+        if self.replayed != Some(replayed) {
+            let next_probe = self.next_probe.max(now.plus(STALL_MS));
+            *self = Self { replayed: Some(replayed), since: now, next_probe, ..Self::default() };
+        }
+        now >= self.next_probe
+    }
+
+    fn record_probe(&mut self, result: Result<(), String>, now: Millis) {
+        match result {
+            Ok(()) => (self.failures, self.next_probe) = (0, now.plus(PROBE_INTERVAL_MS)),
+            Err(why) => {
+                self.failures = self.failures.saturating_add(1);
+                (self.last_failure, self.next_probe) = (why, now.plus(RETRY_INTERVAL_MS));
+            }
+        }
+    }
+
+    /// Returns the problem, if there is one. `timeout`: `archive_recovery_timeout` in seconds.
+    fn problem(&self, timeout: u32, now: Millis) -> Option<Problem> {
+        let seconds = now.since(self.since) / 1000;
+        let why = if self.failures >= REPORTED_FAILURES {
+            self.last_failure.as_str()
+        } else if timeout > 0 && seconds >= u64::from(timeout) {
+            "that exceeds archive_recovery_timeout, so see whether the source archives and the replay is not paused"
+        } else {
+            return None;
+        };
+        let what = format!("this member has replayed no WAL for {seconds} s: {why}");
+        Some(Problem::new(ProblemKind::ArchiveRecovery, &what))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the first of 600 seconds without WAL in which there is a problem, and the number of tests until then.
+    fn first_report(timeout: u32, fails: impl Fn(u32) -> bool) -> (Option<u64>, u32) {
+        let (mut stall, mut probes) = (Stall::default(), 0);
+        for second in 0..600 {
+            let now = Millis(second * 1000);
+            if stall.is_probe_due(Lsn(7), now) {
+                probes += 1;
+                stall.record_probe(if fails(probes) { Err("denied".into()) } else { Ok(()) }, now);
+            }
+            if stall.problem(timeout, now).is_some() {
+                assert!(!stall.is_probe_due(Lsn(8), now));
+                assert_eq!(stall.problem(timeout, now), None, "new WAL ends the problem");
+                return (Some(second), probes);
+            }
+        }
+        (None, probes)
+    }
+
+    /// Proves PG-986 and CFG-770 (the effect).
+    #[test]
+    fn an_idle_source_is_a_problem_only_after_the_operators_time() {
+        assert_eq!(first_report(0, |_| false), (None, 10));
+        assert_eq!(first_report(0, |probe| probe < 3).0, None);
+        assert_eq!(first_report(0, |_| true), (Some(28), 3));
+        assert_eq!(first_report(300, |_| false).0, Some(300));
+    }
+}

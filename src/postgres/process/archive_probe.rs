@@ -1,0 +1,91 @@
+//! Tests whether a standby's `restore_command` works. (PG-987)
+//!
+//! PostgreSQL takes nearly every failure of the command for a file that is not archived yet, and most commands exit with
+//! the same status in both cases. So the test asks for a file that the archive must have.
+
+use crate::blocking::try_blocking;
+use crate::config::last_start::RESTORE_COMMAND;
+use crate::data_dir::atomic_files::list_if_present;
+use crate::process::archiver::{Archiver, expand_with_path};
+use crate::process::subprocess::SubprocessOptions;
+use crate::replication::wal_record::is_segment_name;
+use hathi_dcs::{Deadline, Timeline};
+use std::io;
+use std::path::Path;
+use tokio::process::Command;
+
+const OPERATION: &str = "the test of restore_command";
+/// Time limit in milliseconds for the command.
+const FETCH_LIMIT_MS: u64 = 60_000;
+/// The file to which the command writes. PostgreSQL removes files with this prefix after a crash.
+const FETCHED_FILE: &str = "pg_wal/xlogtemp.hathi_probe";
+
+impl Archiver {
+    /// Fetches the newest complete segment of this standby again, and discards it.
+    pub(crate) async fn probe_restore_command(&self, timeline: Timeline) -> Result<(), String> {
+        let settings = self.server.settings();
+        let in_force = self.monitor.last_known().row.map(|row| row.restore_command);
+        let configured = settings.recovery_conf.get(RESTORE_COMMAND).cloned();
+        let command = in_force.into_iter().chain(configured).find(|text| !text.is_empty());
+        let command = command.ok_or("it does not stream, and has no restore_command")?;
+
+        let data_dir = settings.data_dir.clone();
+        let prepare = move || {
+            hathi_disk::remove(&data_dir.join(FETCHED_FILE))?;
+            newest_complete_segment(&data_dir, timeline)
+        };
+        let segment = try_blocking(OPERATION, prepare).await.map_err(|why| why.to_string())?;
+        let Some(segment) = segment else { return Ok(()) };
+
+        let mut shell = Command::new("sh");
+        shell.arg("-c").arg(expand_with_path(&command, &segment, FETCHED_FILE));
+        shell.current_dir(&settings.data_dir);
+        let by = Deadline::in_ms(FETCH_LIMIT_MS);
+        let ended = SubprocessOptions::new(RESTORE_COMMAND).by(by).quiet().run_script(shell).await;
+        let fetched = settings.data_dir.join(FETCHED_FILE);
+        let discard = move || {
+            let has_arrived = fetched.exists();
+            hathi_disk::remove(&fetched).map(|()| has_arrived)
+        };
+        let has_arrived = try_blocking(OPERATION, discard).await.map_err(|why| why.to_string())?;
+        let why = match ended {
+            Ok(()) if has_arrived => return Ok(()),
+            Ok(()) => "restore_command has written no file".to_owned(),
+            Err(why) => why.to_string(),
+        };
+        Err(format!("even for {segment}, which the archive should have, {why}"))
+    }
+}
+
+/// Returns the newest segment that PostgreSQL has marked for its archiver, as it does with each one that it has restored or
+/// received completely. The last segment of an earlier timeline is marked although it is incomplete. Blocks on the disk.
+fn newest_complete_segment(data_dir: &Path, timeline: Timeline) -> io::Result<Option<String>> {
+    let first = format!("{:08X}", timeline.0);
+    let marks = list_if_present(&data_dir.join("pg_wal/archive_status"))?;
+    let names = marks.iter().filter_map(|mark| Some(mark.path().file_stem()?.to_str()?.to_owned()));
+    Ok(names.filter(|name| is_segment_name(name) && *name > first).max())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves PG-987 (which file).
+    #[test]
+    fn only_a_complete_segment_of_the_present_timeline_is_fetched() {
+        let dir = tempfile::tempdir().unwrap();
+        let marks = dir.path().join("pg_wal/archive_status");
+        std::fs::create_dir_all(&marks).unwrap();
+        for mark in [
+            "000000020000000000000007.done",
+            "000000020000000000000008.ready",
+            "000000020000000000000009.partial.done",
+            "00000003.history.done",
+        ] {
+            std::fs::write(marks.join(mark), "").unwrap();
+        }
+        let newest = |timeline| newest_complete_segment(dir.path(), Timeline(timeline)).unwrap();
+        assert_eq!(newest(2).as_deref(), Some("000000020000000000000008"));
+        assert_eq!(newest(3), None);
+    }
+}
