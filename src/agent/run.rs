@@ -488,6 +488,10 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
         crate::certificate_expiry::run(active_config.clone(), publisher.clone(), snapshot.clone()),
     );
     tasks.spawn("archive", crate::archive::run(postgres.clone(), dcs.clone(), snapshot.clone()));
+    tasks.spawn(
+        "server checks",
+        crate::server_checks::run(postgres.clone(), publisher.clone(), snapshot.clone()),
+    );
     tasks.spawn("node count", crate::node_count::adjust(dcs.clone(), snapshot.clone()));
     tokio::spawn(async {
         tokio::time::sleep(MEMORY_TRIM_DELAY).await;
