@@ -2,12 +2,12 @@
 //! and a health check of the agent's REST API. (DCS-123, CFG-314, CFG-315)
 //!
 //! The catalogue is only for clients. No decision depends on it, and a failed registration is repeated with
-//! the next member record.
+//! the next member record. Consul's agent may lose a registration, so it is read back now and then. (DCS-745)
 
-use crate::http::{Agents, ConsulRequest};
+use crate::http::{Agents, ConsulRequest, ConsulResponse};
 use crate::session::{Sessions, seconds};
 use hathi_dcs::sections::ConsulService;
-use hathi_dcs::{Deadline, MemberData, MemberName, Role, State};
+use hathi_dcs::{Deadline, MemberData, MemberName, Millis, Role, State, boottime};
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
@@ -15,6 +15,13 @@ use std::time::Duration;
 
 /// Time limit for the local agent, which only has to note the registration.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Shortest time between two reads of a registration, in milliseconds. A read needs no Consul server.
+const VERIFY_INTERVAL_MS: u64 = 5_000;
+/// Time in milliseconds, and number of attempts, for which failures are not reported: Consul's agent may be restarting.
+const FAILURE_GRACE_MS: u64 = 20_000;
+const FAILURE_GRACE_ATTEMPTS: u32 = 3;
+/// The tags by which clients select a role.
+const ROLE_TAGS: [&str; 4] = ["primary", "master", "replica", "standby-leader"];
 /// Longest service name that still fits into a DNS label with Consul's additions. (DCS-123)
 const MAX_NAME_LENGTH: usize = 230;
 
@@ -22,13 +29,22 @@ const MAX_NAME_LENGTH: usize = 230;
 pub(crate) struct Service {
     name: String,
     id: String,
-    /// The last registration that the agent accepted.
-    last_action: Mutex<Option<ServiceAction>>,
+    /// The last registration that the agent accepted, and when it was made or a read of it began.
+    last_action: Mutex<Option<(ServiceAction, Millis)>>,
+    failures: Mutex<Option<Failures>>,
+}
+
+/// Attempts that have failed, without a success between them.
+struct Failures {
+    first: Millis,
+    last: Millis,
+    count: u32,
+    why: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ServiceAction {
-    Register(String),
+    Register(Value),
     Deregister,
 }
 
@@ -58,12 +74,36 @@ fn with_path(url: &str, path: &str) -> Option<String> {
     Some(format!("{scheme}://{authority}/{path}"))
 }
 
+/// True if the agent's service `found` leads clients where `wanted` does. Further tags are an operator's, which
+/// `EnableTagOverride` allows, unless they name a role. (DCS-745)
+fn is_registered(wanted: &Value, found: &Value) -> bool {
+    let tags = |service: &Value| service["Tags"].as_array().cloned().unwrap_or_default();
+    let (wanted_tags, found_tags) = (tags(wanted), tags(found));
+    let is_role = |tag: &Value| tag.as_str().is_some_and(|tag| ROLE_TAGS.contains(&tag));
+    [("Name", "Service"), ("Address", "Address"), ("Port", "Port")]
+        .into_iter()
+        .all(|(written, read)| wanted[written] == found[read])
+        && wanted_tags.iter().all(|tag| found_tags.contains(tag))
+        && found_tags.iter().all(|tag| !is_role(tag) || wanted_tags.contains(tag))
+}
+
+/// Sends one request to the local agent. The error is a text for the log.
+async fn ask(
+    agents: &Agents,
+    call: &ConsulRequest,
+    by: Deadline,
+) -> Result<ConsulResponse, String> {
+    let limit = by.left().min(REGISTRATION_TIMEOUT);
+    agents.call_local(limit, call).await.map_err(|error| error.to_string())
+}
+
 impl Service {
     pub fn new(scope: &str, me: &MemberName) -> Self {
         Self {
             name: service_name(scope),
             id: format!("{scope}/{me}"),
             last_action: Mutex::default(),
+            failures: Mutex::default(),
         }
     }
 
@@ -104,10 +144,10 @@ impl Service {
             "ID": self.id, "Name": self.name, "Address": address,
             "Port": port, "Tags": tags, "EnableTagOverride": true, "Checks": [check],
         });
-        Some(ServiceAction::Register(body.to_string()))
+        Some(ServiceAction::Register(body))
     }
 
-    /// Tells the local agent what changed since the last successful registration.
+    /// Tells the local agent what changed since the last successful registration, or what it has lost.
     pub(crate) async fn register(
         &self,
         agents: &Agents,
@@ -116,44 +156,132 @@ impl Service {
         by: Deadline,
     ) {
         let Some(config) = &agents.config().service else { return };
-        let Some(required_action) =
-            self.required_action(config, sessions, &MemberData::parse(record))
+        let Some(required) = self.required_action(config, sessions, &MemberData::parse(record))
         else {
+            // Nothing is attempted in this state, so no success could end the problem.
+            *self.failures.lock() = None;
             return;
         };
-        let last = || self.last_action.lock();
-        if last().as_ref() == Some(&required_action) {
-            return;
-        }
-        let call = match &required_action {
-            ServiceAction::Register(body) => {
-                ConsulRequest::put("/v1/agent/service/register".into(), body.clone())
-            }
-            ServiceAction::Deregister => {
-                let id = utf8_percent_encode(&self.id, NON_ALPHANUMERIC).to_string();
-                ConsulRequest::put(format!("/v1/agent/service/deregister/{id}"), "")
+        let last = self.last_action.lock().clone();
+        let done_at = last.filter(|(action, _)| *action == required).map(|(_, at)| at);
+        let now = boottime();
+        let outcome = match (&required, done_at) {
+            // The write of the member record has used up the time, and its error is reported.
+            _ if by.left().is_zero() => return,
+            (_, None) => self.perform(agents, &required, by).await,
+            (ServiceAction::Deregister, Some(_)) => Ok(()),
+            (ServiceAction::Register(_), Some(at)) if now.since(at) < VERIFY_INTERVAL_MS => return,
+            (ServiceAction::Register(wanted), Some(_)) => {
+                *self.last_action.lock() = Some((required.clone(), now));
+                match self.read(agents, by).await {
+                    Ok(found) if is_registered(wanted, &found) => Ok(()),
+                    Ok(_) => {
+                        tracing::warn!("Consul's agent has lost or changed {}", self.id);
+                        self.perform(agents, &required, by).await
+                    }
+                    Err(why) => Err(why),
+                }
             }
         };
-        match agents.call_local(by.left().min(REGISTRATION_TIMEOUT), &call).await {
-            Ok(response)
-                if response.status.is_success() || required_action == ServiceAction::Deregister =>
-            {
-                tracing::info!("Consul's catalogue has {} as {required_action:?}", self.id);
-                *last() = Some(required_action);
-            }
-            Ok(response) => self.log_failure(&String::from_utf8_lossy(&response.body)),
-            Err(error) => self.log_failure(&error.to_string()),
-        }
+        self.record_outcome(outcome, boottime());
     }
 
-    fn log_failure(&self, why: &str) {
-        tracing::warn!("{} is not registered in Consul's catalogue yet: {why}", self.id);
+    fn path(&self, prefix: &str) -> String {
+        format!("/v1/agent/service/{prefix}{}", utf8_percent_encode(&self.id, NON_ALPHANUMERIC))
+    }
+
+    /// Returns this member's service as the local agent has it; null if there is none.
+    async fn read(&self, agents: &Agents, by: Deadline) -> Result<Value, String> {
+        let response = ask(agents, &ConsulRequest::get(self.path("")), by).await?;
+        // The answer for an unknown service is plain text.
+        Ok(serde_json::from_slice(&response.body).unwrap_or_default())
+    }
+
+    async fn perform(
+        &self,
+        agents: &Agents,
+        action: &ServiceAction,
+        by: Deadline,
+    ) -> Result<(), String> {
+        let (call, what) = match action {
+            ServiceAction::Register(body) => (
+                ConsulRequest::put("/v1/agent/service/register".into(), body.to_string()),
+                format!("registered with the tags {}", body["Tags"]),
+            ),
+            ServiceAction::Deregister => {
+                (ConsulRequest::put(self.path("deregister/"), ""), "deregistered".to_owned())
+            }
+        };
+        // A request without an answer may have been carried out.
+        *self.last_action.lock() = None;
+        let response = ask(agents, &call, by).await?;
+        if !response.status.is_success() && *action != ServiceAction::Deregister {
+            return Err(String::from_utf8_lossy(&response.body).into_owned());
+        }
+        tracing::info!("the Consul service {} is {what}", self.id);
+        *self.last_action.lock() = Some((action.clone(), boottime()));
+        Ok(())
+    }
+
+    fn record_outcome(&self, outcome: Result<(), String>, now: Millis) {
+        let mut failures = self.failures.lock();
+        let before = failures.take();
+        let Err(why) = outcome else { return };
+        let why = format!("the Consul service {} cannot be kept up to date: {why}", self.id);
+        tracing::warn!("{why}");
+        let (first, count) = before.map_or((now, 0), |before| (before.first, before.count));
+        *failures = Some(Failures { first, last: now, count: count.saturating_add(1), why });
+    }
+
+    /// Returns the last error, if every attempt has failed for long. (DCS-746)
+    pub(crate) fn lasting_failure(&self) -> Option<String> {
+        let guard = self.failures.lock();
+        let failures = guard.as_ref()?;
+        let is_lasting = failures.count >= FAILURE_GRACE_ATTEMPTS
+            && failures.last.since(failures.first) >= FAILURE_GRACE_MS;
+        is_lasting.then(|| failures.why.clone())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Proves DCS-745: which differences lead to another registration.
+    #[test]
+    fn only_an_operators_own_tags_may_differ() {
+        let wanted = json!({"Name": "a", "Address": "h", "Port": 1, "Tags": ["db", "replica"]});
+        for (port, tags, expected) in [
+            (1, json!(["replica", "db"]), true),
+            (1, json!(["db", "replica", "reports"]), true),
+            (1, json!(["db", "replica", "master"]), false),
+            (1, json!(["replica"]), false),
+            (1, Value::Null, false),
+            (2, json!(["db", "replica"]), false),
+        ] {
+            let found = json!({"Service": "a", "Address": "h", "Port": port, "Tags": tags});
+            assert_eq!(is_registered(&wanted, &found), expected, "{found}");
+        }
+        assert!(!is_registered(&wanted, &Value::Null), "there is no such service");
+    }
+
+    /// Proves DCS-746: failures are reported if they are both several and lasting, until a success.
+    #[test]
+    fn only_lasting_failures_are_reported() {
+        let service = Service::new("a", &MemberName::from("b"));
+        for (times, expected) in [
+            (&[0, 1_000, 19_999][..], false),
+            (&[0, 60_000][..], false),
+            (&[0, 10_000, 20_000][..], true),
+        ] {
+            for at in times {
+                service.record_outcome(Err("refused".to_owned()), Millis(*at));
+            }
+            assert_eq!(service.lasting_failure().is_some(), expected, "{times:?}");
+            service.record_outcome(Ok(()), Millis(60_000));
+            assert_eq!(service.lasting_failure(), None);
+        }
+    }
 
     /// Proves DCS-123 as far as names and addresses go.
     #[test]

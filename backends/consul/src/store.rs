@@ -144,6 +144,10 @@ impl KvStore for ConsulStore {
         self.sessions.longest_ttl()
     }
 
+    fn registration_failure(&self) -> Option<String> {
+        self.service.lasting_failure()
+    }
+
     /// Reads every key of the cluster, as agreed by a majority of the servers. (DCS-001, DCS-120)
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
         let before = self.own_writes.write_mark();

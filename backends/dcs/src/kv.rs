@@ -97,6 +97,11 @@ pub trait KvStore: LeaderKey + Records {
         None
     }
 
+    /// See [`Dcs::registration_failure`](crate::Dcs::registration_failure).
+    fn registration_failure(&self) -> Option<String> {
+        None
+    }
+
     /// The state of the DCS that this member remembers.
     fn own_writes(&self) -> &OwnWrites<Self::Lease>;
 

@@ -59,6 +59,10 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
         self.store.longest_ttl()
     }
 
+    fn registration_failure(&self) -> Option<String> {
+        self.store.registration_failure()
+    }
+
     async fn load(&self, freshness: Freshness, by: Deadline) -> Result<ClusterView, DcsError> {
         let what = match freshness {
             Freshness::Latest => "load",

@@ -116,6 +116,12 @@ pub trait Dcs: Send + std::marker::Sync {
         None
     }
 
+    /// Why this member has long failed to keep its entry in the service catalogue of the DCS, if it has. No decision
+    /// depends on that entry. (DCS-746)
+    fn registration_failure(&self) -> Option<String> {
+        None
+    }
+
     /// Reads the whole cluster at once. (DCS-001)
     ///
     /// # Errors

@@ -83,6 +83,10 @@ impl<S: KvStore> Dcs for KvDcs<S> {
         self.store.longest_ttl()
     }
 
+    fn registration_failure(&self) -> Option<String> {
+        self.store.registration_failure()
+    }
+
     async fn load(&self, freshness: Freshness, by: Deadline) -> Result<ClusterView, DcsError> {
         match freshness {
             Freshness::Latest => {}

@@ -40,7 +40,8 @@ async fn told(
 }
 
 /// Proves DCS-123, CFG-314 and CFG-315: a running member is registered with its role and a check of its REST
-/// API, changed with the role, and removed when it stops. Settings of an operator are not undone.
+/// API, changed with the role, and removed when it stops.
+/// Proves DCS-745: a service that the agent has lost, or whose role was changed, is registered again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_node_is_a_service() {
     let consul = Consul::start(ConsulOptions { members: 1, ..ConsulOptions::default() }).await;
@@ -77,12 +78,27 @@ async fn a_running_node_is_a_service() {
     };
     until("clients find it", catalogue).await;
 
+    let primary = || member(Role::Primary, State::Running);
+    let path = format!("/v1/agent/service/deregister/{id}");
+    assert_eq!(consul.request("PUT", &path, None).await.expect("an answer").status, 200);
+    assert_eq!(services(&consul).await, json!({}));
+    told(&consul, &*me, primary(), |seen| seen[id]["Tags"] == tags).await;
+    let changed = json!({
+        "ID": id, "Name": "my-cl-1", "Address": "127.0.0.1", "Port": 5433, "Tags": ["db", "replica"],
+    });
+    let answer = consul.request("PUT", "/v1/agent/service/register", Some(&changed)).await;
+    assert_eq!(answer.expect("an answer").status, 200);
+    told(&consul, &*me, primary(), |seen| seen[id]["Tags"] == tags).await;
+    let path = "/v1/agent/service/My%2ECl%5F1%2Fpg1";
+    let found = consul.request("GET", path, None).await.expect("an answer").json();
+    assert_eq!(found["Service"], "my-cl-1", "the path by which the service is read back");
+
     let stopped = member(Role::Primary, State::Stopped);
     told(&consul, &*me, stopped, |seen| *seen == json!({})).await;
 }
 
 /// Proves DCS-123: without `register_service` nothing is registered, and a catalogue that refuses the service
-/// does not affect the member record.
+/// does not affect the member record. Proves DCS-746: the refusal is reported if it lasts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_record_is_independent_of_the_service() {
     let consul = Consul::start(ConsulOptions { members: 1, ..ConsulOptions::default() }).await;
@@ -101,4 +117,11 @@ async fn the_record_is_independent_of_the_service() {
     let refused = open(config, scope(), MemberName::from("b"), TIMING);
     refused.write_member(&running, soon()).await.expect("the record is written");
     assert_eq!(services(&consul).await, json!({}));
+    assert_eq!(refused.registration_failure(), None, "one failure is no problem");
+    let why = until("the failure is reported", || async {
+        refused.write_member(&running, soon()).await.expect("the record is written");
+        refused.registration_failure()
+    })
+    .await;
+    assert!(why.contains("batman/b"), "{why}");
 }

@@ -1,7 +1,7 @@
 //! The objects as Patroni 4.1.5 was recorded to create them, and the labels that follow the lock.
 
 use super::harness::{TIMING, config, labels, member};
-use hathi_dcs::conformance::soon;
+use hathi_dcs::conformance::{soon, until};
 use hathi_dcs::sections::{KubernetesPort, KubernetesSection, RoleLabels};
 use hathi_dcs::{
     Dcs, Expect, Failover, Failsafe, Freshness, History, MemberData, MemberName, Role, Scope,
@@ -222,6 +222,45 @@ async fn pods_are_labelled() {
     assert!(why.contains(r#"no Pod "ghost" in namespace "default""#), "{why}");
 }
 
+/// Proves DCS-747: a role label and an address that somebody has removed or changed are put right, although neither the
+/// record nor the owner of the lock changes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn label_and_address_are_put_right() {
+    let kubernetes = start().await;
+    let config = KubernetesSection {
+        use_endpoints: true,
+        pod_ip: Some("10.0.0.11".to_owned()),
+        ports: vec![KubernetesPort { name: Some("postgresql".into()), port: 5432, protocol: None }],
+        ..config(&kubernetes)
+    };
+    let alpha = member(&kubernetes, config, "golden", "alpha");
+    let data = MemberData {
+        role: Some(Role::Primary),
+        state: Some(State::Running),
+        ..MemberData::default()
+    };
+    alpha.acquire_leader(soon()).await.expect("free");
+    alpha.write_member(&data, soon()).await.expect("healthy");
+    let patch = |path: &str, body: Value| {
+        let path = format!("/api/v1/namespaces/default/{path}");
+        kubernetes.api("PATCH", &path, Some(&body)).expect("a healthy API server");
+    };
+    let elsewhere = json!([{"addresses": [{"ip": "10.0.0.12"}], "ports": [{"port": 5432}]}]);
+    for (label, subsets) in [(Value::Null, json!([])), (json!("replica"), elsewhere)] {
+        patch("pods/alpha", json!({"metadata": {"labels": {"role": label}}}));
+        patch("endpoints/golden", json!({"subsets": subsets}));
+        alpha.renew_leader(soon()).await.expect("mine");
+        let subsets = object(&kubernetes, "endpoints/golden")["subsets"].take();
+        assert_eq!(subsets[0]["addresses"][0]["ip"], "10.0.0.11");
+        until("the label is back", || async {
+            alpha.load(Freshness::Watched, soon()).await.expect("healthy");
+            alpha.write_member(&data, soon()).await.expect("healthy");
+            (object(&kubernetes, "pods/alpha")["labels"]["role"] == "primary").then_some(())
+        })
+        .await;
+    }
+}
+
 /// Proves DCS-170 (a member that starts knows nothing of the past, and waits a whole ttl), DCS-171 (changes
 /// of the owner are counted) and DCS-026.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -235,10 +274,7 @@ async fn each_observer_counts_for_itself() {
     let (alpha, beta) = (handle("alpha"), handle("beta"));
     alpha.acquire_leader(soon()).await.expect("free");
     let free = || async { beta.load(Freshness::Latest, soon()).await.expect("up").is_unlocked() };
-    hathi_dcs::conformance::until("beta counted to the end", || async {
-        free().await.then_some(())
-    })
-    .await;
+    until("beta counted to the end", || async { free().await.then_some(()) }).await;
     let gamma = handle("gamma");
     let early = gamma.acquire_leader(soon()).await;
     assert!(early.is_err_and(|error| error.says_not_owner()), "it has only just come");
