@@ -8,6 +8,7 @@ use crate::dcs_failures::DcsFailures;
 use crate::gone_members::GoneMembers;
 use crate::publisher::Publisher;
 use hathi_api::Snapshot;
+use hathi_dcs::Dcs;
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_postgres::LocalPostgres;
 use hathi_stores::StoreCredentials;
@@ -25,6 +26,7 @@ const REASON_INTERVAL: Duration = Duration::from_secs(10);
 pub async fn run(
     postgres: LocalPostgres,
     dcs: Arc<DcsFailures>,
+    store: Arc<dyn Dcs>,
     credentials: Arc<StoreCredentials>,
     tasks: Arc<BackgroundTasks>,
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
@@ -61,6 +63,8 @@ pub async fn run(
         problems.extend(dcs.problem(hathi_dcs::boottime(), latest.settings.timing.ttl_ms()));
         let unusable = credentials.failure();
         problems.extend(unusable.map(|why| Problem::new(ProblemKind::DcsCredentials, &why)));
+        let unregistered = store.registration_failure();
+        problems.extend(unregistered.map(|why| Problem::new(ProblemKind::Registration, &why)));
         if let Some(view) = latest.valid_view(hathi_dcs::boottime()) {
             problems.extend(gone_members.problems(view, chrono::Utc::now().timestamp()));
         }

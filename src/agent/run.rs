@@ -318,6 +318,7 @@ fn start_services(
         problem_monitor::run(
             postgres.clone(),
             agent.dcs_failures.clone(),
+            ports.dcs.clone(),
             agent.store_credentials.clone(),
             tasks.clone(),
             snapshot.clone(),

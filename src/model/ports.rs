@@ -256,7 +256,7 @@ pub trait Postgres: Send + Sync {
     fn set_state(&self, state: State);
 
     /// Runs the callback `on_role_change` if the callbacks know another role. For a change without
-    /// a start, a reload or a promotion. (HA-122, PG-067)
+    /// a start, a reload or a promotion. (HA-122, HA-795, PG-975)
     fn report_role_change(&self);
 
     /// Runs a callback for the end of the leader role, if the callbacks still know this server as

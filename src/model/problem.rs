@@ -22,6 +22,10 @@ pub enum ProblemKind {
     Archive,
     /// A script of the user does not end.
     Script,
+    /// A callback could not be started, or has ended with an error.
+    Callback,
+    /// This member cannot be registered in Consul's catalogue.
+    Registration,
     /// A standby has a failover slot that the leader lacks.
     Slot,
     /// A declared logical slot is lost, and the operator has not accepted that.
@@ -70,6 +74,8 @@ impl ProblemKind {
             Self::Unresponsive => "unresponsive",
             Self::Archive => "archive",
             Self::Script => "script",
+            Self::Callback => "callback",
+            Self::Registration => "registration",
             Self::Slot => "slot",
             Self::SlotLost => "slot_lost",
             Self::SlotCopy => "slot_copy",
@@ -127,6 +133,14 @@ impl ProblemKind {
             }
             Self::Script => {
                 "end its process; postgresql.script_timeout limits pre_promote and before_stop"
+            }
+            Self::Callback => {
+                "correct the script, which prints to the agent's output, and do its work by hand; the problem ends when a \
+                 later callback succeeds"
+            }
+            Self::Registration => {
+                "check the Consul agent of this machine and the rights of the token; until then clients may not find \
+                 this member, or find it with an old role"
             }
             Self::Namesake => {
                 "give one of the two another name; if the other agent is gone for good, restart the one that stays out"

@@ -3,12 +3,16 @@
 //! One script runs at a time. A new one ends the running one and replaces a waiting one. `on_reload` has a
 //! queue of its own. The agent does not wait for scripts. With `callback_timeout` they queue up instead, at
 //! most one of each kind, and each may run for that time. (HA-319)
+//!
+//! `is_role_change` alone decides whether `on_role_change` is due, by the server's role and the role that the scripts
+//! heard last. So a caller need not know whether another one has reported the change. (PG-975)
 
 use crate::process::subprocess::{SubprocessOptions, command_line};
 use crate::scripts::RunningScripts;
 use crate::state::ServerState;
 use hathi_dcs::{Deadline, Role};
 use hathi_model::effects::PgError;
+use hathi_model::problem::{Problem, ProblemKind};
 use hathi_process::{ProcessId, descendants, kill};
 use parking_lot::Mutex;
 use rustix::process::Signal;
@@ -53,6 +57,8 @@ struct QueuedCallbacks {
     waiting: VecDeque<(CallbackAction, Command)>,
     /// A task runs the scripts of this queue.
     has_worker: bool,
+    /// The last script that came to its end, and its error, if it failed. (PG-976)
+    failure: Option<(CallbackAction, String)>,
 }
 
 impl QueuedCallbacks {
@@ -69,6 +75,14 @@ impl QueuedCallbacks {
         self.has_worker = next.is_some();
         next
     }
+
+    /// Logs the error of a script, and keeps it until another script of this queue succeeds.
+    fn record_outcome(&mut self, action: CallbackAction, outcome: Result<(), PgError>) {
+        self.failure = outcome.err().map(|why| (action, format!("the callback {why}")));
+        if let Some((_, what)) = &self.failure {
+            tracing::error!(target: "hathi::postgres", "{what}");
+        }
+    }
 }
 
 /// Runs the waiting scripts one after the other. A script that exceeds `timeout` is ended as soon as
@@ -81,7 +95,8 @@ async fn run_queue(
     loop {
         let next = queue.lock().next();
         let Some((action, command)) = next else { return };
-        let mut script = std::pin::pin!(run_callback_script(action, command, &running_scripts));
+        let script = run_callback_script(action, command, &queue, &running_scripts);
+        let mut script = std::pin::pin!(script);
         if tokio::time::timeout(timeout, &mut script).await.is_ok() {
             continue;
         }
@@ -102,23 +117,29 @@ async fn run_queue(
     }
 }
 
-/// Runs one script to its end. If this future is dropped, the script is killed with all its descendants.
+/// Runs one script to its end. If this future is dropped, the script is killed with all its descendants,
+/// and that is no failure.
 async fn run_callback_script(
     action: CallbackAction,
     mut command: Command,
+    queue: &Mutex<QueuedCallbacks>,
     running_scripts: &RunningScripts,
 ) {
     let _running = running_scripts.register(action.key());
     tracing::debug!(target: "hathi::postgres", action = action.key(), "callback");
-    match command.spawn() {
+    let outcome = match command.spawn() {
         Ok(mut child) => {
             let _guard =
                 child.id().and_then(|id| ProcessId::of(id.cast_signed())).map(ProcessTreeGuard);
-            // The exit code of a script is ignored.
-            let _ = child.wait().await;
+            match child.wait().await {
+                Ok(status) if status.success() => Ok(()),
+                Ok(status) => Err(PgError::failed(action.key(), status)),
+                Err(why) => Err(PgError::failed(action.key(), why)),
+            }
         }
-        Err(why) => tracing::error!(target: "hathi::postgres", "{}: {why}", action.key()),
-    }
+        Err(why) => Err(PgError::failed(action.key(), format!("it cannot be started: {why}"))),
+    };
+    queue.lock().record_outcome(action, outcome);
 }
 
 /// Runs the user's scripts, and remembers the role that they know.
@@ -166,16 +187,6 @@ impl CallbackRunner {
         *self.pending.lock() = Some(CallbackAction::Restart);
     }
 
-    /// Returns the callback for a server that has just become ready in `role`. (PG-067)
-    fn take_pending(&self, role: Role) -> Option<CallbackAction> {
-        let pending = self.pending.lock().take()?;
-        let was = *self.last_reported.lock();
-        if was.is_some_and(|was| is_role_change(was, role)) {
-            return Some(CallbackAction::RoleChange);
-        }
-        Some(pending)
-    }
-
     /// Starts the script of this action, if there is one. (PG-083, PG-086)
     pub(crate) fn run_callback(&self, action: CallbackAction) {
         self.run_callback_as(action, self.server.role());
@@ -191,13 +202,11 @@ impl CallbackRunner {
             // After `on_stop` the script knows that this server is no primary any more.
             (CallbackAction::Stop, Role::Primary | Role::Promoted) => text.map(|_| Role::Demoted),
             (CallbackAction::Stop, _) => text.map(|_| role),
-            (
-                CallbackAction::Start
-                | CallbackAction::Restart
-                | CallbackAction::Reload
-                | CallbackAction::RoleChange,
-                _,
-            ) => Some(role),
+            // A reload may come between a change of the role and its report.
+            (CallbackAction::Reload, _) => None,
+            (CallbackAction::Start | CallbackAction::Restart | CallbackAction::RoleChange, _) => {
+                Some(role)
+            }
         };
         if let Some(reported_role) = reported_role {
             *self.last_reported.lock() = Some(reported_role);
@@ -211,15 +220,6 @@ impl CallbackRunner {
             | Role::Demoted
             | Role::Uninitialized => role,
         };
-        let mut command = match command_line(action.key(), text) {
-            Ok(command) => command,
-            Err(why) => {
-                tracing::error!(target: "hathi::postgres", "callback: {why}");
-                return;
-            }
-        };
-        command.args([action.key(), argument.as_str(), &settings.scope]);
-        command.stdin(Stdio::null()).process_group(0).kill_on_drop(false);
         let scripts = match action {
             CallbackAction::Reload => &self.reload,
             CallbackAction::Start
@@ -227,6 +227,15 @@ impl CallbackRunner {
             | CallbackAction::Restart
             | CallbackAction::RoleChange => &self.main,
         };
+        let mut command = match command_line(action.key(), text) {
+            Ok(command) => command,
+            Err(why) => {
+                scripts.queue.lock().record_outcome(action, Err(why));
+                return;
+            }
+        };
+        command.args([action.key(), argument.as_str(), &settings.scope]);
+        command.stdin(Stdio::null()).process_group(0).kill_on_drop(false);
         let running_scripts = self.scripts.clone();
         if settings.callback_timeout > 0 {
             let timeout = Duration::from_secs(settings.callback_timeout.into());
@@ -235,6 +244,7 @@ impl CallbackRunner {
             }
             return;
         }
+        let queue = scripts.queue.clone();
         let mut running = scripts.running.lock();
         let previous = running.take();
         *running = Some(tokio::spawn(async move {
@@ -243,8 +253,19 @@ impl CallbackRunner {
                 // Its `ProcessTreeGuard` kills the script. Wait until that is done.
                 let _ = previous.await;
             }
-            run_callback_script(action, command, &running_scripts).await;
+            run_callback_script(action, command, &queue, &running_scripts).await;
         }));
+    }
+
+    /// Returns the problem of a callback that has failed and is still configured. A successful `on_reload` does not end
+    /// the problem of another callback, whose work it does not do. (PG-976)
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        let settings = self.server.settings();
+        let (_, what) = [&self.main, &self.reload]
+            .into_iter()
+            .filter_map(|scripts| scripts.queue.lock().failure.clone())
+            .find(|(action, _)| settings.callbacks.contains_key(action.key()))?;
+        Some(Problem::new(ProblemKind::Callback, &what))
     }
 
     /// True while a callback runs or waits.
@@ -279,15 +300,28 @@ impl CallbackRunner {
         if self.server.is_bootstrapping() {
             return;
         }
-        if let Some(action) = self.take_pending(self.server.role()) {
+        let Some(action) = self.pending.lock().take() else { return };
+        // A start as the primary is reported by its own callback, as under Patroni, if there is one.
+        let reports_primary = self.server.role() == Role::Primary
+            && self.server.settings().callbacks.contains_key(action.key());
+        if self.has_role_changed() && !reports_primary {
+            self.run_callback(CallbackAction::RoleChange);
+        } else {
             self.run_callback(action);
         }
     }
 
-    /// True if the server now follows an upstream, without a restart, in another role than before. (PG-067)
+    /// True if the server has another role than the scripts know. (PG-067)
     pub(crate) fn has_role_changed(&self) -> bool {
-        let was = *self.last_reported.lock();
-        was.is_some_and(|was| is_role_change(was, self.server.role()))
+        let was = self.last_reported.lock().unwrap_or(Role::Uninitialized);
+        is_role_change(was, self.server.role())
+    }
+
+    /// Calls `on_role_change` for the running server, unless the scripts know its role. (PG-975)
+    pub(crate) fn report_role_change(&self) {
+        if self.has_role_changed() {
+            self.run_callback(CallbackAction::RoleChange);
+        }
     }
 
     /// Runs a script to its end, within `postgresql.script_timeout` and the limits of `options`. (PG-621)
@@ -310,15 +344,16 @@ impl CallbackRunner {
     }
 }
 
-/// True if a server that had role `was` and now follows an upstream in role `is` has changed its role.
-/// (PG-067)
+/// True if scripts that heard the role `was` last must hear that the running server has the role `is`. The first role is
+/// no change, because `on_start` reports it. (PG-067, PG-975)
 fn is_role_change(was: Role, is: Role) -> bool {
-    let secondary = matches!(is, Role::Replica | Role::StandbyLeader);
-    match was {
-        Role::Primary | Role::Promoted | Role::Demoted => secondary,
-        Role::Replica => is == Role::StandbyLeader,
-        Role::StandbyLeader => is == Role::Replica,
-        Role::Uninitialized => false,
+    let was_primary = matches!(was, Role::Primary | Role::Promoted);
+    match is {
+        Role::Promoted => !was_primary,
+        Role::Primary => !was_primary && was != Role::Uninitialized,
+        Role::Replica | Role::StandbyLeader => was != is && was != Role::Uninitialized,
+        // No server runs in these roles. (PG-089)
+        Role::Demoted | Role::Uninitialized => false,
     }
 }
 
@@ -476,7 +511,101 @@ mod tests {
         assert!(runner(Role::Demoted).was_reported_primary(), "a former life may have told it");
     }
 
-    /// Proves PG-067 (what a role change is).
+    /// Returns a server whose callbacks wait for each other, so that none of them ends another.
+    fn with_callbacks(folder: &std::path::Path, callbacks: &[(&str, &str)]) -> LocalPostgres {
+        let mut settings = crate::PostgresSettings::new("a", "demo", folder, 1);
+        settings.callback_timeout = 600;
+        settings.callbacks =
+            callbacks.iter().map(|(key, text)| ((*key).to_owned(), (*text).to_owned())).collect();
+        LocalPostgres::new(Arc::new(settings), crate::PostmasterHooks::default())
+    }
+
+    async fn wait_for_callbacks(postgres: &LocalPostgres) {
+        let by = Deadline::in_ms(60_000);
+        while postgres.callbacks.has_callbacks() {
+            assert!(!by.left().is_zero(), "a callback still runs");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Proves PG-975: each change of the role is reported once, also after a reload, and also if the start that made it has
+    /// no callback.
+    #[tokio::test]
+    async fn each_change_of_the_role_is_reported_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let told = folder.path().join("told");
+        let script = format!("sh -c 'echo $1 $2 >> {}' x", told.display());
+        for (key, expected) in [
+            (
+                "on_stop",
+                ["on_role_change primary", "on_role_change demoted", "on_role_change primary"],
+            ),
+            ("on_start", ["on_role_change primary", "on_role_change demoted", "on_start primary"]),
+        ] {
+            let callbacks = [("on_role_change", script.as_str()), (key, script.as_str())];
+            let postgres = with_callbacks(folder.path(), &callbacks);
+            let start_as = |role| {
+                postgres.server.set_role(role);
+                postgres.callbacks.expect_start();
+                postgres.callbacks.run_pending();
+            };
+            start_as(Role::Replica);
+            wait_for_callbacks(&postgres).await;
+            std::fs::write(&told, "").unwrap();
+            // An operator has promoted the server.
+            postgres.server.set_role(Role::Primary);
+            postgres.callbacks.run_callback(CallbackAction::Reload);
+            for _ in 0..2 {
+                postgres.callbacks.report_role_change();
+                wait_for_callbacks(&postgres).await;
+            }
+            postgres.callbacks.report_end_of_leadership();
+            wait_for_callbacks(&postgres).await;
+            start_as(Role::Primary);
+            postgres.callbacks.report_role_change();
+            wait_for_callbacks(&postgres).await;
+            let text = std::fs::read_to_string(&told).unwrap();
+            assert_eq!(text.lines().collect::<Vec<_>>(), expected, "with {key}");
+        }
+    }
+
+    /// Proves PG-976: a callback that fails is a problem until a later one, other than `on_reload`, succeeds.
+    #[tokio::test]
+    async fn a_failed_callback_is_a_problem() {
+        let folder = tempfile::tempdir().unwrap();
+        for (text, why) in [
+            ("sh -c 'exit 3'", "exit status: 3"),
+            ("/no/such/program", "it cannot be started"),
+            ("sh -c 'unclosed", "the command cannot be read"),
+        ] {
+            let callbacks = [("on_start", text), ("on_reload", "true"), ("on_stop", "true")];
+            let postgres = with_callbacks(folder.path(), &callbacks);
+            for action in [CallbackAction::Start, CallbackAction::Reload] {
+                postgres.callbacks.run_callback(action);
+                wait_for_callbacks(&postgres).await;
+                let what = postgres.callbacks.problem().expect(text).what;
+                assert!(what.starts_with("the callback on_start failed: "), "{what}");
+                assert!(what.contains(why), "{what}");
+            }
+            postgres.callbacks.run_callback(CallbackAction::Stop);
+            wait_for_callbacks(&postgres).await;
+            assert_eq!(postgres.callbacks.problem(), None);
+        }
+    }
+
+    /// Proves PG-976: a script that the agent ends for a later one has not failed.
+    #[tokio::test]
+    async fn a_replaced_callback_has_not_failed() {
+        let (queue, scripts) = (Mutex::new(QueuedCallbacks::default()), RunningScripts::default());
+        let mut command = Command::new("sleep");
+        command.arg("600");
+        let script = run_callback_script(CallbackAction::Start, command, &queue, &scripts);
+        // The first poll starts the script, and the future is dropped as for a later callback.
+        assert!(futures::FutureExt::now_or_never(script).is_none());
+        assert!(queue.lock().failure.is_none());
+    }
+
+    /// Proves PG-067 and PG-975 (what a role change is).
     #[test]
     fn only_some_transitions_are_changes_of_role() {
         for (was, is, changed) in [
@@ -487,7 +616,14 @@ mod tests {
             (Role::StandbyLeader, Role::Replica, true),
             (Role::Replica, Role::Replica, false),
             (Role::Primary, Role::Primary, false),
-            (Role::Demoted, Role::Primary, false),
+            (Role::Demoted, Role::Primary, true),
+            (Role::Replica, Role::Primary, true),
+            (Role::StandbyLeader, Role::Promoted, true),
+            (Role::Promoted, Role::Promoted, false),
+            (Role::Promoted, Role::Primary, false),
+            (Role::Primary, Role::Demoted, false),
+            (Role::Uninitialized, Role::Primary, false),
+            (Role::Uninitialized, Role::Promoted, true),
             (Role::Uninitialized, Role::Replica, false),
         ] {
             assert_eq!(is_role_change(was, is), changed, "{was} -> {is}");

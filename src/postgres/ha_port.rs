@@ -1,6 +1,5 @@
 //! Implements the HA core's port [`Postgres`] for [`LocalPostgres`].
 
-use crate::callbacks::CallbackAction;
 use crate::data_dir::cluster_notes::{OperationsNote, RECORDS_FILE, write_note};
 use crate::server::LocalPostgres;
 use async_trait::async_trait;
@@ -131,9 +130,7 @@ impl Postgres for LocalPostgres {
     }
 
     fn report_role_change(&self) {
-        if self.callbacks.has_role_changed() {
-            self.callbacks.run_callback(CallbackAction::RoleChange);
-        }
+        self.callbacks.report_role_change();
     }
 
     fn report_demotion(&self) {

@@ -43,6 +43,7 @@ impl LocalPostgres {
         if let Some(what) = self.callbacks.scripts.describe_slow() {
             add(ProblemKind::Script, what);
         }
+        problems.extend(self.callbacks.problem());
         if matches!(observation.server, ServerStatus::Primary { .. }) {
             problems.extend(self.config_files.sync_names_problem(&observation.replication.names));
         }

@@ -108,9 +108,6 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
     let by = Deadline(cycle.now().plus(2_000));
     match cycle.ports.postgres.follow_change(Some(&upstream), by).await {
         FollowChange::Nothing => {
-            if !is_idle {
-                cycle.ports.postgres.report_role_change();
-            }
             let line = Decision::line(plan.line).idle(is_idle);
             match &cycle.pg.server {
                 ServerStatus::Standby(standby) if !standby.streaming && !standby.from_archive => {

@@ -39,7 +39,7 @@ use crate::lease::Lease;
 use crate::loop_state::LoopState;
 use crate::rules::{fencing, progress, slots, timeline_origin};
 use crate::{commands, freshness, member_record};
-use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness};
+use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, Role, State};
 use hathi_model::command::CommandReply;
 use hathi_model::decision::{Lock, ObservedAt};
 use hathi_model::observation::Observation;
@@ -159,6 +159,7 @@ async fn run_with_view(
     let view = apply_failsafe_promise(ports, view, &settings.me);
     let lock = Lock::Free;
     let wake = None;
+    let observed_role = pg.role;
     let mut cycle =
         Cycle { ports, lease, loop_state, settings, view, pg, lock, reasons, wake, observed_at };
     if let Some(promise) = promise {
@@ -176,6 +177,7 @@ async fn run_with_view(
     standby_cluster::update(&mut cycle);
     let findings = decide::examine_view(&mut cycle).await;
     let (situation, mut outcome, reply) = command::decide_with_command(&mut cycle, &findings).await;
+    cycle.report_role_change(observed_role, &outcome);
     update_progress(&mut cycle, &outcome);
     crate::sync::detachment::withdraw_if_over(&mut cycle);
     cycle.finish(&mut outcome).await;
@@ -198,6 +200,7 @@ async fn run_without_dcs(
     timeline_origin::record_own_timeline(&mut loop_state.origin, &pg, &settings.me);
     loop_state.name.on_unreadable_dcs(observed_at.dcs_answered);
     let until = lease.until(ports.clock.now());
+    let observed_role = pg.role;
     let mut cycle = Cycle {
         ports,
         lease,
@@ -216,6 +219,7 @@ async fn run_without_dcs(
         dcs_outage::extend_lease_during_task(&mut cycle).await;
     }
     let decided = decide::decide(&mut cycle, &Findings::default()).await;
+    cycle.report_role_change(observed_role, &decided.1);
     // In failsafe mode the lock counts as this member's again.
     cycle.distrust_cache();
     cycle.conclude(decided, view, reply)
@@ -284,6 +288,15 @@ impl Cycle<'_> {
         outcome.again_at = outcome.again_at.into_iter().chain(self.wake).min();
         let Self { lock, pg, reasons, .. } = self;
         CycleResult { situation, outcome, lock, pg, view, reasons, command_reply }
+    }
+
+    /// Tells the callbacks of a role that this cycle has given to the running server, whatever the cause. A task that
+    /// restarts, stops or promotes the server runs a callback of its own. (HA-795)
+    fn report_role_change(&self, observed_role: Role, outcome: &Outcome) {
+        let has_task = self.loop_state.task.is_some() || outcome.start.is_some();
+        if self.pg.role != observed_role && self.pg.state == State::Running && !has_task {
+            self.ports.postgres.report_role_change();
+        }
     }
 
     /// Updates what this member may promise to others. A member that neither owns the leader lock

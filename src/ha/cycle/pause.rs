@@ -85,6 +85,9 @@ pub async fn on_server_running(cycle: &mut Cycle<'_>) -> Decision {
             // An operator has named this member, or it led before. (HA-133)
             Ok(()) => election::acquire_lock(cycle).await,
             Err((rule, why)) => {
+                if matches!(cycle.pg.server, ServerStatus::Primary { .. }) {
+                    set_primary_role(cycle);
+                }
                 cycle.add_reason(rule, why);
                 Decision::line(format!("no action. I am ({me})"))
             }
@@ -200,15 +203,20 @@ async fn on_standby_with_lock(cycle: &mut Cycle<'_>) -> Decision {
     give_up_lock(cycle, "HA-131", "released leader key voluntarily", ReleaseCause::Paused)
 }
 
+/// Shows the role of a primary without the leader lock, which an operator may have promoted. (HA-134, HA-795)
+fn set_primary_role(cycle: &mut Cycle<'_>) {
+    if cycle.pg.role != Role::Primary {
+        cycle.ports.postgres.set_role(Role::Primary);
+        cycle.pg.role = Role::Primary;
+    }
+}
+
 /// Leaves a second primary alone while another member owns the leader lock. (HA-134)
 async fn on_second_primary(cycle: &mut Cycle<'_>, holder: &hathi_dcs::MemberName) -> Decision {
     if is_mutated(Mutation::PauseDemotes) {
         return follower::follow(cycle, holder).await;
     }
-    if cycle.pg.role != Role::Primary {
-        cycle.ports.postgres.set_role(Role::Primary);
-        cycle.pg.role = Role::Primary;
-    }
+    set_primary_role(cycle);
     leader::detect_missing_promotion_checkpoint(cycle).await;
     cycle.add_reason("HA-134", format!("a primary beside {holder} is left alone in pause"));
     Decision::line(format!("no action. I am ({}), a primary without the lock", cycle.my_name()))

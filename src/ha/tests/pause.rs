@@ -316,6 +316,25 @@ fn following_in_pause() {
     assert!(beside.did(SetRole(Role::Primary)) && beside.fired("HA-134"), "{beside:?}");
 }
 
+/// Proves HA-795: the callbacks hear of a promotion by hand in any state of the lock, and only once.
+#[test]
+fn a_promotion_by_hand_is_reported() {
+    let abstains = Scenario::leaderless().set(|script| {
+        script.view.failover = Some(asks(None, Some("b")));
+    });
+    for (why, scene) in [
+        ("it has the lock", Scenario::leader()),
+        ("another member has the lock", Scenario::replica()),
+        ("the lock is free for another member", abstains),
+    ] {
+        let mut scene = paused(primary(scene)).set(|script| script.pg.role = Role::Replica);
+        let came = scene.cycle();
+        assert!(came.did(SetRole(Role::Primary)) && came.did(ReportRoleChange), "{why}: {came:?}");
+        let came = scene.cycle();
+        assert!(!came.did(ReportRoleChange), "{why}: {came:?}");
+    }
+}
+
 /// Proves HA-136: the member record shows the pause.
 #[test]
 fn the_member_record_shows_the_pause() {

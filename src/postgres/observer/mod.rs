@@ -351,6 +351,8 @@ impl Observer {
             self.server.set_role(role);
         }
         match self.server.state() {
+            // The start was completed by an answer without a row, which does not set the role. (PG-975)
+            State::Running if is_joining_server => self.callbacks.report_role_change(),
             State::Running | State::Stopping | State::Restarting => {}
             State::Initdb
             | State::InitdbFailed

@@ -1,7 +1,7 @@
 //! Promotes a standby to primary. (PG-063, PG-064, PG-081)
 
 use crate::blocking::{run_blocking, try_blocking};
-use crate::callbacks::{CallbackAction, CallbackRunner};
+use crate::callbacks::CallbackRunner;
 use crate::config::files::ConfigFiles;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::data_dir::atomic_files::create_signal_file;
@@ -59,7 +59,7 @@ impl Promoter {
             Err(why) => return Err(PgError::failed(OPERATION, why)),
         }
         self.server.set_role(Role::Promoted);
-        self.callbacks.run_callback(CallbackAction::RoleChange); // PG-064
+        self.callbacks.report_role_change(); // PG-064
         // The recovery settings stay as they are until the end of the recovery: PostgreSQL still replays what the
         // archive has.
         self.config_files.apply_due_settings();
@@ -98,6 +98,7 @@ impl Promoter {
     fn complete_promotion(&self) {
         self.config_files.set_recovery(Some(RecoverySettings::Primary));
         self.server.set_role(Role::Primary);
+        self.callbacks.report_role_change(); // An operator may have been quicker. (PG-975)
         if !self.server.settings().by_role.is_empty() {
             // The files were written with the recovery settings of the standby. (PG-392)
             self.server.mark_settings_due();

@@ -1,7 +1,7 @@
 //! Creates a new cluster. (PG-100 … PG-113) The module `restore` makes one from a backup.
 
 use crate::blocking::{run_blocking, try_blocking};
-use crate::callbacks::{CallbackAction, CallbackRunner};
+use crate::callbacks::CallbackRunner;
 use crate::config::file_operations::{ensure_base, write_access_files};
 use crate::config::files::ConfigFiles;
 use crate::config::postgresql_conf::RecoverySettings;
@@ -159,7 +159,8 @@ impl Bootstrapper {
         }
         self.server.set_state(State::Running);
         self.config_files.save_copies(settings).await;
-        self.callbacks.run_callback(CallbackAction::Start); // PG-086
+        self.callbacks.expect_start();
+        self.callbacks.run_pending(); // PG-086
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! Makes a standby follow an upstream, or none. (PG-066, PG-067, PG-210 … PG-223)
 
 use crate::blocking::run_blocking;
-use crate::callbacks::{CallbackAction, CallbackRunner};
+use crate::callbacks::CallbackRunner;
 use crate::config::file_operations::write_signal_files;
 use crate::config::files::ConfigFiles;
 use crate::config::postgresql_conf::{RecoverySettings, recovery_parameters, written_recovery};
@@ -146,7 +146,7 @@ impl Follower {
         self.monitor.expire_row();
         if self.callbacks.has_role_changed() {
             self.supervisor.signal_reload().await?;
-            self.callbacks.run_callback(CallbackAction::RoleChange); // PG-067
+            self.callbacks.report_role_change(); // PG-067
         } else {
             self.config_files.reload().await?;
         }
