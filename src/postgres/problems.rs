@@ -44,6 +44,7 @@ impl LocalPostgres {
             add(ProblemKind::Script, what);
         }
         problems.extend(self.observer.session_problem());
+        problems.extend(self.callbacks.problem());
         if matches!(observation.server, ServerStatus::Primary { .. }) {
             problems.extend(self.config_files.sync_names_problem(&observation.replication.names));
         }
