@@ -12,15 +12,22 @@ const POD_START_SECONDS: i64 = 120;
 pub struct GoneMembers(BTreeMap<MemberName, Option<i64>>);
 
 impl GoneMembers {
-    /// Returns the problems of the cluster's members. A member counts as long as the leader keeps its slot.
-    pub fn problems(&mut self, view: &ClusterView, now: i64) -> Vec<Problem> {
+    /// Returns the problems of the cluster's members. A member counts as long as the leader keeps its slot. The member
+    /// `me` is never gone: after an outage of the store, it may read the cluster before its record is back. (HA-802)
+    pub fn problems(&mut self, view: &ClusterView, me: &MemberName, now: i64) -> Vec<Problem> {
         self.0.retain(|name, _| {
             view.member(name).is_some() || view.status.retain_slots.contains(&name.slot_name())
         });
         self.0.values_mut().for_each(|since| *since = since.or(Some(now)));
         self.0.extend(view.members.iter().map(|member| (member.name.clone(), None)));
+        self.0.remove(me);
         // The embedded store knows better.
-        if let Some(store) = &view.store {
+        if let Some(mut store) = view.store.clone() {
+            // Of two servers with this name, the one that is gone is a predecessor, which an operator has to remove.
+            let mut own = store.servers.iter_mut().filter(|server| server.name == me.as_str());
+            if let (Some(server), None) = (own.next(), own.next()) {
+                server.gone_since = None;
+            }
             let problem =
                 |what: String| Problem::gone(ProblemKind::DcsVoters, &what, &store.gone_names());
             return Vec::from_iter(store.problem().map(problem));
@@ -62,7 +69,8 @@ mod tests {
                 r#"{"retain_slots":["db_2"]}"#,
                 Version(1),
             );
-            let what = gone.problems(&view.build(), now).pop().map(|problem| problem.what);
+            let what =
+                gone.problems(&view.build(), &"me".into(), now).pop().map(|problem| problem.what);
             assert_eq!(
                 what,
                 since.map(|time| format!("db-2 is gone since 1970-01-01 {time} UTC")),
@@ -79,7 +87,7 @@ mod tests {
             let mut view = ViewBuilder::default();
             view.put(key, value, Version(1));
             view.put("status", r#"{"retain_slots":["db_2"]}"#, Version(1));
-            gone.problems(&view.build(), 0)
+            gone.problems(&view.build(), &"me".into(), 0)
         };
         assert_eq!(problems("members/db-2", "{}"), []);
         assert!(problems("config", "{}")[0].advice.contains("`hathi ctl dcs remove db-2`"));
@@ -101,7 +109,29 @@ mod tests {
             view.put(if has_record { "members/db-2" } else { "other" }, "{}", Version(1));
             view.put("status", r#"{"retain_slots":["db_2"]}"#, Version(1));
             view.put(ClusterView::PENDING_PODS_KEY, pending_pods, Version(0));
-            assert_eq!(gone.problems(&view.build(), now).len(), usize::from(is_gone), "{what}");
+            let problems = gone.problems(&view.build(), &"me".into(), now);
+            assert_eq!(problems.len(), usize::from(is_gone), "{what}");
+        }
+    }
+
+    /// Proves HA-802.
+    #[test]
+    fn a_member_never_reports_itself_as_gone() {
+        let store = r#"{"servers":[{"name":"db2","gone_since":1}]}"#;
+        for (me, count) in [("db1", 1), ("db2", 0)] {
+            let mut gone = GoneMembers::default();
+            let mut problems = |key: &str, value: &str| {
+                let mut view = ViewBuilder::default();
+                view.put(key, value, Version(1));
+                view.put("status", r#"{"retain_slots":["db2"]}"#, Version(1));
+                gone.problems(&view.build(), &me.into(), 0).len()
+            };
+            assert_eq!(problems("members/db2", "{}"), 0, "{me}");
+            assert_eq!(
+                (problems("config", "{}"), problems("store", store)),
+                (count, count),
+                "{me}"
+            );
         }
     }
 }

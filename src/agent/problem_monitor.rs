@@ -62,7 +62,8 @@ pub async fn run(
         let unusable = credentials.failure();
         problems.extend(unusable.map(|why| Problem::new(ProblemKind::DcsCredentials, &why)));
         if let Some(view) = latest.valid_view(hathi_dcs::boottime()) {
-            problems.extend(gone_members.problems(view, chrono::Utc::now().timestamp()));
+            let now = chrono::Utc::now().timestamp();
+            problems.extend(gone_members.problems(view, &latest.settings.me, now));
         }
         problems.extend(crate::namesakes::problem(&latest, hathi_dcs::boottime()));
         problems.extend(latest.status.missing_slots.clone());
@@ -82,6 +83,10 @@ pub async fn run(
                 wait.what += &format!("; PostgreSQL: {reason}");
             }
             problems.push(wait);
+        }
+        let (settings, view) = (&latest.settings, latest.view.as_ref().map(|(view, _)| &**view));
+        for problem in &mut problems {
+            hathi_model::advice::complete(problem, &settings.scope, &settings.me, view);
         }
         problems.sort_by_key(|problem| problem.kind);
         if problems != latest.problems {

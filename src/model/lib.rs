@@ -5,6 +5,7 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::disallowed_methods))]
 
+pub mod advice;
 pub mod archive;
 pub mod backup;
 pub mod cluster_history;

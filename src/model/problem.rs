@@ -100,7 +100,7 @@ impl ProblemKind {
         self.advice().replace("NAME", &names.join("` or `hathi ctl dcs remove "))
     }
 
-    /// Returns what the operator should do.
+    /// Returns what the operator should do. [`crate::advice::complete`] puts the names into the commands.
     pub fn advice(self) -> &'static str {
         match self {
             Self::DiskSpace => {
@@ -133,7 +133,7 @@ impl ProblemKind {
             }
             Self::Ineligible => {
                 "start a member that has the missing WAL, so that it can lead; if there is none, `hathi ctl failover \
-                 --candidate` with the name of this member accepts the loss"
+                 --candidate MEMBER` accepts the loss"
             }
             Self::Election => {
                 "start the member that has the newest data; `hathi ctl failover --candidate NAME` overrules the \
@@ -226,10 +226,10 @@ impl Problem {
     pub fn ineligible(why: &str, lacks_tablespace: bool, is_diverged: bool) -> Self {
         let advice = if lacks_tablespace {
             "mount its volume; if that is lost, `hathi ctl reinit` copies the leader, and without a leader `hathi ctl \
-             failover --candidate` with the name of this member goes on without the tablespace"
+             failover --candidate MEMBER` goes on without the tablespace"
         } else if is_diverged {
             "this may be the only copy of some commits, so save its data first; then `hathi ctl reinit` discards them, \
-             or `hathi ctl failover --candidate` with the name of this member discards those of the leader"
+             or `hathi ctl failover --candidate MEMBER` discards those of the leader"
         } else {
             ProblemKind::Ineligible.advice()
         };

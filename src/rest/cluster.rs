@@ -195,7 +195,7 @@ fn member_of(view: &ClusterView, settings: &ClusterSettings, member: &Member) ->
 /// Returns the state of a member whose record is known to be out of date. A record outlasts its agent by up to a ttl.
 /// (CTL-722)
 fn outdated_state(view: &ClusterView, member: &Member) -> Option<&'static str> {
-    if view.store.as_ref().is_some_and(|store| store.gone_names().contains(&member.name.as_str())) {
+    if view.store.as_ref().is_some_and(|store| store.is_lost(&member.name)) {
         return Some("gone");
     }
     // Only a fast failover gives the lock to another member while the record of the primary lasts.
@@ -270,7 +270,7 @@ mod tests {
         }
     }
 
-    /// Proves CTL-722.
+    /// Proves CTL-722, CTL-802 (the state).
     #[test]
     fn an_outdated_record_shows_no_running_member() {
         let replica = r#"{"state":"running","role":"replica","xlog_location":5}"#;
@@ -281,6 +281,7 @@ mod tests {
             (replica, r#"{"servers":[{"name":"b"}]}"#, "running", Lag::Bytes(0)),
             (replica, gone, "gone", Lag::Unknown),
             (primary, gone, "gone", Lag::Unknown),
+            (primary, r#"{"removed":["b"]}"#, "gone", Lag::Unknown),
             (primary, "", "unknown", Lag::Unknown),
         ] {
             let mut view = hathi_dcs::ViewBuilder::default();

@@ -189,7 +189,7 @@ impl Explanation {
         let first = reasons.next().unwrap_or_default();
         let mut lines = vec![format!("{} {first}", self.name)];
         if let Some(DecisionDocument { since, at, times, line, .. }) = &self.decision {
-            let since = local_time(*since);
+            let (since, line) = (local_time(*since), hathi_model::advice::reword(line));
             lines.push(match times {
                 0 | 1 => format!("  its decision at {since}: {line}"),
                 _ => {
@@ -287,6 +287,16 @@ mod tests {
             actual[2].starts_with("  it could not take over now: its tags forbid"),
             "{actual:?}"
         );
+    }
+
+    /// Proves CTL-803.
+    #[test]
+    fn without_a_leader_none_is_followed() {
+        let line = "following a different leader because i am not the healthiest node: x";
+        let log = Ok(vec![entry(60, (hathi_model::decision::LockState::Free, None), line, &[])]);
+        let actual = explain(&cluster(&[("leader", None)]), &"p2".into(), &log, None).lines();
+        let text = actual.join("\n");
+        assert!(text.contains("not running for leader") && !text.contains("different"), "{text}");
     }
 
     /// Proves CTL-381: the last decision of a frozen leader does not last for ever.

@@ -165,6 +165,14 @@ mod tests {
         }
     }
 
+    /// Proves CTL-802.
+    #[test]
+    fn a_removed_member_is_no_leader() {
+        let view = cluster(&[("store", Some(json!({"removed": ["p1"]})))]);
+        let missing = Condition::Leader.check(&view, None).unwrap_err();
+        assert_eq!(missing, ["p1 is removed, and its leader lock has not expired yet"]);
+    }
+
     /// Proves CTL-375: each condition, met and not met.
     #[test]
     fn conditions_hold_or_name_what_is_missing() {

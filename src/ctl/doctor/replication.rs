@@ -2,8 +2,8 @@
 
 use super::finding::{Check, Finding};
 use crate::model::cluster_health::{
-    candidate_problem, streaming_problems, synchronous_standbys, vanished_members, vanished_names,
-    working_leader,
+    candidate_problem, streaming_problems_by_name, synchronous_standbys, vanished_members,
+    vanished_names, working_leader,
 };
 use crate::model::dynamic_settings;
 use crate::plan;
@@ -25,9 +25,9 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
             findings.push(Finding::error(Check::Replication, "cluster", why, advice));
         }
         Ok(leader) => {
-            let lagging = streaming_problems(view);
-            let advice = "its agent's log shows why; hathi ctl reinit copies the data again";
-            findings.extend(lagging.into_iter().map(|what| warning(what, advice)));
+            for (name, what) in streaming_problems_by_name(view) {
+                findings.push(warning(what, &format!("hathi ctl explain {name} shows why")));
+            }
             let advice = "change the tags, or add a replica";
             findings.extend(candidate_problem(view).map(|what| warning(what, advice)));
             if dynamic_settings::is_synchronous(view) {

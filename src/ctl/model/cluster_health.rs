@@ -23,6 +23,9 @@ pub fn working_leader(view: &ClusterView) -> Result<&Member, String> {
             Some(_) => "no member has the leader lock".to_owned(),
         });
     };
+    if view.store.as_ref().is_some_and(|store| store.removed.contains(name)) {
+        return Err(format!("{name} is removed, and its leader lock has not expired yet")); // CTL-802
+    }
     let Some(leader) = view.leader_member() else {
         return Err(format!("{name} has the leader lock, but no record: its agent does not run"));
     };
@@ -43,6 +46,11 @@ pub fn working_leader(view: &ClusterView) -> Result<&Member, String> {
 
 /// Returns a sentence for each replica that does not stream on the leader's timeline.
 pub fn streaming_problems(view: &ClusterView) -> Vec<String> {
+    streaming_problems_by_name(view).into_iter().map(|(_, sentence)| sentence).collect()
+}
+
+/// As [`streaming_problems`], with the name of each replica.
+pub fn streaming_problems_by_name(view: &ClusterView) -> Vec<(&MemberName, String)> {
     let leader = view.leader_member();
     let timeline = leader.and_then(|leader| leader.data.timeline);
     let replicas = view.members.iter().filter(|member| Some(&member.name) != view.leader_name());
@@ -66,7 +74,7 @@ pub fn streaming_problems(view: &ClusterView) -> Vec<String> {
             _ => None,
         }
     };
-    replicas.filter_map(problem).collect()
+    replicas.filter_map(|member| Some((&member.name, problem(member)?))).collect()
 }
 
 /// Returns a sentence for each member with a parameter that waits for a restart.

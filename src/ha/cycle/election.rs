@@ -23,6 +23,7 @@ use futures::stream::StreamExt;
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, Expect, Failover, Lsn, MemberName, Millis, Timeline,
 };
+use hathi_model::advice::RACE_REFUSED;
 use hathi_model::decision::Lock;
 use hathi_model::observation::{ServerStatus, SynchronousCommit};
 use hathi_model::peers::Probe;
@@ -204,7 +205,7 @@ async fn on_race_refused(cycle: &mut Cycle<'_>, why: &str) -> Decision {
     if cycle.settings.standby_cluster.is_some() && !cycle.pg.is_primary {
         return standby_cluster::follow_without_leader(cycle).await.again_at(at); // HA-111
     }
-    let line = format!("following a different leader because i am not the healthiest node: {why}");
+    let line = format!("{RACE_REFUSED} i am not the healthiest node: {why}");
     if cycle.loop_state.follower.may_follow_remote && !cycle.pg.is_primary {
         // What the remote primary writes from now on is not part of this cluster's history.
         let reason = ("HA-113", "the cluster does not follow another one any more");

@@ -4,7 +4,7 @@
 
 use crate::context::Cycle;
 use crate::loop_state::sync::SyncTracking;
-use crate::rules::sync::{is_configured, is_requested};
+use crate::rules::sync::{is_configured, is_requested, is_same_name};
 use crate::sync::quorum::{QuorumFacts, QuorumState};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::{PLACEHOLDER, StandbyNames};
@@ -129,10 +129,14 @@ fn awaits_standbys_after_promotion(cycle: &mut Cycle<'_>, snapshot: &SyncSnapsho
     let loop_wait = cycle.settings.timing.loop_wait_ms();
     let began_at = cycle.loop_state.sync.promoted_at.unwrap_or_default().max(cycle.pg.state_since);
     let QuorumFacts { active, unfit, .. } = snapshot.facts;
-    let is_waiting = now.since(began_at) < loop_wait
-        && leader == me
-        && !sync.is_subset(unfit)
-        && active.is_empty();
+    // A removed member never connects, so commits would wait in vain. (HA-800)
+    let is_one_expected = || {
+        let removed = cycle.view.removed_members();
+        let named = snapshot.directory.names(sync.without(unfit));
+        named.iter().any(|name| !removed.iter().any(|other| is_same_name(other, name)))
+    };
+    let is_waiting =
+        now.since(began_at) < loop_wait && leader == me && active.is_empty() && is_one_expected();
     if is_waiting {
         cycle.add_reason("HA-200", "the standbys have not connected yet");
     }

@@ -99,6 +99,30 @@ fn the_passes_go_on_after_a_promotion() {
     assert!(scene.now().since(now) < 10_000, "all of it within loop_wait: {came:?}");
 }
 
+/// Proves HA-800.
+#[test]
+fn a_new_primary_does_not_wait_for_removed_members() {
+    let now = Scenario::leader().now();
+    for (removed, waits) in [(vec!["b".into()], true), (vec!["b".into(), "c".into()], false)] {
+        let store = hathi_dcs::StoreRecord { servers: Vec::new(), removed };
+        let mut scene = leader(Quorum, &[])
+            .set(|script| {
+                script.view.sync = Some(recorded("a", &["b", "c"], 1, 7));
+                script.view.store = Some(store);
+                script.pg.replication.names = "ANY 1 (b,c)".into();
+            })
+            .remember(|loop_state| loop_state.set("sync/promoted_at", now));
+        let came = scene.cycle();
+        if waits {
+            assert!(written(&came).is_empty() && came.fired("HA-200"), "{came:?}");
+        } else {
+            let [record, names] = written(&came)[..] else { panic!("{came:?}") };
+            assert!(ANY_SYNC(record) && names == SetSyncNames(Some("")), "{came:?}");
+            assert_eq!(records(&scene), (Some(recorded("a", &[], 0, 0).value), String::new()));
+        }
+    }
+}
+
 /// Proves HA-198: without a confirmed standby, a primary in priority mode is alone in `/sync`, and is
 /// recorded so before its commits stop waiting. After its death only this member may lead again, or one that
 /// an operator names.

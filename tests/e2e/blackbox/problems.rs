@@ -94,10 +94,11 @@ fn succeeds(command: &mut Command) {
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts it in place of a node's directory, and keeps the node's file. The agent's log stays on the other disk.
+    /// Mounts it in place of a node's directory, and keeps the node's files. The agent's log stays on the other disk.
     pub fn under(cluster: &Cluster, i: usize) -> Self {
         let node = &cluster.nodes[i];
-        let file = fs::read(node.yaml()).expect("the node's file");
+        let saved = node.dir.with_extension("saved");
+        succeeds(Command::new("cp").arg("-a").arg(&node.dir).arg(&saved));
         // SAFETY: the call takes no pointers, and leaves the file descriptors shared.
         assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNS) }, 0, "this test needs root");
         succeeds(Command::new("mount").args(["--make-rprivate", "/"]));
@@ -107,7 +108,7 @@ impl SmallDisk {
                 .arg(&node.dir),
         );
         osuser::give(&node.dir);
-        fs::write(node.yaml(), file).expect("the node's file");
+        succeeds(Command::new("cp").arg("-aT").arg(&saved).arg(&node.dir));
         std::os::unix::fs::symlink(node.dir.with_extension("log"), node.log()).expect("a link");
         Self(node.dir.clone())
     }

@@ -1,12 +1,18 @@
 //! Executes the runbooks: each test causes the fault, runs the `sh` blocks of the page as they are
 //! written, and checks the result. A block that no test ran is a failure.
+//!
+//! Each cluster has three machines, which run the files of `hathi init`: with TLS, quorum commit and fast failover.
 
 use super::book::Runbook;
 use super::options;
-use super::problems::{SmallDisk, shows, two_nodes};
-use hathi_test_support::{Cluster, Store, osuser, sql, yaml};
+use super::problems::{SmallDisk, shows};
+use crate::network::on_machines;
+use hathi_test_support::fast_failover::looks_ready;
+use hathi_test_support::network::{PG_PORT, REST_PORT, Traffic, pair};
+use hathi_test_support::{Cluster, ClusterOptions, Network, Store, osuser, sql, yaml};
 use serde_json::{Value, json};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 const SLOT: &str = "forgotten";
 
@@ -51,7 +57,7 @@ impl Runbook {
     }
 }
 
-/// Runs one command with the variables of node `i`. Its exit code must be 0, or one that its comment names.
+/// Runs one command on the machine of node `i`, with its variables. Its exit code must be 0, or one that its comment names.
 async fn execute(cluster: &Cluster, i: usize, line: &str) -> Result<String, String> {
     let node = &cluster.nodes[i];
     let programs = cluster.hathi().parent().expect("a directory").display();
@@ -61,6 +67,8 @@ async fn execute(cluster: &Cluster, i: usize, line: &str) -> Result<String, Stri
         .args(["-euo", "pipefail", "-c", &here])
         .current_dir(&node.dir)
         .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
         .env_clear()
         .envs([("LANG", "C.UTF-8"), ("CLUSTER", yaml::SCOPE), ("SLOT", SLOT)])
         .envs([("PGUSER", sql::SUPERUSER), ("PGPASSWORD", sql::SUPERUSER_PASSWORD)])
@@ -71,10 +79,12 @@ async fn execute(cluster: &Cluster, i: usize, line: &str) -> Result<String, Stri
         .env("MEMBER", &node.name)
         .env("PATRONICTL_CONFIG_FILE", node.yaml())
         .env("PATRONICTL_TIME_LIMIT", "120")
-        .env("API", format!("http://{}", node.rest()))
-        .env("RAFT_DIR", node.dir.join("raft"));
-    let mut command = tokio::process::Command::from(command);
-    let output = command.kill_on_drop(true).output().await.expect("bash starts");
+        .env("API", format!("https://{}", node.rest()))
+        .env("CURL_CA_BUNDLE", node.authority().expect("a file from `hathi init`"))
+        .env("RAFT_DIR", node.store_data());
+    let child = cluster.machine(i).spawn(&mut command).expect("bash starts");
+    let output = tokio::task::spawn_blocking(move || child.wait_with_output()).await;
+    let output = output.expect("the waiting thread").expect("bash ends");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     println!("{}$ {line}\n{text}", node.name);
     let expected = line.split_once("# exit code ").map_or("0", |(_, codes)| codes);
@@ -94,31 +104,34 @@ async fn write(cluster: &Cluster, i: usize, statement: &str) {
     sql::query(cluster.nodes[i].pg(), statement).await.expect(statement);
 }
 
-/// Starts the agents, of which only the first may create the cluster, and writes a row that must survive.
-async fn start(cluster: &mut Cluster) {
-    for i in 0..cluster.nodes.len() {
-        if i > 0 {
-            cluster.change_file(i, |file| file["bootstrap"]["method"] = json!("none"));
-        }
-        cluster.start_agent(i);
-    }
-    assert_eq!(cluster.healthy().await, 0);
-    write(cluster, 0, "CREATE TABLE kept AS SELECT 7").await;
-    whole(cluster).await;
+/// Writes the files of `hathi init`, with these changes to the dynamic configuration, and starts no agent yet.
+async fn initialize(network: &Arc<Network>, store: Store, dcs: Value) -> Cluster {
+    Cluster::prepare(ClusterOptions { dcs, ..options(store).initialized_on(network) }).await
 }
 
-async fn pair(dcs: Value) -> Cluster {
-    let mut cluster = two_nodes(dcs).await;
+/// Starts the agents, writes a row that must survive, and makes the first node the leader.
+async fn start(cluster: &mut Cluster) {
+    (0..cluster.nodes.len()).for_each(|i| cluster.start_agent(i));
+    let leader = cluster.healthy().await;
+    write(cluster, leader, "CREATE TABLE kept AS SELECT 7").await;
+    if whole(cluster).await != 0 {
+        prepare(cluster, 0, "hathi ctl switchover --force --candidate node1").await;
+        assert_eq!(whole(cluster).await, 0);
+    }
+}
+
+async fn started(network: &Arc<Network>, store: Store, dcs: Value) -> Cluster {
+    let mut cluster = initialize(network, store, dcs).await;
     start(&mut cluster).await;
     cluster
 }
 
-/// Waits until all members work and have the row. Returns the leader.
+/// Waits until all members work and have the row, and until fast failover is armed. Returns the leader.
 async fn whole(cluster: &Cluster) -> usize {
     for i in 0..cluster.nodes.len() {
         shows(cluster, i, "TABLE kept", "7").await;
     }
-    cluster.healthy().await
+    cluster.wait("standbys that may take over", || looks_ready(cluster)).await
 }
 
 async fn wait_for_text(cluster: &Cluster, i: usize, path: &str, text: &str) {
@@ -129,8 +142,15 @@ async fn wait_for_text(cluster: &Cluster, i: usize, path: &str, text: &str) {
     cluster.wait(&format!("{text} in {path}"), probe).await;
 }
 
-async fn wait_for_free_lock(cluster: &Cluster) {
-    let probe = || execute(cluster, 0, "hathi ctl list | (! grep Leader)");
+/// Kills the primary while its standbys reach each other only in the store, so that each has no vote but its own. Returns
+/// when the leader lock has expired.
+async fn lose_the_votes(cluster: &mut Cluster, network: &Network, primary: usize) {
+    for port in [PG_PORT, REST_PORT] {
+        network.cut(&pair((primary + 1) % 3, (primary + 2) % 3, Traffic::Port(port)));
+    }
+    cluster.kill_node(primary);
+    let cluster = &*cluster;
+    let probe = || execute(cluster, primary, "hathi ctl list -f tsv | (! grep Leader)");
     cluster.wait("a free leader lock", probe).await;
 }
 
@@ -143,184 +163,217 @@ fn each_runbook_has_a_test() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_leader() {
-    let mut book = Runbook::open("runbooks/no-leader.md");
-    let mut cluster = two_nodes(json!({"synchronous_mode": true})).await;
-    // Without `nofailover` the standby could win the election as soon as the agent of the stopped primary answers.
-    let (asynchronous, passive) =
-        (json!({"nosync": true}), json!({"nosync": true, "nofailover": true}));
-    cluster.change_file(1, |file| file["tags"] = passive.clone());
-    start(&mut cluster).await;
+#[test]
+fn no_leader() {
+    on_machines(3, |network| async move {
+        let mut book = Runbook::open("runbooks/no-leader.md");
+        let mut cluster = started(&network, Store::Raft, json!({})).await;
 
-    prepare(&cluster, 0, "hathi ctl pause --wait; pg_ctl stop").await;
-    book.observe(&cluster, 1, "Find the cause", "Maintenance mode: on").await;
-    book.run(&mut cluster, 1, "End the pause").await;
-    assert_eq!(whole(&cluster).await, 0);
+        prepare(&cluster, 0, "hathi ctl pause --wait; pg_ctl stop").await;
+        book.observe(&cluster, 1, "Find the cause", "Maintenance mode: on").await;
+        book.run(&mut cluster, 1, "End the pause").await;
+        let old = whole(&cluster).await;
 
-    cluster.tag(1, &asynchronous).await;
-    cluster.kill_node(0);
-    wait_for_free_lock(&cluster).await;
-    book.observe(&cluster, 1, "Find the cause", "not among the synchronous").await;
-    cluster.tag(1, &passive).await;
-    book.run(&mut cluster, 0, "Bring the former primary back").await;
-    assert_eq!(whole(&cluster).await, 0);
+        // Only the machine of the dead primary reaches both standbys.
+        lose_the_votes(&mut cluster, &network, old).await;
+        book.observe(&cluster, old, "Find the cause", "1 of 2 votes: the last commits may be")
+            .await;
+        book.run(&mut cluster, old, "Bring the former primary back").await;
+        network.heal_all();
+        let old = whole(&cluster).await;
 
-    cluster.tag(1, &asynchronous).await;
-    cluster.kill_node(0);
-    wait_for_free_lock(&cluster).await;
-    book.run(&mut cluster, 1, "Promote a standby").await;
-    shows(&cluster, 1, "SELECT pg_is_in_recovery() FROM kept", "f").await;
+        lose_the_votes(&mut cluster, &network, old).await;
+        let standby = (old + 1) % 3;
+        book.run(&mut cluster, standby, "Promote a standby").await;
+        shows(&cluster, standby, "SELECT pg_is_in_recovery() FROM kept", "f").await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_timelines() {
-    let mut book = Runbook::open("runbooks/two-timelines.md");
-    let mut cluster = pair(json!({})).await;
-    prepare(&cluster, 1, "hathi ctl pause --wait; pg_ctl promote").await;
-    shows(&cluster, 1, "SELECT pg_is_in_recovery()", "f").await;
-    write(&cluster, 1, "CREATE TABLE lost AS SELECT 'a lost row'").await;
-    write(&cluster, 0, "CREATE TABLE later AS SELECT 8").await;
+#[test]
+fn two_timelines() {
+    on_machines(3, |network| async move {
+        let mut book = Runbook::open("runbooks/two-timelines.md");
+        let mut cluster = started(&network, Store::Raft, json!({})).await;
+        prepare(&cluster, 1, "hathi ctl pause --wait; pg_ctl promote").await;
+        shows(&cluster, 1, "SELECT pg_is_in_recovery()", "f").await;
+        write(
+            &cluster,
+            1,
+            "SET synchronous_commit = local; CREATE TABLE lost AS SELECT 'a lost row'",
+        )
+        .await;
+        write(&cluster, 0, "CREATE TABLE later AS SELECT 8").await;
 
-    book.observe(&cluster, 1, "Find the member", "\n f\n").await;
-    book.run(&mut cluster, 1, "Save its data").await;
-    book.run(&mut cluster, 1, "Let it follow the leader").await;
-    assert_eq!(whole(&cluster).await, 0);
-    shows(&cluster, 1, "SELECT to_regclass('lost') IS NULL FROM later", "t").await;
-    book.run(&mut cluster, 1, "Get the lost rows").await;
-    let dump = std::fs::read_to_string(cluster.nodes[1].dir.join("data.saved/dump.sql"));
-    assert!(dump.expect("the dump").contains("a lost row"));
+        book.observe(&cluster, 1, "Find the member", "\n f\n").await;
+        book.run(&mut cluster, 1, "Save its data").await;
+        book.run(&mut cluster, 1, "Let it follow the leader").await;
+        assert_eq!(whole(&cluster).await, 0);
+        shows(&cluster, 1, "SELECT to_regclass('lost') IS NULL FROM later", "t").await;
+        book.run(&mut cluster, 1, "Get the lost rows").await;
+        let dump = std::fs::read_to_string(
+            cluster.nodes[1].data().with_extension("saved").join("dump.sql"),
+        );
+        assert!(dump.expect("the dump").contains("a lost row"));
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk() {
-    let mut book = Runbook::open("runbooks/disk-full.md");
-    let mut cluster = two_nodes(json!({"slots": {SLOT: {"type": "physical"}}})).await;
-    let disk = SmallDisk::under(&cluster, 0);
-    start(&mut cluster).await;
-    write(&cluster, 0, "CHECKPOINT").await;
-    disk.fill();
-    book.observe(&cluster, 0, "Find what takes the space", "0 MB left").await;
-    disk.free();
+#[test]
+fn a_full_disk() {
+    on_machines(3, |network| async move {
+        let mut book = Runbook::open("runbooks/disk-full.md");
+        let mut cluster =
+            initialize(&network, Store::Raft, json!({"slots": {SLOT: {"type": "physical"}}})).await;
+        let disk = SmallDisk::under(&cluster, 0);
+        start(&mut cluster).await;
+        write(&cluster, 0, "CHECKPOINT").await;
+        disk.fill();
+        book.observe(&cluster, 0, "Find what takes the space", "0 MB left").await;
+        disk.free();
 
-    book.observe(&cluster, 0, "Find what holds the WAL", SLOT).await;
-    book.run(&mut cluster, 0, "Remove a slot").await;
-    let slots = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{SLOT}'");
-    shows(&cluster, 0, &slots, "0").await;
-    book.run(&mut cluster, 0, "Free the WAL, and set a limit").await;
-    shows(&cluster, 0, "SHOW max_slot_wal_keep_size", "20GB").await;
-    let leader = whole(&cluster).await;
-    book.run(&mut cluster, 0, "Move the primary away").await;
-    assert_ne!(whole(&cluster).await, leader);
+        book.observe(&cluster, 0, "Find what holds the WAL", SLOT).await;
+        book.run(&mut cluster, 0, "Remove a slot").await;
+        let slots = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{SLOT}'");
+        shows(&cluster, 0, &slots, "0").await;
+        book.run(&mut cluster, 0, "Free the WAL, and set a limit").await;
+        shows(&cluster, 0, "SHOW max_slot_wal_keep_size", "20GB").await;
+        let leader = whole(&cluster).await;
+        book.run(&mut cluster, 0, "Move the primary away").await;
+        assert_ne!(whole(&cluster).await, leader);
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_dcs() {
-    let mut book = Runbook::open("runbooks/lost-dcs.md");
-    let mut cluster = pair(json!({})).await;
-    // A value that no file has.
-    prepare(&cluster, 0, "hathi ctl edit-config --force -p work_mem=7MB").await;
-    for i in 0..2 {
-        shows(&cluster, i, "SHOW work_mem", "7MB").await;
-    }
-    cluster.kill_store();
-    shows(&cluster, 0, "SELECT pg_is_in_recovery()", "t").await;
-    book.observe(&cluster, 0, "See what the members know", "dcs_last_seen").await;
-    cluster.restart_store().await;
-    book.run(&mut cluster, 0, "Bring the store back").await;
-    let leader = whole(&cluster).await;
+#[test]
+fn a_lost_dcs() {
+    on_machines(3, |network| async move {
+        let mut book = Runbook::open("runbooks/lost-dcs.md");
+        let mut cluster = started(&network, Store::Etcd { members: 1 }, json!({})).await;
+        // A value that no file has.
+        prepare(&cluster, 0, "hathi ctl edit-config --force -p work_mem=7MB").await;
+        for i in 0..3 {
+            shows(&cluster, i, "SHOW work_mem", "7MB").await;
+        }
+        cluster.kill_store();
+        shows(&cluster, 0, "SELECT pg_is_in_recovery()", "t").await;
+        book.observe(&cluster, 0, "See what the members know", "dcs_last_seen").await;
+        cluster.restart_store().await;
+        book.run(&mut cluster, 0, "Bring the store back").await;
+        let leader = whole(&cluster).await;
 
-    cluster.kill_store();
-    let etcd = cluster.etcd.as_ref().expect("etcd").dir();
-    let entries = std::fs::read_dir(etcd).expect("etcd's files").flatten();
-    let removed = entries.filter(|it| std::fs::remove_dir_all(it.path().join("member")).is_ok());
-    assert_eq!(removed.count(), 1);
-    cluster.restart_store().await;
-    for i in [leader, 1 - leader] {
-        book.run(&mut cluster, i, "If the store has lost its data").await;
-    }
-    let leader = whole(&cluster).await;
-    wait_for_text(&cluster, leader, "/config", "7MB").await;
+        cluster.kill_store();
+        let etcd = cluster.etcd.as_ref().expect("etcd").dir();
+        let entries = std::fs::read_dir(etcd).expect("etcd's files").flatten();
+        let removed =
+            entries.filter(|it| std::fs::remove_dir_all(it.path().join("member")).is_ok());
+        assert_eq!(removed.count(), 1);
+        cluster.restart_store().await;
+        for i in (0..3).map(|n| (leader + n) % 3) {
+            book.run(&mut cluster, i, "If the store has lost its data").await;
+        }
+        let leader = whole(&cluster).await;
+        wait_for_text(&cluster, leader, "/config", "7MB").await;
 
-    book.run(&mut cluster, 0, "Keep the primary the next time").await;
-    wait_for_text(&cluster, leader, "/failsafe", "node2").await;
-    drop(cluster);
+        book.run(&mut cluster, 0, "Keep the primary the next time").await;
+        wait_for_text(&cluster, leader, "/failsafe", "node2").await;
+        drop(cluster);
 
-    let mut cluster = Cluster::prepare(options(Store::Raft)).await;
-    start(&mut cluster).await;
-    book.run(&mut cluster, 2, "If files of the embedded store are damaged").await;
-    whole(&cluster).await;
+        let mut cluster = started(&network, Store::Raft, json!({})).await;
+        book.run(&mut cluster, 2, "If files of the embedded store are damaged").await;
+        whole(&cluster).await;
+    });
 }
 
-/// Proves CTL-573, DCS-345. The survivor is a standby, and the former primary returns with its old store.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_majority() {
-    let mut book = Runbook::open("runbooks/lost-majority.md");
-    let mut cluster = Cluster::prepare(options(Store::Raft)).await;
-    start(&mut cluster).await;
-    cluster.kill_node(0);
-    cluster.kill_node(1);
-    let (_, said) = cluster.run_ctl(2, "list --time-limit 3").await;
-    assert!(said.contains("hathi ctl dcs recover"), "{said}");
-    book.observe(&cluster, 2, "See who is left", "1 of 3 voters answer").await;
-    let (code, said) = cluster.run_ctl(2, "dcs recover").await;
-    assert!(code == 1 && said.contains("This may be lost") && said.contains("| node1"), "{said}");
-    // A command that dies has done all or nothing.
-    cluster.start_ctl(2, "dcs recover --force").kill();
-    book.run(&mut cluster, 2, "Go on with one node").await;
-    assert!(cluster.run_ctl(2, "dcs recover").await.1.contains("a store of one already"));
-    shows(&cluster, 2, "SELECT pg_is_in_recovery()", "f").await;
-    write(&cluster, 2, "CREATE TABLE later AS SELECT 8").await;
+/// Proves CTL-573, CTL-800, DCS-345. The survivor is one standby of a quorum, and the former primary returns with its old store.
+#[test]
+fn a_lost_majority() {
+    on_machines(3, |network| async move {
+        let mut book = Runbook::open("runbooks/lost-majority.md");
+        let mut cluster = started(&network, Store::Raft, json!({})).await;
+        // The survivor loses both at the same moment. Otherwise the cluster could react to the first loss.
+        network.cut(&network.isolation(2, Traffic::All));
+        cluster.kill_node(1);
+        cluster.kill_node(0);
+        network.heal_all();
+        let (_, said) = cluster.run_ctl(2, "list --time-limit 3").await;
+        assert!(said.contains("hathi ctl dcs recover"), "{said}");
+        book.observe(&cluster, 2, "See who is left", "1 of 3 voters answer").await;
+        let (code, said) = cluster.run_ctl(2, "dcs recover").await;
+        assert!(
+            code == 1 && said.contains("This may be lost") && said.contains("| node1"),
+            "{said}"
+        );
+        // A command that dies has done all or nothing.
+        cluster.start_ctl(2, "dcs recover --force").kill();
+        let (code, said) = cluster.run_ctl(2, "dcs recover --force").await;
+        assert!(code == 0 && said.contains("No member will be elected"), "{said}");
+        assert!(said.contains("`hathi ctl failover --candidate node3`"), "{said}");
+        let (code, said) = cluster.run_ctl(2, "dcs recover").await;
+        assert!(code == 1 && said.contains("will be lost. Promote node3?"), "{said}");
+        book.run(&mut cluster, 2, "Go on with one node").await;
+        assert!(cluster.run_ctl(2, "dcs recover").await.1.contains("a store of one already"));
+        shows(&cluster, 2, "SELECT pg_is_in_recovery()", "f").await;
+        shows(&cluster, 2, "SHOW synchronous_standby_names", "").await;
+        write(&cluster, 2, "CREATE TABLE later AS SELECT 8").await;
 
-    // Together they are a majority of the old store.
-    (0..2).for_each(|i| cluster.start_agent(i));
-    for i in 0..2 {
-        assert!(!cluster.await_end(i).await.success());
-        cluster.logged(i, "by `hathi ctl dcs recover` on node3").await;
-        assert_eq!(cluster.nodes[i].postmaster(), None);
-    }
-    for i in 0..2 {
-        book.run(&mut cluster, i, "Bring an old node back").await;
-        shows(&cluster, i, "TABLE later", "8").await;
-    }
-    assert_eq!(whole(&cluster).await, 2);
+        // Together they are a majority of the old store.
+        (0..2).for_each(|i| cluster.start_agent(i));
+        for i in 0..2 {
+            assert!(!cluster.await_end(i).await.success());
+            cluster.logged(i, "by `hathi ctl dcs recover` on node3").await;
+            assert_eq!(cluster.nodes[i].postmaster(), None);
+        }
+        for i in 0..2 {
+            book.run(&mut cluster, i, "Bring an old node back").await;
+            shows(&cluster, i, "TABLE later", "8").await;
+        }
+        assert_eq!(whole(&cluster).await, 2);
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lagging_standby() {
-    let mut book = Runbook::open("runbooks/lagging-standby.md");
-    let mut cluster = pair(json!({})).await;
-    let mut index = Runbook::open("runbooks/index.md");
-    index.observe(&cluster, 1, "If you do not know what is wrong", "streaming").await;
+#[test]
+fn a_lagging_standby() {
+    on_machines(3, |network| async move {
+        let mut book = Runbook::open("runbooks/lagging-standby.md");
+        let mut cluster = started(&network, Store::Raft, json!({})).await;
+        let mut index = Runbook::open("runbooks/index.md");
+        index.observe(&cluster, 1, "If you do not know what is wrong", "streaming").await;
 
-    write(&cluster, 1, "SELECT pg_wal_replay_pause()").await;
-    write(&cluster, 0, "CREATE TABLE later AS SELECT 8").await;
-    book.observe(&cluster, 1, "Find where the WAL waits", "RecoveryPause").await;
-    book.run(&mut cluster, 1, "Continue the replay").await;
-    shows(&cluster, 1, "TABLE later", "8").await;
-    book.run(&mut cluster, 1, "End long queries").await;
+        write(&cluster, 1, "SELECT pg_wal_replay_pause()").await;
+        write(&cluster, 0, "CREATE TABLE later AS SELECT 8").await;
+        book.observe(&cluster, 1, "Find where the WAL waits", "RecoveryPause").await;
+        book.run(&mut cluster, 1, "Continue the replay").await;
+        shows(&cluster, 1, "TABLE later", "8").await;
+        book.run(&mut cluster, 1, "End long queries").await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wrong_configuration() {
-    let mut book = Runbook::open("runbooks/wrong-configuration.md");
-    let mut cluster = pair(json!({"postgresql": {"parameters": {"work_mem": "64kB"}}})).await;
-    let file = cluster.nodes[0].yaml();
-    let right = std::fs::read_to_string(&file).expect("the node's file");
-    cluster.change_file(0, |file| file["restapi"]["listen"] = json!("no address"));
-    cluster.logged(0, "restapi.listen").await;
-    book.observe(&cluster, 0, "Check the file", "node.yml:1: restapi.listen").await;
+#[test]
+fn a_wrong_configuration() {
+    on_machines(3, |network| async move {
+        let mut book = Runbook::open("runbooks/wrong-configuration.md");
+        let mut cluster = started(
+            &network,
+            Store::Raft,
+            json!({"postgresql": {"parameters": {"work_mem": "64kB"}}}),
+        )
+        .await;
+        let file = cluster.nodes[0].yaml();
+        let right = std::fs::read_to_string(&file).expect("the node's file");
+        cluster.change_file(0, |file| file["restapi"]["listen"] = json!("no address"));
+        cluster.logged(0, "restapi.listen").await;
+        book.observe(&cluster, 0, "Check the file", "node.yml:2: restapi.listen").await;
 
-    let changed = right.replace("\"fsync\"", "\"temp_buffers\": \"9MB\", \"fsync\"");
-    std::fs::write(&file, changed).expect("the node's file");
-    book.run(&mut cluster, 0, "Reload the file").await;
-    shows(&cluster, 0, "SHOW temp_buffers", "9MB").await;
+        let changed =
+            right.replace("\"shared_buffers\"", "\"temp_buffers\": \"9MB\", \"shared_buffers\"");
+        std::fs::write(&file, changed).expect("the node's file");
+        book.run(&mut cluster, 0, "Reload the file").await;
+        shows(&cluster, 0, "SHOW temp_buffers", "9MB").await;
 
-    book.observe(&cluster, 0, "Find where a value comes from", "parameters.work_mem").await;
-    book.run(&mut cluster, 0, "Correct the dynamic configuration").await;
-    book.run(&mut cluster, 0, "Restart the servers").await;
-    for i in 0..2 {
-        shows(&cluster, i, "SHOW work_mem", "4MB").await;
-        shows(&cluster, i, "SHOW max_connections", "200").await;
-    }
+        book.observe(&cluster, 0, "Find where a value comes from", "parameters.work_mem").await;
+        book.run(&mut cluster, 0, "Correct the dynamic configuration").await;
+        book.run(&mut cluster, 0, "Restart the servers").await;
+        for i in 0..3 {
+            shows(&cluster, i, "SHOW work_mem", "4MB").await;
+            shows(&cluster, i, "SHOW max_connections", "200").await;
+        }
+    });
 }

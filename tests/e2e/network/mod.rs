@@ -24,7 +24,7 @@ use std::sync::Arc;
 const ETCD: Store = Store::Etcd { members: 3 };
 
 /// Runs a scenario on so many machines. The thread of the test enters their network, and cannot leave it.
-fn on_machines<F: Future<Output = ()>>(count: usize, scenario: impl FnOnce(Arc<Network>) -> F) {
+pub fn on_machines<F: Future<Output = ()>>(count: usize, scenario: impl FnOnce(Arc<Network>) -> F) {
     let network = Network::lay(count).unwrap_or_else(|why| panic!("{why}"));
     network.observe(scenario(network.clone()));
 }

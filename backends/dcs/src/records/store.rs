@@ -110,6 +110,11 @@ impl StoreRecord {
         gone.map(|server| server.name.as_str()).collect()
     }
 
+    /// True if the member of this name is gone or removed. Its record may last for another ttl. (CTL-722, CTL-802)
+    pub fn is_lost(&self, name: &MemberName) -> bool {
+        self.removed.contains(name) || self.gone_names().contains(&name.as_str())
+    }
+
     /// Returns one line for the operator if a server is gone.
     pub fn problem(&self) -> Option<String> {
         let gone: Vec<_> = self.servers.iter().filter_map(StoreServer::describe_absence).collect();

@@ -1,5 +1,6 @@
 //! Changes the members of the embedded store. (CTL-571 … CTL-573)
 
+use super::promotion::{self, Consent};
 use super::{confirm, poll, status};
 use crate::connection::{Cluster, Context};
 use crate::model::store_health::count_voters;
@@ -10,7 +11,7 @@ use hathi_dcs::{ClusterView, DcsError, EmbeddedStore, MemberName, Scope, ServerS
 use std::sync::Arc;
 
 /// Time limit for the store to finish a change, in milliseconds. It may have to elect a leader twice.
-const CHANGE_LIMIT_MS: u64 = 30_000;
+pub(super) const CHANGE_LIMIT_MS: u64 = 30_000;
 
 /// `dcs recover`
 #[derive(Clone, Debug, clap::Args)]
@@ -18,6 +19,21 @@ pub struct RecoverArguments {
     /// Do not ask
     #[arg(long)]
     force: bool,
+    /// Promote this node if it would not be elected, without asking; commits that it lacks are lost
+    #[arg(long)]
+    promote: bool,
+}
+
+impl RecoverArguments {
+    fn consent(&self, context: &Context<'_>) -> Consent {
+        if self.promote {
+            Consent::Given
+        } else if self.force || context.console.is_json() {
+            Consent::Withheld
+        } else {
+            Consent::Ask
+        }
+    }
 }
 
 fn raft_section<'a>(context: &'a Context<'_>) -> Result<&'a RaftSection, CtlError> {
@@ -128,10 +144,10 @@ pub async fn recover(
     let address = raft_section(context)?.self_addr.to_string();
     let servers = cluster.dcs.servers(cluster.deadline()).await?;
     let own = check_survivor(&servers, &address).map_err(CtlError::refused)?;
-    let name = &own.server.name;
+    let (name, consent) = (&MemberName::from(own.server.name.as_str()), arguments.consent(context));
     if servers.len() == 1 && own.is_leader {
         console.print_line(format!("{name} is a store of one already"));
-        return Ok(Outcome::Done);
+        return promotion::offer(context, cluster, name, consent).await;
     }
     let copy = admin.load_own_copy(cluster.deadline()).await.map_err(admin_error)?;
     let has_database = |local: Local| local.postgresql.data_dir.join("PG_VERSION").exists();
@@ -144,10 +160,16 @@ pub async fn recover(
     status::table(cluster, &servers, true).print(console, Format::Pretty);
     console.print_line(format!("This is what {name} last knew of the cluster:"));
     cluster_table::print_pretty(console, &cluster.name, &copy);
+    // The copy may be old, so it proves nothing about what the others did later.
+    let commits = if promotion::has_every_commit(&copy, name) {
+        format!("no commit, unless the others went on without {name}")
+    } else {
+        format!("commits that did not reach {name}")
+    };
     console.print_line(format!(
         "{name} will be the only member of the store, and all others are removed. This may be lost:\n\
          - changes of the dynamic configuration that did not reach {name};\n\
-         - commits that did not reach the PostgreSQL that leads next.\n\
+         - {commits}.\n\
          If the other machines still run where {name} cannot reach them, there will be two primaries. Switch them off first."
     ));
     confirm(context, arguments.force, &format!("Make {name} a store of one?")).await?;
@@ -160,10 +182,9 @@ pub async fn recover(
         return Ok(Outcome::Unknown);
     }
     console.print_line(format!(
-        "{name} is a store of one. When the old leader lock has ended, there is an election; `hathi ctl explain` shows \
-         if no member may lead. Add nodes with: hathi init --join {address}"
+        "{name} is a store of one. Add nodes with: hathi init --join {address}"
     ));
-    Ok(Outcome::Done)
+    promotion::offer(context, cluster, name, consent).await
 }
 
 /// Returns the member at this address if it is the right one to go on alone.

@@ -1,6 +1,7 @@
 //! `hathi ctl dcs`: the store itself. (CTL-570 … CTL-577)
 
 mod members;
+mod promotion;
 mod relocate;
 mod remove;
 mod snapshot;

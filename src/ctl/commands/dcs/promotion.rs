@@ -1,0 +1,113 @@
+//! Offers the promotion that no election will make after `dcs recover`. (CTL-800, CTL-801)
+
+use super::members::CHANGE_LIMIT_MS;
+use super::poll;
+use crate::commands::switchover::send_and_report;
+use crate::connection::{Cluster, Context};
+use crate::model::dynamic_settings;
+use crate::outcome::{CtlError, Outcome};
+use hathi_dcs::{ClusterView, Failover, MemberName};
+use hathi_ha::survival::{Forecast, forecast};
+use hathi_model::command::SwitchoverRequest;
+
+/// What to do if no member will be elected.
+#[derive(Clone, Copy, Debug)]
+pub enum Consent {
+    Given,
+    Ask,
+    /// The command must not ask, and only tells how to promote.
+    Withheld,
+}
+
+/// True if this view shows that the member has every commit that was confirmed to a client. (CTL-801)
+pub fn has_every_commit(view: &ClusterView, name: &MemberName) -> bool {
+    let settings = dynamic_settings::read(view);
+    let binds = dynamic_settings::is_synchronous(view) && settings.do_commits_wait;
+    let is_synchronous = view.sync.as_ref().is_some_and(|sync| {
+        // With a quorum, another voter may have confirmed the last commit alone.
+        let is_voter = sync.value.quorum == 0 && sync.value.voters.contains(name);
+        binds && (is_voter || sync.value.leader.as_ref() == Some(name))
+    });
+    is_synchronous || view.leader_name() == Some(name)
+}
+
+/// Tells whether the survivor `name` will lead, and otherwise promotes it if the operator agrees. (CTL-800)
+pub async fn offer(
+    context: &Context<'_>,
+    cluster: &Cluster,
+    name: &MemberName,
+    consent: Consent,
+) -> Result<Outcome, CtlError> {
+    let (console, view) = (context.console, cluster.load_view().await?);
+    // An empty store tells nothing about an election; the agent writes its records again.
+    if view.system_id().is_none() {
+        return Ok(Outcome::Done);
+    }
+    if let Some(leader) = view.leader_name().filter(|leader| *leader != name) {
+        console.print_line(format!("Waiting for the leader lock of {leader} to expire"));
+    }
+    let limit_ms = dynamic_settings::timing(&view).ttl_ms() + CHANGE_LIMIT_MS;
+    let is_settled = |view: &ClusterView| {
+        view.member(name).is_some() && view.leader_name().is_none_or(|leader| leader == name)
+    };
+    let probe = async || cluster.load_view().await.ok().filter(&is_settled);
+    let Some(view) = poll(limit_ms, probe).await else {
+        console.print_notice(format!(
+            "Error: it is not known yet whether {name} will lead; see `hathi ctl explain`, and run this command again"
+        ));
+        return Ok(Outcome::Unknown);
+    };
+    if !view.is_unlocked() {
+        console.print_line(format!("{name} has the leader lock"));
+        return Ok(Outcome::Done);
+    }
+    // The records of the removed members may outlast the lock.
+    let Forecast::Outage(cause) = forecast(&view, &view.removed_members()) else {
+        console.print_line(format!("{name} will be elected"));
+        return Ok(Outcome::Done);
+    };
+    console.print_line(format!("No member will be elected: {cause}"));
+    let loss = if has_every_commit(&view, name) {
+        String::new()
+    } else {
+        format!(" Commits that did not reach {name} will be lost.")
+    };
+    let is_wanted = match consent {
+        Consent::Given => true,
+        Consent::Ask => console.confirm(format!("{loss} Promote {name}?").trim_start()).await?,
+        Consent::Withheld => false,
+    };
+    if !is_wanted {
+        console.print_line(format!(
+            "The cluster accepts no writes until you run `hathi ctl failover --candidate {name}`.{loss}"
+        ));
+        return Ok(Outcome::Done);
+    }
+    let failover = Failover { candidate: Some(name.clone()), ..Failover::default() };
+    let request = SwitchoverRequest { switchover: false, failover };
+    send_and_report(context, cluster, &view, &request).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::cluster_health::tests::cluster;
+    use serde_json::json;
+
+    /// Proves CTL-801.
+    #[test]
+    fn a_loss_is_announced_only_if_commits_may_be_elsewhere() {
+        let quorum_mode = json!({"synchronous_mode": "quorum"});
+        for (name, config, quorum, has_all) in [
+            ("p1", json!({}), 0, true),
+            ("p2", json!({}), 0, false),
+            ("p2", quorum_mode.clone(), 0, true),
+            ("p2", quorum_mode.clone(), 1, false),
+            ("p4", quorum_mode, 0, false),
+        ] {
+            let sync = json!({"leader": "p1", "quorum": quorum, "sync_standby": "p2,p3"});
+            let view = cluster(&[("config", Some(config)), ("sync", Some(sync))]);
+            assert_eq!(has_every_commit(&view, &name.into()), has_all, "{name} {view:?}");
+        }
+    }
+}
