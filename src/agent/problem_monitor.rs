@@ -71,8 +71,9 @@ pub async fn run(
         let unregistered = store.registration_failure();
         problems.extend(unregistered.map(|why| Problem::new(ProblemKind::Registration, &why)));
         if let Some(view) = latest.valid_view(hathi_dcs::boottime()) {
-            problems.extend(gone_members.problems(view, chrono::Utc::now().timestamp()));
             problems.extend(latest.unreachable_problem.clone());
+            let now = chrono::Utc::now().timestamp();
+            problems.extend(gone_members.problems(view, &latest.settings.me, now));
         }
         problems.extend(crate::namesakes::problem(&latest, hathi_dcs::boottime()));
         problems.extend(latest.certificate_problem.clone());
@@ -93,6 +94,10 @@ pub async fn run(
                 wait.what += &format!("; PostgreSQL: {reason}");
             }
             problems.push(wait);
+        }
+        let (settings, view) = (&latest.settings, latest.view.as_ref().map(|(view, _)| &**view));
+        for problem in &mut problems {
+            hathi_model::advice::complete(problem, &settings.scope, &settings.me, view);
         }
         problems.sort_by_key(|problem| problem.kind);
         if problems != latest.problems {
