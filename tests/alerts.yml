@@ -103,6 +103,26 @@ tests:
     exp_samples:
     - {labels: '{alertname="HathiPaused"}', value: 1}
     - {labels: '{alertname="HathiPendingRestart"}', value: 1}
+- name: no failure is survived, beside a single node, a switchover and a pause
+  input_series:
+  - {series: 'hathi_failures_survived{scope="main",name="a"}', values: 1x9 0x99}
+  - {series: 'patroni_version{scope="main",name="a"}', values: 40105x99}
+  - {series: 'patroni_version{scope="main",name="b"}', values: 40105x99}
+  - {series: 'hathi_failures_survived{scope="single",name="a"}', values: 0x99}
+  - {series: 'patroni_version{scope="single",name="a"}', values: 40105x99}
+  - {series: 'hathi_failures_survived{scope="switches",name="a"}', values: 1x16 0x2 1x99}
+  - {series: 'patroni_version{scope="switches",name="a"}', values: 40105x99}
+  - {series: 'patroni_version{scope="switches",name="b"}', values: 40105x99}
+  - {series: 'hathi_failures_survived{scope="paused",name="a"}', values: 0x99}
+  - {series: 'patroni_version{scope="paused",name="a"}', values: 40105x99}
+  - {series: 'patroni_version{scope="paused",name="b"}', values: 40105x99}
+  - {series: 'patroni_is_paused{scope="paused",name="a"}', values: 1x99}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m}
+  - expr: count by (alertname, scope) (ALERTS{alertstate="firing"})
+    eval_time: 19m
+    exp_samples:
+    - {labels: '{alertname="HathiSurvivesNoFailure",scope="main"}', value: 1}
 - name: a voter is gone, of three and of five
   input_series:
   - {series: 'hathi_dcs_voters{scope="three",name="a"}', values: 3x99}

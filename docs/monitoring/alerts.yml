@@ -38,6 +38,14 @@ groups:
     annotations:
       summary: "Only {{ $value }} voters of the store of {{ $labels.scope }} answer: the next failure stops writes"
       runbook_url: file:///usr/share/doc/hathi/docs/nodes.md
+  - alert: HathiSurvivesNoFailure
+    # A single node is silent, a pause has an alert of its own, and a switchover or a restart is shorter than the wait.
+    expr: max by (scope) (hathi_failures_survived) == 0 and on (scope) count by (scope) (patroni_version) > 1 unless on (scope) patroni_is_paused == 1
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.scope }} survives no failure; hathi ctl explain tells why"
+      runbook_url: file:///usr/share/doc/hathi/docs/monitoring.md
   - alert: HathiProblem
     expr: hathi_problem == 1
     for: 1m

@@ -2,8 +2,9 @@
 
 use crate::document::document;
 use crate::status::{ParameterChange, pending_restart_reason};
+use crate::survival::SurvivalDocument;
 use crate::traffic::AnnouncedSwitchover;
-use hathi_dcs::{ClusterView, CopyProgress, Lsn, Member, Role, timestamp};
+use hathi_dcs::{ClusterView, CopyProgress, Lsn, Member, Role, StoreRecord, timestamp};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use hathi_model::settings::SynchronousMode;
@@ -31,6 +32,10 @@ document! {
         fast_failover?: Option<FastFailoverDocument>,
         /// With `slots=true`: the store's record of operations such as a restore. Its form may change.
         operation?: Option<Map<String, Value>>,
+        /// With `slots=true`.
+        survival?: Option<SurvivalDocument>,
+        /// With `slots=true`: the values in the store by key, for `hathi ctl --api-url`. Their form may change. (REST-761)
+        records?: BTreeMap<String, String>,
     }
 }
 
@@ -152,6 +157,39 @@ impl ClusterDocument {
             ..Self::default()
         }
     }
+}
+
+/// Returns the records of a view as the DCS has them, by key. The configuration, the history and the record of the
+/// operations are left out, because the API shows them elsewhere. (REST-761)
+pub fn records_of(view: &ClusterView) -> BTreeMap<String, String> {
+    let pods = view.pending_pods.as_ref();
+    let pods = pods.map(|pods| pods.iter().map(|pod| pod.as_str()).collect::<Vec<_>>().join(","));
+    // The position of an old leader has a key of its own.
+    let has_status = view.status_version.is_some() || view.status.optime != Lsn(0);
+    let of_cluster = [
+        ("initialize", view.initialize.clone()),
+        ("leader", view.leader_name().map(ToString::to_string)),
+        ("status", has_status.then(|| view.status.to_wire())),
+        ("failover", view.failover.as_ref().map(|stored| stored.value.to_wire())),
+        ("sync", view.sync.as_ref().map(|stored| stored.value.to_wire())),
+        ("failsafe", view.failsafe.as_ref().map(|failsafe| failsafe.to_wire())),
+        (StoreRecord::KEY, view.store.as_ref().map(StoreRecord::to_wire)),
+        (ClusterView::PENDING_PODS_KEY, pods),
+    ];
+    let of_cluster = of_cluster.into_iter().filter_map(|(key, text)| Some((key.to_owned(), text?)));
+    let of_members = view.members.iter().map(|member| {
+        let mut data = member.data.clone();
+        // A read needs no login, and another program may have put a password into a URL.
+        for url in [&mut data.conn_url, &mut data.proxy_url].into_iter().flatten() {
+            if let Some((scheme, rest)) = url.split_once("://")
+                && let Some((_, address)) = rest.rsplit_once('@')
+            {
+                *url = format!("{scheme}://{address}");
+            }
+        }
+        (format!("members/{}", member.name), data.to_wire())
+    });
+    of_cluster.chain(of_members).collect()
 }
 
 fn member_of(view: &ClusterView, settings: &ClusterSettings, member: &Member) -> MemberDocument {

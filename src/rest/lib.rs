@@ -4,7 +4,7 @@
 //! Each document is one type, which the server fills and the readers parse. The schemas in src/api/openapi.json are
 //! derived from these types: after a change, run the tests of this crate with `UPDATE_OPENAPI=1`.
 //!
-//! This crate never listens and never decides: it has no warp and no HA loop.
+//! This crate never listens and never decides: it has no warp, and takes only pure rules from `hathi-ha`.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
@@ -19,6 +19,7 @@ pub mod python_json;
 pub mod reply;
 pub mod restart;
 pub mod status;
+pub mod survival;
 pub mod traffic;
 
 #[cfg(test)]

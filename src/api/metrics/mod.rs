@@ -30,6 +30,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         let mut page = render(&rendered, now);
         render_lease(&rendered, now, &mut page);
         render_voters(&rendered, now, &mut page);
+        render_survival(&rendered, &mut page);
         render_fast_failover(&rendered, now, &mut page);
         rendered.snapshot.agent_metrics.render(&mut page);
         render_backup(&rendered.snapshot.backup, &mut page);
@@ -50,6 +51,13 @@ fn labels(rendered: &RenderedResponses) -> String {
         escape(&snapshot.settings.scope),
         escape(snapshot.settings.me.as_str())
     )
+}
+
+/// Adds the failures that the cluster survives. Nothing without a view. (REST-762)
+fn render_survival(rendered: &RenderedResponses, page: &mut MetricsPage) {
+    let Some(survival) = rendered.survival() else { return };
+    let help = "Machines that may fail together, whichever they are, while the cluster goes on accepting writes.";
+    page.gauge("hathi_failures_survived", help, survival.failures);
 }
 
 /// Adds whether fast failover is armed, or else why not. Nothing while it is off, or without a view. (REST-571)

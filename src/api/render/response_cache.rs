@@ -10,6 +10,7 @@ use futures::future::{BoxFuture, Shared};
 use hathi_dcs::{Millis, boottime};
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_rest::python_json;
+use hathi_rest::survival::SurvivalDocument;
 use parking_lot::Mutex;
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,6 +38,8 @@ pub struct RenderedResponses {
     pub document: Bytes,
     /// `/cluster`, rendered for its first request; `None` inside: no valid view.
     cluster: OnceLock<Option<Bytes>>,
+    /// Computed for its first request, like `cluster`.
+    survival: OnceLock<Option<SurvivalDocument>>,
     key: RenderKey,
 }
 
@@ -54,7 +57,20 @@ impl RenderedResponses {
         let pg_status = PostgresStatus::of(&snapshot, now);
         let document =
             Bytes::from(python_json::text(&status_document::render(&snapshot, &pg_status, now)));
-        Self { snapshot, pg_status, document, cluster: OnceLock::new(), key }
+        Self {
+            snapshot,
+            pg_status,
+            document,
+            cluster: OnceLock::new(),
+            survival: OnceLock::new(),
+            key,
+        }
+    }
+
+    /// The failures that the cluster survives; `None` without a valid view. (REST-760)
+    pub fn survival(&self) -> Option<&SurvivalDocument> {
+        let view = self.snapshot.view.as_ref().filter(|_| self.key.view_is_valid);
+        self.survival.get_or_init(|| view.map(|(view, _)| SurvivalDocument::of(view))).as_ref()
     }
 
     /// The response of `/cluster`; `None` without a valid view.

@@ -2,10 +2,10 @@
 
 use crate::context::ApiContext;
 use crate::render::response;
+use crate::render::response_cache::RenderedResponses;
 use crate::routes::read_request::get;
-use crate::snapshot::Snapshot;
 use hathi_dcs::{ClusterView, boottime, is_on};
-use hathi_rest::cluster::{ClusterDocument, FastFailoverDocument};
+use hathi_rest::cluster::{ClusterDocument, FastFailoverDocument, records_of};
 use hathi_rest::python_json;
 use http::StatusCode;
 use serde_json::Value;
@@ -21,7 +21,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         let rendered = context.responses.at(now);
         let body = if is_on(wants_slots.as_ref()) {
             let view = rendered.snapshot.valid_view(now);
-            view.map(|view| python_json::text(&with_slots(&rendered.snapshot, view)).into())
+            view.map(|view| python_json::text(&with_slots(&rendered, view)).into())
         } else {
             rendered.cluster()
         };
@@ -32,9 +32,10 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     })
 }
 
-/// Returns the document with what the DCS knows of slots, of fast failover and of operations. (REST-531)
-fn with_slots(snapshot: &Snapshot, view: &ClusterView) -> ClusterDocument {
-    let mut document = snapshot.cluster_document(view);
+/// Returns the document with what the DCS knows of slots, of fast failover and of operations, and with the
+/// failures that the cluster survives. (REST-531, REST-760, REST-761)
+fn with_slots(rendered: &RenderedResponses, view: &ClusterView) -> ClusterDocument {
+    let mut document = rendered.snapshot.cluster_document(view);
     for (entry, member) in document.members.iter_mut().zip(&view.members) {
         entry.failover_slots = Some(member.data.failover_slots.clone());
     }
@@ -44,5 +45,7 @@ fn with_slots(snapshot: &Snapshot, view: &ClusterView) -> ClusterDocument {
     document.fast_failover = FastFailoverDocument::of(view);
     document.operation = view.operation.as_ref().map(|stored| stored.value.clone());
     document.operation.iter_mut().for_each(hathi_model::backup::hide_output);
+    document.survival = rendered.survival().cloned();
+    document.records = records_of(view);
     document
 }

@@ -268,6 +268,7 @@ fn status_summary(rendered: &RenderedResponses, now: Millis) -> serde_json::Valu
         "task": snapshot.status.task,
         "problems": snapshot.problems,
         "pending_restart": !snapshot.postgres.pending_restart.is_empty(),
+        "survival": rendered.survival(),
     })
 }
 

@@ -245,6 +245,27 @@ async fn the_version_is_one_that_members_compare() {
     assert!(metrics.contains(&format!("name=\"a\"}} {padded}\n")), "{metrics}");
 }
 
+/// Proves REST-760, REST-762: the document, the event and the metric have one result, and none without a view.
+#[tokio::test]
+async fn the_failures_that_are_survived_are_shown() {
+    let expected = hathi_rest::survival::SurvivalDocument::of(&super::healthy_view());
+    assert!(expected.failures == 1 && !expected.is_at_risk, "{expected:?}");
+    let expected = serde_json::json!(expected);
+    let served = Served::new(primary()).await;
+    let body = served.get("/cluster?slots=true").await.body;
+    let document: serde_json::Value = serde_json::from_str(&body).expect("JSON");
+    assert_eq!(document["survival"], expected);
+    let plain = served.get("/cluster").await.body;
+    assert!(!plain.contains("survival") && !plain.contains("records"), "{plain}");
+    let mut events = super::events::EventClient::asks(&served, "/events", "").await;
+    assert_eq!(events.hears_event("status").await["survival"], expected);
+    let metrics = served.get("/metrics").await.body;
+    let sample = "hathi_failures_survived{scope=\"demo\",name=\"a\"} 1\n";
+    assert!(metrics.contains(sample), "{metrics}");
+    served.snapshots.send_replace(Arc::new(Snapshot { view: None, ..primary() }));
+    assert!(!served.get("/metrics").await.body.contains("hathi_failures_survived"));
+}
+
 /// Proves REST-469: answers by endpoint and code, and how long they took.
 #[tokio::test]
 async fn answers_are_counted_and_timed() {
