@@ -1,4 +1,5 @@
-//! Tells why a member is the leader, or is not. (CTL-376, CTL-377, CTL-380, CTL-381)
+//! Tells why a member is the leader, or is not, and who would lead after a loss. (CTL-376, CTL-377, CTL-380, CTL-381,
+//! CTL-783)
 //!
 //! ```text
 //!  GET /decisions of a member of ours ─► decisions ─┐
@@ -7,6 +8,7 @@
 //! ```
 
 mod decisions;
+mod loss;
 mod records;
 
 use crate::connection::{Cluster, Context};
@@ -18,6 +20,7 @@ use chrono::{DateTime, Local, Utc};
 use futures::future::{join, join_all};
 use hathi_dcs::{ClusterView, Member, MemberName};
 use hathi_rest::decision::{ALL_DECISIONS_PATH, DecisionDocument, DecisionReason, parse_log};
+use hathi_rest::survival::SurvivalDocument;
 use http::Method;
 use serde::{Serialize, Serializer};
 use std::time::{Duration, Instant};
@@ -39,6 +42,9 @@ pub struct ExplainArguments {
     /// The moment in question, such as 03:00, 'yesterday 03:00' or '2 hours ago' [default: now]
     #[arg(long, value_name = "TIME")]
     at: Option<String>,
+    /// Tell what would happen if these members, witnesses or sites were lost now, such as db1,db2
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', conflicts_with_all = ["member", "at"])]
+    if_lost: Vec<String>,
 }
 
 /// Runs the command.
@@ -55,8 +61,18 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
     let cluster = context
         .connect(&context.cluster_name(arguments.cluster.as_deref()).map_err(no_name)?)
         .await?;
+    let console = context.console;
+    if !arguments.if_lost.is_empty() {
+        let loss = loss::Loss::of(&cluster.load_view().await?, &arguments.if_lost)
+            .map_err(|why| CtlError::refused(format!("--if-lost: {why}")))?;
+        for line in loss.lines() {
+            console.print_line(line);
+        }
+        console.set_json_field("if_lost", loss.document());
+        return Ok(Outcome::Done);
+    }
     let began = Instant::now();
-    let explanations = loop {
+    let (explanations, survival) = loop {
         let view = cluster.load_view().await?;
         let members = named_members(&cluster, &view, arguments.member.as_deref())?;
         let logs = join_all(members.iter().map(|member| fetch_decisions(context, member)));
@@ -73,16 +89,21 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
             for (explanation, problems) in explanations.iter_mut().zip(problems) {
                 explanation.notes.extend(problems);
             }
-            break explanations;
+            let is_of_cluster = at.is_none() && arguments.member.is_none() && !members.is_empty();
+            break (explanations, is_of_cluster.then(|| SurvivalDocument::of(&view)));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    let console = context.console;
     if let Some(at) = at {
         console.print_line(format!("At {}:", local_time(at)));
     }
     for line in explanations.iter().flat_map(Explanation::lines) {
         console.print_line(line);
+    }
+    if let Some(survival) = survival {
+        console.print_line(&survival.summary);
+        console.print_line(format!("  {}", survival.advice));
+        console.set_json_field("survival", serde_json::json!(survival));
     }
     if explanations.is_empty() {
         console.print_line(format!("{} has no members", cluster.name));
@@ -258,7 +279,7 @@ fn local_time(at: DateTime<Utc>) -> String {
 mod tests {
     use super::decisions::tests::entry;
     use super::*;
-    use crate::model::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::{cluster, complete_cluster};
     use hathi_model::decision::LockState::{Mine, Other};
     use serde_json::json;
 
@@ -267,10 +288,11 @@ mod tests {
     fn a_member_of_ours_explains_itself() {
         let record_at = |lsn: u64| {
             Some(json!({
-                "state": "running", "role": "replica", "timeline": 1, "receive_lsn": lsn, "tags": {"nofailover": lsn == 9}
+                "state": "running", "role": "replica", "timeline": 2, "receive_lsn": lsn, "tags": {"nofailover": lsn == 9},
+                "api_url": "http://h:8008/patroni", "replication_state": "streaming",
             }))
         };
-        let view = cluster(&[("members/p2", record_at(5)), ("members/p3", record_at(9))]);
+        let view = complete_cluster(&[("members/p2", record_at(5)), ("members/p3", record_at(9))]);
         let log = vec![DecisionDocument {
             times: 3,
             ..entry(60, (Other, Some("p1")), "no action. I am (p2), a secondary", &[])
@@ -283,10 +305,7 @@ mod tests {
         );
         assert_eq!(actual[2], "  it could take over now");
         let actual = explain(&view, &"p3".into(), &Ok(log), None).lines();
-        assert!(
-            actual[2].starts_with("  it could not take over now: its tags forbid"),
-            "{actual:?}"
-        );
+        assert!(actual[2].starts_with("  it could not take over now: "), "{actual:?}");
     }
 
     /// Proves CTL-381: the last decision of a frozen leader does not last for ever.

@@ -2,12 +2,13 @@
 
 use crate::connection::Context;
 use crate::model::cluster_health::{
-    candidate_problem, streaming_problems, synchronous_standbys, vanished_members, working_leader,
+    streaming_problems, synchronous_standbys, vanished_members, working_leader,
 };
 use crate::model::dynamic_settings::{is_paused, is_synchronous};
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::reported_problem;
 use hathi_dcs::ClusterView;
+use hathi_rest::survival::SurvivalDocument;
 use serde_json::json;
 
 /// `health`
@@ -50,9 +51,13 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
         let view = cluster.load_view().await?;
         Ok((cluster.name, view))
     };
+    let mut closing_line = None;
     let (health, findings) = match read.await {
         Ok((name, view)) => {
-            let (mut health, mut findings) = assess_health(&view);
+            let survival = SurvivalDocument::of(&view);
+            let (mut health, mut findings) = assess_health(&view, &survival);
+            console.set_json_field("survival", json!(survival));
+            closing_line = survival_note(health, &survival).map(str::to_owned);
             let reported =
                 reported_problem::of_cluster(context, &view, reported_problem::LONG_TIMEOUT).await;
             if reported.names_gone_members {
@@ -72,8 +77,8 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
         Err(CtlError::Aborted) => return Err(CtlError::Aborted),
         Err(error) => (Health::Unknown, vec![error.to_string()]),
     };
-    for finding in &findings {
-        console.print_line(finding);
+    for line in findings.iter().chain(&closing_line) {
+        console.print_line(line);
     }
     console.set_json_field("health", json!(health));
     console.set_json_field("findings", findings);
@@ -85,15 +90,19 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
     })
 }
 
-/// Returns how the cluster is, and a sentence for everything that is wrong. (CTL-363)
-pub(super) fn assess_health(view: &ClusterView) -> (Health, Vec<String>) {
+/// Returns how the cluster is, and a sentence for everything that is wrong. (CTL-363, CTL-781)
+pub(super) fn assess_health(
+    view: &ClusterView,
+    survival: &SurvivalDocument,
+) -> (Health, Vec<String>) {
+    let risk = (survival.is_at_risk && !view.members.is_empty())
+        .then(|| format!("{}; {}", survival.summary, survival.advice));
     if let Err(why) = working_leader(view) {
-        let findings = std::iter::once(why).chain(vanished_members(view)).collect();
+        let findings = std::iter::once(why).chain(vanished_members(view)).chain(risk).collect();
         return (Health::NoLeader, findings);
     }
     let mut findings = streaming_problems(view);
     findings.extend(vanished_members(view));
-    findings.extend(candidate_problem(view));
     if is_synchronous(view) {
         findings.extend(synchronous_standbys(view).err());
     }
@@ -101,8 +110,14 @@ pub(super) fn assess_health(view: &ClusterView) -> (Health, Vec<String>) {
         findings
             .push("the cluster is paused: no replica takes over if the leader fails".to_owned());
     }
+    findings.extend(risk);
     let health = if findings.is_empty() { Health::Healthy } else { Health::Degraded };
     (health, findings)
+}
+
+/// Returns the sentence on the failures that a cluster with a leader survives, unless it is among the findings. (CTL-781)
+pub(super) fn survival_note(health: Health, survival: &SurvivalDocument) -> Option<&str> {
+    (health != Health::NoLeader && !survival.is_at_risk).then_some(survival.summary.as_str())
 }
 
 /// Returns a sentence about a healthy cluster.
@@ -118,7 +133,7 @@ pub(super) fn summary(view: &ClusterView) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::{cluster, complete_cluster};
     use serde_json::json;
 
     /// Proves CTL-363.
@@ -134,7 +149,8 @@ mod tests {
             (vec![("members/p2", Some(json!({"state": "stopped"}))), paused], 1, 2),
             (vec![sync], 1, 1),
         ] {
-            let (health, findings) = assess_health(&cluster(&changes));
+            let (health, findings) =
+                assess_health(&cluster(&changes), &SurvivalDocument::default());
             assert_eq!(
                 (health.exit_code(), findings.len()),
                 (code, count),
@@ -142,5 +158,36 @@ mod tests {
             );
         }
         assert_eq!(summary(&cluster(&[])), "p1 leads, 2 replicas stream");
+    }
+
+    /// Proves CTL-781.
+    #[test]
+    fn several_machines_must_survive_a_failure() {
+        let voters = |names: &[&str]| {
+            let servers = names.iter().map(|name| json!({"name": name, "is_voter": true}));
+            ("store", Some(json!({"servers": servers.collect::<Vec<_>>()})))
+        };
+        let no_slots = || ("status", Some(json!({"optime": 5})));
+        let (no_p2, no_p3) = (|| ("members/p2", None), || ("members/p3", None));
+        for (changes, expected, start) in [
+            (vec![voters(&["p1", "p2", "p3"])], Health::Healthy, "The cluster survives 1 failure"),
+            (
+                vec![voters(&["p1", "p2"]), no_p3(), no_slots()],
+                Health::Degraded,
+                "The cluster survives no failure",
+            ),
+            (
+                vec![voters(&["p1"]), no_p2(), no_p3(), no_slots()],
+                Health::Healthy,
+                "The cluster survives no failure",
+            ),
+        ] {
+            let view = complete_cluster(&changes);
+            let survival = SurvivalDocument::of(&view);
+            let (health, mut lines) = assess_health(&view, &survival);
+            lines.extend(survival_note(health, &survival).map(str::to_owned));
+            assert_eq!((health, lines.len()), (expected, 1), "{lines:?}");
+            assert!(lines[0].starts_with(start) && lines[0].contains(&survival.cause), "{lines:?}");
+        }
     }
 }

@@ -10,6 +10,7 @@ use crate::reports::reported_problem;
 use chrono::Local;
 use futures::future::try_join_all;
 use hathi_dcs::ClusterView;
+use hathi_rest::survival::SurvivalDocument;
 use serde_json::Value;
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -74,7 +75,9 @@ pub struct Listing<'a> {
 impl Listing<'_> {
     fn tables(self, clusters: &[Cluster], views: &[ClusterView]) -> String {
         let tables = clusters.iter().zip(views).map(|(cluster, view)| {
-            cluster_table::text(&cluster.name, view, self.layout, self.extended, self.site)
+            let table =
+                cluster_table::text(&cluster.name, view, self.layout, self.extended, self.site);
+            table + &survival_line(view, self.layout).unwrap_or_default()
         });
         tables.collect::<Vec<_>>().join("\n")
     }
@@ -87,6 +90,13 @@ impl Listing<'_> {
             tables.to_owned()
         }
     }
+}
+
+/// Returns the last line of the footer, after an end of line. The output for programs, and that for a cluster in which only
+/// Patroni runs, remain patronictl's to the letter. (CTL-780)
+fn survival_line(view: &ClusterView, layout: Layout) -> Option<String> {
+    let has_hathi = view.members.iter().any(|member| member.data.agent.is_some());
+    (layout.is_pretty() && has_hathi).then(|| format!("\n {}", SurvivalDocument::of(view).summary))
 }
 
 /// Returns the time between two rounds; `None`: the result is shown once. (CTL-061)
@@ -227,6 +237,20 @@ fn in_place(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::cluster_health::tests::complete_cluster;
+
+    /// Proves CTL-780.
+    #[test]
+    fn the_footer_tells_the_failures_that_are_survived() {
+        let mut view = complete_cluster(&[]);
+        assert_eq!(survival_line(&view, Layout::Topology), None, "only Patroni runs");
+        let agent = serde_json::json!({"volume": "v", "mount": "m"});
+        view.members[1].data.agent = serde_json::from_value(agent).ok();
+        let line = survival_line(&view, Layout::Members(Format::Pretty)).unwrap();
+        let start = "\n The cluster survives 2 failures (a failover may lose commits); writes stop without ";
+        assert!(line.starts_with(start), "{line}");
+        assert_eq!(survival_line(&view, Layout::Members(Format::Tsv)), None);
+    }
 
     /// Proves CTL-061 (the time between two rounds, and the terminal).
     #[test]

@@ -12,6 +12,7 @@ use hathi_dcs::{
     Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Lsn, Record, Status, Timing,
     Version, ViewBuilder,
 };
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::Obstacle;
 use hathi_rest::cluster::{ClusterDocument, FastFailoverDocument, Lag};
 use hathi_rest::status::StatusDocument;
@@ -174,6 +175,13 @@ fn view_of(
         builder.put("operation", &json!(operation).to_string(), Version(0));
     }
     builder.put("history", &history.to_string(), Version(0));
+    // Patroni and version 0.1.0 send no records, so the rest of this function infers them. (CTL-785)
+    if !cluster.records.is_empty() {
+        for (key, value) in &cluster.records {
+            builder.put(key, value, Version(0));
+        }
+        return builder.build();
+    }
     let lsn = |text: &Option<String>| text.as_deref().and_then(Lsn::parse);
     let without_nulls = |mut record: Value| {
         record.as_object_mut().into_iter().for_each(|map| map.retain(|_, value| !value.is_null()));
@@ -245,7 +253,13 @@ fn view_of(
     if let Some(leader) = &leader {
         builder.put("leader", leader, Version(0));
         if !voters.is_empty() {
-            let sync = json!({ "leader": leader, "sync_standby": voters.join(",") });
+            // The document lacks the quorum. At rest it follows from the configuration.
+            let settings = config.as_object().map(ClusterSettings::of);
+            let count = settings.map_or(1, |it| it.synchronous.node_count.max(1) as usize);
+            let is_quorum = cluster.members.iter().any(|member| member.role == "quorum_standby");
+            let quorum = if is_quorum { voters.len().saturating_sub(count) } else { 0 };
+            let sync =
+                json!({"leader": leader, "quorum": quorum, "sync_standby": voters.join(",")});
             builder.put("sync", &sync.to_string(), Version(0));
         }
     }
@@ -366,9 +380,11 @@ impl Dcs for RestStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::cluster_health::tests::armed_cluster;
+    use crate::model::cluster_health::tests::{armed_cluster, complete_cluster};
     use crate::output::cluster_document::api_document;
     use hathi_model::fast_failover::check_armed;
+    use hathi_rest::cluster::records_of;
+    use hathi_rest::survival::SurvivalDocument;
 
     /// Returns the view that follows from the answers of p2.
     fn through_api(view: &ClusterView, fast_failover: Option<FastFailoverDocument>) -> ClusterView {
@@ -377,6 +393,30 @@ mod tests {
         let own: StatusDocument =
             serde_json::from_value(json!({"patroni": {"name": "p2"}})).unwrap();
         view_of(cluster, &config, &json!([]), &own)
+    }
+
+    /// Proves CTL-785, REST-761.
+    #[test]
+    fn the_records_give_the_result_of_the_dcs() {
+        let voter = |name: &str| json!({"name": name, "is_voter": true});
+        let view = complete_cluster(&[
+            ("config", Some(json!({"synchronous_mode": "quorum", "synchronous_node_count": 2}))),
+            ("sync", Some(json!({"leader": "p1", "quorum": 1, "sync_standby": "p2,p3"}))),
+            ("store", Some(json!({"servers": [voter("p1"), voter("p2")]}))),
+        ]);
+        let cluster = ClusterDocument { records: records_of(&view), ..api_document("s", &view) };
+        let cluster = serde_json::from_value(json!(cluster)).unwrap();
+        let config = Value::Object(view.config.clone().unwrap().value);
+        let rebuilt = view_of(cluster, &config, &json!([]), &StatusDocument::default());
+        assert_eq!((&rebuilt.members, &rebuilt.store), (&view.members, &view.store));
+        assert_eq!(SurvivalDocument::of(&rebuilt), SurvivalDocument::of(&view));
+
+        let inferred = through_api(&armed_cluster(&[]), None);
+        assert_eq!(inferred.sync.map(|stored| stored.value.quorum), Some(1));
+
+        let with_login = json!({"conn_url": "postgres://u:dummy@h:5432/postgres"});
+        let records = records_of(&complete_cluster(&[("members/p2", Some(with_login))]));
+        assert_eq!(records["members/p2"], r#"{"conn_url":"postgres://h:5432/postgres"}"#);
     }
 
     /// Proves DCS-734.

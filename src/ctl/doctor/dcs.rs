@@ -41,7 +41,6 @@ pub async fn load_and_check(
             findings.extend(context.config.dcs.as_ref().and_then(check_api));
             if let (Some(store), Some(DcsSection::Raft(raft))) = (&view.store, &context.config.dcs)
             {
-                findings.extend(check_voters(store));
                 let is_of_node = context.config.own_api.is_some();
                 // The first node of `hathi init` names no partner, and waits until the others contact it.
                 let waits = raft.is_existing_store && raft.partner_addrs.is_empty();
@@ -98,21 +97,6 @@ fn check_servers(subject: &str, servers: &[ServerStatus]) -> Option<Finding> {
         absent.server.name
     );
     Some(Finding::warning(Check::Dcs, subject, what, "see hathi ctl dcs status"))
-}
-
-/// Judges the number of voters. Those that are gone are reported with the members. (CTL-577)
-fn check_voters(store: &StoreRecord) -> Option<Finding> {
-    let voters = store.voters();
-    match voters.total {
-        _ if store.problem().is_some() => None,
-        2 => Some(Finding::warning(
-            Check::Dcs,
-            "raft",
-            voters.to_string(),
-            "add a third node, or a witness",
-        )),
-        _ => Some(Finding::good(Check::Dcs, "raft", voters.to_string())),
-    }
 }
 
 /// Compares this node's file with the members. A difference does no harm while the file names one of them. (CTL-577)
@@ -214,9 +198,5 @@ mod tests {
             );
             assert_eq!(finding.map(|finding| finding.severity), severity, "{partners:?}");
         }
-        assert_findings(
-            &Vec::from_iter(check_voters(&store(&[1, 2]))),
-            &[(Severity::Warning, "the next failure")],
-        );
     }
 }

@@ -66,6 +66,7 @@ async fn check_cluster(context: &Context<'_>, name: &str, view: &ClusterView) ->
         certificate_hosts::check_members(name, view)
     );
     let mut findings = replication::check_cluster(view);
+    findings.extend(replication::check_survival(view));
     findings.extend(fast_failover::check_cluster(view));
     findings.extend(member::check_agents(view, &members));
     findings.extend(postgres::check_servers(name, view, &members));

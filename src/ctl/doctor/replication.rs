@@ -2,14 +2,14 @@
 
 use super::finding::{Check, Finding};
 use crate::model::cluster_health::{
-    candidate_problem, streaming_problems, synchronous_standbys, vanished_members, vanished_names,
-    working_leader,
+    streaming_problems, synchronous_standbys, vanished_members, vanished_names, working_leader,
 };
 use crate::model::dynamic_settings;
 use crate::plan;
 use hathi_config::size_text;
 use hathi_dcs::ClusterView;
 use hathi_model::problem::ProblemKind;
+use hathi_rest::survival::SurvivalDocument;
 
 /// Bytes of WAL that a slot may lack. More than that fills a disk sooner or later.
 const SLOT_LAG: u64 = 1 << 30;
@@ -28,8 +28,6 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
             let lagging = streaming_problems(view);
             let advice = "its agent's log shows why; hathi ctl reinit copies the data again";
             findings.extend(lagging.into_iter().map(|what| warning(what, advice)));
-            let advice = "change the tags, or add a replica";
-            findings.extend(candidate_problem(view).map(|what| warning(what, advice)));
             if dynamic_settings::is_synchronous(view) {
                 let advice = "commits are safe on fewer members, or wait: bring replicas back";
                 let missing = synchronous_standbys(view).err();
@@ -55,13 +53,25 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
     findings
 }
 
-/// Warns if fewer failures stop the election of a leader than the number of nodes suggests. (CTL-620)
+/// Tells the failures that the cluster survives. A cluster without members has its finding already. (CTL-786)
+pub fn check_survival(view: &ClusterView) -> Option<Finding> {
+    if view.members.is_empty() {
+        return None;
+    }
+    let SurvivalDocument { is_at_risk, summary, advice, .. } = SurvivalDocument::of(view);
+    Some(if is_at_risk {
+        Finding::warning(Check::Replication, "cluster", summary, advice)
+    } else {
+        Finding::good(Check::Replication, "cluster", summary)
+    })
+}
+
+/// Warns of a `synchronous_node_count` that is too low for the number of nodes. (CTL-620)
 fn check_node_count(view: &ClusterView) -> Option<Finding> {
     let current = dynamic_settings::read(view).synchronous.node_count.max(1);
     let count = hathi_config::node_count::recommended(view).filter(|count| *count > current)?;
-    let what = format!(
-        "synchronous_node_count is {current}, so there may be no failover if {count} nodes fail together"
-    );
+    let what =
+        format!("synchronous_node_count is {current}, and a cluster of this size needs {count}");
     let advice = format!("hathi ctl edit-config -s synchronous_node_count={count}");
     Some(Finding::warning(Check::Replication, "cluster", what, advice))
 }
@@ -111,7 +121,7 @@ mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_findings;
     use super::*;
-    use crate::model::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::{cluster, complete_cluster, complete_record};
     use serde_json::{Value, json};
 
     /// Proves CTL-386 (leader, replicas, pause).
@@ -135,6 +145,30 @@ mod tests {
         }
     }
 
+    /// Proves CTL-786: five nodes survive two failures only if each commit waits for two standbys.
+    #[test]
+    fn the_failures_that_are_survived_are_told() {
+        let findings = |quorum: u32, is_paused: bool| {
+            let config = json!({"synchronous_mode": "quorum", "synchronous_node_count": 4 - quorum, "pause": is_paused});
+            let sync = json!({"leader": "p1", "quorum": quorum, "sync_standby": "p2,p3,p4,p5"});
+            Vec::from_iter(check_survival(&complete_cluster(&[
+                ("config", Some(config)),
+                ("sync", Some(sync)),
+                ("members/p4", complete_record("replica")),
+                ("members/p5", complete_record("replica")),
+            ])))
+        };
+        assert_findings(
+            &findings(3, false),
+            &[(Severity::Good, "survives 1 failure; writes stop")],
+        );
+        assert_findings(
+            &findings(2, false),
+            &[(Severity::Good, "survives 2 failures; writes stop")],
+        );
+        assert_findings(&findings(2, true), &[(Severity::Warning, "survives no failure")]);
+    }
+
     /// Proves CTL-620.
     #[test]
     fn a_node_count_that_is_too_low_is_told() {
@@ -145,7 +179,7 @@ mod tests {
                 [("config", Some(config)), ("members/p4", standby()), ("members/p5", standby())];
             Vec::from_iter(check_node_count(&cluster(&keys)))
         };
-        assert_findings(&findings(1), &[(Severity::Warning, "no failover if 2 nodes fail")]);
+        assert_findings(&findings(1), &[(Severity::Warning, "this size needs 2")]);
         assert_findings(&findings(2), &[]);
         assert_findings(&findings(3), &[]);
     }

@@ -148,15 +148,6 @@ pub fn joining_members(view: &ClusterView, this_node: Option<&MemberName>) -> Ve
     names.iter().filter(is_joining).map(sentence).collect()
 }
 
-/// Returns why no replica could take over; `None` if one could, or if there is none.
-pub fn candidate_problem(view: &ClusterView) -> Option<String> {
-    let mut replicas =
-        view.members.iter().filter(|member| Some(&member.name) != view.leader_name()).peekable();
-    replicas.peek()?;
-    let is_forbidden = replicas.all(|member| member.data.nofailover());
-    is_forbidden.then(|| "no replica may take over: all have the tag nofailover".to_owned())
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
@@ -189,6 +180,26 @@ pub(crate) mod tests {
             builder.put(key, &text, Version(1));
         }
         builder.build()
+    }
+
+    /// As [`cluster`], with the addresses and positions that an election needs.
+    pub fn complete_cluster(changes: &[(&str, Option<Value>)]) -> ClusterView {
+        let mut keys = vec![
+            ("members/p1", complete_record("primary")),
+            ("members/p2", complete_record("replica")),
+            ("members/p3", complete_record("replica")),
+        ];
+        keys.extend_from_slice(changes);
+        cluster(&keys)
+    }
+
+    /// Returns the record of a healthy member of [`complete_cluster`].
+    pub fn complete_record(role: &str) -> Option<Value> {
+        let streaming = (role == "replica").then_some("streaming");
+        Some(json!({
+            "conn_url": "postgres://h:5432/postgres", "api_url": "http://h:8008/patroni", "state": "running",
+            "role": role, "timeline": 2, "xlog_location": 5, "replication_state": streaming,
+        }))
     }
 
     /// As [`cluster`], in quorum mode and armed for fast failover.
@@ -306,19 +317,11 @@ pub(crate) mod tests {
         }
     }
 
-    /// Proves CTL-363 (members that vanished, candidates).
+    /// Proves CTL-363 (members that vanished).
     #[test]
     fn a_vanished_member_is_noticed() {
         assert!(vanished_members(&cluster(&[])).is_empty());
         let actual = vanished_members(&cluster(&[("members/p3", None)]));
         assert!(actual.len() == 1 && actual[0].contains("slot p3"), "{actual:?}");
-        assert_eq!(candidate_problem(&cluster(&[])), None);
-        assert_eq!(
-            candidate_problem(&cluster(&[("members/p2", None), ("members/p3", None)])),
-            None
-        );
-        let no = Some(json!({"tags": {"nofailover": true}}));
-        let view = cluster(&[("members/p2", no.clone()), ("members/p3", no)]);
-        assert!(candidate_problem(&view).is_some());
     }
 }

@@ -12,10 +12,10 @@ use crate::connection::Context;
 use crate::model::dynamic_settings;
 use futures::future::{join, join_all};
 use hathi_config::size_text;
-use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State};
+use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName};
 use hathi_ha::{OTHER_SITE, SitePreference, is_in_site, overrule_gate};
 use hathi_model::command::SwitchoverRequest;
-use hathi_model::peers::{PeerStatus, Probe};
+use hathi_model::peers::Probe;
 use hathi_model::problem::ProblemKind;
 use hathi_rest::client::HttpAnswer;
 use hathi_rest::decision::{ALL_DECISIONS_PATH, DecisionDocument, parse_log};
@@ -148,44 +148,6 @@ async fn fetch_report(context: &Context<'_>, member: &Member) -> MemberReport {
             .map(|problem| problem.what),
         decisions: decisions.and_then(|answer| parse_log(&answer.body)).unwrap_or_default(),
     }
-}
-
-/// Describes a member by its record in the DCS, which is as old as the member's last cycle.
-fn report_of_record(member: &Member) -> MemberReport {
-    let data = &member.data;
-    let probe = match (data.state, data.lsn()) {
-        (Some(State::Running), Some(lsn)) => Probe::Answered(PeerStatus {
-            in_recovery: data.role != Some(Role::Primary),
-            lsn,
-            timeline: data.timeline,
-            nofailover: data.nofailover(),
-            failover_priority: data.failover_priority(),
-            ..PeerStatus::default()
-        }),
-        (state, _) => {
-            let state = state.map_or("unknown", State::as_str);
-            Probe::Unreachable(format!("its PostgreSQL has no position (state: {state})"))
-        }
-    };
-    let name = member.name.clone();
-    MemberReport {
-        name,
-        probe,
-        has_status: false,
-        receivers: Vec::new(),
-        unknown_slots: Vec::new(),
-        slot_problem: None,
-        decisions: Vec::new(),
-    }
-}
-
-/// Returns all members but the leader, each with the reason why it could not take over now, if there is one, as the
-/// records in the DCS tell.
-pub fn refusals_by_records(view: &ClusterView) -> Vec<(MemberName, Option<String>)> {
-    let reports: Vec<_> = view.members.iter().map(report_of_record).collect();
-    let request = SwitchoverRequest { switchover: true, failover: Failover::default() };
-    let candidates = candidates(view, &request, &reports).into_iter();
-    candidates.map(|candidate| (candidate.name, candidate.refusal)).collect()
 }
 
 /// Returns all receivers of a member's WAL, by its status document.
@@ -495,6 +457,7 @@ pub fn permanent_slots(view: &ClusterView) -> Vec<String> {
 mod tests {
     use super::*;
     use hathi_dcs::{Version, ViewBuilder};
+    use hathi_model::peers::PeerStatus;
     use serde_json::json;
 
     fn view(leader: &str, config: &Value) -> ClusterView {

@@ -50,7 +50,7 @@ async fn remove(cluster: &Cluster) {
     wait_for_traces(cluster, "1").await;
     let name = &cluster.nodes[LEAVING].name;
     ctl(cluster, &format!("dcs remove --force {name}"), 0, "is removed.").await;
-    assert!(!cluster.run_ctl(0, "list").await.1.contains(name.as_str()));
+    assert!(!cluster.run_ctl(0, "list").await.1.contains(&format!("| {name} ")));
     wait_for_traces(cluster, "0").await;
     let is_healthy = || async {
         let (code, said) = cluster.run_ctl(0, "health").await;

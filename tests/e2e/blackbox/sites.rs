@@ -56,8 +56,7 @@ async fn a_cluster_outlives_its_site() {
     let writers = Writers::start(&cluster).await;
     synchronous_in(&cluster, 0, "east").await;
     assert_eq!(cluster.get(2, "/patroni").await.unwrap().json()["site"], "west");
-    ctl_says(&cluster, 0, "doctor", "commits may be lost, and there is no automatic failover")
-        .await;
+    ctl_says(&cluster, 0, "doctor", "warning: site east: without it").await;
     for (words, refusal) in [
         ("--site west", "can not find sync_standby"),
         ("--site north", "Site north does not exist"),
@@ -74,9 +73,8 @@ async fn a_cluster_outlives_its_site() {
     assert_eq!((code, cluster.healthy().await), (0, next), "{output}");
 
     let heir = synchronous_in(&cluster, next, "east").await;
-    let promise =
-        format!("no confirmed commit is lost, and {} takes over", cluster.nodes[heir].name);
-    ctl_says(&cluster, 0, "doctor", &promise).await;
+    ctl_says(&cluster, 0, "doctor", "ok: site west: without it").await;
+    ctl_says(&cluster, 0, "explain --if-lost west", &cluster.nodes[heir].name).await;
     cluster.kill_node(2);
     cluster.kill_node(3);
     assert_eq!(cluster.another_leader(next).await, heir);

@@ -240,7 +240,8 @@ async fn a_node_moves_dies_and_is_removed() {
     for i in [leader, moved] {
         super::problems::shows(&cluster, i, &slots, "0").await;
     }
-    says(&cluster, leader, "health", 0, "is healthy").await;
+    // Both of the two voters are needed. (CTL-781)
+    says(&cluster, leader, "health", 1, "The cluster survives no failure").await;
 
     for _again in 0..2 {
         cluster.start_agent(lost);

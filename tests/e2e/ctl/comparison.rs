@@ -102,6 +102,7 @@ pub const INTENDED: &[(&str, Difference)] = {
         ("CTL-389", Line(" ms without writes (")),
         ("CTL-630", Line(" does not answer; its record may be out of date: ")),
         ("CTL-724", Omitted(" (no recovery target specified)")),
+        ("CTL-780", Line(" The cluster ")),
     ]
 };
 

@@ -43,7 +43,7 @@ async fn call(cluster: &Cluster, way: &Way, line: &str) -> Output {
     without_accidents(cluster, &output)
 }
 
-/// Proves CTL-013, CTL-362: a node's file, the address of the embedded store and the REST API of a member lead to the
+/// Proves CTL-013, CTL-362, CTL-785: a node's file, the address of the embedded store and the REST API of a member lead to the
 /// same cluster, for reading and for changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_ways_lead_to_the_same_cluster() {
@@ -70,6 +70,15 @@ async fn all_ways_lead_to_the_same_cluster() {
                 })
                 .await;
         }
+    }
+    let lost = format!(
+        "explain --cluster {name} --if-lost {},{}",
+        cluster.nodes[0].name, cluster.nodes[1].name
+    );
+    for way in &ways {
+        // Only the record of the store's voters tells that this is an outage. (CTL-785)
+        let output = call(&cluster, way, &format!("--json {lost}")).await;
+        assert!(output.code == 0 && output.stdout.contains("\"outage\""), "{output:?}");
     }
     for (ttl, way) in (21..).zip(&ways) {
         for (line, expected) in [

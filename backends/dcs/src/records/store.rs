@@ -67,8 +67,9 @@ impl std::fmt::Display for Voters {
         match self.failures_survived() {
             None => f.write_str("that is no majority"),
             Some(0) => f.write_str("the next failure stops writes"),
-            Some(1) => f.write_str("one more may fail"),
-            Some(count) => write!(f, "{count} more may fail"),
+            // The cluster may survive fewer failures than its store. (CTL-787)
+            Some(1) => f.write_str("the store has one to spare"),
+            Some(count) => write!(f, "the store has {count} to spare"),
         }
     }
 }
@@ -121,7 +122,7 @@ impl StoreRecord {
 mod tests {
     use super::*;
 
-    /// Proves DCS-340.
+    /// Proves DCS-340, CTL-787.
     #[test]
     fn voters_are_counted_and_learners_are_not() {
         // V and L answer; v and l are gone.
@@ -134,10 +135,10 @@ mod tests {
                 ),
             ),
             ("VVvL", Some("2 of 3 voters answer: the next failure stops writes")),
-            ("VVVl", Some("3 of 3 voters answer: one more may fail (3 is gone")),
+            ("VVVl", Some("3 of 3 voters answer: the store has one to spare (3 is gone")),
             ("VVVv", Some("3 of 4 voters answer: the next failure")),
             ("VVvv", Some("2 of 4 voters answer: that is no majority")),
-            ("VVVVVVv", Some("6 of 7 voters answer: 2 more may fail")),
+            ("VVVVVVv", Some("6 of 7 voters answer: the store has 2 to spare")),
         ] {
             let server = |(n, kind): (usize, char)| StoreServer {
                 name: n.to_string(),

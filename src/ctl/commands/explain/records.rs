@@ -2,11 +2,11 @@
 //! (CTL-380, CTL-381)
 
 use super::{Explanation, Source, local_time, reason};
-use crate::plan;
 use chrono::{DateTime, Utc};
 use hathi_config::size_text;
 use hathi_dcs::timestamp::{self, ParsedTimestamp};
 use hathi_dcs::{ClusterView, History, Lsn, MemberName, State};
+use hathi_ha::survival::can_take_over;
 use hathi_rest::decision::DecisionReason;
 
 /// Explains the present state.
@@ -55,13 +55,14 @@ pub fn explain_past(view: &ClusterView, name: &MemberName, at: DateTime<Utc>) ->
     }
 }
 
-/// Returns whether a member could take over now, and why not; `None` for the leader.
+/// Returns whether a member could take over now, and why not; `None` for the leader. (CTL-782)
 pub fn take_over_verdict(view: &ClusterView, name: &MemberName) -> Option<DecisionReason> {
-    let entry = plan::refusals_by_records(view).into_iter().find(|(member, _)| member == name);
-    let (_, refusal) = entry?;
-    let why = match refusal {
-        None => "it could take over now".to_owned(),
-        Some(why) => format!("it could not take over now: {why}"),
+    if view.leader_name() == Some(name) {
+        return None;
+    }
+    let why = match can_take_over(view, name) {
+        Ok(()) => "it could take over now".to_owned(),
+        Err(why) => format!("it could not take over now: {why}"),
     };
     Some(reason("HA-076", why))
 }
@@ -98,7 +99,7 @@ fn promotion_before(history: &History, at: DateTime<Utc>) -> Option<(&MemberName
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::{cluster, complete_cluster};
     use serde_json::json;
 
     /// Proves CTL-380 (what the DCS tells: tags, lag, timeline, state).
@@ -107,7 +108,7 @@ mod tests {
         let primary = json!({"state": "running", "role": "primary", "timeline": 2, "xlog_location": 20_000_000});
         let replica = |state: &str, lsn: u64, tags: serde_json::Value| {
             Some(
-                json!({"state": state, "role": "replica", "timeline": 2, "receive_lsn": lsn, "tags": tags}),
+                json!({"state": state, "role": "replica", "timeline": 2, "receive_lsn": lsn, "tags": tags, "api_url": "http://h:8008/patroni"}),
             )
         };
         let view = cluster(&[
@@ -133,19 +134,39 @@ mod tests {
                 "  its record: state running, timeline 2, 1000 bytes behind the leader",
             ]
         );
+        let refusal = |name: &str| {
+            format!(
+                "  it could not take over now: {}",
+                can_take_over(&view, &name.into()).unwrap_err()
+            )
+        };
         assert_eq!(
             lines("p3")[1..],
             [
-                "  it could not take over now: lags 19999000 bytes",
+                refusal("p3").as_str(),
                 "  its record: state running, timeline 2, 19 MB behind the leader, tags {\"zone\":\"a\"}",
             ]
         );
-        assert!(lines("p4")[1].contains("(state: stopped)"), "{:?}", lines("p4"));
+        assert_eq!(lines("p4")[1], refusal("p4"));
         let unlocked = explain(&cluster(&[("leader", None)]), &"p1".into());
         assert_eq!(
             (unlocked.is_leader, unlocked.reasons[0].rule.as_str()),
             (Some(false), "HA-080")
         );
+    }
+
+    /// Proves CTL-782: the only survivor of a quorum is never elected, though a switchover to it would be allowed.
+    #[test]
+    fn a_lone_quorum_standby_could_not_take_over() {
+        let view = complete_cluster(&[
+            ("config", Some(json!({"synchronous_mode": "quorum"}))),
+            ("sync", Some(json!({"leader": "p1", "quorum": 1, "sync_standby": "p2,p3"}))),
+            ("leader", None),
+            ("members/p1", None),
+            ("members/p2", None),
+        ]);
+        let why = take_over_verdict(&view, &"p3".into()).unwrap().why;
+        assert!(why.starts_with("it could not take over now: "), "{why}");
     }
 
     /// Proves CTL-381 (the history).

@@ -24,10 +24,14 @@ pub fn draw(frame: &mut Frame<'_>, state: &TopState) {
     let (health, attention) = state.attention();
     let attention: Vec<String> = attention.iter().flat_map(|text| wrap_text(text, width)).collect();
     let foot = footer_lines(state, width, usize::from(area.height) / 2);
+    let mut header = vec![header_line(state, health)];
+    // A promise from an old view may be false. (CTL-784)
+    let note = health::survival_note(health, &state.survival).filter(|_| state.outdated.is_none());
+    header.extend(note.into_iter().flat_map(|text| wrap_text(text, width)).map(Line::from));
     // Each part but the first and the last has a line above it.
-    let parts = [state.rows.len() + 2, attention.len() + 1, foot.len()];
+    let parts = [header.len(), state.rows.len() + 2, attention.len() + 1, foot.len()];
     let [head, members, notes, events, bottom] = areas(area, parts);
-    frame.render_widget(Paragraph::new(header_line(state, health)), head);
+    frame.render_widget(Paragraph::new(header), head);
     draw_members(frame, members, state);
     if !attention.is_empty() {
         let lines = truncate_lines(attention, usize::from(notes.height).saturating_sub(1));
@@ -40,12 +44,12 @@ pub fn draw(frame: &mut Frame<'_>, state: &TopState) {
     frame.render_widget(Paragraph::new(foot), bottom);
 }
 
-/// Divides the screen: first line, members, attention, events, and the keys or a question. A question and the members
+/// Divides the screen: header, members, attention, events, and the keys or a question. A question and the members
 /// get their place first, and the events what is left.
-fn areas(area: Rect, [members, attention, foot]: [usize; 3]) -> [Rect; 5] {
+fn areas(area: Rect, [head, members, attention, foot]: [usize; 4]) -> [Rect; 5] {
     let total = usize::from(area.height);
     let foot = foot.min(total);
-    let head = usize::from(total > foot);
+    let head = head.min((total - foot).div_ceil(4));
     let left = total - foot - head;
     let members = members.min(left * 2 / 3);
     let attention = if attention > 1 { attention.min((left - members) * 2 / 3) } else { 0 };
@@ -203,7 +207,7 @@ fn format_size(bytes: u64) -> String {
 mod tests {
     use super::super::state::TopKey;
     use super::*;
-    use crate::model::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::complete_cluster;
     use hathi_dcs::ClusterView;
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
@@ -226,13 +230,13 @@ mod tests {
     fn replica(lsn: u64, tags: Value) -> Option<Value> {
         Some(json!({
             "state": "running", "role": "replica", "timeline": 2, "replication_state": "streaming",
-            "receive_lsn": lsn, "tags": tags,
+            "receive_lsn": lsn, "tags": tags, "api_url": "http://h:8008/patroni",
         }))
     }
 
     fn view(lag: u64) -> ClusterView {
         let optime = 90_000_000;
-        cluster(&[
+        complete_cluster(&[
             ("status", Some(json!({"optime": optime}))),
             ("members/p2", replica(optime - lag, json!({}))),
             ("members/p3", replica(optime, json!({"replicatefrom": "p2"}))),
@@ -250,11 +254,10 @@ mod tests {
         state
     }
 
-    /// Proves CTL-379 (80 columns and 24 lines).
+    /// Proves CTL-379 (80 columns and 24 lines), CTL-784.
     #[test]
     fn a_healthy_cluster_fits_80_by_24() {
         let expected = "\
-demo   p1 leads, 2 replicas stream
 ────────────────────────────────────────────────────────────────────────────────
 member role           state             TL     lag 4 min, █ 1 MB
 p1     Leader         running            2
@@ -263,8 +266,13 @@ p1     Leader         running            2
  what happened ─────────────────────────────────────────────────────────────────
 11-23 20:36:24 p1 became the leader, after timeline 1
 ";
-        let expected = format!("{expected}{}{KEYS}\n", "\n".repeat(15));
-        assert_eq!(drawn(&state(), 80, 24), expected);
+        let state = state();
+        assert!(state.survival.summary.starts_with("The cluster survives "));
+        let note = wrap_text(&state.survival.summary, 80);
+        let gap = "\n".repeat(15 - note.len());
+        let note: String = note.iter().map(|line| line.trim_end().to_owned() + "\n").collect();
+        let expected = format!("demo   p1 leads, 2 replicas stream\n{note}{expected}{gap}{KEYS}\n");
+        assert_eq!(drawn(&state, 80, 24), expected);
     }
 
     /// Proves CTL-379 (a question, its plan, and what needs attention).
@@ -272,7 +280,7 @@ p1     Leader         running            2
     fn a_question_shows_its_plan() {
         let mut state = state();
         let record = json!({"state": "stopped", "role": "replica", "pending_restart": true});
-        let degraded = cluster(&[("members/p3", Some(record))]);
+        let degraded = complete_cluster(&[("members/p3", Some(record))]);
         state.observe(Ok(degraded), Duration::from_secs(155));
         state.handle_key(TopKey::Down);
         state.handle_key(TopKey::Switchover);
@@ -322,7 +330,7 @@ Switch over from p1 to p2?  y: yes   n: no
         let error = crate::outcome::CtlError::refused("no answer from etcd");
         state.observe(Err(error), Duration::from_secs(160));
         let text = drawn(&state, 80, 24);
-        assert!(text.starts_with("demo   out of date\n"), "{text}");
+        assert!(text.starts_with("demo   out of date\n─"), "{text}");
         assert!(text.contains("this is out of date: no answer from etcd"), "{text}");
     }
 

@@ -14,6 +14,7 @@ use crate::plan;
 use chrono::{DateTime, Local};
 use hathi_dcs::{ClusterView, HistoryEntry, MemberName, timestamp};
 use hathi_rest::cluster::{Lag, MemberDocument};
+use hathi_rest::survival::SurvivalDocument;
 use serde_json::Value;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -83,6 +84,8 @@ pub enum Step {
 pub struct TopState {
     pub cluster: String,
     pub view: ClusterView,
+    /// The failures that the cluster of `view` survives.
+    pub survival: SurvivalDocument,
     pub rows: Vec<MemberRow>,
     pub lags: LagHistory,
     /// The newest first.
@@ -103,6 +106,7 @@ impl TopState {
     pub fn new(cluster: &str, view: ClusterView) -> Self {
         let mut state = Self {
             cluster: cluster.to_owned(),
+            survival: SurvivalDocument::of(&view),
             rows: rows(cluster, &view),
             lags: LagHistory::default(),
             events: view.history.entries.iter().rev().take(MAX_EVENTS).map(history_event).collect(),
@@ -125,6 +129,7 @@ impl TopState {
                     self.add_event(text);
                 }
                 self.rows = rows(&self.cluster, &view);
+                self.survival = SurvivalDocument::of(&view);
                 self.view = view;
                 if self.outdated.take().is_some() {
                     self.add_event("the cluster can be read again".to_owned());
@@ -257,7 +262,7 @@ impl TopState {
     /// Returns how the cluster is, and a sentence for everything that an operator should know: what is wrong, what is
     /// planned, and what is under way.
     pub fn attention(&self) -> (Health, Vec<String>) {
-        let (health, findings) = health::assess_health(&self.view);
+        let (health, findings) = health::assess_health(&self.view, &self.survival);
         let outdated = self.outdated.iter().map(|why| format!("this is out of date: {why}"));
         let ongoing = self.ongoing.iter().map(|operation| format!("under way: {operation}"));
         let all = outdated.chain(ongoing).chain(findings).chain(pending_operations(&self.view));

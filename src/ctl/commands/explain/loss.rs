@@ -1,0 +1,109 @@
+//! Tells what would happen if members or sites were lost: `explain --if-lost`. Pure functions. (CTL-783)
+
+use hathi_dcs::{ClusterView, MemberName};
+use hathi_ha::survival::{Forecast, forecast, machines};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
+/// One case, and its result.
+#[derive(Debug)]
+pub struct Loss {
+    lost: Vec<MemberName>,
+    forecast: Forecast,
+}
+
+impl Loss {
+    /// Asks the rules of the election. A name is that of a machine, or else that of a site.
+    ///
+    /// # Errors
+    /// A sentence about the first name that is neither.
+    pub fn of(view: &ClusterView, names: &[String]) -> Result<Self, String> {
+        let machines = machines(view);
+        let mut lost = BTreeSet::new();
+        for name in names.iter().map(|name| name.trim()) {
+            if let Some(machine) = machines.iter().find(|machine| machine.as_str() == name) {
+                lost.insert(machine.clone());
+                continue;
+            }
+            let of_site = view.members.iter().filter(|it| it.data.site.as_deref() == Some(name));
+            let of_site: Vec<MemberName> = of_site.map(|member| member.name.clone()).collect();
+            if of_site.is_empty() {
+                return Err(describe_unknown(view, &machines, name));
+            }
+            lost.extend(of_site);
+        }
+        let lost: Vec<MemberName> = lost.into_iter().collect();
+        Ok(Self { forecast: forecast(view, &lost), lost })
+    }
+
+    /// Returns the result, and for an outage the advice.
+    pub fn lines(&self) -> Vec<String> {
+        let names: Vec<&str> = self.lost.iter().map(MemberName::as_str).collect();
+        let mut lines = vec![format!("Without {}: {}", names.join(", "), self.forecast)];
+        if let Forecast::Outage(cause) = &self.forecast {
+            lines.push(format!("  {}", cause.advice()));
+        }
+        lines
+    }
+
+    /// Returns the field `if_lost` of `--json`.
+    pub fn document(&self) -> Value {
+        let lost = &self.lost;
+        match &self.forecast {
+            Forecast::LeaderStays { leader, commits_wait } => json!({
+                "lost": lost, "result": "leader_stays", "leaders": [leader], "commits_wait": commits_wait,
+            }),
+            Forecast::Failover { candidates, may_lose_commits, at_once } => json!({
+                "lost": lost, "result": "failover", "leaders": candidates,
+                "may_lose_commits": may_lose_commits, "at_once": at_once,
+            }),
+            Forecast::Outage(cause) => json!({
+                "lost": lost, "result": "outage", "leaders": [],
+                "cause": cause.to_string(), "advice": cause.advice(),
+            }),
+        }
+    }
+}
+
+fn describe_unknown(view: &ClusterView, machines: &[MemberName], name: &str) -> String {
+    let sites: BTreeSet<&str> =
+        view.members.iter().filter_map(|member| member.data.site.as_deref()).collect();
+    let known: Vec<&str> = machines.iter().map(MemberName::as_str).chain(sites).collect();
+    let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+    format!("{name:?} is no member, witness or site of the cluster, which has {known}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::cluster_health::tests::complete_cluster;
+
+    fn loss(names: &[&str]) -> Result<Loss, String> {
+        let mut view = complete_cluster(&[]);
+        for (member, site) in view.members.iter_mut().zip(["east", "east", "west"]) {
+            member.data.site = Some(site.to_owned());
+        }
+        Loss::of(&view, &names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>())
+    }
+
+    /// Proves CTL-783.
+    #[test]
+    fn a_loss_of_members_or_sites_has_a_forecast() {
+        for (names, lost, result, leaders) in [
+            (vec!["p2"], json!(["p2"]), "leader_stays", json!(["p1"])),
+            (vec!["p2", "p1"], json!(["p1", "p2"]), "failover", json!(["p3"])),
+            (vec!["east", "p1"], json!(["p1", "p2"]), "failover", json!(["p3"])),
+            (vec!["east", "west"], json!(["p1", "p2", "p3"]), "outage", json!([])),
+        ] {
+            let document = loss(&names).unwrap().document();
+            let actual = (&document["lost"], &document["result"], &document["leaders"]);
+            assert_eq!(actual, (&lost, &json!(result), &leaders), "{names:?}");
+        }
+        let east = loss(&["east"]).unwrap();
+        assert_eq!(east.lines(), [format!("Without p1, p2: {}", east.forecast)]);
+        assert_eq!(
+            loss(&["p1", "north"]).unwrap_err(),
+            "\"north\" is no member, witness or site of the cluster, which has p1, p2, p3, east, west"
+        );
+    }
+}
