@@ -2,7 +2,7 @@
 
 use crate::document::document;
 use hathi_dcs::ClusterView;
-use hathi_ha::survival::{machines, survival};
+use hathi_ha::survival::{Cause, machines, survival};
 
 document! {
     /// The failures that the cluster survives, and why it survives no more.
@@ -30,12 +30,13 @@ impl SurvivalDocument {
         let result = survival(view);
         let limit = &result.limit;
         let is_down = limit.lost.is_empty();
+        let stop = if limit.cause == Cause::NotExamined { "may stop" } else { "stop" };
         let summary = if is_down {
             format!("The cluster {result}: {}", limit.cause)
         } else if result.may_lose_commits {
-            format!("The cluster {result} (a failover may lose commits); writes stop {limit}")
+            format!("The cluster {result} (a failover may lose commits); writes {stop} {limit}")
         } else {
-            format!("The cluster {result}; writes stop {limit}")
+            format!("The cluster {result}; writes {stop} {limit}")
         };
         Self {
             failures: result.failures,
