@@ -37,14 +37,16 @@ pub async fn run(
             || certificates.iter().any(|(_, validity)| is_expiring(validity, now));
         let interval_ms = if is_due { DUE_READ_INTERVAL_MS } else { READ_INTERVAL_MS };
         // Each reload makes new settings.
-        if last_read.as_ref().is_some_and(|(settings, at)| {
-            Arc::ptr_eq(settings, &snapshot.settings) && boottime().since(*at) < interval_ms
-        }) {
-            continue;
+        last_read.take_if(|(settings, _)| !Arc::ptr_eq(settings, &snapshot.settings));
+        match &last_read {
+            Some((_, at)) if boottime().since(*at) < interval_ms => continue,
+            Some(_) => certificates.retain(stays_until_reload),
+            None => certificates.clear(),
         }
         let files = configuration.certificate_files();
         // There is no time limit, so that a disk that hangs holds only one thread. Nothing waits for this task.
-        certificates = tokio::task::spawn_blocking(move || read(files)).await.unwrap_or_default();
+        let reading = tokio::task::spawn_blocking(move || read(files, &certificates));
+        certificates = reading.await.unwrap_or_default();
         last_read = Some((snapshot.settings.clone(), boottime()));
         let problem = find_problem(&certificates, now);
         let expiries: Vec<_> =
@@ -57,9 +59,19 @@ pub async fn run(
     }
 }
 
-/// Blocks on the files. One that cannot be read is left out, because the part that uses it reports that.
-fn read(files: Vec<CertificateFile>) -> Vec<Certificate> {
+/// True if this certificate is in use even after its file was replaced. The program that renews a short-lived one is
+/// expected to reload PostgreSQL itself, which the agent does not see.
+fn stays_until_reload((file, validity): &Certificate) -> bool {
+    file.needs_reload && validity.end().saturating_sub(*validity.start()) > SHORT_LIFE_SECONDS
+}
+
+/// Blocks on the files, except for those of `kept`. One that cannot be read is left out, because the part that uses it
+/// reports that.
+fn read(files: Vec<CertificateFile>, kept: &[Certificate]) -> Vec<Certificate> {
     let with_validity = |file: CertificateFile| {
+        if let Some(certificate) = kept.iter().find(|(known, _)| *known == file) {
+            return Some(certificate.clone());
+        }
         let validity = hathi_tls::file_validity(&file.path, file.is_authority).ok()?;
         Some((file, validity))
     };
@@ -113,10 +125,18 @@ mod tests {
     fn the_problem_names_the_file_and_its_setting() {
         let dir = tempfile::tempdir().unwrap();
         let files = [Certs::make(dir.path()).cert, dir.path().join("missing")].map(|path| {
-            CertificateFile { setting: "ctl.certfile".to_owned(), path, is_authority: false }
+            CertificateFile {
+                setting: "ctl.certfile".to_owned(),
+                path,
+                is_authority: false,
+                needs_reload: true,
+            }
         });
-        let certificates = read(files.to_vec());
+        let certificates = read(files.to_vec(), &[]);
         assert_eq!(certificates.len(), 1);
+        let replaced = [(files[0].clone(), 0..=365 * DAY_SECONDS)];
+        assert!(stays_until_reload(&replaced[0]) && !stays_until_reload(&certificates[0]));
+        assert_eq!(read(files.to_vec(), &replaced), replaced);
         let (start, end) = certificates[0].1.clone().into_inner();
         assert_eq!(find_problem(&certificates, start), None);
         for (now, words) in [(end, "expires on 2"), (end + 1, "expired on 2")] {

@@ -3,7 +3,7 @@
 //!
 //! The task wakes with the snapshots that the cycles publish, and needs no timer in an idle agent.
 
-use crate::peers::{CheckFailure, HttpPeers};
+use crate::peers::{CheckFailure, FailureKind, HttpPeers};
 use crate::publisher::Publisher;
 use hathi_api::Snapshot;
 use hathi_dcs::{ClusterView, Deadline, Member, MemberName, Millis, Timing, boottime};
@@ -61,6 +61,10 @@ pub async fn run(
         }
         // Without the DCS it is unknown which members should answer.
         let Some(view) = snapshot.valid_view(boottime()) else { continue };
+        // The others may admit only the addresses of members that have a record.
+        if view.member(&settings.me).is_none() {
+            continue;
+        }
         links.follow(view, settings);
         let (others, now) = (links.0.len() as u64, boottime());
         let mut checks = Vec::new();
@@ -70,7 +74,8 @@ pub async fn run(
             }
         }
         futures::future::join_all(checks).await;
-        snapshot.heartbeats.set_peer_findings(&links.findings(), &events);
+        let is_leader = view.leader_name() == Some(&settings.me);
+        snapshot.heartbeats.set_peer_findings(&links.findings(is_leader), &events);
         let problem = links.problem();
         if problem != snapshot.unreachable_problem {
             publisher.change(|snapshot| snapshot.unreachable_problem = problem);
@@ -105,7 +110,7 @@ struct Link {
     failures: u64,
     failing_ms: u64,
     /// The last reason, from the moment at which the failures have lasted too long.
-    reported: Option<String>,
+    reported: Option<CheckFailure>,
     /// Number of slow samples of the check that is under way.
     slow_samples: usize,
     /// Number of checks in a row without a sample within the limit; `None`: the round trip is not measured yet.
@@ -158,15 +163,14 @@ impl Link {
         }
         self.failures += 1;
         // A member that is gone has another problem, and its record can outlive it by more than one ttl.
-        let patience_ms = if failure.is_refusal {
-            REFUSAL_PATIENCE_MS
-        } else {
-            MIN_PATIENCE_MS.max(2 * timing.ttl_ms())
+        let patience_ms = match failure.kind {
+            FailureKind::NoAnswer => MIN_PATIENCE_MS.max(2 * timing.ttl_ms()),
+            FailureKind::Tls | FailureKind::Access => REFUSAL_PATIENCE_MS,
         };
         if self.reported.is_some()
             || (self.failures >= MIN_FAILURES && self.failing_ms >= patience_ms)
         {
-            self.reported = Some(failure.why);
+            self.reported = Some(failure);
         }
     }
 }
@@ -200,14 +204,16 @@ impl Links {
         }
     }
 
-    fn names(&self, is_selected: fn(&Link) -> bool) -> Vec<MemberName> {
+    fn names(&self, is_selected: impl Fn(&Link) -> bool) -> Vec<MemberName> {
         let selected = self.0.iter().filter(|(_, link)| is_selected(link));
         selected.map(|(name, _)| name.clone()).collect()
     }
 
-    fn findings(&self) -> PeerFindings {
+    /// An election needs no login. Only a leader does, for the requests of failsafe mode.
+    fn findings(&self, is_leader: bool) -> PeerFindings {
+        let counts = |failure: &CheckFailure| is_leader || failure.kind != FailureKind::Access;
         PeerFindings {
-            unreachable: self.names(|link| link.reported.is_some()),
+            unreachable: self.names(|link| link.reported.as_ref().is_some_and(counts)),
             slow: self.names(Link::is_slow),
         }
     }
@@ -216,7 +222,7 @@ impl Links {
         let clauses = self.0.iter().filter_map(|(name, link)| {
             Some(format!(
                 "{name} ({:.400})",
-                link.reported.as_ref()?.replace(char::is_control, " ")
+                link.reported.as_ref()?.why.replace(char::is_control, " ")
             ))
         });
         let clauses: Vec<String> = clauses.collect();
@@ -235,7 +241,8 @@ mod tests {
     const TIMING: Timing = Timing { ttl: 30, loop_wait: 10, retry_timeout: 10 };
 
     fn failure(is_refusal: bool) -> Result<u64, CheckFailure> {
-        Err(CheckFailure { why: "the reason".to_owned(), is_refusal })
+        let kind = if is_refusal { FailureKind::Access } else { FailureKind::NoAnswer };
+        Err(CheckFailure { why: "the reason".to_owned(), kind })
     }
 
     /// Shows the member b a cluster with these members, which a leads.
@@ -299,9 +306,10 @@ mod tests {
             "this member cannot use the REST API of a (the reason) and c (the reason)"
         );
         show(&mut links, &["b", "c"]);
-        assert_eq!(links.findings().unreachable, [MemberName::from("c")]);
+        assert_eq!(links.findings(true).unreachable, [MemberName::from("c")]);
+        assert_eq!(links.findings(false), PeerFindings::default(), "an election needs no login");
         links.0.get_mut(&MemberName::from("c")).unwrap().record(Ok(1), TIMING, Millis(30_000));
-        assert_eq!((links.problem(), links.findings()), (None, PeerFindings::default()));
+        assert_eq!((links.problem(), links.findings(true)), (None, PeerFindings::default()));
     }
 
     /// Proves HA-783 (the samples).
@@ -320,7 +328,7 @@ mod tests {
                 let is_complete = link.record(Ok(*took_ms), TIMING, Millis(0));
                 assert_eq!(is_complete, index + 1 == samples.len(), "{samples:?}");
             }
-            assert_eq!(links.findings().slow.len(), usize::from(is_slow), "{samples:?}");
+            assert_eq!(links.findings(false).slow.len(), usize::from(is_slow), "{samples:?}");
         }
         let primary = links.0.get_mut(&MemberName::from("a")).unwrap();
         assert!(primary.record(Ok(900), TIMING, Millis(0)) && !primary.is_slow());

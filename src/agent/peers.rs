@@ -51,8 +51,17 @@ impl PingTimes {
 #[derive(Clone, Debug)]
 pub(crate) struct CheckFailure {
     pub why: String,
-    /// A certificate or the login was refused, which does not happen with an agent that is merely down.
-    pub is_refusal: bool,
+    pub kind: FailureKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FailureKind {
+    /// The member has not answered. Its agent may be merely down.
+    NoAnswer,
+    /// One side has refused the TLS handshake.
+    Tls,
+    /// The access checks have refused this member. It still gets the answers that an election needs. (REST-700)
+    Access,
 }
 
 /// Returns the path of a request for a heartbeat.
@@ -101,23 +110,28 @@ impl HttpPeers {
         api_url: &str,
         by: Deadline,
     ) -> Result<(), CheckFailure> {
-        let failure = |why: String, is_refusal: bool| CheckFailure { why, is_refusal };
+        let failure = |why: String, kind: FailureKind| CheckFailure { why, kind };
         // Such a ping runs through the access checks, and changes nothing. (REST-701)
         let path = heartbeat_path(Some(Ping { from: me.clone(), has_missed: true }));
-        let url = endpoint(api_url, &path)
-            .ok_or_else(|| failure(format!("{api_url:.200} is not a URL"), false))?;
+        let url = endpoint(api_url, &path).ok_or_else(|| {
+            failure(format!("{api_url:.200} is not a URL"), FailureKind::NoAnswer)
+        })?;
         let answer = self.client().get(&url, by).await.map_err(|error| {
-            let is_refusal = matches!(error, HttpError::Tls { .. });
-            failure(error.to_string().replacen(&url, api_url, 1), is_refusal)
+            let is_tls = matches!(error, HttpError::Tls { .. });
+            let kind = if is_tls { FailureKind::Tls } else { FailureKind::NoAnswer };
+            failure(error.to_string().replacen(&url, api_url, 1), kind)
         })?;
         match parse_heartbeat(&answer.body, &self.scope, name) {
             Some(Heartbeat { refuses_ping: true, .. }) => {
                 let why = "it refuses the login, the certificate or the address of this member, and its log says which";
-                Err(failure(format!("{api_url}: {why}"), true))
+                Err(failure(format!("{api_url}: {why}"), FailureKind::Access))
             }
             Some(_) => Ok(()),
             // The address of a member that is gone may have passed to another program.
-            None => Err(failure(format!("{api_url}: the answer is not that of {name}"), false)),
+            None => Err(failure(
+                format!("{api_url}: the answer is not that of {name}"),
+                FailureKind::NoAnswer,
+            )),
         }
     }
 

@@ -118,23 +118,29 @@ async fn a_check_tells_a_refusal_from_an_absence() {
     let peers = HttpPeers::new(client(), "s");
     let check = async |url: &str| {
         let outcome = peers.check(&"a".into(), &"b".into(), url, Deadline::in_ms(60_000)).await;
-        outcome.err().map(|failure| (failure.is_refusal, failure.why))
+        outcome.err().map(|failure| (failure.kind, failure.why))
     };
     for (body, expected) in [
         (r#"{"scope":"s","name":"b","may_write":false}"#, None),
         (r#"{"state":"running","patroni":{"scope":"s","name":"b"}}"#, None),
-        (r#"{"scope":"s","name":"b","may_write":false,"refuses_ping":true}"#, Some(true)),
-        (r#"{"scope":"s","name":"c","may_write":false}"#, Some(false)),
+        (
+            r#"{"scope":"s","name":"b","may_write":false,"refuses_ping":true}"#,
+            Some(FailureKind::Access),
+        ),
+        (r#"{"scope":"s","name":"c","may_write":false}"#, Some(FailureKind::NoAnswer)),
     ] {
         let (url, server) = answering(http(body)).await;
-        assert_eq!(check(&url).await.map(|(is_refusal, _)| is_refusal), expected, "{body}");
+        assert_eq!(check(&url).await.map(|(kind, _)| kind), expected, "{body}");
         assert!(server.await.expect("the server").starts_with("GET /heartbeat?from=a&missed=1 "));
     }
     let (url, _server) = answering(http("")).await;
     let url = url.replace("http:", "https:");
-    assert_eq!(check(&url).await, Some((true, format!("{url}: it does not speak TLS"))));
+    assert_eq!(
+        check(&url).await,
+        Some((FailureKind::Tls, format!("{url}: it does not speak TLS")))
+    );
     let gone = format!("http://127.0.0.1:{}/patroni", hathi_test_support::ports::free_port());
-    assert!(matches!(check(&gone).await, Some((false, _))));
+    assert!(matches!(check(&gone).await, Some((FailureKind::NoAnswer, _))));
 }
 
 /// Proves HA-783 (the pings).

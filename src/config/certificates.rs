@@ -15,16 +15,20 @@ pub struct CertificateFile {
     pub path: PathBuf,
     /// It holds authorities. One that has ended does no harm as long as another one has replaced it.
     pub is_authority: bool,
+    /// The agent's client or PostgreSQL goes on using the old content until the next reload.
+    pub needs_reload: bool,
 }
 
 /// Adds a file, unless another setting has named it: `ctl`, for one, takes over the authorities of `restapi`.
 fn add(files: &mut Vec<CertificateFile>, setting: &str, path: Option<&Path>, is_authority: bool) {
-    if let Some(path) = path
-        && !files.iter().any(|file| file.path == path)
-    {
-        let (setting, path) = (setting.to_owned(), path.to_owned());
-        files.push(CertificateFile { setting, path, is_authority });
+    let Some(path) = path else { return };
+    let needs_reload = setting.starts_with("ctl.") || setting.starts_with("postgresql.parameters.");
+    if let Some(file) = files.iter_mut().find(|file| file.path == path) {
+        file.needs_reload |= needs_reload;
+        return;
     }
+    let (setting, path) = (setting.to_owned(), path.to_owned());
+    files.push(CertificateFile { setting, path, is_authority, needs_reload });
 }
 
 /// Lists the files of the REST API, of its client and of the DCS, each once.
@@ -98,12 +102,13 @@ mod tests {
         let (local, _) = load(None, &environment, ALL_STORES).expect("a good file");
         for (ssl, expected) in [
             ("off", ["/ca", "/own", "/login"].as_slice()),
-            ("on", &["/ca", "/own", "/data/server.crt", "/login"]),
+            ("on", ["/ca", "/own", "/data/server.crt", "/login"].as_slice()),
         ] {
             let parameters = Parameters::from([("ssl".to_owned(), ssl.to_owned())]);
             let files = node_certificate_files(&local, &parameters);
             let paths: Vec<_> = files.iter().map(|file| file.path.to_str().unwrap()).collect();
             assert_eq!(paths, expected);
+            assert!(files[0].needs_reload && !files[1].needs_reload);
         }
     }
 }

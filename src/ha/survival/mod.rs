@@ -48,6 +48,8 @@ pub fn survival(view: &ClusterView) -> Survival {
 
 /// Checks whether this member could be elected if the leader alone were lost, or now if there is no leader. (HA-760)
 ///
+/// A standby that refuses sessions fails this check. An election does not exclude it, but no client could use it. (HA-763)
+///
 /// # Errors
 /// A clause that says why not.
 pub fn can_take_over(view: &ClusterView, member: &MemberName) -> Result<(), String> {

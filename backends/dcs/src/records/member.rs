@@ -162,7 +162,7 @@ pub struct MemberData {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub namesakes: Vec<MemberName>,
     /// Only hathi writes this: the members with a record whose REST API this member has repeatedly failed to use
-    /// as an election would. (HA-781)
+    /// as an election would, or on the leader as failsafe mode would. (HA-781)
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unreachable_members: Vec<MemberName>,
     /// Only hathi writes this, on a standby: the other standbys that answer it too slowly for a fast failover. (HA-783)
