@@ -90,9 +90,28 @@ impl CounterAge {
     }
 }
 
+/// True if the text of a member's problem `wraparound` says that its PostgreSQL refuses all writes already. (CTL-788)
+pub fn are_writes_refused(what: &str) -> bool {
+    what.starts_with("PostgreSQL refuses all writes")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Proves CTL-788 (the text of the problem).
+    #[test]
+    fn only_the_end_of_the_transaction_ids_stops_writes() {
+        for (counter, age, expected) in [
+            (Counter::Xid, WRAP_AGE, true),
+            (Counter::Xid, 2_000_000_000, false),
+            (Counter::Multixact, WRAP_AGE, false),
+        ] {
+            let ids = CounterAge { counter, age, freeze_max_age: 200_000_000 };
+            let what = ids.problem(None, 170_000).unwrap().what;
+            assert_eq!(are_writes_refused(&what), expected, "{what}");
+        }
+    }
 
     /// Proves PG-990 (the limit).
     #[test]

@@ -7,6 +7,7 @@ use crate::traffic::AnnouncedSwitchover;
 use hathi_dcs::{ClusterView, CopyProgress, Lsn, Member, Role, StoreRecord, timestamp};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{FastFailoverMode, check_armed};
+use hathi_model::operation::OperationKind;
 use hathi_model::settings::SynchronousMode;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value, json};
@@ -186,6 +187,15 @@ pub fn records_of(view: &ClusterView) -> BTreeMap<String, String> {
             {
                 *url = format!("{scheme}://{address}");
             }
+            let end = url.find('?').unwrap_or(url.len());
+            url.truncate(end);
+        }
+        // A stop may wait for a client's session, whose title has a user, a database and an address.
+        if data.state != Some(hathi_dcs::State::Running)
+            && OperationKind::awaited_by(&data).is_none()
+        {
+            data.waits_for =
+                data.waits_for.take().map(|_| "something that its log names".to_owned());
         }
         (format!("members/{}", member.name), data.to_wire())
     });

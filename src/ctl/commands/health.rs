@@ -56,10 +56,17 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
         Ok((name, view)) => {
             let survival = SurvivalDocument::of(&view);
             let (mut health, mut findings) = assess_health(&view, &survival);
-            console.set_json_field("survival", json!(survival));
-            closing_line = survival_note(health, &survival).map(str::to_owned);
             let reported =
                 reported_problem::of_cluster(context, &view, reported_problem::LONG_TIMEOUT).await;
+            if reported.stops_writes {
+                health = Health::NoLeader;
+            }
+            // The records promise too much while a member is dead and its record has not expired. (CTL-789)
+            let is_in_doubt = reported.stops_writes || !reported.silent.is_empty();
+            if survival.is_at_risk || !is_in_doubt {
+                console.set_json_field("survival", json!(survival));
+                closing_line = survival_note(health, &survival).map(str::to_owned);
+            }
             if reported.names_gone_members {
                 let said_better = vanished_members(&view);
                 findings.retain(|finding| !said_better.contains(finding));
@@ -90,7 +97,7 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
     })
 }
 
-/// Returns how the cluster is, and a sentence for everything that is wrong. (CTL-363, CTL-781)
+/// Returns how the cluster is, and a sentence for everything that is wrong. (CTL-363, CTL-781, CTL-788)
 pub(super) fn assess_health(
     view: &ClusterView,
     survival: &SurvivalDocument,
@@ -111,7 +118,15 @@ pub(super) fn assess_health(
             .push("the cluster is paused: no replica takes over if the leader fails".to_owned());
     }
     findings.extend(risk);
-    let health = if findings.is_empty() { Health::Healthy } else { Health::Degraded };
+    let is_leader_gone =
+        view.store.as_ref().zip(view.leader_name()).is_some_and(|(store, it)| store.is_lost(it));
+    let health = if is_leader_gone || (survival.is_at_risk && survival.lost.is_empty()) {
+        Health::NoLeader
+    } else if findings.is_empty() {
+        Health::Healthy
+    } else {
+        Health::Degraded
+    };
     (health, findings)
 }
 
@@ -158,6 +173,25 @@ mod tests {
             );
         }
         assert_eq!(summary(&cluster(&[])), "p1 leads, 2 replicas stream");
+    }
+
+    /// Proves CTL-788 (records).
+    #[test]
+    fn a_leader_that_accepts_no_writes_is_critical() {
+        let strict = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
+        let servers = json!([
+            {"name": "p1", "is_voter": true, "gone_since": 1},
+            {"name": "p2", "is_voter": true},
+            {"name": "p3", "is_voter": true},
+        ]);
+        for changes in [
+            vec![("config", Some(strict)), ("members/p2", None), ("members/p3", None)],
+            vec![("store", Some(json!({"servers": servers})))],
+        ] {
+            let view = complete_cluster(&changes);
+            let (health, findings) = assess_health(&view, &SurvivalDocument::of(&view));
+            assert_eq!(health, Health::NoLeader, "{findings:?}");
+        }
     }
 
     /// Proves CTL-781.

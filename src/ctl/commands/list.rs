@@ -95,8 +95,22 @@ impl Listing<'_> {
 /// Returns the last line of the footer, after an end of line. The output for programs, and that for a cluster in which only
 /// Patroni runs, remain patronictl's to the letter. (CTL-780)
 fn survival_line(view: &ClusterView, layout: Layout) -> Option<String> {
-    let has_hathi = view.members.iter().any(|member| member.data.agent.is_some());
-    (layout.is_pretty() && has_hathi).then(|| format!("\n {}", SurvivalDocument::of(view).summary))
+    (layout.is_pretty() && has_hathi(view))
+        .then(|| format!("\n {}", SurvivalDocument::of(view).summary))
+}
+
+/// Returns a warning if that line has promised something, and members that it counts on may be dead. (CTL-789)
+fn doubt_line(view: &ClusterView, silent: &[String]) -> Option<String> {
+    let gone = view.store.as_ref().map(|store| store.gone_names()).unwrap_or_default();
+    let silent: Vec<&str> =
+        silent.iter().map(String::as_str).filter(|name| !gone.contains(name)).collect();
+    (!silent.is_empty() && has_hathi(view) && SurvivalDocument::of(view).failures > 0).then(|| {
+        format!("The cluster may survive fewer failures: no answer from {}", silent.join(", "))
+    })
+}
+
+fn has_hathi(view: &ClusterView) -> bool {
+    view.members.iter().any(|member| member.data.agent.is_some())
 }
 
 /// Returns the time between two rounds; `None`: the result is shown once. (CTL-061)
@@ -139,11 +153,11 @@ pub async fn print_clusters(
         // The other formats are for programs that expect patronictl's output to the letter.
         if !console.is_json() && listing.layout.is_pretty() {
             for view in &views {
-                reported_problem::of_cluster(context, view, reported_problem::SHORT_TIMEOUT)
-                    .await
-                    .known
-                    .iter()
-                    .for_each(|line| console.print_line(format!(" {line}")));
+                let limit = reported_problem::SHORT_TIMEOUT;
+                let reported = reported_problem::of_cluster(context, view, limit).await;
+                for line in doubt_line(view, &reported.silent).iter().chain(&reported.known) {
+                    console.print_line(format!(" {line}"));
+                }
             }
         }
         return Ok(Outcome::Done);
@@ -239,7 +253,7 @@ mod tests {
     use super::*;
     use crate::model::cluster_health::tests::complete_cluster;
 
-    /// Proves CTL-780.
+    /// Proves CTL-780, CTL-789.
     #[test]
     fn the_footer_tells_the_failures_that_are_survived() {
         let mut view = complete_cluster(&[]);
@@ -250,6 +264,8 @@ mod tests {
         let start = "\n The cluster survives 2 failures (a failover may lose commits); writes stop without ";
         assert!(line.starts_with(start), "{line}");
         assert_eq!(survival_line(&view, Layout::Members(Format::Tsv)), None);
+        assert_eq!(doubt_line(&view, &[]), None);
+        assert!(doubt_line(&view, &["p3".to_owned()]).unwrap().ends_with("no answer from p3"));
     }
 
     /// Proves CTL-061 (the time between two rounds, and the terminal).

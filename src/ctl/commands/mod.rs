@@ -90,7 +90,7 @@ pub enum CtlCommand {
     PromoteCluster(standby_cluster::PromoteClusterArguments),
     /// Wait until the cluster is as a script needs it
     Wait(wait::WaitArguments),
-    /// Tell by the exit code whether the cluster is healthy: 0, degraded: 1, or without a leader: 2
+    /// Tell by the exit code whether the cluster is healthy: 0, degraded: 1, or without a leader or writes: 2
     Health(health::HealthArguments),
     /// Check configuration, DCS, certificates, PostgreSQL, clocks, slots and more
     Doctor(doctor::DoctorArguments),

@@ -414,9 +414,14 @@ mod tests {
         let inferred = through_api(&armed_cluster(&[]), None);
         assert_eq!(inferred.sync.map(|stored| stored.value.quorum), Some(1));
 
-        let with_login = json!({"conn_url": "postgres://u:dummy@h:5432/postgres"});
+        let with_login = json!({
+            "conn_url": "postgres://u:dummy@h:5432/postgres?password=dummy", "waits_for": "a client",
+        });
         let records = records_of(&complete_cluster(&[("members/p2", Some(with_login))]));
-        assert_eq!(records["members/p2"], r#"{"conn_url":"postgres://h:5432/postgres"}"#);
+        assert_eq!(
+            records["members/p2"],
+            r#"{"conn_url":"postgres://h:5432/postgres","waits_for":"something that its log names"}"#
+        );
     }
 
     /// Proves DCS-734.

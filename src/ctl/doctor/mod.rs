@@ -66,7 +66,8 @@ async fn check_cluster(context: &Context<'_>, name: &str, view: &ClusterView) ->
         certificate_hosts::check_members(name, view)
     );
     let mut findings = replication::check_cluster(view);
-    findings.extend(replication::check_survival(view));
+    let do_all_answer = members.iter().all(|member| member.status.is_ok());
+    findings.extend(replication::check_survival(view, do_all_answer));
     findings.extend(fast_failover::check_cluster(view));
     findings.extend(member::check_agents(view, &members));
     findings.extend(postgres::check_servers(name, view, &members));

@@ -2,8 +2,8 @@
 
 use super::finding::{Check, Finding};
 use crate::model::cluster_health::{
-    streaming_problems_by_name, synchronous_standbys, vanished_members,
-    vanished_names, working_leader,
+    streaming_problems_by_name, synchronous_standbys, vanished_members, vanished_names,
+    working_leader,
 };
 use crate::model::dynamic_settings;
 use crate::plan;
@@ -54,16 +54,19 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
     findings
 }
 
-/// Tells the failures that the cluster survives. A cluster without members has its finding already. (CTL-786)
-pub fn check_survival(view: &ClusterView) -> Option<Finding> {
+/// Tells the failures that the cluster survives. A cluster without members has its finding already. (CTL-786, CTL-789)
+pub fn check_survival(view: &ClusterView, do_all_answer: bool) -> Option<Finding> {
     if view.members.is_empty() {
         return None;
     }
     let SurvivalDocument { is_at_risk, summary, advice, .. } = SurvivalDocument::of(view);
     Some(if is_at_risk {
         Finding::warning(Check::Replication, "cluster", summary, advice)
-    } else {
+    } else if do_all_answer {
         Finding::good(Check::Replication, "cluster", summary)
+    } else {
+        let what = "the failures that it survives are unknown while a member does not answer";
+        Finding::skipped(Check::Replication, "cluster", what)
     })
 }
 
@@ -146,19 +149,22 @@ mod tests {
         }
     }
 
-    /// Proves CTL-786: five nodes survive two failures only if each commit waits for two standbys.
+    /// Proves CTL-786, CTL-789: five nodes survive two failures only if each commit waits for two standbys.
     #[test]
     fn the_failures_that_are_survived_are_told() {
         let findings = |quorum: u32, is_paused: bool| {
             let config = json!({"synchronous_mode": "quorum", "synchronous_node_count": 4 - quorum, "pause": is_paused});
             let sync = json!({"leader": "p1", "quorum": quorum, "sync_standby": "p2,p3,p4,p5"});
-            Vec::from_iter(check_survival(&complete_cluster(&[
+            let view = complete_cluster(&[
                 ("config", Some(config)),
                 ("sync", Some(sync)),
                 ("members/p4", complete_record("replica")),
                 ("members/p5", complete_record("replica")),
-            ])))
+            ]);
+            Vec::from_iter(check_survival(&view, true))
         };
+        let in_doubt = Vec::from_iter(check_survival(&complete_cluster(&[]), false));
+        assert_findings(&in_doubt, &[(Severity::Skipped, "unknown")]);
         assert_findings(
             &findings(3, false),
             &[(Severity::Good, "survives 1 failure; writes stop")],

@@ -4,6 +4,7 @@ use crate::connection::Context;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Member};
 use hathi_model::problem::ProblemKind;
+use hathi_model::wraparound::are_writes_refused;
 use hathi_rest::status::{ProblemDocument, StatusDocument};
 use http::Method;
 use std::time::Duration;
@@ -22,6 +23,10 @@ pub struct ReportedProblems {
     pub unknown: Vec<String>,
     /// A known problem of the whole cluster names the members that are gone.
     pub names_gone_members: bool,
+    /// The members that do not answer.
+    pub silent: Vec<String>,
+    /// A problem of the leader, which its record does not show, stops all writes. (CTL-788)
+    pub stops_writes: bool,
 }
 
 /// Asks all members, and waits for `limit` at most. The records in the DCS do not have the problems, because a DCS that
@@ -73,8 +78,12 @@ fn describe(
         if let Err(why) = &answer {
             let line = format!("{name} does not answer, so its problems are unknown: {why}");
             reported.unknown.push(line.replace(char::is_control, " "));
+            reported.silent.push(name.to_owned());
         }
         for it in answer.unwrap_or_default() {
+            let stops_writes = it.kind == ProblemKind::ReadOnlyDisk.as_str()
+                || (it.kind == ProblemKind::Wraparound.as_str() && are_writes_refused(&it.what));
+            reported.stops_writes |= stops_writes && view.leader_name() == Some(&member.name);
             let is_of_cluster = ProblemKind::is_of_cluster(&it.kind);
             let subject = if is_of_cluster { "the cluster" } else { name };
             let line = format!("{subject} has a problem ({}): {}; {}", it.kind, it.what, it.advice);
@@ -99,5 +108,23 @@ mod tests {
         let reported = describe(&cluster(&[]), answers);
         assert!(reported.known.is_empty(), "{reported:?}");
         assert_eq!(reported.unknown, ["p2 does not answer, so its problems are unknown: refused"]);
+        assert_eq!(reported.silent, ["p2"]);
+    }
+
+    /// Proves CTL-788 (problems).
+    #[test]
+    fn a_problem_of_the_leader_may_stop_writes() {
+        for (member, kind, what, expected) in [
+            (0, "read_only_disk", "x", true),
+            (1, "read_only_disk", "x", false),
+            (0, "wraparound", "PostgreSQL refuses all writes, to avoid a wraparound", true),
+            (0, "wraparound", "7 transaction IDs are left until PostgreSQL refuses", false),
+        ] {
+            let problem =
+                ProblemDocument { kind: kind.into(), what: what.into(), advice: String::new() };
+            let mut answers = vec![Ok(Vec::new()); 3];
+            answers[member] = Ok(vec![problem]);
+            assert_eq!(describe(&cluster(&[]), answers).stops_writes, expected, "{kind}: {what}");
+        }
     }
 }
