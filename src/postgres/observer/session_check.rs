@@ -6,6 +6,7 @@
 use crate::observer::Observer;
 use crate::observer::hang::wait_for_answer;
 use crate::process::supervisor::{PostmasterHooks, Supervisor};
+use crate::state::ServerState;
 use hathi_dcs::{Deadline, Millis, State, boottime};
 use hathi_model::observation::ServerStatus;
 use hathi_model::problem::{Problem, ProblemKind};
@@ -174,7 +175,8 @@ impl Observer {
             && check.schedule.advance(occasion, boottime())
         {
             let (supervisor, hooks) = (self.supervisor.clone(), self.hooks.clone());
-            let task = check_until_sound(supervisor, hooks, postmaster, check.evidence.clone());
+            let (state, evidence) = (self.server.clone(), check.evidence.clone());
+            let task = check_until_sound(state, supervisor, hooks, postmaster, evidence);
             check.task = Some(tokio::spawn(task));
         }
         check.evidence.lock().refuses_sessions()
@@ -189,6 +191,7 @@ impl Observer {
 
 /// Opens sessions until one finds nothing wrong, and reports each change of the verdict.
 async fn check_until_sound(
+    server: Arc<ServerState>,
     supervisor: Arc<Supervisor>,
     hooks: Arc<PostmasterHooks>,
     postmaster: ProcessId,
@@ -197,6 +200,10 @@ async fn check_until_sound(
     let mut pause = PAUSE;
     loop {
         tokio::time::sleep(pause).await;
+        // A server that stops would log the refused login. The next observation ends this task.
+        if server.state() != State::Running {
+            continue;
+        }
         // While the password changes, the server might log the refusal of the first one that is tried. (PG-591)
         let is_password_changing =
             !supervisor.reachable_settings().superuser.other_passwords.is_empty();

@@ -3,7 +3,7 @@
 //! PostgreSQL takes nearly every failure of the command for a file that is not archived yet, and most commands exit with
 //! the same status in both cases. So the test asks for a file that the archive must have.
 
-use crate::blocking::try_blocking;
+use crate::blocking::{run_blocking, try_blocking};
 use crate::config::last_start::RESTORE_COMMAND;
 use crate::data_dir::atomic_files::list_if_present;
 use crate::process::archiver::{Archiver, expand_with_path};
@@ -11,7 +11,7 @@ use crate::process::subprocess::SubprocessOptions;
 use crate::replication::wal_record::is_segment_name;
 use hathi_dcs::{Deadline, Timeline};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tokio::process::Command;
 
 const OPERATION: &str = "the test of restore_command";
@@ -19,6 +19,19 @@ const OPERATION: &str = "the test of restore_command";
 const FETCH_LIMIT_MS: u64 = 60_000;
 /// The file to which the command writes. PostgreSQL removes files with this prefix after a crash.
 const FETCHED_FILE: &str = "pg_wal/xlogtemp.hathi_probe";
+
+/// Removes the fetched file, also when the test is given up because the role changes.
+struct FetchedFile(PathBuf);
+
+impl Drop for FetchedFile {
+    fn drop(&mut self) {
+        let path = std::mem::take(&mut self.0);
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            // The next test reports a file that cannot be removed.
+            runtime.spawn_blocking(move || hathi_disk::remove(&path).is_ok());
+        }
+    }
+}
 
 impl Archiver {
     /// Fetches the newest complete segment of this standby again, and discards it.
@@ -37,17 +50,14 @@ impl Archiver {
         let segment = try_blocking(OPERATION, prepare).await.map_err(|why| why.to_string())?;
         let Some(segment) = segment else { return Ok(()) };
 
+        let fetched = FetchedFile(settings.data_dir.join(FETCHED_FILE));
         let mut shell = Command::new("sh");
         shell.arg("-c").arg(expand_with_path(&command, &segment, FETCHED_FILE));
         shell.current_dir(&settings.data_dir);
         let by = Deadline::in_ms(FETCH_LIMIT_MS);
         let ended = SubprocessOptions::new(RESTORE_COMMAND).by(by).quiet().run_script(shell).await;
-        let fetched = settings.data_dir.join(FETCHED_FILE);
-        let discard = move || {
-            let has_arrived = fetched.exists();
-            hathi_disk::remove(&fetched).map(|()| has_arrived)
-        };
-        let has_arrived = try_blocking(OPERATION, discard).await.map_err(|why| why.to_string())?;
+        let path = fetched.0.clone();
+        let has_arrived = run_blocking(move || path.exists()).await == Some(true);
         let why = match ended {
             Ok(()) if has_arrived => return Ok(()),
             Ok(()) => "restore_command has written no file".to_owned(),
