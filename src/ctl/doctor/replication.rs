@@ -2,8 +2,8 @@
 
 use super::finding::{Check, Finding};
 use crate::model::cluster_health::{
-    streaming_problems_by_name, synchronous_standbys, vanished_members,
-    vanished_names, working_leader,
+    streaming_problems_by_name, synchronous_standbys, vanished_members, vanished_names,
+    working_leader,
 };
 use crate::model::dynamic_settings;
 use crate::plan;

@@ -189,6 +189,8 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
                 cycle.ports.postgres.set_role(Role::Primary);
                 cycle.pg.role = Role::Primary;
             }
+            // The promotion by an operator may be older than the lock, so each cycle asks. (HA-795)
+            cycle.ports.postgres.report_role_change();
             let again = sync::reconcile::run(cycle).await;
             if !cycle.is_lease_running_out() {
                 write_history(cycle, timeline).await;

@@ -290,11 +290,13 @@ impl Cycle<'_> {
         CycleResult { situation, outcome, lock, pg, view, reasons, command_reply }
     }
 
-    /// Tells the callbacks of a role that this cycle has given to the running server, whatever the cause. A task that
-    /// restarts, stops or promotes the server runs a callback of its own. (HA-795)
+    /// Tells the callbacks of a role that this cycle has given to the running standby. A task that restarts, stops or
+    /// promotes the server runs a callback of its own. A primary is reported only with the leader lock, because its
+    /// callback may take the clients' address from the leader. (HA-795)
     fn report_role_change(&self, observed_role: Role, outcome: &Outcome) {
         let has_task = self.loop_state.task.is_some() || outcome.start.is_some();
-        if self.pg.role != observed_role && self.pg.state == State::Running && !has_task {
+        let is_new_role = self.pg.role != observed_role && self.pg.role != Role::Primary;
+        if is_new_role && self.pg.state == State::Running && !has_task {
             self.ports.postgres.report_role_change();
         }
     }

@@ -86,7 +86,7 @@ pub async fn on_server_running(cycle: &mut Cycle<'_>) -> Decision {
             Ok(()) => election::acquire_lock(cycle).await,
             Err((rule, why)) => {
                 if matches!(cycle.pg.server, ServerStatus::Primary { .. }) {
-                    set_primary_role(cycle);
+                    publish_as_primary(cycle).await;
                 }
                 cycle.add_reason(rule, why);
                 Decision::line(format!("no action. I am ({me})"))
@@ -203,12 +203,13 @@ async fn on_standby_with_lock(cycle: &mut Cycle<'_>) -> Decision {
     give_up_lock(cycle, "HA-131", "released leader key voluntarily", ReleaseCause::Paused)
 }
 
-/// Shows the role of a primary without the leader lock, which an operator may have promoted. (HA-134, HA-795)
-fn set_primary_role(cycle: &mut Cycle<'_>) {
+/// Shows the role of a primary without the leader lock, which an operator may have promoted. (HA-134, INV-30)
+async fn publish_as_primary(cycle: &mut Cycle<'_>) {
     if cycle.pg.role != Role::Primary {
         cycle.ports.postgres.set_role(Role::Primary);
         cycle.pg.role = Role::Primary;
     }
+    leader::detect_missing_promotion_checkpoint(cycle).await;
 }
 
 /// Leaves a second primary alone while another member owns the leader lock. (HA-134)
@@ -216,8 +217,7 @@ async fn on_second_primary(cycle: &mut Cycle<'_>, holder: &hathi_dcs::MemberName
     if is_mutated(Mutation::PauseDemotes) {
         return follower::follow(cycle, holder).await;
     }
-    set_primary_role(cycle);
-    leader::detect_missing_promotion_checkpoint(cycle).await;
+    publish_as_primary(cycle).await;
     cycle.add_reason("HA-134", format!("a primary beside {holder} is left alone in pause"));
     Decision::line(format!("no action. I am ({}), a primary without the lock", cycle.my_name()))
 }

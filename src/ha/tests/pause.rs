@@ -316,23 +316,24 @@ fn following_in_pause() {
     assert!(beside.did(SetRole(Role::Primary)) && beside.fired("HA-134"), "{beside:?}");
 }
 
-/// Proves HA-795: the callbacks hear of a promotion by hand in any state of the lock, and only once.
+/// Proves HA-795: the callbacks hear of a promotion by hand when the member has the leader lock, and not before.
 #[test]
 fn a_promotion_by_hand_is_reported() {
     let abstains = Scenario::leaderless().set(|script| {
         script.view.failover = Some(asks(None, Some("b")));
     });
-    for (why, scene) in [
-        ("it has the lock", Scenario::leader()),
-        ("another member has the lock", Scenario::replica()),
-        ("the lock is free for another member", abstains),
+    for (why, scene, is_reported) in [
+        ("it has the lock", Scenario::leader(), true),
+        ("another member has the lock", Scenario::replica(), false),
+        ("the lock is free for another member", abstains, false),
     ] {
         let mut scene = paused(primary(scene)).set(|script| script.pg.role = Role::Replica);
         let came = scene.cycle();
-        assert!(came.did(SetRole(Role::Primary)) && came.did(ReportRoleChange), "{why}: {came:?}");
-        let came = scene.cycle();
-        assert!(!came.did(ReportRoleChange), "{why}: {came:?}");
+        assert!(came.did(SetRole(Role::Primary)), "{why}: {came:?}");
+        assert_eq!(came.did(ReportRoleChange), is_reported, "{why}: {came:?}");
     }
+    let came = paused(Scenario::leader()).cycle();
+    assert!(came.did(ReportRoleChange), "the role is older than the lock: {came:?}");
 }
 
 /// Proves HA-136: the member record shows the pause.

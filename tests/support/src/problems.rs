@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 use std::collections::BTreeMap;
 
 /// The kinds for which no fault of a machine, a process or the network is a cause.
-const UNRELATED_TO_FAULTS: [&str; 13] = [
+const UNRELATED_TO_FAULTS: [&str; 14] = [
     "disk_space",
     "configuration",
     "parameters",
@@ -12,6 +12,7 @@ const UNRELATED_TO_FAULTS: [&str; 13] = [
     "archive_recovery",
     "wraparound",
     "script",
+    "callback",
     "slot",
     "slot_lost",
     "slot_copy",

@@ -50,7 +50,7 @@ pub async fn offer(
     let is_settled = |view: &ClusterView| {
         view.member(name).is_some() && view.leader_name().is_none_or(|leader| leader == name)
     };
-    let probe = async || cluster.load_view().await.ok().filter(&is_settled);
+    let probe = async || cluster.load_view().await.ok().filter(is_settled);
     let Some(view) = poll(limit_ms, probe).await else {
         console.print_notice(format!(
             "Error: it is not known yet whether {name} will lead; see `hathi ctl explain`, and run this command again"
