@@ -23,6 +23,8 @@ pub struct Consumer {
     waits_since: Option<u64>,
     /// Servers with a usable copy of the slot that did not begin after the consumer's last row. It must stay so.
     copies: BTreeSet<usize>,
+    /// Where the slot began that was created after the operator had accepted a loss. Older copies are moved up to there.
+    accepted_gap_end: u64,
     /// It missed a row, for whatever reason.
     missed: bool,
     /// Its last row when an operator's failover gave the leader lock to a member outside `/sync`.
@@ -38,6 +40,7 @@ impl Default for Consumer {
             received: None,
             waits_since: None,
             copies,
+            accepted_gap_end: 0,
             missed: false,
             before_forced_failover: None,
         }
@@ -49,9 +52,10 @@ impl Consumer {
         self.reads && self.at == Some(node) && slot == CONSUMERS_SLOT
     }
 
-    /// Notes that a primary created the slot anew. If it never had a copy, the next copies begin as late.
-    pub fn note_new_slot(&mut self, node: usize) {
+    /// Notes that a primary created the slot at `begin`. If it never had a copy, the next copies begin as late.
+    pub fn note_new_slot(&mut self, node: usize, begin: u64) {
         if !self.copies.contains(&node) {
+            self.accepted_gap_end = begin;
             self.copies.clear();
         }
     }
@@ -197,7 +201,9 @@ impl World {
     }
 
     fn check_gap(&mut self, node: usize, have: Tip, begin: u64) {
-        if !self.slots.consumer.copies.contains(&node) || self.rows_may_be_missed() {
+        let consumer = &self.slots.consumer;
+        let is_accepted = begin <= consumer.accepted_gap_end;
+        if !consumer.copies.contains(&node) || is_accepted || self.rows_may_be_missed() {
             return self.count("consumers whose slot had not reached the next leader");
         }
         let what = format!(

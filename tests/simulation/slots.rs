@@ -443,7 +443,7 @@ impl World {
         if is_new {
             self.say(node, 95, |_| format!("creates the slot {CONSUMERS_SLOT}"));
             self.check_new_slot(node);
-            self.slots.consumer.note_new_slot(node);
+            self.slots.consumer.note_new_slot(node, end);
         }
         if plan.unsynced.is_some() {
             self.drop_unsynced(node);
