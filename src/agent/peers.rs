@@ -19,6 +19,9 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 
+/// How long a request for a heartbeat goes on after its deadline, in milliseconds.
+const LATE_HEARTBEAT_MS: u64 = 1_000;
+
 /// The port [`Peers`] over HTTP.
 #[derive(Debug)]
 pub struct HttpPeers {
@@ -171,10 +174,13 @@ impl Peers for HttpPeers {
             let (client, scope, url) =
                 (self.heartbeat_client.lock().clone(), self.scope.clone(), endpoint(&url, &path));
             async move {
-                let answer = async {
-                    parse_heartbeat(&client.get(&url?, by).await.ok()?.body, &scope, &name)
-                }
-                .await;
+                // A late request goes on, and leaves its connection to the next one. Otherwise a busy machine that
+                // has missed one round would need a TLS handshake within each later one. (HA-757)
+                let end = Deadline(by.0.plus(LATE_HEARTBEAT_MS));
+                let request = tokio::spawn(async move { client.get(&url?, end).await.ok() });
+                let response = tokio::time::timeout(by.left(), request).await;
+                let response = response.ok().and_then(Result::ok).flatten();
+                let answer = response.and_then(|it| parse_heartbeat(&it.body, &scope, &name));
                 (name, answer)
             }
         };

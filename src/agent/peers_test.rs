@@ -281,3 +281,22 @@ fn a_member_without_a_server_tells_its_wal_and_its_name() {
     };
     assert_eq!(parse_probe(stopped.as_bytes()), Probe::Stopped(expected));
 }
+
+/// Proves HA-757.
+#[tokio::test]
+async fn a_late_heartbeat_is_not_cancelled() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let url = format!("http://{}/patroni", listener.local_addr().expect("an address"));
+    let peers = HttpPeers::new(client(), "batman");
+    let mut answers = peers.heartbeats(vec![("a".into(), url)], None, Deadline::in_ms(0));
+    assert_eq!(answers.next().await, Some(("a".into(), None)));
+    drop(answers);
+    let request = async {
+        let (mut stream, _) = listener.accept().await.expect("a client");
+        let mut request = [0; 14];
+        stream.read_exact(&mut request).await.expect("a request");
+        request
+    };
+    let request = tokio::time::timeout(Duration::from_secs(30), request).await;
+    assert_eq!(request.as_ref(), Ok(b"GET /heartbeat"));
+}

@@ -60,6 +60,8 @@ struct SharedState {
     silent_primary: Option<MemberName>,
     /// The time of the last ping of each member that had missed no answer.
     pinged_at: BTreeMap<MemberName, Millis>,
+    /// The time of the last ping of any member, also of one that had missed an answer.
+    last_ping_at: Option<Millis>,
     /// The last answer of the primary said that the ping of this standby does not count. (HA-700)
     is_ping_refused: bool,
     /// [`run`] has ended, as by a panic.
@@ -78,10 +80,13 @@ impl Heartbeats {
         let (has_lease, has_handed_over) =
             (self.lease.until(now).is_some(), self.lease.has_handed_over());
         let mut state = self.state.lock();
-        if let Some(Ping { from, has_missed: false }) = ping
+        if let Some(Ping { from, has_missed }) = ping
             && state.armed_view.as_ref().is_some_and(|view| view.member(&from).is_some())
         {
-            state.pinged_at.insert(from, now);
+            state.last_ping_at = Some(now);
+            if !has_missed {
+                state.pinged_at.insert(from, now);
+            }
         }
         Heartbeat {
             has_lease,
@@ -144,6 +149,11 @@ impl Heartbeats {
 
     pub(crate) fn has_ended(&self) -> bool {
         self.state.lock().has_ended
+    }
+
+    /// True if a member has reached this agent, however late the answers are. (HA-425)
+    fn is_reached_since(&self, since: Millis) -> bool {
+        self.state.lock().last_ping_at.is_some_and(|at| at >= since)
     }
 
     fn pinged_since(&self, since: Millis) -> Vec<MemberName> {
@@ -227,6 +237,20 @@ mod tests {
             let is_shown = came.done.publishes("no_heartbeats");
             assert_eq!(is_shown, has_ended, "{came:?}");
         }
+    }
+
+    /// Proves HA-422 and HA-425 (which pings count).
+    #[test]
+    fn a_standby_that_misses_answers_still_reaches_the_primary() {
+        let mut view = ClusterView::default();
+        let _ = Scenario::replica().set(|script| view = script.view.clone());
+        let (heartbeats, member) = (Heartbeats::default(), view.members[0].name.clone());
+        heartbeats.state.lock().armed_view = Some(Arc::new(view));
+        heartbeats.answer(Some(Ping { from: "stranger".into(), has_missed: true }), Millis(5));
+        assert!(!heartbeats.is_reached_since(Millis(5)));
+        heartbeats.answer(Some(Ping { from: member, has_missed: true }), Millis(5));
+        assert!(heartbeats.is_reached_since(Millis(5)) && !heartbeats.is_reached_since(Millis(6)));
+        assert!(heartbeats.pinged_since(Millis(0)).is_empty());
     }
 
     /// Proves HA-700: each change starts a cycle, which shows the refusal in the member's record.

@@ -74,8 +74,10 @@ pub async fn watch_standbys(
             FastFailoverMode::On => (unheard_rounds + SILENT_ROUNDS) * round_ms,
             FastFailoverMode::Observe | FastFailoverMode::Off => 0,
         };
-        // If any member is heard, it is more likely that one machine has died: a synchronous standby that led the DCS.
-        if is_isolated != (silence_ms >= ROUNDS * round_ms && heard.is_empty()) {
+        // If any member is heard, it is more likely that this machine is busy, or that one machine has died: a
+        // synchronous standby that led the DCS.
+        let is_reached = heartbeats.is_reached_since(silent_since);
+        if is_isolated != (silence_ms >= ROUNDS * round_ms && !is_reached) {
             is_isolated = !is_isolated;
             ports.publish.report(if is_isolated {
                 HeartbeatEvent::Isolated

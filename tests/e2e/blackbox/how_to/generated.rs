@@ -68,6 +68,7 @@ async fn sessions_outlast_a_replacement_and_a_stall() {
     join_all(clients.iter().map(|client| client.start(&machines))).await;
     let ended = || join_all(clients.iter().map(|client| client.writes_on(&machines, "10.0.0.1")));
     let before = ended().await;
+    machines.run(4, "runuser -u haproxy -- test -w /run/haproxy/admin.sock").await;
     for event in [
         "systemctl kill --kill-who=main -s USR2 hathi@main",
         "kill -STOP $(cat /run/main.pid); sleep 3; kill -CONT $(cat /run/main.pid)",
