@@ -27,8 +27,9 @@ pub struct Consumer {
     accepted_gap_end: u64,
     /// It missed a row, for whatever reason.
     missed: bool,
-    /// Its last row when an operator's failover gave the leader lock to a member outside `/sync`.
-    before_forced_failover: Option<Tip>,
+    /// Its last row, if the next leader need not have it: an operator's failover gave the leader lock to a member outside
+    /// `/sync`, or strict mode kept only members in `/sync` that were gone.
+    unprotected: Option<Tip>,
 }
 
 impl Default for Consumer {
@@ -42,7 +43,7 @@ impl Default for Consumer {
             copies,
             accepted_gap_end: 0,
             missed: false,
-            before_forced_failover: None,
+            unprotected: None,
         }
     }
 }
@@ -69,7 +70,7 @@ impl Consumer {
 
     /// Notes that an operator accepts the loss of the rows that were received so far.
     pub fn note_forced_failover(&mut self) {
-        self.before_forced_failover = self.received;
+        self.unprotected = self.received;
     }
 
     /// Notes that the server's copy of the slot went for a good reason.
@@ -139,6 +140,9 @@ impl World {
         };
         let received = self.wal.place(tip, end.max(have.lsn));
         self.slots.consumer.received = Some(received);
+        if received.lsn > have.lsn && self.keeps_only_gone_voters() {
+            self.slots.consumer.unprotected = Some(received);
+        }
         self.slots.consumer.copies.insert(node);
         self.confirm(node, received);
         if tip.lsn > received.lsn + USUAL_LAG {
@@ -146,6 +150,13 @@ impl World {
         } else {
             self.slots.consumer.waits_since = None;
         }
+    }
+
+    /// True if commits wait for members that are gone. Consumers do not wait for those. (PG-570)
+    fn keeps_only_gone_voters(&self) -> bool {
+        let is_gone = |voter| !self.store.members.contains_key(voter);
+        self.base.synchronous.strict
+            && self.record().is_some_and(|record| record.voters.iter().all(is_gone))
     }
 
     /// Says what the consumer has, for the end of a transcript; `None`: there is none.
@@ -187,8 +198,8 @@ impl World {
     /// cannot happen. Otherwise the rows were lost, as every commit of the last moment may be.
     fn check_lead(&mut self, node: usize, have: Tip, shared: Tip) {
         let listed = self.slots.logical == LogicalSlots::Synchronized && self.is_synchronous();
-        let is_forced = self.slots.consumer.before_forced_failover == Some(have);
-        if !listed || is_forced || self.rows_may_be_missed() {
+        let is_unprotected = self.slots.consumer.unprotected == Some(have);
+        if !listed || is_unprotected || self.rows_may_be_missed() {
             return self.count("consumers ahead of the next leader");
         }
         let what = format!(
