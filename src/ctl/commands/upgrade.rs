@@ -177,7 +177,7 @@ fn obstacles(upgrade: &Upgrade, view: &ClusterView) -> Vec<String> {
                 if check.obstacles.is_empty()
                     && of_leader.is_some_and(|it| it.obstacles.is_empty() && it.has_checksums != check.has_checksums)
                 {
-                    obstacles.push(format!("{name}: its data checksums differ from the leader's: run `hathi ctl reinit --full` for it"));
+                    obstacles.push(format!("{name}: its data checksums differ from the leader's: run `hathi ctl reinit CLUSTER {name} --full`"));
                 }
             }
             Some(_) | None => obstacles.push(format!(
@@ -248,7 +248,12 @@ impl OperationRequest for NewUpgrade {
             [obstacles(upgrade, view), consumers::upgrade_obstacles(upgrade, view)].concat();
         driver.console.set_json_field("upgrade", json!(upgrade));
         if !found.is_empty() {
-            found.iter().for_each(|obstacle| driver.console.print_line(format!("  {obstacle}")));
+            // Neither the record nor the view has the name of the cluster.
+            let reinit = format!("reinit {}", driver.cluster.name);
+            for obstacle in &found {
+                let obstacle = obstacle.replace("reinit CLUSTER", &reinit);
+                driver.console.print_line(format!("  {obstacle}"));
+            }
             return Err(CtlError::refused(
                 "the cluster cannot be upgraded until the above is fixed; nothing was changed",
             ));
