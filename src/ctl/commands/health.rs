@@ -25,8 +25,10 @@ pub(super) enum Health {
     Healthy,
     /// It accepts writes, but something that protects it is missing.
     Degraded,
-    /// It accepts no writes.
+    /// No member has the leader lock.
     NoLeader,
+    /// A member has the leader lock, and no write is possible. (CTL-788)
+    NoWrites,
     /// The DCS does not tell.
     Unknown,
 }
@@ -36,7 +38,7 @@ impl Health {
         match self {
             Self::Healthy => 0,
             Self::Degraded => 1,
-            Self::NoLeader => 2,
+            Self::NoLeader | Self::NoWrites => 2,
             Self::Unknown => 3,
         }
     }
@@ -59,7 +61,7 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
             let reported =
                 reported_problem::of_cluster(context, &view, reported_problem::LONG_TIMEOUT).await;
             if reported.stops_writes {
-                health = Health::NoLeader;
+                health = Health::NoWrites;
             }
             // The records promise too much while a member is dead and its record has not expired. (CTL-789)
             let is_in_doubt = reported.stops_writes || !reported.silent.is_empty();
@@ -91,7 +93,7 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
     console.set_json_field("findings", findings);
     Ok(match health {
         Health::Healthy => Outcome::Done,
-        Health::Degraded | Health::NoLeader | Health::Unknown => {
+        Health::Degraded | Health::NoLeader | Health::NoWrites | Health::Unknown => {
             Outcome::Finding(health.exit_code())
         }
     })
@@ -106,7 +108,8 @@ pub(super) fn assess_health(
         .then(|| format!("{}; {}", survival.summary, survival.advice));
     if let Err(why) = working_leader(view) {
         let findings = std::iter::once(why).chain(vanished_members(view)).chain(risk).collect();
-        return (Health::NoLeader, findings);
+        let health = if view.is_unlocked() { Health::NoLeader } else { Health::NoWrites };
+        return (health, findings);
     }
     let mut findings = streaming_problems(view);
     findings.extend(vanished_members(view));
@@ -121,7 +124,7 @@ pub(super) fn assess_health(
     let is_leader_gone =
         view.store.as_ref().zip(view.leader_name()).is_some_and(|(store, it)| store.is_lost(it));
     let health = if is_leader_gone || (survival.is_at_risk && survival.lost.is_empty()) {
-        Health::NoLeader
+        Health::NoWrites
     } else if findings.is_empty() {
         Health::Healthy
     } else {
@@ -132,7 +135,8 @@ pub(super) fn assess_health(
 
 /// Returns the sentence on the failures that a cluster with a leader survives, unless it is among the findings. (CTL-781)
 pub(super) fn survival_note(health: Health, survival: &SurvivalDocument) -> Option<&str> {
-    (health != Health::NoLeader && !survival.is_at_risk).then_some(survival.summary.as_str())
+    let accepts_writes = !matches!(health, Health::NoLeader | Health::NoWrites);
+    (accepts_writes && !survival.is_at_risk).then_some(survival.summary.as_str())
 }
 
 /// Returns a sentence about a healthy cluster.
@@ -190,7 +194,7 @@ mod tests {
         ] {
             let view = complete_cluster(&changes);
             let (health, findings) = assess_health(&view, &SurvivalDocument::of(&view));
-            assert_eq!(health, Health::NoLeader, "{findings:?}");
+            assert_eq!(health, Health::NoWrites, "{findings:?}");
         }
     }
 

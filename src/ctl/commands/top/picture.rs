@@ -67,10 +67,8 @@ fn header_line(state: &TopState, health: Health) -> Line<'static> {
         (Some(_), _) => ("out of date".to_owned(), Color::Red),
         (None, Health::Healthy) => (health::summary(&state.view), Color::Green),
         (None, Health::Degraded) => ("degraded".to_owned(), Color::Yellow),
-        (None, Health::NoLeader) if state.view.is_unlocked() => {
-            ("no leader".to_owned(), Color::Red)
-        }
-        (None, Health::NoLeader) => ("no writes".to_owned(), Color::Red),
+        (None, Health::NoLeader) => ("no leader".to_owned(), Color::Red),
+        (None, Health::NoWrites) => ("no writes".to_owned(), Color::Red),
         (None, Health::Unknown) => ("unknown".to_owned(), Color::Red),
     };
     Line::from(vec![state.cluster.clone().bold(), "   ".into(), text.fg(colour)])
