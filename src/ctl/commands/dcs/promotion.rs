@@ -6,7 +6,7 @@ use crate::commands::switchover::send_and_report;
 use crate::connection::{Cluster, Context};
 use crate::model::dynamic_settings;
 use crate::outcome::{CtlError, Outcome};
-use hathi_dcs::{ClusterView, Failover, MemberName};
+use hathi_dcs::{ClusterView, Failover, MemberName, Role, State};
 use hathi_ha::survival::{Forecast, forecast};
 use hathi_model::command::SwitchoverRequest;
 
@@ -31,6 +31,16 @@ pub fn has_every_commit(view: &ClusterView, name: &MemberName) -> bool {
     is_synchronous || view.leader_name() == Some(name)
 }
 
+/// True if the survivor has the leader lock, or if the lock is free and the survivor runs as a standby. The forecast
+/// counts no other member, although one that starts, or that still runs as a primary, may lead a moment later. (CTL-800)
+fn is_settled(view: &ClusterView, name: &MemberName) -> bool {
+    let Some(member) = view.member(name) else { return false };
+    let is_standby = member.data.state == Some(State::Running)
+        && matches!(member.data.role, Some(Role::Replica | Role::StandbyLeader))
+        && member.data.lsn().is_some();
+    view.leader_name().map_or(is_standby, |leader| leader == name)
+}
+
 /// Tells whether the survivor `name` will lead, and otherwise promotes it if the operator agrees. (CTL-800)
 pub async fn offer(
     context: &Context<'_>,
@@ -47,10 +57,7 @@ pub async fn offer(
         console.print_line(format!("Waiting for the leader lock of {leader} to expire"));
     }
     let limit_ms = dynamic_settings::timing(&view).ttl_ms() + CHANGE_LIMIT_MS;
-    let is_settled = |view: &ClusterView| {
-        view.member(name).is_some() && view.leader_name().is_none_or(|leader| leader == name)
-    };
-    let probe = async || cluster.load_view().await.ok().filter(is_settled);
+    let probe = async || cluster.load_view().await.ok().filter(|view| is_settled(view, name));
     let Some(view) = poll(limit_ms, probe).await else {
         console.print_notice(format!(
             "Error: it is not known yet whether {name} will lead; see `hathi ctl explain`, and run this command again"
@@ -93,6 +100,23 @@ mod tests {
     use super::*;
     use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
+
+    /// Proves CTL-800 (the wait).
+    #[test]
+    fn a_survivor_that_starts_is_not_judged() {
+        for (leader, state, role, expected) in [
+            (None, "running", "replica", true),
+            (None, "starting", "replica", false),
+            (None, "running", "primary", false),
+            (Some("p1"), "running", "replica", false),
+            (Some("p2"), "starting", "primary", true),
+        ] {
+            let record = json!({"state": state, "role": role, "xlog_location": 5});
+            let lock = leader.map(serde_json::Value::from);
+            let view = cluster(&[("leader", lock), ("members/p2", Some(record))]);
+            assert_eq!(is_settled(&view, &"p2".into()), expected, "{leader:?} {state} {role}");
+        }
+    }
 
     /// Proves CTL-801.
     #[test]
