@@ -40,7 +40,7 @@ pub async fn run(
     // The last search for a reason: the kind of the wait, when the search ended, and its result.
     let mut searched: Option<(ProblemKind, Instant, Option<String>)> = None;
     let mut gone_members = GoneMembers::default();
-    let mut silent_since = None;
+    let (mut silent_since, mut ineligible_since) = (None, None);
     loop {
         if reading.is_empty() && Instant::now() >= next_read {
             let postgres = postgres.clone();
@@ -78,10 +78,7 @@ pub async fn run(
         problems.extend(crate::namesakes::problem(&latest, hathi_dcs::boottime()));
         problems.extend(latest.certificate_problem.clone());
         problems.extend(latest.status.missing_slots.clone());
-        let lacks_tablespace = latest.postgres.storage.missing_tablespace.is_some();
-        let ineligible =
-            |why: &String| Problem::ineligible(why, lacks_tablespace, latest.status.is_diverged);
-        problems.extend(latest.status.ineligible.iter().map(ineligible));
+        problems.extend(ineligible_problem(&mut ineligible_since, &latest));
         if let Some(mut wait) = latest.status.overdue.clone() {
             searched.take_if(|(kind, at, _)| *kind != wait.kind || at.elapsed() > REASON_INTERVAL);
             if searched.is_none() {
@@ -118,6 +115,18 @@ fn omit_short_silence(problems: &mut Vec<Problem>, since: &mut Option<Millis>, l
     }
 }
 
+/// Returns the problem `ineligible`. A standby that begins to stream during a cycle can seem to have lost WAL, because the
+/// view is younger than its position, so a later cycle must confirm a loss. `since`: the observation of the first cycle
+/// that found the member ineligible. (HA-803)
+fn ineligible_problem(since: &mut Option<Millis>, latest: &Snapshot) -> Option<Problem> {
+    let status = &latest.status;
+    *since = status.ineligible.is_some().then_some(since.unwrap_or(status.observed_at));
+    let why = status.ineligible.as_ref()?;
+    let lacks_tablespace = latest.postgres.storage.missing_tablespace.is_some();
+    let is_certain = lacks_tablespace || status.is_diverged || *since != Some(status.observed_at);
+    is_certain.then(|| Problem::ineligible(why, lacks_tablespace, status.is_diverged))
+}
+
 /// Shows a problem without the monitor, which may be the task that has ended.
 pub fn show(publisher: &Publisher, problem: Problem) {
     log_changes(&[], std::slice::from_ref(&problem));
@@ -143,6 +152,27 @@ fn log_changes(before: &[Problem], now: &[Problem]) {
 mod tests {
     use super::*;
     use hathi_model::observation::Observation;
+
+    /// Proves HA-803.
+    #[test]
+    fn a_second_cycle_must_confirm_a_loss_of_wal() {
+        let mut latest = Snapshot::new("a".into(), "demo", Observation::default());
+        let mut since = None;
+        for (at, is_ineligible, is_diverged, is_reported) in [
+            (1, true, false, false),
+            (1, true, false, false),
+            (2, false, false, false),
+            (3, true, false, false),
+            (4, true, false, true),
+            (5, false, false, false),
+            (6, true, true, true),
+        ] {
+            let status = Arc::make_mut(&mut latest.status);
+            (status.observed_at, status.is_diverged) = (Millis(at), is_diverged);
+            status.ineligible = is_ineligible.then(|| "why".to_owned());
+            assert_eq!(ineligible_problem(&mut since, &latest).is_some(), is_reported, "{at}");
+        }
+    }
 
     /// Proves PG-994.
     #[test]
