@@ -1,5 +1,6 @@
 //! A paused cluster, in which the operator is responsible for PostgreSQL.
 
+use super::faults::{execute, leads, prepare, start};
 use super::{TTL, cluster, options};
 use hathi_process::stat;
 use hathi_test_support::process::{alive, ends_with_its_parent, signal_pid};
@@ -136,6 +137,35 @@ pub async fn only_a_named_candidate_in_pause(store: Store) {
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
     check::same_rows_everywhere(&cluster).await;
+}
+
+/// The operator stops the primary and promotes the standby. A callback may move the clients' address, so it must run.
+///
+/// Proves HA-795 and PG-975 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promotion_by_hand_runs_the_callback() {
+    let mut cluster = prepare(2, json!({})).await;
+    let calls = cluster.nodes[1].dir.join("calls");
+    let script = format!("sh -c 'echo $1 $2 >> {}' x", calls.display());
+    cluster.change_file(1, |file| {
+        file["postgresql"]["callbacks"] = json!({"on_start": script, "on_role_change": script});
+    });
+    start(&mut cluster).await;
+    set_pause(&cluster, 0, true).await;
+    for i in 0..2 {
+        cluster.decides_in_pause(i, true).await;
+    }
+    let postmaster = cluster.nodes[0].postmaster().expect("it runs");
+    signal_pid(postmaster, Signal::INT);
+    let has_ended = || async { if alive(postmaster) { Err("it runs".to_owned()) } else { Ok(()) } };
+    cluster.wait("the end of the primary", has_ended).await;
+    execute(&cluster, 1, "SELECT pg_promote()").await;
+    leads(&cluster, 1).await;
+    let is_told = || async {
+        let told = std::fs::read_to_string(&calls).unwrap_or_default();
+        if told.ends_with("on_role_change primary\n") { Ok(()) } else { Err(told) }
+    };
+    cluster.wait("the callback of the new primary", is_told).await;
 }
 
 /// The postmaster's parent, which is a guard, is killed in pause. PostgreSQL goes on, and is still the same
