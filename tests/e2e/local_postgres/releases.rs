@@ -118,7 +118,12 @@ async fn one_release(major: u32, programs: &Path) {
         .output()
         .unwrap();
     let tool = control_file::parse_tool_output(&String::from_utf8_lossy(&tool.stdout));
-    assert_eq!(control_file::parse(&bytes), tool, "the file of {major} and its pg_controldata");
+    let mut own = control_file::parse(&bytes);
+    // The tool prints this time in the words of the locale, so the agent does not read it there.
+    let written_at = own.as_mut().unwrap().checkpoint_time.take().unwrap();
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs().cast_signed();
+    assert!((now - 3600..=now).contains(&written_at), "{written_at} on {major}");
+    assert_eq!(own, tool, "the file of {major} and its pg_controldata");
     // The release after the last known one has a version number of its own.
     bytes[8..12].copy_from_slice(&4200_u32.to_ne_bytes());
     std::fs::write(&file, &bytes).unwrap();
