@@ -185,7 +185,11 @@ mod tests {
         let strict = json!({"synchronous_mode": true, "synchronous_mode_strict": true, "synchronous_cross_site": "remote_only"});
         assert_findings(
             &check(["a", "a", "b"], strict.clone(), voters("p3", 0), &[]),
-            &[(Good, "cannot be seen from here"), (Warning, "site b")],
+            &[(Warning, "commits on p3 wait in strict mode"), (Warning, "site b")],
+        );
+        assert_findings(
+            &check(["a", "a", "b"], priority, voters("p3", 0), &[]),
+            &[(Good, "cannot be seen from here"), (Good, "site b")],
         );
         assert_findings(&check(["", "", ""], json!({}), json!({}), &own), &[]);
         assert_findings(
