@@ -44,7 +44,7 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: "The counter {{ $labels.counter }} of {{ $labels.scope }} is close to a wraparound, which stops writes"
-      runbook_url: file:///usr/share/doc/hathi/docs/problems.md#wraparound
+      runbook_url: file:///usr/share/doc/hathi/docs/problems.md
   - alert: HathiSurvivesNoFailure
     # A single node is silent, a pause has an alert of its own, and a switchover or a restart is shorter than the wait.
     expr: max by (scope) (hathi_failures_survived) == 0 and on (scope) count by (scope) (patroni_version) > 1 unless on (scope) patroni_is_paused == 1
