@@ -16,6 +16,7 @@ use crate::model::{dynamic_settings, schedule};
 use crate::operations::selection;
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::member_status::fetch_status;
+use crate::reports::reported_problem;
 use chrono::{DateTime, Local, Utc};
 use futures::future::{join, join_all};
 use hathi_dcs::{ClusterView, Member, MemberName};
@@ -63,9 +64,12 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
         .await?;
     let console = context.console;
     if !arguments.if_lost.is_empty() {
-        let loss = loss::Loss::of(&cluster.load_view().await?, &arguments.if_lost)
+        let view = cluster.load_view().await?;
+        let loss = loss::Loss::of(&view, &arguments.if_lost)
             .map_err(|why| CtlError::refused(format!("--if-lost: {why}")))?;
-        for line in loss.lines() {
+        let reported =
+            reported_problem::of_cluster(context, &view, reported_problem::SHORT_TIMEOUT).await;
+        for line in loss.lines().into_iter().chain(loss.doubt(&view, &reported.silent)) {
             console.print_line(line);
         }
         console.set_json_field("if_lost", loss.document());

@@ -63,6 +63,8 @@ pub fn streaming_problems_by_name(view: &ClusterView) -> Vec<(&MemberName, Strin
         if data.replication_state.as_deref() != Some("streaming") {
             let state = data.state.map_or("unknown", State::as_str);
             let state = data.replication_state.as_deref().unwrap_or(state);
+            let is_gone = view.store.as_ref().is_some_and(|store| store.is_lost(name));
+            let state = if is_gone { "gone" } else { state };
             let progress = data.copy_progress.as_ref().map(copy_progress::describe);
             let upgrade =
                 OperationKind::awaited_by(data).filter(|it| *it == OperationKind::Upgrade);
@@ -294,6 +296,10 @@ pub(crate) mod tests {
                 "p4 does not stream (state: in archive recovery)",
             ]
         );
+        let store = json!({"servers": [{"name": "p2", "is_voter": true, "gone_since": 1}]});
+        let dead =
+            cluster(&[("members/p2", Some(json!({"state": "running"}))), ("store", Some(store))]);
+        assert_eq!(streaming_problems(&dead), ["p2 does not stream (state: gone)"]);
         let progress = json!({"copied_bytes": 1, "total_bytes": 4, "remaining_seconds": 30});
         let copy = json!({"state": "creating replica", "copy_progress": progress});
         assert_eq!(

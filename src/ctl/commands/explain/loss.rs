@@ -46,6 +46,17 @@ impl Loss {
         lines
     }
 
+    /// Returns a warning if the forecast counts on members that do not answer. (CTL-789)
+    pub fn doubt(&self, view: &ClusterView, silent: &[String]) -> Option<String> {
+        let is_counted_on = |name: &&str| {
+            let name = MemberName::from(*name);
+            !self.lost.contains(&name) && !view.store.as_ref().is_some_and(|it| it.is_lost(&name))
+        };
+        let names: Vec<&str> = silent.iter().map(String::as_str).filter(is_counted_on).collect();
+        (!names.is_empty() && !matches!(self.forecast, Forecast::Outage(_)))
+            .then(|| format!("This may no longer be true: no answer from {}", names.join(", ")))
+    }
+
     /// Returns the field `if_lost` of `--json`.
     pub fn document(&self) -> Value {
         let lost = &self.lost;
@@ -77,6 +88,15 @@ fn describe_unknown(view: &ClusterView, machines: &[MemberName], name: &str) -> 
 mod tests {
     use super::*;
     use crate::model::cluster_health::tests::complete_cluster;
+
+    /// Proves CTL-789 (`--if-lost`).
+    #[test]
+    fn a_silent_member_puts_a_forecast_in_doubt() {
+        let view = complete_cluster(&[]);
+        let loss = Loss::of(&view, &["p2".to_owned()]).unwrap();
+        assert_eq!(loss.doubt(&view, &["p2".to_owned()]), None);
+        assert!(loss.doubt(&view, &["p1".to_owned()]).unwrap().ends_with("no answer from p1"));
+    }
 
     fn loss(names: &[&str]) -> Result<Loss, String> {
         let mut view = complete_cluster(&[]);
