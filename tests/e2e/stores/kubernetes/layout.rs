@@ -222,7 +222,7 @@ async fn pods_are_labelled() {
     assert!(why.contains(r#"no Pod "ghost" in namespace "default""#), "{why}");
 }
 
-/// Proves DCS-747: a role label and an address that somebody has removed or changed are put right, although neither the
+/// Proves DCS-747: a role label and an address that were removed or changed are written again, although neither the
 /// record nor the owner of the lock changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn label_and_address_are_put_right() {
