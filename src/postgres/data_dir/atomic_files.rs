@@ -38,6 +38,8 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 
 /// As [`replace_if_changed`], for a secret outside of the data directory. The secret only ever reaches a file that
 /// is private to this user; otherwise the error names the file and what is wrong with it. (PG-660)
+///
+/// The new file is not synced. Commits wait while a standby changes its upstream, and each use writes the file again. (PG-763)
 pub fn replace_secret(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut old = Vec::new();
     let read = private_file::open(path, File::options().read(true))
@@ -45,7 +47,8 @@ pub fn replace_secret(path: &Path, content: &[u8]) -> io::Result<()> {
     if read.is_ok() && old == content {
         return Ok(());
     }
-    match hathi_disk::replace(path, content, 0o600) {
+    let mut new = hathi_disk::NewFile::new(path);
+    match new.write(content, 0o600).and_then(|_| new.rename()) {
         Err(why)
             if why.kind() == io::ErrorKind::PermissionDenied && path.symlink_metadata().is_ok() =>
         {

@@ -25,8 +25,8 @@ const STRICT_NAMES: &str = "__patroni_strict_sync_replica_placeholder__";
 const FAILURE_REPORT_MS: u64 = 15_000;
 /// Time before its deadline at which the wait for a value ends, so that the last query still has an answer.
 const LAST_LOOK: Duration = Duration::from_millis(200);
-/// Time between two questions over the long-lived session, while a new login has not shown the value.
-const OLD_SESSION_INTERVAL: Duration = Duration::from_millis(200);
+/// Time that the long-lived session has to show the value before a new login is tried, and its pause after an error.
+const OLD_SESSION_DELAY: Duration = Duration::from_millis(100);
 
 /// The component that sets the parameter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -124,6 +124,7 @@ impl ConfigFiles {
     async fn has_standby_names(&self, names: Option<&str>, by: Deadline) -> bool {
         let target = self.supervisor.reachable_settings().replication_target();
         let wait = async {
+            tokio::time::sleep(OLD_SESSION_DELAY).await;
             let mut link = ReplicationConnection::open(&target, by).await.ok()?;
             link.is_in_recovery(by).await.ok().filter(|is| *is)?;
             while names.is_some() && Some(&*link.show(PARAMETER, by).await.ok()?) != names {
@@ -131,15 +132,18 @@ impl ConfigFiles {
             }
             Some(())
         };
-        // A lock on `pg_authid` blocks that login, too. The long-lived session is older than the lock.
+        // The long-lived session needs no login, which takes time, and which a lock on `pg_authid` blocks. (PG-762)
         let by_old_session = async {
             loop {
-                tokio::time::sleep(OLD_SESSION_INTERVAL).await;
-                let Ok(row) = self.monitor.query_row(by).await else { continue };
+                let Ok(row) = self.monitor.query_row(by).await else {
+                    tokio::time::sleep(OLD_SESSION_DELAY).await;
+                    continue;
+                };
                 let is_standby = matches!(row.server, ServerStatus::Standby(_));
                 if !is_standby || names.is_none_or(|names| row.replication.names == names) {
                     return is_standby;
                 }
+                tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
         tokio::select! {

@@ -21,6 +21,8 @@ use tokio_postgres::error::SqlState;
 /// Time limit in milliseconds. A local answer takes a millisecond; a server that is too busy is not waited
 /// for.
 const QUERY_LIMIT_MS: u64 = 500;
+/// Time limit in milliseconds for the search for history files. After it the server is asked.
+const HISTORY_LIMIT_MS: u64 = 50;
 /// Time after which a monitoring query without an answer may be waiting for a lock.
 const LOCK_SUSPICION_DELAY: Duration = Duration::from_millis(400);
 /// The same after a query that did wait. Another member gives this one half a second to tell its position.
@@ -150,22 +152,30 @@ impl Monitor {
     /// Corrects the timeline in the row of a standby whose WAL receiver does not report one.
     async fn complete_timeline(&self, mut row: MonitoringRow, by: Deadline) -> MonitoringRow {
         let ServerStatus::Standby(standby) = &mut row.server else { return row };
-        let replayed = match row.received_timeline {
-            Some(_) => None,
-            // Even this login waits for a lock on `pg_authid`, and the row must still be in time.
-            None => {
-                let limit = (by.left() * 2 / 3).min(Duration::from_millis(QUERY_LIMIT_MS));
-                tokio::time::timeout(limit, self.replayed_timeline(by)).await.ok().flatten()
-            }
-        };
-        let reported = row.received_timeline.max(replayed);
         let started = &row.details.postmaster_start_time;
-        let known = update_known_timeline(&mut self.last_known.lock().timeline, started, reported);
+        let remember = |reported: Option<Timeline>| {
+            update_known_timeline(&mut self.last_known.lock().timeline, started, reported)
+        };
+        let known = remember(row.received_timeline);
         if row.received_timeline.is_none() {
             // Received WAL may not be replayed yet, and replayed WAL may come from an archive.
             standby.timeline = standby.timeline.max_known(known);
+            if self.may_have_later_timeline(standby.timeline, by).await {
+                // Even this login waits for a lock on `pg_authid`, and the row must still be in time.
+                let limit = (by.left() * 2 / 3).min(Duration::from_millis(QUERY_LIMIT_MS));
+                let replayed = tokio::time::timeout(limit, self.replayed_timeline(by)).await;
+                standby.timeline = standby.timeline.max_known(remember(replayed.ok().flatten()));
+            }
         }
         row
+    }
+
+    /// False if the replay cannot have gone beyond this timeline. PostgreSQL keeps the history file of the timeline towards
+    /// which it recovers in `pg_wal`, also if the file came from an archive. (PG-761)
+    async fn may_have_later_timeline(&self, timeline: Timeline, by: Deadline) -> bool {
+        let by = by.earlier(Deadline::in_ms(HISTORY_LIMIT_MS));
+        let read = self.data_dir.read_wal(by, move |wal| wal_end::later_timeline(wal, timeline));
+        read.await.is_none_or(|later| later.is_some())
     }
 }
 
