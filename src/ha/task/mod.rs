@@ -133,5 +133,10 @@ async fn promote(context: &TaskContext) -> TaskOutcome {
     let by = Deadline(
         ports.clock.now().plus(ports.configuration.settings().timing.loop_wait_ms().max(10_000)),
     );
-    task_outcome(ports.postgres.promote(by).await)
+    let promoted = ports.postgres.promote(by).await;
+    if promoted.is_ok() {
+        // The HA loop gets the report only after its cycle, which may be waiting for the DCS. (HA-882)
+        ports.routers.show_server().await;
+    }
+    task_outcome(promoted)
 }

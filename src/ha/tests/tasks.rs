@@ -153,10 +153,11 @@ fn what_reinitialize_does() {
 }
 
 /// Proves HA-101 (the order, and that a refusal promotes nothing), HA-162 (the lease ended meanwhile).
+/// Proves HA-882.
 #[test]
 fn what_a_promotion_does() {
     let (outcome, done) = Scenario::leader().perform(Task::Promote);
-    assert_eq!((outcome, done), (TaskOutcome::Done, vec![PrePromote, Promote]));
+    assert_eq!((outcome, done), (TaskOutcome::Done, vec![PrePromote, Promote, ShowServer]));
     let refuses = || PgError::Failed { what: "pre_promote", why: "exit status 1".into() };
     let (outcome, done) =
         Scenario::leader().set(|script| script.pre_promote = Err(refuses())).perform(Task::Promote);
