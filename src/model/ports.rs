@@ -326,6 +326,15 @@ pub trait Postgres: Send + Sync {
         by: Deadline,
     ) -> Result<SourceHistory, PgError>;
 
+    /// Does the same for a source that is expected to be a primary. While it is in recovery, the answer is held back, but not
+    /// beyond `until`. (PG-760)
+    async fn history_after_promotion(
+        &self,
+        source: &Upstream,
+        until: Deadline,
+        by: Deadline,
+    ) -> Result<SourceHistory, PgError>;
+
     /// True if this server archives its WAL: `archive_mode` and a command are set, or cannot be read. (HA-116)
     async fn archives(&self, by: Deadline) -> bool;
 

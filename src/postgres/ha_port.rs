@@ -4,7 +4,7 @@ use crate::data_dir::cluster_notes::{OperationsNote, RECORDS_FILE, write_note};
 use crate::server::LocalPostgres;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
-use hathi_dcs::{Deadline, Role, State, Timeline};
+use hathi_dcs::{Deadline, Role, State, Timeline, boottime};
 use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
 use hathi_model::effects::{
@@ -20,7 +20,7 @@ use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, 
 #[async_trait]
 impl Postgres for LocalPostgres {
     async fn observe(&self, by: Deadline) -> Observation {
-        self.observer.observe_server(by).await
+        timed("observe", self.observer.observe_server(by)).await
     }
 
     async fn control(&self, by: Deadline) -> Option<ControlData> {
@@ -86,7 +86,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn set_slots(&self, plan: &SlotPlan, by: Deadline) -> Result<(), PgError> {
-        self.slots.apply_plan(plan, by).await
+        timed("slots", self.slots.apply_plan(plan, by)).await
     }
 
     async fn read_logical_slots(
@@ -118,7 +118,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn local_end(&self, by: Deadline) -> Option<LocalEnd> {
-        self.rewinder.end_of_local_wal(by).await
+        timed("end of the own WAL", self.rewinder.end_of_local_wal(by)).await
     }
 
     async fn source_history(
@@ -126,7 +126,16 @@ impl Postgres for LocalPostgres {
         source: &Upstream,
         by: Deadline,
     ) -> Result<SourceHistory, PgError> {
-        self.rewinder.query_source_history(source, by).await
+        timed("history of the source", self.rewinder.query_source_history(source, by)).await
+    }
+
+    async fn history_after_promotion(
+        &self,
+        source: &Upstream,
+        until: Deadline,
+        by: Deadline,
+    ) -> Result<SourceHistory, PgError> {
+        timed("history of the leader", self.rewinder.query_promoted_source(source, until, by)).await
     }
 
     fn report_role_change(&self) {
@@ -202,7 +211,7 @@ impl Postgres for LocalPostgres {
         {
             self.supervisor.hasten_consistency(source.clone());
         }
-        self.starter.start_server(how, by).await
+        timed("start", self.starter.start_server(how, by)).await
     }
 
     async fn prepare_stop(&self, how: &StopRequest) {
@@ -221,7 +230,12 @@ impl Postgres for LocalPostgres {
     }
 
     async fn promote(&self, by: Deadline) -> Result<(), PgError> {
-        self.promoter.promote_server(by).await
+        timed("promote", self.promoter.promote_server(by)).await?;
+        if tracing::enabled!(target: "hathi::step", tracing::Level::DEBUG) {
+            let monitor = self.monitor.clone();
+            tokio::spawn(async move { monitor.log_first_standby().await });
+        }
+        Ok(())
     }
 
     async fn recover_in_single_user_mode(&self) -> Result<(), PgError> {
@@ -246,5 +260,13 @@ async fn with_deadline<T>(
     let left = by.left();
     let waited_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
     let late = Err(PgError::TimedOut { what, waited_ms });
-    tokio::time::timeout(left, work).await.unwrap_or(late)
+    timed(what, tokio::time::timeout(left, work)).await.unwrap_or(late)
+}
+
+/// Runs one step of a change of the leader, and logs its duration at its end. (PG-764)
+async fn timed<T>(step: &'static str, work: impl Future<Output = T>) -> T {
+    let began = boottime();
+    let result = work.await;
+    tracing::debug!(target: "hathi::step", "{step} took {} ms", boottime().since(began));
+    result
 }

@@ -551,6 +551,20 @@ impl Postgres for AgentPorts {
         asked.await
     }
 
+    async fn history_after_promotion(
+        &self,
+        source: &Upstream,
+        until: Deadline,
+        by: Deadline,
+    ) -> Result<SourceHistory, PgError> {
+        loop {
+            let history = self.source_history(source, by).await?;
+            if !history.in_recovery || self.local_now() >= until.0 {
+                return Ok(history);
+            }
+        }
+    }
+
     async fn check_restore(&self, _: &str, _: Option<&RestoreTarget>, _: Deadline) -> RestoreCheck {
         RestoreCheck::Ready { old_data: Vec::new(), missing_majors: Vec::new(), method: None }
     }

@@ -87,6 +87,7 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
         follower.request_divergence_check(rewind, &cycle.pg, timeline, *has_joined, now);
     }
     standby_cluster::request_rewind_after_remote_promotion(cycle).await;
+    let was_check_due = cycle.loop_state.rewind == RewindState::Check;
     if let Some(decision) = rewind_if_needed(cycle, &plan.sources, true).await {
         return decision;
     }
@@ -136,11 +137,14 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
         }
         FollowChange::Reload => {
             cycle.add_reason("HA-125", format!("following {}", upstream.name));
-            cycle.loop_state.rewind.request_check();
             // First make sure that the leader has all WAL of this member: a different timeline with
-            // the same number would be streamed without an error. (PG-147)
-            if let Some(decision) = rewind_if_needed(cycle, &plan.sources, true).await {
-                return decision;
+            // the same number would be streamed without an error. One check in a cycle is enough.
+            // (PG-147, HA-881)
+            if !was_check_due {
+                cycle.loop_state.rewind.request_check();
+                if let Some(decision) = rewind_if_needed(cycle, &plan.sources, true).await {
+                    return decision;
+                }
             }
             if cycle.loop_state.rewind == RewindState::Check && !plan.sources.is_empty() {
                 let line = match &plan.leader {

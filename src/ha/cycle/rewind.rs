@@ -4,6 +4,7 @@
 use crate::context::Cycle;
 use crate::cycle::follower;
 use crate::decision::{Decision, ReleaseCause};
+use crate::freshness;
 use crate::loop_state::rewind::RewindState;
 use crate::rules::divergence::{Divergence, compare_histories};
 use crate::rules::timeline_origin;
@@ -30,9 +31,13 @@ pub async fn rewind_if_needed(
     if cycle.loop_state.rewind == RewindState::Failed && !is_backing_off {
         cycle.loop_state.rewind = RewindState::Check; // HA-386
     }
-    if cycle.loop_state.rewind == RewindState::Check && !check_divergence(cycle, &source).await {
+    // A server that is down starts meanwhile, and the leader of a standby cluster is not promoted. (HA-880)
+    let awaits_promotion = running && cycle.settings.standby_cluster.is_none();
+    if cycle.loop_state.rewind == RewindState::Check
+        && !check_divergence(cycle, &source, awaits_promotion).await
+    {
         for other in sources.iter().skip(1) {
-            check_divergence(cycle, other).await;
+            check_divergence(cycle, other, false).await;
         }
     }
     if let Some(why) = preservation_reason(cycle) {
@@ -55,7 +60,7 @@ pub async fn rewind_if_needed(
     }
     if cycle.pg.can_rewind {
         let primary_history =
-            fetch_source_history(cycle, &source).await.filter(|history| !history.in_recovery);
+            fetch_source_history(cycle, &source, false).await.filter(|it| !it.in_recovery);
         // No server is stopped, and no attempt is used up, for a rewind that cannot begin. (HA-375)
         if let Some(why) = primary_history.as_ref().and_then(|it| it.rewind_login_error.as_ref()) {
             let name = &source.name;
@@ -210,13 +215,19 @@ fn on_rewind_failed(cycle: &mut Cycle<'_>, source: Upstream) -> Option<Decision>
 
 /// Compares the local data directory with the history of one source, and notes the result in the
 /// loop state. False: this source cannot tell, another one may. (PG-144 … PG-151)
-async fn check_divergence(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
+async fn check_divergence(
+    cycle: &mut Cycle<'_>,
+    source: &Upstream,
+    awaits_promotion: bool,
+) -> bool {
     let by = Deadline(cycle.now().plus(3_000));
     let Some(mut local) = cycle.ports.postgres.local_end(by).await else {
         cycle.add_reason("PG-144", "the end of this data directory is not known now");
         return true;
     };
-    let Some(mut history) = fetch_source_history(cycle, source).await else { return false };
+    let Some(mut history) = fetch_source_history(cycle, source, awaits_promotion).await else {
+        return false;
+    };
     if history.rewind_login_error.is_some() && is_mutated(Mutation::FollowingNeedsRewindLogin) {
         return false;
     }
@@ -227,6 +238,12 @@ async fn check_divergence(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
     if history.in_recovery && !standby_cluster {
         cycle.add_reason("PG-145", format!("{} is still in recovery", source.name));
         return false;
+    }
+    // The replay may have passed the switch of the timelines during the wait. (HA-880)
+    if awaits_promotion && local.timeline < history.timeline && !is_replay_at_rest(&cycle.pg.server)
+    {
+        let later = cycle.ports.postgres.local_end(Deadline(cycle.now().plus(3_000))).await;
+        local = later.filter(|later| later.timeline == local.timeline).unwrap_or(local);
     }
     // The control file is behind the WAL. That of rewound data names a position that the source may not have flushed yet.
     let on_one_timeline = |end: &WalEnd| [local.timeline, end.timeline] == [history.timeline; 2];
@@ -289,6 +306,11 @@ async fn check_divergence(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
     }
 }
 
+/// True for a standby that has replayed all of its WAL, and gets no more.
+fn is_replay_at_rest(server: &ServerStatus) -> bool {
+    matches!(server, ServerStatus::Standby(it) if !it.streaming && !it.from_archive && it.replayed >= Some(it.lsn()))
+}
+
 /// True if the earlier timelines ended at other positions in the source's history. Then two members
 /// were promoted from the same timeline without knowing of each other.
 async fn has_other_switch_points(
@@ -317,8 +339,7 @@ pub async fn is_earlier_state_of_leader(cycle: &mut Cycle<'_>) -> Option<bool> {
     let leader = cycle.view.leader_name().filter(|leader| *leader != cycle.my_name());
     let (Some(end), Some(leader)) = (lost, leader) else { return Some(false) };
     let source = cycle.upstream(leader)?;
-    let history =
-        fetch_source_history(cycle, &source).await.filter(|history| !history.in_recovery)?;
+    let history = fetch_source_history(cycle, &source, false).await.filter(|it| !it.in_recovery)?;
     let local = LocalEnd {
         timeline: end.timeline,
         lsn: end.max_sent_lsn,
@@ -331,10 +352,25 @@ pub async fn is_earlier_state_of_leader(cycle: &mut Cycle<'_>) -> Option<bool> {
     Some(is_shared)
 }
 
+/// Longest time in milliseconds for which one cycle waits for the promotion of the leader. It sees no event meanwhile.
+const PROMOTION_WAIT_MS: u64 = 1_000;
+
 /// Asks a source for its timeline and history. `None`: it does not answer.
-async fn fetch_source_history(cycle: &mut Cycle<'_>, source: &Upstream) -> Option<SourceHistory> {
-    let by = Deadline(cycle.now().plus(3_000));
-    match cycle.ports.postgres.source_history(source, by).await {
+async fn fetch_source_history(
+    cycle: &mut Cycle<'_>,
+    source: &Upstream,
+    awaits_promotion: bool,
+) -> Option<SourceHistory> {
+    let (ports, now) = (cycle.ports, cycle.now());
+    let by = Deadline(now.plus(3_000));
+    let answer = if awaits_promotion {
+        // The first commit there waits for a standby, and the DCS would tell of the promotion much later. (HA-880)
+        let wait_ms = PROMOTION_WAIT_MS.min(freshness::max_age_ms(cycle.settings.timing));
+        ports.postgres.history_after_promotion(source, Deadline(now.plus(wait_ms)), by).await
+    } else {
+        ports.postgres.source_history(source, by).await
+    };
+    match answer {
         Ok(history) => Some(history),
         Err(error) => {
             cycle.add_failure("PG-145", format!("{} does not answer: {error}", source.name));

@@ -319,6 +319,7 @@ recorded_port! {
         local_history(timeline: Timeline, by: Deadline) -> Option<Vec<TimelineEnd>>;
         local_end(by: Deadline) -> Option<LocalEnd>;
         source_history(source: &Upstream, by: Deadline) -> Result<SourceHistory, PgError>;
+        history_after_promotion(source: &Upstream, until: Deadline, by: Deadline) -> Result<SourceHistory, PgError>;
         bootstrap() -> Result<(), PgError>;
         post_bootstrap() -> Result<(), PgError>;
         check_restore(id: &str, target: Option<&RestoreTarget>, by: Deadline) -> RestoreCheck;

@@ -70,6 +70,7 @@ pub enum Effect {
     Detach,
     /// `None`: the names of the user.
     SetSyncNames(Option<Text>),
+    AwaitPromotion(Text),
     AskHistory(Text),
     Cancel,
     PostBootstrap,

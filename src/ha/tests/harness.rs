@@ -1183,6 +1183,16 @@ impl Postgres for TestPorts {
         })
     }
 
+    async fn history_after_promotion(
+        &self,
+        source: &Upstream,
+        _: Deadline,
+        by: Deadline,
+    ) -> Result<SourceHistory, PgError> {
+        self.note(Effect::AwaitPromotion(leak(&source.name)));
+        self.source_history(source, by).await
+    }
+
     fn cancel(&self) {
         self.note(Effect::Cancel);
     }

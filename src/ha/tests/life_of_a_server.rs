@@ -15,7 +15,7 @@ use hathi_model::effects::{StartMode, StopMode};
 use hathi_model::event::LoopExit;
 use hathi_model::observation::{ControlData, ControlState, DataDirContent, ServerStatus};
 use hathi_model::task::{Demotion, ReinitReason, Task, TaskKind, TaskOutcome, TaskReport};
-use hathi_model::upstream::Upstream;
+use hathi_model::upstream::{FollowChange, TimelineEnd, Upstream};
 
 fn upstream(name: &str) -> Upstream {
     let conn_url = format!("postgres://{name}:5432/postgres");
@@ -250,6 +250,53 @@ fn after_a_failed_rewind() {
         assert!(!came.did(AskHistory("b")), "{came:?}");
     }
     assert!(came(false, false, 1, 20_000).did(AskHistory("b")));
+}
+
+/// Proves HA-880 and HA-881: a standby waits for the promotion in the one check of its cycle, and follows only a primary.
+#[test]
+fn a_standby_follows_in_the_cycle_that_sees_the_promotion() {
+    for (state, is_promoted) in [
+        (RewindState::Check, true),
+        (RewindState::NotNeeded, true),
+        (RewindState::Check, false),
+        (RewindState::NotNeeded, false),
+    ] {
+        let scene = Scenario::replica().set(|script| {
+            script.follow = FollowChange::Reload;
+            script.source.as_mut().expect("a history").in_recovery = !is_promoted;
+            if let ServerStatus::Standby(standby) = &mut script.pg.server {
+                standby.streaming = false;
+            }
+        });
+        let came = scene.remember(|loop_state| loop_state.rewind = state).cycle();
+        let checks = came.done.iter().filter(|it| matches!(it, AskHistory(_))).count();
+        assert!(checks == 1 && came.did(AwaitPromotion("b")), "{came:?}");
+        assert_eq!(came.did(Follow(Some("b"))), is_promoted, "{came:?}");
+    }
+    let mut stopped = Scenario::replica().set(|script| {
+        down(&mut script.pg);
+        script.pg.state = State::Stopped;
+        script.control = Some(control(ControlState::ShutDown));
+    });
+    let came = stopped.cycle();
+    assert!(came.did(AskHistory("b")) && !came.did(AwaitPromotion("b")), "it starts: {came:?}");
+}
+
+/// Proves HA-880 (the position after the wait).
+#[test]
+fn a_replay_that_passes_the_switch_during_the_wait_has_diverged() {
+    let scene = Scenario::replica().set(|script| {
+        script.follow = FollowChange::Reload;
+        let source = script.source.as_mut().expect("a history");
+        let (timeline, switch_lsn) = (Timeline(1), Lsn(1000));
+        source.timeline = Timeline(2);
+        source.ends = vec![TimelineEnd { timeline, switch_lsn, reason: String::new(), at: None }];
+    });
+    let mut scene = scene.meanwhile(like!(AwaitPromotion(_)), |script| {
+        script.local_end.as_mut().expect("an end").lsn = Lsn(1001);
+    });
+    let came = scene.cycle();
+    assert!(came.reasons.iter().any(|why| why.contains("I replayed past")), "{came:?}");
 }
 
 /// Proves PG-277 (not beside a long task, and not while the server starts).

@@ -324,6 +324,7 @@ fn the_sources_of_a_rewind() {
         })
         .cycle();
     assert!(came.did(AskHistory("b")) && came.did(Follow(Some("b"))), "{came:?}");
+    assert!(!came.did(like!(AwaitPromotion(_))), "HA-880: {came:?}");
     let mut scene = asking().set(|script| {
         script.remote = Some(Err(away()));
         script.source = Ok(recovering(history(2, &[(1, 400)])));

@@ -143,6 +143,7 @@ impl Stopper {
                 return StopProgress::Failed(why);
             }
         };
+        tracing::debug!(target: "hathi::step", "the signal to stop is sent"); // PG-764
         let clients = Arc::new(clients);
         let mut watch = StopState { safe: false, shut_down: false, since: boottime(), clients };
         let mut signalled = how.mode;

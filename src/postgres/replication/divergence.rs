@@ -14,8 +14,11 @@ use hathi_model::observation::{ControlState, ServerStatus};
 use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd, Upstream};
 use hathi_pgclient::conninfo::ServerAddress;
 use hathi_pgclient::session::{ConnectTarget, Session, SqlError};
+use std::time::Duration;
 
 const OPERATION: &str = "asking for the history";
+/// Time between two questions to a source whose promotion is awaited.
+const PROMOTION_POLL: Duration = Duration::from_millis(5);
 
 impl Rewinder {
     pub(crate) async fn read_history_file(
@@ -93,6 +96,16 @@ impl Rewinder {
         source: &Upstream,
         by: Deadline,
     ) -> Result<SourceHistory, PgError> {
+        self.query_promoted_source(source, Deadline::in_ms(0), by).await
+    }
+
+    /// Does the same, and gives a source in recovery the time until `until` to become a primary. (PG-760)
+    pub(crate) async fn query_promoted_source(
+        &self,
+        source: &Upstream,
+        until: Deadline,
+        by: Deadline,
+    ) -> Result<SourceHistory, PgError> {
         let address = ServerAddress::from_url(&source.conn_url).ok_or_else(|| {
             PgError::failed(OPERATION, format!("{} has no usable address", source.name))
         })?;
@@ -108,7 +121,7 @@ impl Rewinder {
             let share = by.left() / count.saturating_sub(at).max(1);
             let share = u64::try_from(share.as_millis()).unwrap_or(u64::MAX);
             let by = by.earlier(Deadline::in_ms(share));
-            match query_history(target, link, own.as_ref(), by).await {
+            match query_history(target, link, own.as_ref(), until, by).await {
                 Ok(answer) if answer.in_recovery => in_recovery = in_recovery.or(Some(answer)),
                 Ok(answer) => {
                     self.checkpoint_source(&settings, source, target, &answer, by).await;
@@ -156,10 +169,12 @@ async fn query_history(
     target: &ConnectTarget,
     link: &ConnectTarget,
     own: Option<&SystemId>,
+    until: Deadline,
     by: Deadline,
 ) -> Result<SourceHistory, SqlError> {
     let for_rewind = async { Ok(query_host(target, by).await) };
-    let (history, for_rewind) = tokio::try_join!(query_wal_sender(link, own, by), for_rewind)?;
+    let for_stream = query_wal_sender(link, own, until, by);
+    let (history, for_rewind) = tokio::try_join!(for_stream, for_rewind)?;
     Ok(match for_rewind {
         Ok((checkpoint_timeline, oldest)) => {
             SourceHistory { checkpoint_timeline, oldest, ..history }
@@ -171,11 +186,16 @@ async fn query_history(
 async fn query_wal_sender(
     link: &ConnectTarget,
     own: Option<&SystemId>,
+    until: Deadline,
     by: Deadline,
 ) -> Result<SourceHistory, SqlError> {
     let mut link = ReplicationConnection::open(link, by).await?;
     // In this order: a server that is promoted in between must not pass for a primary on its old timeline.
-    let in_recovery = link.is_in_recovery(by).await?;
+    let mut in_recovery = link.is_in_recovery(by).await?;
+    while in_recovery && !until.left().is_zero() {
+        tokio::time::sleep(PROMOTION_POLL).await;
+        in_recovery = link.is_in_recovery(by).await?;
+    }
     let identity = link.identify(by).await?;
     if let (Some(own), Some(theirs)) = (own, &identity.system_id)
         && own != theirs

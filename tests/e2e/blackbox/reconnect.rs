@@ -33,6 +33,29 @@ async fn a_standby_is_back_with_its_primary() {
     assert_eq!(standby.postmaster(), before);
 }
 
+/// Proves PG-764, and HA-880 on real servers: the log has each step of a switchover, up to the first standby.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_steps_of_a_switchover_are_logged() {
+    let mut options = options(Store::Etcd { members: 1 });
+    options.local = json!({"log": {"loggers": {"hathi::step": "DEBUG"}}});
+    let cluster = Cluster::start(options).await;
+    let old = cluster.healthy().await;
+    let (new, other) = ((old + 1) % 3, (old + 2) % 3);
+    let order = json!({"leader": cluster.nodes[old].name, "candidate": cluster.nodes[new].name});
+    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
+    assert_eq!(answer.status, 200, "{}", answer.body);
+    for (node, step) in [
+        (old, "the signal to stop is sent"),
+        (new, "DCS: acquire leader took "),
+        (new, "promote took "),
+        (other, "history of the leader took "),
+        (other, "follow took "),
+        (new, "the first standby, "),
+    ] {
+        cluster.logged(node, step).await;
+    }
+}
+
 /// Proves PG-640. The test holds the startup process, so that the end of the stream and the request reach it together.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promotion_does_not_wait_for_the_next_attempt_to_stream() {

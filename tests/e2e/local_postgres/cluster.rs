@@ -1,7 +1,7 @@
 //! Clone, follow, promote, rewind and slots, with two servers.
 
 use super::node::{Node, eventually, physical, soon, stop};
-use hathi_dcs::{Role, State, Timeline};
+use hathi_dcs::{Deadline, Role, State, Timeline};
 use hathi_model::effects::{CloneMethod, StartMode, StartOutcome, StopMode};
 use hathi_model::observation::{ControlState, ServerStatus};
 use hathi_model::ports::Postgres;
@@ -11,6 +11,7 @@ use hathi_process::{children, kill, title};
 use rustix::process::Signal;
 
 /// Proves PG-020, PG-022, PG-023, PG-126, PG-210, PG-214, PG-215, PG-218 (`standby.signal`): a clone streams.
+/// Proves PG-763 (an empty passfile is noticed).
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clone_follows_its_source() {
     let alpha = Node::primary("alpha").await;
@@ -42,6 +43,11 @@ async fn a_clone_follows_its_source() {
     .await;
     beta.pg.follow_by_reload(Some(&alpha.upstream()), soon()).await.unwrap();
     beta.streams().await;
+    // A crash of the machine may leave the passfile empty.
+    std::fs::write(beta.dir.path().join("pgpass"), "").unwrap();
+    beta.observe().await;
+    let change = beta.pg.follow_change(Some(&alpha.upstream()), soon()).await;
+    assert_eq!(change, FollowChange::Reload, "PG-763");
     std::fs::remove_file(beta.data().join("standby.signal")).unwrap();
     beta.observe().await;
     let change = beta.pg.follow_change(Some(&alpha.upstream()), soon()).await;
@@ -87,6 +93,56 @@ async fn promotion_ends_recovery() {
     beta.pg.promote(soon()).await.unwrap();
     let again = alpha.pg.source_history(&alpha.upstream(), soon()).await.unwrap();
     assert_eq!((again.timeline, again.ends.len()), (Timeline(1), 0));
+}
+
+/// Proves PG-760: a question that is asked before the promotion gets the history after it.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_history_of_a_leader_waits_for_its_promotion() {
+    let (alpha, beta) = Node::pair().await;
+    let leader = beta.upstream();
+    let promote = async {
+        let asks = "SELECT count(*) > 0 FROM pg_stat_replication WHERE application_name = 'hathi'";
+        eventually("alpha asks", async || beta.sql(asks).await == "t").await;
+        beta.pg.promote(soon()).await.unwrap();
+    };
+    let ask = alpha.pg.history_after_promotion(&leader, soon(), soon());
+    let (history, ()) = tokio::join!(ask, promote);
+    let history = history.unwrap();
+    assert_eq!((history.in_recovery, history.timeline), (false, Timeline(2)));
+    assert_eq!(history.ends.len(), 1);
+
+    stop(&alpha, StopMode::Fast, false, None).await;
+    alpha.pg.start(StartMode::AsStandby(None), soon()).await.unwrap();
+    let standby = alpha.upstream();
+    let history = beta.pg.history_after_promotion(&standby, Deadline::in_ms(20), soon()).await;
+    assert!(history.unwrap().in_recovery, "the wait has an end");
+}
+
+/// Proves PG-761 and PG-762: a standby without a stream is observed, and gets its names, without a replication connection.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_candidate_is_prepared_over_the_open_session() {
+    let (alpha, beta) = Node::pair().await;
+    let log = || std::fs::read_to_string(beta.dir.path().join("server.log")).unwrap();
+    beta.sql("ALTER SYSTEM SET log_connections = on").await;
+    eventually("logins are logged", async || {
+        beta.sql("SELECT pg_reload_conf()").await;
+        log().contains("connection authorized")
+    })
+    .await;
+    stop(&alpha, StopMode::Fast, false, None).await;
+    let receivers = "SELECT count(*) FROM pg_stat_wal_receiver";
+    eventually("the stream ends", async || beta.sql(receivers).await == "0").await;
+    // The agent does log in if a busy machine is slow to answer.
+    let logins = || log().matches("replication connection authorized").count();
+    eventually("a round without a login", async || {
+        let before = logins();
+        let seen = beta.observe().await;
+        beta.pg.set_sync_names(Some("alpha"), soon()).await.unwrap();
+        matches!(seen.server, ServerStatus::Standby(standby) if standby.timeline == Timeline(1))
+            && logins() == before
+    })
+    .await;
+    assert_eq!(beta.sql("SHOW synchronous_standby_names").await, "alpha");
 }
 
 /// Proves PG-131, PG-132, PG-144 … PG-146, PG-153, PG-155, PG-156, PG-158: a diverged primary

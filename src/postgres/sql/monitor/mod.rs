@@ -19,11 +19,14 @@ use hathi_pgclient::session::{Session, SqlError};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio_postgres::error::SqlState;
 
 /// Time in milliseconds that an observation waits for the marks of the archiver.
 const MARKS_LIMIT_MS: u64 = 100;
+/// Time in milliseconds for which the first standby of a new primary is looked for, and the limit of one query.
+const FIRST_STANDBY_LIMIT_MS: u64 = 30_000;
+const QUERY_LIMIT_MS: u64 = 3_000;
 
 /// Facts that are kept from one observation to the next.
 #[derive(Clone, Debug, Default)]
@@ -149,6 +152,20 @@ impl Monitor {
         let target = self.supervisor.reachable_settings().replication_target();
         let mut link = ReplicationConnection::open(&target, by).await.ok()?;
         link.identify(by).await.ok().map(|identity| identity.timeline)
+    }
+
+    /// Logs when the first standby streams from this new primary, and so can confirm commits. (PG-764)
+    pub(crate) async fn log_first_standby(&self) {
+        let (began, by) = (Instant::now(), Deadline::in_ms(FIRST_STANDBY_LIMIT_MS));
+        while !by.left().is_zero() {
+            let Ok(row) = self.query_row(Deadline::in_ms(QUERY_LIMIT_MS)).await else { return };
+            if let Some(sender) = row.replication.senders.iter().find(|sender| sender.streaming) {
+                let (name, took_ms) = (&sender.name, began.elapsed().as_millis());
+                tracing::debug!(target: "hathi::step", "the first standby, {name}, streams after {took_ms} ms");
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
     }
 
     /// Forgets the answers of the last postmaster. `control`: the control file, if the next one recovers.
