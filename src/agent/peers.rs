@@ -78,8 +78,9 @@ const LATE_HEARTBEAT_MS: u64 = 1_000;
 #[derive(Debug)]
 pub struct HttpPeers {
     client: Mutex<HttpClient>,
-    /// A TLS handshake for each ping would cost an idle agent several times as much as everything else.
-    heartbeat_client: Mutex<HttpClient>,
+    /// A TLS handshake for each ping would cost an idle agent several times as much as everything else, and one for
+    /// each question of an election several round trips.
+    reading_client: Mutex<HttpClient>,
     ping_times: Arc<PingTimes>,
     /// The name of this cluster.
     scope: String,
@@ -88,7 +89,7 @@ pub struct HttpPeers {
 impl HttpPeers {
     pub fn new(client: HttpClient, scope: &str) -> Self {
         Self {
-            heartbeat_client: Mutex::new(client.with_kept_connections()),
+            reading_client: Mutex::new(client.with_kept_connections()),
             client: Mutex::new(client),
             ping_times: Arc::default(),
             scope: scope.to_owned(),
@@ -97,12 +98,23 @@ impl HttpPeers {
 
     /// Uses another client from now on, after a change of the section `ctl`. (CFG-072)
     pub fn use_client(&self, client: HttpClient) {
-        *self.heartbeat_client.lock() = client.with_kept_connections();
+        *self.reading_client.lock() = client.with_kept_connections();
         *self.client.lock() = client;
     }
 
     fn client(&self) -> HttpClient {
         self.client.lock().clone()
+    }
+
+    /// Sends a GET request over a kept connection. If that turns out to be broken, a new one is tried at once. (REST-805)
+    fn read(&self, url: String, by: Deadline) -> BoxFuture<'static, Result<HttpAnswer, HttpError>> {
+        let (kept, new) = (self.reading_client.lock().clone(), self.client());
+        Box::pin(async move {
+            match kept.get(&url, by).await {
+                Err(HttpError::Unreachable { .. }) => new.get(&url, by).await,
+                outcome => outcome,
+            }
+        })
     }
 
     /// Asks the member `name` over a new connection, with the certificates and the login of this member, `me`. (HA-780)
@@ -260,14 +272,13 @@ impl Peers for HttpPeers {
         let slow_at = Deadline(by.0.minus(by.0.since(boottime()) * 3 / 4));
         let path = heartbeat_path(ping);
         let ask = |(name, url): (MemberName, String)| {
-            let (client, scope, url) =
-                (self.heartbeat_client.lock().clone(), self.scope.clone(), endpoint(&url, &path));
-            let ping_times = ping_times.clone();
+            // A late request goes on, and leaves its connection to the next one. Otherwise a busy machine that
+            // has missed one round would need a TLS handshake within each later one. (HA-757)
+            let end = Deadline(by.0.plus(LATE_HEARTBEAT_MS));
+            let request = endpoint(&url, &path).map(|url| self.read(url, end));
+            let (scope, ping_times) = (self.scope.clone(), ping_times.clone());
             async move {
-                // A late request goes on, and leaves its connection to the next one. Otherwise a busy machine that
-                // has missed one round would need a TLS handshake within each later one. (HA-757)
-                let end = Deadline(by.0.plus(LATE_HEARTBEAT_MS));
-                let request = tokio::spawn(async move { client.get(&url?, end).await.ok() });
+                let request = tokio::spawn(async move { request?.await.ok() });
                 let response = tokio::time::timeout(by.left(), request).await;
                 let response = response.ok().and_then(Result::ok).flatten();
                 let answer = response.and_then(|it| parse_heartbeat(&it.body, &scope, &name));
@@ -298,9 +309,9 @@ impl Peers for HttpPeers {
         by: Deadline,
     ) -> BoxStream<'static, (MemberName, Probe)> {
         let ask = |(name, url): (MemberName, String)| {
-            let client = self.client();
+            let request = self.read(url, by);
             async move {
-                let probe = match client.get(&url, by).await {
+                let probe = match request.await {
                     Ok(answer) => parse_probe(&answer.body),
                     Err(why) => Probe::Unreachable(why.to_string()),
                 };

@@ -112,6 +112,36 @@ async fn members_are_asked_concurrently() {
     assert!(request.contains("authorization: Basic YWRtaW46ZHVtbXktcmVzdA=="), "{request}");
 }
 
+/// Proves REST-805: the server accepts a second connection only after it has dropped the first one.
+#[tokio::test]
+async fn an_election_uses_the_connection_of_the_heartbeats() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let url = format!("http://{}/patroni", listener.local_addr().expect("an address"));
+    let server = tokio::spawn(async move {
+        let body = r#"{"role": "replica", "xlog": {"received_location": 1}}"#;
+        let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let mut request = vec![0; 4096];
+        let (mut stream, _) = listener.accept().await.expect("a client");
+        for _ in 0..2 {
+            assert!(stream.read(&mut request).await.expect("a request") > 0);
+            stream.write_all(answer.as_bytes()).await.expect("a client that reads");
+        }
+        assert!(stream.read(&mut request).await.expect("a request") > 0);
+        drop(stream);
+        let (mut stream, _) = listener.accept().await.expect("a client");
+        assert!(stream.read(&mut request).await.expect("a request") > 0);
+        stream.write_all(answer.as_bytes()).await.expect("a client that reads");
+    });
+    let peers = HttpPeers::new(client(), "s");
+    let members = vec![(MemberName::from("b"), url)];
+    let _ = peers.heartbeats(members.clone(), None, Deadline::in_ms(30_000)).next().await;
+    for what in ["a kept connection", "a broken one"] {
+        let answer = peers.probe(members.clone(), Deadline::in_ms(30_000)).next().await;
+        assert!(matches!(answer, Some((_, Probe::Answered(_)))), "{what}: {answer:?}");
+    }
+    server.await.expect("the server's task");
+}
+
 /// Proves HA-780 (the request, and its reasons).
 #[tokio::test]
 async fn a_check_tells_a_refusal_from_an_absence() {

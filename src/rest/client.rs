@@ -1,6 +1,7 @@
 //! A small HTTP client for the other members' REST APIs. (REST-349)
 //!
-//! Connections are reused only for heartbeats: other requests to members are rare, and must not be sent twice.
+//! Connections are reused only for heartbeats and the questions of an election: other requests to members are rare, and
+//! must not be sent twice.
 
 use ::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, USER_AGENT};
 use ::http::{Method, Request, StatusCode, Uri};
@@ -21,6 +22,10 @@ use std::time::Duration;
 
 /// The largest response body that is read, in bytes.
 pub const BODY_LIMIT: usize = 1024 * 1024;
+
+/// Time after which an idle connection is not used again. A server closes it after 5 s by default, and a client that was
+/// cut off then has not seen that. (REST-805)
+const IDLE_LIMIT: Duration = Duration::from_secs(4);
 
 /// Settings for requests to other members: section `ctl`, else `restapi`. (REST-349)
 #[derive(Clone, Debug, Default)]
@@ -193,12 +198,13 @@ impl HttpClient {
         Ok(Self { client, connector, authorization })
     }
 
-    /// Returns a client that keeps one connection to each server. It repeats a request if the server has closed that
-    /// connection, so use it only to read.
+    /// Returns a client that keeps two connections to each server: one for the heartbeats, and one for the election beside
+    /// them. It repeats a request if the server has closed the connection, so use it only to read.
     #[must_use]
     pub fn with_kept_connections(&self) -> Self {
         let client = Client::builder(TokioExecutor::new())
-            .pool_max_idle_per_host(1)
+            .pool_max_idle_per_host(2)
+            .pool_idle_timeout(IDLE_LIMIT)
             .build(self.connector.clone());
         Self { client, ..self.clone() }
     }
