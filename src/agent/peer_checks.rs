@@ -5,11 +5,13 @@
 
 use crate::peers::{CheckFailure, FailureKind, HttpPeers};
 use crate::publisher::Publisher;
+use futures::stream::StreamExt;
 use hathi_api::Snapshot;
 use hathi_dcs::{ClusterView, Deadline, Member, MemberName, Millis, Timing, boottime};
 use hathi_ha::{Events, PROBE_LIMIT_MS};
-use hathi_model::fast_failover::{FastFailoverMode, ROUNDS};
+use hathi_model::fast_failover::{FastFailoverMode, is_distant};
 use hathi_model::peers::PeerFindings;
+use hathi_model::ports::Peers;
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_model::settings::HaSettings;
 use std::collections::BTreeMap;
@@ -28,10 +30,11 @@ const MIN_FAILURES: u64 = 3;
 const REFUSAL_PATIENCE_MS: u64 = 10_000;
 /// The shortest time in milliseconds for which any other failure is tolerated.
 const MIN_PATIENCE_MS: u64 = 30_000;
-/// Number of samples that must all be slow, and the pause between them. A busy machine delays only some of them.
+/// Number of samples of which the shortest is the round trip, and the pause before each. A busy machine delays only some
+/// of them.
 const SAMPLES: usize = 5;
-const SAMPLE_PAUSE: Duration = Duration::from_millis(200);
-/// Number of slow results in a row after which a member is taken to be distant, and is not asked in each cycle.
+const SAMPLE_PAUSE: Duration = Duration::from_millis(100);
+/// Number of long round trips in a row after which a member is not asked in each cycle.
 const DISTANT_AFTER: u64 = 6;
 
 /// Runs until the agent ends.
@@ -83,26 +86,51 @@ pub async fn run(
     }
 }
 
-/// Asks one member, and again while only its round trip is too long.
+/// Asks one member, and measures the round trip if that took long.
 async fn check_link(peers: &HttpPeers, settings: &HaSettings, name: &MemberName, link: &mut Link) {
-    loop {
-        let began = boottime();
-        let by = Deadline(began.plus(PROBE_LIMIT_MS));
-        let outcome = peers.check(&settings.me, name, &link.api_url, by).await;
-        let now = boottime();
-        if link.record(outcome.map(|()| now.since(began)), settings.timing, now) {
-            return;
+    let began = boottime();
+    let by = Deadline(began.plus(PROBE_LIMIT_MS));
+    let outcome = peers.check(&settings.me, name, &link.api_url, by).await;
+    let took_ms = boottime().since(began);
+    if let Some(timeout_ms) = link.timeout_ms.filter(|_| outcome.is_ok()) {
+        let member = (name.clone(), link.api_url.clone());
+        if let Some(round_trip_ms) = measure(peers, member, took_ms, timeout_ms).await {
+            link.record_round_trip(round_trip_ms, timeout_ms);
+        }
+    }
+    link.record(outcome, settings.timing, boottime());
+}
+
+/// Returns the shortest of several requests over a kept connection, in milliseconds. It asks only while the member seems
+/// distant, beginning with the time of the check. `None`: a request had no answer. (HA-783)
+async fn measure(
+    peers: &HttpPeers,
+    member: (MemberName, String),
+    mut shortest_ms: u64,
+    timeout_ms: u64,
+) -> Option<u64> {
+    for _ in 0..SAMPLES {
+        if !is_distant(timeout_ms, shortest_ms) {
+            break;
         }
         tokio::time::sleep(SAMPLE_PAUSE).await;
+        let began = boottime();
+        let by = Deadline(began.plus(PROBE_LIMIT_MS));
+        let mut answers = peers.heartbeats(vec![member.clone()], None, by);
+        let (_, answer) = answers.next().await?;
+        shortest_ms = answer.map(|_| shortest_ms.min(boottime().since(began)))?;
     }
+    Some(shortest_ms)
 }
 
 /// What this member knows of its way to another one.
 #[derive(Debug, Default)]
 struct Link {
     api_url: String,
-    /// The time in milliseconds that a fast failover gives a request to this member; `None`: it sends none.
-    limit_ms: Option<u64>,
+    /// `fast_failover_timeout` in milliseconds; `None`: one of the two members takes no part in fast failover.
+    timeout_ms: Option<u64>,
+    /// Both members are standbys, so no ping shows a change of the round trip.
+    joins_standbys: bool,
     checked_at: Option<Millis>,
     /// Something has happened that may have changed the result.
     is_doubted: bool,
@@ -111,49 +139,47 @@ struct Link {
     failing_ms: u64,
     /// The last reason, from the moment at which the failures have lasted too long.
     reported: Option<CheckFailure>,
-    /// Number of slow samples of the check that is under way.
-    slow_samples: usize,
-    /// Number of checks in a row without a sample within the limit; `None`: the round trip is not measured yet.
-    slow_checks: Option<u64>,
+    /// The round trip in milliseconds, if the member is distant.
+    round_trip_ms: Option<u64>,
+    /// Number of checks in a row that have found the member distant; `None`: the round trip is not measured yet.
+    distant_checks: Option<u64>,
 }
 
 impl Link {
-    fn is_slow(&self) -> bool {
-        self.limit_ms.is_some() && self.slow_checks.is_some_and(|count| count > 0)
-    }
-
     /// `others`: the number of members that this one checks.
     fn is_due(&self, others: u64, timing: Timing, now: Millis) -> bool {
         let Some(checked_at) = self.checked_at.filter(|_| !self.is_doubted) else { return true };
-        let is_settled = self.slow_checks.is_some_and(|count| count == 0 || count >= DISTANT_AFTER);
-        let interval_ms = match self.limit_ms {
-            None if self.failures == 0 => timing.loop_wait_ms() * CYCLES_PER_CHECK * others,
-            Some(_) if self.failures == 0 && is_settled => {
+        let rare_ms = timing.loop_wait_ms() * CYCLES_PER_CHECK * others;
+        let interval_ms = match (self.failures, self.timeout_ms, self.distant_checks) {
+            (0, None, _) => rare_ms,
+            (0, Some(_), Some(0)) if !self.joins_standbys => rare_ms,
+            (0, Some(_), Some(0 | DISTANT_AFTER..)) => {
                 timing.loop_wait_ms() * CYCLES_PER_MEASUREMENT * others
             }
             // With the next cycle.
-            None | Some(_) => timing.loop_wait_ms() / 2,
+            _ => timing.loop_wait_ms() / 2,
         };
         now.since(checked_at) >= interval_ms
     }
 
-    /// Takes over one sample: its duration in milliseconds, or its failure. False: the check needs another one.
-    fn record(&mut self, sample: Result<u64, CheckFailure>, timing: Timing, now: Millis) -> bool {
-        match sample {
-            Ok(took_ms) => {
-                (self.failures, self.failing_ms, self.reported) = (0, 0, None);
-                let is_late = self.limit_ms.is_some_and(|limit_ms| took_ms >= limit_ms);
-                if is_late && !self.is_slow() && self.slow_samples + 1 < SAMPLES {
-                    self.slow_samples += 1;
-                    return false;
-                }
-                let slow_checks = if is_late { self.slow_checks.unwrap_or(0) + 1 } else { 0 };
-                self.slow_checks = self.limit_ms.map(|_| slow_checks);
-            }
+    /// Takes over the outcome of a check.
+    fn record(&mut self, outcome: Result<(), CheckFailure>, timing: Timing, now: Millis) {
+        match outcome {
+            Ok(()) => (self.failures, self.failing_ms, self.reported) = (0, 0, None),
             Err(failure) => self.record_failure(failure, timing, now),
         }
-        (self.checked_at, self.is_doubted, self.slow_samples) = (Some(now), false, 0);
-        true
+        (self.checked_at, self.is_doubted) = (Some(now), false);
+    }
+
+    /// Takes over a measurement. A small rise or fall is ignored, because each change wakes all members.
+    fn record_round_trip(&mut self, measured_ms: u64, timeout_ms: u64) {
+        if is_distant(timeout_ms, measured_ms) {
+            let known_ms = self.round_trip_ms.filter(|ms| ms.abs_diff(measured_ms) <= *ms / 8);
+            self.round_trip_ms = known_ms.or(Some(measured_ms));
+            self.distant_checks = Some(self.distant_checks.unwrap_or(0) + 1);
+        } else {
+            (self.round_trip_ms, self.distant_checks) = (None, Some(0));
+        }
     }
 
     fn record_failure(&mut self, failure: CheckFailure, timing: Timing, now: Millis) {
@@ -189,7 +215,7 @@ impl Links {
     fn follow(&mut self, view: &ClusterView, settings: &HaSettings) {
         let gone = view.store.as_ref().map(|store| store.gone_names()).unwrap_or_default();
         let is_standby = |name: &MemberName| view.leader_name().is_some_and(|it| it != name);
-        let watches = settings.fast_failover != FastFailoverMode::Off && is_standby(&settings.me);
+        let watches = settings.fast_failover != FastFailoverMode::Off;
         let mut before = std::mem::take(&mut self.0);
         for Member { name, data, .. } in &view.members {
             let is_expected = *name != settings.me && !gone.contains(&name.as_str());
@@ -197,9 +223,9 @@ impl Links {
             let known = before.remove(name).filter(|link| link.api_url == *api_url);
             let mut link =
                 known.unwrap_or_else(|| Link { api_url: api_url.clone(), ..Link::default() });
-            // A revocation waits only for the other standbys. (HA-423)
-            link.limit_ms = (watches && is_standby(name) && data.fast_failover.is_some())
-                .then_some(settings.fast_failover_timeout_ms / ROUNDS);
+            link.timeout_ms = (watches && data.fast_failover.is_some())
+                .then_some(settings.fast_failover_timeout_ms);
+            link.joins_standbys = is_standby(&settings.me) && is_standby(name);
             self.0.insert(name.clone(), link);
         }
     }
@@ -212,9 +238,12 @@ impl Links {
     /// An election needs no login. Only a leader does, for the requests of failsafe mode.
     fn findings(&self, is_leader: bool) -> PeerFindings {
         let counts = |failure: &CheckFailure| is_leader || failure.kind != FailureKind::Access;
+        let round_trips = self.0.iter().filter_map(|(name, link)| {
+            Some((name.clone(), link.timeout_ms.and(link.round_trip_ms)?))
+        });
         PeerFindings {
             unreachable: self.names(|link| link.reported.as_ref().is_some_and(counts)),
-            slow: self.names(Link::is_slow),
+            round_trips: round_trips.collect(),
         }
     }
 
@@ -240,7 +269,7 @@ mod tests {
 
     const TIMING: Timing = Timing { ttl: 30, loop_wait: 10, retry_timeout: 10 };
 
-    fn failure(is_refusal: bool) -> Result<u64, CheckFailure> {
+    fn failure(is_refusal: bool) -> Result<(), CheckFailure> {
         let kind = if is_refusal { FailureKind::Access } else { FailureKind::NoAnswer };
         Err(CheckFailure { why: "the reason".to_owned(), kind })
     }
@@ -264,7 +293,7 @@ mod tests {
         let mut link = Link::default();
         let is_due = |link: &Link, seconds: u64| link.is_due(2, TIMING, Millis(seconds * 1000));
         assert!(is_due(&link, 0));
-        link.record(Ok(1), TIMING, Millis(0));
+        link.record(Ok(()), TIMING, Millis(0));
         assert!(!is_due(&link, 599) && is_due(&link, 600));
         link.is_doubted = true;
         assert!(is_due(&link, 0));
@@ -308,29 +337,35 @@ mod tests {
         show(&mut links, &["b", "c"]);
         assert_eq!(links.findings(true).unreachable, [MemberName::from("c")]);
         assert_eq!(links.findings(false), PeerFindings::default(), "an election needs no login");
-        links.0.get_mut(&MemberName::from("c")).unwrap().record(Ok(1), TIMING, Millis(30_000));
+        links.0.get_mut(&MemberName::from("c")).unwrap().record(Ok(()), TIMING, Millis(30_000));
         assert_eq!((links.problem(), links.findings(true)), (None, PeerFindings::default()));
     }
 
-    /// Proves HA-783 (the samples).
+    /// Proves HA-783 (the record, and the times).
     #[test]
-    fn a_standby_is_slow_only_if_all_samples_are() {
-        let mut links = Links::default();
+    fn only_a_long_round_trip_is_published() {
+        let (mut links, other) = (Links::default(), MemberName::from("c"));
         show(&mut links, &["a", "b", "c"]);
-        for (samples, is_slow) in [
-            (vec![900, 900, 900, 900, 199], false),
-            (vec![240, 240, 240, 240, 200], true),
-            (vec![240], true),
-            (vec![5], false),
+        for (measured_ms, published_ms, due_after_s) in [
+            (80, None, 120),
+            (150, Some(150), 5),
+            (160, Some(150), 5),
+            (300, Some(300), 5),
+            (270, Some(300), 5),
+            (150, Some(150), 5),
+            (150, Some(150), 120),
+            (5, None, 120),
         ] {
-            let link = links.0.get_mut(&MemberName::from("c")).unwrap();
-            for (index, took_ms) in samples.iter().enumerate() {
-                let is_complete = link.record(Ok(*took_ms), TIMING, Millis(0));
-                assert_eq!(is_complete, index + 1 == samples.len(), "{samples:?}");
-            }
-            assert_eq!(links.findings(false).slow.len(), usize::from(is_slow), "{samples:?}");
+            let link = links.0.get_mut(&other).unwrap();
+            link.record_round_trip(measured_ms, 1_000);
+            link.record(Ok(()), TIMING, Millis(0));
+            let is_due = |seconds: u64| link.is_due(2, TIMING, Millis(seconds * 1000));
+            assert!(is_due(due_after_s) && !is_due(due_after_s - 1), "{measured_ms}");
+            assert_eq!(links.findings(false).round_trips.get(&other).copied(), published_ms);
         }
         let primary = links.0.get_mut(&MemberName::from("a")).unwrap();
-        assert!(primary.record(Ok(900), TIMING, Millis(0)) && !primary.is_slow());
+        primary.record_round_trip(5, 1_000);
+        primary.record(Ok(()), TIMING, Millis(0));
+        assert!(!primary.is_due(2, TIMING, Millis(599_000)), "the pings watch this link");
     }
 }

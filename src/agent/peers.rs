@@ -268,8 +268,8 @@ impl Peers for HttpPeers {
         by: Deadline,
     ) -> BoxStream<'static, (MemberName, Option<Heartbeat>)> {
         let ping_times = ping.is_some().then(|| self.ping_times.clone());
-        // A new connection with TLS needs up to four round trips for what a kept one does in one.
-        let slow_at = Deadline(by.0.minus(by.0.since(boottime()) * 3 / 4));
+        // A round that suits the round trip holds two and a half of them. (HA-860)
+        let slow_at = Deadline(by.0.minus(by.0.since(boottime()) / 2));
         let path = heartbeat_path(ping);
         let ask = |(name, url): (MemberName, String)| {
             // A late request goes on, and leaves its connection to the next one. Otherwise a busy machine that

@@ -4,12 +4,39 @@
 //! and operators' tools come to the same result.
 
 use crate::cluster_settings::ClusterSettings;
-use hathi_dcs::{ClusterView, Member, MemberName};
+use hathi_dcs::{ClusterView, Member, MemberData, MemberName};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// Number of rounds in `fast_failover_timeout`. A request between two members has the time of one round. (HA-421)
 pub const ROUNDS: u64 = 5;
+
+/// The length in milliseconds beyond which round trips do not lengthen a round.
+const LONGEST_ROUND_MS: u64 = 1_000;
+
+/// Returns the length of a round in milliseconds. It holds two and a half round trips, because the primary has three rounds
+/// to rewrite its lock, for which the embedded store needs up to six round trips. (HA-860)
+pub fn round_length_ms(timeout_ms: u64, round_trip_ms: u64) -> u64 {
+    (round_trip_ms.saturating_mul(5) / 2).min(LONGEST_ROUND_MS).max(timeout_ms / ROUNDS)
+}
+
+/// True if this round trip asks for a longer round than the timeout gives.
+pub fn is_distant(timeout_ms: u64, round_trip_ms: u64) -> bool {
+    round_trip_ms.saturating_mul(5) / 2 > timeout_ms / ROUNDS
+}
+
+/// Returns the longest published round trip between two members of `/sync`, or zero. Each member reads the same records, so
+/// all have the same rounds. `own`: a record that is newer than the view. (HA-860)
+pub fn longest_round_trip_ms(view: &ClusterView, own: Option<(&MemberName, &MemberData)>) -> u64 {
+    let is_named = |name: &MemberName| view.sync.as_ref().is_some_and(|it| it.value.names(name));
+    let mut longest_ms = 0;
+    for member in view.members.iter().filter(|member| is_named(&member.name)) {
+        let data = own.filter(|(name, _)| **name == member.name).map_or(&member.data, |it| it.1);
+        let to_named = data.round_trips.iter().filter(|(name, _)| is_named(name));
+        longest_ms = to_named.map(|(_, ms)| *ms).fold(longest_ms, u64::max);
+    }
+    longest_ms
+}
 
 /// `fast_failover`: what the standbys do about a silent primary. (CFG-590)
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,11 +108,7 @@ impl Obstacle {
             "no_synchronous_standby",
             "too few synchronous standbys are there",
         ),
-        (
-            Self::RoundTrip,
-            "round_trip",
-            "the standbys do not reach each other within a fifth of fast_failover_timeout",
-        ),
+        (Self::RoundTrip, "round_trip", "the standbys do not reach each other quickly enough"),
     ];
 
     fn row(self) -> (Self, &'static str, &'static str) {
@@ -126,12 +149,15 @@ impl fmt::Display for NotArmed {
 /// The first obstacle. The lease decides then.
 pub fn check_armed(view: &ClusterView) -> Result<&Member, NotArmed> {
     let primary = check_watched(view)?;
+    let timeout_ms = ClusterSettings::stored(view).fast_failover_timeout_ms;
+    let round_ms = round_length_ms(timeout_ms, longest_round_trip_ms(view, None));
+    let is_slow = |round_trip_ms: u64| round_trip_ms.saturating_mul(5) / 2 > round_ms;
     // One standby is enough, if a blocking set answers it within a round. A distant member thus disarms nothing.
     let can_revoke = |standby: &Member| {
         let answers = |voter: &MemberName| {
             let is_voter = |name: &MemberName| name.as_str().eq_ignore_ascii_case(voter.as_str());
             view.members.iter().any(|member| is_voter(&member.name))
-                && !standby.data.slow_members.iter().any(is_voter)
+                && !standby.data.round_trips.iter().any(|(name, ms)| is_voter(name) && is_slow(*ms))
                 && !standby.data.unreachable_members.iter().any(is_voter)
         };
         view.sync.as_ref().is_some_and(|record| record.value.is_blocking_set(answers))
@@ -143,8 +169,8 @@ pub fn check_armed(view: &ClusterView) -> Result<&Member, NotArmed> {
     }
 }
 
-/// Checks whether the standbys watch the primary, and may revoke its lock. Returns the primary. Round trips do not
-/// count here: an attempt costs nothing, and a measurement may be out of date. (HA-420, HA-784)
+/// Checks whether the standbys watch the primary, and may revoke its lock. Returns the primary. Round trips are no
+/// obstacle here: an attempt costs nothing, and a measurement may be out of date. (HA-420, HA-784)
 ///
 /// # Errors
 /// The first obstacle.
@@ -212,18 +238,42 @@ mod tests {
             .map_err(|why| format!("{}: {why}", why.obstacle.as_str()))
     }
 
+    /// Proves HA-860.
+    #[test]
+    fn a_round_follows_the_round_trips_within_sync() {
+        for (what, member, record, timeout_ms, expected) in [
+            ("all are near", "members/b", "{}", 1_000, 200),
+            ("80 ms fit", "members/b", r#"{"round_trips":{"a":80}}"#, 1_000, 200),
+            ("the longest counts", "members/b", r#"{"round_trips":{"a":150,"c":300}}"#, 1_000, 750),
+            ("from the primary", "members/a", r#"{"round_trips":{"c":150}}"#, 1_000, 375),
+            ("the upper limit", "members/b", r#"{"round_trips":{"c":900}}"#, 1_000, 1_000),
+            ("a longer timeout", "members/b", r#"{"round_trips":{"c":900}}"#, 10_000, 2_000),
+            ("to a member without a vote", "members/b", r#"{"round_trips":{"d":300}}"#, 1_000, 200),
+            ("from such a member", "members/d", r#"{"round_trips":{"b":300}}"#, 1_000, 200),
+        ] {
+            let round_trip_ms = longest_round_trip_ms(&view(&[(member, Some(record))]), None);
+            assert_eq!(round_length_ms(timeout_ms, round_trip_ms), expected, "{what}");
+        }
+        let old = view(&[("members/b", Some(r#"{"round_trips":{"a":300}}"#))]);
+        let own = MemberData::parse(r#"{"round_trips":{"a":150}}"#);
+        assert_eq!(longest_round_trip_ms(&old, Some((&"b".into(), &own))), 150);
+    }
+
     /// Proves HA-784.
     #[test]
     fn one_standby_must_reach_a_blocking_set_in_time() {
-        let b = ("members/b", Some(r#"{"fast_failover":{},"slow_members":["c"]}"#));
-        let c = ("members/c", Some(r#"{"fast_failover":{},"slow_members":["b"]}"#));
+        let b = ("members/b", Some(r#"{"fast_failover":{},"round_trips":{"c":401}}"#));
+        let far_b = ("members/b", Some(r#"{"fast_failover":{},"round_trips":{"c":400}}"#));
+        let c = ("members/c", Some(r#"{"fast_failover":{},"round_trips":{"b":401}}"#));
         let cut = ("members/c", Some(r#"{"fast_failover":{},"unreachable_members":["b"]}"#));
-        let distant = ("members/d", Some(r#"{"fast_failover":{},"slow_members":["b","c"]}"#));
+        let distant =
+            ("members/d", Some(r#"{"fast_failover":{},"round_trips":{"b":900,"c":900}}"#));
         let one_voter = ("sync", Some(r#"{"leader":"a","sync_standby":"b"}"#));
         for (what, changes, is_armed) in [
             ("slow in both directions", vec![b, c], false),
             ("slow in one direction, and cut in the other", vec![b, cut], false),
             ("slow in one direction", vec![b], true),
+            ("within the longest round", vec![far_b, cut], true),
             ("a distant member without a vote", vec![distant], true),
             ("the only voter asks no other one", vec![b, c, one_voter], true),
         ] {

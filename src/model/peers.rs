@@ -77,8 +77,8 @@ impl Probe {
 pub struct PeerFindings {
     /// The members whose check has failed for long.
     pub unreachable: Vec<MemberName>,
-    /// The standbys that answer this standby too slowly for a fast failover.
-    pub slow: Vec<MemberName>,
+    /// The round trip in milliseconds to each distant member.
+    pub round_trips: BTreeMap<MemberName, u64>,
 }
 
 /// The request of a primary that wants to go on without the DCS: the body of POST /failsafe.

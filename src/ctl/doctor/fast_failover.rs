@@ -39,7 +39,7 @@ fn advice(obstacle: Obstacle) -> Option<&'static str> {
             "the primary's log says why; the login, certificate and address of each member must pass its checks",
         ),
         Obstacle::RoundTrip => Some(
-            "raise fast_failover_timeout to 20 times the round trip between the standbys, unless one reports the problem \
+            "raise fast_failover_timeout to 13 times the round trip between the standbys, unless one reports the problem \
              unreachable",
         ),
         Obstacle::NoPrimary => Some("hathi ctl explain shows why no member leads"),

@@ -24,7 +24,9 @@ use crate::loop_state::LoopState;
 use futures::channel::oneshot;
 use hathi_dcs::{ClusterView, MemberName, Millis};
 use hathi_model::event::Event;
-use hathi_model::fast_failover::{FastFailoverMode, ROUNDS, check_watched};
+use hathi_model::fast_failover::{
+    FastFailoverMode, ROUNDS, check_watched, longest_round_trip_ms, round_length_ms,
+};
 use hathi_model::heartbeat::{Detachment, Heartbeat, Ping};
 use hathi_model::observation::Observation;
 use hathi_model::peers::PeerFindings;
@@ -34,8 +36,10 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-fn round_ms(ports: &Ports) -> u64 {
-    ports.configuration.settings().fast_failover_timeout_ms / ROUNDS
+/// The length of a round in milliseconds. Every limit of the heartbeats is a number of rounds. (HA-860)
+fn round_ms(ports: &Ports, heartbeats: &Heartbeats) -> u64 {
+    let timeout_ms = ports.configuration.settings().fast_failover_timeout_ms;
+    round_length_ms(timeout_ms, heartbeats.state.lock().round_trip_ms)
 }
 
 /// What the cycles, the REST API and [`run`] share.
@@ -50,6 +54,8 @@ struct SharedState {
     /// The last view with a leader, if it shows an armed cluster. It stays while the lock is free or the DCS is away.
     /// A standby whose pings are refused has it too, because it has to find out when they count again.
     armed_view: Option<Arc<ClusterView>>,
+    /// The longest round trip between the members of `/sync` in that view, in milliseconds.
+    round_trip_ms: u64,
     /// Wakes [`run`], which has no timer in a cluster that is not armed.
     on_armed: Option<oneshot::Sender<()>>,
     /// A cycle has seen that PostgreSQL is no primary, and began nothing that makes it one.
@@ -116,6 +122,9 @@ impl Heartbeats {
             state.is_ping_refused &= view.leader_name() != Some(&settings.me);
             let takes_part = state.is_ping_refused || check_watched(view).is_ok();
             state.armed_view = takes_part.then(|| view.clone());
+            // The others see a new record of this member at once, but it starts no cycle here.
+            let own = loop_state.published_record.as_ref().map(|(data, _)| (&settings.me, data));
+            state.round_trip_ms = longest_round_trip_ms(view, own);
             state.pinged_at.retain(|name, _| view.member(name).is_some());
         }
         if state.armed_view.is_some()
@@ -256,7 +265,10 @@ mod tests {
     #[test]
     fn the_findings_about_other_members_are_published() {
         let (heartbeats, (events, mut queue)) = (Heartbeats::default(), Events::new());
-        let found = PeerFindings { unreachable: vec!["cut".into()], slow: vec!["far".into()] };
+        let found = PeerFindings {
+            unreachable: vec!["cut".into()],
+            round_trips: [("far".into(), 150)].into(),
+        };
         let none = PeerFindings::default();
         for (findings, is_change) in
             [(&none, false), (&found, true), (&found, false), (&none, true)]

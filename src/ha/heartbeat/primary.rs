@@ -32,7 +32,7 @@ pub async fn watch_standbys(
     let (mut unheard_rounds, mut is_isolated) = (0, false);
     while let Some(view) = heartbeats.view_led_by(me) {
         let (settings, round_ms, now) =
-            (ports.configuration.settings(), round_ms(ports), ports.clock.now());
+            (ports.configuration.settings(), round_ms(ports, heartbeats), ports.clock.now());
         let silent_since = now.minus(SILENT_ROUNDS * round_ms);
         let heard = heartbeats.pinged_since(silent_since);
         let is_silent = |voter: &MemberName| !heard.iter().any(|name| is_same_name(name, voter));
@@ -85,7 +85,8 @@ pub async fn watch_standbys(
                 HeartbeatEvent::Reconnected
             });
         }
-        if silence_ms >= stop_after_ms(&settings) && !is_mutated(Mutation::NeverStepsDown) {
+        if silence_ms >= stop_after_ms(&settings, round_ms) && !is_mutated(Mutation::NeverStepsDown)
+        {
             rewrite.set(Fuse::terminated());
             step_down(ports, heartbeats).await;
             events.post(Event::Lease);
@@ -98,11 +99,11 @@ pub async fn watch_standbys(
 
 /// The silence after which the primary stops, in milliseconds. It outlasts an election of the DCS, which takes up to a
 /// fifth of the ttl in the embedded store. (DCS-391)
-fn stop_after_ms(settings: &HaSettings) -> u64 {
+fn stop_after_ms(settings: &HaSettings, round_ms: u64) -> u64 {
     if is_mutated(Mutation::StepsDownAtOnce) {
         return settings.fast_failover_timeout_ms;
     }
-    (settings.timing.ttl_ms() / 3).max(2 * settings.fast_failover_timeout_ms)
+    (settings.timing.ttl_ms() / 3).max(2 * ROUNDS * round_ms)
 }
 
 /// Stops PostgreSQL, which probably has a successor. To the cycles this looks like a crash after the end of the lease.

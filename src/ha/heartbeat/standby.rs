@@ -38,7 +38,8 @@ pub async fn watch_primary(
 ) {
     let mut silence = Silence::default();
     while let Some(view) = heartbeats.view_led_by(primary) {
-        let end = Deadline(ports.clock.now().plus(round_ms(ports)));
+        let round_ms = round_ms(ports, heartbeats);
+        let end = Deadline(ports.clock.now().plus(round_ms));
         // The client of the DCS may be talking to the dead machine. A read that it gives up makes it turn to another server
         // before a revocation needs one.
         let is_suspect = (1..ROUNDS - 1).contains(&silence.rounds);
@@ -51,8 +52,7 @@ pub async fn watch_primary(
         ports.clock.sleep_until(end.0).await;
         if silence.rounds == 1 {
             // The cycles do not see every version, because some stores change it with each renewal.
-            let copy =
-                ports.dcs.load(Freshness::Watched, Deadline(end.0.plus(round_ms(ports) / 4))).await;
+            let copy = ports.dcs.load(Freshness::Watched, Deadline(end.0.plus(round_ms / 4))).await;
             silence.lock = copy.map_or_else(|_| view.leader.clone(), |copy| copy.leader);
         }
         let ttl_ms = ports.configuration.settings().timing.ttl_ms();
@@ -60,8 +60,9 @@ pub async fn watch_primary(
         // Another member's primary relies on a failsafe promise for as long as it binds. (HA-103)
         let is_bound = || ports.promises.current_promise(end.0).is_some();
         if silence.rounds + 1 >= ROUNDS && !silence.has_revoked && may_revoke && !is_bound() {
-            *revoked_at =
-                revoke_if_unchanged(ports, primary, &mut silence, is_agreed).await.or(*revoked_at);
+            *revoked_at = revoke_if_unchanged(ports, primary, &mut silence, is_agreed, round_ms)
+                .await
+                .or(*revoked_at);
         }
     }
     heartbeats.state.lock().silent_primary = None;
@@ -132,10 +133,11 @@ async fn revoke_if_unchanged(
     primary: &MemberName,
     silence: &mut Silence,
     is_agreed: bool,
+    round_ms: u64,
 ) -> Option<Millis> {
     let settings = ports.configuration.settings();
     // No ping is sent meanwhile, so the limit is short.
-    let deadline = || Deadline(ports.clock.now().plus(settings.fast_failover_timeout_ms));
+    let deadline = || Deadline(ports.clock.now().plus(ROUNDS * round_ms));
     let has_read_before = std::mem::take(&mut silence.has_read_lock);
     let view = ports.dcs.load(Freshness::Latest, deadline()).await.ok()?;
     let Some(lock) = view.leader.clone().filter(|lock| lock.name == *primary) else {

@@ -189,7 +189,7 @@ pub async fn publish(
         data.namesakes.clone_from(&loop_state.sync.namesakes);
     }
     data.unreachable_members.clone_from(&loop_state.detach.peer_findings.unreachable);
-    data.slow_members.clone_from(&loop_state.detach.peer_findings.slow);
+    data.round_trips.clone_from(&loop_state.detach.peer_findings.round_trips);
     data.waits_for = match loop_state.task {
         Some(task) if task.kind == TaskKind::Restore && loop_state.restore.undo.is_some() => {
             Some(OperationKind::Restore.waits_for().to_owned())

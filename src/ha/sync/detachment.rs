@@ -12,7 +12,7 @@ use crate::peers;
 use crate::rules::sync::{active_record, is_same_name};
 use futures::stream::{BoxStream, StreamExt};
 use hathi_dcs::{MemberName, Stored, SyncState};
-use hathi_model::fast_failover::FastFailoverMode;
+use hathi_model::fast_failover::{FastFailoverMode, longest_round_trip_ms};
 use hathi_model::heartbeat::{Detachment, Heartbeat};
 use hathi_model::observation::{ServerStatus, WalEnd};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -47,6 +47,9 @@ fn ask(
     let silent = cycle.loop_state.detach.silent_primary.as_ref();
     let members = peers::known_members(cycle).into_iter();
     let members = members.filter(|(name, _)| is_selected(name) && Some(name) != silent);
+    // A new connection needs up to four round trips. (HA-860)
+    let distance_ms = longest_round_trip_ms(&cycle.view, None).saturating_mul(4);
+    let limit_ms = limit_ms + distance_ms.min(peers::PROBE_LIMIT_MS);
     cycle.ports.peers.heartbeats(members.collect(), None, cycle.deadline(limit_ms))
 }
 

@@ -165,9 +165,10 @@ pub struct MemberData {
     /// as an election would, or on the leader as failsafe mode would. (HA-781)
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unreachable_members: Vec<MemberName>,
-    /// Only hathi writes this, on a standby: the other standbys that answer it too slowly for a fast failover. (HA-783)
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub slow_members: Vec<MemberName>,
+    /// Only hathi writes this: the round trip in milliseconds to each member that is too distant for the rounds of
+    /// `fast_failover_timeout`. (HA-783)
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub round_trips: BTreeMap<MemberName, u64>,
     /// Only hathi writes this: the process for which the stop of this member's PostgreSQL is
     /// waiting, or what keeps PostgreSQL from starting. (PG-520, HA-350, HA-351)
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -239,7 +240,7 @@ impl MemberData {
             refuses_sessions: field(&map, "refuses_sessions").unwrap_or(false),
             namesakes: field(&map, "namesakes").unwrap_or_default(),
             unreachable_members: field(&map, "unreachable_members").unwrap_or_default(),
-            slow_members: field(&map, "slow_members").unwrap_or_default(),
+            round_trips: field(&map, "round_trips").unwrap_or_default(),
             waits_for: field(&map, "waits_for"),
             failover_slots: field(&map, "failover_slots").unwrap_or_default(),
             copies_slots: field(&map, "copies_slots").unwrap_or(false),
