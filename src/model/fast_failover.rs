@@ -89,7 +89,11 @@ impl Obstacle {
             "synchronous_commit is local or off on the primary",
         ),
         (Self::RaceBackoff, "race_backoff", "primary_race_backoff is set"),
-        (Self::RecentFailover, "recent_failover", "the last primary was lost less than a ttl ago"),
+        (
+            Self::RecentFailover,
+            "recent_failover",
+            "the last primary was one of several that were lost in a row",
+        ),
         (Self::NoHeartbeats, "no_heartbeats", "the heartbeats of a member have ended"),
         (
             Self::PingRefused,

@@ -114,8 +114,7 @@ impl World {
         }
         // A deposed primary may have the lock back until its next cycle (HA-414). The router prefers the later timeline.
         let is_deposed = |node: usize| {
-            self.watched.revoked_lease.is_some_and(|(owner, _)| owner == node)
-                && self.lacks_confirmed_commits(node)
+            self.watched.revoked_leases.contains_key(&node) && self.lacks_confirmed_commits(node)
         };
         let Some(node) = self.server_of_consumer().filter(|node| !is_deposed(*node)) else {
             self.slots.consumer.at = None;

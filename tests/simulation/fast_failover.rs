@@ -184,13 +184,12 @@ impl World {
         let is_successor = |other: usize| {
             self.nodes[other].server.writable() && self.timeline(other) > self.timeline(node)
         };
-        self.watched.revoked_lease.is_some_and(|(owner, _)| owner == node)
-            && (0..self.members()).any(is_successor)
+        self.watched.revoked_leases.contains_key(&node) && (0..self.members()).any(is_successor)
     }
 
     /// INV-44: a deposed primary does not take `/sync` back while its successor has commits that it lacks.
     pub fn check_record_writer(&mut self, node: usize) {
-        let was_deposed = self.watched.revoked_lease.is_some_and(|(owner, _)| owner == node);
+        let was_deposed = self.watched.revoked_leases.contains_key(&node);
         if was_deposed
             && self.nodes[node].server.writable()
             && !self.in_hands(node)

@@ -196,7 +196,9 @@ impl World {
         let longest = (0..self.members()).map(|node| self.ttl_us(node)).max().unwrap_or(0);
         self.watched.apart_until = self.now_us + longest + longest / 15 + SECOND;
         let owner = self.store.leader.as_ref().and_then(|held| self.node_of(&held.name));
-        self.watched.revoked_lease = owner.zip(self.store.leader_until());
+        let (now, lease) = (self.now_us, owner.zip(self.store.leader_until()));
+        self.watched.revoked_leases.retain(|_, until| now < *until);
+        self.watched.revoked_leases.extend(lease);
     }
 
     fn cut_link(&mut self, it: &mut FaultParameters, both: bool) {

@@ -36,8 +36,9 @@ pub struct InvariantState {
     pub revoked_at: Option<u64>,
     /// Until this time a primary may trust a lease that the DCS took from it.
     pub apart_until: u64,
-    /// The node whose lease the DCS revoked during other faults, and the time at which that lease was to end.
-    pub revoked_lease: Option<(usize, u64)>,
+    /// The nodes whose leases were revoked during other faults, each with the time at which that lease was to end. A
+    /// revocation forgets the leases that have ended.
+    pub revoked_leases: BTreeMap<usize, u64>,
     /// Time of the last change to the links of the network.
     pub network_since: u64,
     pub promises: crate::failsafe::GivenPromises,

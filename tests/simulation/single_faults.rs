@@ -7,7 +7,7 @@ use crate::plan::Case;
 use crate::random::Random;
 use crate::world::{MS, Process, SECOND, World};
 use hathi_dcs::{Expect, Failover, Timing};
-use hathi_model::fast_failover::FastFailoverMode;
+use hathi_model::fast_failover::{FastFailoverMode, Obstacle, check_armed};
 use hathi_model::observation::HangStatus;
 use hathi_model::settings::SynchronousMode;
 use std::collections::BTreeMap;
@@ -28,13 +28,14 @@ pub struct SingleFaults {
 type Fault = fn(&mut World, usize, &mut Random);
 
 /// Each gets the node of the primary.
-const FAULTS: [(&str, Fault); 6] = [
+const FAULTS: [(&str, Fault); 7] = [
     ("the primary hangs", primary_hangs),
     ("the primary stalls for less than a ttl", primary_stalls),
     ("the primary is overloaded", primary_is_overloaded),
     ("one link fails", link_fails),
     ("a standby that led the store dies", store_leader_dies),
     ("a failover from a hung primary", failover_from_hung_primary),
+    ("two primaries die in a row", two_primaries_die),
 ];
 
 /// Plans the cluster and the fault of a run. False: this seed is for another kind of run.
@@ -135,6 +136,49 @@ fn failover_from_hung_primary(world: &mut World, primary: usize, _: &mut Random)
     world.expect_writes(15 * SECOND, move |node| node == candidate);
 }
 
+/// The first one returns soon, or stays away beyond its lease.
+fn two_primaries_die(world: &mut World, primary: usize, random: &mut Random) {
+    if world.base.timing.ttl >= 20 && check_armed(&world.store.view()).is_ok() {
+        power_off(world, primary, *random.pick(&[3, 60]) * SECOND);
+        world.after(5 * SECOND, |world| successor_dies(world, 10));
+    }
+}
+
+fn power_off(world: &mut World, node: usize, lasts: u64) {
+    world.crash_agent_silently(node, lasts);
+    world.pg_die(node, "power");
+    world.nodes[node].fence = None;
+}
+
+/// Looks once a second for an armed cluster whose voters stream. INV-45: one failover does not make fast failover rest, and
+/// the lock of the next primary is revoked as well.
+fn successor_dies(world: &mut World, attempts: u32) {
+    let view = world.store.view();
+    let streams =
+        |node: usize| world.nodes[node].server.streaming && world.is_healthy(node, SECOND);
+    let voters = view.sync.as_ref().map(|record| record.value.voters.clone()).unwrap_or_default();
+    let is_whole = voters.iter().all(|voter| world.node_of(voter).is_some_and(streams));
+    match check_armed(&view).map(|primary| world.node_of(&primary.name)) {
+        Ok(Some(primary)) if is_whole && world.nodes[primary].server.writable() => {
+            world.fault("the next primary dies");
+            world.fast_failover.revoked = None;
+            power_off(world, primary, 40 * SECOND);
+            world.after(13 * SECOND, move |world| {
+                if world.fast_failover.revoked != Some(primary) {
+                    world.violation("INV-45", "the second dead primary keeps its lock");
+                }
+            });
+        }
+        Err(why) if why.obstacle == Obstacle::RecentFailover => {
+            world.violation("INV-45", "fast failover rests after one failover");
+        }
+        Ok(_) | Err(_) if attempts > 0 => {
+            world.after(SECOND, move |world| successor_dies(world, attempts - 1));
+        }
+        Ok(_) | Err(_) => {}
+    }
+}
+
 impl World {
     /// INV-50: this primary runs without a restart for so long, and its lock is not even revoked for a moment.
     fn expect_primary_stays(&mut self, primary: usize, us: u64) {
@@ -185,7 +229,7 @@ impl World {
     }
 }
 
-/// Proves INV-50, HA-470, HA-471, HA-473.
+/// Proves INV-50, HA-470, HA-471, HA-473, HA-861.
 #[test]
 fn a_hung_primary_is_replaced_and_a_healthy_one_is_not() {
     let count = crate::number("SIM_SEEDS", 2_000).min(600);

@@ -239,12 +239,10 @@ impl World {
             return;
         }
         // The guard trusts a revoked lease to its end. To the other members the lease has expired.
-        let revoked = self.watched.revoked_lease;
+        let revoked = self.watched.revoked_leases.get(&node).copied();
         // Patroni's members do not detach, and an operator's failover waits for no detachment. (HA-411)
         let skips_detachment = self.is_mixed() || self.watched.confirmed.manual;
-        if skips_detachment
-            && revoked.is_some_and(|(owner, until)| owner == node && self.now_us < until)
-        {
+        if skips_detachment && revoked.is_some_and(|until| self.now_us < until) {
             return self.count("commits confirmed under a revoked lease");
         }
         // Without a guard, nothing stops a primary whose agent is frozen or dead. An operator may have made

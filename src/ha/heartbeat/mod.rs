@@ -224,13 +224,12 @@ impl Drop for Running<'_> {
 /// Takes this member's part whenever the cluster is armed. Runs until it is dropped.
 pub async fn run(ports: Ports, heartbeats: Arc<Heartbeats>, events: Events) {
     let _running = Running(&heartbeats, &events);
-    let mut revoked_at = None;
     loop {
         let leader = heartbeats.armed_leader().await;
         if leader == ports.configuration.settings().me {
             primary::watch_standbys(&ports, &heartbeats, &events, &leader).await;
         } else {
-            standby::watch_primary(&ports, &heartbeats, &events, &leader, &mut revoked_at).await;
+            standby::watch_primary(&ports, &heartbeats, &events, &leader).await;
         }
     }
 }

@@ -7,6 +7,7 @@ use futures::future::OptionFuture;
 use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, Deadline, Freshness, Leader, Member, MemberName, Millis};
 use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::event::Event;
 use hathi_model::fast_failover::{FastFailoverMode, check_watched};
 use hathi_model::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
 use hathi_model::ports::Ports;
@@ -24,17 +25,16 @@ struct Silence {
     /// The DCS has answered after the last round. A standby that was cut off from everything thus needs one more round, in
     /// which it may find the primary again.
     has_read_lock: bool,
-    /// This standby or another one has revoked the lock. In `observe` mode: this standby would have.
-    has_revoked: bool,
+    /// The time at which the lock was revoked or found gone. In `observe` mode: at which it would have been revoked.
+    revoked_at: Option<Millis>,
 }
 
-/// Runs as long as the cluster is armed under this primary. `revoked_at`: the time of this member's last revocation.
+/// Runs as long as the cluster is armed under this primary.
 pub async fn watch_primary(
     ports: &Ports,
     heartbeats: &Heartbeats,
     events: &Events,
     primary: &MemberName,
-    revoked_at: &mut Option<Millis>,
 ) {
     let mut silence = Silence::default();
     while let Some(view) = heartbeats.view_led_by(primary) {
@@ -56,13 +56,18 @@ pub async fn watch_primary(
             silence.lock = copy.map_or_else(|_| view.leader.clone(), |copy| copy.leader);
         }
         let ttl_ms = ports.configuration.settings().timing.ttl_ms();
-        let may_revoke = revoked_at.is_none_or(|at| end.0.since(at) >= ttl_ms);
+        // A primary that stays silent may have taken its lock back.
+        let may_revoke = silence.revoked_at.is_none_or(|at| end.0.since(at) >= ttl_ms);
         // Another member's primary relies on a failsafe promise for as long as it binds. (HA-103)
         let is_bound = || ports.promises.current_promise(end.0).is_some();
-        if silence.rounds + 1 >= ROUNDS && !silence.has_revoked && may_revoke && !is_bound() {
-            *revoked_at = revoke_if_unchanged(ports, primary, &mut silence, is_agreed, round_ms)
-                .await
-                .or(*revoked_at);
+        if silence.rounds + 1 >= ROUNDS
+            && may_revoke
+            && !is_bound()
+            && revoke_if_unchanged(ports, primary, &mut silence, is_agreed, round_ms).await
+        {
+            silence.revoked_at = Some(ports.clock.now());
+            // The watch of the DCS may be connected to the dead machine.
+            events.post(Event::Poke("the silence of the primary"));
         }
     }
     heartbeats.state.lock().silent_primary = None;
@@ -126,43 +131,41 @@ fn is_agreed(
         && view.sync.as_ref().is_some_and(|record| record.value.is_blocking_set(agrees))
 }
 
-/// Reads the lock, and revokes it if two reads with a round between them have shown no rewrite. Returns the time of a
-/// revocation.
+/// Reads the lock, and revokes it if two reads with a round between them have shown no rewrite. True: the lock is gone, or
+/// would be in `observe` mode.
 async fn revoke_if_unchanged(
     ports: &Ports,
     primary: &MemberName,
     silence: &mut Silence,
     is_agreed: bool,
     round_ms: u64,
-) -> Option<Millis> {
+) -> bool {
     let settings = ports.configuration.settings();
     // No ping is sent meanwhile, so the limit is short.
     let deadline = || Deadline(ports.clock.now().plus(ROUNDS * round_ms));
     let has_read_before = std::mem::take(&mut silence.has_read_lock);
-    let view = ports.dcs.load(Freshness::Latest, deadline()).await.ok()?;
+    let Ok(view) = ports.dcs.load(Freshness::Latest, deadline()).await else { return false };
     let Some(lock) = view.leader.clone().filter(|lock| lock.name == *primary) else {
-        silence.has_revoked = true;
-        return None;
+        return true;
     };
     if silence.lock.as_ref() != Some(&lock) {
         (silence.rounds, silence.lock) = (1, Some(lock));
-        return None;
+        return false;
     }
     silence.has_read_lock = true;
     if !has_read_before || !is_agreed || check_watched(&view).is_err() {
-        return None;
+        return false;
     }
     match (settings.fast_failover, ClusterSettings::stored(&view).fast_failover) {
         (FastFailoverMode::On, FastFailoverMode::On) => {
-            ports.dcs.revoke_leader(lock.version, deadline()).await.ok()?;
+            if ports.dcs.revoke_leader(lock.version, deadline()).await.is_err() {
+                return false;
+            }
             ports.publish.report(HeartbeatEvent::Revoked(lock.name));
-            silence.has_revoked = true;
-            Some(ports.clock.now())
         }
         (FastFailoverMode::Off | FastFailoverMode::Observe | FastFailoverMode::On, _) => {
             ports.publish.report(HeartbeatEvent::WouldRevoke(lock.name));
-            silence.has_revoked = true;
-            None
         }
     }
+    true
 }

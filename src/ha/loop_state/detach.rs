@@ -5,6 +5,11 @@ use hathi_model::heartbeat::Detachment;
 use hathi_model::peers::PeerFindings;
 use serde::{Deserialize, Serialize};
 
+/// Number of detachments in a series from which fast failover rests, and the number of ttls without one that ends a
+/// series. (HA-861)
+const REST_AFTER: u32 = 3;
+const SERIES_GAP_TTLS: u64 = 3;
+
 /// The part of the loop state about detachment and heartbeats.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DetachState {
@@ -13,6 +18,9 @@ pub struct DetachState {
     pub detachment: Option<Detachment>,
     /// Time at which this standby last detached.
     pub detached_at: Option<Millis>,
+    /// Number of detachments in the series that ended then.
+    #[serde(default)]
+    pub series_length: u32,
     /// The primary that did not answer the last pings, when the cycle began. No cycle waits for it. (HA-424)
     pub silent_primary: Option<MemberName>,
     /// The heartbeats of this member have ended, so the cluster is not armed. (HA-433)
@@ -28,6 +36,21 @@ pub struct DetachState {
 }
 
 impl DetachState {
+    /// Notes that this standby has detached.
+    pub fn on_detached(&mut self, detachment: Detachment, now: Millis, ttl_ms: u64) {
+        let goes_on = self.detached_at.is_some_and(|at| now.since(at) < SERIES_GAP_TTLS * ttl_ms);
+        self.series_length = if goes_on { self.series_length.saturating_add(1) } else { 1 };
+        (self.detachment, self.detached_at) = (Some(detachment), Some(now));
+    }
+
+    /// True if fast failover rests, because primaries were lost one after the other. That spares an unreliable network
+    /// further failovers. Safety needs no rest: each election is fenced by its own detachments, and no standby returns to a
+    /// primary that `/sync` shows as replaced. (HA-861, HA-413)
+    pub fn is_resting(&self, now: Millis, ttl_ms: u64) -> bool {
+        self.series_length >= REST_AFTER
+            && self.detached_at.is_some_and(|at| now.since(at) < ttl_ms)
+    }
+
     /// True if this standby has promised not to stream from the member.
     pub fn is_detached_from(&self, member: &MemberName) -> bool {
         self.detachment.as_ref().is_some_and(|detachment| detachment.from == *member)

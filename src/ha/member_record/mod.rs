@@ -199,10 +199,8 @@ pub async fn publish(
     };
     data.copies_slots = loop_state.slot_maintenance.announces_copy
         || loop_state.task.is_some_and(|task| task.kind == TaskKind::CopySlots);
-    let is_recent = |at: Millis| now.since(at) < settings.timing.ttl_ms();
-    if let Some(record) =
-        data.fast_failover.as_mut().filter(|_| loop_state.detach.detached_at.is_some_and(is_recent))
-    {
+    let is_resting = loop_state.detach.is_resting(now, settings.timing.ttl_ms());
+    if let Some(record) = data.fast_failover.as_mut().filter(|_| is_resting) {
         record.obstacle.get_or_insert(Obstacle::RecentFailover.as_str().to_owned());
     }
     if let Some(record) = data.fast_failover.as_mut().filter(|_| loop_state.detach.is_ping_refused)

@@ -85,8 +85,8 @@ pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let (timeline, lsn, now) = (Some(standby.timeline), standby.lsn(), cycle.now());
     cycle.add_reason("HA-410", format!("{primary} may still run; my WAL ends at {lsn}"));
     let line = format!("detached from {primary} before the leader race");
-    cycle.loop_state.detach.detachment = Some(Detachment { from: primary, timeline, lsn });
-    cycle.loop_state.detach.detached_at = Some(now);
+    let detachment = Detachment { from: primary, timeline, lsn };
+    cycle.loop_state.detach.on_detached(detachment, now, cycle.settings.timing.ttl_ms());
     Some(Decision::line(line).again_at(now))
 }
 

@@ -159,6 +159,36 @@ fn no_election_waits_for_a_silent_primary() {
     }
 }
 
+/// Proves HA-861, with a ttl of 30 s.
+#[test]
+fn only_a_series_of_failovers_makes_fast_failover_rest() {
+    for (what, gaps_ms, then_ms, rests) in [
+        ("one", vec![0], 0, false),
+        ("two", vec![0, 5_000], 0, false),
+        ("three", vec![0, 5_000, 89_000], 0, true),
+        ("a ttl after three", vec![0, 5_000, 5_000], 30_000, false),
+        ("one more after the rest", vec![0, 5_000, 5_000, 40_000], 0, true),
+        ("a new series", vec![0, 5_000, 90_000], 0, false),
+    ] {
+        let mut scene = lost_primary(Heartbeat::default())
+            .set(|script| script.settings.fast_failover = FastFailoverMode::On);
+        for gap_ms in gaps_ms {
+            scene = scene.later(gap_ms);
+            scene.loop_state.detach.detachment = None;
+            assert!(scene.cycle().did(Detach), "{what}");
+        }
+        scene.loop_state.published_record = None;
+        let came = scene
+            .later(then_ms)
+            .set(|script| {
+                script.view.leader = Some(Leader { name: "c".into(), version: Version(9) })
+            })
+            .cycle();
+        assert!(came.done.publishes("fast_failover"), "{what}: {came:?}");
+        assert_eq!(came.done.publishes("recent_failover"), rests, "{what}: {came:?}");
+    }
+}
+
 /// Proves HA-426.
 #[test]
 fn sync_is_deleted_only_after_the_lock_is_rewritten() {

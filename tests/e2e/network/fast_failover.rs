@@ -125,6 +125,29 @@ dead_machines! {
     a_dead_machine_in_priority_mode: Store::Raft, true;
 }
 
+/// Proves HA-861 on real servers.
+#[test]
+fn a_second_dead_machine() {
+    on_machines(3, |network| async move {
+        let mut test = NetworkTest::start_on(network, Store::Raft, json!({})).await;
+        let (first, first_lease_end) = (test.primary, lease_end(&test).await);
+        test.cluster.power_off(first);
+        let second = replaced_before(&test, first_lease_end).await;
+        test.cluster.power_on(first);
+        test.led_by(second).await;
+        let rest = metric(&test.cluster, second, "hathi_fast_failover_armed", "recent_failover");
+        assert!(rest.await.is_err(), "{}", test.cluster.report());
+        wait_until_armed(&test).await;
+
+        let second_lease_end = lease_end(&test).await;
+        test.cluster.power_off(second);
+        let (third, _) = test.another_writes(second, Instant::now()).await;
+        assert!(Instant::now() < second_lease_end, "{}", test.cluster.report());
+        test.cluster.power_on(second);
+        end_under(test, third).await;
+    });
+}
+
 /// Proves HA-423 where the only standby has no other member to ask.
 #[test]
 fn a_dead_machine_of_two_with_a_witness() {
