@@ -65,7 +65,7 @@ pub async fn run_election(cycle: &mut Cycle<'_>) -> Decision {
 /// attempts after that come soon.
 fn next_attempt_at(cycle: &Cycle<'_>) -> Millis {
     let now = cycle.now();
-    now.plus(cycle.loop_state.detach.detached_at.map_or(1_000, |at| (now.since(at) / 2).min(1_000)))
+    now.plus(cycle.loop_state.detach.detached_at.map_or(1_000, |at| (now.since(at) / 4).min(1_000)))
 }
 
 /// Acquires the leader lock, and becomes the leader if that succeeds. (HA-080, HA-081)
@@ -581,11 +581,26 @@ async fn compare_with_peers(
             && outgoing_leader != Some(*name)
     });
     let compared: BTreeSet<MemberName> = may_win.cloned().collect();
+    // A member that has fallen silent with the primary is asked, but waited for only if votes are missing. (HA-862)
+    let is_awaited = |name: &&MemberName| {
+        !cycle.loop_state.detach.silent_members.contains(*name)
+            || (may_have_promised && failsafe_map.contains_key(*name))
+    };
+    let mut awaited: BTreeSet<MemberName> = members.keys().filter(is_awaited).cloned().collect();
+    let has_votes = |count: Option<&VoteCount>| {
+        constraint
+            .as_ref()
+            .zip(count)
+            .is_some_and(|(it, count)| it.verdict(count) == Ok(Proof::Voters))
+    };
     let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
     let mut answers = peers::probe_members(cycle.ports, &cycle.view, members, by);
     let mut count = constraint.as_ref().map(|it| it.count(cycle.my_name(), &me, &cycle.view));
     let mut passed_over = None;
-    while let Some((peer, probe)) = answers.next().await {
+    while !(awaited.is_empty() && has_votes(count.as_ref()))
+        && let Some((peer, probe)) = answers.next().await
+    {
+        awaited.remove(&peer);
         if compared.contains(&peer) {
             let checked = match eligibility::check_peer(&me, &criteria, &peer, &probe) {
                 Err(Ineligible::Behind { lsn, .. }) if constraint.is_none() => {

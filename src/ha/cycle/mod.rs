@@ -175,12 +175,16 @@ async fn run_with_view(
         cycle.update_target_timeline();
     }
     standby_cluster::update(&mut cycle);
+    let shown = cycle.loop_state.detach.detachment.clone();
     let findings = decide::examine_view(&mut cycle).await;
     let (situation, mut outcome, reply) = command::decide_with_command(&mut cycle, &findings).await;
     cycle.report_role_change(observed_role, &outcome);
     update_progress(&mut cycle, &outcome);
     crate::sync::detachment::withdraw_if_over(&mut cycle);
-    cycle.finish(&mut outcome).await;
+    // The other standbys see a new detachment only after this cycle, and the next one follows at once. (HA-863)
+    if cycle.loop_state.detach.detachment.as_ref().is_none_or(|it| Some(it) == shown.as_ref()) {
+        cycle.finish(&mut outcome).await;
+    }
     cycle.update_race_claim(&outcome);
     let view = Some(cycle.view.clone());
     cycle.conclude((situation, outcome), view, reply)

@@ -62,6 +62,8 @@ struct SharedState {
     is_read_only: bool,
     detachment: Option<Detachment>,
     silent_primary: Option<MemberName>,
+    /// The other members that do not answer either. It counts only with a silent primary. (HA-862)
+    silent_members: Vec<MemberName>,
     /// The time of the last ping of each member that had missed no answer.
     pinged_at: BTreeMap<MemberName, Millis>,
     /// The time of the last ping of any member, also of one that had missed an answer.
@@ -141,6 +143,11 @@ impl Heartbeats {
 
     pub(crate) fn silent_primary(&self) -> Option<MemberName> {
         self.state.lock().silent_primary.clone()
+    }
+
+    pub(crate) fn silent_members(&self) -> Vec<MemberName> {
+        let state = self.state.lock();
+        if state.silent_primary.is_some() { state.silent_members.clone() } else { Vec::new() }
     }
 
     pub(crate) fn is_ping_refused(&self) -> bool {

@@ -12,6 +12,7 @@ use hathi_model::fast_failover::{FastFailoverMode, check_watched};
 use hathi_model::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
 use hathi_model::ports::Ports;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
+use std::collections::BTreeMap;
 
 /// What a standby knows of the present silence of its primary.
 #[derive(Default)]
@@ -20,6 +21,8 @@ struct Silence {
     unanswered: u64,
     /// Unanswered rounds since the last sign of life: a connection to PostgreSQL, or a write of the lock.
     rounds: u64,
+    /// For each other member, the rounds in a row of this silence in which it did not answer.
+    unanswered_by_others: BTreeMap<MemberName, u64>,
     /// The lock as it was when `rounds` began to count.
     lock: Option<Leader>,
     /// The DCS has answered after the last round. A standby that was cut off from everything thus needs one more round, in
@@ -104,6 +107,10 @@ async fn run_round(
     if let Some((_, Some(heartbeat))) = &answer {
         heartbeats.set_ping_refused(heartbeat.refuses_ping, events);
     }
+    for (name, answer) in &others {
+        let rounds = silence.unanswered_by_others.entry(name.clone()).or_default();
+        *rounds = if answer.is_some() { 0 } else { *rounds + 1 };
+    }
     let unanswered = silence.unanswered + 1;
     match answer {
         Some((_, None)) if is_postgres_alive => {
@@ -113,6 +120,8 @@ async fn run_round(
         // A primary without an address cannot be watched.
         Some((_, Some(_))) | None => *silence = Silence::default(),
     }
+    let silent = silence.unanswered_by_others.iter().filter(|(_, rounds)| **rounds > ROUNDS / 2);
+    heartbeats.state.lock().silent_members = silent.map(|(name, _)| name.clone()).collect();
     is_agreed(view, &me, &others) || is_mutated(Mutation::RevokesAlone)
 }
 

@@ -23,6 +23,9 @@ pub struct DetachState {
     pub series_length: u32,
     /// The primary that did not answer the last pings, when the cycle began. No cycle waits for it. (HA-424)
     pub silent_primary: Option<MemberName>,
+    /// The other members that had fallen silent with it. An election waits for them only if it needs them. (HA-862)
+    #[serde(default)]
+    pub silent_members: Vec<MemberName>,
     /// The heartbeats of this member have ended, so the cluster is not armed. (HA-433)
     pub has_no_heartbeats: bool,
     /// The primary does not count the pings of this member, so the cluster is not armed. (HA-700)

@@ -130,7 +130,13 @@ async fn check(cycle: &mut Cycle<'_>) -> Result<(), String> {
     if is_blocked(&detached) {
         return Ok(());
     }
-    let mut answers = ask(cycle, |name| record.names(name), VOTERS_LIMIT_MS);
+    // The others detach within moments. A silent voter would delay the next attempt, so it is asked only later. (HA-862)
+    let (state, now) = (&cycle.loop_state.detach, cycle.now());
+    let is_early = state.detached_at.is_some_and(|at| now.since(at) < DETACH_LIMIT_MS);
+    let is_asked = |name: &MemberName| {
+        record.names(name) && !(is_early && state.silent_members.contains(name))
+    };
+    let mut answers = ask(cycle, is_asked, VOTERS_LIMIT_MS);
     while let Some((name, answer)) = answers.next().await {
         let Some(answer) = answer else { continue };
         if name == primary && !answer.has_lease && !answer.may_write {

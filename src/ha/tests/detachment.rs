@@ -159,6 +159,37 @@ fn no_election_waits_for_a_silent_primary() {
     }
 }
 
+/// Proves HA-862: the voter c has died with the primary.
+#[test]
+fn a_silent_standby_is_waited_for_only_if_its_vote_is_needed() {
+    for (quorum, is_known, has_ended) in [(0, true, true), (0, false, false), (1, true, false)] {
+        let mut scene = after_detaching(Heartbeat::default()).set(|script| {
+            script.view.sync = Some(recorded("b", &["a", "c"], quorum, 7));
+            script.silent = vec!["b", "c"];
+        });
+        scene.loop_state.detach.silent_primary = Some("b".into());
+        scene.loop_state.detach.silent_members.extend(is_known.then(|| "c".into()));
+        let came = scene.cycle_at_once();
+        assert_eq!(came.map(|came| came.did(Acquire)), has_ended.then_some(true), "{quorum}");
+    }
+}
+
+/// Proves HA-862 (the detachments): a voter that was silent counts again after the first attempts.
+#[test]
+fn a_silent_voter_is_asked_for_its_detachment_later() {
+    let mut scene = after_detaching(detached("b", 1, 1000));
+    scene.loop_state.detach.silent_members = vec!["c".into()];
+    assert!(scene.cycle().fired("HA-411"));
+    assert!(scene.later(3_000).cycle().did(Acquire));
+}
+
+/// Proves HA-863.
+#[test]
+fn no_write_delays_a_detachment() {
+    let mut scene = lost_primary(Heartbeat::default());
+    assert!(!scene.cycle().done.publishes("role") && scene.cycle().done.publishes("role"));
+}
+
 /// Proves HA-861, with a ttl of 30 s.
 #[test]
 fn only_a_series_of_failovers_makes_fast_failover_rest() {
