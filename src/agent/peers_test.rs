@@ -112,34 +112,38 @@ async fn members_are_asked_concurrently() {
     assert!(request.contains("authorization: Basic YWRtaW46ZHVtbXktcmVzdA=="), "{request}");
 }
 
-/// Proves REST-805: the server accepts a second connection only after it has dropped the first one.
+/// Proves REST-805: the server answers the first request of each connection, and breaks it at the second one.
 #[tokio::test]
-async fn an_election_uses_the_connection_of_the_heartbeats() {
+async fn a_probe_reuses_a_connection_and_survives_its_break() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}/patroni", listener.local_addr().expect("an address"));
-    let server = tokio::spawn(async move {
-        let body = r#"{"role": "replica", "xlog": {"received_location": 1}}"#;
+    let breaks = Arc::new(AtomicU64::new(0));
+    let serve = |mut stream: tokio::net::TcpStream, breaks: Arc<AtomicU64>| async move {
+        let body =
+            r#"{"role": "replica", "xlog": {"received_location": 1, "replayed_location": 1}}"#;
         let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         let mut request = vec![0; 4096];
-        let (mut stream, _) = listener.accept().await.expect("a client");
-        for _ in 0..2 {
-            assert!(stream.read(&mut request).await.expect("a request") > 0);
-            stream.write_all(answer.as_bytes()).await.expect("a client that reads");
+        if stream.read(&mut request).await.is_ok_and(|length| length > 0)
+            && stream.write_all(answer.as_bytes()).await.is_ok()
+            && stream.read(&mut request).await.is_ok_and(|length| length > 0)
+        {
+            breaks.fetch_add(1, Ordering::Relaxed);
         }
-        assert!(stream.read(&mut request).await.expect("a request") > 0);
-        drop(stream);
-        let (mut stream, _) = listener.accept().await.expect("a client");
-        assert!(stream.read(&mut request).await.expect("a request") > 0);
-        stream.write_all(answer.as_bytes()).await.expect("a client that reads");
+    };
+    let counter = breaks.clone();
+    let server = tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(serve(stream, counter.clone()));
+        }
     });
     let peers = HttpPeers::new(client(), "s");
-    let members = vec![(MemberName::from("b"), url)];
-    let _ = peers.heartbeats(members.clone(), None, Deadline::in_ms(30_000)).next().await;
-    for what in ["a kept connection", "a broken one"] {
-        let answer = peers.probe(members.clone(), Deadline::in_ms(30_000)).next().await;
-        assert!(matches!(answer, Some((_, Probe::Answered(_)))), "{what}: {answer:?}");
+    for _ in 0..20 {
+        let members = vec![(MemberName::from("b"), url.clone())];
+        let answer = peers.probe(members, Deadline::in_ms(30_000)).next().await;
+        assert!(matches!(answer, Some((_, Probe::Answered(_)))), "{answer:?}");
     }
-    server.await.expect("the server's task");
+    assert!(breaks.load(Ordering::Relaxed) > 0, "no connection was used twice");
+    server.abort();
 }
 
 /// Proves HA-780 (the request, and its reasons).

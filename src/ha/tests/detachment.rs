@@ -168,7 +168,9 @@ fn a_silent_standby_is_waited_for_only_if_its_vote_is_needed() {
             script.silent = vec!["b", "c"];
         });
         scene.loop_state.detach.silent_primary = Some("b".into());
-        scene.loop_state.detach.silent_members.extend(is_known.then(|| "c".into()));
+        if is_known {
+            scene.loop_state.detach.silent_members = vec!["c".into()];
+        }
         let came = scene.cycle_at_once();
         assert_eq!(came.map(|came| came.did(Acquire)), has_ended.then_some(true), "{quorum}");
     }
