@@ -112,6 +112,40 @@ async fn members_are_asked_concurrently() {
     assert!(request.contains("authorization: Basic YWRtaW46ZHVtbXktcmVzdA=="), "{request}");
 }
 
+/// Proves REST-805: the server answers the first request of each connection, and breaks it at the second one.
+#[tokio::test]
+async fn a_probe_reuses_a_connection_and_survives_its_break() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let url = format!("http://{}/patroni", listener.local_addr().expect("an address"));
+    let breaks = Arc::new(AtomicU64::new(0));
+    let serve = |mut stream: tokio::net::TcpStream, breaks: Arc<AtomicU64>| async move {
+        let body =
+            r#"{"role": "replica", "xlog": {"received_location": 1, "replayed_location": 1}}"#;
+        let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let mut request = vec![0; 4096];
+        if stream.read(&mut request).await.is_ok_and(|length| length > 0)
+            && stream.write_all(answer.as_bytes()).await.is_ok()
+            && stream.read(&mut request).await.is_ok_and(|length| length > 0)
+        {
+            breaks.fetch_add(1, Ordering::Relaxed);
+        }
+    };
+    let counter = breaks.clone();
+    let server = tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(serve(stream, counter.clone()));
+        }
+    });
+    let peers = HttpPeers::new(client(), "s");
+    for _ in 0..20 {
+        let members = vec![(MemberName::from("b"), url.clone())];
+        let answer = peers.probe(members, Deadline::in_ms(30_000)).next().await;
+        assert!(matches!(answer, Some((_, Probe::Answered(_)))), "{answer:?}");
+    }
+    assert!(breaks.load(Ordering::Relaxed) > 0, "no connection was used twice");
+    server.abort();
+}
+
 /// Proves HA-780 (the request, and its reasons).
 #[tokio::test]
 async fn a_check_tells_a_refusal_from_an_absence() {

@@ -189,7 +189,7 @@ pub async fn publish(
         data.namesakes.clone_from(&loop_state.sync.namesakes);
     }
     data.unreachable_members.clone_from(&loop_state.detach.peer_findings.unreachable);
-    data.slow_members.clone_from(&loop_state.detach.peer_findings.slow);
+    data.round_trips.clone_from(&loop_state.detach.peer_findings.round_trips);
     data.waits_for = match loop_state.task {
         Some(task) if task.kind == TaskKind::Restore && loop_state.restore.undo.is_some() => {
             Some(OperationKind::Restore.waits_for().to_owned())
@@ -199,10 +199,8 @@ pub async fn publish(
     };
     data.copies_slots = loop_state.slot_maintenance.announces_copy
         || loop_state.task.is_some_and(|task| task.kind == TaskKind::CopySlots);
-    let is_recent = |at: Millis| now.since(at) < settings.timing.ttl_ms();
-    if let Some(record) =
-        data.fast_failover.as_mut().filter(|_| loop_state.detach.detached_at.is_some_and(is_recent))
-    {
+    let is_resting = loop_state.detach.is_resting(now, settings.timing.ttl_ms());
+    if let Some(record) = data.fast_failover.as_mut().filter(|_| is_resting) {
         record.obstacle.get_or_insert(Obstacle::RecentFailover.as_str().to_owned());
     }
     if let Some(record) = data.fast_failover.as_mut().filter(|_| loop_state.detach.is_ping_refused)

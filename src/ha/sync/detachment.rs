@@ -12,7 +12,7 @@ use crate::peers;
 use crate::rules::sync::{active_record, is_same_name};
 use futures::stream::{BoxStream, StreamExt};
 use hathi_dcs::{MemberName, Stored, SyncState};
-use hathi_model::fast_failover::FastFailoverMode;
+use hathi_model::fast_failover::{FastFailoverMode, longest_round_trip_ms};
 use hathi_model::heartbeat::{Detachment, Heartbeat};
 use hathi_model::observation::{ServerStatus, WalEnd};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -47,6 +47,9 @@ fn ask(
     let silent = cycle.loop_state.detach.silent_primary.as_ref();
     let members = peers::known_members(cycle).into_iter();
     let members = members.filter(|(name, _)| is_selected(name) && Some(name) != silent);
+    // A new connection needs up to four round trips. (HA-860)
+    let distance_ms = longest_round_trip_ms(&cycle.view, None).saturating_mul(4);
+    let limit_ms = limit_ms + distance_ms.min(peers::PROBE_LIMIT_MS);
     cycle.ports.peers.heartbeats(members.collect(), None, cycle.deadline(limit_ms))
 }
 
@@ -82,8 +85,8 @@ pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let (timeline, lsn, now) = (Some(standby.timeline), standby.lsn(), cycle.now());
     cycle.add_reason("HA-410", format!("{primary} may still run; my WAL ends at {lsn}"));
     let line = format!("detached from {primary} before the leader race");
-    cycle.loop_state.detach.detachment = Some(Detachment { from: primary, timeline, lsn });
-    cycle.loop_state.detach.detached_at = Some(now);
+    let detachment = Detachment { from: primary, timeline, lsn };
+    cycle.loop_state.detach.on_detached(detachment, now, cycle.settings.timing.ttl_ms());
     Some(Decision::line(line).again_at(now))
 }
 
@@ -127,7 +130,13 @@ async fn check(cycle: &mut Cycle<'_>) -> Result<(), String> {
     if is_blocked(&detached) {
         return Ok(());
     }
-    let mut answers = ask(cycle, |name| record.names(name), VOTERS_LIMIT_MS);
+    // The others detach within moments. A silent voter would delay the next attempt, so it is asked only later. (HA-862)
+    let (state, now) = (&cycle.loop_state.detach, cycle.now());
+    let is_early = state.detached_at.is_some_and(|at| now.since(at) < DETACH_LIMIT_MS);
+    let is_asked = |name: &MemberName| {
+        record.names(name) && !(is_early && state.silent_members.contains(name))
+    };
+    let mut answers = ask(cycle, is_asked, VOTERS_LIMIT_MS);
     while let Some((name, answer)) = answers.next().await {
         let Some(answer) = answer else { continue };
         if name == primary && !answer.has_lease && !answer.may_write {
