@@ -2,8 +2,8 @@
 //! it. Every method that a backend may implement is forwarded to the wrapped one.
 
 use crate::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Record, ServerStatus, Status,
-    Timing, Version,
+    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, MemberName, Record,
+    ServerStatus, Status, Timing, Version,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -61,6 +61,10 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
 
     fn registration_failure(&self) -> Option<String> {
         self.store.registration_failure()
+    }
+
+    fn report_silent(&self, member: &MemberName, silent_ms: u64) {
+        self.store.report_silent(member, silent_ms);
     }
 
     async fn load(&self, freshness: Freshness, by: Deadline) -> Result<ClusterView, DcsError> {

@@ -122,6 +122,11 @@ pub trait Dcs: Send + std::marker::Sync {
         None
     }
 
+    /// Tells the DCS that the agent of this member has been silent for at least so many milliseconds. A DCS that runs in
+    /// the agents may then replace its own leader early. The call returns at once, and is repeated while the silence
+    /// lasts. A wrong report does no harm. (DCS-765)
+    fn report_silent(&self, _member: &MemberName, _silent_ms: u64) {}
+
     /// Reads the whole cluster at once. (DCS-001)
     ///
     /// # Errors

@@ -10,19 +10,25 @@ use crate::network::Link;
 use crate::node::{LeaderHeartbeat, RaftNode, VotingPhase};
 use crate::rpc::{PeerRequest, PeerResponse};
 use crate::state_machine::StateOperation;
+use crate::state_storage::StateEvent;
 use crate::types::{LogId, Vote};
 use futures::stream::{FuturesUnordered, StreamExt};
-use hathi_dcs::{BoottimeTimer, Deadline, Millis, boottime};
+use hathi_dcs::{BoottimeTimer, Deadline, MemberData, Millis, Role, boottime};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::broadcast;
 use tokio::time::timeout;
 
-/// Time for which a member leads beside the owner of the leader lock before it hands over, and the pause between two
-/// attempts, milliseconds. A promotion needs the store, and is over by then.
-const HANDOVER_DELAY_MS: u64 = 2_000;
+/// Time for which a member leads beside a running primary before it hands over. The first commits after a promotion, or
+/// after the loss of a standby, may wait for a few reads and writes of the store.
+const HANDOVER_DELAY: Duration = Duration::from_millis(500);
+/// Pause after a handover that has failed. Each attempt may hold reads and writes back.
+const HANDOVER_RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Time limit for each step of a handover, milliseconds.
 const HANDOVER_STEP_MS: u64 = 600;
+/// Time that a candidate gets to win, milliseconds. The votes must reach the disks, however short the ttl is.
+const ELECTION_MS: u64 = 500;
 
 /// Returns a random number from `least` to below `most`.
 fn random_between(least: u64, most: u64) -> u64 {
@@ -32,7 +38,8 @@ fn random_between(least: u64, most: u64) -> u64 {
 /// Notes that this member accepted a message from the leader.
 pub(crate) fn record_leader_message(node: &RaftNode, leader: u64) {
     let now = boottime();
-    *node.heartbeat.lock() = LeaderHeartbeat { at: now, leader: Some(leader), broken: false };
+    *node.heartbeat.lock() =
+        LeaderHeartbeat { at: now, leader: Some(leader), broken: false, loss: None };
     // Moves the timer of `watch_leader` to the first moment at which the leader may count as silent. If this
     // fails, that task only wakes up too early.
     let timeout_ms = node.fit_to_leases(node.config.min_timeout_ms);
@@ -102,8 +109,7 @@ pub(crate) async fn send_heartbeats(node: &RaftNode, limit: Duration) -> Vec<u64
 /// Hands the leadership to another member, if one can lead. This needs no election timeout, because this
 /// member's own vote completes the new leader's majority.
 ///
-/// Called before a planned stop, by a leader that is to be removed, and by a leader whose machine also runs the primary. The loss of that
-/// machine then costs one failover, without an election of the store before it.
+/// Called before a planned stop, and by a leader that is to be removed.
 pub(crate) async fn hand_over(node: &RaftNode) {
     if !node.is_leader() {
         return;
@@ -119,10 +125,62 @@ pub(crate) async fn hand_over(node: &RaftNode) {
     while let Some(follower) = followers.next().await {
         let Some(peer) = follower else { continue };
         if hand_over_to(node, &peer).await.is_some() {
-            tracing::info!("raft: {} leads the store from now on", peer.addr());
             return;
         }
     }
+}
+
+/// Hands over whenever this member leads beside the primary. The loss of that machine then costs one failover, without
+/// an election of the store before it. (DCS-769)
+pub(crate) async fn leave_primary(
+    node: Arc<RaftNode>,
+    mut events: broadcast::Receiver<StateEvent>,
+) {
+    let mut metrics = node.engine.server_metrics();
+    loop {
+        if !leads_beside_primary(&node) {
+            tokio::select! {
+                // The node holds the sender, so an error only means that events were missed.
+                _ = events.recv() => {}
+                changed = metrics.changed() => if changed.is_err() { return },
+            }
+            continue;
+        }
+        tokio::time::sleep(HANDOVER_DELAY).await;
+        if leads_beside_primary(&node) && !hand_over_to_neighbour(&node).await {
+            tokio::time::sleep(HANDOVER_RETRY_PAUSE).await;
+        }
+    }
+}
+
+/// True if this member leads other voters, and its agent owns the leader lock and is not changing its role.
+pub(crate) fn leads_beside_primary(node: &RaftNode) -> bool {
+    if !node.is_leader() || !node.hosts_primary() || node.other_voters().is_empty() {
+        return false;
+    }
+    let Some((_, me)) = node.own_leader_key.lock().clone() else { return false };
+    let key = format!("{}members/{me}", node.cluster);
+    let record = node.state.copy().machine.keys.get(&key).map(|entry| entry.value.clone());
+    let role = record.and_then(|record| serde_json::from_str::<MemberData>(&record).ok()?.role);
+    matches!(role, None | Some(Role::Primary | Role::StandbyLeader))
+}
+
+/// Hands over to a member that reaches this one over its own link, and returns whether that one leads. Another member
+/// could depose this one without getting its vote.
+async fn hand_over_to_neighbour(node: &RaftNode) -> bool {
+    let ask = |(_, peer): (u64, Link)| async move {
+        let request = PeerRequest::Reaches(node.id, node.config.self_addr.clone());
+        let answer = peer.send(request, node.network.connection_timeout()).await;
+        matches!(answer, Ok(PeerResponse::Reaches(_))).then_some(peer)
+    };
+    let mut neighbours: FuturesUnordered<_> = node.other_members().into_iter().map(ask).collect();
+    while let Some(neighbour) = neighbours.next().await {
+        let Some(peer) = neighbour else { continue };
+        if leads_beside_primary(node) && hand_over_to(node, &peer).await.is_some() {
+            return true;
+        }
+    }
+    false
 }
 
 /// Holds reads and writes back until this follower leads. With one more entry in this member's log it would depose this
@@ -146,7 +204,9 @@ async fn hand_over_to(node: &RaftNode, peer: &Link) -> Option<()> {
     matches!(answer, Ok(PeerResponse::TakeOver)).then_some(())?;
     let mut metrics = node.engine.server_metrics();
     let other = metrics.wait_for(|m| m.current_leader.is_some_and(|id| id != node.id));
-    timeout(limit, other).await.ok().map(drop)
+    timeout(limit, other).await.ok().map(drop)?;
+    tracing::info!("raft: {} leads the store from now on", peer.addr());
+    Some(())
 }
 
 /// Stands for election at the request of the leader. `Err`: this member may not lead, or should not, because it is to
@@ -168,9 +228,39 @@ pub(crate) fn handle_lost_connection(node: &RaftNode, peer: u64) {
     }
 }
 
+/// True if this member may vote, and a candidate whose log ends at `last` has all its entries.
+pub(crate) fn accepts_log(node: &RaftNode, last: Option<LogId>) -> bool {
+    formation::may_vote_for(node, last) && last >= node.log.last_log_id()
+}
+
+/// Notes a request for this member's vote, before the engine has it. (DCS-767)
+pub(crate) fn record_candidate(node: &RaftNode, last: Option<LogId>) {
+    if accepts_log(node, last) {
+        *node.election_began_at.lock() = Some(boottime());
+    }
+}
+
+/// True if this member or another one has just stood for election, and may still win.
+pub(crate) fn is_under_way(node: &RaftNode) -> bool {
+    node.election_began_at.lock().is_some_and(|at| boottime().since(at) < ELECTION_MS)
+}
+
+/// Stands for election after a pre-vote, and returns whether it did. It does not if a leader was heard after `heard_at`, or
+/// another candidate was quicker: the higher term would depose the winner. (DCS-767)
+///
+/// Two candidates of one term do not split the votes, because openraft prefers the higher ID.
+pub(crate) async fn stand(node: &RaftNode, heard_at: Millis) -> bool {
+    if is_under_way(node) || node.heartbeat.lock().at != heard_at {
+        return false;
+    }
+    *node.election_began_at.lock() = Some(boottime());
+    tracing::info!("raft: no leader, starting an election");
+    node.engine.trigger().elect().await.is_ok()
+}
+
 /// Answers the pre-vote: whether this member would vote for a candidate whose log ends at `last`.
 pub(crate) fn would_vote(node: &RaftNode, last: Option<LogId>, now: Millis) -> bool {
-    if !formation::may_vote_for(node, last) || last < node.log.last_log_id() {
+    if !accepts_log(node, last) {
         return false;
     }
     let lease_ms = node.fit_to_leases(LEADER_LEASE_MS);
@@ -223,13 +313,12 @@ pub(crate) async fn watch_leader(node: Arc<RaftNode>, mut timer: BoottimeTimer) 
             }
             continue;
         }
-        let pause_ms = if majority_would_vote(&node).await {
-            tracing::info!("raft: no leader, starting an election");
-            if node.engine.trigger().elect().await.is_err() {
-                return;
-            }
-            // The votes must reach the disks, however short the ttl is.
-            random_between(500, 1_500)
+        #[cfg(test)]
+        node.faults.election().await;
+        let request = PeerRequest::WouldVote(node.log.last_log_id());
+        let is_agreed = majority_would_vote(&node, request, None).await;
+        let pause_ms = if is_agreed && stand(&node, heartbeat.at).await {
+            random_between(ELECTION_MS, 3 * ELECTION_MS)
         } else {
             node.fit_to_leases(random_between(150, 500))
         };
@@ -237,21 +326,28 @@ pub(crate) async fn watch_leader(node: Arc<RaftNode>, mut timer: BoottimeTimer) 
     }
 }
 
-fn may_stand(node: &RaftNode) -> bool {
+pub(crate) fn may_stand(node: &RaftNode) -> bool {
     let member = *node.phase.lock() == VotingPhase::Member;
     member && node.membership().voter_ids().any(|id| id == node.id)
 }
 
-async fn majority_would_vote(node: &Arc<RaftNode>) -> bool {
-    let last = node.log.last_log_id();
+/// Sends a pre-vote to the other voters. The member `lost` is not asked, and counts as a refusal.
+pub(crate) async fn majority_would_vote(
+    node: &RaftNode,
+    request: PeerRequest,
+    lost: Option<u64>,
+) -> bool {
     let limit =
         Duration::from_millis(node.fit_to_leases(node.config.connection_timeout_ms.min(1_000)));
     let others = node.other_voters();
     let needed = others.len().div_ceil(2);
-    let peers = node.other_members().into_iter().filter(|(id, _)| others.contains(id));
-    let requests = peers
-        .map(|(_, peer)| async move { peer.request(PeerRequest::WouldVote(last), limit).await });
-    let mut requests: FuturesUnordered<_> = requests.collect();
+    let mut requests = FuturesUnordered::new();
+    for (id, peer) in node.other_members() {
+        if others.contains(&id) && Some(id) != lost {
+            let request = request.clone();
+            requests.push(async move { peer.request(request, limit).await });
+        }
+    }
     let mut granted = 0;
     while granted < needed {
         match requests.next().await {
@@ -277,7 +373,7 @@ pub(crate) async fn send_heartbeats_while_leading(node: Arc<RaftNode>, mut timer
         let since = boottime();
         let mut heartbeat = since;
         node.maintenance_due.notify_one();
-        let (mut sending, mut handover_at, mut was_skipped) = (None, None, false);
+        let (mut sending, mut was_skipped) = (None, false);
         while node.is_leader() {
             let next = next_expiry(&node, since);
             let period = node.fit_to_leases(node.config.append_entries_period_ms);
@@ -288,11 +384,6 @@ pub(crate) async fn send_heartbeats_while_leading(node: Arc<RaftNode>, mut timer
                 () = finish_sending(&mut sending) => {
                     sending = None;
                     node.maintenance_due.notify_one();
-                    let first = boottime().plus(HANDOVER_DELAY_MS);
-                    handover_at = node.hosts_primary().then(|| handover_at.unwrap_or(first));
-                    if handover_at.take_if(|at| *at <= boottime()).is_some() {
-                        hand_over(&node).await;
-                    }
                 }
                 () = timer.at(heartbeat), if !alone && sending.is_none() => {
                     let acked_at = node.network.all_acked_at(&node.other_members()).filter(|_| !was_skipped);

@@ -75,6 +75,11 @@ impl Link {
         &self.peer.addr
     }
 
+    /// See [`Peer::round_trip_ms`].
+    pub(crate) fn round_trip_ms(&self) -> u64 {
+        self.peer.round_trip_ms()
+    }
+
     pub(crate) fn network(&self) -> &Network {
         &self.network
     }

@@ -67,6 +67,16 @@ pub(crate) struct LeaderHeartbeat {
     pub(crate) leader: Option<u64>,
     /// The connection from the leader broke after the heartbeat.
     pub(crate) broken: bool,
+    /// The last check since the heartbeat that had no answer.
+    pub(crate) loss: Option<LeaderLoss>,
+}
+
+/// A check of the leader that had no answer. (DCS-765)
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LeaderLoss {
+    pub(crate) at: Millis,
+    /// The highest ID among the candidates to which this member has agreed since.
+    pub(crate) backed: Option<u64>,
 }
 
 /// A key, and the value that shows that the agent beside this member owns it.
@@ -98,6 +108,10 @@ pub(crate) struct RaftNode {
     /// Shared by the leader's reads and writes. A handover holds it alone, so that the successor's log stays complete.
     pub(crate) handover: tokio::sync::RwLock<()>,
     pub(crate) heartbeat: Mutex<LeaderHeartbeat>,
+    /// The leaders that this member has lately found lost, and when. Held during a check.
+    pub(crate) lost_leaders: tokio::sync::Mutex<Vec<(u64, Millis)>>,
+    /// When this member last stood for election, or was asked by a candidate for which it may vote.
+    pub(crate) election_began_at: Mutex<Option<Millis>>,
     /// Wakes `election::watch_leader` at once: the leader's connection broke, or a short ttl has shortened its timeout.
     pub(crate) leader_lost: Notify,
     /// Sets the timer of `election::watch_leader`: when the leader may count as silent.
@@ -306,9 +320,33 @@ impl RaftNode {
         &self,
         request: PeerRequest,
     ) -> Result<PeerResponse, String> {
+        let leader = self.leader();
+        tokio::select! {
+            biased;
+            response = self.send_to(leader, request) => response,
+            // A dead leader is not waited for beyond the election, nor is this member if it was deposed. (DCS-391)
+            () = self.wait_for_successor(leader) => Err(JUST_ELECTED.to_owned()),
+        }
+    }
+
+    /// Completes when this member knows a leader other than `leader`.
+    async fn wait_for_successor(&self, leader: Option<u64>) {
+        let mut metrics = self.engine.server_metrics();
+        let successor =
+            metrics.wait_for(|it| it.current_leader.is_some_and(|id| Some(id) != leader));
+        let has_engine_ended = successor.await.is_err();
+        if has_engine_ended {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    async fn send_to(
+        &self,
+        leader: Option<u64>,
+        request: PeerRequest,
+    ) -> Result<PeerResponse, String> {
         let membership = self.membership();
-        let leader =
-            self.leader().and_then(|id| Some((id, membership.membership().get_node(&id)?)));
+        let leader = leader.and_then(|id| Some((id, membership.membership().get_node(&id)?)));
         let Some((leader, listed)) = leader else {
             let no_leader = || match membership.log_id() {
                 Some(_) => format!("the store has no leader at the moment ({RECOVERY_HINT})"),
@@ -330,17 +368,7 @@ impl RaftNode {
         }
         let peer = self.network.link(leader, &listed.addr);
         let limit = ATTEMPT_TIMEOUT + Duration::from_millis(300);
-        let mut metrics = self.engine.server_metrics();
-        let has_successor = async {
-            metrics.wait_for(|it| it.current_leader.is_some_and(|id| id != leader)).await.is_ok()
-        };
-        let response = tokio::select! {
-            biased;
-            response = peer.request(request, limit) => response,
-            // A dead leader is not waited for beyond the election.
-            true = has_successor => return Err(JUST_ELECTED.to_owned()),
-        };
-        match response {
+        match peer.request(request, limit).await {
             Ok(PeerResponse::No(why)) => Err(why),
             Ok(response) => Ok(response),
             // The others run, so a recovery here would make a second cluster.
@@ -367,6 +395,7 @@ impl RaftNode {
         loop {
             #[cfg(test)]
             self.faults.request().await;
+            let leader = self.leader();
             let response = self.send_to_leader(PeerRequest::Write(command.clone())).await;
             #[cfg(test)]
             let response = self.faults.answer(response).await;
@@ -378,7 +407,7 @@ impl RaftNode {
                 Ok(_) => "an unexpected answer".clone_into(&mut why.lock()),
                 Err(error) => *why.lock() = error,
             }
-            self.pause(by).await;
+            self.pause(leader, by).await;
         }
     }
 
@@ -387,6 +416,7 @@ impl RaftNode {
         loop {
             #[cfg(test)]
             self.faults.request().await;
+            let leader = self.leader();
             let response = self.send_to_leader(PeerRequest::ReadIndex).await;
             #[cfg(test)]
             let response = self.faults.answer(response).await;
@@ -397,12 +427,14 @@ impl RaftNode {
                 Ok(_) => "an unexpected answer".clone_into(&mut why.lock()),
                 Err(error) => *why.lock() = error,
             }
-            self.pause(by).await;
+            self.pause(leader, by).await;
         }
     }
 
-    async fn pause(&self, by: Deadline) {
-        tokio::time::sleep(RETRY_PAUSE.min(by.left())).await;
+    /// Waits after a request to `leader` has failed. Its successor is asked at once.
+    async fn pause(&self, leader: Option<u64>, by: Deadline) {
+        let limit = RETRY_PAUSE.min(by.left());
+        let _ = tokio::time::timeout(limit, self.wait_for_successor(leader)).await;
     }
 }
 

@@ -9,6 +9,7 @@ use hathi_tls::TlsClient;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
@@ -42,6 +43,12 @@ pub(crate) enum PeerRequest {
     /// Pre-vote: asks whether the receiver would help to replace the leader by the sender, whose log ends
     /// here.
     WouldVote(Option<LogId>),
+    /// Pre-vote before the election timeout: the sender has no answer from `leader`, and the receiver checks that leader
+    /// itself. Answered as `WouldVote`.
+    WouldReplace {
+        leader: u64,
+        last: Option<LogId>,
+    },
     /// Asks whether a cluster exists already, as far as the receiver knows.
     Who,
     /// Asks where the receiver's log ends.
@@ -187,6 +194,7 @@ struct Pending {
 pub(crate) struct Peer {
     pub(crate) addr: String,
     requests: mpsc::Sender<Pending>,
+    round_trip_ms: Arc<AtomicU64>,
     #[cfg(test)]
     is_cut: std::sync::Arc<std::sync::atomic::AtomicBool>,
     #[cfg(test)]
@@ -212,10 +220,12 @@ impl Peer {
     /// Starts the task that connects to a member. Must be called on the raft runtime.
     pub(crate) fn start(addr: String, caller: Caller) -> Self {
         let (requests, queue) = mpsc::channel(MAX_WAITING_REQUESTS);
-        tokio::spawn(run(addr.clone(), caller, queue));
+        let round_trip_ms = Arc::new(AtomicU64::new(0));
+        tokio::spawn(run(addr.clone(), caller, queue, round_trip_ms.clone()));
         Self {
             addr,
             requests,
+            round_trip_ms,
             #[cfg(test)]
             is_cut: Default::default(),
             #[cfg(test)]
@@ -223,16 +233,21 @@ impl Peer {
         }
     }
 
+    /// The time of the quickest answer on the last connection that had one; zero before the first answer.
+    pub(crate) fn round_trip_ms(&self) -> u64 {
+        self.round_trip_ms.load(Ordering::Relaxed)
+    }
+
     /// Loses all further requests on their way, or stops doing so.
     #[cfg(test)]
     pub(crate) fn cut(&self, cut: bool) {
-        self.is_cut.store(cut, std::sync::atomic::Ordering::SeqCst);
+        self.is_cut.store(cut, Ordering::SeqCst);
     }
 
     /// Delays all further answers by so many milliseconds.
     #[cfg(test)]
     pub(crate) fn delay(&self, ms: u32) {
-        self.late_ms.store(ms, std::sync::atomic::Ordering::SeqCst);
+        self.late_ms.store(ms, Ordering::SeqCst);
     }
 
     pub(crate) async fn request(
@@ -242,14 +257,14 @@ impl Peer {
         limit: Duration,
     ) -> Result<PeerResponse, WireError> {
         #[cfg(test)]
-        if self.is_cut.load(std::sync::atomic::Ordering::SeqCst) {
+        if self.is_cut.load(Ordering::SeqCst) {
             tokio::time::sleep(limit).await;
             return Err(WireError::Timeout);
         }
         let (waiter, answer) = oneshot::channel();
         #[cfg(test)]
         let answer = {
-            let late = self.late_ms.load(std::sync::atomic::Ordering::SeqCst);
+            let late = self.late_ms.load(Ordering::SeqCst);
             async move {
                 let answer = answer.await;
                 tokio::time::sleep(Duration::from_millis(late.into())).await;
@@ -304,7 +319,12 @@ async fn connect_with(addr: &str, caller: &Caller, tls: &TlsClient) -> Result<Co
     wire::within(limit.min(wire::HANDSHAKE_TIMEOUT), greeting).await
 }
 
-async fn run(addr: String, caller: Caller, mut queue: mpsc::Receiver<Pending>) {
+async fn run(
+    addr: String,
+    caller: Caller,
+    mut queue: mpsc::Receiver<Pending>,
+    round_trip_ms: Arc<AtomicU64>,
+) {
     let (mut last_error, mut was_connected) = (None, false);
     while let Some(first) = queue.recv().await {
         let conn = match connect(&addr, &caller).await {
@@ -332,7 +352,7 @@ async fn run(addr: String, caller: Caller, mut queue: mpsc::Receiver<Pending>) {
         if last_error.take().is_some() {
             tracing::info!("raft: member {addr} is reachable again");
         }
-        let why = serve(conn, first, &mut queue, &caller).await;
+        let why = serve(conn, first, &mut queue, &caller, &round_trip_ms).await;
         tracing::debug!("raft: the connection to member {addr} ended: {why}");
     }
 }
@@ -343,9 +363,10 @@ async fn serve(
     first: Pending,
     queue: &mut mpsc::Receiver<Pending>,
     caller: &Caller,
+    round_trip_ms: &AtomicU64,
 ) -> WireError {
     let mut waiting: HashMap<u64, (Waiter, Deadline)> = HashMap::new();
-    let mut count = 0_u64;
+    let (mut count, mut quickest_ms) = (0_u64, u64::MAX);
     let mut next = Some(first);
     // After this time without an answer the connection is dead, even if TCP reported no error.
     let dead_after_ms = 2 * caller.timeout_ms + 1_000;
@@ -368,7 +389,9 @@ async fn serve(
             response = conn.recv::<ResponseFrame>() => match response {
                 Err(error) => return error,
                 Ok(ResponseFrame { id, answer }) => {
-                    if let Some((waiter, _)) = waiting.remove(&id) {
+                    if let Some((waiter, by)) = waiting.remove(&id) {
+                        quickest_ms = quickest_ms.min(boottime().since(by.0.minus(dead_after_ms)));
+                        round_trip_ms.store(quickest_ms, Ordering::Relaxed);
                         let _ = waiter.send(Ok(answer));
                     }
                 }

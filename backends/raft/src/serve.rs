@@ -9,7 +9,7 @@ use crate::rpc::{
 };
 use crate::types::{AppendReply, VoteReply};
 use crate::wire::{self, Conn, Hello, WireError};
-use crate::{client_requests, election, formation, membership, relay};
+use crate::{client_requests, election, formation, leader_check, membership, relay};
 use hathi_dcs::boottime;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -301,10 +301,13 @@ async fn handle_request(
             let own_vote = node.log.vote().unwrap_or_default();
             PeerResponse::Vote(VoteReply::new(own_vote, node.log.last_log_id(), false))
         }
-        PeerRequest::Vote(vote) => match node.engine.vote(vote).await {
-            Err(error) => PeerResponse::No(error.to_string()),
-            Ok(reply) => PeerResponse::Vote(reply),
-        },
+        PeerRequest::Vote(vote) => {
+            election::record_candidate(node, vote.last_log_id);
+            match node.engine.vote(vote).await {
+                Err(error) => PeerResponse::No(error.to_string()),
+                Ok(reply) => PeerResponse::Vote(reply),
+            }
+        }
         PeerRequest::Alive { .. } | PeerRequest::Keep { .. } | PeerRequest::Who => {
             PeerResponse::No("the connection itself answers this request".to_owned())
         }
@@ -324,6 +327,9 @@ async fn handle_request(
         },
         PeerRequest::WouldVote(last) => {
             PeerResponse::WouldVote(election::would_vote(node, last, boottime()))
+        }
+        PeerRequest::WouldReplace { leader, last } => {
+            PeerResponse::WouldVote(leader_check::would_replace(node, from, leader, last).await)
         }
         PeerRequest::LastLogId => PeerResponse::LastLogId(node.log.last_log_id()),
         PeerRequest::Write(command) => match node.write_as_leader(command).await {

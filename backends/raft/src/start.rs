@@ -31,6 +31,7 @@ impl RaftNode {
         let data = DataDir::open(&config.data_dir)?;
         let mut identity = Identity::open(&config, &cluster)?;
         let mut log = LogStore::open(&data.path)?;
+        let changes = events.subscribe();
         let state = StateStorage::open(&data.path, events)?;
         let recovered = recovery::finish(&config, &mut identity, &state, &mut log).await;
         recovered.map_err(|why| StartError::data_dir(&data.path, why))?;
@@ -108,7 +109,14 @@ impl RaftNode {
             maintenance_due: Notify::new(),
             membership_change: tokio::sync::Mutex::default(),
             handover: tokio::sync::RwLock::default(),
-            heartbeat: Mutex::new(LeaderHeartbeat { at: boottime(), leader: None, broken: false }),
+            heartbeat: Mutex::new(LeaderHeartbeat {
+                at: boottime(),
+                leader: None,
+                broken: false,
+                loss: None,
+            }),
+            lost_leaders: tokio::sync::Mutex::default(),
+            election_began_at: Mutex::default(),
             leader_lost: Notify::new(),
             own_leader_key,
             config,
@@ -133,6 +141,7 @@ impl RaftNode {
             );
         });
         tokio::spawn(membership::maintain(node.clone()));
+        tokio::spawn(election::leave_primary(node.clone(), changes));
         tokio::spawn(election::watch_leader(node.clone(), election_timer));
         tokio::spawn(election::send_heartbeats_while_leading(node.clone(), heartbeat_timer));
         Ok(node)

@@ -3,6 +3,7 @@
 use crate::config::RaftConfig;
 use crate::credentials::Credentials;
 use crate::error::StartError;
+use crate::leader_check;
 use crate::raft_thread::RaftThread;
 use crate::roster::ROSTER_KEY;
 use crate::state_machine::{Condition, LeaseRequest, Reply, StateOperation};
@@ -227,6 +228,12 @@ impl Dcs for RaftStore {
 
     fn set_timing(&self, timing: Timing) {
         *self.timing.lock() = timing;
+    }
+
+    fn report_silent(&self, member: &MemberName, silent_ms: u64) {
+        if let Ok(node) = self.thread.node() {
+            leader_check::report_silent(&node, &member.0, silent_ms);
+        }
     }
 
     async fn load(&self, freshness: Freshness, by: Deadline) -> Result<ClusterView, DcsError> {

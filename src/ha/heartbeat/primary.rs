@@ -36,6 +36,12 @@ pub async fn watch_standbys(
         let silent_since = now.minus(SILENT_ROUNDS * round_ms);
         let heard = heartbeats.pinged_since(silent_since);
         let is_silent = |voter: &MemberName| !heard.iter().any(|name| is_same_name(name, voter));
+        // A silent standby may have led the DCS. (DCS-765)
+        for member in &view.members {
+            if armed_at < silent_since && member.name != *me && is_silent(&member.name) {
+                ports.dcs.report_silent(&member.name, now.since(silent_since));
+            }
+        }
         // A standby revokes nothing under a failsafe promise.
         let may_be_revoked = lease.until(now).is_some()
             && lease.failsafe_until(now).is_none()

@@ -49,6 +49,9 @@ pub async fn watch_primary(
         heartbeats.state.lock().silent_primary =
             (silence.rounds > ROUNDS / 2).then(|| primary.clone());
         ports.clock.sleep_until(end.0).await;
+        if silence.unanswered > 0 {
+            ports.dcs.report_silent(primary, round_ms(ports)); // DCS-765
+        }
         if silence.rounds == 1 {
             // The cycles do not see every version, because some stores change it with each renewal.
             let copy =

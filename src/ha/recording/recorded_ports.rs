@@ -291,6 +291,13 @@ recorded_port! {
             self.real.as_ref().and_then(|real| real.dcs.longest_ttl())
         }
 
+        /// Not recorded: only the heartbeats call this.
+        fn report_silent(&self, member: &MemberName, silent_ms: u64) {
+            if let Some(real) = &self.real {
+                real.dcs.report_silent(member, silent_ms);
+            }
+        }
+
         fn watch(&self) -> BoxStream<'static, Change> {
             match &self.real {
                 Some(real) => real.dcs.watch(),

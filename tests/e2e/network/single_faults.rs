@@ -87,6 +87,21 @@ fn no_single_link_stops_the_primary() {
     });
 }
 
+/// Proves DCS-765 from the agent to the store: the primary misses the pings of the standby that led the store.
+#[test]
+fn the_primary_reports_a_dead_leader_of_the_store() {
+    on_machines(3, |network| async move {
+        let mut test = NetworkTest::start(network, json!({})).await;
+        let postmaster = test.cluster.nodes[test.primary].postmaster();
+        let standby = test.cluster.store_leader_beside(test.primary).await;
+        test.cluster.power_off(standby);
+        test.cluster.logged(test.primary, "the store's leader is reported as silent").await;
+        assert_primary_stayed(&test, postmaster).await;
+        test.cluster.power_on(standby);
+        test.end(&[]).await;
+    });
+}
+
 /// Proves DCS-391 with a lease that is shorter than the store's usual election.
 #[test]
 fn the_death_of_the_stores_leader_does_not_stop_the_primary() {

@@ -213,6 +213,7 @@ async fn a_member_of_the_next_version_is_served() {
         (json!({"Keep": {"vote": vote, "applied": 0, "lease": 1}}), true),
         (json!({"Vote": {"vote": vote, "last_log_id": null}}), true),
         (json!({"WouldVote": null}), true),
+        (json!({"WouldReplace": {"leader": 1, "last": null}}), true),
         (json!("Who"), true),
         (json!("LastLogId"), true),
     ] {

@@ -4,7 +4,10 @@ use super::{Group, scope, soon, undisturbed, until};
 use crate::rpc::{Envelope, PeerRequest, PeerResponse, RelayedRequest};
 use crate::{ClientConfig, election};
 use futures::StreamExt;
-use hathi_dcs::{Change, Dcs, Deadline, Expect, Freshness, Lsn, Millis, Status, Timing, boottime};
+use hathi_dcs::{
+    Change, Dcs, Deadline, Expect, Freshness, Lsn, MemberData, Millis, Role, Status, Timing,
+    boottime,
+};
 use std::time::Duration;
 
 fn status(n: u64) -> Status {
@@ -103,6 +106,26 @@ async fn an_election_fits_into_the_shortest_lease() {
         store.renew_leader(Deadline::in_ms(1_000)).await.is_ok()
     })
     .await;
+}
+
+/// Proves DCS-769: the leader stays during a promotion, and then leaves for the member that reaches it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_handover_follows_the_promotion() {
+    let group = Group::start(3).await;
+    group.hold_elections();
+    let leader = group.leader().await;
+    let store = group.store(leader, "a", timing(300));
+    let record = |role| MemberData { role: Some(role), ..MemberData::default() };
+    *group.threads[leader].own_leader_key.lock() = Some(("/c/leader".into(), "a".into()));
+    store.write_member(&record(Role::Replica), soon()).await.expect("written");
+    store.acquire_leader(soon()).await.expect("a free lock");
+    assert!(!election::leads_beside_primary(&group.node(leader)));
+    store.write_member(&record(Role::Promoted), soon()).await.expect("written");
+    assert!(!election::leads_beside_primary(&group.node(leader)));
+    let (next, mute) = ((leader + 1) % 3, (leader + 2) % 3);
+    group.node(mute).network.cut(true);
+    store.write_member(&record(Role::Primary), soon()).await.expect("written");
+    until("the handover", || group.node(next).is_leader().then_some(())).await;
 }
 
 /// Proves DCS-392: a handover between two of three members succeeds while the store is being written to.

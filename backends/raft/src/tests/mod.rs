@@ -6,6 +6,7 @@ mod conformance;
 mod credentials;
 mod damage;
 mod keeping;
+mod leader_check;
 mod links;
 mod membership;
 mod processes;
@@ -30,6 +31,8 @@ use std::time::Duration;
 pub(crate) struct Faults {
     hold: AtomicBool,
     hold_requests: AtomicBool,
+    /// No election timeout ends.
+    hold_elections: AtomicBool,
     slow_ms: AtomicU32,
     /// The next stop is a crash, not a planned stop.
     pub(crate) crash: AtomicBool,
@@ -40,6 +43,12 @@ pub(crate) struct Faults {
 impl Faults {
     pub(crate) async fn request(&self) {
         while self.hold_requests.load(Ordering::SeqCst) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    pub(crate) async fn election(&self) {
+        while self.hold_elections.load(Ordering::SeqCst) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -275,6 +284,13 @@ impl Group {
 
     pub(crate) fn hold_requests(&self, n: usize, hold: bool) {
         self.threads[n].faults.hold_requests.store(hold, Ordering::SeqCst);
+    }
+
+    /// Makes the election timeouts of all members endless.
+    pub(crate) fn hold_elections(&self) {
+        for thread in &self.threads {
+            thread.faults.hold_elections.store(true, Ordering::SeqCst);
+        }
     }
 
     pub(crate) fn slow_answers(&self, n: usize, ms: u32) {
