@@ -2,44 +2,30 @@
 
 use crate::cluster::Cluster;
 use std::collections::BTreeMap;
-
-/// The kinds for which no fault of a machine, a process or the network is a cause.
-const UNRELATED_TO_FAULTS: [&str; 14] = [
-    "disk_space",
-    "configuration",
-    "parameters",
-    "archive",
-    "archive_recovery",
-    "wraparound",
-    "script",
-    "callback",
-    "slot",
-    "slot_lost",
-    "slot_copy",
-    "agent_task",
-    "dcs_credentials",
-    "backup",
-];
+use std::fmt;
 
 /// The beginning of a problem.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaisedProblem {
+    /// The name of the node that has raised it.
+    pub node: String,
     pub kind: String,
-    /// The name of the node, and the line of its log.
-    pub line: String,
+    /// Its text, with the advice.
+    pub what: String,
 }
 
 impl RaisedProblem {
     /// Reads a line of the log of this node; `None`: it is about something else.
     fn parse(node: &str, line: &str) -> Option<Self> {
         let (kind, rest) = line.split_once("problem (")?.1.split_once(')')?;
-        rest.starts_with(": ")
-            .then(|| Self { kind: kind.to_owned(), line: format!("{node}: {line}") })
+        let what = rest.strip_prefix(": ")?.to_owned();
+        Some(Self { node: node.to_owned(), kind: kind.to_owned(), what })
     }
+}
 
-    /// True if a fault of a chaos run can cause a problem of this kind.
-    pub fn may_follow_fault(&self) -> bool {
-        !UNRELATED_TO_FAULTS.contains(&self.kind.as_str())
+impl fmt::Display for RaisedProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: problem ({}): {}", self.node, self.kind, self.what)
     }
 }
 
@@ -76,9 +62,9 @@ mod tests {
 
     #[test]
     fn only_the_beginning_of_a_problem_counts() {
-        let has_cause = |line| RaisedProblem::parse("a", line).map(|it| it.may_follow_fault());
-        assert_eq!(has_cause("WARNING: problem (dcs): it fails (twice); repair it"), Some(true));
-        assert_eq!(has_cause("WARNING: problem (archive): it lags"), Some(false));
-        assert_eq!(has_cause("INFO: problem (dcs) has ended"), None);
+        let read = |line| RaisedProblem::parse("a", line).map(|it| it.to_string());
+        let expected = "a: problem (dcs): it fails (twice)".to_owned();
+        assert_eq!(read("WARNING: problem (dcs): it fails (twice)"), Some(expected));
+        assert_eq!(read("INFO: problem (dcs) has ended"), None);
     }
 }

@@ -9,6 +9,7 @@
 //! The schedule names roles (the primary, a replica), never nodes. The cluster decides which node has a role
 //! when a fault happens. So a seed gives the same schedule with any DCS, agent or machine, however fast.
 
+mod excuses;
 mod faults;
 mod run;
 mod schedule;

@@ -1,5 +1,6 @@
 //! Runs the schedule. Every run ends with a verdict: a cluster that does not recover is in doubt.
 
+use crate::chaos::excuses::Excuses;
 use crate::chaos::faults::{Roles, heal, inject};
 use crate::chaos::schedule::TTL;
 use crate::chaos::{Evidence, Fault, Judgement, Mode, Schedule, Step, Table, Verdict, judge};
@@ -19,6 +20,10 @@ use std::time::{Duration, Instant};
 const PAUSE: Duration = Duration::from_millis(20);
 /// Time within which the cluster must be healthy again. After that it has not survived.
 const SETTLED: Duration = Duration::from_secs(600);
+/// Time for which a healed fault can still raise a problem: so many leases, but at least a minute. A wait is reported after
+/// one lease or 20 s, and a member that does not answer after two leases or 30 s.
+const AFTERMATH_TTLS: u32 = 3;
+const MIN_AFTERMATH: Duration = Duration::from_secs(60);
 
 /// Options of a chaos run.
 #[derive(Clone, Debug)]
@@ -113,8 +118,9 @@ struct Run<'a> {
     /// Time since which the primary is being lost; `None` when the cluster is healthy.
     losing: Option<Instant>,
     problems: ProblemLog,
-    /// There has been a fault since the cluster was last healthy. A switchover is none.
-    is_disturbed: bool,
+    excuses: Excuses,
+    /// Time for which a healed fault excuses problems, unless the cluster is whole sooner.
+    aftermath: Duration,
     say: &'a (dyn Fn(&str) + Sync),
 }
 
@@ -130,6 +136,8 @@ pub async fn run(network: Arc<Network>, options: &Options, say: &(dyn Fn(&str) +
     }
     let (mode, table, windows) = (options.mode, Table::default(), Vec::new());
     let problems = ProblemLog::from_now(&cluster);
+    let excuses = Excuses::new(cluster.nodes.iter().map(|node| node.name.clone()).collect());
+    let ttl = Duration::from_secs(options.ttl.unwrap_or(yaml::INIT_TTL).into());
     let mut run = Run {
         network,
         mode,
@@ -139,7 +147,8 @@ pub async fn run(network: Arc<Network>, options: &Options, say: &(dyn Fn(&str) +
         windows,
         losing: None,
         problems,
-        is_disturbed: false,
+        excuses,
+        aftermath: MIN_AFTERMATH.max(ttl * AFTERMATH_TTLS),
         say,
     };
     let end = Instant::now() + options.lasts;
@@ -187,11 +196,13 @@ impl Run<'_> {
             self.losing.get_or_insert(Loss::just_before(start).from);
         }
         self.count_problems();
-        self.is_disturbed |= step.fault != Fault::Switchover;
+        self.excuses.begin(step.fault, roles);
         let remedies = match inject(&mut self.cluster, &self.network, step, roles).await {
             Ok(remedies) => remedies,
             Err(e) => {
                 (self.say)(&format!("{number}: {name} was not done: {e}"));
+                // A node that was to be replaced is dead all the same.
+                self.excuses.end_at(Instant::now() + self.aftermath);
                 return Ok(());
             }
         };
@@ -206,6 +217,7 @@ impl Run<'_> {
             heal(&mut self.cluster, &self.network, remedy);
         }
         let healed = Instant::now();
+        self.excuses.end_at(healed + self.aftermath);
         let writes = self
             .survives(async |run: &Self| match run.writers.last() {
                 Some(last) if last.sent > healed => Ok(last.node),
@@ -245,13 +257,16 @@ impl Run<'_> {
             self.windows.push(Loss { from, to: Instant::now() });
         }
         self.count_problems();
-        self.is_disturbed = false;
+        self.excuses.clear();
         Ok(())
     }
 
-    /// Counts the problems that have begun since the last call.
+    /// Counts the problems that have begun since the last call, by the excuses that held then.
     fn count_problems(&mut self) {
-        self.table.count_problems(self.problems.read_new(&self.cluster), self.is_disturbed);
+        for problem in self.problems.read_new(&self.cluster) {
+            self.table.count_problem(&problem, self.excuses.cover(&problem));
+        }
+        self.excuses.expire(Instant::now());
     }
 
     /// Waits until `probe` succeeds, and restarts agents that ended by themselves, as systemd would.
@@ -261,6 +276,9 @@ impl Run<'_> {
     {
         let started = Instant::now();
         loop {
+            if self.excuses.has_overdue(Instant::now()) {
+                self.count_problems();
+            }
             for node in 0..self.cluster.nodes.len() {
                 if !self.cluster.agent_running(node) {
                     let name = &self.cluster.nodes[node].name;

@@ -48,11 +48,10 @@ impl Table {
         self.rows.entry(fault).or_default().two_writers += 1;
     }
 
-    /// Counts problems. `is_disturbed`: the cluster has had a fault, and had not recovered from it.
-    pub fn count_problems(&mut self, raised: Vec<RaisedProblem>, is_disturbed: bool) {
-        self.problems += raised.len();
-        let has_no_cause = |it: &RaisedProblem| !is_disturbed || !it.may_follow_fault();
-        self.false_alarms.extend(raised.into_iter().filter(has_no_cause).map(|it| it.line));
+    /// Counts a problem that an agent has raised.
+    pub fn count_problem(&mut self, problem: &RaisedProblem, has_cause: bool) {
+        self.problems += 1;
+        self.false_alarms.extend((!has_cause).then(|| problem.to_string()));
     }
 
     pub fn faults(&self) -> u32 {
