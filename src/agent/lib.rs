@@ -23,6 +23,7 @@ mod cycle_views;
 mod dcs_failures;
 mod event_sources;
 mod gone_members;
+mod health_findings;
 mod instrumented_dcs;
 mod known_members_file;
 mod member_addresses;

@@ -493,6 +493,16 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
         "server checks",
         crate::server_checks::run(postgres.clone(), publisher.clone(), snapshot.clone()),
     );
+    tasks.spawn(
+        "health findings",
+        crate::health_findings::run(
+            peers.clone(),
+            postgres.clone(),
+            dcs.clone(),
+            events.clone(),
+            snapshot.clone(),
+        ),
+    );
     tasks.spawn("node count", crate::node_count::adjust(dcs.clone(), snapshot.clone()));
     tokio::spawn(async {
         tokio::time::sleep(MEMORY_TRIM_DELAY).await;

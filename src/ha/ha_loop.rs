@@ -119,6 +119,7 @@ pub async fn run_loop(
         loop_state.detach.has_no_heartbeats = heartbeats.has_ended();
         loop_state.detach.is_ping_refused = heartbeats.is_ping_refused();
         loop_state.detach.peer_findings = heartbeats.peer_findings();
+        loop_state.detach.health = heartbeats.health();
         let urgent = std::mem::replace(&mut why.urgency, Urgency::None) == Urgency::Now;
         let urgent = urgent || command.is_some();
         let (result, recording) = recorded_cycle(&ports, &lease, &mut loop_state, urgent).await;

@@ -19,6 +19,7 @@ pub mod entry;
 pub mod event;
 pub mod fast_failover;
 pub mod handover;
+pub mod health;
 pub mod heartbeat;
 pub mod namesake;
 pub mod numbers;

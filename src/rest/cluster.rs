@@ -102,6 +102,8 @@ document! {
         replay_lsn?: Option<String>,
         lag?: Option<Lag>,
         lsn?: Option<String>,
+        /// The leader of a cluster on an external store has lost this member. `state` is still that of its record.
+        is_gone?: bool,
         /// With `slots=true`: the failover slots with which consumers can continue here.
         failover_slots?: Option<Vec<String>>,
     }
@@ -210,7 +212,9 @@ fn member_of(view: &ClusterView, settings: &ClusterSettings, member: &Member) ->
     let (host, port) = data.conn_url.as_deref().and_then(host_and_port).unzip();
     let is_leader = view.leader_name() == Some(&member.name);
     let outdated = outdated_state(view, member);
-    let known = |lsn: Option<Lsn>| lsn.filter(|_| outdated.is_none());
+    // Patroni's clients know no state for this. (REST-810)
+    let is_gone = view.silent_members().contains(&member.name);
+    let known = |lsn: Option<Lsn>| lsn.filter(|_| outdated.is_none() && !is_gone);
     let lag = |lsn: Lsn| Lag::Bytes(view.status.optime.0.saturating_sub(lsn.0));
     let lag = |lsn: Option<Lsn>| (!is_leader).then(|| known(lsn).map_or(Lag::Unknown, lag));
     let position = |lsn: Option<Lsn>| {
@@ -236,6 +240,7 @@ fn member_of(view: &ClusterView, settings: &ClusterSettings, member: &Member) ->
         replay_lsn: position(data.replay_lsn),
         lag: lag(data.lsn()),
         lsn: position(data.lsn()),
+        is_gone,
         failover_slots: None,
     }
 }
@@ -341,6 +346,22 @@ mod tests {
                 .remove(0);
             assert_eq!((member.state.as_str(), member.lag), (state, Some(lag)), "{record} {store}");
         }
+    }
+
+    /// Proves REST-810.
+    #[test]
+    fn a_silent_member_keeps_the_state_that_patroni_shows() {
+        let mut view = hathi_dcs::ViewBuilder::default();
+        for (key, value) in [
+            ("leader", "a"),
+            ("members/a", r#"{"silent_members":["b"]}"#),
+            ("members/b", r#"{"state":"running","xlog_location":5}"#),
+        ] {
+            view.put(key, value, hathi_dcs::Version(1));
+        }
+        let document = ClusterDocument::new("s", &view.build(), &ClusterSettings::default());
+        let MemberDocument { state, lag, is_gone, .. } = &document.members[1];
+        assert_eq!((state.as_str(), *lag, *is_gone), ("running", Some(Lag::Unknown), true));
     }
 
     /// Proves REST-160 (host and port).

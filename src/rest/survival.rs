@@ -2,7 +2,10 @@
 
 use crate::document::document;
 use hathi_dcs::ClusterView;
-use hathi_ha::survival::{Cause, machines, survival};
+use hathi_ha::survival::{is_store_counted, survival};
+
+/// The clause that follows a promise which rests on a store whose voters are unknown. (REST-811)
+pub const STORE_NOT_COUNTED: &str = "failures of the store are not counted";
 
 document! {
     /// The failures that the cluster survives, and why it survives no more.
@@ -11,9 +14,11 @@ document! {
         failures: usize,
         /// A failover in one of those cases may lose confirmed commits.
         may_lose_commits?: bool,
-        /// The cluster accepts no writes, or it has several machines and survives no failure.
+        /// The cluster accepts no writes, or it has several nodes and survives no failure. A store with a single server on a machine of its own does not set this.
         is_at_risk?: bool,
-        /// A smallest set of machines whose loss stops writes. It is empty if the cluster accepts none now.
+        /// The voters of an external store are unknown, so the result assumes that the store keeps working.
+        omits_store?: bool,
+        /// One of the smallest sets of machines whose loss stops writes. It is empty if the cluster accepts none now.
         lost: Vec<String>,
         /// Why that loss stops writes.
         cause: String,
@@ -30,21 +35,25 @@ impl SurvivalDocument {
         let result = survival(view);
         let limit = &result.limit;
         let is_down = limit.lost.is_empty();
-        let stop = if limit.cause == Cause::NotExamined { "may stop" } else { "stop" };
+        let omits_store = !is_store_counted(view);
+        let mut caveats: Vec<&str> = Vec::new();
+        caveats.extend(result.may_lose_commits.then_some("a failover may lose commits"));
+        caveats.extend((omits_store && result.failures > 0).then_some(STORE_NOT_COUNTED));
+        let reason = result.describe_limit();
         let summary = if is_down {
-            format!("The cluster {result}: {}", limit.cause)
-        } else if result.may_lose_commits {
-            format!("The cluster {result} (a failover may lose commits); writes {stop} {limit}")
+            format!("The cluster {result}: {reason}")
+        } else if caveats.is_empty() {
+            format!("The cluster {result}; {reason}")
         } else {
-            format!("The cluster {result}; writes {stop} {limit}")
+            format!("The cluster {result} ({}); {reason}", caveats.join(", and "))
         };
         Self {
             failures: result.failures,
             may_lose_commits: result.may_lose_commits,
-            // The operator of a single machine knows that it has no substitute.
-            is_at_risk: is_down || (result.failures == 0 && machines(view).len() > 1),
+            is_at_risk: result.is_at_risk,
+            omits_store,
             lost: limit.lost.iter().map(ToString::to_string).collect(),
-            cause: limit.cause.to_string(),
+            cause: limit.cause.describe(!is_down),
             advice: limit.cause.advice(),
             summary,
         }

@@ -163,7 +163,7 @@ fn run(shared: &Shared, seed: u64) -> Result<&'static str, String> {
     let confirmed: Vec<Tip> = shared.lock().unwrap().watched.last_commits().collect();
     let lost = draw_loss(&view, &mut random);
     let (promise, figure) = (forecast(&view, &lost), survival(&view));
-    let said = format!("INV-51: the cluster {figure}, and without {lost:?} {promise}");
+    let said = format!("INV-51: the cluster {figure}, and without {lost:?}: {promise:?}");
     let is_within_figure = lost.len() <= figure.failures;
     // As an event, so that the executor drops the tasks of the agents.
     let lose = move |world: &mut World| world.lose_machines(&lost, store.as_ref(), seed);

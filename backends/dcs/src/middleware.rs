@@ -132,7 +132,8 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
     }
 
     async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
-        self.middleware.call("list servers", by, self.store.servers(by)).await
+        // A token may lack the right for this, which is no failure of the store. (HA-902)
+        self.store.servers(by).await
     }
 
     async fn wait_for_removal(&self) -> String {

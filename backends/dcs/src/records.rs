@@ -19,8 +19,8 @@ pub use failover::Failover;
 pub use failsafe::Failsafe;
 pub use history::{History, HistoryEntry};
 pub use member::{
-    AgentId, CopyProgress, CopyStep, FastFailoverRecord, HandoverAnnouncement, HandoverPart,
-    MemberData, PendingChange,
+    AgentId, CopyProgress, CopyStep, ExternalVoter, FastFailoverRecord, HandoverAnnouncement,
+    HandoverPart, MemberData, PendingChange,
 };
 pub use removal::Removal;
 pub use state::{Role, State};

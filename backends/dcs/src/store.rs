@@ -307,7 +307,7 @@ pub trait Dcs: Send + std::marker::Sync {
     fn watch(&self) -> BoxStream<'static, Change>;
 
     /// Asks each server of the DCS for its state, which needs no majority. The list is empty if this DCS does not
-    /// tell. For operators' tools. (DCS-341)
+    /// tell. For operators' tools, and now and then for the leader. (DCS-341, HA-902)
     async fn servers(&self, _by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
         Ok(Vec::new())
     }

@@ -9,20 +9,25 @@ use tokio::time::timeout;
 
 /// Time limit for the state of one server.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest time for which only the current server is asked for the list.
+const HEAD_START: Duration = Duration::from_secs(1);
 
 impl Endpoints {
     /// Gets the list from the first server that answers, and then asks each one at its own address.
     pub async fn servers(self: &Arc<Self>, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
         let unreachable = |why: String| DcsError::unreachable("etcd3", 0, why);
         self.resolve_servers_if_due(by).await.map_err(unreachable)?;
-        let lists = self.in_order(self.current().map_or(0, |(_, count)| count)).into_iter().map(
-            |endpoint| {
-                Box::pin(async move {
-                    let list = self.connect(&endpoint).await?.member_list().await;
-                    list.map_err(|why| format!("{}: {why}", endpoint.url))
-                })
-            },
-        );
+        let endpoints = self.in_order(self.current().map_or(0, |(_, count)| count));
+        let lists = endpoints.into_iter().enumerate().map(|(place, endpoint)| {
+            Box::pin(async move {
+                // A connection to another server would stay open, and its pings would wake an idle agent.
+                if place > 0 {
+                    tokio::time::sleep(HEAD_START.min(by.left() / 8)).await;
+                }
+                let list = self.connect(&endpoint).await?.member_list().await;
+                list.map_err(|why| format!("{}: {why}", endpoint.url))
+            })
+        });
         let lists: Vec<_> = lists.collect();
         if lists.is_empty() {
             return Err(unreachable("no server is known".to_owned()));

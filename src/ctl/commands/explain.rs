@@ -69,7 +69,7 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
             .map_err(|why| CtlError::refused(format!("--if-lost: {why}")))?;
         let reported =
             reported_problem::of_cluster(context, &view, reported_problem::SHORT_TIMEOUT).await;
-        for line in loss.lines().into_iter().chain(loss.doubt(&view, &reported.silent)) {
+        for line in loss.lines().into_iter().chain(loss.doubt(&reported.silent)) {
             console.print_line(line);
         }
         console.set_json_field("if_lost", loss.document());
@@ -307,9 +307,9 @@ mod tests {
             actual[1].contains("3 times until") && actual[1].ends_with("a secondary"),
             "{actual:?}"
         );
-        assert_eq!(actual[2], "  it could take over now");
+        assert_eq!(actual[2], "  it could take over if p1 were lost");
         let actual = explain(&view, &"p3".into(), &Ok(log), None).lines();
-        assert!(actual[2].starts_with("  it could not take over now: "), "{actual:?}");
+        assert!(actual[2].starts_with("  it could not take over if p1 were lost: "), "{actual:?}");
     }
 
     /// Proves CTL-803.

@@ -188,9 +188,12 @@ mod tests {
             {"name": "p2", "is_voter": true},
             {"name": "p3", "is_voter": true},
         ]);
+        let stopped_writes =
+            json!({"state": "running", "role": "primary", "refuses_writes": "wraparound"});
         for changes in [
             vec![("config", Some(strict)), ("members/p2", None), ("members/p3", None)],
             vec![("store", Some(json!({"servers": servers})))],
+            vec![("members/p1", Some(stopped_writes))],
         ] {
             let view = complete_cluster(&changes);
             let (health, findings) = assess_health(&view, &SurvivalDocument::of(&view));

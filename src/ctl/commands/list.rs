@@ -101,9 +101,6 @@ fn survival_line(view: &ClusterView, layout: Layout) -> Option<String> {
 
 /// Returns a warning if that line has promised something, and members that it counts on may be dead. (CTL-789)
 fn doubt_line(view: &ClusterView, silent: &[String]) -> Option<String> {
-    let gone = view.store.as_ref().map(|store| store.gone_names()).unwrap_or_default();
-    let silent: Vec<&str> =
-        silent.iter().map(String::as_str).filter(|name| !gone.contains(name)).collect();
     (!silent.is_empty() && has_hathi(view) && SurvivalDocument::of(view).failures > 0).then(|| {
         format!("The cluster may survive fewer failures: no answer from {}", silent.join(", "))
     })
@@ -253,7 +250,7 @@ mod tests {
     use super::*;
     use crate::model::cluster_health::tests::complete_cluster;
 
-    /// Proves CTL-780, CTL-789.
+    /// Proves CTL-780, CTL-789, REST-811.
     #[test]
     fn the_footer_tells_the_failures_that_are_survived() {
         let mut view = complete_cluster(&[]);
@@ -261,7 +258,7 @@ mod tests {
         let agent = serde_json::json!({"volume": "v", "mount": "m"});
         view.members[1].data.agent = serde_json::from_value(agent).ok();
         let line = survival_line(&view, Layout::Members(Format::Pretty)).unwrap();
-        let start = "\n The cluster survives 2 failures (a failover may lose commits); writes stop without ";
+        let start = "\n The cluster survives 2 failures (a failover may lose commits, and failures of the store are not counted); writes would stop if p1, p2 and p3 were lost";
         assert!(line.starts_with(start), "{line}");
         assert_eq!(survival_line(&view, Layout::Members(Format::Tsv)), None);
         assert_eq!(doubt_line(&view, &[]), None);

@@ -66,7 +66,9 @@ async fn check_cluster(context: &Context<'_>, name: &str, view: &ClusterView) ->
         certificate_hosts::check_members(name, view)
     );
     let mut findings = replication::check_cluster(view);
-    let do_all_answer = members.iter().all(|member| member.status.is_ok());
+    // The figure does not count on a member that is known to be gone. (CTL-789)
+    let mut answers = view.members.iter().zip(&members);
+    let do_all_answer = answers.all(|(it, facts)| facts.status.is_ok() || view.is_gone(&it.name));
     findings.extend(replication::check_survival(view, do_all_answer));
     findings.extend(fast_failover::check_cluster(view));
     findings.extend(member::check_agents(view, &members));

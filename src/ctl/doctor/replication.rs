@@ -165,14 +165,8 @@ mod tests {
         };
         let in_doubt = Vec::from_iter(check_survival(&complete_cluster(&[]), false));
         assert_findings(&in_doubt, &[(Severity::Skipped, "unknown")]);
-        assert_findings(
-            &findings(3, false),
-            &[(Severity::Good, "survives 1 failure; writes stop")],
-        );
-        assert_findings(
-            &findings(2, false),
-            &[(Severity::Good, "survives 2 failures; writes stop")],
-        );
+        assert_findings(&findings(3, false), &[(Severity::Good, "survives 1 failure (")]);
+        assert_findings(&findings(2, false), &[(Severity::Good, "survives 2 failures (")]);
         assert_findings(&findings(2, true), &[(Severity::Warning, "survives no failure")]);
     }
 

@@ -1,7 +1,7 @@
 //! What the loss of each site would cost now. (CTL-595)
 //!
-//! The rules of the election give the result. They do not know where a witness or a server of an external DCS is, so that is
-//! checked here.
+//! The rules of the election give the result. They do not know the site of a witness, or of a server of an external DCS on a
+//! machine of its own, so that is checked here.
 
 use super::finding::{Check, Finding};
 use crate::model::dynamic_settings;
@@ -41,7 +41,8 @@ fn check_loss(
     forecast: &Forecast,
 ) -> Finding {
     let subject = format!("site {site}");
-    let what = format!("without it: {forecast}");
+    let is_standby_cluster = dynamic_settings::is_standby_cluster(view);
+    let what = format!("without it: {}", forecast.describe(is_standby_cluster));
     if let Forecast::Outage(cause) = forecast {
         return Finding::warning(Check::Site, subject, what, cause.advice());
     }
@@ -49,7 +50,7 @@ fn check_loss(
         Majority::Kept => what,
         Majority::KeptIf(condition) => format!("{what}, provided that {condition}"),
         Majority::Lost => {
-            let what = "without it: the DCS loses its majority, and writes stop";
+            let what = "without it: the DCS would lose its majority, and no member could lead";
             let advice =
                 "spread the voters of the DCS over three sites; a witness is enough for the third";
             return Finding::warning(Check::Site, subject, what, advice);
@@ -164,12 +165,12 @@ mod tests {
         // Servers of etcd are found by their hosts.
         assert_findings(
             &check(["a", "b", "b"], json!({}), json!({}), &["e1@h1", "e2@h2", "e3@h3"]),
-            &[(Good, "site a"), (Warning, "site b: without it: the DCS loses its majority")],
+            &[(Good, "site a"), (Warning, "site b: without it: the DCS would lose its majority")],
         );
         let findings = check(["a", "b", "c"], json!({}), json!({}), &["e1@h1", "e2@h2", "dead@h3"]);
         assert_findings(
             &findings,
-            &[(Warning, "loses its"), (Warning, "loses its"), (Good, "site c")],
+            &[(Warning, "lose its"), (Warning, "lose its"), (Good, "site c")],
         );
         let findings = check(["a", "b", "c"], json!({"pause": true}), json!({}), &own);
         assert_findings(&findings, &[(Warning, "site a"), (Good, "site b"), (Good, "site c")]);
@@ -185,7 +186,7 @@ mod tests {
         let strict = json!({"synchronous_mode": true, "synchronous_mode_strict": true, "synchronous_cross_site": "remote_only"});
         assert_findings(
             &check(["a", "a", "b"], strict.clone(), voters("p3", 0), &[]),
-            &[(Warning, "commits on p3 wait in strict mode"), (Warning, "site b")],
+            &[(Warning, "commits on p3 would wait in strict mode"), (Warning, "site b")],
         );
         assert_findings(
             &check(["a", "a", "b"], priority, voters("p3", 0), &[]),

@@ -60,11 +60,11 @@ pub fn streaming_problems_by_name(view: &ClusterView) -> Vec<(&MemberName, Strin
     let problem = |member: &Member| {
         let data = &member.data;
         let name = &member.name;
-        if data.replication_state.as_deref() != Some("streaming") {
+        let is_silent = view.silent_members().contains(name); // CTL-830
+        if is_silent || data.replication_state.as_deref() != Some("streaming") {
             let state = data.state.map_or("unknown", State::as_str);
             let state = data.replication_state.as_deref().unwrap_or(state);
-            let is_gone = view.store.as_ref().is_some_and(|store| store.is_lost(name));
-            let state = if is_gone { "gone" } else { state };
+            let state = if view.is_gone(name) { "gone" } else { state };
             let progress = data.copy_progress.as_ref().map(copy_progress::describe);
             let upgrade =
                 OperationKind::awaited_by(data).filter(|it| *it == OperationKind::Upgrade);

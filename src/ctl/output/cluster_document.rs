@@ -18,9 +18,13 @@ pub fn cluster_document(name: &str, view: &ClusterView) -> Map<String, Value> {
     document
 }
 
-/// Describes the cluster exactly as `GET /cluster` does. (REST-160)
+/// Describes the cluster as `GET /cluster` does, but a member with `is_gone` has the state `gone`. (REST-160, CTL-830)
 pub fn api_document(name: &str, view: &ClusterView) -> ClusterDocument {
-    ClusterDocument::new(name, view, &ClusterSettings::stored(view))
+    let mut document = ClusterDocument::new(name, view, &ClusterSettings::stored(view));
+    for member in document.members.iter_mut().filter(|member| member.is_gone) {
+        "gone".clone_into(&mut member.state);
+    }
+    document
 }
 
 /// Returns the view without the members of other sites than this one, if one is given. (CTL-593)

@@ -5,6 +5,7 @@ use crate::output::cluster_document::{api_document, cluster_document, members_of
 use crate::output::{Column, Format, Table, python_json};
 use hathi_config::{to_flow_yaml, to_sorted_yaml};
 use hathi_dcs::ClusterView;
+use hathi_ha::survival::{Forecast, forecast};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use hathi_rest::cluster::{ClusterDocument, Lag, MemberDocument};
@@ -263,10 +264,16 @@ fn footer(view: &ClusterView, document: &ClusterDocument) -> String {
     let mode = ClusterSettings::stored(view).fast_failover;
     if mode != FastFailoverMode::Off {
         footer.push_str(&format!("\n Fast failover: {}", mode.as_str()));
-        footer.push_str(
-            &check_armed(view)
-                .map_or_else(|why| format!(", not armed: {why}"), |_| ", armed".to_owned()),
-        );
+        match check_armed(view) {
+            Err(why) => footer.push_str(&format!(", not armed: {why}")),
+            Ok(primary) => {
+                footer.push_str(", armed");
+                // The standbys watch the primary even if none of them could replace it. (CTL-832)
+                if let Forecast::Outage(_) = forecast(view, std::slice::from_ref(&primary.name)) {
+                    footer.push_str(", but writes would stop if the primary were lost");
+                }
+            }
+        }
     }
     if let Some(scheduled) = &document.scheduled_switchover {
         footer.push_str(&format!("\n Switchover scheduled at: {}", scheduled.at));
@@ -360,9 +367,27 @@ mod tests {
         assert!(full["dcs_last_seen"].as_i64().unwrap() > 1_700_000_000);
     }
 
-    /// Proves CTL-600 (the line).
+    /// Proves CTL-830.
+    #[test]
+    fn a_member_that_the_leader_has_lost_is_gone() {
+        let mut view = crate::model::cluster_health::tests::complete_cluster(&[]);
+        view.members[0].data.silent_members = vec!["p3".into()];
+        let tsv = text("s", &view, Layout::Members(Format::Tsv), false, None);
+        let row = tsv.lines().last().unwrap();
+        assert!(row.contains("\tp3\t") && row.contains("\tgone\t2\tunknown\t"), "{tsv}");
+        let findings = crate::model::cluster_health::streaming_problems(&view);
+        assert_eq!(findings, ["p3 does not stream (state: gone)"]);
+    }
+
+    /// Proves CTL-600 (the line), CTL-832.
     #[test]
     fn the_footer_tells_whether_fast_failover_is_armed() {
+        // Its standbys neither stream nor have a position.
+        let view = crate::model::cluster_health::tests::armed_cluster(&[]);
+        assert_eq!(
+            footer(&view, &api_document("s", &view)),
+            "\n Fast failover: on, armed, but writes would stop if the primary were lost"
+        );
         for (config, expected) in [
             (json!({"fast_failover": "off"}), ""),
             (json!({"fast_failover": "on"}), "\n Fast failover: on, armed"),
@@ -372,8 +397,11 @@ mod tests {
                 "\n Maintenance mode: on\n Fast failover: on, not armed: the cluster is paused",
             ),
         ] {
-            let view =
+            let mut view =
                 crate::model::cluster_health::tests::armed_cluster(&[("config", Some(config))]);
+            for member in &mut view.members[1..] {
+                member.data.replication_state = Some("streaming".to_owned());
+            }
             assert_eq!(footer(&view, &api_document("s", &view)), expected);
         }
     }

@@ -3,8 +3,8 @@
 use crate::connection::Context;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Member};
+use hathi_model::health::stops_writes;
 use hathi_model::problem::ProblemKind;
-use hathi_model::wraparound::are_writes_refused;
 use hathi_rest::status::{ProblemDocument, StatusDocument};
 use http::Method;
 use std::time::Duration;
@@ -23,9 +23,9 @@ pub struct ReportedProblems {
     pub unknown: Vec<String>,
     /// A known problem of the whole cluster names the members that are gone.
     pub names_gone_members: bool,
-    /// The members that do not answer.
+    /// The members that do not answer, and that the view does not show as gone. (CTL-789)
     pub silent: Vec<String>,
-    /// A problem of the leader, which its record does not show, stops all writes. (CTL-788)
+    /// A problem of the leader, which its record may not show yet, stops all writes. (CTL-788)
     pub stops_writes: bool,
 }
 
@@ -78,12 +78,11 @@ fn describe(
         if let Err(why) = &answer {
             let line = format!("{name} does not answer, so its problems are unknown: {why}");
             reported.unknown.push(line.replace(char::is_control, " "));
-            reported.silent.push(name.to_owned());
+            reported.silent.extend((!view.is_gone(&member.name)).then(|| name.to_owned()));
         }
         for it in answer.unwrap_or_default() {
-            let stops_writes = it.kind == ProblemKind::ReadOnlyDisk.as_str()
-                || (it.kind == ProblemKind::Wraparound.as_str() && are_writes_refused(&it.what));
-            reported.stops_writes |= stops_writes && view.leader_name() == Some(&member.name);
+            reported.stops_writes |=
+                stops_writes(&it.kind, &it.what) && view.leader_name() == Some(&member.name);
             let is_of_cluster = ProblemKind::is_of_cluster(&it.kind);
             let subject = if is_of_cluster { "the cluster" } else { name };
             let line = format!("{subject} has a problem ({}): {}; {}", it.kind, it.what, it.advice);

@@ -25,6 +25,7 @@ use futures::channel::oneshot;
 use hathi_dcs::{ClusterView, MemberName, Millis};
 use hathi_model::event::Event;
 use hathi_model::fast_failover::{FastFailoverMode, ROUNDS, check_watched};
+use hathi_model::health::HealthFindings;
 use hathi_model::heartbeat::{Detachment, Heartbeat, Ping};
 use hathi_model::observation::Observation;
 use hathi_model::peers::PeerFindings;
@@ -64,6 +65,8 @@ struct SharedState {
     is_ping_refused: bool,
     /// The last result of the agent's checks of the other members. (HA-780)
     peer_findings: PeerFindings,
+    /// The last result of the agent's checks for the forecasts. (HA-900, HA-902, HA-904)
+    health: HealthFindings,
     /// [`run`] has ended, as by a panic.
     has_ended: bool,
 }
@@ -160,6 +163,20 @@ impl Heartbeats {
         self.state.lock().peer_findings.clone()
     }
 
+    /// Changes what the agent has found for the forecasts, and starts the cycle that publishes a change.
+    pub fn change_health(&self, events: &Events, change: impl FnOnce(&mut HealthFindings)) {
+        let mut state = self.state.lock();
+        let before = state.health.clone();
+        change(&mut state.health);
+        if state.health != before {
+            events.post(Event::Poke("a check of the cluster's health"));
+        }
+    }
+
+    pub(crate) fn health(&self) -> HealthFindings {
+        self.state.lock().health.clone()
+    }
+
     pub(crate) fn has_ended(&self) -> bool {
         self.state.lock().has_ended
     }
@@ -250,6 +267,23 @@ mod tests {
             let is_shown = came.done.publishes("no_heartbeats");
             assert_eq!(is_shown, has_ended, "{came:?}");
         }
+    }
+
+    /// Proves HA-900 and HA-904 (the record).
+    #[test]
+    fn the_findings_for_the_forecasts_are_published() {
+        let (heartbeats, (events, mut queue)) = (Heartbeats::default(), Events::new());
+        for is_change in [true, false] {
+            heartbeats.change_health(&events, |health| {
+                health.silent_members = vec!["dead".into()];
+                health.refuses_writes = Some("wraparound".to_owned());
+            });
+            assert_eq!(queue.try_recv().is_ok(), is_change);
+        }
+        let mut scene =
+            Scenario::leader().remember(|state| state.detach.health = heartbeats.health());
+        let came = scene.cycle();
+        assert!(came.done.publishes("\"dead\"") && came.done.publishes("wraparound"), "{came:?}");
     }
 
     /// Proves HA-781 and HA-783 (the record).

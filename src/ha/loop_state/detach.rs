@@ -1,6 +1,7 @@
 //! What a standby remembers of its detachment from a former primary. (HA-410 … HA-414)
 
 use hathi_dcs::{MemberName, Millis, Version};
+use hathi_model::health::HealthFindings;
 use hathi_model::heartbeat::Detachment;
 use hathi_model::peers::PeerFindings;
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,9 @@ pub struct DetachState {
     /// What the checks of the other members had found when the cycle began. It is only published. (HA-781, HA-783)
     #[serde(default)]
     pub peer_findings: PeerFindings,
+    /// The same for the checks that the forecasts need. (HA-900, HA-902, HA-904)
+    #[serde(default)]
+    pub health: HealthFindings,
     /// The version of `/sync` under which the last election needed no detachment.
     pub waived_for: Option<Version>,
 }

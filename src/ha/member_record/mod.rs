@@ -190,6 +190,10 @@ pub async fn publish(
     }
     data.unreachable_members.clone_from(&loop_state.detach.peer_findings.unreachable);
     data.slow_members.clone_from(&loop_state.detach.peer_findings.slow);
+    let health = &loop_state.detach.health;
+    data.refuses_writes.clone_from(&health.refuses_writes);
+    data.silent_members.clone_from(&health.silent_members);
+    data.store_voters.clone_from(&health.store_voters);
     data.waits_for = match loop_state.task {
         Some(task) if task.kind == TaskKind::Restore && loop_state.restore.undo.is_some() => {
             Some(OperationKind::Restore.waits_for().to_owned())

@@ -10,6 +10,7 @@ use hathi_dcs::{ClusterView, Lsn, Member, MemberData, MemberName, Role, State, T
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{FastFailoverMode, Obstacle, check_armed};
 use hathi_model::peers::{PeerStatus, Probe};
+use hathi_model::problem::ProblemKind;
 use hathi_model::settings::{CrossSiteMode, HaSettings, RemotePrimary, SynchronousMode};
 use std::collections::BTreeSet;
 
@@ -41,6 +42,24 @@ impl Standby<'_> {
     }
 }
 
+/// A voter of the store, embedded or not.
+pub struct Voter<'a> {
+    pub machine: &'a str,
+    is_down: bool,
+}
+
+/// Returns the voters of the store; none if an external one does not tell them. (HA-762, HA-903)
+pub fn store_voters(view: &ClusterView) -> Vec<Voter<'_>> {
+    let Some(store) = &view.store else {
+        let voters = view.leader_member().into_iter().flat_map(|it| &it.data.store_voters);
+        return voters
+            .map(|it| Voter { machine: it.machine.as_str(), is_down: it.is_down })
+            .collect();
+    };
+    let voters = store.servers.iter().filter(|server| server.is_voter);
+    voters.map(|it| Voter { machine: &it.name, is_down: it.gone_since.is_some() }).collect()
+}
+
 /// What all forecasts for one view have in common.
 pub struct Cluster<'a> {
     pub view: &'a ClusterView,
@@ -54,8 +73,9 @@ pub struct Cluster<'a> {
     /// The position of the standbys of which any one may be ahead of the others. (HA-761)
     pub level: Lsn,
     settings: HaSettings,
-    /// The servers of the embedded store that do not answer.
+    /// The members of the embedded store that do not answer or are removed, and those that the leader has lost. (HA-901)
     gone: Vec<&'a str>,
+    voters: Vec<Voter<'a>>,
 }
 
 /// All that the rules know of a machine. The losses of two machines with equal traits have the same effect.
@@ -63,7 +83,7 @@ pub struct Cluster<'a> {
 struct Traits<'a> {
     /// Set if a record refers to the machine by its name, as that of the leader does.
     name: Option<MemberName>,
-    is_store_voter: bool,
+    store_votes: usize,
     is_in_failsafe: bool,
     is_named_in_sync: bool,
     standby: Option<StandbyTraits<'a>>,
@@ -76,7 +96,7 @@ struct StandbyTraits<'a> {
     can_vote: bool,
     follows: bool,
     nosync: bool,
-    refuses_sessions: bool,
+    confirms_no_commit: bool,
     replicatefrom: Option<MemberName>,
     unreachable_members: &'a [MemberName],
     /// Set only if the site decides whether commits are confirmed.
@@ -86,7 +106,9 @@ struct StandbyTraits<'a> {
 impl<'a> Cluster<'a> {
     pub fn of(view: &'a ClusterView) -> Self {
         let settings = stored_settings(view);
-        let gone = view.store.as_ref().map(|store| store.gone_names()).unwrap_or_default();
+        let mut gone = view.store.as_ref().map(|store| store.gone_names()).unwrap_or_default();
+        let removed = view.store.iter().flat_map(|store| &store.removed);
+        gone.extend(removed.chain(view.silent_members()).map(MemberName::as_str));
         let is_there = |member: &&Member| !gone.contains(&member.name.as_str());
         let leader = view.leader_member().filter(is_there).filter(|it| !is_down(it.data.state));
         let criteria = RaceCriteria::of(&settings, view);
@@ -140,7 +162,17 @@ impl<'a> Cluster<'a> {
             })
         };
         let standbys = running.into_iter().filter_map(as_standby).collect();
-        Self { view, leader, standbys, criteria, do_votes_decide, level, settings, gone }
+        let voters = store_voters(view);
+        Self { view, leader, standbys, criteria, do_votes_decide, level, settings, gone, voters }
+    }
+
+    pub fn is_standby_cluster(&self) -> bool {
+        self.settings.standby_cluster.is_some()
+    }
+
+    /// Returns the number of the store's voters that answer on this machine.
+    fn store_votes(&self, name: &MemberName) -> usize {
+        self.voters.iter().filter(|it| !it.is_down && it.machine == name.as_str()).count()
     }
 
     pub fn is_gone(&self, name: &MemberName) -> bool {
@@ -183,6 +215,11 @@ impl<'a> Cluster<'a> {
             return Err(Cause::NoCandidate(Vec::new()));
         }
         self.check_election_is_held(lost)?;
+        // The standbys have the same transaction IDs. (HA-904)
+        let wraparound = Some(ProblemKind::Wraparound.as_str());
+        if let Some(it) = self.leader.filter(|it| it.data.refuses_writes.as_deref() == wraparound) {
+            check_server(&it.name, &it.data)?;
+        }
         let candidates = election::find_candidates(self, &survivors)?;
         for candidate in &candidates {
             self.check_commits(candidate.name, candidate.data, &survivors)?;
@@ -194,7 +231,7 @@ impl<'a> Cluster<'a> {
         Ok(Forecast::Failover {
             candidates: candidates.iter().map(|it| it.name.clone()).collect(),
             // A standby cluster confirms no commits.
-            may_lose_commits: !self.do_votes_decide && self.settings.standby_cluster.is_none(),
+            may_lose_commits: !self.do_votes_decide && !self.is_standby_cluster(),
             at_once,
         })
     }
@@ -207,19 +244,17 @@ impl<'a> Cluster<'a> {
         self.check_majority(lost)
     }
 
-    /// The servers of another DCS are not among the machines of the cluster. (HA-762)
+    /// A store whose voters are unknown is taken to keep its majority. (HA-762, HA-903)
     fn check_majority(&self, lost: &[MemberName]) -> Result<(), Cause> {
-        let servers = self.view.store.iter().flat_map(|store| &store.servers);
-        let servers = servers.filter(|server| server.is_voter);
-        let voters = Voters::count(servers.clone().map(|server| {
-            server.gone_since.is_none() && !lost.iter().any(|name| name.as_str() == server.name)
+        let voters = Voters::count(self.voters.iter().map(|voter| {
+            !voter.is_down && !lost.iter().any(|name| name.as_str() == voter.machine)
         }));
         if voters.total == 0 || voters.failures_survived().is_some() {
             return Ok(());
         }
-        let gone = servers.filter(|server| server.gone_since.is_some());
-        let gone = gone.map(|server| MemberName::from(server.name.as_str())).collect();
-        Err(Cause::NoMajority { voters, gone })
+        let gone = self.voters.iter().filter(|voter| voter.is_down);
+        let gone = gone.map(|voter| MemberName::from(voter.machine)).collect();
+        Err(Cause::NoMajority { voters, gone, is_external: self.view.store.is_none() })
     }
 
     /// True if failsafe mode lets the leader go on without the DCS. (HA-154)
@@ -250,9 +285,7 @@ impl<'a> Cluster<'a> {
         data: &MemberData,
         survivors: &[&Standby<'_>],
     ) -> Result<(), Cause> {
-        if data.refuses_sessions {
-            return Err(Cause::RefusesSessions(primary.clone()));
-        }
+        check_server(primary, data)?;
         let others = || survivors.iter().filter(|it| it.follows && it.name != primary);
         let can_be_chosen = |standby: &Standby<'_>| {
             let mode = self.settings.synchronous.cross_site;
@@ -267,11 +300,13 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Groups the machines that no rule tells apart, with the leader first. Those that are gone are left out. (HA-764)
+    /// Groups the machines that no rule tells apart, with the leader first and those of an external store last. Those
+    /// that are gone are left out, unless a voter of the store still runs there. (HA-764)
     pub fn group(&self, mut machines: Vec<MemberName>) -> Vec<Vec<MemberName>> {
         let leader = self.leader.map(|leader| &leader.name);
-        machines.retain(|name| !self.is_gone(name));
-        machines.sort_by_key(|name| Some(name) != leader);
+        machines.retain(|name| !self.is_gone(name) || self.store_votes(name) > 0);
+        let nodes = nodes(self.view);
+        machines.sort_by_key(|name| (Some(name) != leader, !nodes.contains(name)));
         let mut referred_to: BTreeSet<MemberName> = leader.into_iter().cloned().collect();
         referred_to.extend(self.criteria.former_leader.clone());
         for member in &self.view.members {
@@ -301,22 +336,37 @@ impl<'a> Cluster<'a> {
                 can_vote: standby.status.ineligible.is_none(),
                 follows: standby.follows,
                 nosync: data.nosync(),
-                refuses_sessions: data.refuses_sessions,
+                confirms_no_commit: check_server(name, data).is_err(),
                 replicatefrom: data.replicatefrom(),
                 unreachable_members: &data.unreachable_members,
                 site: data.site.as_deref().filter(|_| do_sites_count),
             }
         });
-        let server = view.store.as_ref().and_then(|store| store.server(name.as_str()));
         let constraint = self.criteria.constraint.as_ref();
         Traits {
             name: referred_to.get(name).cloned(),
-            is_store_voter: server.is_some_and(|server| server.is_voter),
+            store_votes: self.store_votes(name),
             is_in_failsafe: view.failsafe.as_ref().is_some_and(|map| !map.excludes(name)),
             is_named_in_sync: constraint.is_some_and(|it| it.record.names(name)),
             standby,
         }
     }
+}
+
+/// Returns the members with a record, and the members of the embedded store.
+pub fn nodes(view: &ClusterView) -> BTreeSet<MemberName> {
+    let servers = view.store.iter().flat_map(|store| &store.servers);
+    let mut names: BTreeSet<MemberName> = servers.map(|it| it.name.as_str().into()).collect();
+    names.extend(view.members.iter().map(|member| member.name.clone()));
+    names
+}
+
+/// Checks that this member's own PostgreSQL would let a client in, and let it commit. (HA-763, HA-904)
+pub fn check_server(name: &MemberName, data: &MemberData) -> Result<(), Cause> {
+    if let Some(problem) = &data.refuses_writes {
+        return Err(Cause::RefusesWrites { member: name.clone(), problem: problem.clone() });
+    }
+    if data.refuses_sessions { Err(Cause::RefusesSessions(name.clone())) } else { Ok(()) }
 }
 
 /// Returns the settings of a member that has applied `/config`, as far as the rules of an election read them.

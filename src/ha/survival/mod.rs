@@ -15,26 +15,29 @@ mod tests;
 
 pub use outcome::{Cause, Forecast, Limit, Survival};
 
-use cluster::Cluster;
+use cluster::{Cluster, check_server, nodes, store_voters};
 use hathi_dcs::{ClusterView, MemberName};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 /// The number of losses that [`survival`] examines at most. That is enough for any cluster of nine machines, and for a large
 /// one whose standbys are mostly alike.
 const MAX_CASES: usize = 1_000;
 
-/// Returns what happens if these members, or witnesses of the embedded store, are lost at the same moment. Unknown names are
-/// ignored. (HA-760)
+/// Returns what happens if these [`machines`] are lost at the same moment. Unknown names are ignored. (HA-760)
 pub fn forecast(view: &ClusterView, lost: &[MemberName]) -> Forecast {
     Cluster::of(view).forecast(lost)
 }
 
-/// Returns everything that can be lost: the members with a record and the members of the embedded store, sorted, each once.
+/// Returns everything that can be lost: the members with a record and the machines of the store, sorted, each once.
 pub fn machines(view: &ClusterView) -> Vec<MemberName> {
-    let servers = view.store.iter().flat_map(|store| &store.servers);
-    let mut names: BTreeSet<MemberName> = servers.map(|it| it.name.as_str().into()).collect();
-    names.extend(view.members.iter().map(|member| member.name.clone()));
+    let mut names = nodes(view);
+    names.extend(store_voters(view).iter().map(|voter| MemberName::from(voter.machine)));
     names.into_iter().collect()
+}
+
+/// False if the forecasts only assume that the store keeps working, because its voters are unknown. (HA-903)
+pub fn is_store_counted(view: &ClusterView) -> bool {
+    !store_voters(view).is_empty()
 }
 
 /// Returns the number of failures that the cluster survives, and the reason why it is not higher. (HA-764)
@@ -43,12 +46,26 @@ pub fn survival(view: &ClusterView) -> Survival {
     let (limit, first_lossy_size) = find_limit(&cluster, &cluster.group(machines(view)));
     let failures = limit.lost.len().saturating_sub(1);
     let may_lose_commits = first_lossy_size.is_some_and(|size| size <= failures);
-    Survival { failures, may_lose_commits, limit, sites: forecast_sites(&cluster) }
+    // The operator of a single node knows that it has no substitute, and so does that of a store with a single server.
+    // Its machine is tried last, so it hides no other limit. (HA-905)
+    let nodes = nodes(view);
+    let is_single_server = store_voters(view).len() == 1
+        && matches!(limit.lost.as_slice(), [machine] if !nodes.contains(machine));
+    Survival {
+        failures,
+        may_lose_commits,
+        is_at_risk: limit.lost.is_empty()
+            || (failures == 0 && nodes.len() > 1 && !is_single_server),
+        is_standby_cluster: cluster.is_standby_cluster(),
+        limit,
+        sites: forecast_sites(&cluster),
+    }
 }
 
 /// Checks whether this member could be elected if the leader alone were lost, or now if there is no leader. (HA-760)
 ///
-/// A standby that refuses sessions fails this check. An election does not exclude it, but no client could use it. (HA-763)
+/// A standby that refuses sessions or writes fails this check. An election does not exclude it, but no client could use it.
+/// (HA-763)
 ///
 /// # Errors
 /// A clause that says why not.
@@ -65,10 +82,9 @@ pub fn can_take_over(view: &ClusterView, member: &MemberName) -> Result<(), Stri
         return Err(why.to_owned());
     };
     let lost = Vec::from_iter(cluster.leader.map(|leader| leader.name.clone()));
-    cluster.check_election_is_held(&lost).map_err(|cause| cause.to_string())?;
-    if standby.data.refuses_sessions {
-        return Err("it lets no new session in".to_owned());
-    }
+    let describe = |cause: Cause| cause.describe(!lost.is_empty());
+    cluster.check_election_is_held(&lost).map_err(describe)?;
+    check_server(member, standby.data).map_err(describe)?;
     election::judge(&cluster, standby, &cluster.survivors(&lost))
 }
 
@@ -79,7 +95,7 @@ fn find_limit(cluster: &Cluster<'_>, groups: &[Vec<MemberName>]) -> (Limit, Opti
         .iter()
         .flat_map(|group| group.iter().enumerate().map(|(place, name)| (name, place == 0)))
         .collect();
-    let mut limit = Limit { lost: Vec::new(), cause: Cause::NotExamined };
+    let mut limit = Limit { lost: Vec::new(), is_every_machine: false, cause: Cause::NotExamined };
     let mut first_lossy_size = None;
     // Each case holds ascending indexes into `machines`.
     let mut cases: VecDeque<Vec<usize>> = VecDeque::from([Vec::new()]);
@@ -108,6 +124,7 @@ fn find_limit(cluster: &Cluster<'_>, groups: &[Vec<MemberName>]) -> (Limit, Opti
         }
     }
     limit.lost.sort();
+    limit.is_every_machine = limit.lost.len() == machines.len();
     (limit, first_lossy_size)
 }
 

@@ -1,13 +1,14 @@
 //! The results, and their words for the operator.
 
 use hathi_dcs::{MemberName, Voters};
+use hathi_model::problem::ProblemKind;
 use std::fmt;
 
 /// The number of names, and of reasons, that one line spells out.
 const MAX_NAMES: usize = 6;
 const MAX_REASONS: usize = 3;
 
-/// What follows from a loss of machines. It is displayed as one line without a full stop. (HA-760)
+/// What follows from a loss of machines. (HA-760)
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Forecast {
     /// The leader goes on. `commits_wait`: only after it has given up a lost synchronous standby.
@@ -19,11 +20,11 @@ pub enum Forecast {
     Outage(Cause),
 }
 
-/// The cause of an outage. It is displayed as a clause.
+/// The cause of an outage. It is displayed as a clause about the present.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// Too few voters of the embedded store are left. `gone`: those that do not answer even now. (HA-762)
-    NoMajority { voters: Voters, gone: Vec<MemberName> },
+    /// Too few voters of the store are left. `gone`: the machines of those that do not answer even now. (HA-762, HA-903)
+    NoMajority { voters: Voters, gone: Vec<MemberName>, is_external: bool },
     /// No member is promoted in a pause.
     Paused,
     /// `/sync` vouches for no standby.
@@ -36,6 +37,8 @@ pub enum Cause {
     NoSynchronousStandby(MemberName),
     /// This leader or candidate lets no new session in. (HA-763)
     RefusesSessions(MemberName),
+    /// This leader or candidate has a problem of this kind, which stops all writes. (HA-904)
+    RefusesWrites { member: MemberName, problem: String },
     /// The search has ended before this case, so the cluster may survive more. It is the cause of no forecast. (HA-764)
     NotExamined,
 }
@@ -47,6 +50,10 @@ pub struct Survival {
     pub failures: usize,
     /// A failover among those cases may lose confirmed commits.
     pub may_lose_commits: bool,
+    /// An operator should act. (HA-905)
+    pub is_at_risk: bool,
+    /// Such a cluster never accepts writes, and needs only a leader. (HA-906)
+    pub is_standby_cluster: bool,
     /// The first smallest case that is not survived.
     pub limit: Limit,
     /// The loss of each site; empty unless there are two sites or more.
@@ -58,6 +65,8 @@ pub struct Survival {
 pub struct Limit {
     /// Sorted. Empty if the cluster accepts no writes even now, and no election will change that.
     pub lost: Vec<MemberName>,
+    /// There is no other loss of this size.
+    pub is_every_machine: bool,
     pub cause: Cause,
 }
 
@@ -76,14 +85,24 @@ impl Cause {
     /// Returns what would raise the figure, as an instruction without a full stop.
     pub fn advice(&self) -> String {
         match self {
+            Self::NoMajority { gone, is_external: true, .. } if !gone.is_empty() => {
+                format!(
+                    "repair the store on {}; see `hathi ctl dcs status`",
+                    enumerate(gone, "and")
+                )
+            }
             Self::NoMajority { gone: absent, .. } | Self::TooFewVotes { down: absent, .. }
                 if !absent.is_empty() =>
             {
                 format!("repair or replace {}", enumerate(absent, "and"))
             }
-            Self::NoMajority { voters, .. } => {
+            Self::NoMajority { voters, is_external, .. } => {
                 let total = 2 * voters.total.saturating_sub(voters.answering) + 1;
-                format!("add nodes or witnesses until the store has {total} voters")
+                if *is_external {
+                    format!("give the store {total} voters, each on another machine")
+                } else {
+                    format!("add nodes or witnesses until the store has {total} voters")
+                }
             }
             Self::Paused => "end the pause with `hathi ctl resume`".to_owned(),
             Self::NoVoters => {
@@ -110,36 +129,46 @@ impl Cause {
             Self::RefusesSessions(member) => {
                 format!("look for the reason in the log of PostgreSQL on {member}")
             }
+            Self::RefusesWrites { member, problem } => {
+                format!("follow the advice of the problem {problem:.40} on {member}")
+            }
             Self::NotExamined => {
                 "ask for a single case with `hathi ctl explain --if-lost`".to_owned()
             }
         }
     }
-}
 
-impl fmt::Display for Cause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// Returns the cause as a clause. `is_supposed`: it would follow from a loss that has not happened. (CTL-831)
+    pub fn describe(&self, is_supposed: bool) -> String {
+        let verb = |present: &'static str, supposed: &'static str| {
+            if is_supposed { supposed } else { present }
+        };
         match self {
-            Self::NoMajority { voters: Voters { total, answering }, gone } => {
-                write!(f, "the store has no majority with {answering} of {total} voters")?;
-                match gone.as_slice() {
-                    [] => Ok(()),
-                    [one] => write!(f, " ({one} is gone already)"),
-                    many => write!(f, " ({} are gone already)", enumerate(many, "and")),
-                }
+            Self::NoMajority { voters: Voters { total, answering }, gone, is_external } => {
+                let names = enumerate(gone, "and");
+                let gone = match gone.len() {
+                    0 => String::new(),
+                    _ if *is_external => format!(" (it is down on {names} already)"),
+                    1 => format!(" ({names} is gone already)"),
+                    _ => format!(" ({names} are gone already)"),
+                };
+                let has = verb("has", "would have");
+                format!("the store {has} no majority with {answering} of {total} voters{gone}")
             }
-            Self::Paused => f.write_str("the cluster is paused, so no member is promoted"),
-            Self::NoVoters => f.write_str("no standby is known to have every confirmed commit"),
+            Self::Paused => {
+                format!("the cluster is paused, so no member {} promoted", verb("is", "would be"))
+            }
+            Self::NoVoters => "no standby is known to have every confirmed commit".to_owned(),
             Self::TooFewVotes { voters, .. } if voters.len() == 1 => {
                 let voter = enumerate(voters, "and");
-                write!(f, "an election needs the only synchronous standby, {voter}")
+                format!("an election needs the only synchronous standby, {voter}")
             }
             Self::TooFewVotes { needed, voters, .. } => {
                 let voters = enumerate(voters, "and");
-                write!(f, "an election needs {needed} of the synchronous standbys {voters}")
+                format!("an election needs {needed} of the synchronous standbys {voters}")
             }
             Self::NoCandidate(reasons) if reasons.is_empty() => {
-                f.write_str("no running standby is left")
+                format!("no running standby {} left", verb("is", "would be"))
             }
             Self::NoCandidate(reasons) => {
                 let shown = reasons.iter().take(MAX_REASONS);
@@ -148,60 +177,100 @@ impl fmt::Display for Cause {
                 if reasons.len() > MAX_REASONS {
                     shown.push(format!("and {} more", reasons.len() - MAX_REASONS));
                 }
-                write!(f, "no standby can be elected ({})", shown.join("; "))
+                format!("no standby {} be elected ({})", verb("can", "could"), shown.join("; "))
             }
             Self::NoSynchronousStandby(primary) => {
-                write!(
-                    f,
-                    "commits on {primary} wait in strict mode, and no standby can confirm them"
+                let (wait, can) = (verb("wait", "would wait"), verb("can", "could"));
+                format!(
+                    "commits on {primary} {wait} in strict mode, and no standby {can} confirm them"
                 )
             }
-            Self::RefusesSessions(member) => write!(f, "{member} lets no new session in"),
-            Self::NotExamined => f.write_str("there are too many such cases to examine them all"),
+            Self::RefusesSessions(member) => format!("{member} lets no new session in"),
+            Self::RefusesWrites { member, problem } => {
+                if problem == ProblemKind::ReadOnlyDisk.as_str() {
+                    format!("the file system of {member} is read-only")
+                } else {
+                    format!("{member} refuses writes because of the problem {problem:.40}")
+                }
+            }
+            Self::NotExamined => "there are too many such cases to examine them all".to_owned(),
         }
     }
 }
 
-impl fmt::Display for Forecast {
+impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.describe(false))
+    }
+}
+
+/// Returns the clause that announces an outage. `verb` is "would" or "might". (HA-906)
+fn describe_outage(is_standby_cluster: bool, verb: &str) -> String {
+    if is_standby_cluster {
+        format!("the cluster {verb} have no working leader")
+    } else {
+        format!("writes {verb} stop")
+    }
+}
+
+impl Forecast {
+    /// Returns one line without a full stop. A standby cluster has neither writes nor commits of its own. (HA-906)
+    pub fn describe(&self, is_standby_cluster: bool) -> String {
         match self {
             Self::LeaderStays { leader, commits_wait: false } => {
-                write!(f, "{leader} would remain the leader")
+                format!("{leader} would remain the leader")
             }
-            Self::LeaderStays { leader, commits_wait: true } => write!(
-                f,
+            Self::LeaderStays { leader, commits_wait: true } => format!(
                 "{leader} would remain the leader, and commits would wait until it has given up the lost standbys"
             ),
             Self::Failover { candidates, may_lose_commits, at_once } => {
                 let when = if *at_once { "at once" } else { "after the lease" };
-                let loss = if *may_lose_commits {
-                    "and commits may be lost"
+                let loss = if is_standby_cluster {
+                    ""
+                } else if *may_lose_commits {
+                    ", and commits may be lost"
                 } else {
-                    "without lost commits"
+                    ", without lost commits"
                 };
-                write!(f, "{} would lead {when}, {loss}", enumerate(candidates, "or"))
+                format!("{} would lead {when}{loss}", enumerate(candidates, "or"))
             }
-            Self::Outage(cause) => write!(f, "writes would stop: {cause}"),
+            Self::Outage(cause) => {
+                format!(
+                    "{}: {}",
+                    describe_outage(is_standby_cluster, "would"),
+                    cause.describe(true)
+                )
+            }
         }
+    }
+}
+
+impl Survival {
+    /// Returns the loss that is not survived, with its cause, as a clause. (CTL-831)
+    pub fn describe_limit(&self) -> String {
+        let Limit { lost, is_every_machine, cause } = &self.limit;
+        if lost.is_empty() {
+            return cause.to_string();
+        }
+        let verb = if *cause == Cause::NotExamined { "might" } else { "would" };
+        let outage = describe_outage(self.is_standby_cluster, verb);
+        let example = if *is_every_machine { "" } else { ", for example," };
+        format!(
+            "{outage} if{example} {} were lost: {}",
+            enumerate(lost, "and"),
+            cause.describe(true)
+        )
     }
 }
 
 impl fmt::Display for Survival {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.failures {
-            0 if self.limit.lost.is_empty() => f.write_str("accepts no writes"),
-            0 => f.write_str("survives no failure"),
+            0 if !self.limit.lost.is_empty() => f.write_str("survives no failure"),
+            0 if self.is_standby_cluster => f.write_str("has no working leader"),
+            0 => f.write_str("accepts no writes"),
             1 => f.write_str("survives 1 failure"),
             count => write!(f, "survives {count} failures"),
         }
-    }
-}
-
-impl fmt::Display for Limit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if !self.lost.is_empty() {
-            write!(f, "without {}: ", enumerate(&self.lost, "and"))?;
-        }
-        write!(f, "{}", self.cause)
     }
 }

@@ -1,9 +1,11 @@
 //! Tables of clusters and losses. The simulator checks that the forecasts come true (tests/simulation/forecasts.rs).
 
-use crate::survival::{Cause, Forecast, can_take_over, forecast, machines, survival};
+use crate::survival::{
+    Cause, Forecast, can_take_over, forecast, is_store_counted, machines, survival,
+};
 use hathi_dcs::{
-    ClusterView, Failsafe, FastFailoverRecord, Leader, Lsn, Member, MemberData, MemberName, Role,
-    State, StoreRecord, StoreServer, Stored, SyncState, Timeline, Version,
+    ClusterView, ExternalVoter, Failsafe, FastFailoverRecord, Leader, Lsn, Member, MemberData,
+    MemberName, Role, State, StoreRecord, StoreServer, Stored, SyncState, Timeline, Version,
 };
 use serde_json::{Value, json};
 
@@ -90,6 +92,25 @@ impl Case {
         let servers = &mut self.0.store.as_mut().unwrap().servers;
         servers.iter_mut().find(|server| server.name == name).unwrap().gone_since = Some(1);
         self
+    }
+
+    /// The leader reports voters of an external store on these machines. Those in `down` do not answer.
+    fn external(self, machines: &str, down: &str) -> Self {
+        let voter = |machine: MemberName| ExternalVoter {
+            is_down: names(down).contains(&machine),
+            machine,
+        };
+        self.edit("db1", |data| {
+            data.store_voters = names(machines).into_iter().map(voter).collect()
+        })
+    }
+
+    fn silent(self, members: &str) -> Self {
+        self.edit("db1", |data| data.silent_members = names(members))
+    }
+
+    fn refusing_writes(self, members: &str, problem: &str) -> Self {
+        self.edit(members, |data| data.refuses_writes = Some(problem.to_owned()))
     }
 
     fn failsafe(mut self, members: &str) -> Self {
@@ -258,6 +279,83 @@ fn a_leader_counts_only_if_a_client_can_commit() {
     ]);
 }
 
+/// Proves HA-901, HA-903, HA-904 and HA-905.
+#[test]
+fn the_findings_of_the_agents_lower_the_figure() {
+    let three = || Case::asynchronous(3);
+    for (case, figure, lost, is_at_risk) in [
+        (three().silent("db3"), "survives 1 failure", "db1 db2", false),
+        (Case::quorum(3, 1).silent("db3"), "survives no failure", "db1", true),
+        (three().external("db1 db2 db3", ""), "survives 1 failure", "db1 db2", false),
+        (three().external("db1 db2 db3", "db3"), "survives no failure", "db1", true),
+        (three().external("db2 db2 db3", ""), "survives no failure", "db2", true),
+        (three().external("e1 e2 e3", ""), "survives 1 failure", "e1 e2", false),
+        (three().external("e1 e2 e3", "e1"), "survives no failure", "e2", true),
+        (three().external("a", ""), "survives no failure", "a", false),
+        (three().external("db3", ""), "survives no failure", "db3", true),
+        (three().external("db3", "").silent("db3"), "survives no failure", "db3", true),
+        (
+            three().external("a", "").tag("db2 db3", "nofailover"),
+            "survives no failure",
+            "db1",
+            true,
+        ),
+        (Case::asynchronous(1).external("e1 e2 e3", ""), "survives no failure", "db1", false),
+        (three().refusing_writes("db1", "read_only_disk"), "accepts no writes", "", true),
+        (three().refusing_writes("db1", "wraparound"), "accepts no writes", "", true),
+        (three().refusing_writes("db2", "read_only_disk"), "survives no failure", "db1", true),
+    ] {
+        let found = survival(&case.0);
+        assert_eq!(found.to_string(), figure, "{found:?}");
+        assert_eq!((&found.limit.lost, found.is_at_risk), (&names(lost), is_at_risk), "{found:?}");
+    }
+    assert_forecasts(&[
+        (three().silent("db3"), "db1", "db2 lossy"),
+        (three().external("e1", "").failsafe("db1 db2 db3"), "e1", "stays"),
+        (three().refusing_writes("db1", "read_only_disk"), "db1", "db2 db3 lossy"),
+        (three().refusing_writes("db1", "wraparound"), "db1", "RefusesWrites"),
+    ]);
+    let cases = [three(), three().embedded(""), three().external("e1", "")];
+    assert_eq!(cases.map(|case| is_store_counted(&case.0)), [false, true, true]);
+    let cause = survival(&three().external("db1 db2 db3", "db3").0).limit.cause;
+    assert!(cause.to_string().ends_with("(it is down on db3 already)"), "{cause}");
+    assert!(cause.advice().starts_with("repair the store on db3"), "{cause}");
+}
+
+/// Proves HA-907.
+#[test]
+fn a_refused_login_costs_fast_failover_and_failsafe_mode() {
+    let refused = || Some(FastFailoverRecord { obstacle: Some("ping_refused".to_owned()) });
+    let fast = || Case::quorum(3, 1).set("fast_failover", "on");
+    let failsafe = || Case::asynchronous(3).external("e1", "").failsafe("db1 db2 db3");
+    assert_forecasts(&[
+        (fast().edit("db2", |data| data.fast_failover = refused()), "db1", "db2 db3"),
+        (failsafe().cannot_reach("db1", "db2"), "e1", "NoMajority"),
+    ]);
+    let figures = [failsafe(), failsafe().cannot_reach("db1", "db2")];
+    assert_eq!(figures.map(|case| survival(&case.0).failures), [1, 0]);
+}
+
+/// Proves HA-906: the synchronous settings have no effect there, and no text speaks of writes or commits.
+#[test]
+fn a_standby_cluster_needs_only_a_leader() {
+    let case = Case::new(3, json!({"synchronous_mode": "quorum", "synchronous_mode_strict": true}))
+        .set("standby_cluster", json!({"host": "far"}))
+        .edit("db1", |data| data.role = Some(Role::StandbyLeader));
+    let line = |lost: &str| forecast(&case.0, &names(lost)).describe(true);
+    assert_eq!(line("db2 db3"), "db1 would remain the leader");
+    assert_eq!(line("db1 db2"), "db3 would lead after the lease");
+    let found = survival(&case.0);
+    assert_eq!((found.failures, found.may_lose_commits), (2, false));
+    assert_eq!(
+        found.describe_limit(),
+        "the cluster would have no working leader if db1, db2 and db3 were lost: no running standby would be left"
+    );
+    assert_eq!(survival(&case.clone().embedded("").0).failures, 1);
+    let paused = case.set("pause", true).leaderless();
+    assert_eq!(survival(&paused.0).to_string(), "has no working leader");
+}
+
 /// Proves HA-764.
 #[test]
 fn the_figure_ends_at_the_first_loss_that_is_not_survived() {
@@ -297,28 +395,29 @@ fn a_large_cluster_is_judged_by_few_cases() {
     assert_eq!((found.failures, found.limit.cause), (4, Cause::NotExamined));
 }
 
+/// Proves CTL-831.
 #[test]
 fn the_words_have_the_real_names() {
     let five = Case::quorum(5, 1).embedded("").site("db1 db2", "east").site("db3", "west");
     let found = survival(&five.0);
     assert_eq!(
-        found.limit.to_string(),
-        "without db1 and db2: an election needs 4 of the synchronous standbys db2, db3, db4 and db5"
+        found.describe_limit(),
+        "writes would stop if, for example, db1 and db2 were lost: an election needs 4 of the synchronous standbys db2, db3, db4 and db5"
     );
     assert_eq!(found.limit.cause.advice(), "raise synchronous_node_count to 2");
     let stays = Forecast::LeaderStays { leader: "db1".into(), commits_wait: false };
     let lost = Forecast::Outage(found.limit.cause.clone());
     assert_eq!(found.sites, [("east".to_owned(), lost), ("west".to_owned(), stays)]);
 
-    let limit = survival(&Case::quorum(3, 1).embedded("").gone("db3").0).limit;
+    let found = survival(&Case::quorum(3, 1).embedded("").gone("db3").0);
     assert_eq!(
-        limit.to_string(),
-        "without db1: the store has no majority with 1 of 3 voters (db3 is gone already)"
+        found.describe_limit(),
+        "writes would stop if, for example, db1 were lost: the store would have no majority with 1 of 3 voters (db3 is gone already)"
     );
-    assert_eq!(limit.cause.advice(), "repair or replace db3");
+    assert_eq!(found.limit.cause.advice(), "repair or replace db3");
 
     let fast = Case::quorum(3, 1).set("fast_failover", "on");
-    let line = forecast(&fast.0, &names("db1")).to_string();
+    let line = forecast(&fast.0, &names("db1")).describe(false);
     assert_eq!(line, "db2 or db3 would lead at once, without lost commits");
 }
 
@@ -332,7 +431,7 @@ fn a_member_can_take_over_only_if_it_could_be_elected() {
         (Case::priority(3), "db1", "it is the leader"),
         (Case::priority(3), "db3", "not among the synchronous members"),
         (Case::priority(3), "db9", "it is gone"),
-        (Case::priority(2).embedded(""), "db2", "no majority"),
+        (Case::priority(2).embedded(""), "db2", "would have no majority"),
         (Case::quorum(3, 1).cannot_reach("db2", "db3"), "db2", "cannot reach db3"),
     ] {
         let why = judge(case, name).unwrap_err();

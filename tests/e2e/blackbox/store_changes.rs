@@ -339,5 +339,25 @@ async fn other_stores_tell_what_they_know() {
     let command = format!("dcs remove {}", cluster.nodes[standby].name);
     assert!(said.contains(&command), "{said}");
     succeeds(&cluster, leader, &format!("{command} --force")).await;
+    says(&cluster, leader, "health", 1, "the store would have no majority with 1 of 3 voters")
+        .await;
+    cluster.restart_members();
+    says(&cluster, leader, "health", 0, "The cluster survives 1 failure").await;
+}
+
+/// Proves HA-900, HA-902, CTL-830 and REST-810 on a cluster. The record of the dead member outlasts the test.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_tells_what_etcd_does_not() {
+    let mut cluster = super::problems::two_nodes(json!({"ttl": 600})).await;
+    (0..2).for_each(|i| cluster.start_agent(i));
+    let leader = cluster.healthy().await;
+    says(&cluster, leader, "health", 0, "the store would have no majority with 0 of 1 voters")
+        .await;
+    cluster.kill_node(1 - leader);
+    let said = says(&cluster, leader, "list", 0, "| gone").await;
+    assert!(said.contains("no running standby would be left"), "{said}");
+    let shown = cluster.get(leader, "/cluster").await.expect("an answer").json();
+    assert_eq!(shown["members"][1 - leader]["state"], "streaming", "{shown}");
+    cluster.start_agent(1 - leader);
     says(&cluster, leader, "health", 0, "is healthy").await;
 }

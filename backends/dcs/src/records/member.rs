@@ -77,6 +77,16 @@ pub struct FastFailoverRecord {
     pub obstacle: Option<String>,
 }
 
+/// A voter of an external store, as the leader has last seen it. (DCS-785)
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExternalVoter {
+    /// The name of the member whose machine it shares, or else its own.
+    pub machine: MemberName,
+    /// It does not count for the majority now.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_down: bool,
+}
+
 /// Tells an agent from another one with the same name. A restarted agent has the same value. (HA-440)
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentId {
@@ -157,6 +167,15 @@ pub struct MemberData {
     /// busy does not count. (HA-790)
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub refuses_sessions: bool,
+    /// Only hathi writes this: the kind of the problem because of which no client can commit here. (HA-904)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refuses_writes: Option<String>,
+    /// Only hathi writes this, on the leader: the members that neither stream nor answer. (HA-900)
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub silent_members: Vec<MemberName>,
+    /// Only hathi writes this, on the leader: the voters of an external store that tells them. (HA-902)
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub store_voters: Vec<ExternalVoter>,
     /// Only hathi writes this, on a primary: members whose name another standby uses as well. These
     /// members stream from the primary under an alias. (HA-341)
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -237,6 +256,9 @@ impl MemberData {
             pause: field(&map, "pause").unwrap_or(false),
             short_ttl: field(&map, "short_ttl").unwrap_or(false),
             refuses_sessions: field(&map, "refuses_sessions").unwrap_or(false),
+            refuses_writes: field(&map, "refuses_writes"),
+            silent_members: field(&map, "silent_members").unwrap_or_default(),
+            store_voters: field(&map, "store_voters").unwrap_or_default(),
             namesakes: field(&map, "namesakes").unwrap_or_default(),
             unreachable_members: field(&map, "unreachable_members").unwrap_or_default(),
             slow_members: field(&map, "slow_members").unwrap_or_default(),
@@ -363,6 +385,16 @@ mod tests {
         let old = MemberData::parse("postgres://h:1/postgres?application_name=http://h:2/patroni");
         assert_eq!(old.conn_url.as_deref(), Some("postgres://h:1/postgres"));
         assert_eq!(old.api_url.as_deref(), Some("http://h:2/patroni"));
+    }
+
+    /// Proves DCS-785.
+    #[test]
+    fn the_findings_of_the_leader_are_read_as_they_are_written() {
+        let text = concat!(
+            r#"{"refuses_writes":"wraparound","silent_members":["b"],"#,
+            r#""store_voters":[{"machine":"a"},{"machine":"b","is_down":true}]}"#,
+        );
+        assert_eq!(MemberData::parse(text).to_wire(), text);
     }
 
     /// Proves HA-089 (the tags), CFG-150, CFG-151, CFG-152.

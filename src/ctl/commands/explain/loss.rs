@@ -1,7 +1,9 @@
 //! Tells what would happen if members or sites were lost: `explain --if-lost`. Pure functions. (CTL-783)
 
+use crate::model::dynamic_settings;
 use hathi_dcs::{ClusterView, MemberName};
-use hathi_ha::survival::{Forecast, forecast, machines};
+use hathi_ha::survival::{Forecast, forecast, is_store_counted, machines};
+use hathi_rest::survival::STORE_NOT_COUNTED;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -10,6 +12,8 @@ use std::collections::BTreeSet;
 pub struct Loss {
     lost: Vec<MemberName>,
     forecast: Forecast,
+    is_standby_cluster: bool,
+    omits_store: bool,
 }
 
 impl Loss {
@@ -33,25 +37,30 @@ impl Loss {
             lost.extend(of_site);
         }
         let lost: Vec<MemberName> = lost.into_iter().collect();
-        Ok(Self { forecast: forecast(view, &lost), lost })
+        Ok(Self {
+            forecast: forecast(view, &lost),
+            lost,
+            is_standby_cluster: dynamic_settings::is_standby_cluster(view),
+            omits_store: !is_store_counted(view),
+        })
     }
 
     /// Returns the result, and for an outage the advice.
     pub fn lines(&self) -> Vec<String> {
         let names: Vec<&str> = self.lost.iter().map(MemberName::as_str).collect();
-        let mut lines = vec![format!("Without {}: {}", names.join(", "), self.forecast)];
+        let result = self.forecast.describe(self.is_standby_cluster);
+        let mut lines = vec![format!("Without {}: {result}", names.join(", "))];
         if let Forecast::Outage(cause) = &self.forecast {
             lines.push(format!("  {}", cause.advice()));
+        } else if self.omits_store {
+            lines.push(format!("  {STORE_NOT_COUNTED}")); // REST-811
         }
         lines
     }
 
     /// Returns a warning if the forecast counts on members that do not answer. (CTL-789)
-    pub fn doubt(&self, view: &ClusterView, silent: &[String]) -> Option<String> {
-        let is_counted_on = |name: &&str| {
-            let name = MemberName::from(*name);
-            !self.lost.contains(&name) && !view.store.as_ref().is_some_and(|it| it.is_lost(&name))
-        };
+    pub fn doubt(&self, silent: &[String]) -> Option<String> {
+        let is_counted_on = |name: &&str| !self.lost.contains(&MemberName::from(*name));
         let names: Vec<&str> = silent.iter().map(String::as_str).filter(is_counted_on).collect();
         (!names.is_empty() && !matches!(self.forecast, Forecast::Outage(_)))
             .then(|| format!("This may no longer be true: no answer from {}", names.join(", ")))
@@ -70,7 +79,7 @@ impl Loss {
             }),
             Forecast::Outage(cause) => json!({
                 "lost": lost, "result": "outage", "leaders": [],
-                "cause": cause.to_string(), "advice": cause.advice(),
+                "cause": cause.describe(true), "advice": cause.advice(),
             }),
         }
     }
@@ -94,8 +103,8 @@ mod tests {
     fn a_silent_member_puts_a_forecast_in_doubt() {
         let view = complete_cluster(&[]);
         let loss = Loss::of(&view, &["p2".to_owned()]).unwrap();
-        assert_eq!(loss.doubt(&view, &["p2".to_owned()]), None);
-        assert!(loss.doubt(&view, &["p1".to_owned()]).unwrap().ends_with("no answer from p1"));
+        assert_eq!(loss.doubt(&["p2".to_owned()]), None);
+        assert!(loss.doubt(&["p1".to_owned()]).unwrap().ends_with("no answer from p1"));
     }
 
     fn loss(names: &[&str]) -> Result<Loss, String> {
@@ -120,7 +129,13 @@ mod tests {
             assert_eq!(actual, (&lost, &json!(result), &leaders), "{names:?}");
         }
         let east = loss(&["east"]).unwrap();
-        assert_eq!(east.lines(), [format!("Without p1, p2: {}", east.forecast)]);
+        assert_eq!(
+            east.lines(),
+            [
+                "Without p1, p2: p3 would lead after the lease, and commits may be lost",
+                "  failures of the store are not counted",
+            ]
+        );
         assert_eq!(
             loss(&["p1", "north"]).unwrap_err(),
             "\"north\" is no member, witness or site of the cluster, which has p1, p2, p3, east, west"

@@ -55,14 +55,16 @@ pub fn explain_past(view: &ClusterView, name: &MemberName, at: DateTime<Utc>) ->
     }
 }
 
-/// Returns whether a member could take over now, and why not; `None` for the leader. (CTL-782)
+/// Returns whether a member could take over, and why not; `None` for the leader. (CTL-782, CTL-831)
 pub fn take_over_verdict(view: &ClusterView, name: &MemberName) -> Option<DecisionReason> {
     if view.leader_name() == Some(name) {
         return None;
     }
+    let when =
+        view.leader_name().map_or_else(|| "now".to_owned(), |it| format!("if {it} were lost"));
     let why = match can_take_over(view, name) {
-        Ok(()) => "it could take over now".to_owned(),
-        Err(why) => format!("it could not take over now: {why}"),
+        Ok(()) => format!("it could take over {when}"),
+        Err(why) => format!("it could not take over {when}: {why}"),
     };
     Some(reason("HA-076", why))
 }
@@ -130,13 +132,13 @@ mod tests {
             lines("p2"),
             [
                 "p2 is not the leader: p1 holds the leader lock",
-                "  it could take over now",
+                "  it could take over if p1 were lost",
                 "  its record: state running, timeline 2, 1000 bytes behind the leader",
             ]
         );
         let refusal = |name: &str| {
             format!(
-                "  it could not take over now: {}",
+                "  it could not take over if p1 were lost: {}",
                 can_take_over(&view, &name.into()).unwrap_err()
             )
         };
