@@ -42,6 +42,7 @@ fn a_status_document_is_read() {
         Probe::Answered(PeerStatus {
             in_recovery: true,
             lsn: Lsn(9),
+            replayed: Some(Lsn(9)),
             timeline: Some(Timeline(3)),
             nofailover: true,
             failover_priority: 2,

@@ -116,6 +116,7 @@ pub async fn run_loop(
             loop_state.switchover.handover = Some(part);
         }
         loop_state.detach.silent_primary = heartbeats.silent_primary();
+        loop_state.sync.missed_rounds = heartbeats.suspected_standbys();
         loop_state.detach.has_no_heartbeats = heartbeats.has_ended();
         loop_state.detach.is_ping_refused = heartbeats.is_ping_refused();
         loop_state.detach.peer_findings = heartbeats.peer_findings();

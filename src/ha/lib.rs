@@ -108,6 +108,7 @@ pub use recording::{RecordedCall, RecordedResult, ReplayError, ReplayedCycle, re
 pub use switchover::completed::{CompletedHandover, HandoverMember, find_completed};
 
 // Lets the API and `hathi ctl` judge as the members do.
+pub use rules::backlog::recorded_backlog;
 pub use rules::eligibility::can_take_over;
 pub use rules::sites::{SitePreference, StandbyPlace, place_standby};
 pub use rules::sync::is_lag_harmless;

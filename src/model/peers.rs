@@ -13,6 +13,8 @@ pub struct PeerStatus {
     pub in_recovery: bool,
     /// Its last WAL position: received or replayed on a standby, written on a primary.
     pub lsn: Lsn,
+    /// The position of the replay on a running standby. (HA-846, HA-848)
+    pub replayed: Option<Lsn>,
     pub timeline: Option<Timeline>,
     pub nofailover: bool,
     pub failover_priority: i64,

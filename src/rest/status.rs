@@ -198,6 +198,7 @@ pub fn parse_probe(body: &[u8]) -> Probe {
     let status = PeerStatus {
         in_recovery,
         lsn: Lsn(lsn),
+        replayed: wal.as_ref().and_then(|wal| wal.replayed_location).map(Lsn),
         timeline: Timeline::from_wire(timeline),
         nofailover: tags.nofailover(),
         failover_priority: tags.failover_priority(),

@@ -8,12 +8,15 @@ use crate::model::cluster_health::{
 use crate::model::dynamic_settings;
 use crate::plan;
 use hathi_config::size_text;
-use hathi_dcs::ClusterView;
+use hathi_dcs::{ClusterView, Member};
+use hathi_ha::recorded_backlog;
 use hathi_model::problem::ProblemKind;
 use hathi_rest::survival::SurvivalDocument;
 
 /// Bytes of WAL that a slot may lack. More than that fills a disk sooner or later.
 const SLOT_LAG: u64 = 1 << 30;
+/// Bytes of backlog that a standby may have while it streams. A burst of WAL causes that much for a moment.
+const STREAMING_BACKLOG: u64 = 16 << 20;
 
 /// Judges the cluster.
 pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
@@ -50,6 +53,7 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
         let what = "it is paused: no replica takes over if the leader fails".to_owned();
         findings.push(warning(what, "hathi ctl resume"));
     }
+    findings.extend(view.members.iter().filter_map(check_backlog));
     findings.extend(check_slots(view));
     findings
 }
@@ -68,6 +72,21 @@ pub fn check_survival(view: &ClusterView, do_all_answer: bool) -> Option<Finding
         let what = "the failures that it survives are unknown while a member does not answer";
         Finding::skipped(Check::Replication, "cluster", what)
     })
+}
+
+/// Warns of WAL that a standby has received and not replayed. A delayed standby has the tag `nosync`. (HA-847)
+fn check_backlog(member: &Member) -> Option<Finding> {
+    let streams = member.data.replication_state.as_deref() == Some("streaming");
+    let bytes = recorded_backlog(&member.data)?;
+    if member.data.nosync() || (streams && bytes <= STREAMING_BACKLOG) {
+        return None;
+    }
+    let what = format!(
+        "has {} of WAL to replay before it can be promoted, or confirm the commits of a new primary",
+        size_text(bytes)
+    );
+    let advice = "look at its disk, and at queries that hold its replay; give a delayed standby the tag nosync";
+    Some(Finding::warning(Check::Replication, &member.name, what, advice))
 }
 
 /// Warns of a `synchronous_node_count` that is too low for the number of nodes. (CTL-620)
@@ -174,6 +193,22 @@ mod tests {
             &[(Severity::Good, "survives 2 failures; writes stop")],
         );
         assert_findings(&findings(2, true), &[(Severity::Warning, "survives no failure")]);
+    }
+
+    /// Proves HA-847 (`doctor`).
+    #[test]
+    fn a_backlog_is_told() {
+        let findings = |state: &str, megabytes: u64, nosync: bool| {
+            let record = json!({
+                "replication_state": state, "receive_lsn": 5 + (megabytes << 20), "replay_lsn": 5, "tags": {"nosync": nosync},
+            });
+            let view = cluster(&[("members/p2", Some(record))]);
+            Vec::from_iter(view.members.iter().filter_map(check_backlog))
+        };
+        assert_findings(&findings("streaming", 60, false), &[(Severity::Warning, "p2: has 60 MB")]);
+        assert_findings(&findings("", 12, false), &[(Severity::Warning, "p2: has 12 MB")]);
+        assert_findings(&findings("streaming", 12, false), &[]);
+        assert_findings(&findings("streaming", 60, true), &[]);
     }
 
     /// Proves CTL-620.

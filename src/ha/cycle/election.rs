@@ -13,7 +13,7 @@ use crate::rules::leader_trace::{LeaderTrace, find_leader_trace};
 use crate::rules::schedule::ScheduleState;
 use crate::rules::sites::SitePreference;
 use crate::rules::sync::active_record;
-use crate::rules::{eligibility, race_backoff, timeline_origin};
+use crate::rules::{backlog, eligibility, race_backoff, timeline_origin};
 use crate::switchover::request;
 use crate::sync::{detachment, succession};
 use crate::{failsafe, peers};
@@ -491,6 +491,8 @@ fn unreachable_failsafe_member(peer: &MemberName, why: &str) -> RaceRefusal {
 ///
 /// A synchronous cluster waits until the WAL ends: after its answer the peer may confirm more commits.
 /// (HA-095 e)
+///
+/// The position of the replay is renewed for the same reason. (HA-848)
 async fn refresh_own_position(
     cycle: &mut Cycle<'_>,
     me: &LocalCandidate,
@@ -500,7 +502,7 @@ async fn refresh_own_position(
     cycle.observe_again().await;
     match &cycle.pg.server {
         ServerStatus::Standby(now) if now.timeline == before.timeline && now.lsn() >= lsn => {
-            LocalCandidate { lsn, ..me.clone() }
+            LocalCandidate { lsn, replayed: me.replayed.and(now.replayed), ..me.clone() }
         }
         ServerStatus::Standby(_)
         | ServerStatus::Primary { .. }
@@ -516,6 +518,9 @@ const RACES_TO_YIELD: u32 = 5;
 /// Time in milliseconds for which an updated member goes first. A longer wait would cost more than the second switchover.
 /// (HA-474)
 const UPDATED_FIRST_MS: u64 = 900;
+/// Time in milliseconds for which a member that has replayed more goes first. It may need that long to detach, and it may be
+/// unable to lead for a reason that its answer does not show. (HA-848)
+const REPLAYED_FIRST_MS: u64 = 3_000;
 
 /// Compares this member with all others, which are asked at the same time. The first answer that
 /// forbids this member to lead decides. (section 8.3; HA-095, HA-311)
@@ -525,7 +530,11 @@ async fn compare_with_peers(
 ) -> Result<(), RaceRefusal> {
     let automatic = RaceCriteria::of(&cycle.settings, &cycle.view);
     let constraint = automatic.constraint.clone();
-    let me = local_candidate(cycle)?;
+    let mut me = local_candidate(cycle)?;
+    let has_backlog = backlog::behind(me.replayed, Some(me.lsn)).is_some();
+    if has_backlog && is_leaderless_for(cycle, REPLAYED_FIRST_MS) {
+        me.replayed = None;
+    }
     let mut sites = SitePreference::of(&cycle.view, request);
     // A member of the preferred site may answer, and yet be cut off from the DCS. (HA-404)
     if sites != SitePreference::default() && is_leaderless_for_ttl(cycle) {
@@ -592,12 +601,21 @@ async fn compare_with_peers(
                     let me = refresh_own_position(cycle, &me, lsn).await;
                     eligibility::check_peer(&me, &criteria, &peer, &probe)
                 }
-                Ok(()) => {
-                    let (name, view) = (cycle.my_name(), &cycle.view);
-                    eligibility::check_last_resort(name, view, &criteria, &peer, &probe)
+                Err(Ineligible::LessReplayed { .. }) => {
+                    let me = refresh_own_position(cycle, &me, me.lsn).await;
+                    eligibility::check_peer(&me, &criteria, &peer, &probe)
                 }
                 checked => checked,
             };
+            let checked = checked.and_then(|()| {
+                eligibility::check_last_resort(
+                    cycle.my_name(),
+                    &cycle.view,
+                    &criteria,
+                    &peer,
+                    &probe,
+                )
+            });
             match checked {
                 Err(why) if is_overdue && why.is_preference() => passed_over = Some(why),
                 checked => checked.map_err(refusal)?,
@@ -650,6 +668,7 @@ fn local_candidate(cycle: &Cycle<'_>) -> Result<LocalCandidate, RaceRefusal> {
         timeline_origin::abandoned_timeline(&cycle.loop_state.origin, &cycle.view, &cycle.pg);
     Ok(LocalCandidate {
         lsn: standby.lsn(),
+        replayed: standby.replayed,
         timeline: timeline_origin::shared_timeline(standby.timeline, abandoned),
         failover_priority: cycle.settings.failover_priority,
         site: cycle.settings.site.clone(),

@@ -12,13 +12,17 @@
 //! All this only decides *when* the lock is free. [`detachment`](crate::sync::detachment) makes the election safe, so
 //! a mistake here costs a needless failover, and no confirmed commit.
 //!
+//! The primary also notices a silent standby, which the cycles then replace. (HA-840)
+//!
 //! Both sides count rounds, not time, so that a member which stood still itself begins at zero. They run beside the cycles,
 //! which may be waiting for the DCS.
 
 mod primary;
 mod standby;
+mod standby_watch;
 
 use crate::events::Events;
+use crate::heartbeat::standby_watch::{SUSPECT_ROUNDS, StandbyWatch};
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
 use futures::channel::oneshot;
@@ -49,6 +53,7 @@ pub struct Heartbeats {
 struct SharedState {
     /// The last view with a leader, if it shows an armed cluster. It stays while the lock is free or the DCS is away.
     /// A standby whose pings are refused has it too, because it has to find out when they count again.
+    /// So has a primary that watches its standbys. (HA-840)
     armed_view: Option<Arc<ClusterView>>,
     /// Wakes [`run`], which has no timer in a cluster that is not armed.
     on_armed: Option<oneshot::Sender<()>>,
@@ -56,6 +61,7 @@ struct SharedState {
     is_read_only: bool,
     detachment: Option<Detachment>,
     silent_primary: Option<MemberName>,
+    standby_watch: StandbyWatch,
     /// The time of the last ping of each member that had missed no answer.
     pinged_at: BTreeMap<MemberName, Millis>,
     /// The time of the last ping of any member, also of one that had missed an answer.
@@ -84,6 +90,7 @@ impl Heartbeats {
             && state.armed_view.as_ref().is_some_and(|view| view.member(&from).is_some())
         {
             state.last_ping_at = Some(now);
+            state.standby_watch.note_sign_of_life(&from);
             if !has_missed {
                 state.pinged_at.insert(from, now);
             }
@@ -109,12 +116,15 @@ impl Heartbeats {
         let makes_primary = loop_state.task.is_some_and(|task| task.kind.concerns_a_primary());
         state.is_read_only = !(makes_primary || pg.alive && pg.may_become_primary());
         state.detachment.clone_from(&loop_state.detach.detachment);
+        state.standby_watch.update(settings, loop_state, pg);
         let view = loop_state.view.as_ref().map(|(view, _)| view);
         if settings.fast_failover == FastFailoverMode::Off || settings.pause {
             state.armed_view = None;
         } else if let Some(view) = view.filter(|view| !view.is_unlocked()) {
             state.is_ping_refused &= view.leader_name() != Some(&settings.me);
-            let takes_part = state.is_ping_refused || check_watched(view).is_ok();
+            let takes_part = state.is_ping_refused
+                || !state.standby_watch.is_empty()
+                || check_watched(view).is_ok();
             state.armed_view = takes_part.then(|| view.clone());
             state.pinged_at.retain(|name, _| view.member(name).is_some());
         }
@@ -132,6 +142,11 @@ impl Heartbeats {
 
     pub(crate) fn silent_primary(&self) -> Option<MemberName> {
         self.state.lock().silent_primary.clone()
+    }
+
+    /// Returns the standbys that do not answer this primary, each with the rounds that it has missed. (HA-840)
+    pub(crate) fn suspected_standbys(&self) -> BTreeMap<MemberName, u64> {
+        self.state.lock().standby_watch.missed(SUSPECT_ROUNDS)
     }
 
     pub(crate) fn is_ping_refused(&self) -> bool {

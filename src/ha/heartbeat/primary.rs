@@ -2,7 +2,7 @@
 //! (HA-422, HA-425)
 
 use crate::events::Events;
-use crate::heartbeat::{Heartbeats, ROUNDS, round_ms};
+use crate::heartbeat::{Heartbeats, ROUNDS, round_ms, standby_watch};
 use crate::rules::sync::is_same_name;
 use crate::task::stop::{immediate_stop, stop_or_report};
 use futures::FutureExt;
@@ -10,7 +10,7 @@ use futures::future::{Fuse, FusedFuture};
 use hathi_dcs::{Deadline, MemberName, Role};
 use hathi_model::effects::StopRequest;
 use hathi_model::event::Event;
-use hathi_model::fast_failover::FastFailoverMode;
+use hathi_model::fast_failover::{FastFailoverMode, check_watched};
 use hathi_model::heartbeat::HeartbeatEvent;
 use hathi_model::ports::Ports;
 use hathi_model::settings::HaSettings;
@@ -19,20 +19,24 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 /// Rounds without a ping after which a standby counts as silent. The rest of the timeout is for the rewrite of the lock.
 const SILENT_ROUNDS: u64 = 2;
 
-/// Runs as long as the cluster is armed under this member, `me`.
+/// Runs as long as the cluster is armed under this member, `me`, or that member watches its standbys.
 pub async fn watch_standbys(
     ports: &Ports,
     heartbeats: &Heartbeats,
     events: &Events,
     me: &MemberName,
 ) {
-    let (lease, armed_at) = (&heartbeats.lease, ports.clock.now());
+    let (lease, mut armed_at) = (&heartbeats.lease, ports.clock.now());
     // One rewrite at a time. It may outlast many rounds, so that a slow DCS still counts as one that answers.
     let mut rewrite = std::pin::pin!(Fuse::terminated());
     let (mut unheard_rounds, mut is_isolated) = (0, false);
     while let Some(view) = heartbeats.view_led_by(me) {
         let (settings, round_ms, now) =
             (ports.configuration.settings(), round_ms(ports), ports.clock.now());
+        // The standbys of a cluster that is not armed send no pings, and revoke nothing.
+        if check_watched(&view).is_err() {
+            armed_at = now;
+        }
         let silent_since = now.minus(SILENT_ROUNDS * round_ms);
         let heard = heartbeats.pinged_since(silent_since);
         let is_silent = |voter: &MemberName| !heard.iter().any(|name| is_same_name(name, voter));
@@ -51,8 +55,12 @@ pub async fn watch_standbys(
         }
         unheard_rounds = if may_be_revoked { unheard_rounds + 1 } else { 0 };
         let mut round_end = ports.clock.sleep_until(now.plus(round_ms)).fuse();
+        let end = Deadline(now.plus(round_ms));
+        let mut watch =
+            std::pin::pin!(standby_watch::run_round(ports, heartbeats, events, &view, end).fuse());
         loop {
             futures::select_biased! {
+                () = watch => {},
                 result = rewrite => match result {
                     // The rewrite may have taken back a lock that a successor has had meanwhile. (HA-414)
                     Ok(()) if unheard_rounds > 1 => {

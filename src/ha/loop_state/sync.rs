@@ -1,7 +1,10 @@
 //! The part of the loop state that belongs to synchronous replication.
 
+use crate::rules::backlog::ReplaySample;
+use crate::rules::stall::Stall;
 use hathi_dcs::{Lsn, MemberName, Millis, Version};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The part of the loop state about synchronous standbys, on a primary.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -20,6 +23,14 @@ pub struct SyncTracking {
     /// Time of this member's promotion, or of the loss of its record; the standbys then need time to connect, or
     /// to write theirs. (HA-200, HA-464)
     pub promoted_at: Option<Millis>,
+    /// The members for which that time is not meant, because they cannot connect in it. (HA-845, HA-846)
+    pub not_awaited: Vec<MemberName>,
+    /// The last answers of the standbys with a backlog, in that time. (HA-846)
+    pub replay_samples: BTreeMap<MemberName, ReplaySample>,
+    /// The standbys that did not answer when the cycle began, each with the rounds that it had missed. (HA-840)
+    pub missed_rounds: BTreeMap<MemberName, u64>,
+    /// What the WAL senders of such standbys have shown. (HA-841)
+    pub stalls: BTreeMap<MemberName, Stall>,
     /// The user's own `synchronous_standby_names` is in force again. (HA-196)
     pub is_user_value_restored: bool,
     /// Members with whose name another standby connected. They keep their alias as long as this
@@ -28,6 +39,12 @@ pub struct SyncTracking {
 }
 
 impl SyncTracking {
+    /// Returns the standbys that went silent, and have not caught up since. (HA-841, HA-843)
+    pub fn silent_standbys(&self) -> Vec<MemberName> {
+        let silent = self.stalls.iter().filter(|(_, stall)| matches!(stall, Stall::Silent { .. }));
+        silent.map(|(name, _)| name.clone()).collect()
+    }
+
     /// Notes the version of `/sync` by which this member won the election, if one bound it. (HA-099)
     pub fn on_lock_acquired(&mut self, version: Option<Version>) {
         self.race_version = version;

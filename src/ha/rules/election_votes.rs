@@ -179,7 +179,13 @@ mod tests {
             ..ClusterView::default()
         };
         let timeline = Timeline(mine);
-        let me = LocalCandidate { lsn: Lsn(100), timeline, failover_priority: 1, site: None };
+        let me = LocalCandidate {
+            lsn: Lsn(100),
+            replayed: None,
+            timeline,
+            failover_priority: 1,
+            site: None,
+        };
         let mut count = constraint.count(&name.into(), &me, &view);
         for (peer, probe) in answers {
             constraint.add(&mut count, &me, &(*peer).into(), probe);
@@ -216,6 +222,7 @@ mod tests {
         let constraint = SyncConstraint { record, needs_votes: true };
         let me = LocalCandidate {
             lsn: Lsn(100),
+            replayed: None,
             timeline: Timeline(1),
             failover_priority: 1,
             site: None,

@@ -1,6 +1,7 @@
 //! Eligibility: whether this member may lead, judged by the other members' answers. Pure functions.
 //! (section 8 of ha-loop.md)
 
+use crate::rules::backlog;
 use crate::rules::election_votes::SyncConstraint;
 use crate::rules::sites::SitePreference;
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Timeline};
@@ -12,6 +13,8 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalCandidate {
     pub lsn: Lsn,
+    /// The position of its replay; `None`: it does not count. (HA-848)
+    pub replayed: Option<Lsn>,
     pub timeline: Timeline,
     pub failover_priority: i64,
     pub site: Option<String>,
@@ -67,6 +70,8 @@ pub enum Ineligible {
     LowerPriority(MemberName),
     /// Another member has the same position, and its site goes first. (HA-404)
     OtherSite { peer: MemberName, site: String },
+    /// Another member is equal in all that, and has replayed this many bytes more. (HA-848)
+    LessReplayed { peer: MemberName, bytes: u64 },
     /// Another member is as good a choice, and a rolling update has replaced it already. (HA-474)
     NotUpdated(MemberName),
     /// A member of `/sync` can lead, and this one is none. (HA-094)
@@ -80,6 +85,7 @@ impl Ineligible {
             Self::Behind { .. }
             | Self::LowerPriority(_)
             | Self::OtherSite { .. }
+            | Self::LessReplayed { .. }
             | Self::NotUpdated(_)
             | Self::NotSynchronous(_) => true,
             Self::Lags { .. }
@@ -94,6 +100,7 @@ impl Ineligible {
         match self {
             Self::NewerTimeline { .. } => "HA-322",
             Self::OtherSite { .. } => "HA-404",
+            Self::LessReplayed { .. } => "HA-848",
             Self::NotUpdated(_) => "HA-474",
             Self::NotSynchronous(_) => "HA-094",
             Self::Lags { .. }
@@ -121,6 +128,9 @@ impl std::fmt::Display for Ineligible {
             Self::Behind { peer, lsn } => write!(f, "{peer} is ahead of me at {lsn}"),
             Self::OtherSite { peer, site } => {
                 write!(f, "{peer} has the same position, and its site {site:.64} goes first")
+            }
+            Self::LessReplayed { peer, bytes } => {
+                write!(f, "{peer} has the same position, and has replayed {bytes} bytes more")
             }
             Self::NotUpdated(peer) => {
                 write!(f, "{peer} has the same position, and is already updated")
@@ -224,7 +234,12 @@ pub fn check_peer(
         return Err(Ineligible::LowerPriority(peer.clone()));
     }
     let is_equal = theirs == mine && answer.failover_priority == me.failover_priority;
-    if is_equal && criteria.updated_members.contains(peer) {
+    if is_equal && let Some(bytes) = backlog::behind(me.replayed, answer.replayed) {
+        return Err(Ineligible::LessReplayed { peer: peer.clone(), bytes });
+    }
+    // Such a peer gives way to this member.
+    let has_replayed_less = backlog::behind(answer.replayed, me.replayed).is_some();
+    if is_equal && !has_replayed_less && criteria.updated_members.contains(peer) {
         return Err(Ineligible::NotUpdated(peer.clone()));
     }
     Ok(())
@@ -320,7 +335,13 @@ mod tests {
     }
 
     fn me(lsn: u64) -> LocalCandidate {
-        LocalCandidate { lsn: Lsn(lsn), timeline: Timeline(1), failover_priority: 1, site: None }
+        LocalCandidate {
+            lsn: Lsn(lsn),
+            replayed: None,
+            timeline: Timeline(1),
+            failover_priority: 1,
+            site: None,
+        }
     }
 
     fn default_criteria() -> RaceCriteria {
@@ -467,6 +488,40 @@ mod tests {
             RaceCriteria { leader_lsn_and_lag: Some((Lsn(10_000), 1_000)), ..default_criteria() };
         let alive = check_peer(&me, &criteria, &peer, &Probe::Answered(primary));
         assert_eq!(alive, Err(Ineligible::PrimaryAlive(peer)), "a primary does, whatever it lacks");
+    }
+
+    /// Proves HA-848 (the order). Of two members at one moment, one at most gives way.
+    #[test]
+    fn the_replay_decides_after_position_and_priority() {
+        const END: u64 = 900 << 20;
+        // The position, the backlog, the priority, and whether a rolling update has replaced the member.
+        type Standby = (u64, u64, i64, bool);
+        let gives_way = |mine: Standby, theirs: Standby| {
+            let replayed = |it: Standby| Some(Lsn(it.0 - it.1));
+            let me = LocalCandidate {
+                replayed: replayed(mine),
+                failover_priority: mine.2,
+                ..me(mine.0)
+            };
+            let status = PeerStatus {
+                replayed: replayed(theirs),
+                failover_priority: theirs.2,
+                ..answer(theirs.0)
+            };
+            let updated_members = Vec::from_iter(theirs.3.then(|| MemberName::from("p")));
+            let criteria = RaceCriteria { updated_members, ..default_criteria() };
+            check_peer(&me, &criteria, &"p".into(), &Probe::Answered(status)).is_err()
+        };
+        let (clean, much) = ((END, 0, 1, false), 50 << 20);
+        for (what, other, expected) in [
+            ("a backlog", (END, much, 1, false), (false, true)),
+            ("a small one", (END, 1 << 20, 1, false), (false, false)),
+            ("more WAL", (END + 1, much, 1, false), (true, false)),
+            ("a higher priority", (END, much, 2, false), (true, false)),
+            ("updated", (END, much, 1, true), (false, true)),
+        ] {
+            assert_eq!((gives_way(clean, other), gives_way(other, clean)), expected, "{what}");
+        }
     }
 
     /// Proves HA-076 (one candidate).

@@ -3,6 +3,7 @@
 //! A rule takes facts and returns a value, or updates a small state of its own. It knows no cycle, no port and no loop
 //! state, and never waits; the caller gathers the facts.
 
+pub mod backlog;
 pub mod cascade;
 pub mod divergence;
 pub mod election_votes;
@@ -20,6 +21,7 @@ pub mod sites;
 pub mod slot_copies;
 pub mod slot_loss;
 pub mod slots;
+pub mod stall;
 pub mod sync;
 pub mod target_timeline;
 pub mod timeline_history;

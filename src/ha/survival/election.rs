@@ -100,6 +100,8 @@ fn as_candidate(cluster: &Cluster<'_>, standby: &Standby<'_>, lsn: Lsn) -> Local
     let timeline = standby.status.timeline.or(cluster.view.history.cluster_timeline());
     LocalCandidate {
         lsn,
+        // Any standby may have a backlog by then, and none gives way for long because of it. (HA-848)
+        replayed: None,
         timeline: timeline.unwrap_or(Timeline(1)),
         failover_priority: standby.status.failover_priority,
         site: standby.status.site.clone(),
@@ -169,6 +171,7 @@ fn describe(why: Ineligible) -> String {
         Ineligible::PrimaryAlive(_)
         | Ineligible::LowerPriority(_)
         | Ineligible::OtherSite { .. }
+        | Ineligible::LessReplayed { .. }
         | Ineligible::NotUpdated(_) => why.to_string(),
     }
 }

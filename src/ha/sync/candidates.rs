@@ -20,8 +20,35 @@ pub fn wanted_count(settings: &HaSettings) -> u32 {
     settings.synchronous.node_count.max(1)
 }
 
-/// Chooses the synchronous standbys, the preferred ones first.
-pub fn choose(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> Vec<MemberName> {
+/// Chooses the synchronous standbys, the preferred ones first. The `silent` ones are left out, but the voters among them stay
+/// where a wait is better than too few standbys. (HA-842)
+pub fn choose(
+    settings: &HaSettings,
+    view: &ClusterView,
+    pg: &Observation,
+    silent: &[MemberName],
+) -> Vec<MemberName> {
+    let chosen = choose_without(settings, view, pg, silent);
+    // If several standbys are silent at once, the fault is more likely here. Commits that this machine alone has would be in
+    // danger, and no other member could be elected after its death.
+    let may_be_cut_off = silent.len() > 1
+        && (chosen.len() as u64) < u64::from(wanted_count(settings))
+        && !is_mutated(Mutation::CutPrimaryGoesOnAlone);
+    let has_to_wait = settings.synchronous.strict && chosen.is_empty();
+    if !may_be_cut_off && !has_to_wait {
+        return chosen;
+    }
+    let mut left_out = silent.to_vec();
+    left_out.retain(|name| !view.sync.as_ref().is_some_and(|record| record.value.names(name)));
+    choose_without(settings, view, pg, &left_out)
+}
+
+fn choose_without(
+    settings: &HaSettings,
+    view: &ClusterView,
+    pg: &Observation,
+    left_out: &[MemberName],
+) -> Vec<MemberName> {
     let mut candidates: Vec<Candidate<'_>> = Vec::new();
     let senders = pg
         .replication
@@ -38,6 +65,7 @@ pub fn choose(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> Ve
         let running = member.data.state == Some(State::Running);
         if is_same_name(&member.name, &settings.me)
             || !running
+            || left_out.contains(&member.name)
             || member.data.nosync()
             || is_left_over(view, member, sender)
             || cascades(member, &pg.replication.senders)

@@ -10,6 +10,7 @@
 //! reconcile         the leader's part of a cycle: observes, makes one change after the other
 //! snapshot          both settings and the standbys, as sets of members (member_set)
 //! candidates        the standbys that the primary would choose now
+//! absent_standbys   those for which commits would wait in vain: silent ones, and those with a backlog
 //! priority, quorum  the next single change, for every state: pure functions
 //! standby_names     the text of synchronous_standby_names
 //! proof             what may be written while commits may not wait for the names
@@ -19,6 +20,7 @@
 //! unknown_standbys  connections under a member's name that are not the member's
 //! ```
 
+mod absent_standbys;
 pub(crate) mod candidates;
 pub mod detachment;
 mod member_set;

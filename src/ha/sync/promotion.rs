@@ -45,6 +45,14 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
         cycle.add_reason("HA-099", "/sync changed since I was found eligible");
         return PromotionReadiness::RepeatElection;
     }
+    cycle.loop_state.sync.replay_samples.clear();
+    if let Some(former) = record.as_ref().and_then(|record| record.value.leader.as_ref())
+        && !is_same_name(former, &me)
+    {
+        // After a failover the former leader is dead, or has to be rewound first. (HA-845)
+        let is_lost = !cycle.loop_state.election.was_switchover();
+        cycle.loop_state.sync.not_awaited = Vec::from_iter(is_lost.then(|| former.clone()));
+    }
     let prepared = match (cycle.settings.synchronous.mode, record) {
         // HA-406: no commit here may be confirmed by the voters of the former leader's choice.
         (SynchronousMode::Quorum | SynchronousMode::Priority, Some(record))
@@ -118,7 +126,8 @@ async fn write_sole_record(cycle: &mut Cycle<'_>) -> bool {
 /// Quorum mode and strict mode: lets commits wait for so many standbys that every election includes one of them.
 /// Then writes `/sync` with this member as the leader. (HA-099, HA-200)
 async fn take_over_voters(cycle: &mut Cycle<'_>) -> bool {
-    let Ok(snapshot) = SyncSnapshot::of(&cycle.settings, &cycle.view, &cycle.pg, Lsn(u64::MAX))
+    let Ok(snapshot) =
+        SyncSnapshot::of(&cycle.settings, &cycle.view, &cycle.pg, Lsn(u64::MAX), &[])
     else {
         cycle.add_reason("HA-099", "more members than synchronous replication can manage");
         return false;

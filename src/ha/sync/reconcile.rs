@@ -4,12 +4,12 @@
 
 use crate::context::Cycle;
 use crate::loop_state::sync::SyncTracking;
-use crate::rules::sync::{is_configured, is_requested, is_same_name};
-use crate::sync::quorum::{QuorumFacts, QuorumState};
+use crate::rules::sync::{is_configured, is_excluded_by_site, is_requested, is_same_name};
+use crate::sync::quorum::QuorumState;
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::{PLACEHOLDER, StandbyNames};
-use crate::sync::{candidates, detachment, proof, unknown_standbys};
-use hathi_dcs::{DcsError, Expect, Lsn, Millis, SyncState};
+use crate::sync::{absent_standbys, candidates, detachment, proof, unknown_standbys};
+use hathi_dcs::{DcsError, Expect, Lsn, Member, MemberName, Millis, SyncState};
 use hathi_model::observation::ServerStatus;
 use hathi_model::settings::HaSettings;
 
@@ -31,9 +31,12 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
     if has_senders && cycle.view.member(cycle.my_name()).is_none() {
         cycle.loop_state.sync.promoted_at = Some(cycle.now());
     }
-    if cycle.settings.synchronous.strict
-        && candidates::choose(&cycle.settings, &cycle.view, &cycle.pg).is_empty()
-    {
+    let silent = absent_standbys::find_silent(cycle);
+    let is_alone = candidates::choose(&cycle.settings, &cycle.view, &cycle.pg, &silent).is_empty();
+    if is_alone {
+        absent_standbys::report_backlogs(cycle);
+    }
+    if is_alone && cycle.settings.synchronous.strict {
         // Scripts search for these words.
         let line = "No active replication connections from Patroni members and synchronous_mode_strict is \
                     requested: commits wait for a standby";
@@ -64,11 +67,12 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
             return Some(cycle.now().plus(200));
         }
         let mark = cycle.loop_state.sync.mark;
-        let Ok(snapshot) = SyncSnapshot::of(&cycle.settings, &cycle.view, &cycle.pg, mark) else {
+        let Ok(snapshot) = SyncSnapshot::of(&cycle.settings, &cycle.view, &cycle.pg, mark, &silent)
+        else {
             cycle.add_reason("HA-212", "more members than synchronous replication can manage");
             return None;
         };
-        if !has_unproven_voters(cycle) && awaits_standbys_after_promotion(cycle, &snapshot) {
+        if !has_unproven_voters(cycle) && awaits_standbys_after_promotion(cycle, &snapshot).await {
             return Some(cycle.now().plus(500));
         }
         let mut change = snapshot.next(&cycle.settings);
@@ -123,24 +127,49 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
 
 /// True while the standbys still connect after a promotion or a start. Until then nothing is taken back.
 /// (HA-200, HA-464)
-fn awaits_standbys_after_promotion(cycle: &mut Cycle<'_>, snapshot: &SyncSnapshot) -> bool {
-    let QuorumState { me, leader, sync, .. } = snapshot.state;
+async fn awaits_standbys_after_promotion(cycle: &mut Cycle<'_>, snapshot: &SyncSnapshot) -> bool {
     let now = cycle.now();
     let loop_wait = cycle.settings.timing.loop_wait_ms();
     let began_at = cycle.loop_state.sync.promoted_at.unwrap_or_default().max(cycle.pg.state_since);
-    let QuorumFacts { active, unfit, .. } = snapshot.facts;
-    // A removed member never connects, so commits would wait in vain. (HA-800)
-    let is_one_expected = || {
-        let removed = cycle.view.removed_members();
-        let named = snapshot.directory.names(sync.without(unfit));
-        named.iter().any(|name| !removed.iter().any(|other| is_same_name(other, name)))
-    };
-    let is_waiting =
-        now.since(began_at) < loop_wait && leader == me && active.is_empty() && is_one_expected();
-    if is_waiting {
-        cycle.add_reason("HA-200", "the standbys have not connected yet");
+    if now.since(began_at) >= loop_wait || !snapshot.facts.active.is_empty() {
+        cycle.loop_state.sync.not_awaited.clear();
+        cycle.loop_state.sync.replay_samples.clear();
+        return false;
     }
-    is_waiting
+    let expected = expected_standbys(cycle, snapshot);
+    if snapshot.state.leader != snapshot.state.me || expected.is_empty() {
+        return false;
+    }
+    if !cycle.settings.synchronous.strict && absent_standbys::are_all_late(cycle, &expected).await {
+        cycle.loop_state.sync.not_awaited.extend(expected);
+        return false;
+    }
+    cycle.add_reason("HA-200", "the standbys have not connected yet");
+    true
+}
+
+/// Returns the members whose connection would end the wait of the commits: the named ones, and those that may replace them.
+fn expected_standbys(cycle: &Cycle<'_>, snapshot: &SyncSnapshot) -> Vec<MemberName> {
+    let (settings, view, tracking) = (&cycle.settings, &cycle.view, &cycle.loop_state.sync);
+    let has = |all: &[MemberName], name: &MemberName| all.iter().any(|it| is_same_name(it, name));
+    let mut expected = snapshot.directory.names(snapshot.state.sync.without(snapshot.facts.unfit));
+    // A removed member never connects, so commits would wait in vain. (HA-800)
+    let removed = view.removed_members();
+    expected.retain(|name| !has(&removed, name));
+    if expected.is_empty() {
+        return expected;
+    }
+    for Member { name, data } in &view.members {
+        let may_be_chosen = *name != settings.me
+            && !data.nosync()
+            && !is_excluded_by_site(settings, view, settings.site.as_deref(), name);
+        if may_be_chosen && !has(&expected, name) {
+            expected.push(name.clone());
+        }
+    }
+    let silent = tracking.silent_standbys();
+    expected.retain(|name| !has(&tracking.not_awaited, name) && !has(&silent, name));
+    expected
 }
 
 /// Notes the end of the WAL when the names change: all commits confirmed before end there. (HA-097)
@@ -162,7 +191,7 @@ fn wait_for_standby(cycle: &mut Cycle<'_>, snapshot: &SyncSnapshot) -> Millis {
     let since = *cycle.loop_state.sync.waiting_since.get_or_insert(now);
     let missing = snapshot.facts.active.without(snapshot.facts.confirmed);
     let names = snapshot.directory.names(missing);
-    let names: Vec<&str> = names.iter().map(hathi_dcs::MemberName::as_str).collect();
+    let names: Vec<&str> = names.iter().map(MemberName::as_str).collect();
     cycle.add_reason("HA-097", format!("waiting for {} to catch up", names.join(", ")));
     now.plus((now.since(since) / 2).clamp(100, 2_000))
 }

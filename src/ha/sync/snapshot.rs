@@ -29,7 +29,7 @@ pub enum SyncChange {
 
 impl SyncSnapshot {
     /// Translates view and observation into sets. `mark`: the end of the WAL when the current names
-    /// came into force.
+    /// came into force. `silent`: the standbys of HA-841.
     ///
     /// # Errors
     /// The cluster has more members than a set can hold.
@@ -38,6 +38,7 @@ impl SyncSnapshot {
         view: &ClusterView,
         pg: &Observation,
         mark: Lsn,
+        silent: &[MemberName],
     ) -> Result<Self, TooManyMembers> {
         let mut directory = MemberIndex::default();
         let me = directory.set(&settings.me)?;
@@ -56,7 +57,8 @@ impl SyncSnapshot {
                 (sync, num.min(sync.len()))
             }
         };
-        let active = directory.set_of_all(&candidates::choose(settings, view, pg))?.without(me);
+        let active =
+            directory.set_of_all(&candidates::choose(settings, view, pg, silent))?.without(me);
         let confirmed =
             directory.set_of_all(&candidates::confirmed_standbys(pg, mark))?.intersection(sync);
         let quorum = u32::try_from(record.quorum).unwrap_or(u32::MAX);

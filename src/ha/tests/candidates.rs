@@ -54,7 +54,7 @@ impl Case {
     }
 
     fn chosen(&self) -> String {
-        let chosen = choose(&self.settings, &self.view, &self.pg);
+        let chosen = choose(&self.settings, &self.view, &self.pg, &[]);
         chosen.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(" ")
     }
 }

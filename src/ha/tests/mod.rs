@@ -3,6 +3,7 @@
 //! The harness is scripted, not modelled: every port gives the answer of the row. The simulator
 //! (tests/simulation) tests what the decisions mean for a whole cluster.
 
+mod absent_standbys;
 mod candidates;
 mod commands;
 mod config_source;
@@ -34,7 +35,7 @@ mod slots;
 mod slots_of_standbys;
 mod standby;
 mod succession;
-mod synchronous;
+pub mod synchronous;
 mod tasks;
 mod timeline_origin;
 mod unfinished_rewind;

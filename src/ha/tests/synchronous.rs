@@ -13,7 +13,7 @@ use hathi_model::settings::SynchronousMode::{Priority, Quorum};
 use hathi_model::task::Task;
 
 /// A leader in this mode, with these standbys streaming at these positions. Its own WAL ends at 1000.
-pub(super) fn leader(mode: SynchronousMode, standbys: &[(&str, u64)]) -> Scenario {
+pub fn leader(mode: SynchronousMode, standbys: &[(&str, u64)]) -> Scenario {
     let senders = streaming(standbys);
     Scenario::leader().set(move |script| {
         script.settings.synchronous.mode = mode;
@@ -37,12 +37,7 @@ fn streaming(standbys: &[(&str, u64)]) -> Vec<WalSender> {
     standbys.iter().map(sender).collect()
 }
 
-pub(super) fn recorded(
-    leader: &str,
-    voters: &[&str],
-    quorum: u64,
-    version: u64,
-) -> Stored<SyncState> {
+pub fn recorded(leader: &str, voters: &[&str], quorum: u64, version: u64) -> Stored<SyncState> {
     let voters = voters.iter().map(|name| (*name).into()).collect();
     Stored {
         value: SyncState { leader: Some(leader.into()), quorum, voters },

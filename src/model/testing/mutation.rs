@@ -142,6 +142,8 @@ pub enum Mutation {
     StepsDownAtOnce,
     /// A standby revokes the lock although another one hears the primary. (HA-423)
     RevokesAlone,
+    /// A primary that hears none of its standbys gives them all up at once. (HA-842)
+    CutPrimaryGoesOnAlone,
     /// A primary that hangs keeps its lock. (HA-470)
     HungPrimaryStays,
     /// A silence that is shorter than the ttl counts as a hang. (HA-470)

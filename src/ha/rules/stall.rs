@@ -1,0 +1,77 @@
+//! When a standby that does not answer the primary counts as silent, and when that ends. (HA-841, HA-843)
+//!
+//! The WAL sender of a dead machine shows `streaming` until `wal_sender_timeout`. Only its position tells it from a live one.
+
+use hathi_dcs::{Lsn, Millis};
+use hathi_model::fast_failover::ROUNDS;
+use serde::{Deserialize, Serialize};
+
+/// What a primary remembers of a WAL sender whose standby does not answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Stall {
+    /// The standby has lacked WAL at this position since then.
+    Suspected { written: Lsn, since: Millis },
+    /// The standby is silent until it has the WAL up to the primary's position in the last observation.
+    Silent { end: Lsn },
+}
+
+/// One observation of such a WAL sender.
+#[derive(Clone, Copy, Debug)]
+pub struct SenderFacts {
+    pub at: Millis,
+    /// The ends of the WAL of the standby and of the primary.
+    pub written: Lsn,
+    pub end: Lsn,
+    /// Rounds in a row without a sign of the standby's machine; 0: too few to mean anything. (HA-840)
+    pub missed_rounds: u64,
+}
+
+/// Returns the state after this observation; `None`: the standby lives, or holds no commit up. `timeout_ms`:
+/// `fast_failover_timeout`.
+pub fn next(before: Option<Stall>, facts: SenderFacts, timeout_ms: u64) -> Option<Stall> {
+    let SenderFacts { at, written, end, missed_rounds } = facts;
+    match before {
+        // An agent that answers again says nothing about this connection.
+        Some(Stall::Silent { end: wanted }) => (written < wanted).then_some(Stall::Silent { end }),
+        Some(Stall::Suspected { .. }) | None if missed_rounds == 0 || written >= end => None,
+        Some(Stall::Suspected { written: then, since }) if then == written => {
+            // A live standby needs a round trip for the first WAL after an idle time.
+            let is_silent = missed_rounds >= ROUNDS && at.since(since) >= timeout_ms / 3;
+            if is_silent { Some(Stall::Silent { end }) } else { before }
+        }
+        Some(Stall::Suspected { .. }) | None => Some(Stall::Suspected { written, since: at }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves HA-841 and HA-843 (the table). The primary is at 100, and the time is 1000.
+    #[test]
+    fn silence_needs_missed_rounds_and_a_sender_that_does_not_move() {
+        let suspected =
+            |lsn, since| Some(Stall::Suspected { written: Lsn(lsn), since: Millis(since) });
+        let silent = |lsn| Some(Stall::Silent { end: Lsn(lsn) });
+        for (what, before, written, missed_rounds, expected) in [
+            ("the first look", None, 90, 9, suspected(90, 1000)),
+            ("it lacks nothing", None, 100, 9, None),
+            ("it has not moved", suspected(90, 600), 90, 5, silent(100)),
+            ("too few rounds", suspected(90, 0), 90, 4, suspected(90, 0)),
+            ("the WAL may be on its way", suspected(90, 900), 90, 9, suspected(90, 900)),
+            ("it streams without its agent", suspected(80, 0), 90, 9, suspected(90, 1000)),
+            ("its machine answers", suspected(90, 0), 90, 0, None),
+            ("it is back, beside its dead sender", silent(95), 90, 0, silent(100)),
+            ("it catches up", silent(95), 94, 0, silent(100)),
+            ("it has caught up", silent(95), 95, 0, None),
+        ] {
+            let facts = SenderFacts {
+                at: Millis(1000),
+                written: Lsn(written),
+                end: Lsn(100),
+                missed_rounds,
+            };
+            assert_eq!(next(before, facts, 1000), expected, "{what}");
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Standbys for which commits would wait in vain: those whose machine is silent, and those that have a backlog to replay
+//! before they can connect. (HA-841 … HA-847)
+//!
+//! Only the choice of standbys and its time depend on this, so a mistake here costs no confirmed commit.
+
+use crate::context::Cycle;
+use crate::peers;
+use crate::rules::backlog::{self, ReplaySample, SAMPLE_INTERVAL_MS, recorded_backlog};
+use crate::rules::stall::{self, SenderFacts};
+use crate::rules::sync::is_same_name;
+use futures::stream::StreamExt;
+use hathi_dcs::MemberName;
+use hathi_model::numbers::size_text;
+use hathi_model::observation::ServerStatus;
+use hathi_model::peers::{PeerStatus, Probe};
+use std::collections::BTreeSet;
+
+/// Time in milliseconds between two looks at the WAL sender of a silent standby. No event tells of the end of a network fault.
+const SILENT_POLL_MS: u64 = 500;
+/// Time limit in milliseconds for the answers of the standbys with a backlog.
+const SAMPLE_LIMIT_MS: u64 = 1_000;
+
+/// Looks at the WAL senders of the standbys that do not answer, and returns the silent ones. (HA-841, HA-843)
+pub fn find_silent(cycle: &mut Cycle<'_>) -> Vec<MemberName> {
+    let ServerStatus::Primary { lsn: end, .. } = cycle.pg.server else { return Vec::new() };
+    let (at, timeout_ms) = (cycle.observed_at.postgres, cycle.settings.fast_failover_timeout_ms);
+    let tracking = &mut cycle.loop_state.sync;
+    let before = std::mem::take(&mut tracking.stalls);
+    let names: BTreeSet<&MemberName> = before.keys().chain(tracking.missed_rounds.keys()).collect();
+    for name in names {
+        let senders = cycle.pg.replication.senders.iter();
+        let senders = senders.filter(|it| it.streaming && is_same_name(&it.name, name));
+        let Some(written) = senders.map(|sender| sender.written).max() else { continue };
+        let missed_rounds = tracking.missed_rounds.get(name).copied().unwrap_or(0);
+        let facts = SenderFacts { at, written, end, missed_rounds };
+        if let Some(stall) = stall::next(before.get(name).copied(), facts, timeout_ms) {
+            tracking.stalls.insert(name.clone(), stall);
+        }
+    }
+    let mut silent = tracking.silent_standbys();
+    // A member without a record is no candidate anyway, and its next record starts a cycle.
+    silent.retain(|name| cycle.view.member(name).is_some());
+    for name in &silent {
+        let why = format!("fast failover: the standby {name} went silent, and has not caught up");
+        cycle.add_warning("HA-841", why);
+        cycle.wake_at(cycle.now().plus(SILENT_POLL_MS));
+    }
+    silent
+}
+
+/// Names the standbys whose backlog keeps a primary without a synchronous standby. (HA-847)
+pub fn report_backlogs(cycle: &mut Cycle<'_>) {
+    let view = cycle.view.clone();
+    for member in &view.members {
+        let (name, data) = (&member.name, &member.data);
+        let Some(bytes) = recorded_backlog(data) else { continue };
+        let streams = data.replication_state.as_deref() == Some("streaming");
+        if name != cycle.my_name() && !streams && !data.nosync() {
+            let size = size_text(bytes);
+            let why = format!("{name} has {size} of WAL to replay before it can confirm commits");
+            cycle.add_warning("HA-847", why);
+        }
+    }
+}
+
+/// True if none of these members will connect in a moment, by the rates of their replay. No member is asked unless each
+/// record shows a backlog, so an ordinary promotion pays nothing for this. (HA-846)
+pub async fn are_all_late(cycle: &mut Cycle<'_>, expected: &[MemberName]) -> bool {
+    let mut addresses = Vec::new();
+    for name in expected {
+        let member = cycle.view.member(name).filter(|it| recorded_backlog(&it.data).is_some());
+        let Some(url) = member.and_then(|it| it.data.api_url.clone()) else { return false };
+        addresses.push((name.clone(), url));
+    }
+    let samples = &cycle.loop_state.sync.replay_samples;
+    let due = samples.values().map(|sample| sample.at.plus(SAMPLE_INTERVAL_MS)).max();
+    if let Some(due) = due.filter(|due| cycle.now() < *due) {
+        cycle.wake_at(due);
+        return false;
+    }
+    let first_samples = std::mem::take(&mut cycle.loop_state.sync.replay_samples);
+    let by = cycle.deadline(SAMPLE_LIMIT_MS);
+    let mut answers = peers::probe_members(cycle.ports, &cycle.view, addresses, by);
+    let mut late = Vec::new();
+    while let Some((name, probe)) = answers.next().await {
+        let Probe::Answered(PeerStatus { lsn, replayed: Some(replayed), .. }) = probe else {
+            continue;
+        };
+        let Some(bytes) = backlog::behind(Some(replayed), Some(lsn)) else { continue };
+        let sample = ReplaySample { replayed, at: cycle.now() };
+        cycle.loop_state.sync.replay_samples.insert(name.clone(), sample);
+        match first_samples.get(&name) {
+            Some(first) if backlog::is_late(bytes, *first, sample) => late.push((name, bytes)),
+            Some(_) => {}
+            None => cycle.wake_at(sample.at.plus(SAMPLE_INTERVAL_MS)),
+        }
+    }
+    if late.len() < expected.len() {
+        return false;
+    }
+    for (name, bytes) in late {
+        let size = size_text(bytes);
+        let why = format!("commits do not wait for {name}, which has {size} of WAL to replay");
+        cycle.add_warning("HA-846", why);
+    }
+    true
+}
