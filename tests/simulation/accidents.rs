@@ -188,7 +188,9 @@ impl World {
         StandbyStatus {
             timeline: Timeline(self.wal.timeline(tip)),
             received: server.received.then_some(lsn),
-            replayed: Some(Lsn(tip.lsn - if is_replaying { server.backlog } else { 0 })),
+            replayed: Some(Lsn(
+                tip.lsn - if is_replaying { server.backlog } else { server.replay_lag }
+            )),
             on_disk: (!server.received).then_some(WalEnd {
                 timeline: Timeline(self.wal.timeline(tip)),
                 lsn,

@@ -328,6 +328,7 @@ impl World {
         Probe::Answered(PeerStatus {
             in_recovery: server.recovering,
             lsn,
+            replayed: self.standby_status(node, data.tip).replayed.filter(|_| server.recovering),
             timeline: Some(hathi_ha::shared_timeline(
                 Timeline(self.wal.timeline(data.tip)),
                 abandoned,

@@ -16,6 +16,7 @@
 //! UPDATE_TRANSCRIPTS=1                         rewrites tests/simulation/transcripts
 //! ```
 
+mod absent_standbys;
 mod accidents;
 mod agent;
 mod branches;

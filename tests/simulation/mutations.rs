@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// default seeds: the key is free for an instant after a release, and a renewal would have to arrive in that
 /// instant. The decision has a test of its own (HA-326). So have `DetachmentIsNotConfirmed` and `AttachesByOldView`: a primary
 /// would have to get its lock back and lose it again, without writing `/status` in between.
+/// `CutPrimaryGoesOnAlone` needs the dead WAL senders of absent_standbys.rs, which looks for it.
 const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::PromoteWithoutLock, true, 1),
     (Mutation::IgnoreLeaseDeadline, true, 3),

@@ -97,6 +97,10 @@ pub struct Server {
     pub replay_held_until: u64,
     /// The upstream of such a receiver.
     pub former_upstream: Option<usize>,
+    /// Bytes by which the replay stays behind. Such a standby opens no new stream. (absent_standbys.rs)
+    pub replay_lag: u64,
+    /// The primary that still shows a WAL sender for this standby, and the position in it. That sender has the slot.
+    pub dead_sender: Option<(usize, u64)>,
 }
 
 impl Server {
@@ -459,7 +463,9 @@ impl World {
     fn stream_to(&mut self, standby: usize, drain: bool) {
         let server = &self.nodes[standby].server;
         let follows = server.upstream();
-        let wants = server.ready() && server.recovering && !server.frozen;
+        let can_stream =
+            server.dead_sender.is_none() && (server.streaming || server.replay_lag == 0);
+        let wants = server.ready() && server.recovering && !server.frozen && can_stream;
         let (Some(upstream), true) = (follows, wants) else {
             self.nodes[standby].server.streaming = false;
             self.nodes[standby].server.offered = None;

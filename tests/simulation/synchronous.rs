@@ -140,7 +140,12 @@ impl World {
     pub fn replication(&self, node: usize) -> ReplicationStatus {
         let server = &self.nodes[node].server;
         let names = StandbyNames::parse(&server.names);
-        let rows = (0..self.members()).filter(|standby| self.receives_from(*standby, node));
+        let dead_sender = |standby: usize| {
+            self.nodes[standby].server.dead_sender.filter(|(primary, _)| *primary == node)
+        };
+        let rows = (0..self.members()).filter(|standby| {
+            self.receives_from(*standby, node) || dead_sender(*standby).is_some()
+        });
         let sender = |standby: usize| {
             let name = self.nodes[standby].name.clone();
             let sync_state = match &names {
@@ -152,7 +157,8 @@ impl World {
                 }
             };
             let slot = self.nodes[standby].slot.clone();
-            let lsn = Lsn(self.tip(standby).map_or(0, |tip| tip.lsn));
+            let end = self.tip(standby).map_or(0, |tip| tip.lsn);
+            let lsn = Lsn(dead_sender(standby).map_or(end, |(_, lsn)| lsn));
             WalSender {
                 name,
                 streaming: true,

@@ -7,7 +7,7 @@ use hathi_test_support::network::{PG_PORT, Traffic, pair};
 use hathi_test_support::sql;
 use hathi_test_support::wait::PATIENCE;
 use rustix::process::Signal;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::time::Instant;
 
 /// Waits until a query on this node returns `expected`.
@@ -110,6 +110,70 @@ fn a_standby_outside_sync_gets_the_last_rows_from_a_voter() {
         hold_stream(&test, outside);
         assert_eq!(test.writes(Instant::now()).await, test.primary);
         assert_eq!(lose_primary(test).await.0, outside);
+    });
+}
+
+/// Only the primary's decision ends the wait of the commits: the record of the standby and its WAL sender outlast the test.
+async fn lose_synchronous_standby(mut test: NetworkTest) {
+    let voter = voters(&test, 1).await[0];
+    test.cluster.power_off(voter);
+    test.cluster.logged(test.primary, "went silent").await;
+    assert_eq!(test.writes(Instant::now()).await, test.primary);
+    test.cluster.power_on(voter);
+    assert_eq!(test.ready().await, test.primary);
+    test.end(&[]).await;
+}
+
+fn with_long_timeouts(mode: Value) -> Value {
+    let postgresql = json!({"parameters": {"wal_sender_timeout": "1h"}});
+    json!({"synchronous_mode": mode, "fast_failover": "on", "ttl": 600, "postgresql": postgresql})
+}
+
+/// Proves HA-840, HA-841 and HA-843 on real servers.
+#[test]
+fn a_dead_only_standby_is_given_up() {
+    on_machines(3, |network| async move {
+        let dcs = with_long_timeouts(json!("quorum"));
+        lose_synchronous_standby(NetworkTest::start_with_witness(network, dcs).await).await;
+    });
+}
+
+/// Proves HA-841 and HA-842 on real servers, in strict mode.
+#[test]
+fn a_dead_synchronous_standby_is_replaced() {
+    on_machines(3, |network| async move {
+        let mut dcs = with_long_timeouts(json!(true));
+        dcs["synchronous_mode_strict"] = json!(true);
+        lose_synchronous_standby(NetworkTest::start(network, dcs).await).await;
+    });
+}
+
+/// Proves HA-845 and HA-846 on real servers.
+#[test]
+fn commits_do_not_wait_for_the_backlog_of_the_other_standby() {
+    on_machines(3, |network| async move {
+        let mut test = NetworkTest::start(network, json!({})).await;
+        let (old, new, held) = (test.primary, test.replica(), test.other_replica());
+        let bulk = "CREATE TABLE bulk AS SELECT generate_series(1, 100000)";
+        for (node, statement) in [(held, "SELECT pg_wal_replay_pause()"), (old, bulk)] {
+            sql::query(test.cluster.nodes[node].pg(), statement).await.expect(statement);
+        }
+        let has_backlog = "SELECT pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn() > 2000000";
+        shows(&test, held, has_backlog, "t").await;
+        // The other standby has to win, so it gets more WAL.
+        hold_stream(&test, held);
+        test.writes(Instant::now()).await;
+        let lost = Instant::now();
+        test.cluster.power_off(old);
+        assert_eq!(test.another_writes(old, lost).await.0, new);
+        let line = format!("commits do not wait for {}", test.cluster.nodes[held].name);
+        test.cluster.logged(new, &line).await;
+        let resume = "SELECT pg_wal_replay_resume()";
+        sql::query(test.cluster.nodes[held].pg(), resume).await.expect(resume);
+        test.network.heal_all();
+        test.cluster.power_on(old);
+        test.led_by(new).await;
+        test.end(&[]).await;
     });
 }
 
