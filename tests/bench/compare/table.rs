@@ -7,6 +7,8 @@ pub struct Table {
     rounds: usize,
     columns: Vec<&'static str>,
     rows: Vec<(String, Vec<Cell>)>,
+    /// The rounds without a value: column, row, and the reason.
+    notes: Vec<(&'static str, String, &'static str)>,
 }
 
 /// A column's name and what was measured in it.
@@ -14,17 +16,34 @@ type Cell = (&'static str, Vec<f64>);
 
 impl Table {
     pub fn new(rounds: usize) -> Self {
-        Self { rounds, columns: Vec::new(), rows: Vec::new() }
+        Self { rounds, columns: Vec::new(), rows: Vec::new(), notes: Vec::new() }
     }
 
-    pub fn add(&mut self, contender: Contender, what: &str, value: f64) {
-        eprintln!("{}: {what}: {value:.3}", contender.name);
+    /// Adds the column and the row, unless they exist.
+    fn extend_to(&mut self, contender: Contender, what: &str) {
         if !self.columns.contains(&contender.name) {
             self.columns.push(contender.name);
         }
         if !self.rows.iter().any(|(name, _)| name == what) {
             self.rows.push((what.to_owned(), Vec::new()));
         }
+    }
+
+    /// Records a round that has no value. The reason must fit into a cell.
+    pub fn note(&mut self, contender: Contender, what: &str, why: &'static str) {
+        eprintln!("{}: {what}: {why}", contender.name);
+        self.extend_to(contender, what);
+        self.notes.push((contender.name, what.to_owned(), why));
+    }
+
+    pub fn median_of(&self, column: &str, what: &str) -> Option<f64> {
+        let (_, cells) = self.rows.iter().find(|(name, _)| name == what)?;
+        cells.iter().find(|(name, _)| *name == column).map(|(_, values)| median(values))
+    }
+
+    pub fn add(&mut self, contender: Contender, what: &str, value: f64) {
+        eprintln!("{}: {what}: {value:.3}", contender.name);
+        self.extend_to(contender, what);
         let Some((_, cells)) = self.rows.iter_mut().find(|(name, _)| name == what) else { return };
         match cells.iter_mut().find(|(name, _)| *name == contender.name) {
             Some((_, values)) => values.push(value),
@@ -42,15 +61,16 @@ impl Table {
         let stores = self.columns.iter().filter_map(|column| column.strip_prefix("baseline-"));
         stores.clone().for_each(|store| print!("{:>22}", format!("hathi/baseline, {store}")));
         println!();
-        for (what, cells) in &self.rows {
+        for (what, _) in &self.rows {
             print!("{what:52}");
-            let of = |column: &str| {
-                cells.iter().find(|(name, _)| *name == column).map(|(_, v)| median(v))
-            };
+            let of = |column: &str| self.median_of(column, what);
             for column in &self.columns {
-                match of(column) {
-                    Some(value) => print!("{:>14}", shown(value)),
-                    None => print!("{:>14}", "-"),
+                let note = self.notes.iter().find(|(name, row, _)| name == column && row == what);
+                match (of(column), note) {
+                    (Some(value), None) => print!("{:>14}", shown(value)),
+                    (Some(value), Some(_)) => print!("{:>13}*", shown(value)),
+                    (None, Some((_, _, why))) => print!("{why:>14}"),
+                    (None, None) => print!("{:>14}", "-"),
                 }
             }
             let ratio = |one: &str, other: &str| match (of(one), of(other)) {
@@ -62,6 +82,9 @@ impl Table {
                 print!("{:>22}", ratio(&format!("hathi-{store}"), &format!("baseline-{store}")));
             }
             println!();
+        }
+        for (column, what, why) in &self.notes {
+            println!("* {column}, one round of \"{what}\": {why}");
         }
     }
 }

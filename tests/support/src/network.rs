@@ -22,6 +22,10 @@
 //! Clocks: each machine may have a boottime of its own (a time namespace, fixed while it runs) and a wall
 //! clock that jumps (libfaketime, [`Machine::set_wall_clock`]).
 
+mod delay;
+
+pub use delay::DelayedLinks;
+
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 use std::fmt::Write as _;
 use std::fs::File;
@@ -59,6 +63,8 @@ pub enum Traffic {
     Store,
     /// TCP packets to and from this port of a machine. Not for cuts towards [`LENT_SERVERS`].
     Port(u16),
+    /// TCP packets to this port of a machine: its own requests are still answered. Not for [`LENT_SERVERS`] either.
+    ToPort(u16),
 }
 
 /// Loss of all packets from one machine to another.
@@ -322,6 +328,7 @@ fn rules(cuts: &[Cut], here: usize, address: impl Fn(usize) -> Ipv4Addr) -> Stri
                 "  ip saddr {from} tcp dport {STORE_PORTS} drop\n  \
                  ip saddr {from} tcp sport {STORE_PORTS} drop"
             ),
+            Traffic::ToPort(port) => writeln!(text, "  ip saddr {from} tcp dport {port} drop"),
             Traffic::Port(port) => writeln!(
                 text,
                 "  ip saddr {from} tcp dport {port} drop\n  ip saddr {from} tcp sport {port} drop"
