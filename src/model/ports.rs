@@ -313,6 +313,10 @@ pub trait Postgres: Send + Sync {
     /// Issues a CHECKPOINT and waits for it. (PG-065)
     async fn checkpoint(&self, by: Deadline) -> Result<(), PgError>;
 
+    /// Loads the pages that this server has in its buffers on these members, if `pg_prewarm` is installed. Errors are
+    /// in the log. (PG-785)
+    async fn prewarm(&self, _members: &[Upstream], _by: Deadline) {}
+
     /// Returns the ends of the timelines before this one, from its local history file. (PG-314)
     async fn local_history(&self, timeline: Timeline, by: Deadline) -> Option<Vec<TimelineEnd>>;
 

@@ -1,6 +1,7 @@
 //! Implements the HA core's port [`Postgres`] for [`LocalPostgres`].
 
 use crate::data_dir::cluster_notes::{OperationsNote, RECORDS_FILE, write_note};
+use crate::replication::prewarm;
 use crate::server::LocalPostgres;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -111,6 +112,10 @@ impl Postgres for LocalPostgres {
 
     async fn checkpoint(&self, by: Deadline) -> Result<(), PgError> {
         self.supervisor.run_checkpoint(by).await.map_err(|why| PgError::failed("checkpoint", why))
+    }
+
+    async fn prewarm(&self, members: &[Upstream], by: Deadline) {
+        prewarm::warm_members(&self.server, &self.supervisor, members, by).await;
     }
 
     async fn local_history(&self, timeline: Timeline, by: Deadline) -> Option<Vec<TimelineEnd>> {

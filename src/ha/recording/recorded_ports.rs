@@ -316,6 +316,7 @@ recorded_port! {
         write_logical_slots(files: &SlotFiles) -> Result<(), PgError>;
         ready_failover_slots(member: &Upstream, by: Deadline) -> Result<Vec<String>, PgError>;
         checkpoint(by: Deadline) -> Result<(), PgError>;
+        prewarm(members: &[Upstream], by: Deadline);
         local_history(timeline: Timeline, by: Deadline) -> Option<Vec<TimelineEnd>>;
         local_end(by: Deadline) -> Option<LocalEnd>;
         source_history(source: &Upstream, by: Deadline) -> Result<SourceHistory, PgError>;

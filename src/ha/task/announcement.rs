@@ -4,6 +4,7 @@
 use crate::rules::fencing::DemotionMargins;
 use crate::switchover::request;
 use crate::task::context::TaskContext;
+use crate::task::prewarm;
 use futures::FutureExt;
 use hathi_dcs::{Deadline, HandoverAnnouncement, Lsn, Millis, timestamp};
 use hathi_model::effects::{StopMode, StopRequest, WalReceivers};
@@ -56,6 +57,11 @@ pub async fn prepare(
         WalReceivers::Successors(names) if names.len() == 1 => names.first().cloned(),
         WalReceivers::Successors(_) | WalReceivers::All | WalReceivers::None => None,
     };
+    // Before the checkpoint, or the stop would have to write what clients change meanwhile. (HA-890)
+    if reason == HandoverReason::Switchover {
+        run_while_lease_renewed(context, prewarm::warm_successors(context, &successors)).await;
+    }
+    let immediate_at = immediate_at.map(|at| at.plus(ports.clock.now().since(started_at)));
     let how = StopRequest {
         mode: StopMode::Fast,
         checkpoint: true,

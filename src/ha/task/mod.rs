@@ -10,6 +10,7 @@ mod cluster_demotion;
 pub mod context;
 mod delta_copy;
 pub mod demotion;
+mod prewarm;
 mod reinitialize;
 mod restart;
 mod restore;

@@ -14,6 +14,7 @@ pub mod divergence;
 pub mod follow;
 pub mod missing_wal;
 pub mod preserved_slots;
+pub mod prewarm;
 pub mod reconnect;
 pub mod recovery_log;
 pub mod restore;

@@ -1,0 +1,56 @@
+//! A switchover loads the primary's pages on the candidate, if `pg_prewarm` is installed.
+
+use super::cluster;
+use hathi_test_support::{Cluster, Store, sql};
+use serde_json::json;
+
+/// Counts the pages of the table that a server has in its buffers.
+const BUFFERED: &str = "SELECT count(*) FROM pg_buffercache \
+                        WHERE relfilenode = pg_relation_filenode('hot') AND relforknumber = 0";
+
+async fn switch_over(cluster: &Cluster, old: usize, new: usize) {
+    let order = json!({"leader": cluster.nodes[old].name, "candidate": cluster.nodes[new].name});
+    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
+    assert_eq!(answer.status, 200, "{}", answer.body);
+    assert_eq!(cluster.healthy().await, new);
+}
+
+/// Proves HA-890, PG-785, PG-786 and PG-787.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_new_primary_has_the_pages_of_the_old_one() {
+    let cluster = cluster(Store::Etcd { members: 1 }).await;
+    let old = cluster.healthy().await;
+    let new = (old + 1) % 3;
+    let (primary, candidate) = (cluster.nodes[old].pg(), cluster.nodes[new].pg());
+    for statement in [
+        "CREATE SCHEMA \"My tools\"; CREATE EXTENSION pg_prewarm SCHEMA \"My tools\"",
+        "CREATE EXTENSION pg_buffercache",
+        // A standby has no file of this table, which must not cost the other one its pages.
+        "CREATE UNLOGGED TABLE scratch AS SELECT generate_series(1, 1000) AS a",
+        "CREATE TABLE hot WITH (autovacuum_enabled = off) AS SELECT generate_series(1, 20000) AS a",
+        "VACUUM FREEZE hot",
+        "CHECKPOINT",
+    ] {
+        sql::query(primary, statement).await.expect(statement);
+    }
+
+    // The replay has loaded the pages too. After a restartpoint, a restart does not replay them again.
+    let end = sql::value(primary, "SELECT pg_current_wal_flush_lsn()").await.expect("a position");
+    let has_replayed = format!("SELECT 1 WHERE pg_last_wal_replay_lsn() >= '{end}'");
+    cluster.wait("the replay", || sql::value(candidate, &has_replayed)).await;
+    sql::query(candidate, "CHECKPOINT").await.expect("a restartpoint");
+    let answer = cluster.send(new, "POST", "/restart", json!({})).await.expect("an answer");
+    assert_eq!(answer.status, 200, "{}", answer.body);
+    cluster.healthy().await;
+    assert_eq!(sql::value(candidate, BUFFERED).await.expect("a count"), "0");
+
+    let pages = sql::value(primary, "SELECT \"My tools\".pg_prewarm('hot')").await.expect("pages");
+    switch_over(&cluster, old, new).await;
+    assert_eq!(sql::value(candidate, BUFFERED).await.expect("a count"), pages);
+    assert!(!cluster.nodes[old].data().join("autoprewarm.blocks").exists());
+
+    let give_away = "CREATE ROLE app; ALTER SCHEMA \"My tools\" OWNER TO app";
+    sql::query(candidate, give_away).await.expect("another owner");
+    switch_over(&cluster, new, old).await;
+    cluster.logged(new, "must belong to a superuser").await;
+}
