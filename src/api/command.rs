@@ -39,7 +39,7 @@ pub enum AgentCommand {
     /// Switchover or failover: checks 2 and 10 … 20 of REST-190
     /// ([`hathi_ha::submit_switchover`]), then the waiting of REST-192
     /// ([`hathi_ha::await_switchover`]). The agent answers within 2 × max(10,
-    /// `loop_wait`) seconds plus one `retry_timeout`; the API gives up five seconds after that.
+    /// `loop_wait`) seconds plus one `retry_timeout` and the preparation (REST-796); the API gives up five seconds after that.
     Manual { request: SwitchoverRequest, reply: oneshot::Sender<OperatorReply> },
     /// Restart, scheduled restart or reinitialize of this member. The member's HA loop answers; a
     /// restart is answered when it is done. (REST-220, REST-245)

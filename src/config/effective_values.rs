@@ -200,9 +200,10 @@ pub fn effective_values(
         let given = dynamic.get(key).filter(|given| !given.is_null());
         in_force(key.to_owned(), value.into(), given.map(|given| (given, origin_of(key))));
     }
-    // These have limits. (CFG-499, CFG-591)
+    // These have limits. (CFG-499, CFG-591, CFG-775)
     for (key, ms) in [
         ("router_pause_timeout", settings.cluster.router_pause_timeout_ms),
+        ("catch_up_timeout", settings.cluster.catch_up_timeout_ms),
         ("fast_failover_timeout", settings.cluster.fast_failover_timeout_ms),
     ] {
         let seconds: Value = match ms % 1000 {

@@ -113,7 +113,8 @@ pub use rules::sites::{SitePreference, StandbyPlace, place_standby};
 pub use rules::sync::is_lag_harmless;
 pub use rules::timeline_history::NO_TARGET;
 pub use rules::timeline_origin::shared_timeline;
-pub use switchover::request::{OTHER_SITE, is_in_site, overrule_gate};
+pub use switchover::preparation::of_leader as preparation_of_leader;
+pub use switchover::request::{OTHER_SITE, is_in_site, longest_preparation_ms, overrule_gate};
 
 // Serves the simulator's checks and its model of Patroni.
 pub use freshness::max_age_ms as max_observation_age_ms;

@@ -13,6 +13,7 @@ use crate::task::announcement;
 use crate::task::announcement::HandoverReason;
 use crate::task::context::TaskContext;
 use crate::task::demotion::stop_and_release;
+use crate::task::preparation::{SHUTDOWN_LIMIT_MS, shorten_recovery};
 use crate::task::stop::{disarm_watchdog, fast_stop_without_successor, stop_limit};
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -88,6 +89,7 @@ async fn stop_postgres(
     let now = ports.clock.now();
     let pg = ports.postgres.observe(Deadline(now.plus(2_000))).await;
     let owner = lease.until(now).is_some();
+    loop_state.switchover.wait = None;
     if pg.alive && owner {
         let view = loop_state.view.as_ref().map(|(view, _)| view.clone()).unwrap_or_default();
         let handover = HandoverProgress::default();
@@ -114,6 +116,9 @@ async fn stop_postgres(
         loop_state.is_withdrawn_from_sync = true;
         if loop_state.name.may_publish() {
             member_record::withdraw_from_sync(ports).await; // HA-197
+            let limit_ms = ports.configuration.settings().catch_up_timeout_ms;
+            shorten_recovery(ports, if planned { limit_ms.min(SHUTDOWN_LIMIT_MS) } else { 0 })
+                .await;
         }
         let how = fast_stop_without_successor();
         let mut steps = ports.postgres.stop(how);

@@ -19,6 +19,8 @@ pub enum WalReceivers {
     /// All of them, for as long as PostgreSQL itself waits.
     #[default]
     All,
+    /// All standbys, because the next leader needs their votes. Other receivers are ended as for `Successors`.
+    AllStandbys,
     /// These members, until one of them has all WAL: one of them takes over.
     Successors(Vec<MemberName>),
     /// None of them: no other member takes over.

@@ -329,6 +329,12 @@ pub trait Postgres: Send + Sync {
     /// True if this server archives its WAL: `archive_mode` and a command are set, or cannot be read. (HA-116)
     async fn archives(&self, by: Deadline) -> bool;
 
+    /// True if the last attempt of this primary's archiver has failed, or it has no command. False if that is not known.
+    /// (PG-710)
+    async fn is_archiver_failing(&self, _by: Deadline) -> bool {
+        false
+    }
+
     /// Archives the segment with the shutdown checkpoint of a stopped server, which no archiver
     /// handles any more. Servers that follow through the archive need it to continue. (HA-116)
     async fn archive_shutdown_checkpoint(&self, by: Deadline) -> Result<(), PgError>;

@@ -1,6 +1,7 @@
 //! Implements the HA core's port [`Postgres`] for [`LocalPostgres`].
 
 use crate::data_dir::cluster_notes::{OperationsNote, RECORDS_FILE, write_note};
+use crate::process::archiver::IS_FAILING_QUERY;
 use crate::server::LocalPostgres;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -144,6 +145,12 @@ impl Postgres for LocalPostgres {
     async fn archives(&self, _by: Deadline) -> bool {
         // In doubt the leader lock stays here, and the step that archives asks again. (PG-882)
         !matches!(self.archiver.archive_command().await, Ok(None))
+    }
+
+    async fn is_archiver_failing(&self, by: Deadline) -> bool {
+        let Ok(session) = self.supervisor.connect(0, by).await else { return false };
+        let row = session.row(IS_FAILING_QUERY, by).await;
+        row.is_ok_and(|row| row.try_get(0).ok().flatten() == Some("t"))
     }
 
     async fn archive_shutdown_checkpoint(&self, by: Deadline) -> Result<(), PgError> {

@@ -15,6 +15,14 @@ pub const FAULTS: &[FaultKind] = &[
         strike: |world, it| {
             world.fault("switchover requested");
             let LeaderChange { leader, candidate, through, .. } = world.draw_change(it);
+            // The leader then waits, and other faults meet its preparation. (HA-821)
+            if it.random.percent(25) {
+                for node in 0..world.members() {
+                    if it.random.percent(70) {
+                        world.nodes[node].server.backlog_until = world.now_us + it.either;
+                    }
+                }
+            }
             let failover = Failover { leader, candidate, scheduled_at: None, site: None };
             world.request(
                 through,

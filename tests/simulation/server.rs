@@ -97,6 +97,8 @@ pub struct Server {
     pub replay_held_until: u64,
     /// The upstream of such a receiver.
     pub former_upstream: Option<usize>,
+    /// Its primary sees a backlog in its replay until this time. (HA-820)
+    pub backlog_until: u64,
 }
 
 impl Server {

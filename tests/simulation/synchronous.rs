@@ -153,6 +153,7 @@ impl World {
             };
             let slot = self.nodes[standby].slot.clone();
             let lsn = Lsn(self.tip(standby).map_or(0, |tip| tip.lsn));
+            let has_backlog = self.now_us < self.nodes[standby].server.backlog_until;
             WalSender {
                 name,
                 streaming: true,
@@ -162,7 +163,7 @@ impl World {
                 sync_state: sync_state.to_owned(),
                 written: lsn,
                 flushed: lsn,
-                replayed: lsn,
+                replayed: Lsn(lsn.0.saturating_sub(if has_backlog { 4 << 20 } else { 0 })),
             }
         };
         let senders = rows.map(sender).collect();

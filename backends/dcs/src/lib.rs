@@ -78,8 +78,8 @@ pub use error::{DcsError, with_causes};
 pub use names::{Lsn, MemberName, Scope, SystemId, Timeline, Version};
 pub use records::{
     AgentId, CopyProgress, CopyStep, Failover, Failsafe, FastFailoverRecord, HandoverAnnouncement,
-    HandoverPart, History, HistoryEntry, MemberData, PendingChange, Record, Removal, Role, State,
-    Status, StoreRecord, StoreServer, SyncState, Voters,
+    HandoverPart, History, HistoryEntry, MemberData, PendingChange, Preparation, Record, Removal,
+    Role, State, Status, StoreRecord, StoreServer, SyncState, Voters,
 };
 pub use secret::Secret;
 pub use store::{Change, Dcs, Expect, Freshness};

@@ -20,7 +20,7 @@ pub use failsafe::Failsafe;
 pub use history::{History, HistoryEntry};
 pub use member::{
     AgentId, CopyProgress, CopyStep, FastFailoverRecord, HandoverAnnouncement, HandoverPart,
-    MemberData, PendingChange,
+    MemberData, PendingChange, Preparation,
 };
 pub use removal::Removal;
 pub use state::{Role, State};

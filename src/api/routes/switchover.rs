@@ -83,7 +83,8 @@ async fn change_leader(context: &ApiContext, switchover: bool, document: &JsonOb
     let timing = snapshot.settings.timing;
     // The longest time that the agent needs (`AgentCommand::Manual`), and five seconds for the
     // transport.
-    let wait_ms = 2 * timing.loop_wait_ms().max(10_000);
+    let wait_ms = 2 * timing.loop_wait_ms().max(10_000)
+        + hathi_ha::longest_preparation_ms(&snapshot.settings);
     let timeout_ms = wait_ms + timing.retry_timeout_ms() + 5000;
     match send_command(context, timeout_ms, |reply| AgentCommand::Manual { request, reply }).await {
         Ok(reply) => response::command_response(reply),

@@ -557,7 +557,7 @@ fn keys_of_postgresql_for_the_cluster() {
 }
 
 /// Proves CFG-181, CFG-265, CFG-266, CFG-267, CFG-268, CFG-269, CFG-270, CFG-271, CFG-272, CFG-273, CFG-274.
-/// Proves CFG-279, CFG-420, CFG-489, CFG-490, CFG-491, CFG-499.
+/// Proves CFG-279, CFG-420, CFG-489, CFG-490, CFG-491, CFG-499, CFG-775.
 #[test]
 fn keys_of_the_dynamic_document() {
     let rows: &[Row<Settings>] = &[
@@ -672,6 +672,7 @@ fn keys_of_the_dynamic_document() {
             "1000",
             "10000",
         ),
+        ("catch_up_timeout: 0", |it| shown(it.cluster.catch_up_timeout_ms), "45000", "0"),
         ("router_pause_timeout: 2", |it| shown(it.cluster.router_pause_timeout_ms), "0", "2000"),
         ("router_pause_timeout: 0.25", |it| shown(it.cluster.router_pause_timeout_ms), "0", "250"),
         (

@@ -11,13 +11,17 @@ use crate::operations::replies::{body, reasons, steps_ms};
 use crate::outcome::CtlError;
 use futures::StreamExt;
 use hathi_dcs::{ClusterView, Expect, Member, timestamp};
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use http::StatusCode;
 use serde_json::{Value, json};
+use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 /// Longest time that a member may work on the request while it answers others. It gives up much earlier.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time between two reads of the leader's preparation.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Text of a server that is too old for `/switchover`. (REST-352)
 const UNSUPPORTED: &str = "Server does not support this operation";
 
@@ -26,6 +30,33 @@ const UNSUPPORTED: &str = "Server does not support this operation";
 /// # Errors
 /// No member and no DCS took the request.
 pub async fn request_and_wait(
+    context: &Context<'_>,
+    cluster: &Cluster,
+    view: &ClusterView,
+    request: &SwitchoverRequest,
+) -> Result<OperatorReply, CtlError> {
+    tokio::select! {
+        reply = send_and_wait(context, cluster, view, request) => reply,
+        never = show_preparation(context, cluster) => match never {},
+    }
+}
+
+/// Tells what the leader waits for, whenever that changes. Continues until it is dropped. (CTL-820)
+async fn show_preparation(context: &Context<'_>, cluster: &Cluster) -> Infallible {
+    let mut shown = String::new();
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        let Ok(view) = cluster.load_view().await else { continue };
+        let Some(preparation) = hathi_ha::preparation_of_leader(&view) else { continue };
+        let behind = preparation.behind.join("; ");
+        if behind != shown {
+            context.console.print_notice(format!("  the leader still serves, and waits: {behind}"));
+            shown = behind;
+        }
+    }
+}
+
+async fn send_and_wait(
     context: &Context<'_>,
     cluster: &Cluster,
     view: &ClusterView,
@@ -165,12 +196,19 @@ async fn wait_for_result(
 ) -> Option<OperatorReply> {
     let limit =
         Duration::from_secs(2 * u64::from(dynamic_settings::timing(before).loop_wait).max(10));
-    let began = Instant::now();
+    let (began, mut end) = (Instant::now(), limit);
+    let longest_ms = hathi_ha::longest_preparation_ms(&ClusterSettings::stored(before));
+    let mut refusal = None;
     let mut changes = cluster.dcs.watch();
     // Between two steps of a new leader the request is gone and the leader not to be seen yet.
     let mut reads_without_request = 0;
-    while began.elapsed() < limit {
+    while began.elapsed() < end {
         if let Ok(now) = cluster.load_view().await {
+            if hathi_ha::preparation_of_leader(&now).is_some() {
+                end = limit + began.elapsed().min(Duration::from_millis(longest_ms));
+            }
+            let shown = now.leader_member().and_then(|leader| leader.data.preparation.as_ref());
+            refusal = shown.and_then(|it| it.refusal.clone());
             match now.leader_name() {
                 Some(leader) if Some(leader) != before.leader_name() => {
                     return Some(OperatorReply::new(200, request.success(leader)));
@@ -187,7 +225,8 @@ async fn wait_for_result(
             }
         }
         if reads_without_request > 1 {
-            let why = "the members dropped the request; the log of the leader shows why".to_owned();
+            let why = "the members dropped the request; the log of the leader shows why";
+            let why = refusal.unwrap_or_else(|| why.to_owned());
             let text = format!("{} failed", request.title());
             return Some(OperatorReply::new(503, text).with_reasons([why]));
         }

@@ -69,6 +69,7 @@ pub async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
     warn_of_slow_stop(cycle);
     detect_missing_promotion_checkpoint(cycle).await;
     start_promotion_checkpoint(cycle);
+    start_requested_checkpoint(cycle).await;
     enforce_primary(cycle).await
 }
 
@@ -401,6 +402,21 @@ fn start_promotion_checkpoint(cycle: &mut Cycle<'_>) {
     }
     cycle.add_reason("PG-065", "checkpoint after promotion");
     cycle.loop_state.leader.checkpoint = PromotionCheckpoint::Running;
+}
+
+/// Requests a checkpoint for a standby that is about to restart. It runs, and shows in the member record, as the one
+/// after a promotion does. (HA-829)
+async fn start_requested_checkpoint(cycle: &mut Cycle<'_>) {
+    let ServerStatus::Primary { lsn, .. } = cycle.pg.server else { return };
+    let asked = cycle.view.members.iter().filter_map(|it| it.data.preparation.as_ref());
+    let position = asked.filter_map(|it| it.checkpoint_after).filter(|at| *at <= lsn).max();
+    let is_free = cycle.loop_state.leader.checkpoint == PromotionCheckpoint::Done;
+    let Some(position) = position.filter(|_| is_free) else { return };
+    let by = cycle.deadline(1_000);
+    if cycle.ports.postgres.control(by).await.is_some_and(|it| it.checkpoint < position) {
+        cycle.add_reason("HA-829", "checkpoint for a standby that is about to stop");
+        cycle.loop_state.leader.checkpoint = PromotionCheckpoint::Running;
+    }
 }
 
 /// Writes `/history` if it lacks the timeline of this primary. (HA-120)

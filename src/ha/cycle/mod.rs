@@ -38,6 +38,7 @@ use crate::decision::Decision;
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
 use crate::rules::{fencing, progress, slots, timeline_origin};
+use crate::switchover::preparation;
 use crate::{commands, freshness, member_record};
 use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, Role, State};
 use hathi_model::command::CommandReply;
@@ -336,6 +337,10 @@ impl Cycle<'_> {
                 self.add_reason("PG-636", choice);
             }
         }
+        if self.view.pending_failover().is_none() || self.view.leader_name() != Some(self.my_name())
+        {
+            self.loop_state.switchover.wait = None;
+        }
         if self.is_lease_running_out() && outcome.start.is_none() {
             return self.wake_at(self.now());
         }
@@ -347,6 +352,7 @@ impl Cycle<'_> {
         if !idle || !self.pg.alive || self.loop_state.upgrade_idle_since.is_some() {
             self.loop_state.slot_maintenance.announces_copy = false;
         } else {
+            preparation::hasten_replay(self).await;
             self.record_slot_conditions().await;
             if let Some(copy) = self.maintain_slots().await {
                 outcome.start =

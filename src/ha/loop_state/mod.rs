@@ -177,6 +177,7 @@ impl LoopState {
         };
         let (name, kind) = (task.name(), task.kind());
         let is_handover = *task == Task::Demote(Demotion::Graceful);
+        self.switchover.wait.take_if(|_| is_handover);
         self.task = Some(RunningTask {
             name,
             kind,
@@ -189,11 +190,15 @@ impl LoopState {
 
     /// Takes the result of the task into every part that it concerns.
     pub fn on_task_ended(&mut self, report: &TaskReport, now: Millis) {
-        let releases_lock = self.task.take().is_some_and(|task| task.releases_lock);
+        let task = self.task.take();
+        let releases_lock = task.is_some_and(|task| task.releases_lock);
         self.is_withdrawn_from_sync = false;
         self.needs_latest_view = true;
         let failure = report.outcome.failure();
         let has_succeeded = failure.is_none();
+        if task.is_some_and(|task| task.is_handover) {
+            self.switchover.refusal = failure.map(|why| (why.to_owned(), now));
+        }
         if let Some(why) = failure {
             self.progress.record_failed_task(why);
         } else if matches!(report.kind, TaskKind::Clone | TaskKind::Rewind) {

@@ -5,7 +5,9 @@ mod withdraw;
 use crate::loop_state::LoopState;
 use crate::loop_state::leader::PromotionCheckpoint;
 use crate::rules::sync;
-use hathi_dcs::{ClusterView, Deadline, FastFailoverRecord, Freshness, MemberData, Millis, Role};
+use hathi_dcs::{
+    ClusterView, Deadline, FastFailoverRecord, Freshness, MemberData, Millis, Preparation, Role,
+};
 use hathi_model::command::ScheduledRestart;
 use hathi_model::fast_failover::{FastFailoverMode, Obstacle};
 use hathi_model::observation::{Observation, ServerStatus, SynchronousCommit};
@@ -216,6 +218,7 @@ pub async fn publish(
     }
     data.outdated_records = loop_state.records.has_own_evidence();
     data.handover.clone_from(&loop_state.switchover.handover);
+    data.preparation = loop_state.switchover.preparation(now);
     if loop_state.is_withdrawn_from_sync && sync::is_requested(settings) {
         data = withdraw::exclude_from_sync(data);
     }
@@ -243,6 +246,23 @@ pub async fn publish_now(ports: &Ports) {
     let by = Deadline(now.plus(settings.timing.retry_timeout_ms() / 2));
     // The next cycle publishes again; here it only has to be early.
     write_beside_cycles(ports, &settings, &data, by).await;
+}
+
+/// Changes `preparation` in the record that `view` shows, for a task. The next record of a cycle takes it out again, so
+/// the task repeats the call, which also covers a failed write. (HA-825)
+pub async fn publish_preparation(
+    ports: &Ports,
+    view: &ClusterView,
+    preparation: Option<Preparation>,
+    by: Deadline,
+) {
+    let settings = ports.configuration.settings();
+    let Some(member) = view.member(&settings.me) else { return };
+    if member.data.preparation != preparation && record_writer(view, &settings, false) == Writer::Me
+    {
+        let data = MemberData { preparation, ..member.data.clone() };
+        let _ = ports.dcs.write_member(&data, by).await;
+    }
 }
 
 /// Writes the record unless another agent has the name, which a task does not learn from the cycles. (HA-441)

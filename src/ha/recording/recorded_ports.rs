@@ -306,6 +306,7 @@ recorded_port! {
         observe(by: Deadline) -> Observation;
         control(by: Deadline) -> Option<ControlData>;
         archives(by: Deadline) -> bool;
+        is_archiver_failing(by: Deadline) -> bool;
         archive_shutdown_checkpoint(by: Deadline) -> Result<(), PgError>;
         follow_change(upstream: Option<&Upstream>, by: Deadline) -> FollowChange;
         follow_by_reload(upstream: Option<&Upstream>, by: Deadline) -> Result<(), PgError>;

@@ -11,6 +11,7 @@ pub mod failover_slots;
 pub mod fencing;
 pub mod leader_trace;
 pub mod outdated_records;
+pub mod preparation;
 pub mod progress;
 pub mod race_backoff;
 pub mod repeat_backoff;

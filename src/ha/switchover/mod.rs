@@ -4,5 +4,6 @@ pub mod completed;
 pub mod failover_slots;
 pub mod handover_progress;
 pub mod on_leader;
+pub mod preparation;
 pub mod request;
 pub mod takeover;

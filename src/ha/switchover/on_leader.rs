@@ -3,10 +3,11 @@
 
 use crate::context::Cycle;
 use crate::decision::{Decision, DemotionCause};
+use crate::member_record;
 use crate::rules::schedule::ScheduleState;
-use crate::switchover::failover_slots::SlotReadiness;
+use crate::switchover::preparation::Readiness;
 use crate::switchover::request::CandidateSearch;
-use crate::switchover::{failover_slots, request};
+use crate::switchover::{preparation, request};
 use hathi_dcs::Failover;
 
 /// Why a switchover is refused. It promises that no commit is lost, which needs a clean stop. (HA-472)
@@ -21,7 +22,9 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if cycle.settings.pause && !cycle.pg.is_primary {
         return None;
     }
-    if let Some(at) = request.scheduled_at {
+    let (now, ttl_ms) = (cycle.now(), cycle.settings.timing.ttl_ms());
+    let is_waiting = cycle.loop_state.switchover.on_request(&stored, now, ttl_ms);
+    if let Some(at) = request.scheduled_at.filter(|_| !is_waiting) {
         match cycle.schedule_state(&at) {
             ScheduleState::Now => {}
             ScheduleState::Later(_) | ScheduleState::Paused => {
@@ -52,10 +55,10 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     let search = find_requested_candidate(cycle, &request).await;
     if let Some(target) = &search.candidate {
-        match failover_slots::check_slots(cycle, &stored, target).await {
-            SlotReadiness::Begin => {}
-            SlotReadiness::Wait => return None,
-            SlotReadiness::Refuse(why) => return reject_request(cycle, "PG-941", &why).await,
+        match preparation::check(cycle, &stored, target).await {
+            Readiness::Begin => {}
+            Readiness::Wait => return None,
+            Readiness::Refuse(rule, why) => return reject_request(cycle, rule, &why).await,
         }
         cycle.add_reason("HA-070", format!("{target} can take over"));
         let line = match request.leader {
@@ -63,6 +66,9 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
             None => "manual failover: demoting myself",
         };
         return Some(Decision::demote(line, DemotionCause::Requested(version)));
+    }
+    if preparation::outlasts_want_of_candidate(cycle) {
+        return None;
     }
     let why = format!("no member can take over ({})", search.reasons());
     reject_request(cycle, "HA-070", &why).await
@@ -82,9 +88,15 @@ pub async fn find_requested_candidate(
 /// Deletes the request, and lets the cycle go on.
 async fn reject_request(cycle: &mut Cycle<'_>, rule: &'static str, why: &str) -> Option<Decision> {
     cycle.add_reason(rule, why);
+    // The member that answers the operator reads the record as soon as the request is gone. (REST-795)
+    if cycle.loop_state.switchover.refusal.is_some() {
+        let (settings, by) = (cycle.settings.clone(), cycle.dcs_deadline());
+        member_record::publish(cycle.ports, cycle.loop_state, &settings, &cycle.pg, true, by).await;
+    }
     let by = cycle.begin_write();
-    if let Err(error) = request::clear(cycle.ports, &cycle.view, by).await {
-        cycle.add_reason(rule, format!("/failover was not emptied: {error}"));
+    match request::clear(cycle.ports, &cycle.view, by).await {
+        Ok(()) => cycle.loop_state.switchover.wait = None,
+        Err(error) => cycle.add_reason(rule, format!("/failover was not emptied: {error}")),
     }
     None
 }

@@ -5,7 +5,7 @@ use crate::peers::{self, PROBE_LIMIT_MS};
 use crate::promise::describe_promise;
 use crate::rules::eligibility;
 use crate::rules::sync;
-use crate::switchover::{completed, failover_slots};
+use crate::switchover::{completed, failover_slots, preparation};
 use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{
@@ -161,22 +161,29 @@ fn named_successor<'a>(
 
 /// The receivers that the stop of this leader has to wait for. (PG-521)
 pub fn successors(settings: &HaSettings, view: &ClusterView) -> WalReceivers {
+    let record = sync::active_record(settings, view).map(|sync| &sync.value);
+    if named_successor(settings, view).0.is_none()
+        && record.is_some_and(|record| sync::needs_votes(settings, record))
+    {
+        return WalReceivers::AllStandbys;
+    }
+    WalReceivers::Successors(possible_successors(settings, view))
+}
+
+/// Returns the members that the request, their tags and `/sync` allow to take over from this leader.
+pub fn possible_successors(settings: &HaSettings, view: &ClusterView) -> Vec<MemberName> {
     let (candidate, site) = named_successor(settings, view);
     if let Some(candidate) = candidate {
-        return WalReceivers::Successors(vec![candidate.clone()]);
+        return vec![candidate.clone()];
     }
     let record = sync::active_record(settings, view).map(|sync| &sync.value);
-    if record.is_some_and(|record| sync::needs_votes(settings, record)) {
-        return WalReceivers::All;
-    }
     let may_lead = |member: &&Member| {
         member.name != settings.me
             && !member.data.nofailover()
             && is_in_site(member, site)
             && record.is_none_or(|record| record.names(&member.name))
     };
-    let successors = view.members.iter().filter(may_lead).map(|member| member.name.clone());
-    WalReceivers::Successors(successors.collect())
+    view.members.iter().filter(may_lead).map(|member| member.name.clone()).collect()
 }
 
 /// Time until the members are asked again whether they have the shutdown checkpoint: at first, and at most. No member
@@ -390,18 +397,21 @@ pub async fn submit(
 }
 
 /// Waits for the outcome of the request. Changes in the DCS wake it, so it does not poll. A scheduled
-/// request is answered at once. (REST-192, REST-464)
+/// request is answered at once. The time in which the leader prepares does not count towards `by`. (REST-192, REST-464,
+/// REST-796)
 pub async fn await_outcome(
     ports: &Ports,
     request: &SwitchoverRequest,
     old_leader: Option<MemberName>,
-    by: Deadline,
+    mut by: Deadline,
 ) -> OperatorReply {
     if request.failover.scheduled_at.is_some() {
         return OperatorReply::new(202, "Switchover scheduled");
     }
     let mut changes = ports.dcs.watch();
     let started_at = ports.clock.now();
+    let span_ms = by.0.since(started_at);
+    let latest = Deadline(by.0.plus(longest_preparation_ms(&ports.configuration.settings())));
     let noun = request.title();
     // The new leader clears the request right after it acquired the lock. A view with neither is
     // possible in between, so a failure must be seen twice.
@@ -444,7 +454,14 @@ pub async fn await_outcome(
                     .with_reasons(why)
                     .with_reasons(describe_promise(ports));
             }
+            let preparing = preparation::of_leader(&view).filter(|_| taken_at.is_none());
+            if preparing.is_some() {
+                by = Deadline(ports.clock.now().plus(span_ms)).earlier(latest);
+            }
             waits_for = old_leader.as_ref().and_then(|leader| {
+                if let Some(preparing) = preparing {
+                    return Some(format!("{leader} still waits: {}", preparing.behind.join("; ")));
+                }
                 let what = view.member(leader)?.data.waits_for.as_ref()?;
                 Some(format!("{leader} cannot stop yet: it waits for {what}"))
             });
@@ -461,6 +478,12 @@ pub async fn await_outcome(
         .with_reasons(waits_for)
         .with_reasons(describe_promise(ports))
         .with_reasons([explanation])
+}
+
+/// Returns the longest time in milliseconds for which a leader waits before its stop: before and after its checkpoint,
+/// and for slots. (REST-796)
+pub fn longest_preparation_ms(settings: &ClusterSettings) -> u64 {
+    2 * settings.catch_up_timeout_ms + failover_slots::WAIT_LIMIT_MS
 }
 
 /// What is known of a handover whose next leader has the lock.
@@ -493,7 +516,9 @@ async fn failure_reasons(ports: &Ports, view: &ClusterView, request: &Failover) 
     let settings = ports.configuration.settings();
     let criteria = requested_criteria(&settings, view, request, view.status.optime);
     let search = find_candidate(ports, view, view.leader_name(), criteria).await;
-    let mut lines: Vec<String> = search.refusal_lines().collect();
+    let shown = view.leader_member().and_then(|leader| leader.data.preparation.as_ref());
+    let refusal = shown.and_then(|it| it.refusal.clone()); // REST-795
+    let mut lines: Vec<String> = refusal.into_iter().chain(search.refusal_lines()).collect();
     if search.candidate.is_some() {
         lines.extend(failover_slots::report_missing_slots(ports, view, request).await);
     }

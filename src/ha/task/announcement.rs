@@ -2,8 +2,10 @@
 //! the wait for the routers that pause their clients. (REST-500, REST-503)
 
 use crate::rules::fencing::DemotionMargins;
+use crate::rules::preparation::Occasion;
 use crate::switchover::request;
 use crate::task::context::TaskContext;
+use crate::task::preparation::wait_for_backlogs;
 use futures::FutureExt;
 use hathi_dcs::{Deadline, HandoverAnnouncement, Lsn, Millis, timestamp};
 use hathi_model::effects::{StopMode, StopRequest, WalReceivers};
@@ -33,10 +35,10 @@ impl HandoverReason {
 const MAX_CHECK_AGE_MS: u64 = 1_000;
 
 /// Prepares the stop of this leader, with a checkpoint unless its agent ends, and tells the routers that it comes. `immediate_at`: the time at which the stop
-/// becomes immediate. Returns that time, moved by the wait for the routers.
+/// becomes immediate. Returns that time, moved by the waits for backlogs and for the routers.
 ///
 /// # Errors
-/// No member can take over any more. PostgreSQL serves its clients as before.
+/// No member can take over any more, or a backlog stays. PostgreSQL serves its clients as before.
 pub async fn prepare(
     context: &TaskContext,
     reason: HandoverReason,
@@ -54,7 +56,10 @@ pub async fn prepare(
     let successors = request::successors(&settings, &context.view);
     let to = match &successors {
         WalReceivers::Successors(names) if names.len() == 1 => names.first().cloned(),
-        WalReceivers::Successors(_) | WalReceivers::All | WalReceivers::None => None,
+        WalReceivers::Successors(_)
+        | WalReceivers::All
+        | WalReceivers::AllStandbys
+        | WalReceivers::None => None,
     };
     let how = StopRequest {
         mode: StopMode::Fast,
@@ -67,6 +72,20 @@ pub async fn prepare(
     // write meanwhile. (PG-049)
     if reason != HandoverReason::Shutdown {
         run_while_lease_renewed(context, ports.postgres.prepare_stop(&how)).await;
+    }
+    let checkpointed_at = ports.clock.now();
+    match reason {
+        // Clients have written during the checkpoint. (HA-827)
+        HandoverReason::Switchover => {
+            let wait = wait_for_backlogs(context, Occasion::Switchover);
+            run_while_lease_renewed(context, wait).await.unwrap_or(Ok(()))?;
+        }
+        // The agent ends, whatever is still behind. (HA-828)
+        HandoverReason::Shutdown => {
+            let wait = wait_for_backlogs(context, Occasion::Shutdown);
+            let _ = run_while_lease_renewed(context, wait).await;
+        }
+        HandoverReason::Failover => {}
     }
     // Only now: a checkpoint may take minutes, and clients would wait for it.
     let HandoverAnnouncement { id, at, reason: why } = announcement;
@@ -90,7 +109,7 @@ pub async fn prepare(
         ports.routers.announce(None);
         return Err("no member can take over any more".into());
     }
-    Ok(immediate_at.map(|at| at.plus(paused_at.since(announced_at))))
+    Ok(immediate_at.map(|at| at.plus(paused_at.since(checkpointed_at))))
 }
 
 /// Time in milliseconds that the routers have before an upgrade. Writes are down for seconds then, so it does not depend on

@@ -10,6 +10,7 @@ mod cluster_demotion;
 pub mod context;
 mod delta_copy;
 pub mod demotion;
+pub mod preparation;
 mod reinitialize;
 mod restart;
 mod restore;

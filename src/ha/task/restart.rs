@@ -1,7 +1,9 @@
 //! Restarts PostgreSQL for an operator. (PG-060)
 
 use crate::member_record;
+use crate::rules::preparation::Occasion;
 use crate::task::context::TaskContext;
+use crate::task::preparation::{shorten_recovery, wait_for_backlogs};
 use crate::task::stop::{fast_stop_without_successor, stop_server};
 use hathi_dcs::{Deadline, State};
 use hathi_model::effects::{StartMode, StartOutcome, StopRequest};
@@ -20,12 +22,16 @@ pub async fn run(context: &TaskContext, how: StartMode, timeout_ms: u64) -> Task
     let primary = how == StartMode::AsPrimary;
     if !primary {
         member_record::withdraw_from_sync(ports).await; // HA-197
+        shorten_recovery(ports, ports.configuration.settings().catch_up_timeout_ms).await;
     }
     // PostgreSQL serves clients until the stop begins. A checkpoint before that makes the stop short.
     // (PG-042)
     let by = Deadline(ports.clock.now().plus(CHECKPOINT_LIMIT_MS));
     // If the checkpoint fails, PostgreSQL is restarted all the same. (PG-466)
     let _ = ports.postgres.checkpoint(by).await;
+    if primary && let Err(why) = wait_for_backlogs(context, Occasion::Restart).await {
+        return TaskOutcome::Failed(why); // HA-828
+    }
     ports.postgres.set_state(State::Restarting);
     let stop = StopRequest { checkpoint: true, ..fast_stop_without_successor() };
     if let Err(why) = stop_server(ports, stop).await {

@@ -68,6 +68,7 @@ pub enum Effect {
     /// By a reload.
     Follow(Option<Text>),
     Detach,
+    EndReplayConflicts,
     /// `None`: the names of the user.
     SetSyncNames(Option<Text>),
     AskHistory(Text),

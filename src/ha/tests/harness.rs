@@ -90,6 +90,7 @@ pub struct TestWorld {
     /// The history file of the next timeline exists in pg_wal.
     pub next_history: bool,
     pub archives: bool,
+    pub is_archiver_failing: bool,
     pub waits_for: Option<String>,
     /// What another writer puts into the key `operation` just before this member's next write of it.
     pub operation_of_another: Option<Stored<Map<String, Value>>>,
@@ -357,6 +358,7 @@ impl Scenario {
             remote: None,
             next_history: false,
             archives: false,
+            is_archiver_failing: false,
             waits_for: None,
             operation_of_another: None,
             released: None,
@@ -1021,6 +1023,14 @@ impl Postgres for TestPorts {
 
     async fn archives(&self, _: Deadline) -> bool {
         self.with(|script| script.archives)
+    }
+
+    async fn is_archiver_failing(&self, _: Deadline) -> bool {
+        self.with(|script| script.is_archiver_failing)
+    }
+
+    async fn end_replay_conflicts(&self, _: Deadline) {
+        self.note(Effect::EndReplayConflicts);
     }
 
     async fn archive_shutdown_checkpoint(&self, _: Deadline) -> Result<(), PgError> {

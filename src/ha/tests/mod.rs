@@ -23,6 +23,7 @@ mod name;
 mod outdated_dcs;
 pub mod page;
 mod pause;
+mod preparation;
 mod recordings;
 mod requests;
 mod restore;

@@ -239,6 +239,13 @@ settings! {
                 "seconds, with fractions | | at once | The time that a switchover waits for \
                  [routers](../balancers.md) that pause their clients, at most 10. | no such key.";
         }
+        /// Milliseconds that a planned stop of the primary waits for what is behind; 0: it does not wait. (CFG-775)
+        catch_up_timeout_ms: u64 = milliseconds(0..=3_600_000) {
+            "catch_up_timeout" = 45 =>
+                "seconds, with fractions | | at once | The time for which a switchover or a restart \
+                 [waits](../switchover.md#what-a-switchover-waits-for) for standbys, the archiver and consumers, at \
+                 most 3600. With 0 it does not wait, and is not refused for a backlog. | no such key.";
+        }
         /// The number of timelines kept in `history`; 0: all. (CFG-265)
         max_timelines_history: u32 = number {
             "max_timelines_history" = 0 =>

@@ -22,6 +22,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::process::Command;
 
+/// Returns true if PostgreSQL's own archiver does not advance, and otherwise false or null. (PG-710)
+pub(crate) const IS_FAILING_QUERY: &str = "\
+SELECT last_failed_time > greatest(last_archived_time, pg_postmaster_start_time())
+ OR concat(current_setting('archive_command'), current_setting('archive_library', true)) = ''
+FROM pg_stat_archiver";
+
 /// Time limit in milliseconds for one file.
 const COMMAND_LIMIT_MS: u64 = 600_000;
 /// Pause before the next attempt: the first, and the longest.

@@ -198,7 +198,7 @@ impl StopWatcher {
     fn is_ended_early(&self, process: &RemainingProcess, waited_ms: u64) -> bool {
         waited_ms >= HANDOVER_DELAY_MS
             && self.phase == StopPhase::Senders
-            && matches!(self.receivers, WalReceivers::Successors(_))
+            && matches!(self.receivers, WalReceivers::Successors(_) | WalReceivers::AllStandbys)
             && self.clients_by_pid.get(&process.id.pid).is_some_and(|user| !user.is_replica)
     }
 
@@ -259,7 +259,8 @@ impl StopWatcher {
                 !self.has_sent_all_wal(process, remaining)
                     && (!is_successor(user) || another_has_everything)
             }
-            (WalReceivers::Successors(_), None) | (WalReceivers::All, _) => false,
+            (WalReceivers::Successors(_), None)
+            | (WalReceivers::All | WalReceivers::AllStandbys, _) => false,
         }
     }
 
@@ -271,7 +272,7 @@ impl StopWatcher {
             return false;
         }
         match &self.receivers {
-            WalReceivers::All => false,
+            WalReceivers::All | WalReceivers::AllStandbys => false,
             WalReceivers::None => self.restarts,
             WalReceivers::Successors(successors) => remaining.iter().any(|process| {
                 let user = self.clients_by_pid.get(&process.id.pid);
@@ -442,6 +443,8 @@ mod tests {
             (switchover(), 77, 1_000, false),
             (WalReceivers::None, 3, 1_000, false),
             (WalReceivers::All, 3, 1_000, false),
+            (WalReceivers::AllStandbys, 3, 100, true),
+            (WalReceivers::AllStandbys, 2, 1_000, false),
         ] {
             let stop = stop(receivers, false, StopPhase::Senders);
             let is_ended = stop.is_ended_early(&remaining_process(pid, "walsender", 0), waited_ms);

@@ -68,6 +68,24 @@ pub struct HandoverAnnouncement {
     pub at: String,
 }
 
+/// What a member does before a planned stop, while its PostgreSQL still serves. (HA-825)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Preparation {
+    /// On the leader: what it waits for, in words for an operator.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub behind: Vec<String>,
+    /// On the leader: the standbys whose replay it waits for. (HA-824)
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub standbys: Vec<MemberName>,
+    /// On the leader: why it has given up a switchover a moment ago. (REST-795)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<String>,
+    /// On a standby: it asks the leader for a checkpoint after this position. (HA-829)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint_after: Option<Lsn>,
+}
+
 /// The part of a member in fast failover. A member writes it unless `fast_failover` is off. (HA-420)
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -186,6 +204,9 @@ pub struct MemberData {
     /// Only hathi writes this: its part in the last planned change of the leader. (REST-504)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub handover: Option<HandoverPart>,
+    /// Only hathi writes this, while the member prepares a planned stop. (HA-825)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preparation: Option<Preparation>,
     /// Only hathi writes this: the member takes part in fast failover. (HA-420)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fast_failover: Option<FastFailoverRecord>,
@@ -245,6 +266,7 @@ impl MemberData {
             copies_slots: field(&map, "copies_slots").unwrap_or(false),
             copy_progress: field(&map, "copy_progress"),
             handover: field(&map, "handover"),
+            preparation: field(&map, "preparation"),
             fast_failover: field(&map, "fast_failover"),
             agent: field(&map, "agent"),
             reads_operation: field(&map, "reads_operation").unwrap_or(false),
