@@ -33,6 +33,7 @@ mod outage;
 mod passwords;
 mod pause;
 mod planned;
+mod preparation;
 mod problems;
 mod progress;
 mod reconnect;

@@ -38,6 +38,8 @@ async fn a_standby_is_back_with_its_primary() {
 async fn a_promotion_does_not_wait_for_the_next_attempt_to_stream() {
     let mut options = options(Store::Etcd { members: 1 });
     options.nodes = 2;
+    // The switchover would wait for the startup process.
+    options.dcs["catch_up_timeout"] = json!(0);
     let cluster = Cluster::start(options).await;
     let leader = cluster.healthy().await;
     let (primary, standby) = (&cluster.nodes[leader], &cluster.nodes[1 - leader]);

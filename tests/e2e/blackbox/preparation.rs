@@ -1,0 +1,85 @@
+//! A planned stop waits for what is behind, while the primary still serves.
+
+use super::faults::{all_are_synchronous, execute, has_marks, leads, mark, prepare, start};
+use super::problems::shows;
+use hathi_test_support::process::{pause_pid, signal_pid};
+use hathi_test_support::{Cluster, sql};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+async fn two_nodes(dcs: Value) -> Cluster {
+    let mut cluster = prepare(2, dcs).await;
+    start(&mut cluster).await;
+    has_marks(&cluster, 1, "first").await;
+    cluster
+}
+
+async fn switch_over(cluster: &Cluster) {
+    let order = json!({"leader": cluster.nodes[0].name, "candidate": cluster.nodes[1].name});
+    let answer = cluster.send(0, "POST", "/switchover", order).await.expect("an answer");
+    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    leads(cluster, 1).await;
+}
+
+/// PostgreSQL would let the report hold the replay for an hour.
+///
+/// Proves HA-821 and HA-824 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_report_is_ended_before_the_cut() {
+    let parameters = json!({"max_standby_streaming_delay": -1});
+    let cluster =
+        two_nodes(json!({"catch_up_timeout": 100, "postgresql": {"parameters": parameters}})).await;
+    let report = sql::query(cluster.nodes[1].pg(), "SELECT pg_sleep(3600) FROM marks");
+    let operator = async {
+        let count = "SELECT count(*) FROM pg_stat_activity WHERE";
+        shows(&cluster, 1, &format!("{count} wait_event = 'PgSleep'"), "1").await;
+        execute(&cluster, 0, "ALTER TABLE marks ADD COLUMN note text").await;
+        mark(&cluster, 0, "second").await;
+        let is_held = format!("{count} backend_type = 'startup' AND wait_event_type = 'Lock'");
+        shows(&cluster, 1, &is_held, "1").await;
+        switch_over(&cluster).await;
+    };
+    let (report, ()) = tokio::join!(report, operator);
+    assert!(report.is_err(), "the report was ended");
+    cluster.logged(1, "the leader waits for my replay").await;
+    has_marks(&cluster, 1, "first second").await;
+}
+
+/// Proves CTL-820, and HA-822 and REST-795 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refusal_names_the_backlog_and_changes_nothing() {
+    let cluster = two_nodes(json!({"catch_up_timeout": 8})).await;
+    let startup = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'";
+    let startup = sql::value(cluster.nodes[1].pg(), startup).await.expect("a process");
+    let (startup, before) = (startup.parse().expect("a pid"), cluster.nodes[0].postmaster());
+    pause_pid(startup);
+    execute(&cluster, 0, "CREATE TABLE bulk AS SELECT generate_series(1, 50000)").await;
+    let (code, said) = cluster.run_ctl(0, "switchover --force").await;
+    signal_pid(startup, Signal::CONT);
+    assert_eq!(code, 1, "{said}\n{}", cluster.report());
+    assert!(said.contains("still serves, and waits: node2 has"), "{said}");
+    assert!(said.contains("of WAL to replay: that did not catch up in time"), "{said}");
+    assert_eq!(cluster.nodes[0].postmaster(), before);
+    mark(&cluster, 0, "second").await;
+    has_marks(&cluster, 1, "first second").await;
+    switch_over(&cluster).await;
+}
+
+/// Proves HA-829 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_standby_restarts_from_a_new_checkpoint() {
+    let dcs = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
+    let mut cluster = prepare(2, dcs).await;
+    cluster.change_file(0, |file| file["postgresql"]["parameters"]["max_wal_size"] = json!("1GB"));
+    start(&mut cluster).await;
+    all_are_synchronous(&cluster).await;
+    let bulk = "CREATE TABLE bulk AS SELECT repeat('x', 900) FROM generate_series(1, 50000)";
+    execute(&cluster, 0, bulk).await;
+    let end = sql::value(cluster.nodes[0].pg(), "SELECT pg_current_wal_flush_lsn()").await;
+    let end = end.expect("a position");
+    let answer = cluster.send(1, "POST", "/restart", json!({})).await.expect("an answer");
+    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    let is_later = format!("SELECT redo_lsn >= '{end}' FROM pg_control_checkpoint()");
+    let is_later = sql::value(cluster.nodes[1].pg(), &is_later).await;
+    assert_eq!(is_later.as_deref(), Ok("t"), "{}", cluster.report());
+}
