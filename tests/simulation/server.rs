@@ -101,6 +101,8 @@ pub struct Server {
     pub replay_lag: u64,
     /// The primary that still shows a WAL sender for this standby, and the position in it. That sender has the slot.
     pub dead_sender: Option<(usize, u64)>,
+    /// Its primary sees a backlog in its replay until this time. (HA-820)
+    pub backlog_until: u64,
 }
 
 impl Server {

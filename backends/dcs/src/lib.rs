@@ -78,7 +78,7 @@ pub use error::{DcsError, with_causes};
 pub use names::{Lsn, MemberName, Scope, SystemId, Timeline, Version};
 pub use records::{
     AgentId, CopyProgress, CopyStep, ExternalVoter, Failover, Failsafe, FastFailoverRecord,
-    HandoverAnnouncement, HandoverPart, History, HistoryEntry, MemberData, PendingChange, Record,
+    HandoverAnnouncement, HandoverPart, History, HistoryEntry, MemberData, PendingChange, Preparation, Record,
     Removal, Role, State, Status, StoreRecord, StoreServer, SyncState, Voters,
 };
 pub use secret::Secret;

@@ -20,7 +20,7 @@ pub use failsafe::Failsafe;
 pub use history::{History, HistoryEntry};
 pub use member::{
     AgentId, CopyProgress, CopyStep, ExternalVoter, FastFailoverRecord, HandoverAnnouncement,
-    HandoverPart, MemberData, PendingChange,
+    HandoverPart, MemberData, PendingChange, Preparation,
 };
 pub use removal::Removal;
 pub use state::{Role, State};

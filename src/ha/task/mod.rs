@@ -11,6 +11,7 @@ pub mod context;
 mod delta_copy;
 pub mod demotion;
 mod prewarm;
+pub mod preparation;
 mod reinitialize;
 mod restart;
 mod restore;

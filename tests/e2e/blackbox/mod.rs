@@ -34,6 +34,7 @@ mod passwords;
 mod pause;
 mod planned;
 mod prewarm;
+mod preparation;
 mod problems;
 mod progress;
 mod reconnect;
