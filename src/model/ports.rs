@@ -286,6 +286,10 @@ pub trait Postgres: Send + Sync {
     /// The receiver may still confirm commits. Ask again.
     async fn detach(&self, by: Deadline) -> Result<(), PgError>;
 
+    /// Ends the sessions that hold the replay of this standby now. It is one check, and a later record may have other
+    /// holders. (PG-729)
+    async fn end_replay_conflicts(&self, _by: Deadline) {}
+
     /// Applies `synchronous_standby_names`, and keeps it through every later reload; `None`: the
     /// user's own value again. `Ok`: every process has been told, and on a primary new WAL was
     /// written, so that standbys confirm soon. Only an observation shows whether commits wait for

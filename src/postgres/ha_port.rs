@@ -76,6 +76,10 @@ impl Postgres for LocalPostgres {
         with_deadline("detach", by, self.follower.detach(by)).await
     }
 
+    async fn end_replay_conflicts(&self, by: Deadline) {
+        self.supervisor.end_blocking_sessions("the preparation", by).await;
+    }
+
     async fn set_sync_names(&self, names: Option<&str>, by: Deadline) -> Result<(), PgError> {
         with_deadline(
             "synchronous_standby_names",

@@ -310,6 +310,7 @@ recorded_port! {
         follow_change(upstream: Option<&Upstream>, by: Deadline) -> FollowChange;
         follow_by_reload(upstream: Option<&Upstream>, by: Deadline) -> Result<(), PgError>;
         detach(by: Deadline) -> Result<(), PgError>;
+        end_replay_conflicts(by: Deadline);
         set_sync_names(names: Option<&str>, by: Deadline) -> Result<(), PgError>;
         set_slots(plan: &SlotPlan, by: Deadline) -> Result<(), PgError>;
         read_logical_slots(source: &Upstream, names: &[String]) -> Result<SlotFiles, PgError>;

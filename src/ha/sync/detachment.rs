@@ -18,7 +18,7 @@ use hathi_model::observation::{ServerStatus, WalEnd};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Time limits in milliseconds: for the answer that makes it needless to detach, for the answers of the voters, and for
-/// the end of the WAL receiver. The last one includes the time that sessions get before they are ended. (PG-546)
+/// the end of the WAL receiver. The last one includes the end of the sessions that hold the replay. (PG-546)
 const PRIMARY_LIMIT_MS: u64 = 300;
 const VOTERS_LIMIT_MS: u64 = 1_000;
 const DETACH_LIMIT_MS: u64 = 3_000;

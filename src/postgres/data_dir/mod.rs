@@ -16,6 +16,7 @@ pub mod preflight;
 pub mod preserved_files;
 pub mod restore_progress;
 pub mod second_copy;
+pub(crate) mod spare_wal;
 pub mod start_requirements;
 pub mod unfinished_rewind;
 pub mod upgraded_data;

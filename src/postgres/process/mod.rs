@@ -3,6 +3,7 @@
 pub mod archive_catch_up;
 mod archive_probe;
 pub mod archiver;
+mod before_promotion;
 pub mod left_behind;
 pub mod listen_addresses;
 pub mod promote;

@@ -50,6 +50,7 @@ impl Promoter {
             self.complete_promotion();
             return Ok(());
         }
+        self.prepare_promotion(&postmaster, by).await?;
         let settings = self.server.settings();
         let file = settings.data_dir.join("promote");
         try_blocking(OPERATION, move || create_signal_file(&file)).await?;

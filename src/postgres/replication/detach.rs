@@ -4,10 +4,10 @@
 //! While a report, a pause or a delay holds the replay, the receiver goes on confirming.
 
 use crate::blocking::run_blocking;
+use crate::config::files::withheld_archive::WithheldUntil;
 use crate::replication::follow::Follower;
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
-use hathi_model::observation::ServerStatus;
 use hathi_pgclient::session::SqlError;
 use hathi_process::ProcessId;
 use rustix::process::Signal;
@@ -21,8 +21,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const QUERY_LIMIT_MS: u64 = 500;
 /// Number of times that the startup process has to answer a signal, where no query can tell what it does.
 const QUIET_ROUNDS: u32 = 3;
-/// Time in milliseconds after which a standby that does not stream gets its archive back.
-const STREAM_LIMIT_MS: u64 = 5_000;
 
 /// Shows whether the startup process sleeps at a place where it reads the configuration before it starts a receiver, and
 /// how far the replay is. It also reads the configuration before each record. No row: an upstream is still configured.
@@ -40,6 +38,7 @@ const RECEIVER_QUERY: &str =
 impl Follower {
     /// Returns when the receiver is gone and cannot return. The caller limits the time.
     pub(crate) async fn detach(self: &Arc<Self>, by: Deadline) -> Result<(), PgError> {
+        self.config_files.withhold_archive(WithheldUntil::Replayed).await; // PG-732
         self.reload_to_follow(None).await?;
         self.is_detached.store(true, Ordering::Release);
         let postmaster = self
@@ -67,6 +66,7 @@ impl Follower {
             result = end_receiver => result?,
             never = self.supervisor.end_replay_conflicts("the end of the stream") => match never {},
         }
+        self.supervisor.spawn_end_of_conflicts("the failover");
         self.monitor.expire_row();
         Ok(())
     }
@@ -121,36 +121,5 @@ impl Follower {
             tokio::time::sleep(3 * POLL_INTERVAL).await;
         }
         Ok(())
-    }
-
-    /// Leaves `restore_command` out of the next configurations, until the standby streams a later timeline. (PG-701)
-    ///
-    /// The former primary may have archived the segment in which the timelines part. A standby asks the archive before the
-    /// stream, and would replay that segment to its end.
-    pub(crate) fn withhold_archive(self: &Arc<Self>) {
-        let Some(row) = self.monitor.last_known().row.filter(|row| !row.restore_command.is_empty())
-        else {
-            return;
-        };
-        // PostgreSQL 13 reads the command only at its start.
-        let (ServerStatus::Standby(before), 140_000..) = (row.server, row.details.server_version)
-        else {
-            return;
-        };
-        self.config_files.is_archive_withheld.store(true, Ordering::Release);
-        let follower = self.clone();
-        tokio::spawn(async move {
-            let by = Deadline::in_ms(STREAM_LIMIT_MS);
-            while !by.left().is_zero() {
-                tokio::time::sleep(10 * POLL_INTERVAL).await;
-                let row = follower.monitor.query_row(by).await;
-                if row.is_ok_and(|row| row.received_timeline > Some(before.timeline)) {
-                    break;
-                }
-            }
-            follower.config_files.is_archive_withheld.store(false, Ordering::Release);
-            follower.server.mark_settings_due();
-            follower.config_files.apply_due_settings();
-        });
     }
 }

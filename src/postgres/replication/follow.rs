@@ -4,9 +4,11 @@ use crate::blocking::run_blocking;
 use crate::callbacks::CallbackRunner;
 use crate::config::file_operations::write_signal_files;
 use crate::config::files::ConfigFiles;
+use crate::config::files::withheld_archive::WithheldUntil;
 use crate::config::postgresql_conf::{RecoverySettings, recovery_parameters, written_recovery};
 use crate::data_dir::directory::{DataDirectory, MAX_AGE_IN_CYCLE};
 use crate::observer::Observer;
+use crate::process::stop_watcher::TOLERATED_DELAY_MS;
 use crate::process::supervisor::Supervisor;
 use crate::sql::monitor::Monitor;
 use crate::sql::monitoring::MonitoringRow;
@@ -139,8 +141,11 @@ impl Follower {
             && !is_repeated
             && former.zip(next).is_some_and(|(a, b)| (a.host, a.port) != (b.host, b.port));
         let receiver = if leaves { self.supervisor.wal_receiver().await } else { None };
-        if upstream.is_some() && self.is_detached.swap(false, Ordering::AcqRel) {
-            self.withhold_archive();
+        let was_detached = upstream.is_some() && self.is_detached.swap(false, Ordering::AcqRel);
+        if was_detached {
+            self.config_files.withhold_archive(WithheldUntil::LaterTimeline).await;
+        } else if leaves {
+            self.config_files.withhold_archive(WithheldUntil::Replayed).await; // PG-732
         }
         self.config_files.change_recovery(recovery).await?;
         self.monitor.expire_row();
@@ -150,7 +155,7 @@ impl Follower {
         } else {
             self.config_files.reload().await?;
         }
-        if leaves {
+        if leaves || was_detached {
             tokio::spawn(self.clone().finish_upstream_change(receiver));
         }
         Ok(())
@@ -160,14 +165,14 @@ impl Follower {
     /// then the receiver `former` goes on confirming commits to the former leader, and none are confirmed to the new one.
     /// (PG-654)
     async fn finish_upstream_change(self: Arc<Self>, former: Option<ProcessId>) {
-        if let Some(former) = former {
-            // A replay that is at rest replaces the receiver itself, and without a pause.
-            tokio::time::sleep(2 * RECEIVER_POLL).await;
-            hathi_process::kill(former, Signal::TERM);
-        }
         let (wanted, postmaster) =
             (self.config_files.recovery(), self.supervisor.postmaster().map(|it| it.id));
         let changed = async {
+            if let Some(former) = former {
+                // A replay that is at rest replaces the receiver itself, and without a pause.
+                tokio::time::sleep(2 * RECEIVER_POLL).await;
+                hathi_process::kill(former, Signal::TERM);
+            }
             let is_wanted = || {
                 self.config_files.recovery() == wanted
                     && self.supervisor.postmaster().map(|it| it.id) == postmaster
@@ -178,9 +183,16 @@ impl Follower {
                 tokio::time::sleep(RECEIVER_POLL).await;
             }
         };
+        let end_conflicts = async {
+            if !self.server.settings().synchronous {
+                // No commit waits for this standby.
+                tokio::time::sleep(Duration::from_millis(TOLERATED_DELAY_MS)).await;
+            }
+            self.supervisor.end_replay_conflicts("the change of the upstream").await
+        };
         tokio::select! {
             _ = tokio::time::timeout(UPSTREAM_CHANGE_LIMIT, changed) => {}
-            never = self.supervisor.end_replay_conflicts("the change of the upstream") => match never {},
+            never = end_conflicts => match never {},
         }
     }
 }

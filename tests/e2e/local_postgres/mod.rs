@@ -11,6 +11,7 @@ mod monitoring;
 mod new;
 mod node;
 mod releases;
+mod replay;
 mod restore;
 mod rewinds;
 mod roles;

@@ -198,7 +198,7 @@ impl Node {
         self.try_client().await.unwrap()
     }
 
-    async fn try_client(&self) -> Result<tokio_postgres::Client, tokio_postgres::Error> {
+    pub async fn try_client(&self) -> Result<tokio_postgres::Client, tokio_postgres::Error> {
         let settings = self.pg.settings();
         let mut config = tokio_postgres::Config::new();
         config.host("127.0.0.1").port(settings.port).user("postgres").password("dummy-super");

@@ -6,6 +6,7 @@ pub mod passfile;
 pub mod start_record;
 pub mod synchronized_standby_slots;
 pub mod synchronous_standby_names;
+pub(crate) mod withheld_archive;
 
 use crate::blocking::run_blocking;
 use crate::callbacks::{CallbackAction, CallbackRunner};
@@ -44,7 +45,7 @@ pub struct ConfigFiles {
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) parameter_checker: Arc<ParameterChecker>,
     pub(crate) commit_wait: Arc<CommitWait>,
-    /// `restore_command` is left out of the configuration for a moment. (PG-701)
+    /// `restore_command` is left out of the configuration for a moment. (PG-701, PG-730)
     pub(crate) is_archive_withheld: AtomicBool,
     /// pg_hba.conf admits only standbys for a moment. (PG-834)
     pub(crate) has_client_lockout: AtomicBool,
@@ -62,6 +63,8 @@ pub(crate) struct FilesMemory {
     synchronized_slots: Mutex<SynchronizedSlots>,
     /// An operator has asked for a reload, and the server has not got it yet.
     is_reload_requested: AtomicBool,
+    /// Number of times that the archive was withheld.
+    withholdings: Mutex<u64>,
 }
 
 impl ConfigFiles {
@@ -183,7 +186,9 @@ impl ConfigFiles {
         }
         let text = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
         let auto_conf = text(&settings.data_dir.join("postgresql.auto.conf"));
-        RecoverySettings::Explicit(given_recovery(&text(&settings.config_file()), &auto_conf))
+        let mut given = given_recovery(&text(&settings.config_file()), &auto_conf);
+        self.align_restore_command(settings, &mut given);
+        RecoverySettings::Explicit(given)
     }
 
     /// Sends SIGHUP and runs the callback. (PG-062)

@@ -1,11 +1,13 @@
 //! Tracks the postmaster from its start to its end, and opens connections to it.
 
 pub mod consistency;
+mod replay;
 pub mod replay_conflicts;
 
 use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
 use crate::data_dir::directory::DataDirectory;
+use crate::data_dir::spare_wal;
 use crate::process::{spawn, stale_locks};
 use crate::sql::session::MonitoringSession;
 use crate::state::ServerState;
@@ -117,6 +119,7 @@ impl Supervisor {
             postmaster
         };
         (self.hooks.on_postmaster)(Some(id));
+        spare_wal::delete_later(&self.server.settings().data_dir, postmaster.clone()); // PG-737
         let supervisor = self.clone();
         let watched = postmaster.clone();
         tokio::spawn(async move {
