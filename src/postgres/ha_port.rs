@@ -1,8 +1,8 @@
 //! Implements the HA core's port [`Postgres`] for [`LocalPostgres`].
 
 use crate::data_dir::cluster_notes::{OperationsNote, RECORDS_FILE, write_note};
-use crate::replication::prewarm;
 use crate::process::archiver::IS_FAILING_QUERY;
+use crate::replication::prewarm;
 use crate::server::LocalPostgres;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -76,6 +76,10 @@ impl Postgres for LocalPostgres {
 
     async fn detach(&self, by: Deadline) -> Result<(), PgError> {
         with_deadline("detach", by, self.follower.detach(by)).await
+    }
+
+    async fn end_replay_conflicts(&self, by: Deadline) {
+        self.supervisor.end_blocking_sessions("the preparation", by).await;
     }
 
     async fn set_sync_names(&self, names: Option<&str>, by: Deadline) -> Result<(), PgError> {
