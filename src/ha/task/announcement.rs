@@ -64,7 +64,7 @@ pub async fn prepare(
     };
     // Before the checkpoint, or the stop would have to write what clients change meanwhile. (HA-890)
     if reason == HandoverReason::Switchover {
-        run_while_lease_renewed(context, prewarm::warm_successors(context, &successors)).await;
+        run_while_lease_renewed(context, prewarm::warm_successors(context)).await;
     }
     let immediate_at = immediate_at.map(|at| at.plus(ports.clock.now().since(started_at)));
     let how = StopRequest {

@@ -3,7 +3,6 @@
 use crate::switchover::request;
 use crate::task::context::TaskContext;
 use hathi_dcs::{Deadline, Member};
-use hathi_model::effects::WalReceivers;
 use hathi_model::upstream::Upstream;
 
 /// Time in milliseconds by which this may delay a switchover.
@@ -11,18 +10,11 @@ const PREWARM_LIMIT_MS: u64 = 10_000;
 
 /// Loads this server's pages on each member that may take over. Only the election shows which one does, unless the
 /// operator has named it.
-pub async fn warm_successors(context: &TaskContext, successors: &WalReceivers) {
+pub async fn warm_successors(context: &TaskContext) {
     let (ports, view) = (&context.ports, &context.view);
-    let settings = ports.configuration.settings();
-    let site = view.pending_failover().and_then(|stored| stored.value.site.as_deref());
-    let may_take_over = |member: &&Member| {
-        if let WalReceivers::Successors(names) = successors {
-            return names.contains(&member.name);
-        }
-        member.name != settings.me && !member.data.nofailover() && request::is_in_site(member, site)
-    };
+    let names = request::possible_successors(&ports.configuration.settings(), view);
     let members: Vec<Upstream> =
-        view.members.iter().filter(may_take_over).filter_map(server_of).collect();
+        names.iter().filter_map(|name| server_of(view.member(name)?)).collect();
     let by = Deadline(ports.clock.now().plus(PREWARM_LIMIT_MS));
     ports.postgres.prewarm(&members, by).await;
 }
