@@ -21,6 +21,8 @@ pub struct RequestWait {
     /// The last attempt to write the request, or else `since`.
     pub written_at: Millis,
     pub backlogs: Backlogs,
+    /// Nothing was behind, and the request was rewritten for the demotion. The cycle that follows at once would see no pace.
+    pub has_caught_up: bool,
     /// What the member record shows.
     pub shown: Option<Preparation>,
 }
@@ -34,6 +36,7 @@ impl RequestWait {
             checked_at: now,
             written_at: now,
             backlogs: Backlogs::default(),
+            has_caught_up: false,
             shown: None,
         }
     }

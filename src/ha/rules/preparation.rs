@@ -13,6 +13,9 @@ use std::fmt;
 
 /// Work is not behind if its pace finishes the rest in this time, in milliseconds.
 const REST_MS: u64 = 150;
+/// The same for a backlog that has not shrunk for [`STEADY_MS`]. A slow disk or link causes one, and no wait removes it.
+const STEADY_REST_MS: u64 = 1_000;
+const STEADY_MS: u64 = 2_000;
 /// A backlog in bytes that is not worth a wait, unless it stands still.
 pub const SMALL_BYTES: u64 = 1 << 20;
 /// The WAL in bytes that may be on its way to a standby.
@@ -81,13 +84,16 @@ pub struct Backlog {
 
 impl Backlog {
     fn next(before: Option<&Self>, (work, position, bytes): Sample, now: Millis) -> Self {
+        let is_steady = before.is_some_and(|before| now.since(before.least.1) >= STEADY_MS);
+        let rest_ms = if is_steady { STEADY_REST_MS } else { REST_MS };
         let keeps_up = before.is_some_and(|before| {
             let advance = position.0.saturating_sub(before.position.0);
             let elapsed_ms = now.since(before.moved_at).max(1);
-            bytes.saturating_mul(elapsed_ms) <= advance.saturating_mul(REST_MS)
+            bytes.saturating_mul(elapsed_ms) <= advance.saturating_mul(rest_ms)
         });
         let stands = before.filter(|before| bytes > 0 && before.position == position);
-        let loses = before.filter(|before| before.is_behind && bytes >= before.least.0);
+        let goes_on = |before: &Self| before.is_behind || (is_steady && keeps_up);
+        let loses = before.filter(|before| goes_on(before) && bytes >= before.least.0);
         Self {
             work,
             bytes,
@@ -296,6 +302,21 @@ mod tests {
             assert_eq!(before.is_behind, first.1 > 0, "{what}");
             let after = Backlog::next(Some(&before), sample(second), Millis(100));
             assert_eq!(after.is_behind, is_behind, "{what}");
+        }
+    }
+
+    /// Proves HA-820 (a steady backlog).
+    #[test]
+    fn a_short_backlog_that_keeps_its_size_is_accepted() {
+        // The work advances by a byte in a millisecond.
+        for (bytes, last_behind_ms) in [(100, 0), (600, 1_500), (5_000, 4_000)] {
+            let mut before: Option<Backlog> = None;
+            for ms in (0..=4_000).step_by(500) {
+                let now =
+                    Backlog::next(before.as_ref(), (Work::Archive, Lsn(ms), bytes), Millis(ms));
+                assert_eq!(now.is_behind, ms <= last_behind_ms, "{bytes} bytes after {ms} ms");
+                before = Some(now);
+            }
         }
     }
 }

@@ -87,7 +87,7 @@ async fn judge(
     let (request, now) = (&stored.value, cycle.now());
     let (settings, view) = (cycle.settings.clone(), cycle.view.clone());
     let is_urgent = request::is_manual_failover(request);
-    let limit_ms = if is_urgent { 0 } else { settings.catch_up_timeout_ms };
+    let limit_ms = if is_urgent || wait.has_caught_up { 0 } else { settings.catch_up_timeout_ms };
     if limit_ms == 0 {
         wait.backlogs = Backlogs::default();
     } else {
@@ -169,6 +169,7 @@ async fn judge(
     if binding != *request {
         let is_needed = request.scheduled_at.is_some() || successors.iter().any(would_be_refused);
         let is_written = rewrite(cycle, wait, stored, binding).await;
+        wait.has_caught_up |= is_written;
         if is_written || is_needed {
             let pause_ms = if is_written { 0 } else { failover_slots::RECHECK_INTERVAL_MS };
             cycle.wake_at(cycle.now().plus(pause_ms));
