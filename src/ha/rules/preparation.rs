@@ -134,14 +134,14 @@ type Sample = (Work, Lsn, u64);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backlogs {
     all: Vec<Backlog>,
-    /// A backlog of at most this size counts as none.
-    ignored_bytes: u64,
+    /// Neither backlogs up to [`SMALL_BYTES`] nor optional work count.
+    is_hurried: bool,
     observed_at: Millis,
 }
 
 impl Backlogs {
-    pub fn ignoring(ignored_bytes: u64) -> Self {
-        Self { ignored_bytes, ..Self::default() }
+    pub fn new(is_hurried: bool) -> Self {
+        Self { is_hurried, ..Self::default() }
     }
 
     /// Takes in an observation. What was behind stays so while the server does not answer. (HA-820)
@@ -154,7 +154,7 @@ impl Backlogs {
         };
         let next = |(work, position, bytes): Sample| {
             let before = self.all.iter().find(|before| before.work == work);
-            let bytes = if bytes > self.ignored_bytes { bytes } else { 0 };
+            let bytes = if self.is_hurried && bytes <= SMALL_BYTES { 0 } else { bytes };
             Backlog::next(before, (work, position, bytes), now)
         };
         self.all = samples.into_iter().map(next).collect();
@@ -214,8 +214,8 @@ impl Backlogs {
         let is_awaited = |backlog: &&Backlog| {
             let idle_ms = self.observed_at.since(backlog.least.1);
             let is_worth_it = |patience_ms: u64| idle_ms < patience_ms && left_ms > LAST_PART_MS;
-            backlog.is_behind
-                && need(backlog).is_some_and(|need| need.patience_ms().is_none_or(is_worth_it))
+            let need = need(backlog).filter(|need| !self.is_hurried || *need != Need::Optional);
+            backlog.is_behind && need.is_some_and(|need| need.patience_ms().is_none_or(is_worth_it))
         };
         self.all.iter().filter(is_awaited).cloned().collect()
     }

@@ -46,11 +46,11 @@ pub async fn wait_for_backlogs(context: &TaskContext, occasion: Occasion) -> Res
     let ports = &context.ports;
     let settings = ports.configuration.settings();
     let configured_ms = settings.catch_up_timeout_ms;
-    // A switchover has waited for small backlogs before, and the standbys of an agent that ends may be stopping too.
-    let (limit_ms, ignored_bytes) = match occasion {
-        Occasion::Switchover => (configured_ms.min(AFTER_CHECKPOINT_LIMIT_MS), SMALL_BYTES),
-        Occasion::Shutdown => (configured_ms.min(SHUTDOWN_LIMIT_MS), SMALL_BYTES),
-        Occasion::Restart => (configured_ms, 0),
+    // A switchover has waited before, and its checkpoint gets old. The standbys of an agent that ends may be stopping too.
+    let (limit_ms, is_hurried) = match occasion {
+        Occasion::Switchover => (configured_ms.min(AFTER_CHECKPOINT_LIMIT_MS), true),
+        Occasion::Shutdown => (configured_ms.min(SHUTDOWN_LIMIT_MS), true),
+        Occasion::Restart => (configured_ms, false),
     };
     if limit_ms == 0 {
         return Ok(());
@@ -61,7 +61,7 @@ pub async fn wait_for_backlogs(context: &TaskContext, occasion: Occasion) -> Res
         }
         Occasion::Restart => Vec::new(),
     };
-    let (mut view, mut backlogs) = (context.view.clone(), Backlogs::ignoring(ignored_bytes));
+    let (mut view, mut backlogs) = (context.view.clone(), Backlogs::new(is_hurried));
     let (since, mut is_shown) = (ports.clock.now(), false);
     let result = loop {
         let pg = ports.postgres.observe(query_deadline(ports)).await;

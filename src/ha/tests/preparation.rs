@@ -225,6 +225,13 @@ fn a_backlog_from_the_time_of_the_checkpoint_is_waited_for() {
     let (outcome, done) = scene(|_| {}).perform(GRACEFUL);
     assert!(outcome.failure().is_some_and(|why| why.starts_with("b has 40 MB")), "{outcome:?}");
     assert!(!done.has(like!(Announce(..) | Stop(..))), "{done:?}");
+
+    let mut scene = asked(with_backlogs(0, 0), TO_B).set(|script| {
+        script.pg.storage.archive = ArchiveProgress::Before(Lsn(MB));
+        script.sleeps = Some(|_| {});
+    });
+    let (outcome, done) = scene.perform(GRACEFUL);
+    assert!(outcome == TaskOutcome::Done && !done.publishes("the archiver"), "{done:?}");
 }
 
 /// Proves HA-828: a restart is refused, and the agent ends all the same.
