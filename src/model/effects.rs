@@ -33,8 +33,8 @@ pub struct StopRequest {
     pub mode: StopMode,
     /// Runs a CHECKPOINT first, so that the shutdown itself is short. (PG-042)
     pub checkpoint: bool,
-    /// The checkpoint and the script `before_stop` are done: [`Postgres::prepare_stop`] ran with this request. Also set
-    /// for a stop that must wait for neither.
+    /// The checkpoint and the script `before_stop` are done: [`Postgres::prepare_stop`] and the script ran with this
+    /// request. Also set for a stop that must wait for neither.
     ///
     /// [`Postgres::prepare_stop`]: crate::ports::Postgres::prepare_stop
     pub prepared: bool,

@@ -421,9 +421,12 @@ pub trait Postgres: Send + Sync {
     /// Starts PostgreSQL. `by` ends the waiting, not the server. (PG-020)
     async fn start(&self, how: StartMode, by: Deadline) -> Result<StartOutcome, PgError>;
 
-    /// Does what comes before the signal of this stop, while clients are still served: the checkpoint, and the
-    /// script `before_stop`. Errors are in the log and prevent no stop. (PG-042, PG-080)
+    /// Makes the checkpoint of this stop, while clients are still served. Errors are in the log and prevent no stop.
+    /// (PG-042)
     async fn prepare_stop(&self, how: &StopRequest);
+
+    /// Runs the script `before_stop` of this stop in the same way. (PG-080)
+    async fn before_stop(&self, how: &StopRequest);
 
     /// Stops PostgreSQL. The signal is sent even if the stream is not read. (PG-040 …)
     fn stop(&self, how: StopRequest) -> BoxStream<'static, StopProgress>;

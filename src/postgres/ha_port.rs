@@ -237,6 +237,13 @@ impl Postgres for LocalPostgres {
         }
     }
 
+    async fn before_stop(&self, how: &StopRequest) {
+        let _busy = self.server.mark_busy();
+        if let Some(postmaster) = self.supervisor.find_postmaster().await {
+            self.stopper.run_before_stop(how, &postmaster).await;
+        }
+    }
+
     fn stop(&self, how: StopRequest) -> BoxStream<'static, StopProgress> {
         self.stopper.stop_server(how)
     }

@@ -695,6 +695,8 @@ impl Postgres for AgentPorts {
     /// The checkpoint takes its time when the server is told to stop.
     async fn prepare_stop(&self, _: &StopRequest) {}
 
+    async fn before_stop(&self, _: &StopRequest) {}
+
     fn stop(&self, how: StopRequest) -> BoxStream<'static, StopProgress> {
         let (steps, stream) = mpsc::unbounded();
         self.state(State::Stopping);

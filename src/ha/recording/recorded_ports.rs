@@ -340,6 +340,7 @@ recorded_port! {
         clone_from(source: &Upstream, by: CloneMethod) -> Result<(), PgError>;
         start(how: StartMode, by: Deadline) -> Result<StartOutcome, PgError>;
         prepare_stop(how: &StopRequest);
+        before_stop(how: &StopRequest);
         pre_promote() -> Result<(), PgError>;
         promote(by: Deadline) -> Result<(), PgError>;
         recover_in_single_user_mode() -> Result<(), PgError>;

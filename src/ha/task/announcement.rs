@@ -93,6 +93,12 @@ pub async fn prepare(
         }
         HandoverReason::Failover => {}
     }
+    let immediate_at = immediate_at.map(|at| at.plus(ports.clock.now().since(checkpointed_at)));
+    // After the wait: the script may take the clients away, and a refusal would not bring them back. (HA-827)
+    if reason != HandoverReason::Shutdown {
+        let how = StopRequest { immediate_at, ..how };
+        run_while_lease_renewed(context, ports.postgres.before_stop(&how)).await;
+    }
     // Only now: a checkpoint may take minutes, and clients would wait for it.
     let HandoverAnnouncement { id, at, reason: why } = announcement;
     let announced = AnnouncedHandover { id, at, reason: why, from: settings.me.clone(), to };
@@ -115,7 +121,7 @@ pub async fn prepare(
         ports.routers.announce(None);
         return Err("no member can take over any more".into());
     }
-    Ok(immediate_at.map(|at| at.plus(paused_at.since(checkpointed_at))))
+    Ok(immediate_at.map(|at| at.plus(paused_at.since(announced_at))))
 }
 
 /// Time in milliseconds that the routers have before an upgrade. Writes are down for seconds then, so it does not depend on
@@ -126,6 +132,7 @@ const UPGRADE_PAUSE_LIMIT_MS: u64 = 3_000;
 pub async fn prepare_upgrade(context: &TaskContext, how: &StopRequest) {
     let ports = &context.ports;
     run_while_lease_renewed(context, ports.postgres.prepare_stop(how)).await;
+    run_while_lease_renewed(context, ports.postgres.before_stop(how)).await;
     let (wall, me) = (ports.clock.wall(), ports.configuration.settings().me.clone());
     let announced = AnnouncedHandover {
         id: format!("{}-{me}", wall.timestamp_millis()),

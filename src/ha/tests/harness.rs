@@ -91,6 +91,7 @@ pub struct TestWorld {
     pub next_history: bool,
     pub archives: bool,
     pub is_archiver_failing: bool,
+    pub has_run_before_stop: bool,
     pub waits_for: Option<String>,
     /// What another writer puts into the key `operation` just before this member's next write of it.
     pub operation_of_another: Option<Stored<Map<String, Value>>>,
@@ -359,6 +360,7 @@ impl Scenario {
             next_history: false,
             archives: false,
             is_archiver_failing: false,
+            has_run_before_stop: false,
             waits_for: None,
             operation_of_another: None,
             released: None,
@@ -1262,6 +1264,10 @@ impl Postgres for TestPorts {
         if self.with(|script| script.preparation_hangs) {
             futures::future::pending().await
         }
+    }
+
+    async fn before_stop(&self, _: &StopRequest) {
+        self.with(|script| script.has_run_before_stop = true);
     }
 
     fn stop(&self, how: StopRequest) -> BoxStream<'static, StopProgress> {

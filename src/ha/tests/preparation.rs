@@ -222,7 +222,7 @@ fn a_backlog_from_the_time_of_the_checkpoint_is_waited_for() {
     let (outcome, done) = scene(catch_up).perform(GRACEFUL);
     let steps = [like!(PrepareStop(_)), like!(WriteMember(_)), like!(Announce(..))];
     assert!(outcome == TaskOutcome::Done && done.has_in_order(&steps), "{done:?}");
-    let (outcome, done) = scene(|_| {}).perform(GRACEFUL);
+    let (outcome, done) = scene(|script| assert!(!script.has_run_before_stop)).perform(GRACEFUL);
     assert!(outcome.failure().is_some_and(|why| why.starts_with("b has 40 MB")), "{outcome:?}");
     assert!(!done.has(like!(Announce(..) | Stop(..))), "{done:?}");
 

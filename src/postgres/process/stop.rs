@@ -117,6 +117,7 @@ impl Stopper {
         // Clients are served until the signal is sent, so the state changes only then.
         if !how.prepared {
             self.prepare_server_stop(&how, &postmaster).await;
+            self.run_before_stop(&how, &postmaster).await;
         }
         let mut watcher = match how.mode {
             StopMode::Fast if !starting => {
@@ -207,14 +208,12 @@ impl Stopper {
         StopProgress::Stopped
     }
 
-    /// Runs the checkpoint and the script that come before the signal. (PG-041)
+    /// Runs the checkpoint that comes before the script and the signal. (PG-041)
     pub(crate) async fn prepare_server_stop(&self, how: &StopRequest, postmaster: &Postmaster) {
         if how.checkpoint && how.mode == StopMode::Fast && self.server.state() != State::Starting {
             let work = self.checkpoint_before_stop(how, postmaster);
             self.report_if_slow("a checkpoint", work).await;
         }
-        let script = self.run_before_stop(how, postmaster);
-        self.report_if_slow("the script before_stop", script).await;
     }
 
     /// Checks what the stop waits for, and ends what need not be waited for. (PG-520, PG-521)
@@ -330,7 +329,7 @@ impl Stopper {
     }
 
     /// Runs the script `before_stop` and waits for it. Its exit code is only logged. (PG-080)
-    async fn run_before_stop(&self, how: &StopRequest, postmaster: &Postmaster) {
+    pub(crate) async fn run_before_stop(&self, how: &StopRequest, postmaster: &Postmaster) {
         let Some(text) = self.server.settings().before_stop.clone() else { return };
         // The script may wait for the server, which an immediate stop must not do. (PG-876)
         let limit_ms = if how.mode == StopMode::Immediate { KILL_DELAY_MS } else { NO_LIMIT_MS };
@@ -338,8 +337,8 @@ impl Stopper {
         let script = self.callbacks.run_script(&text, SubprocessOptions::new("before_stop").by(by));
         tokio::select! {
             // A script that fails does not prevent the stop.
-            _ = script => {}
-            () = wait_for_exit(postmaster) => {}
+            _ = self.report_if_slow("the script before_stop", script) => {}
+            () = wait_for_exit(postmaster) => *self.memory.waits_for.lock() = None,
         }
     }
 
