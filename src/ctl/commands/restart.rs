@@ -8,6 +8,7 @@ use crate::connection::Context;
 use crate::console::Console;
 use crate::model::{dynamic_settings, schedule};
 use crate::operations::applied_config;
+use crate::operations::leader_change::with_preparation_shown;
 use crate::operations::ongoing_operation::OngoingOperation;
 use crate::operations::replies::Replies;
 use crate::operations::selection::{self, MemberArguments};
@@ -98,7 +99,8 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
         if at.is_some() && arguments.force && member.data.scheduled_restart.is_some() {
             discard_schedule(context, member, &mut replies).await;
         }
-        restart_member(context, member, &body, at.is_some(), &mut replies).await;
+        let request = restart_member(context, member, &body, at.is_some(), &mut replies);
+        with_preparation_shown(context, &cluster, request).await;
     }
     Ok(replies.finish())
 }

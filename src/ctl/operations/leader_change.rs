@@ -35,8 +35,17 @@ pub async fn request_and_wait(
     view: &ClusterView,
     request: &SwitchoverRequest,
 ) -> Result<OperatorReply, CtlError> {
+    with_preparation_shown(context, cluster, send_and_wait(context, cluster, view, request)).await
+}
+
+/// Awaits the answer to a request that may stop the leader, and tells meanwhile what that waits for. (CTL-820)
+pub async fn with_preparation_shown<T>(
+    context: &Context<'_>,
+    cluster: &Cluster,
+    request: impl Future<Output = T>,
+) -> T {
     tokio::select! {
-        reply = send_and_wait(context, cluster, view, request) => reply,
+        reply = request => reply,
         never = show_preparation(context, cluster) => match never {},
     }
 }

@@ -8,6 +8,7 @@ use crate::rules::sync;
 use crate::switchover::preparation::{CONFLICT_INTERVAL_MS, QUERY_LIMIT_MS, update_backlogs};
 use crate::switchover::request;
 use crate::task::context::TaskContext;
+use futures::FutureExt;
 use hathi_dcs::{ClusterView, Deadline, Freshness, Lsn, Preparation};
 use hathi_model::observation::{ServerStatus, StandbyStatus};
 use hathi_model::ports::Ports;
@@ -21,6 +22,8 @@ const AFTER_CHECKPOINT_LIMIT_MS: u64 = 20_000;
 const LONG_RECOVERY_BYTES: u64 = 32 << 20;
 /// Time in milliseconds after which a standby gives up on a leader that shows no checkpoint, such as Patroni.
 const CHECKPOINT_PATIENCE_MS: u64 = 3_000;
+/// Time in milliseconds after which other work is shown, and shown again.
+const SHOW_INTERVAL_MS: u64 = 1_000;
 
 fn query_deadline(ports: &Ports) -> Deadline {
     Deadline(ports.clock.now().plus(QUERY_LIMIT_MS))
@@ -34,6 +37,28 @@ async fn load_view(ports: &Ports) -> Option<ClusterView> {
 async fn withdraw(ports: &Ports) {
     if let Some(view) = load_view(ports).await {
         member_record::publish_preparation(ports, &view, None, query_deadline(ports)).await;
+    }
+}
+
+/// Runs `work`. If that lasts, the member record shows that this leader waits for `what`. (HA-825)
+pub async fn show_during(ports: &Ports, what: &str, work: impl Future<Output = ()>) {
+    let mut work = std::pin::pin!(work.fuse());
+    let mut is_shown = false;
+    loop {
+        let mut later = ports.clock.sleep_until(ports.clock.now().plus(SHOW_INTERVAL_MS)).fuse();
+        futures::select_biased! {
+            () = work => break,
+            () = later => {}
+        }
+        if let Some(view) = load_view(ports).await {
+            let shown = Preparation { behind: vec![what.to_owned()], ..Preparation::default() };
+            member_record::publish_preparation(ports, &view, Some(shown), query_deadline(ports))
+                .await;
+            is_shown = true;
+        }
+    }
+    if is_shown {
+        withdraw(ports).await;
     }
 }
 

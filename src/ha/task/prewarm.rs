@@ -2,6 +2,7 @@
 
 use crate::switchover::request;
 use crate::task::context::TaskContext;
+use crate::task::preparation::show_during;
 use hathi_dcs::{Deadline, Member};
 use hathi_model::upstream::Upstream;
 
@@ -16,7 +17,8 @@ pub async fn warm_successors(context: &TaskContext) {
     let members: Vec<Upstream> =
         names.iter().filter_map(|name| server_of(view.member(name)?)).collect();
     let by = Deadline(ports.clock.now().plus(PREWARM_LIMIT_MS));
-    ports.postgres.prewarm(&members, by).await;
+    let work = ports.postgres.prewarm(&members, by);
+    show_during(ports, "its successor's buffers are being prewarmed", work).await;
 }
 
 fn server_of(member: &Member) -> Option<Upstream> {

@@ -18,7 +18,7 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 
 /// Time limit in milliseconds for finding the extension here, and the number of other databases that are searched.
-const SEARCH_LIMIT_MS: u64 = 1_000;
+const SEARCH_LIMIT_MS: u64 = 3_000;
 const SEARCHED_DATABASES: usize = 8;
 /// Time limit in milliseconds for a login at a member.
 const LOGIN_LIMIT_MS: u64 = 2_000;

@@ -17,6 +17,7 @@ use crate::commands::switchover;
 use crate::connection::{Cluster, Context};
 use crate::model::cluster_health::working_leader;
 use crate::model::dynamic_settings;
+use crate::operations::leader_change::with_preparation_shown;
 use crate::operations::replies::Replies;
 use crate::operations::{applied_config, selection};
 use crate::outcome::{CtlError, Outcome};
@@ -194,7 +195,8 @@ impl RollingRestart<'_> {
         progress.begin();
         let outcome = match step.action {
             RestartAction::Restart => {
-                restart_member(self.context, step.member, body, false, replies).await;
+                let request = restart_member(self.context, step.member, body, false, replies);
+                with_preparation_shown(self.context, self.cluster, request).await;
                 replies.last_outcome()
             }
             RestartAction::Switchover => self.switch_over(&step.member.name).await,
