@@ -1,9 +1,11 @@
 //! A planned stop waits for what is behind, while the primary still serves.
 
-use super::faults::{all_are_synchronous, execute, has_marks, leads, mark, prepare, start};
+use super::faults::{
+    all_are_synchronous, execute, has_marks, key_has, leads, mark, prepare, start, start_standbys,
+};
 use super::problems::shows;
 use hathi_test_support::process::{pause_pid, signal_pid};
-use hathi_test_support::{Cluster, sql};
+use hathi_test_support::{Cluster, sql, yaml};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -11,6 +13,19 @@ async fn two_nodes(dcs: Value) -> Cluster {
     let mut cluster = prepare(2, dcs).await;
     start(&mut cluster).await;
     has_marks(&cluster, 1, "first").await;
+    cluster
+}
+
+/// Starts two nodes in strict mode, where nothing can be committed before the second one streams.
+async fn strict_pair(parameters: Value) -> Cluster {
+    let dcs =
+        json!({"synchronous_mode": true, "synchronous_mode_strict": true, "catch_up_timeout": 100});
+    let mut cluster = prepare(2, dcs).await;
+    cluster.change_file(0, |file| yaml::merge(&mut file["postgresql"]["parameters"], &parameters));
+    cluster.start_agent(0);
+    leads(&cluster, 0).await;
+    start_standbys(&mut cluster).await;
+    all_are_synchronous(&cluster).await;
     cluster
 }
 
@@ -65,14 +80,34 @@ async fn a_refusal_names_the_backlog_and_changes_nothing() {
     switch_over(&cluster).await;
 }
 
+/// Only the former primary can confirm the commits of its successor, and it cannot stop before its archiver is done.
+///
+/// Proves HA-821 (the archiver) and HA-826 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_strict_pair_serves_until_its_archiver_is_done() {
+    let command = "while test -e ../slow; do sleep 0.2; done";
+    let cluster = strict_pair(json!({"archive_mode": "on", "archive_command": command})).await;
+    key_has(&cluster, "status", "archived").await;
+    let slow = cluster.nodes[0].dir.join("slow");
+    std::fs::write(&slow, "").expect("a file");
+    execute(&cluster, 0, "CREATE TABLE marks (id serial, name text)").await;
+    execute(&cluster, 0, "SELECT pg_switch_wal()").await;
+    mark(&cluster, 0, "before").await;
+    let archive = async {
+        key_has(&cluster, "members/node1", "the archiver is").await;
+        key_has(&cluster, "failover", "scheduled_at").await;
+        mark(&cluster, 0, "during").await;
+        std::fs::remove_file(&slow).expect("the archiver goes on");
+    };
+    tokio::join!(switch_over(&cluster), archive);
+    mark(&cluster, 1, "after").await;
+    has_marks(&cluster, 0, "before during after").await;
+}
+
 /// Proves HA-829 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_standby_restarts_from_a_new_checkpoint() {
-    let dcs = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
-    let mut cluster = prepare(2, dcs).await;
-    cluster.change_file(0, |file| file["postgresql"]["parameters"]["max_wal_size"] = json!("1GB"));
-    start(&mut cluster).await;
-    all_are_synchronous(&cluster).await;
+    let cluster = strict_pair(json!({"max_wal_size": "1GB"})).await;
     let bulk = "CREATE TABLE bulk AS SELECT repeat('x', 900) FROM generate_series(1, 50000)";
     execute(&cluster, 0, bulk).await;
     let end = sql::value(cluster.nodes[0].pg(), "SELECT pg_current_wal_flush_lsn()").await;
