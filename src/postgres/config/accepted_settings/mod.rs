@@ -241,6 +241,8 @@ async fn run_trial(
 /// Returns the settings with the values of this postgresql.conf, and without the parameters that it lacks.
 fn with_written_values(settings: &PostgresSettings, written: &str) -> PostgresSettings {
     let names = settings.parameters.keys().chain(settings.recovery_conf.keys());
+    // PostgreSQL accepts any text there, and a command that was withheld has to come back. (PG-731)
+    let names = names.filter(|name| name.as_str() != "restore_command");
     let kept = AcceptedParameters {
         changed: names.map(|name| (name.clone(), written_value(written, name))).collect(),
         included: written.contains(&settings.accepted_file()).then(String::new),

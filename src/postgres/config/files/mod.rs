@@ -219,7 +219,13 @@ impl ConfigFiles {
 
     /// Returns the settings from which the files are written.
     pub(crate) fn written_settings(&self) -> Arc<PostgresSettings> {
-        let mut settings = self.server.settings();
+        self.without_withheld_archive(self.server.settings())
+    }
+
+    fn without_withheld_archive(
+        &self,
+        mut settings: Arc<PostgresSettings>,
+    ) -> Arc<PostgresSettings> {
         if self.is_archive_withheld.load(Ordering::Acquire) {
             Arc::make_mut(&mut settings).recovery_conf.remove("restore_command");
         }
@@ -240,8 +246,10 @@ impl ConfigFiles {
         recovery: &RecoverySettings,
         parameters: Option<BTreeMap<String, String>>,
     ) -> Result<bool, PgError> {
+        // In this order: the result for the configured settings is known, so a failover waits for no dry run.
         let settings =
-            self.parameter_checker.without_refused_parameters(self.written_settings()).await;
+            self.parameter_checker.without_refused_parameters(self.server.settings()).await;
+        let settings = self.without_withheld_archive(settings);
         let recovery = recovery.clone();
         let mut parameters = parameters.unwrap_or_else(|| settings.effective_parameters());
         let file = settings.config_file();
