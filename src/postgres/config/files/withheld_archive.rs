@@ -58,8 +58,9 @@ impl ConfigFiles {
         let Some((standby, _)) = self.standby_with_archive() else { return false };
         let is_of_use = until == WithheldUntil::LaterTimeline
             || (has_backlog(&standby, &self.server.settings())
-                && !self.is_archive_withheld.load(Ordering::Acquire));
-        if !is_of_use || self.supervisor.may_be_promoting().await {
+                && !self.is_archive_withheld.load(Ordering::Acquire)
+                && !self.supervisor.may_be_promoting().await);
+        if !is_of_use {
             return false;
         }
         let number = {

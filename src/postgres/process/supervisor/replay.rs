@@ -13,8 +13,8 @@ use tokio_postgres::SimpleQueryRow;
 const QUERY_LIMIT_MS: u64 = 2_500;
 /// Time in milliseconds that the startup process gets to handle a signal.
 const SIGNAL_LIMIT_MS: u64 = 50;
-/// Time limit in milliseconds for a look at the data directory.
-const DISK_LIMIT_MS: u64 = 500;
+/// Time limit in milliseconds for finding out whether a promotion was requested.
+const REQUEST_LIMIT_MS: u64 = 500;
 /// Longest time in milliseconds for which a replay is given its way.
 const REPLAY_LIMIT_MS: u64 = 300_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -23,6 +23,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const REPLAY_QUERY: &str = "\
 SELECT pid, wait_event_type, wait_event, pg_last_wal_replay_lsn() AS replayed, pg_last_wal_receive_lsn() AS received
 FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup'";
+/// Changes nothing, and fails once the startup process has taken a request for a promotion. It may then replay for long, and
+/// has removed the file of the request.
+const NO_PROMOTION_QUERY: &str =
+    "SELECT pg_wal_replay_resume() WHERE NOT pg_is_wal_replay_paused()";
 
 /// What the startup process waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -185,8 +189,10 @@ impl Supervisor {
     pub(crate) async fn may_be_promoting(&self) -> bool {
         let request = self.server.settings().data_dir.join("promote");
         let is_absent = move || matches!(request.try_exists(), Ok(false));
+        let by = Deadline::in_ms(REQUEST_LIMIT_MS);
         self.server.role() == Role::Promoted
-            || run_blocking_until(Deadline::in_ms(DISK_LIMIT_MS), is_absent).await != Some(true)
+            || run_blocking_until(by, is_absent).await != Some(true)
+            || self.query_standby(NO_PROMOTION_QUERY, by).await.is_none()
     }
 }
 
