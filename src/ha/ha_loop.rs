@@ -346,6 +346,7 @@ async fn on_background_end(
         }
         BackgroundResult::Task(report) => report,
     };
+    let promotion = loop_state.task.filter(|task| task.kind == TaskKind::Promote);
     loop_state.on_task_ended(&report, ports.clock.now());
     if let Some(client) = background.waiting_client.take() {
         let _ = client.send(restart::reply_for(&report.outcome));
@@ -357,7 +358,9 @@ async fn on_background_end(
             Some(before) if before.kind == report.kind => before.times.saturating_add(1),
             Some(_) | None => 0,
         };
-        let until = ports.clock.now().plus((500_u64 << times.min(5)).min(10_000));
+        // A promotion that has spent its time on the replay is not requested yet, so it is repeated at once. (PG-731)
+        let from = promotion.map_or_else(|| ports.clock.now(), |task| task.since);
+        let until = from.plus((500_u64 << times.min(5)).min(10_000));
         FailedTask { kind: report.kind, times, until, why: why.to_owned() }
     });
     if why.is_none() {
@@ -633,6 +636,20 @@ mod tests {
         assert_eq!(after(failed()), RewindState::Needed, "it counts anew");
         assert_eq!(after(TaskOutcome::Done), RewindState::Succeeded);
         assert_eq!(after(failed()), RewindState::Needed, "not in a row");
+    }
+
+    /// Proves PG-731 (the next attempt).
+    #[test]
+    fn the_pause_after_a_failed_promotion_counts_from_its_start() {
+        let scene = crate::tests::harness::Scenario::leader();
+        let (ports, lease) = (scene.ports(), scene.shared_lease());
+        let (mut loop_state, mut background) = (LoopState::default(), BackgroundWork::default());
+        loop_state.on_task_started(&Task::Promote, Millis(7));
+        let outcome = TaskOutcome::Failed("the replay goes on".into());
+        let ended = BackgroundResult::Task(TaskReport { kind: TaskKind::Promote, outcome });
+        let end = on_background_end(&ports, &lease, &mut loop_state, &mut background, ended);
+        assert!(futures::executor::block_on(end).is_none(), "the agent goes on");
+        assert_eq!(background.failed.map(|failed| failed.until), Some(Millis(507)));
     }
 
     /// Proves HA-432: a task that ends without a report is handled as a failure of its own kind.

@@ -26,6 +26,10 @@ impl Promoter {
         by: Deadline,
     ) -> Result<(), PgError> {
         let began = boottime();
+        let late = || PgError::TimedOut {
+            what: "the replay before the promotion",
+            waited_ms: boottime().since(began),
+        };
         let work = async {
             // First, so that the replay which an ended session sets free asks no archive.
             if self.config_files.withhold_archive(WithheldUntil::Replayed).await {
@@ -37,16 +41,14 @@ impl Promoter {
                 never = self.supervisor.end_replay_conflicts("the promotion") => match never {},
             }
             self.move_spare_wal(postmaster, by).await;
-            self.server.cancel.check()
+            // An agent that has stood still meanwhile may have lost its lease, and has to check that again. (HA-162)
+            if by.left().is_zero() { Err(late()) } else { self.server.cancel.check() }
         };
         tokio::select! {
             biased;
             () = self.server.cancel.wait() => Err(PgError::Cancelled),
             prepared = work => prepared,
-            () = tokio::time::sleep(by.left()) => Err(PgError::TimedOut {
-                what: "the replay before the promotion",
-                waited_ms: boottime().since(began),
-            }),
+            () = tokio::time::sleep(by.left()) => Err(late()),
         }
     }
 
