@@ -87,6 +87,7 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
         follower.request_divergence_check(rewind, &cycle.pg, timeline, *has_joined, now);
     }
     standby_cluster::request_rewind_after_remote_promotion(cycle).await;
+    let began = cycle.now();
     let was_check_due = cycle.loop_state.rewind == RewindState::Check;
     if let Some(decision) = rewind_if_needed(cycle, &plan.sources, true).await {
         return decision;
@@ -151,7 +152,8 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
                     Some(leader) => format!("following {leader} as soon as it is a primary"),
                     None => "following the remote member as soon as it answers".to_owned(),
                 };
-                return Decision::line(line).again_at(cycle.now().plus(500));
+                // After a wait for the promotion, the next one follows without a gap. (HA-880)
+                return Decision::line(line).again_at(began.plus(500).max(cycle.now()));
             }
             let by = Deadline(cycle.now().plus(2_000));
             let upstream_name =
