@@ -41,8 +41,11 @@ pub async fn watch_standbys(
         let heard = heartbeats.pinged_since(silent_since);
         let is_silent = |voter: &MemberName| !heard.iter().any(|name| is_same_name(name, voter));
         // A silent standby may have led the DCS. (DCS-765)
+        let suspected = heartbeats.suspected_standbys();
         for member in &view.members {
-            if armed_at < silent_since && member.name != *me && is_silent(&member.name) {
+            let lacks_pings =
+                armed_at < silent_since && member.name != *me && is_silent(&member.name);
+            if lacks_pings || suspected.contains_key(&member.name) {
                 ports.dcs.report_silent(&member.name, now.since(silent_since));
             }
         }

@@ -53,8 +53,12 @@ pub async fn watch_primary(
         heartbeats.state.lock().silent_primary =
             (silence.rounds > ROUNDS / 2).then(|| primary.clone());
         ports.clock.sleep_until(end.0).await;
+        // The primary may have led the DCS, or a member that has died with it. (DCS-765)
         if silence.unanswered > 0 {
-            ports.dcs.report_silent(primary, round_ms(ports)); // DCS-765
+            ports.dcs.report_silent(primary, round_ms);
+        }
+        for member in heartbeats.silent_members() {
+            ports.dcs.report_silent(&member, round_ms);
         }
         if silence.rounds == 1 {
             // The cycles do not see every version, because some stores change it with each renewal.

@@ -27,7 +27,7 @@ pub struct SenderFacts {
 }
 
 /// Returns the state after this observation; `None`: the standby lives, or holds no commit up. `timeout_ms`:
-/// `fast_failover_timeout`.
+/// the time of five rounds. (HA-860)
 pub fn next(before: Option<Stall>, facts: SenderFacts, timeout_ms: u64) -> Option<Stall> {
     let SenderFacts { at, written, end, missed_rounds } = facts;
     match before {

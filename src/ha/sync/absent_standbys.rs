@@ -10,6 +10,7 @@ use crate::rules::stall::{self, SenderFacts};
 use crate::rules::sync::is_same_name;
 use futures::stream::StreamExt;
 use hathi_dcs::MemberName;
+use hathi_model::fast_failover::{ROUNDS, longest_round_trip_ms, round_length_ms};
 use hathi_model::numbers::size_text;
 use hathi_model::observation::ServerStatus;
 use hathi_model::peers::{PeerStatus, Probe};
@@ -23,7 +24,9 @@ const SAMPLE_LIMIT_MS: u64 = 1_000;
 /// Looks at the WAL senders of the standbys that do not answer, and returns the silent ones. (HA-841, HA-843)
 pub fn find_silent(cycle: &mut Cycle<'_>) -> Vec<MemberName> {
     let ServerStatus::Primary { lsn: end, .. } = cycle.pg.server else { return Vec::new() };
-    let (at, timeout_ms) = (cycle.observed_at.postgres, cycle.settings.fast_failover_timeout_ms);
+    let round_trip_ms = longest_round_trip_ms(&cycle.view, None);
+    let round_ms = round_length_ms(cycle.settings.fast_failover_timeout_ms, round_trip_ms);
+    let (at, timeout_ms) = (cycle.observed_at.postgres, ROUNDS * round_ms);
     let tracking = &mut cycle.loop_state.sync;
     let before = std::mem::take(&mut tracking.stalls);
     let names: BTreeSet<&MemberName> = before.keys().chain(tracking.missed_rounds.keys()).collect();
