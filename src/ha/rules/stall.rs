@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 pub enum Stall {
     /// The standby has lacked WAL at this position since then.
     Suspected { written: Lsn, since: Millis },
-    /// The standby is silent until it has the WAL up to the primary's position in the last observation.
-    Silent { end: Lsn },
+    /// The standby, last seen at `written`, is silent until it has the WAL up to `end`: the primary's position when the
+    /// sender last stood still.
+    Silent { written: Lsn, end: Lsn },
 }
 
 /// One observation of such a WAL sender.
@@ -32,12 +33,16 @@ pub fn next(before: Option<Stall>, facts: SenderFacts, timeout_ms: u64) -> Optio
     let SenderFacts { at, written, end, missed_rounds } = facts;
     match before {
         // An agent that answers again says nothing about this connection.
-        Some(Stall::Silent { end: wanted }) => (written < wanted).then_some(Stall::Silent { end }),
+        Some(Stall::Silent { written: then, end: wanted }) => {
+            // A primary whose commits wait for no standby may stay ahead of a slow one for ever.
+            let end = if written == then { end } else { wanted };
+            (written < wanted).then_some(Stall::Silent { written, end })
+        }
         Some(Stall::Suspected { .. }) | None if missed_rounds == 0 || written >= end => None,
         Some(Stall::Suspected { written: then, since }) if then == written => {
             // A live standby needs a round trip for the first WAL after an idle time.
             let is_silent = missed_rounds >= ROUNDS && at.since(since) >= timeout_ms / 3;
-            if is_silent { Some(Stall::Silent { end }) } else { before }
+            if is_silent { Some(Stall::Silent { written, end }) } else { before }
         }
         Some(Stall::Suspected { .. }) | None => Some(Stall::Suspected { written, since: at }),
     }
@@ -52,18 +57,18 @@ mod tests {
     fn silence_needs_missed_rounds_and_a_sender_that_does_not_move() {
         let suspected =
             |lsn, since| Some(Stall::Suspected { written: Lsn(lsn), since: Millis(since) });
-        let silent = |lsn| Some(Stall::Silent { end: Lsn(lsn) });
+        let silent = |lsn, end| Some(Stall::Silent { written: Lsn(lsn), end: Lsn(end) });
         for (what, before, written, missed_rounds, expected) in [
             ("the first look", None, 90, 9, suspected(90, 1000)),
             ("it lacks nothing", None, 100, 9, None),
-            ("it has not moved", suspected(90, 600), 90, 5, silent(100)),
+            ("it has not moved", suspected(90, 600), 90, 5, silent(90, 100)),
             ("too few rounds", suspected(90, 0), 90, 4, suspected(90, 0)),
             ("the WAL may be on its way", suspected(90, 900), 90, 9, suspected(90, 900)),
             ("it streams without its agent", suspected(80, 0), 90, 9, suspected(90, 1000)),
             ("its machine answers", suspected(90, 0), 90, 0, None),
-            ("it is back, beside its dead sender", silent(95), 90, 0, silent(100)),
-            ("it catches up", silent(95), 94, 0, silent(100)),
-            ("it has caught up", silent(95), 95, 0, None),
+            ("it is back, beside its dead sender", silent(90, 95), 90, 0, silent(90, 100)),
+            ("it catches up", silent(90, 95), 94, 0, silent(94, 95)),
+            ("it has caught up", silent(94, 95), 95, 0, None),
         ] {
             let facts = SenderFacts {
                 at: Millis(1000),
