@@ -61,6 +61,7 @@ pub fn build_record(
             data.xlog_location = Some(standby.lsn());
             data.replay_lsn = standby.replayed;
             data.receive_lsn = standby.received;
+            data.replay_paused = standby.replay_paused;
             data.replication_state = if standby.streaming {
                 Some("streaming".to_owned())
             } else if standby.from_archive {

@@ -1,5 +1,5 @@
 //! Standbys for which commits would wait in vain: those whose machine is silent, and those that have a backlog to replay
-//! before they can connect. (HA-841 … HA-847)
+//! before they can connect. (HA-841 … HA-849)
 //!
 //! Only the choice of standbys and its time depend on this, so a mistake here costs no confirmed commit.
 
@@ -67,13 +67,18 @@ pub fn report_backlogs(cycle: &mut Cycle<'_>) {
 }
 
 /// True if none of these members will connect in a moment, by the rates of their replay. No member is asked unless each
-/// record shows a backlog, so an ordinary promotion pays nothing for this. (HA-846)
+/// record shows a backlog or a paused replay, so an ordinary promotion pays nothing for this. (HA-846, HA-849)
 pub async fn are_all_late(cycle: &mut Cycle<'_>, expected: &[MemberName]) -> bool {
-    let mut addresses = Vec::new();
+    let (mut addresses, mut paused) = (Vec::new(), Vec::new());
     for name in expected {
-        let member = cycle.view.member(name).filter(|it| recorded_backlog(&it.data).is_some());
-        let Some(url) = member.and_then(|it| it.data.api_url.clone()) else { return false };
-        addresses.push((name.clone(), url));
+        let Some(data) = cycle.view.member(name).map(|it| &it.data) else { return false };
+        match &data.api_url {
+            Some(url) if recorded_backlog(data).is_some() => {
+                addresses.push((name.clone(), url.clone()));
+            }
+            _ if data.replay_paused => paused.push(name),
+            _ => return false,
+        }
     }
     let samples = &cycle.loop_state.sync.replay_samples;
     let due = samples.values().map(|sample| sample.at.plus(SAMPLE_INTERVAL_MS)).max();
@@ -98,8 +103,12 @@ pub async fn are_all_late(cycle: &mut Cycle<'_>, expected: &[MemberName]) -> boo
             None => cycle.wake_at(sample.at.plus(SAMPLE_INTERVAL_MS)),
         }
     }
-    if late.len() < expected.len() {
+    if late.len() + paused.len() < expected.len() {
         return false;
+    }
+    for name in paused {
+        let why = format!("commits do not wait for {name}, whose replay is paused");
+        cycle.add_warning("HA-849", why);
     }
     for (name, bytes) in late {
         let size = size_text(bytes);

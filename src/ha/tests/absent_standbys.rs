@@ -1,5 +1,5 @@
 //! Standbys that are silent or have a backlog: commits do not wait for them in vain, and an election passes them over.
-//! (HA-841 … HA-848)
+//! (HA-841 … HA-849)
 
 use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, replica_at, standby};
@@ -134,6 +134,22 @@ fn commits_wait_only_for_a_backlog_that_ends_in_a_moment() {
     let mut scene = promoted(false).remember(|state| state.sync.not_awaited.clear());
     scene.cycle();
     assert!(scene.later(150).cycle().fired("HA-200"));
+}
+
+/// Proves HA-849.
+#[test]
+fn commits_do_not_wait_for_a_paused_replay() {
+    for (strict, is_paused, waits) in
+        [(false, true, false), (false, false, true), (true, true, true)]
+    {
+        let mut scene = promoted(strict).set(|script| {
+            let c = &mut script.view.members[2].data;
+            (c.replay_lsn, c.replay_paused) = (c.receive_lsn, is_paused);
+        });
+        let came = scene.cycle();
+        assert_eq!(records(&scene).1.is_empty(), !waits, "{strict} {is_paused}: {came:?}");
+        assert_eq!(came.fired("HA-849"), !waits, "{came:?}");
+    }
 }
 
 /// Proves HA-845.

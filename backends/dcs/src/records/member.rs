@@ -185,6 +185,9 @@ pub struct MemberData {
     /// busy does not count. (HA-790)
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub refuses_sessions: bool,
+    /// Only hathi writes this: the replay of this standby is paused, so it connects to no other primary. (HA-849)
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub replay_paused: bool,
     /// Only hathi writes this: the kind of the problem because of which no client can commit here. (HA-904)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refuses_writes: Option<String>,
@@ -278,6 +281,7 @@ impl MemberData {
             pause: field(&map, "pause").unwrap_or(false),
             short_ttl: field(&map, "short_ttl").unwrap_or(false),
             refuses_sessions: field(&map, "refuses_sessions").unwrap_or(false),
+            replay_paused: field(&map, "replay_paused").unwrap_or(false),
             refuses_writes: field(&map, "refuses_writes"),
             silent_members: field(&map, "silent_members").unwrap_or_default(),
             store_voters: field(&map, "store_voters").unwrap_or_default(),
