@@ -96,6 +96,7 @@ struct StandbyTraits<'a> {
     can_vote: bool,
     follows: bool,
     nosync: bool,
+    replay_paused: bool,
     confirms_no_commit: bool,
     replicatefrom: Option<MemberName>,
     unreachable_members: &'a [MemberName],
@@ -292,7 +293,10 @@ impl<'a> Cluster<'a> {
             let place = place_standby(mode, data.site.as_deref(), standby.data.site.as_deref());
             let upstream = standby.data.replicatefrom().filter(|from| from != standby.name);
             let cascades = upstream.is_some_and(|from| others().any(|it| *it.name == from));
-            place != StandbyPlace::Excluded && !standby.data.nosync() && !cascades
+            // A paused replay ends no stream, and begins none. (HA-849)
+            let connects =
+                !standby.data.replay_paused || self.leader.is_some_and(|it| it.name == *primary);
+            place != StandbyPlace::Excluded && !standby.data.nosync() && !cascades && connects
         };
         if self.is_strict() && !others().any(|standby| can_be_chosen(standby)) {
             return Err(Cause::NoSynchronousStandby(primary.clone()));
@@ -336,6 +340,7 @@ impl<'a> Cluster<'a> {
                 can_vote: standby.status.ineligible.is_none(),
                 follows: standby.follows,
                 nosync: data.nosync(),
+                replay_paused: data.replay_paused,
                 confirms_no_commit: check_server(name, data).is_err(),
                 replicatefrom: data.replicatefrom(),
                 unreachable_members: &data.unreachable_members,
