@@ -54,7 +54,11 @@ pub async fn watch_primary(
             (silence.rounds > ROUNDS / 2).then(|| primary.clone());
         ports.clock.sleep_until(end.0).await;
         if silence.unanswered > 0 {
-            ports.dcs.report_silent(primary, round_ms(ports)); // DCS-765
+            // The leader of the DCS avoids the primary's machine, but may have died with it, as in one site. (DCS-765)
+            let others = silence.unanswered_by_others.iter().filter(|(_, rounds)| **rounds > 0);
+            for name in others.map(|(name, _)| name).chain([primary]) {
+                ports.dcs.report_silent(name, round_ms);
+            }
         }
         if silence.rounds == 1 {
             // The cycles do not see every version, because some stores change it with each renewal.
