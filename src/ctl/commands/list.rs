@@ -99,10 +99,14 @@ fn survival_line(view: &ClusterView, layout: Layout) -> Option<String> {
         .then(|| format!("\n {}", SurvivalDocument::of(view).summary))
 }
 
-/// Returns a warning if that line has promised something, and members that it counts on may be dead. (CTL-789)
+/// Returns a warning if members may be dead whose records do not show it. (CTL-789)
 fn doubt_line(view: &ClusterView, silent: &[String]) -> Option<String> {
-    (!silent.is_empty() && has_hathi(view) && SurvivalDocument::of(view).failures > 0).then(|| {
-        format!("The cluster may survive fewer failures: no answer from {}", silent.join(", "))
+    (!silent.is_empty() && has_hathi(view)).then(|| {
+        let doubt = match SurvivalDocument::of(view).failures {
+            0 => "The table may be out of date",
+            _ => "The cluster may survive fewer failures",
+        };
+        format!("{doubt}: no answer from {}", silent.join(", "))
     })
 }
 
@@ -263,6 +267,9 @@ mod tests {
         assert_eq!(survival_line(&view, Layout::Members(Format::Tsv)), None);
         assert_eq!(doubt_line(&view, &[]), None);
         assert!(doubt_line(&view, &["p3".to_owned()]).unwrap().ends_with("no answer from p3"));
+        view.members.truncate(2);
+        view.members[1].data.state = None;
+        assert!(doubt_line(&view, &["p2".to_owned()]).unwrap().starts_with("The table may be"));
     }
 
     /// Proves CTL-061 (the time between two rounds, and the terminal).
