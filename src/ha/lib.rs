@@ -109,6 +109,7 @@ pub use switchover::completed::{CompletedHandover, HandoverMember, find_complete
 
 // Lets the API and `hathi ctl` judge as the members do.
 pub use rules::backlog::recorded_backlog;
+pub use rules::cascade::upstream as cascade_upstream;
 pub use rules::eligibility::can_take_over;
 pub use rules::sites::{SitePreference, StandbyPlace, place_standby};
 pub use rules::sync::is_lag_harmless;

@@ -37,9 +37,7 @@ pub fn complete(problem: &mut Problem, scope: &str, me: &MemberName, view: Optio
 /// Returns the member whose promotion by an operator loses the least. The record of a dead member may outlast it.
 fn best_candidate(view: &ClusterView) -> Option<&MemberName> {
     let members = view.members.iter().filter(|member| {
-        !member.data.nofailover()
-            && member.data.lsn().is_some()
-            && !view.store.as_ref().is_some_and(|store| store.is_lost(&member.name))
+        !member.data.nofailover() && member.data.lsn().is_some() && !view.is_gone(&member.name)
     });
     members.max_by_key(|member| (member.data.timeline, member.data.lsn())).map(|it| &it.name)
 }

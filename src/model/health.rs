@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// The results of the agent's checks. The HA loop publishes them, and decides nothing by them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthFindings {
-    /// On the leader: the members that neither stream nor answer. (HA-900)
+    /// The members that should stream from this one, and neither do nor answer. (HA-900)
     pub silent_members: Vec<MemberName>,
     /// On the leader: the voters of an external store. (HA-902)
     pub store_voters: Vec<ExternalVoter>,

@@ -102,7 +102,7 @@ document! {
         replay_lsn?: Option<String>,
         lag?: Option<Lag>,
         lsn?: Option<String>,
-        /// The leader of a cluster on an external store has lost this member. `state` is still that of its record.
+        /// On an external store: this member neither streams nor answers. `state` is still that of its record.
         is_gone?: bool,
         /// With `slots=true`: the failover slots with which consumers can continue here.
         failover_slots?: Option<Vec<String>>,
@@ -213,7 +213,7 @@ fn member_of(view: &ClusterView, settings: &ClusterSettings, member: &Member) ->
     let is_leader = view.leader_name() == Some(&member.name);
     let outdated = outdated_state(view, member);
     // Patroni's clients know no state for this. (REST-810)
-    let is_gone = view.silent_members().contains(&member.name);
+    let is_gone = view.is_silent(&member.name);
     let known = |lsn: Option<Lsn>| lsn.filter(|_| outdated.is_none() && !is_gone);
     let lag = |lsn: Lsn| Lag::Bytes(view.status.optime.0.saturating_sub(lsn.0));
     let lag = |lsn: Option<Lsn>| (!is_leader).then(|| known(lsn).map_or(Lag::Unknown, lag));

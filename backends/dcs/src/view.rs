@@ -143,15 +143,17 @@ impl ClusterView {
         self.leader_name().and_then(|name| self.member(name))
     }
 
-    /// The members that neither stream from the leader nor answer it, although their records last. (HA-901)
-    pub fn silent_members(&self) -> &[MemberName] {
-        self.leader_member().map(|it| it.data.silent_members.as_slice()).unwrap_or_default()
+    /// True if this standby neither streams from its upstream nor answers it, although its record lasts. (HA-901)
+    pub fn is_silent(&self, name: &MemberName) -> bool {
+        let tag = self.member(name).and_then(|member| member.data.replicatefrom());
+        let upstreams = [self.leader_member(), tag.and_then(|from| self.member(&from))];
+        self.leader_name() != Some(name)
+            && upstreams.into_iter().flatten().any(|it| it.data.silent_members.contains(name))
     }
 
-    /// True if the embedded store or the leader knows that this member is gone. (CTL-722, HA-901)
+    /// True if the embedded store or its upstream knows that this member is gone. (CTL-722, HA-901)
     pub fn is_gone(&self, name: &MemberName) -> bool {
-        self.store.as_ref().is_some_and(|store| store.is_lost(name))
-            || self.silent_members().contains(name)
+        self.store.as_ref().is_some_and(|store| store.is_lost(name)) || self.is_silent(name)
     }
 
     /// True if no member held the leader lock when the DCS was read.

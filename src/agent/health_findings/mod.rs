@@ -28,7 +28,7 @@ pub async fn run(
 ) {
     tokio::join!(
         follow_problems(&events, snapshots.clone()),
-        watch_as_leader(&peers, &postgres, &dcs, &events, snapshots.clone()),
+        watch_others(&peers, &postgres, &dcs, &events, snapshots.clone()),
     );
 }
 
@@ -41,7 +41,7 @@ async fn follow_problems(events: &Events, mut snapshots: Snapshots) {
     }
 }
 
-async fn watch_as_leader(
+async fn watch_others(
     peers: &HttpPeers,
     postgres: &LocalPostgres,
     dcs: &Arc<dyn Dcs>,
@@ -54,24 +54,25 @@ async fn watch_as_leader(
         let (settings, heartbeats) = (&snapshot.settings, &snapshot.heartbeats);
         let Some(view) = snapshot.valid_view(boottime()) else { continue };
         // The embedded store tells its voters, and which members are gone.
-        if view.store.is_some() || view.leader_name() != Some(&settings.me) {
+        let is_external = view.store.is_none();
+        let asks_store = is_external && view.leader_name() == Some(&settings.me);
+        if !asks_store {
             schedule = store_voters::Schedule::default();
-            heartbeats.change_health(events, |health| {
-                health.silent_members.clear();
-                health.store_voters.clear();
-            });
-            continue;
+            heartbeats.change_health(events, |health| health.store_voters.clear());
         }
         // No request competes with a promotion or a restart.
-        if snapshot.status.task.is_some() {
+        if !is_external || snapshot.status.task.is_some() {
             heartbeats.change_health(events, |health| health.silent_members.clear());
             continue;
         }
-        let suspects = silent_members::find_suspects(view, &snapshot.postgres);
+        let unheard: Vec<_> = heartbeats.suspected_standbys().into_keys().collect();
+        let suspects =
+            silent_members::find_suspects(view, &settings.me, &snapshot.postgres, &unheard);
         let has_suspects = !suspects.is_empty();
         let silent = silent_members::confirm(peers, postgres, &snapshot, suspects).await;
         heartbeats.change_health(events, |health| health.silent_members.clone_from(&silent));
-        if schedule.is_due(view, &silent, settings.timing, boottime())
+        if asks_store
+            && schedule.is_due(view, &silent, settings.timing, boottime())
             && let Some(voters) = store_voters::ask(dcs, view, settings.timing).await
         {
             schedule.record(&voters);

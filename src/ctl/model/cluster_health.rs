@@ -60,7 +60,7 @@ pub fn streaming_problems_by_name(view: &ClusterView) -> Vec<(&MemberName, Strin
     let problem = |member: &Member| {
         let data = &member.data;
         let name = &member.name;
-        let is_silent = view.silent_members().contains(name); // CTL-830
+        let is_silent = view.is_silent(name); // CTL-830
         if is_silent || data.replication_state.as_deref() != Some("streaming") {
             let state = data.state.map_or("unknown", State::as_str);
             let state = data.replication_state.as_deref().unwrap_or(state);

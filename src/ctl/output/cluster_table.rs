@@ -377,6 +377,12 @@ mod tests {
         assert!(row.contains("\tp3\t") && row.contains("\tgone\t2\tunknown\t"), "{tsv}");
         let findings = crate::model::cluster_health::streaming_problems(&view);
         assert_eq!(findings, ["p3 does not stream (state: gone)"]);
+        // The record of another standby counts only for a member that streams from it.
+        view.members[1].data.silent_members =
+            std::mem::take(&mut view.members[0].data.silent_members);
+        assert!(!view.is_gone(&"p3".into()));
+        view.members[2].data.tags.insert("replicatefrom".into(), "p2".into());
+        assert!(view.is_gone(&"p3".into()));
     }
 
     /// Proves CTL-600 (the line), CTL-832.

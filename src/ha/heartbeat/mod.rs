@@ -164,7 +164,7 @@ impl Heartbeats {
     }
 
     /// Returns the standbys that do not answer this primary, each with the rounds that it has missed. (HA-840)
-    pub(crate) fn suspected_standbys(&self) -> BTreeMap<MemberName, u64> {
+    pub fn suspected_standbys(&self) -> BTreeMap<MemberName, u64> {
         self.state.lock().standby_watch.missed(SUSPECT_ROUNDS)
     }
 

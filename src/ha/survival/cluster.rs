@@ -73,7 +73,7 @@ pub struct Cluster<'a> {
     /// The position of the standbys of which any one may be ahead of the others. (HA-761)
     pub level: Lsn,
     settings: HaSettings,
-    /// The members of the embedded store that do not answer or are removed, and those that the leader has lost. (HA-901)
+    /// The members of the embedded store that do not answer or are removed, and those that their upstream has lost. (HA-901)
     gone: Vec<&'a str>,
     voters: Vec<Voter<'a>>,
 }
@@ -108,7 +108,8 @@ impl<'a> Cluster<'a> {
         let settings = stored_settings(view);
         let mut gone = view.store.as_ref().map(|store| store.gone_names()).unwrap_or_default();
         let removed = view.store.iter().flat_map(|store| &store.removed);
-        gone.extend(removed.chain(view.silent_members()).map(MemberName::as_str));
+        let silent = view.members.iter().map(|it| &it.name).filter(|name| view.is_silent(name));
+        gone.extend(removed.chain(silent).map(MemberName::as_str));
         let is_there = |member: &&Member| !gone.contains(&member.name.as_str());
         let leader = view.leader_member().filter(is_there).filter(|it| !is_down(it.data.state));
         let criteria = RaceCriteria::of(&settings, view);

@@ -188,7 +188,7 @@ pub struct MemberData {
     /// Only hathi writes this: the kind of the problem because of which no client can commit here. (HA-904)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refuses_writes: Option<String>,
-    /// Only hathi writes this, on the leader: the members that neither stream nor answer. (HA-900)
+    /// Only hathi writes this: the members that should stream from this one, and neither do nor answer. (HA-900)
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub silent_members: Vec<MemberName>,
     /// Only hathi writes this, on the leader: the voters of an external store that tells them. (HA-902)
