@@ -103,7 +103,8 @@ pub(crate) async fn apply_for_seat(node: &RaftNode) {
         }) {
             return;
         }
-        if node.is_leader() {
+        // A member that led last leads again at its start. If all have moved, it reaches none that could depose it.
+        if node.is_leader() && node.has_recent_quorum() {
             let _ = admit(node, node.id, &own).await;
         } else {
             // Only the leader acts, and it may have joined after this member first asked.

@@ -1,6 +1,6 @@
 //! Members that join, move, leave and come back, and the way out of a lost majority.
 
-use super::{Group, config, free_addrs, passwords, scope, soon, until};
+use super::{Group, config, free_addrs, passwords, scope, soon, until, until_ok};
 use crate::node::VotingPhase;
 use crate::raft_thread::RaftThread;
 use crate::{ClientConfig, RaftConfig, StartError};
@@ -50,10 +50,26 @@ impl Group {
         what: &str,
         is_right: impl Fn(&StoreRecord) -> bool,
     ) -> StoreRecord {
-        until(what, || {
-            Some(self.threads[n].node().ok()?.state.copy().store_record()).filter(&is_right)
+        until_ok(what, || {
+            let record = self.threads[n].node()?.state.copy().store_record();
+            if is_right(&record) {
+                return Ok(record);
+            }
+            let members: Vec<_> = (0..self.threads.len()).map(|n| self.describe(n)).collect();
+            Err(format!("member {n} has {record:?}\n{}", members.join("\n")))
         })
         .await
+    }
+
+    /// Returns one line about a member, for the message of a failure.
+    fn describe(&self, n: usize) -> String {
+        let state = self.threads[n].node().map(|node| {
+            let (leads, vote) = (node.is_leader(), node.log.vote());
+            let phase = *node.phase.lock();
+            let obstacle = node.obstacle.lock().clone();
+            format!("leads: {leads}, {phase:?}, vote: {vote:?}, obstacle: {obstacle:?}")
+        });
+        format!("member {n} at {}: {}", self.addrs[n], state.unwrap_or_else(|down| down))
     }
 
     /// Waits until member `n` lists exactly these members, as voters that answer at their present addresses.
@@ -301,6 +317,32 @@ async fn addresses_change() {
     (0..3).for_each(|n| group.start_member(n, |_| {}));
     group.await_voters(0, &[0, 1, 2]).await;
     assert_eq!(group.read(2).await, 1);
+}
+
+/// Proves DCS-342: all addresses change, and the old leader starts when the others have stopped calling it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_old_leader_moves_last() {
+    let mut group = Group::named(3).await;
+    for n in 1..3 {
+        group.await_voters(n, &[0, 1, 2]).await;
+    }
+    let leader = group.leader().await;
+    let others = [(leader + 1) % 3, (leader + 2) % 3];
+    for n in [others[0], others[1], leader] {
+        group.kill(n).await;
+    }
+    group.addrs = free_addrs(3);
+    for n in others {
+        group.start_member(n, |_| {});
+    }
+    // Only a leader marks a member as gone, and only after a silence that is longer than the pause between two calls.
+    let is_settled = |record: &StoreRecord| {
+        others.iter().all(|n| record.server(&group.addrs[*n]).is_some())
+            && record.problem().is_some()
+    };
+    group.await_record(others[0], "two have moved, and one is gone", is_settled).await;
+    group.start_member(leader, |_| {});
+    group.await_voters(leader, &[0, 1, 2]).await;
 }
 
 /// Proves DCS-199: the file of the first member names no partner, and it begins no second store.

@@ -130,12 +130,18 @@ pub(crate) struct Group {
 
 /// Repeats `look` until it returns a value, for at most [`PATIENCE_MS`].
 pub(crate) async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+    until_ok(what, || look().ok_or_else(String::new)).await
+}
+
+/// As [`until`]. The message of a failure ends with the last error.
+async fn until_ok<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
     let end = Deadline::in_ms(PATIENCE_MS);
     loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(!end.left().is_zero(), "{what}: not within {PATIENCE_MS} ms");
+        let seen = match look() {
+            Ok(found) => return found,
+            Err(seen) => seen,
+        };
+        assert!(!end.left().is_zero(), "{what}: not within {PATIENCE_MS} ms\n{seen}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
