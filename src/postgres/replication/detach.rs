@@ -8,7 +8,6 @@ use crate::config::files::withheld_archive::WithheldUntil;
 use crate::replication::follow::Follower;
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
-use hathi_pgclient::session::SqlError;
 use hathi_process::ProcessId;
 use rustix::process::Signal;
 use std::collections::BTreeSet;
@@ -57,9 +56,9 @@ impl Follower {
             .ok_or_else(|| PgError::failed("detach", "it is no standby"))?;
         let end_receiver = async {
             match self.end_receiver_by_queries(by).await {
-                Ok(()) => Ok(()),
-                Err(_) if !by.left().is_zero() => self.end_receiver_by_signals(startup).await,
-                Err(why) => Err(PgError::failed("detach", why.to_string())),
+                Some(()) => Ok(()),
+                None if !by.left().is_zero() => self.end_receiver_by_signals(startup).await,
+                None => Err(PgError::failed("detach", "PostgreSQL does not answer")),
             }
         };
         tokio::select! {
@@ -71,14 +70,14 @@ impl Follower {
         Ok(())
     }
 
-    /// Ends receivers until queries show that the startup process has read the configuration.
-    async fn end_receiver_by_queries(&self, by: Deadline) -> Result<(), SqlError> {
-        let soon = || by.earlier(Deadline::in_ms(QUERY_LIMIT_MS));
-        let session = self.supervisor.connect(0, soon()).await?;
+    /// Ends receivers until queries show that the startup process has read the configuration. `None`: a query had no answer.
+    async fn end_receiver_by_queries(&self, by: Deadline) -> Option<()> {
+        let query =
+            |sql| self.supervisor.query_standby(sql, by.earlier(Deadline::in_ms(QUERY_LIMIT_MS)));
         let mut positions = BTreeSet::new();
         loop {
             // In this order: a receiver that was started with the old configuration is found afterwards.
-            let rows = session.rows(STARTUP_QUERY, soon()).await?;
+            let rows = query(STARTUP_QUERY).await?;
             let column = |name: &str| rows.first().and_then(|row| row.try_get(name).ok().flatten());
             positions.extend(column("replayed").map(str::to_owned));
             let has_reloaded =
@@ -86,8 +85,8 @@ impl Follower {
             match self.supervisor.wal_receiver().await {
                 // `pg_terminate_backend` refuses this process.
                 Some(receiver) => hathi_process::kill(receiver, Signal::TERM),
-                None if has_reloaded && session.rows(RECEIVER_QUERY, soon()).await?.is_empty() => {
-                    return Ok(());
+                None if has_reloaded && query(RECEIVER_QUERY).await?.is_empty() => {
+                    return Some(());
                 }
                 None => {}
             }

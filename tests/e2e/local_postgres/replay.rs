@@ -75,6 +75,27 @@ async fn one_check_ends_all_reports_on_a_full_server() {
     }
 }
 
+/// Proves PG-871: the first agent has a session, and the second one gets none.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_server_detaches_with_or_without_a_session() {
+    for has_session in [true, false] {
+        let (alpha, beta) = Node::pair().await;
+        beta.observe().await;
+        let mut idle = Vec::new();
+        while let Ok(client) = beta.try_client().await {
+            idle.push(client);
+        }
+        if has_session {
+            beta.pg.detach(soon()).await.unwrap();
+        } else {
+            let next = beta.another_agent();
+            next.observe().await;
+            next.pg.detach(soon()).await.unwrap();
+        }
+        shows(&alpha, "SELECT count(*) FROM pg_stat_replication", "0").await;
+    }
+}
+
 /// Proves PG-730 and PG-731: the archive is not asked for WAL that was received, but decides the new timeline.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_promotion_asks_the_archive_only_for_what_it_lacks() {

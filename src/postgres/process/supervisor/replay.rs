@@ -97,7 +97,7 @@ pub(super) async fn wake(startup: ProcessId, signal: Signal) -> bool {
 impl Supervisor {
     /// Runs a query over the long-lived connection, if that is open: clients may have taken all other connections, and a
     /// lock on a catalog may block every login. `None`: there is no answer. (PG-728)
-    pub(super) async fn query_standby(
+    pub(crate) async fn query_standby(
         &self,
         sql: &str,
         by: Deadline,
