@@ -50,10 +50,7 @@ pub async fn load_and_check(
                 );
             }
             findings.extend(check_configuration(&view));
-            let of_others = servers.iter().map(|status| (&status.server, status.takes_part()));
-            let of_own = view.store.iter().flat_map(|store| &store.servers);
-            let servers = of_others.chain(of_own.map(|it| (it, it.gone_since.is_none())));
-            findings.extend(super::sites::check_sites(&view, &servers.collect::<Vec<_>>()));
+            findings.extend(super::sites::check_sites(&view));
             (name, Some(view), findings)
         }
         Err(why) => {
