@@ -96,6 +96,9 @@ pub async fn run(
         for problem in &mut problems {
             hathi_model::advice::complete(problem, &settings.scope, &settings.me, view);
         }
+        if let Some(view) = latest.valid_view(hathi_dcs::boottime()) {
+            hathi_ha::survival::state_loss(&mut problems, view);
+        }
         problems.sort_by_key(|problem| problem.kind);
         if problems != latest.problems {
             log_changes(&latest.problems, &problems);

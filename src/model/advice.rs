@@ -35,7 +35,7 @@ pub fn complete(problem: &mut Problem, scope: &str, me: &MemberName, view: Optio
 }
 
 /// Returns the member whose promotion by an operator loses the least. The record of a dead member may outlast it.
-fn best_candidate(view: &ClusterView) -> Option<&MemberName> {
+pub fn best_candidate(view: &ClusterView) -> Option<&MemberName> {
     let members = view.members.iter().filter(|member| {
         !member.data.nofailover() && member.data.lsn().is_some() && !view.is_gone(&member.name)
     });

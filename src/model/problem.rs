@@ -193,7 +193,7 @@ impl ProblemKind {
             }
             Self::Election => {
                 "start the member that has the newest data; `hathi ctl failover --candidate NAME` overrules the \
-                 election, and may lose commits"
+                 election, and whether that loses commits cannot be known"
             }
             Self::Promotion => {
                 "remove the cause; after primary_start_timeout another member takes over, if one can"
@@ -222,7 +222,8 @@ impl ProblemKind {
             }
             Self::DcsOutdated => {
                 "start all members, above all the last primary, which writes the records again; then check `hathi ctl \
-                 show-config`; `hathi ctl failover --candidate NAME` chooses a leader, and may lose commits"
+                 show-config`; `hathi ctl failover --candidate NAME` chooses a leader, and the old records cannot show \
+                 whether that loses commits"
             }
             Self::NoData => {
                 "mount the volume and restart the agent, or start a member that has the data"

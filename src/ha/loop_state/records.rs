@@ -60,6 +60,6 @@ impl RecordsState {
     pub fn recent_problem(&self) -> Option<Problem> {
         let (_, why) = self.replaced.as_ref()?;
         let what = format!("the leader has replaced old records, except for /config: {why}");
-        Some(Problem::new(ProblemKind::DcsOutdated, &what))
+        Some(Problem::with_advice(ProblemKind::DcsOutdated, &what, "check `hathi ctl show-config`"))
     }
 }

@@ -96,7 +96,7 @@ fn may_win(standby: &Standby<'_>) -> bool {
     standby.is_named && !standby.is_outside_map
 }
 
-fn as_candidate(cluster: &Cluster<'_>, standby: &Standby<'_>, lsn: Lsn) -> LocalCandidate {
+pub fn as_candidate(cluster: &Cluster<'_>, standby: &Standby<'_>, lsn: Lsn) -> LocalCandidate {
     let timeline = standby.status.timeline.or(cluster.view.history.cluster_timeline());
     LocalCandidate {
         lsn,

@@ -7,12 +7,14 @@
 //! ```
 //! Everything follows from the view alone, so that agents and operators' tools come to the same result.
 
+mod advice;
 mod cluster;
 mod election;
 mod outcome;
 #[cfg(test)]
 mod tests;
 
+pub use advice::state_loss;
 pub use outcome::{Cause, Forecast, Limit, Survival};
 
 use cluster::{Cluster, check_server, nodes, store_voters};

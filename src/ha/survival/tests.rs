@@ -1,12 +1,13 @@
 //! Tables of clusters and losses. The simulator checks that the forecasts come true (tests/simulation/forecasts.rs).
 
 use crate::survival::{
-    Cause, Forecast, can_take_over, forecast, is_store_counted, machines, survival,
+    Cause, Forecast, can_take_over, forecast, is_store_counted, machines, state_loss, survival,
 };
 use hathi_dcs::{
     ClusterView, ExternalVoter, Failsafe, FastFailoverRecord, Leader, Lsn, Member, MemberData,
     MemberName, Role, State, StoreRecord, StoreServer, Stored, SyncState, Timeline, Version,
 };
+use hathi_model::problem::{Problem, ProblemKind};
 use serde_json::{Value, json};
 
 const MB: u64 = 1 << 20;
@@ -438,5 +439,31 @@ fn a_member_can_take_over_only_if_it_could_be_elected() {
     ] {
         let why = judge(case, name).unwrap_err();
         assert!(why.contains(words), "{why}");
+    }
+}
+
+/// Proves CTL-842.
+#[test]
+fn advice_warns_of_the_loss_that_is_known() {
+    let (none, unknown) = ("and loses no confirmed commit", "cannot be known");
+    let quorum = || Case::quorum(3, 1).leaderless();
+    let stopped = |data: &mut MemberData| *data = MemberData::default();
+    let streaming = |data: &mut MemberData| data.replication_state = Some("streaming".to_owned());
+    for (case, is_outdated, expected) in [
+        (quorum(), false, none),
+        (quorum().behind("db2 db3", 7), false, none),
+        (quorum(), true, unknown),
+        (quorum().edit("db2", stopped), false, unknown),
+        (quorum().edit("db2", streaming), false, unknown),
+        (quorum().edit("db2", stopped).behind("db3", 7), false, "7 bytes of WAL that db3 lacks"),
+        (Case::priority(3).leaderless().edit("db3", stopped), false, none),
+        (Case::priority(3).leaderless().edit("db2", stopped), false, unknown),
+        (Case::asynchronous(3).leaderless(), false, unknown),
+        (Case::asynchronous(3).leaderless().behind("db2 db3", 7), false, "at least 7 bytes"),
+    ] {
+        let mut problems = vec![Problem::new(ProblemKind::Election, "")];
+        problems.extend(is_outdated.then(|| Problem::new(ProblemKind::DcsOutdated, "")));
+        state_loss(&mut problems, &case.0);
+        assert!(problems[0].advice.contains(expected), "{expected}: {problems:?}");
     }
 }
