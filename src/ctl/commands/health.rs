@@ -121,8 +121,7 @@ pub(super) fn assess_health(
             .push("the cluster is paused: no replica takes over if the leader fails".to_owned());
     }
     findings.extend(risk);
-    let is_leader_gone =
-        view.store.as_ref().zip(view.leader_name()).is_some_and(|(store, it)| store.is_lost(it));
+    let is_leader_gone = view.leader_name().is_some_and(|name| view.is_gone(name));
     let health = if is_leader_gone || (survival.is_at_risk && survival.lost.is_empty()) {
         Health::NoWrites
     } else if findings.is_empty() {

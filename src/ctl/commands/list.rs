@@ -4,9 +4,9 @@ use crate::connection::{Cluster, ClusterChanges, Context};
 use crate::console::Console;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::Format;
-use crate::output::cluster_document::{cluster_document, members_of_site};
+use crate::output::cluster_document::site_document;
 use crate::output::cluster_table::{self, Layout};
-use crate::reports::reported_problem;
+use crate::reports::{dead_members, reported_problem};
 use chrono::Local;
 use futures::future::try_join_all;
 use hathi_dcs::ClusterView;
@@ -144,9 +144,8 @@ pub async fn print_clusters(
         let views = load_views(&clusters).await?;
         if console.is_json() {
             let documents = clusters.iter().zip(&views);
-            let documents = documents.map(|(cluster, view)| {
-                cluster_document(&cluster.name, &members_of_site(view, listing.site))
-            });
+            let documents =
+                documents.map(|(cluster, view)| site_document(&cluster.name, view, listing.site));
             console.set_json_field("clusters", documents.map(Value::Object).collect::<Value>());
         } else {
             console.print_line(listing.with_time(&listing.tables(&clusters, &views)));
@@ -171,7 +170,13 @@ pub async fn print_clusters(
 }
 
 async fn load_views(clusters: &[Cluster]) -> Result<Vec<ClusterView>, CtlError> {
-    try_join_all(clusters.iter().map(Cluster::load_view)).await
+    try_join_all(clusters.iter().map(load_view)).await
+}
+
+async fn load_view(cluster: &Cluster) -> Result<ClusterView, CtlError> {
+    let mut view = cluster.load_view().await?;
+    view.found_dead = dead_members::find(&view).await; // CTL-840
+    Ok(view)
 }
 
 /// Shows the clusters again after each change, and at least once a round. After the first round an unreachable DCS

@@ -1,7 +1,6 @@
 //! A cluster as one JSON object: `-f json-full`, and the field `cluster` of `--json`. (CTL-304, CTL-355)
 
 use hathi_dcs::ClusterView;
-use hathi_ha::is_in_site;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_rest::cluster::ClusterDocument;
 use serde_json::{Map, Value, json};
@@ -27,9 +26,12 @@ pub fn api_document(name: &str, view: &ClusterView) -> ClusterDocument {
     document
 }
 
-/// Returns the view without the members of other sites than this one, if one is given. (CTL-593)
-pub fn members_of_site(view: &ClusterView, site: Option<&str>) -> ClusterView {
-    let mut view = view.clone();
-    view.members.retain(|member| is_in_site(member, site));
-    view
+/// As [`cluster_document`], with only the members of this site if one is given. The records of the other sites still tell
+/// which members are gone. (CTL-593, CTL-841)
+pub fn site_document(name: &str, view: &ClusterView, site: Option<&str>) -> Map<String, Value> {
+    let mut document = cluster_document(name, view);
+    if let Some(Value::Array(members)) = document.get_mut("members") {
+        members.retain(|member| site.is_none() || member["site"].as_str() == site);
+    }
+    document
 }

@@ -1,7 +1,7 @@
 //! The table of a cluster's members: `list`, `topology`, and what other commands show first. (CTL-040 … CTL-057)
 
 use crate::console::Console;
-use crate::output::cluster_document::{api_document, cluster_document, members_of_site};
+use crate::output::cluster_document::{api_document, cluster_document, site_document};
 use crate::output::{Column, Format, Table, python_json};
 use hathi_config::{to_flow_yaml, to_sorted_yaml};
 use hathi_dcs::ClusterView;
@@ -57,7 +57,7 @@ pub fn text(
 ) -> String {
     let format = match layout {
         Layout::Members(Format::JsonFull) => {
-            return python_json(&cluster_document(name, &members_of_site(view, site)));
+            return python_json(&site_document(name, view, site));
         }
         Layout::Members(format) => format,
         Layout::Topology => Format::Pretty,
@@ -383,6 +383,20 @@ mod tests {
         assert!(!view.is_gone(&"p3".into()));
         view.members[2].data.tags.insert("replicatefrom".into(), "p2".into());
         assert!(view.is_gone(&"p3".into()));
+    }
+
+    /// Proves CTL-840 (the table), CTL-841.
+    #[test]
+    fn a_dead_member_is_gone_in_each_format() {
+        let mut view = crate::model::cluster_health::tests::complete_cluster(&[]);
+        view.members[0].data.silent_members = vec!["p3".into()];
+        view.members[2].data.site = Some("b".to_owned());
+        let of_b = site_document("s", &view, Some("b"));
+        assert_eq!(of_b["members"].as_array().map(Vec::len), Some(1));
+        assert_eq!(of_b["members"][0]["state"], "gone");
+        view.found_dead = vec!["p1".into()];
+        let tsv = text("s", &view, Layout::Members(Format::Tsv), false, None);
+        assert!(tsv.contains("\tLeader\tgone\t"), "{tsv}");
     }
 
     /// Proves CTL-600 (the line), CTL-832.

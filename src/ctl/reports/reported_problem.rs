@@ -23,7 +23,7 @@ pub struct ReportedProblems {
     pub unknown: Vec<String>,
     /// A known problem of the whole cluster names the members that are gone.
     pub names_gone_members: bool,
-    /// The members that do not answer, and that the view does not show as gone. (CTL-789)
+    /// The members that do not answer, and that the records do not show as gone. (CTL-789)
     pub silent: Vec<String>,
     /// A problem of the leader, which its record may not show yet, stops all writes. (CTL-788)
     pub stops_writes: bool,
@@ -78,7 +78,9 @@ fn describe(
         if let Err(why) = &answer {
             let line = format!("{name} does not answer, so its problems are unknown: {why}");
             reported.unknown.push(line.replace(char::is_control, " "));
-            reported.silent.extend((!view.is_gone(&member.name)).then(|| name.to_owned()));
+            // A voter of the store may have died with it, which only the leader would tell. (CTL-840)
+            let is_in_doubt = !view.is_gone(&member.name) || view.found_dead.contains(&member.name);
+            reported.silent.extend(is_in_doubt.then(|| name.to_owned()));
         }
         for it in answer.unwrap_or_default() {
             reported.stops_writes |=
