@@ -138,8 +138,10 @@ impl World {
             LogicalSlots::Copied => tip.lsn,
         };
         let received = self.wal.place(tip, end.max(have.lsn));
-        self.slots.consumer.received = Some(received);
-        if received.lsn > have.lsn && self.keeps_only_gone_voters() {
+        let before = self.slots.consumer.received.replace(received);
+        // A new slot begins at the end of the WAL, whatever the standbys have. No row up to there was sent.
+        let is_begin_of_slot = have.lsn > end && before.is_none_or(|before| before.lsn < have.lsn);
+        if is_begin_of_slot || (received.lsn > have.lsn && self.keeps_only_gone_voters()) {
             self.slots.consumer.unprotected = Some(received);
         }
         self.slots.consumer.copies.insert(node);
@@ -176,6 +178,8 @@ impl World {
             // The server sends nothing that the consumer seems to have already.
             self.slots.consumer.missed = true;
             self.check_lead(node, have, shared);
+            // The consumer goes back, and the copies do not.
+            self.slots.consumer.copies.clear();
             return self.wal.place(tip, tip.lsn);
         }
         if begin > shared.lsn + RECORDS_WITHOUT_ROWS {

@@ -15,7 +15,6 @@ use hathi_model::settings::SynchronousMode;
 
 /// The seeds that may end without a leader, each with the reason.
 pub const SEEDS_WITHOUT_LEADER: &[(u64, &str)] = &[
-    (220, LEFT_THE_REMOTE),
     (4309, LEFT_THE_REMOTE),
     (5849, REWOUND_TO_THE_REMOTE),
     (6085, LEFT_THE_REMOTE),

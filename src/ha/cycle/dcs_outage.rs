@@ -70,7 +70,7 @@ pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
         && failsafe::all_members_accept(cycle, until).await
     {
         cycle.lock = cycle.confirmed_lock();
-        cycle.maintain_slots().await;
+        cycle.maintain_slots(false).await;
         return Decision::line(
             "continue to run as a leader because failsafe mode is enabled and all members are \
              accessible",
@@ -105,6 +105,6 @@ async fn advance_slots_from_promise(cycle: &mut Cycle<'_>) {
         view.status.slots.extend(promise.call.slots);
         cycle.view = Arc::new(view);
         // No slot is copied during a DCS outage. (PG-277)
-        let _ = cycle.maintain_slots().await;
+        let _ = cycle.maintain_slots(false).await;
     }
 }

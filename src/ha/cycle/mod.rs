@@ -358,7 +358,7 @@ impl Cycle<'_> {
         } else {
             preparation::hasten_replay(self).await;
             self.record_slot_conditions().await;
-            if let Some(copy) = self.maintain_slots().await {
+            if let Some(copy) = self.maintain_slots(true).await {
                 outcome.start =
                     perform::perform(self, Decision::task(copy.name(), copy)).await.start;
             }

@@ -17,8 +17,9 @@ const COPY_POLL_MS: u64 = 2_000;
 
 impl Cycle<'_> {
     /// Brings the replication slots of this server up to date. Copying logical slots that a standby
-    /// lacks is a task, which is returned. (HA-016)
-    pub(super) async fn maintain_slots(&mut self) -> Option<Task> {
+    /// lacks is a task, which is returned. `has_dcs`: the view is that of this cycle, not the last one before an
+    /// outage. (HA-016)
+    pub(super) async fn maintain_slots(&mut self, has_dcs: bool) -> Option<Task> {
         let announced = std::mem::take(&mut self.loop_state.slot_maintenance.announces_copy);
         if self.pg.state != State::Running {
             return None;
@@ -53,6 +54,10 @@ impl Cycle<'_> {
         self.reasons.append(&mut plan.remarks);
         if self.settings.pause {
             plan.slots.unwanted.clear(); // HA-137
+        }
+        // The old view may show a loss as accepted, although the slot has been created and lost again since. (HA-735)
+        if !has_dcs && self.pg.is_primary {
+            plan.slots.logical.clear();
         }
         if !self.settings.pause
             && self.settings.standby_cluster.is_none()

@@ -48,8 +48,9 @@ pub fn first_synchronized_slots(
     pg: &Observation,
 ) -> Option<BTreeSet<String>> {
     let failover = &pg.replication.failover;
-    let is_needed =
-        settings.use_slots && !failover.is_set_by_operator && !failover.ready.is_empty();
+    // The slot of a former primary is no copy, and yet it serves its consumer after the promotion.
+    let has_slot = !failover.ready.is_empty() || pg.slots.iter().any(|it| it.unsynced && !it.lost);
+    let is_needed = settings.use_slots && !failover.is_set_by_operator && has_slot;
     is_needed.then(|| slots_of_successors(settings, view, pg).collect())
 }
 

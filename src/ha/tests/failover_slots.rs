@@ -122,7 +122,7 @@ fn consumers_wait_for_possible_successors() {
 /// Proves PG-570 (the first list): the slots exist and are listed before a consumer can connect.
 #[test]
 fn the_first_list_precedes_the_promotion() {
-    let candidate = |ready: &[&str]| {
+    let candidate = |ready: &[&str], own: Option<Slot>| {
         let mut scene = Scenario::replica().set(|script| {
             script.view.leader = Some(Leader { name: "a".into(), version: Version(1) });
             script.settings.use_slots = true;
@@ -130,19 +130,22 @@ fn the_first_list_precedes_the_promotion() {
             let value = SyncState::parse(r#"{"leader":"a","quorum":1,"sync_standby":"b,c"}"#);
             script.view.sync = Some(Stored { value, version: Version(1) });
             script.pg.slots = vec![Slot { name: "b".into(), ..Slot::default() }];
+            script.pg.slots.extend(own);
             script.pg.replication.failover.ready = strings(ready);
         });
         scene.hold_lease();
         scene.cycle()
     };
-    let came = candidate(&["cdc"]);
+    let of_former_primary = Slot { name: "cdc".into(), unsynced: true, ..Slot::default() };
+    assert!(candidate(&[], Some(of_former_primary)).did(ConsumersWaitFor(&["b", "c"])));
+    let came = candidate(&["cdc"], None);
     assert_eq!(came.task, Some(Task::Promote), "{came:?}");
     assert!(
         came.did(like!(KeepPhysical("c", _))) && !came.did(like!(KeepPhysical("b", _))),
         "{came:?}"
     );
     assert!(came.did(ConsumersWaitFor(&["b", "c"])), "{came:?}");
-    let came = candidate(&[]);
+    let came = candidate(&[], None);
     assert_eq!(came.task, Some(Task::Promote), "{came:?}");
     assert!(
         !came.did(like!(SetSlots(_))),

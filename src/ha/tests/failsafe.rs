@@ -43,7 +43,7 @@ fn in_failsafe_mode(scene: Scenario) -> Scenario {
 }
 
 /// A leader in failsafe mode that has read the map, and whose DCS became unreachable `ms` ago.
-fn cut_off(ms: u64) -> Scenario {
+pub(super) fn cut_off(ms: u64) -> Scenario {
     let mut scene = in_failsafe_mode(Scenario::leader());
     scene.cycle();
     scene.later(ms).set(|script| {

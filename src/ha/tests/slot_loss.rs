@@ -93,6 +93,14 @@ fn a_lost_slot_waits_for_the_operator() {
     assert_eq!(problem(&scene), None, "it is not declared any more");
 }
 
+/// Proves HA-735. The simulator found the case.
+#[test]
+fn no_slot_is_created_without_the_dcs() {
+    let mut scene = declared(super::failsafe::cut_off(12_000), None, None);
+    let came = scene.cycle();
+    assert!(came.fired("HA-154") && !creates(&came), "{came:?}");
+}
+
 /// Proves HA-502: after a conflict the change is made again, on the records of the other writer.
 #[test]
 fn a_write_of_the_key_is_repeated_after_a_conflict() {
