@@ -134,7 +134,7 @@ fn a_standby_without_its_agent_stays_synchronous() {
     }
 }
 
-/// Proves INV-53 and HA-842, with the mutation as the control.
+/// Proves INV-53 and HA-842, with the mutations as the control.
 #[test]
 fn a_primary_that_is_cut_from_all_standbys_keeps_its_voters() {
     let keeps_voters = |seed: u64, mode: SynchronousMode| {
@@ -151,10 +151,12 @@ fn a_primary_that_is_cut_from_all_standbys_keeps_its_voters() {
     for (seed, mode) in (1..=SEEDS).flat_map(|seed| [(seed, Priority), (seed, Quorum)]) {
         assert!(keeps_voters(seed, mode), "seed {seed}, {mode:?}");
     }
-    set_mutation(Some(Mutation::CutPrimaryGoesOnAlone));
-    let is_missed = keeps_voters(1, Quorum);
-    set_mutation(None);
-    assert!(!is_missed, "the mutation is not found");
+    for mutation in [Mutation::CutPrimaryGoesOnAlone, Mutation::NeverRewritesLock] {
+        set_mutation(Some(mutation));
+        let is_missed = keeps_voters(1, Quorum);
+        set_mutation(None);
+        assert!(!is_missed, "{mutation:?} is not found");
+    }
 }
 
 /// Proves INV-54, HA-845, HA-846, HA-848. Without these rules commits would wait for `loop_wait` after the promotion.

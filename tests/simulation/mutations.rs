@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// default seeds: the key is free for an instant after a release, and a renewal would have to arrive in that
 /// instant. The decision has a test of its own (HA-326). So have `DetachmentIsNotConfirmed` and `AttachesByOldView`: a primary
 /// would have to get its lock back and lose it again, without writing `/status` in between.
-/// `CutPrimaryGoesOnAlone` needs the dead WAL senders of absent_standbys.rs, which looks for it.
+/// `CutPrimaryGoesOnAlone` and `NeverRewritesLock` need the dead WAL senders of absent_standbys.rs, which looks for them.
 const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::PromoteWithoutLock, true, 1),
     (Mutation::IgnoreLeaseDeadline, true, 3),
@@ -35,8 +35,8 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::NamesShrinkFirst, true, 1),
     (Mutation::RecordGrowsFirst, true, 1),
     (Mutation::QuorumOffByOne, true, 1),
-    (Mutation::RecordPassesUnelectable, true, 1),
-    (Mutation::VotesAreIgnored, true, 79),
+    (Mutation::RecordPassesUnelectable, true, 12),
+    (Mutation::VotesAreIgnored, true, 127),
     (Mutation::AnybodyIsSynchronous, true, 13),
     (Mutation::PromoteUnprepared, true, 36),
     (Mutation::NamesCountAtOnce, true, 1),
@@ -53,7 +53,7 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::OneRefusalIsEnough, true, 3),
     (Mutation::FailsafeLeaseTooLong, true, 3),
     (Mutation::RaceOutsideFailsafe, true, 31),
-    (Mutation::RestartIgnoresTheLoss, true, 134),
+    (Mutation::RestartIgnoresTheLoss, true, 75),
     (Mutation::PromiseWhileRacing, true, 226),
     (Mutation::RaceDespitePromise, true, 92),
     (Mutation::PauseDemotes, true, 102),
@@ -77,16 +77,15 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::FollowingNeedsRewindLogin, true, 17),
     (Mutation::ArchiveChoosesTimeline, true, 253),
     (Mutation::WaitsInSilence, true, 106),
-    (Mutation::StandbysOfAnySite, true, 9),
+    (Mutation::StandbysOfAnySite, true, 116),
     (Mutation::PromotesUndetached, true, 964),
-    (Mutation::ReloadDetaches, true, 57),
+    (Mutation::ReloadDetaches, true, 311),
     (Mutation::OverwritesSuccessor, true, 1),
-    (Mutation::NeverRewritesLock, true, 18),
     (Mutation::NeverStepsDown, true, 326),
     (Mutation::HungPrimaryStays, true, FIRST_SEED),
-    (Mutation::HangIgnoresTheTtl, true, FIRST_SEED + 7),
+    (Mutation::HangIgnoresTheTtl, true, FIRST_SEED + 14),
     (Mutation::RevokesAlone, true, FIRST_SEED + 3),
-    (Mutation::StepsDownAtOnce, true, FIRST_SEED + 10),
+    (Mutation::StepsDownAtOnce, true, FIRST_SEED + 18),
     (Mutation::FailoverWaitsForServer, true, FIRST_SEED + 5),
 ];
 
