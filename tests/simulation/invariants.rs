@@ -462,8 +462,11 @@ impl World {
                 // A primary that an operator promoted without its watchdog has to stop. (HA-100)
                 let unwatched = self.in_hands(node) && self.watchdog_failed(node);
                 // So does one that finds its lock again beside the work of an operator. (HA-372)
-                let is_newer = |other: usize| self.timeline(other) > self.timeline(node);
-                let outdated = self.any_in_operators_hands() && (0..self.members()).any(is_newer);
+                let is_rival = |other: usize| {
+                    let is_primary = other != node && self.nodes[other].server.writable();
+                    is_primary || self.timeline(other) > self.timeline(node)
+                };
+                let outdated = self.any_in_operators_hands() && (0..self.members()).any(is_rival);
                 // So does a primary whose disk hangs. (HA-314)
                 let dead_disk = self.nodes[node].disk_hangs_since.is_some();
                 // So does one whose planned stop holds up an operator's failover. (HA-471)

@@ -17,17 +17,13 @@ use hathi_model::settings::SynchronousMode;
 pub const SEEDS_WITHOUT_LEADER: &[(u64, &str)] = &[
     (3071, LOST_THE_TIMELINE),
     (4309, LEFT_THE_REMOTE),
-    (5849, REWOUND_TO_THE_REMOTE),
     (6085, LEFT_THE_REMOTE),
     (6297, LOST_THE_TIMELINE),
-    (7523, LOST_THE_TIMELINE),
-    (7896, LOST_THE_TIMELINE),
+    (8667, LOST_THE_TIMELINE),
     (9136, LOST_THE_TIMELINE),
     (9258, LEFT_THE_REMOTE),
 ];
 const LEFT_THE_REMOTE: &str = "all members of a standby cluster have left the history of the remote primary, and need a new copy";
-const REWOUND_TO_THE_REMOTE: &str = "the cluster was a standby cluster for five seconds, in which all members of /sync were \
-    rewound to the remote primary; the third member has another timeline of the last number, and no member can vote for it";
 const LOST_THE_TIMELINE: &str = "no member has the last timeline of /history any more, and check_timeline forbids even a requested failover";
 
 /// The rule that a run breaks if it ends without a leader.

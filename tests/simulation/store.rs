@@ -345,6 +345,8 @@ impl World {
         if self.store.members.get(&me.name) != Some(&value) {
             self.store.members.insert(me.name.clone(), value);
             self.changed(Change::Member(me.name.clone()));
+            // A standby may withdraw for less than a tick.
+            self.note_fit_standbys();
         }
         Ok(())
     }
