@@ -146,7 +146,9 @@ fn a_primary_that_is_cut_from_all_standbys_keeps_its_voters() {
                 world.leave_dead_sender(primary, standby);
             }
         });
-        !run.commits_in_second(9) && run.after(11).record == run.record
+        let waits = !run.commits_in_second(9) && run.after(11).record == run.record;
+        let is_revoked = run.executor.world.lock().unwrap().fast_failover.revoked.is_some();
+        waits && !is_revoked
     };
     for (seed, mode) in (1..=SEEDS).flat_map(|seed| [(seed, Priority), (seed, Quorum)]) {
         assert!(keeps_voters(seed, mode), "seed {seed}, {mode:?}");

@@ -137,9 +137,7 @@ impl World {
         let both_stream = pair.iter().all(|node| self.nodes[*node].server.streaming);
         let since = both_stream.then(|| self.namesakes.both_stream_since.unwrap_or(self.now_us));
         self.namesakes.both_stream_since = since;
-        // The other agent needs a write of the record and a cycle, which a short ttl does not make quicker.
-        let limit = self.ttl_us(pair[0]).max(5 * SECOND);
-        if since.is_some_and(|since| since + limit < self.now_us) {
+        if since.is_some_and(|since| since + self.ttl_us(pair[0]) < self.now_us) {
             self.violation("INV-47", "two servers stream under one name for a ttl");
         }
     }

@@ -59,6 +59,13 @@ pub async fn judge(cycle: &mut Cycle<'_>) -> Option<Lock> {
 async fn contest_record(cycle: &mut Cycle<'_>, record: &MemberData) -> NameClaim {
     let (now, ttl) = (cycle.now(), cycle.settings.timing.ttl_ms());
     let expires_after_ms = (!cycle.settings.member_records_stay).then_some(2 * ttl);
+    // A record that is back after this agent has replaced it is not abandoned, even if it is the same as before.
+    let has_replaced_it = cycle.settings.member_records_stay
+        && cycle.loop_state.published_record.is_some()
+        && cycle.lease.until(now).is_none();
+    if has_replaced_it {
+        cycle.loop_state.name.other.iter_mut().for_each(|other| other.is_shown = false);
+    }
     let other = cycle.loop_state.name.on_other_record(record, now, expires_after_ms);
     cycle.loop_state.published_record = None;
     let is_creating = cycle.loop_state.task.is_some_and(|task| task.kind == TaskKind::Bootstrap);
@@ -74,7 +81,12 @@ async fn contest_record(cycle: &mut Cycle<'_>, record: &MemberData) -> NameClaim
     if !may_be_abandoned || is_answering(cycle, record).await {
         return NameClaim::Taken;
     }
-    if !can_succeed(cycle, &other) { NameClaim::Vacant } else { NameClaim::Held }
+    if !can_succeed(cycle, &other) {
+        return NameClaim::Vacant;
+    }
+    // The next view must show this agent's own write.
+    cycle.distrust_cache();
+    NameClaim::Held
 }
 
 async fn is_answering(cycle: &mut Cycle<'_>, record: &MemberData) -> bool {

@@ -112,8 +112,11 @@ fn a_record_that_stays_is_replaced_when_its_agent_is_silent() {
     assert!(scene.cycle().fired("HA-441"));
     let mut scene = scene.later(TTL_MS);
     assert!(scene.cycle().fired("HA-441"), "it answers");
-    let came = scene.set(|script| script.probes.clear()).cycle();
+    let mut scene = scene.set(|script| script.probes.clear());
+    let came = scene.cycle();
     assert!(!came.fired("HA-441") && came.did(like!(WriteMember(_))), "{came:?}");
+    let came = scene.set(twin_writes("replica")).cycle();
+    assert!(came.fired("HA-441"), "the same record is back: {came:?}");
 }
 
 /// Proves HA-442.
