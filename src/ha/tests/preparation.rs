@@ -134,7 +134,7 @@ fn a_switchover_waits_for_the_replay() {
     assert!(came.fired("HA-821") && !came.did(like!(WriteFailover(_))), "{came:?}");
     let (scene, came) = cycle_after(scene.set(catch_up), 500);
     assert!(came.task.is_none() && came.did(WriteFailover(TO_B)), "it is due again: {came:?}");
-    // Clients go on writing, which must not begin the wait anew.
+    // Clients go on writing, which must not restart the wait.
     let scene = scene.set(|script| script.pg.replication.senders[0].replayed = Lsn(END - 50));
     assert_eq!(cycle_after(scene, 20).1.task, Some(GRACEFUL));
 }
