@@ -22,6 +22,10 @@ haproxy: {}                           # what runs on this machine: haproxy, pgbo
 #    app_ro: {dbname: app, reads: true, pool_size: 20}    # any other keys are passed on to PgBouncer
 #  pause_timeout: 10                  # the longest time that clients wait during a switchover, in seconds
 
+# On a node of the cluster, the router can give the machine an address while it has the primary. The first entry of
+# members must then be this machine's agent. `hathi init --floating-address` writes such a file; see docs/floating-address.md.
+#floating_address: 10.0.0.9
+
 #replicas:
 #  maximum_lag: 64MB                  # a replica that lags by more than this gets no new clients
 #  return_after: 10                   # it gets clients again after this many seconds with less than half of that lag

@@ -21,6 +21,10 @@ pub struct TrafficDocument {
     pub writes: bool,
     /// `GET /replica` answers 200.
     pub reads: bool,
+    /// The time until which no other member can be given a lease, in milliseconds on this machine's CLOCK_BOOTTIME. Null
+    /// unless this member is the primary, or restarts or stops it. Only a router on the same machine can use it.
+    #[serde(default)]
+    pub primary_until: Option<u64>,
     /// 0 if it is unknown.
     #[cfg_attr(test, schemars(with = "u32"))]
     pub timeline: Option<u32>,

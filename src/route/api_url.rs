@@ -34,11 +34,17 @@ impl ApiUrl {
         self.0.starts_with("https:")
     }
 
-    /// The port of the REST API.
-    pub fn port(&self) -> u16 {
+    /// The host, without brackets, and the port of the REST API.
+    pub fn address(&self) -> (String, u16) {
         let address = self.0.split("://").nth(1).unwrap_or_default();
         let default_port = if self.is_https() { 443 } else { 80 };
-        Address::parse(address, Some(default_port)).map_or(default_port, |address| address.port)
+        let parsed = Address::parse(address, Some(default_port));
+        parsed.map_or((address.to_owned(), default_port), |address| (address.host, address.port))
+    }
+
+    /// The port of the REST API.
+    pub fn port(&self) -> u16 {
+        self.address().1
     }
 }
 

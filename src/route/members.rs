@@ -11,6 +11,7 @@ use super::cluster_status::{ClusterStatus, PauseNotice, Server};
 use super::member::{MemberFollower, MemberUpdate};
 use super::selection::{REPORT_VALID_MS, Selection, ServerSelector};
 use super::settings::RouterSettings;
+use hathi_config::Ctl;
 use hathi_dcs::{BoottimeTimer, Deadline, MemberName, Millis, boottime};
 use hathi_process::systemd::notify;
 use hathi_rest::client::{ClientSettings, HttpClient, SettingsError};
@@ -259,9 +260,8 @@ struct MemberClients {
 
 impl MemberClients {
     fn new(settings: &Arc<RouterSettings>) -> Result<Self, SettingsError> {
-        let plain = ClientSettings::for_tool(&settings.ctl, false, CONNECT_TIMEOUT).without_tls();
-        let mut clients =
-            Self { settings: settings.clone(), plain: HttpClient::new(&plain)?, tls: None };
+        let plain = new_client(&settings.ctl, false)?;
+        let mut clients = Self { settings: settings.clone(), plain, tls: None };
         // Mistakes in the files are found now and not at the first use.
         if let Some(url) = settings.members.iter().find(|url| url.is_https()) {
             clients.client_for(url)?;
@@ -276,9 +276,17 @@ impl MemberClients {
         if let Some(client) = &self.tls {
             return Ok(client.clone());
         }
-        let settings = ClientSettings::for_tool(&self.settings.ctl, false, CONNECT_TIMEOUT);
-        Ok(self.tls.insert(HttpClient::new(&settings)?).clone())
+        Ok(self.tls.insert(new_client(&self.settings.ctl, true)?).clone())
     }
+}
+
+/// Returns a client for requests to members. It reads the certificates now, and only if it has TLS.
+///
+/// # Errors
+/// The operator has to correct the section `ctl`.
+pub fn new_client(ctl: &Ctl, has_tls: bool) -> Result<HttpClient, SettingsError> {
+    let settings = ClientSettings::for_tool(ctl, false, CONNECT_TIMEOUT);
+    HttpClient::new(&if has_tls { settings } else { settings.without_tls() })
 }
 
 /// The name under which this process registers with the members: several routers may run on one machine.

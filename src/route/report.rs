@@ -43,6 +43,7 @@ pub fn from_responses(
         port: record.and_then(|record| record.port),
         writes,
         reads,
+        primary_until: None,
         timeline: status.timeline.flatten(),
         lag: record.and_then(|record| record.replay_lag.or(record.lag)?.bytes()),
         switchover: None,

@@ -1,6 +1,7 @@
 //! Runs the router: the members, a driver for each balancer, and the signals. (CTL-509)
 
 use super::cluster_status::{ClusterStatus, PauseNotice};
+use super::floating_address::{self, AddressError, FloatingSettings};
 use super::members::Members;
 use super::settings::{HaproxySettings, PgbouncerSettings, RouterSettings};
 use super::{haproxy, pgbouncer, settings};
@@ -36,9 +37,11 @@ pub enum RouterError {
     Configuration(#[from] ConfigError),
     #[error(transparent)]
     Client(#[from] SettingsError),
-    /// The file names no balancer.
-    #[error("{}: there is neither haproxy nor pgbouncer; add the section of the one beside this router, such as `haproxy: {{}}`", .0.display())]
-    NoBalancer(PathBuf),
+    /// The file names nothing to drive.
+    #[error("{}: there is neither haproxy nor pgbouncer nor floating_address; add what this router serves, such as `haproxy: {{}}`", .0.display())]
+    NoTarget(PathBuf),
+    #[error("floating_address: {0}")]
+    FloatingAddress(#[from] AddressError),
     #[error("{what}: {why}")]
     System { what: &'static str, why: String },
 }
@@ -51,14 +54,14 @@ pub struct Source {
 }
 
 impl Source {
-    /// Reads the file. Returns its settings, which name a balancer, and logs nothing.
+    /// Reads the file. Returns its settings, which name a balancer or an address, and logs nothing.
     ///
     /// # Errors
     /// The operator has to correct the file.
     pub fn read(&self) -> Result<(RouterSettings, Vec<hathi_config::ConfigIssue>), RouterError> {
         let (settings, warnings) = settings::load(&self.file, &self.environment)?;
-        if settings.haproxy.is_none() && settings.pgbouncer.is_none() {
-            Err(RouterError::NoBalancer(self.file.clone()))
+        if !settings.has_balancer() && settings.floating_address.is_none() {
+            Err(RouterError::NoTarget(self.file.clone()))
         } else {
             Ok((settings, warnings))
         }
@@ -80,16 +83,24 @@ pub async fn run(
     let mut interrupt = signal(SignalKind::interrupt()).map_err(system("SIGINT"))?;
     let mut hangup = signal(SignalKind::hangup()).map_err(system("SIGHUP"))?;
 
-    let (settings, settings_receiver) = watch::channel(Arc::new(initial_settings));
+    check_floating_address(&initial_settings).await?;
+    let (settings, mut settings_receiver) = watch::channel(Arc::new(initial_settings));
     let (status_sender, status) = watch::channel(Arc::default());
     let (paused, pause_notices) = mpsc::channel(PAUSE_NOTICE_QUEUE_LENGTH);
-    let mut members =
-        tokio::spawn(Members::new(settings_receiver, status_sender, pause_notices)?.run());
-    let mut drivers = Drivers { status, paused, haproxy: None, pgbouncer: None };
+    let members = Members::new(settings_receiver.clone(), status_sender, pause_notices)?;
+    let mut members = tokio::spawn(async move {
+        // A floating address needs only the agent of this machine.
+        let _ = settings_receiver.wait_for(|settings| settings.has_balancer()).await;
+        members.run().await
+    });
+    let mut drivers = Drivers { status, paused, haproxy: None, pgbouncer: None, floating: None };
     drivers.apply(&settings.borrow().clone()).await;
     let databases_file = drivers.pgbouncer.as_ref().map(|driver| &driver.settings.databases_file);
     let mut ready = Box::pin(wait_until_ready(drivers.status.clone(), databases_file.cloned()));
-    let mut is_ready = false;
+    let mut is_ready = !settings.borrow().has_balancer();
+    if is_ready {
+        notify(&[NotifyState::Ready]);
+    }
 
     let watchdog = sd_notify::watchdog_enabled().filter(|interval| !interval.is_zero());
     let mut trim = Box::pin(sleep(MEMORY_TRIM_DELAY));
@@ -103,7 +114,7 @@ pub async fn run(
                 let now = NotifyState::monotonic_usec_now().ok();
                 let states: Vec<_> = [NotifyState::Reloading].into_iter().chain(now).collect();
                 notify(&states);
-                if let Some(changed) = reload(&source, &*log) {
+                if let Some(changed) = reload(&source, &*log).await {
                     drivers.apply(&changed).await;
                     settings.send_replace(changed);
                 }
@@ -160,8 +171,12 @@ fn unexpected_exit(what: &'static str) -> RouterError {
 }
 
 /// Reads the file again. `None`: it has a mistake, and everything stays.
-fn reload(source: &Source, log: &dyn LogControl) -> Option<Arc<RouterSettings>> {
-    let (settings, warnings) = match source.read() {
+async fn reload(source: &Source, log: &dyn LogControl) -> Option<Arc<RouterSettings>> {
+    let read = async {
+        let read = source.read()?;
+        check_floating_address(&read.0).await.map(|()| read)
+    };
+    let (settings, warnings) = match read.await {
         Ok(read) => read,
         Err(why) => {
             tracing::error!("configuration not reloaded: {why}");
@@ -178,18 +193,24 @@ fn reload(source: &Source, log: &dyn LogControl) -> Option<Arc<RouterSettings>> 
     Some(Arc::new(settings))
 }
 
+async fn check_floating_address(settings: &RouterSettings) -> Result<(), RouterError> {
+    let Some(floating) = settings.floating() else { return Ok(()) };
+    Ok(floating_address::check(&floating).await?)
+}
+
 /// Tells systemd's watchdog from time to time that the router works.
 async fn ping_watchdog(interval: Duration) {
     notify(&[NotifyState::Watchdog]);
     sleep(interval / 3).await;
 }
 
-/// The drivers of the balancers that the settings name.
+/// The drivers of the balancers and of the address that the settings name.
 struct Drivers {
     status: watch::Receiver<Arc<ClusterStatus>>,
     paused: mpsc::Sender<PauseNotice>,
     haproxy: Option<Driver<HaproxySettings>>,
     pgbouncer: Option<Driver<PgbouncerSettings>>,
+    floating: Option<Driver<FloatingSettings>>,
 }
 
 /// A running driver.
@@ -220,6 +241,11 @@ impl Drivers {
                 })
             });
         }
+        let floating = settings.floating();
+        if self.floating.as_ref().map(|driver| &driver.settings) != floating.as_ref() {
+            stop_driver(&mut self.floating).await;
+            self.floating = floating.map(|section| Driver::start(section, floating_address::drive));
+        }
     }
 
     /// Completes when a driver ends by itself, and returns what it drove.
@@ -227,11 +253,16 @@ impl Drivers {
         tokio::select! {
             () = wait_for_exit(&mut self.haproxy) => "the driver of HAProxy",
             () = wait_for_exit(&mut self.pgbouncer) => "the driver of PgBouncer",
+            () = wait_for_exit(&mut self.floating) => "the driver of the floating address",
         }
     }
 
     async fn stop_all(&mut self) {
-        tokio::join!(stop_driver(&mut self.haproxy), stop_driver(&mut self.pgbouncer));
+        tokio::join!(
+            stop_driver(&mut self.haproxy),
+            stop_driver(&mut self.pgbouncer),
+            stop_driver(&mut self.floating)
+        );
     }
 }
 

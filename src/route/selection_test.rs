@@ -15,6 +15,7 @@ fn says(name: &str, writes: bool, timeline: u32) -> TrafficDocument {
         port: Some(5432),
         writes,
         reads: !writes,
+        primary_until: None,
         timeline: Some(timeline),
         lag: None,
         switchover: None,

@@ -1,18 +1,20 @@
 //! The router's YAML file. (CTL-500, CTL-501)
 
 use super::api_url::ApiUrl;
+use super::floating_address::FloatingSettings;
 use hathi_config::{
     self as config, Address, BaseUnit, ConfigError, ConfigIssue, Ctl, Environment, LogSection,
     Reader, Secret,
 };
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The keys of the file, besides the sections that it has in common with that of a node.
 const OWN_KEYS: &str = "
-scope members replicas.maximum_lag replicas.return_after
+scope members floating_address replicas.maximum_lag replicas.return_after
 haproxy.socket haproxy.writes haproxy.reads
 pgbouncer.admin.host pgbouncer.admin.port pgbouncer.admin.user pgbouncer.admin.password
 pgbouncer.databases_file pgbouncer.databases.** pgbouncer.pause_timeout
@@ -34,7 +36,25 @@ pub struct RouterSettings {
     pub replicas: LagLimit,
     pub haproxy: Option<HaproxySettings>,
     pub pgbouncer: Option<PgbouncerSettings>,
+    /// The address that this machine has while the first of `members` is the primary.
+    pub floating_address: Option<IpAddr>,
     pub log: LogSection,
+}
+
+impl RouterSettings {
+    pub fn has_balancer(&self) -> bool {
+        self.haproxy.is_some() || self.pgbouncer.is_some()
+    }
+
+    /// Returns what the driver of the floating address needs; `None`: there is no such address.
+    pub fn floating(&self) -> Option<FloatingSettings> {
+        Some(FloatingSettings {
+            address: self.floating_address?,
+            agent: self.members.first()?.clone(),
+            scope: self.scope.clone(),
+            ctl: self.ctl.clone(),
+        })
+    }
 }
 
 /// Decides which replicas get clients. (CTL-507)
@@ -146,6 +166,7 @@ fn read(root: &Reader<'_>) -> Option<RouterSettings> {
         replicas: lag_limit(&root.get("replicas")),
         haproxy: haproxy.is_present().then(|| self::haproxy(&haproxy)),
         pgbouncer: pgbouncer.is_present().then(|| self::pgbouncer(&pgbouncer)),
+        floating_address: floating_address(&root.get("floating_address")),
         log: config::read_log(&root.get("log")),
         scope: scope?,
     })
@@ -166,6 +187,17 @@ fn members(list: &Reader<'_>) -> Vec<ApiUrl> {
         list.fail("is not defined; name the REST API of one member or more, as host:port");
     }
     urls
+}
+
+fn floating_address(key: &Reader<'_>) -> Option<IpAddr> {
+    let text = key.text()?;
+    let address = text.parse().ok();
+    if address.is_none() {
+        key.fail(format!(
+            "is {text:?}, an IP address without a prefix length is expected, such as 10.0.0.9"
+        ));
+    }
+    address
 }
 
 fn lag_limit(section: &Reader<'_>) -> LagLimit {

@@ -93,6 +93,22 @@ fn mistakes_are_named_with_their_place() {
     assert!(warnings[0].to_string().contains("postgresql: unknown key"), "{warnings:?}");
 }
 
+/// Proves CTL-850.
+#[test]
+fn a_floating_address_follows_the_first_member() {
+    let (settings, warnings) =
+        loaded("scope: a\nmembers: [b, c]\nfloating_address: fd00::9\n").unwrap();
+    let floating = settings.floating().unwrap();
+    assert_eq!(format!("{} {}", floating.address, floating.agent), "fd00::9 http://b:8008");
+    assert_eq!((warnings, settings.has_balancer()), (vec![], false));
+    let error =
+        loaded("scope: a\nmembers: b\nfloating_address: 10.0.0.9/24\n").unwrap_err().to_string();
+    assert!(
+        error.contains("route.yml:3: floating_address: is \"10.0.0.9/24\", an IP address"),
+        "{error}"
+    );
+}
+
 /// Proves CTL-500 (config-examples/route.yml): the example is understood, and what stands in its comments is, too.
 #[test]
 fn the_example_shows_every_setting() {

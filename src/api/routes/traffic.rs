@@ -108,18 +108,34 @@ fn document_without_lag(
         let (host, port) = member.data.conn_url.as_deref().and_then(host_and_port).unzip();
         ListedMember { name: member.name.clone(), host, port, api_url: member.data.api_url.clone() }
     });
+    let writes = check(HealthCheck::Primary, &input);
     TrafficDocument {
         name: snapshot.settings.me.clone(),
         scope: snapshot.settings.scope.clone(),
         host,
         port,
-        writes: check(HealthCheck::Primary, &input),
+        writes,
         reads: check(HealthCheck::Replica, &input),
+        primary_until: primary_until(&input, writes).map(|until| until.0),
         timeline: Some(Timeline::to_wire(timeline)),
         lag: None,
         switchover: snapshot.handover.clone().map(Into::into),
         members: members.collect(),
     }
+}
+
+/// Returns the end of the time for which this machine may have the floating address. (REST-815)
+fn primary_until(input: &HealthInput<'_>, writes: bool) -> Option<Millis> {
+    let HealthInput { snapshot, now, .. } = *input;
+    let lease = snapshot.leader_until.filter(|until| now < *until);
+    if writes {
+        // In a pause a primary needs no lease. The time then follows the HA loop, and ends with a frozen agent too.
+        let began_at = snapshot.status.observed_at;
+        return Some(lease.unwrap_or(began_at.plus(snapshot.settings.timing.ttl_ms())));
+    }
+    // A leader that has lost the DCS may be cut off.
+    let is_undisputed = check(HealthCheck::Leader, input) && snapshot.valid_view(now).is_some();
+    lease.filter(|_| is_undisputed && snapshot.settings.standby_cluster.is_none())
 }
 
 /// The replay lag of a standby in bytes; `None`: unknown, or no standby.

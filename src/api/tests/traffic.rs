@@ -50,6 +50,7 @@ async fn a_router_hears_each_change() {
     };
     let expected = json!({
         "name": "a", "scope": "demo", "host": "10.0.0.1", "port": 5433, "writes": true, "reads": false,
+        "primary_until": leader.leader_until.unwrap().0,
         "timeline": 1, "lag": null, "switchover": null, "members": [member("a", 1), member("b", 2)],
     });
     assert_eq!(router.hears_event("traffic").await, expected);
@@ -101,6 +102,33 @@ async fn a_router_hears_what_health_checks_are_answered() {
             let is_served = served.get(path).await.status == 200;
             assert_eq!(event[key], is_served, "{path} in state {number}");
         }
+    }
+}
+
+/// Proves REST-815.
+#[tokio::test]
+async fn a_router_hears_until_when_the_member_is_the_primary() {
+    let leader = primary();
+    let lease = leader.leader_until;
+    let stopping = Snapshot { stopping_at: Some(boottime()), ..leader.clone() };
+    let paused = Snapshot { view: None, leader_until: None, ..leader.clone() };
+    let paused = paused.with_settings(|it| it.pause = true);
+    let next_cycles = paused.status.observed_at.plus(paused.settings.timing.ttl_ms());
+    let remote = Some(RemotePrimary { conn_url: None });
+    let served = Served::new(replica()).await;
+    for (name, state, expected) in [
+        ("primary", leader.clone(), lease),
+        ("failsafe mode", Snapshot { view: None, ..leader.clone() }, lease),
+        ("switchover", stopping.clone(), lease),
+        ("pause without the DCS", paused, Some(next_cycles)),
+        ("cut off", Snapshot { view: None, ..stopping }, None),
+        ("isolated", Snapshot { is_isolated: true, ..leader.clone() }, None),
+        ("standby leader", leader.with_settings(|it| it.standby_cluster = remote), None),
+        ("standby", replica(), None),
+    ] {
+        served.snapshots.send_replace(Arc::new(state));
+        let event = EventClient::asks(&served, TRAFFIC, "").await.hears_event("traffic").await;
+        assert_eq!(event["primary_until"], json!(expected.map(|until| until.0)), "{name}");
     }
 }
 

@@ -1,0 +1,209 @@
+//! Decides when the address is added, announced and removed. (CTL-851 … CTL-853, CTL-855)
+//!
+//! No socket and no clock in here: the caller says what arrived and when. All times are on this machine's
+//! [`hathi_dcs::boottime`], which is also the agent's.
+
+use super::neighbours::HardwareAddress;
+use hathi_dcs::Millis;
+use hathi_rest::traffic::TrafficDocument;
+
+/// Linux removes an address up to this many milliseconds after its lifetime.
+const EXPIRY_DELAY_MS: u64 = 250;
+/// The lease in milliseconds of a member that does not tell its own. It outlasts the pause between two confirmations,
+/// and is shorter than the 10 s that a leading Patroni has left with its default settings. (CTL-856)
+const ASSUMED_LEASE_MS: u64 = 7_000;
+/// Time in milliseconds in which a server that begins to stop can still tell its clients. A client that waits for an
+/// answer would otherwise wait for ever.
+const FAREWELL_MS: u64 = 250;
+/// Intervals of the probes in milliseconds: while an earlier holder may still have the address, and after that.
+const CONTESTED_INTERVAL_MS: u64 = 1_000;
+const SETTLED_INTERVAL_MS: u64 = 10_000;
+/// Delay in milliseconds of each announcement but the first. A router that was frozen reads its agent's news in this
+/// time, and so does not take the neighbours from a successor.
+const ANNOUNCEMENT_DELAY_MS: u64 = 100;
+
+/// What the agent's last report allows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Grant {
+    /// The server accepts writes.
+    Take {
+        lease_until: Millis,
+        timeline: Option<u32>,
+    },
+    /// The server restarts or stops, and no other member can lead yet. The address stays, so that clients are told.
+    Keep {
+        lease_until: Millis,
+    },
+    Nothing,
+}
+
+impl Grant {
+    /// Reads a report that the agent has confirmed at `now`.
+    pub fn of(report: &TrafficDocument, now: Millis) -> Self {
+        match (report.writes, report.primary_until.map(Millis)) {
+            (true, until) => Self::Take {
+                lease_until: until.unwrap_or(now.plus(ASSUMED_LEASE_MS)),
+                timeline: report.timeline,
+            },
+            (false, Some(lease_until)) => Self::Keep { lease_until },
+            (false, None) => Self::Nothing,
+        }
+    }
+}
+
+/// One effect on the machine or its network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Adds the address, or renews it, with the [`lifetime`] for this lease.
+    Hold { lease_until: Millis },
+    /// Removes the address, if the machine has it.
+    Release,
+    /// Tells the neighbours that the address is here.
+    Announce,
+    /// Asks whether another machine has the address.
+    Probe,
+}
+
+/// Returns the whole seconds for which an address may be added at `now`; `None`: less than one. (CTL-852)
+pub fn lifetime(lease_until: Millis, now: Millis) -> Option<u32> {
+    let seconds = lease_until.minus(EXPIRY_DELAY_MS).since(now) / 1_000;
+    // The greatest value means "for ever" to the kernel.
+    u16::try_from(seconds).ok().map(u32::from).filter(|seconds| *seconds > 0)
+}
+
+/// The state of the address on this machine.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// `None` before the first report. An address that an earlier router has left stays until then. (CTL-854)
+    grant: Option<Grant>,
+    tenure: Option<Tenure>,
+}
+
+/// One period in which this machine has the address.
+#[derive(Debug)]
+struct Tenure {
+    timeline: Option<u32>,
+    lease_until: Millis,
+    release_at: Millis,
+    /// The end of the first lease. That of the earlier holder began before it, and so its address is gone by then.
+    contested_until: Millis,
+    probe_at: Millis,
+    announce_at: Option<Millis>,
+    /// Another machine that has answered since, and when this one has last defended the address against it.
+    stranger: Option<(HardwareAddress, Millis)>,
+}
+
+impl Plan {
+    /// Takes over a report, and returns what has to be done now.
+    pub fn record_grant(&mut self, grant: Grant, now: Millis) -> Vec<Step> {
+        let before = self.grant.replace(grant);
+        if before == Some(grant) {
+            return Vec::new();
+        }
+        let tenure = self.tenure.as_mut().filter(|tenure| now < tenure.release_at);
+        match (grant, tenure) {
+            // With another timeline, another member may have led while this router heard nothing.
+            (Grant::Take { lease_until, timeline }, Some(tenure))
+                if timeline == tenure.timeline =>
+            {
+                tenure.renew(lease_until)
+            }
+            (Grant::Take { lease_until, timeline }, _) if lifetime(lease_until, now).is_some() => {
+                self.tenure = Some(Tenure {
+                    timeline,
+                    lease_until,
+                    release_at: lease_until.minus(EXPIRY_DELAY_MS),
+                    contested_until: lease_until,
+                    probe_at: now.plus(ANNOUNCEMENT_DELAY_MS),
+                    announce_at: None,
+                    stranger: None,
+                });
+                vec![Step::Hold { lease_until }, Step::Announce]
+            }
+            (Grant::Keep { lease_until }, Some(tenure)) => tenure.renew(lease_until),
+            (Grant::Take { .. }, _) | (Grant::Keep { .. }, None) => Vec::new(),
+            (Grant::Nothing, Some(tenure)) if matches!(before, Some(Grant::Take { .. })) => {
+                tenure.release_at = tenure.release_at.min(now.plus(FAREWELL_MS));
+                Vec::new()
+            }
+            (Grant::Nothing, _) => {
+                self.tenure = None;
+                vec![Step::Release]
+            }
+        }
+    }
+
+    /// Notes that another machine has used the address. (CTL-853, CTL-855)
+    ///
+    /// A new holder answers each time, and a settled one rarely. So the successor has the last word, also against a
+    /// router whose agent is frozen.
+    pub fn record_rival(&mut self, rival: HardwareAddress, now: Millis) {
+        let Some(tenure) = &mut self.tenure else { return };
+        if now >= tenure.contested_until {
+            if tenure.stranger.is_some_and(|(_, at)| now.since(at) < SETTLED_INTERVAL_MS / 2) {
+                return;
+            }
+            tenure.stranger = Some((rival, now));
+        }
+        tenure.announce_at.get_or_insert(now.plus(ANNOUNCEMENT_DELAY_MS));
+    }
+
+    /// Notes that a step has failed. All steps are repeated soon, because the neighbours may have heard nothing.
+    pub fn record_failure(&mut self, now: Millis) {
+        if let Some(tenure) = &mut self.tenure {
+            tenure.contested_until = tenure.lease_until;
+            tenure.probe_at = tenure.probe_at.min(now.plus(CONTESTED_INTERVAL_MS));
+        }
+    }
+
+    /// Returns what has become due.
+    pub fn take_due_steps(&mut self, now: Millis) -> Vec<Step> {
+        let Some(tenure) = &mut self.tenure else { return Vec::new() };
+        if now >= tenure.release_at {
+            self.tenure = None;
+            return vec![Step::Release];
+        }
+        let mut steps = Vec::new();
+        let is_wanted = matches!(self.grant, Some(Grant::Take { .. }));
+        if let Some(due) = tenure.announce_at.take_if(|due| *due <= now)
+            && is_wanted
+            && now.since(due) < CONTESTED_INTERVAL_MS
+        {
+            steps.push(Step::Announce);
+        }
+        if now >= tenure.probe_at {
+            let is_contested = now < tenure.contested_until;
+            let interval = if is_contested { CONTESTED_INTERVAL_MS } else { SETTLED_INTERVAL_MS };
+            tenure.probe_at = now.plus(interval);
+            tenure.stranger.take_if(|(_, at)| now.since(*at) > 3 * SETTLED_INTERVAL_MS / 2);
+            if is_contested {
+                tenure.announce_at.get_or_insert(now.plus(ANNOUNCEMENT_DELAY_MS));
+            }
+            // A manager of the network may have removed the address.
+            steps.extend([Step::Hold { lease_until: tenure.lease_until }, Step::Probe]);
+        }
+        steps
+    }
+
+    /// Returns the moment at which [`Self::take_due_steps`] has something; `None`: only a report changes anything.
+    pub fn due_at(&self) -> Option<Millis> {
+        let tenure = self.tenure.as_ref()?;
+        [tenure.release_at, tenure.probe_at].into_iter().chain(tenure.announce_at).min()
+    }
+
+    /// Returns the machine that answers for the address although it cannot be an earlier holder.
+    pub fn stranger(&self) -> Option<HardwareAddress> {
+        Some(self.tenure.as_ref()?.stranger?.0)
+    }
+}
+
+impl Tenure {
+    fn renew(&mut self, lease_until: Millis) -> Vec<Step> {
+        (self.lease_until, self.release_at) = (lease_until, lease_until.minus(EXPIRY_DELAY_MS));
+        vec![Step::Hold { lease_until }]
+    }
+}
+
+#[cfg(test)]
+#[path = "plan_test.rs"]
+mod tests;

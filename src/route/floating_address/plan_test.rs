@@ -1,0 +1,131 @@
+use super::*;
+
+const RIVAL: HardwareAddress = HardwareAddress([2, 0, 0, 0, 0, 7]);
+
+fn take(until: u64) -> Grant {
+    Grant::Take { lease_until: Millis(until), timeline: Some(3) }
+}
+
+fn hold(until: u64) -> Step {
+    Step::Hold { lease_until: Millis(until) }
+}
+
+/// A plan that took the address at 0 s, with a lease until 28.5 s.
+fn holding() -> Plan {
+    let mut plan = Plan::default();
+    assert_eq!(plan.record_grant(take(28_500), Millis(0)), [hold(28_500), Step::Announce]);
+    plan
+}
+
+/// A plan at 40 s whose first lease is over, with a lease until 600 s.
+fn settled() -> Plan {
+    let mut plan = holding();
+    assert_eq!(plan.record_grant(take(600_000), Millis(0)), [hold(600_000)]);
+    times_of(Step::Announce, &mut plan, 40_000);
+    plan
+}
+
+/// Runs the timers up to `end`, and returns when `step` was due.
+fn times_of(step: Step, plan: &mut Plan, end: u64) -> Vec<u64> {
+    let mut times = Vec::new();
+    while let Some(now) = plan.due_at().filter(|at| at.0 <= end) {
+        times.extend(plan.take_due_steps(now).contains(&step).then_some(now.0));
+    }
+    times
+}
+
+/// Proves CTL-852: also with the kernel's delay, the address ends before the lease.
+#[test]
+fn the_lifetime_never_outlasts_the_lease() {
+    for left in 0..5_000 {
+        let seconds = lifetime(Millis(7_000 + left), Millis(7_000));
+        assert_eq!(seconds.is_some(), left >= 1_250, "{left}");
+        assert!(seconds.is_none_or(|seconds| u64::from(seconds) * 1_000 + 250 <= left), "{left}");
+    }
+    assert_eq!(lifetime(Millis(0), Millis(7_000)), None);
+    assert_eq!(lifetime(Millis(u64::MAX), Millis(0)), None);
+    assert_eq!(times_of(Step::Release, &mut holding(), 60_000), [28_250]);
+    // A report that waited in the socket of a frozen router.
+    assert_eq!(Plan::default().record_grant(take(28_500), Millis(28_000)), []);
+}
+
+/// Proves CTL-851, CTL-854.
+#[test]
+fn the_address_follows_the_reports() {
+    let keep = Grant::Keep { lease_until: Millis(30_000) };
+    let mut plan = Plan::default();
+    assert_eq!((plan.due_at(), plan.take_due_steps(Millis(0))), (None, vec![]));
+    assert_eq!(plan.record_grant(keep, Millis(0)), [], "a leader that is not promoted yet");
+    assert_eq!(plan.record_grant(Grant::Nothing, Millis(0)), [Step::Release]);
+    assert_eq!(plan.record_grant(Grant::Nothing, Millis(1)), []);
+
+    let mut switchover = holding();
+    assert_eq!(switchover.record_grant(keep, Millis(10)), [hold(30_000)]);
+    assert_eq!(switchover.record_grant(Grant::Nothing, Millis(20)), [Step::Release]);
+    assert_eq!(switchover.due_at(), None);
+
+    let mut cut_off = holding();
+    assert_eq!(cut_off.record_grant(Grant::Nothing, Millis(50)), []);
+    assert_eq!(times_of(Step::Announce, &mut cut_off, 299), [0; 0]);
+    assert_eq!(times_of(Step::Release, &mut cut_off, 60_000), [300]);
+
+    let mut restarted_agent = holding();
+    restarted_agent.record_grant(Grant::Nothing, Millis(50));
+    assert_eq!(restarted_agent.record_grant(take(29_000), Millis(200)), [hold(29_000)]);
+    assert_eq!(times_of(Step::Release, &mut restarted_agent, 60_000), [28_750]);
+}
+
+/// Proves CTL-853.
+#[test]
+fn the_neighbours_are_told_while_an_earlier_holder_may_exist() {
+    let mut plan = holding();
+    plan.record_grant(take(600_000), Millis(0));
+    let times = times_of(Step::Announce, &mut plan, 100_000);
+    assert_eq!(times, (0..29).map(|second| second * 1_000 + 200).collect::<Vec<_>>());
+
+    let mut plan = holding();
+    times_of(Step::Announce, &mut plan, 500);
+    plan.record_rival(RIVAL, Millis(500));
+    assert_eq!((times_of(Step::Announce, &mut plan, 1_000), plan.stranger()), (vec![600], None));
+
+    let promoted_again = Grant::Take { lease_until: Millis(70_000), timeline: Some(5) };
+    let steps = settled().record_grant(promoted_again, Millis(41_000));
+    assert_eq!(steps, [hold(70_000), Step::Announce]);
+
+    let mut plan = settled();
+    plan.record_failure(Millis(40_000));
+    assert_eq!(times_of(Step::Announce, &mut plan, 41_500), [41_100]);
+}
+
+/// Proves CTL-853: a router that was frozen announces nothing before it has read its agent's news.
+#[test]
+fn a_thawed_router_does_not_announce_at_once() {
+    let mut plan = holding();
+    plan.take_due_steps(Millis(100));
+    assert!(!plan.take_due_steps(Millis(5_000)).contains(&Step::Announce));
+}
+
+/// Proves CTL-855.
+#[test]
+fn a_stranger_is_reported_while_it_answers() {
+    let mut plan = settled();
+    let mut announced = Vec::new();
+    for now in (40_000..46_000).step_by(500) {
+        plan.record_rival(RIVAL, Millis(now));
+        announced.extend(times_of(Step::Announce, &mut plan, now + 499));
+    }
+    assert_eq!((announced, plan.stranger()), (vec![40_100, 45_100], Some(RIVAL)));
+    times_of(Step::Probe, &mut plan, 70_000);
+    assert_eq!(plan.stranger(), None);
+}
+
+/// Proves CTL-856: each confirmation of a member without a lease renews the address.
+#[test]
+fn a_member_that_tells_no_lease_gets_a_short_one() {
+    let event = r#"{"name": "a", "scope": "main", "writes": true, "reads": false, "timeline": 3}"#;
+    let report = crate::report::from_event(event).unwrap();
+    assert_eq!(Grant::of(&report, Millis(1_000)), take(8_000));
+    assert_eq!(lifetime(Millis(8_000), Millis(1_000)), Some(6));
+    let standby = TrafficDocument { writes: false, ..report };
+    assert_eq!(Grant::of(&standby, Millis(1_000)), Grant::Nothing);
+}
