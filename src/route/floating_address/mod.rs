@@ -130,10 +130,11 @@ pub(crate) async fn check(settings: &FloatingSettings) -> Result<(), AddressErro
     };
     let failed =
         |why| AddressError::failed(address, "the first entry of members is not found", why);
-    match is_local.await.map_err(failed)? {
-        true => Ok(()),
-        false => Err(AddressError::ForeignAgent { address, agent }),
-    }
+    is_local
+        .await
+        .map_err(failed)?
+        .then_some(())
+        .ok_or(AddressError::ForeignAgent { address, agent })
 }
 
 /// Follows the agent until `shutdown` changes. The address then stays until its lifetime ends. (CTL-854)
@@ -173,7 +174,7 @@ pub(crate) async fn drive(settings: FloatingSettings, mut shutdown: watch::Recei
             Some(MemberUpdate { report, .. }) = updates.recv() => {
                 heard_at = boottime();
                 last_report = report.or(last_report);
-                let grant = last_report.as_ref().map(|report| Grant::of(report, heard_at));
+                let grant = last_report.as_ref().and_then(|report| Grant::of(report, heard_at));
                 grant.map(|grant| plan.record_grant(grant, heard_at)).unwrap_or_default()
             }
             () = timer.at(due_at) => plan.take_due_steps(boottime()),

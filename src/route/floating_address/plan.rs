@@ -38,16 +38,18 @@ pub enum Grant {
 }
 
 impl Grant {
-    /// Reads a report that the agent has confirmed at `now`.
-    pub fn of(report: &TrafficDocument, now: Millis) -> Self {
-        match (report.writes, report.primary_until.map(Millis)) {
+    /// Reads a report that the agent has confirmed at `now`. `None`: the agent has just started, and has not read the
+    /// DCS yet, so the lease of the agent before it stands. (CTL-854)
+    pub fn of(report: &TrafficDocument, now: Millis) -> Option<Self> {
+        Some(match (report.writes, report.primary_until.map(Millis)) {
             (true, until) => Self::Take {
                 lease_until: until.unwrap_or(now.plus(ASSUMED_LEASE_MS)),
                 timeline: report.timeline,
             },
             (false, Some(lease_until)) => Self::Keep { lease_until },
+            (false, None) if report.members.is_empty() => return None,
             (false, None) => Self::Nothing,
-        }
+        })
     }
 }
 

@@ -124,8 +124,17 @@ fn a_stranger_is_reported_while_it_answers() {
 fn a_member_that_tells_no_lease_gets_a_short_one() {
     let event = r#"{"name": "a", "scope": "main", "writes": true, "reads": false, "timeline": 3}"#;
     let report = crate::report::from_event(event).unwrap();
-    assert_eq!(Grant::of(&report, Millis(1_000)), take(8_000));
+    assert_eq!(Grant::of(&report, Millis(1_000)), Some(take(8_000)));
     assert_eq!(lifetime(Millis(8_000), Millis(1_000)), Some(6));
-    let standby = TrafficDocument { writes: false, ..report };
-    assert_eq!(Grant::of(&standby, Millis(1_000)), Grant::Nothing);
+}
+
+/// Proves CTL-854.
+#[test]
+fn an_agent_without_a_view_changes_nothing() {
+    for (members, expected) in [("[]", None), (r#"[{"name": "a"}]"#, Some(Grant::Nothing))] {
+        let event = format!(
+            r#"{{"name": "a", "scope": "main", "writes": false, "reads": false, "members": {members}}}"#
+        );
+        assert_eq!(Grant::of(&crate::report::from_event(&event).unwrap(), Millis(0)), expected);
+    }
 }
