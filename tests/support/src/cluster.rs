@@ -70,6 +70,8 @@ pub struct ClusterOptions {
     pub name_server: Option<IpAddr>,
     /// Wall clocks that can jump (needs `network` and libfaketime).
     pub wall_clocks: bool,
+    /// The option `--floating-address` of `hathi init`. The caller starts the routers ([`crate::floating_address`]).
+    pub floating_address: Option<IpAddr>,
 }
 
 impl ClusterOptions {
@@ -91,6 +93,7 @@ impl ClusterOptions {
             network,
             name_server,
             wall_clocks,
+            floating_address: None,
         }
     }
 

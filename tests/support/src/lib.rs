@@ -14,6 +14,7 @@ pub mod consul;
 pub mod dns;
 pub mod etcd;
 pub mod fast_failover;
+pub mod floating_address;
 mod flood;
 pub mod haproxy;
 pub mod kubernetes;

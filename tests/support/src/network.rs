@@ -31,7 +31,7 @@ use std::fmt::Write as _;
 use std::fs::File;
 use std::future::Future;
 use std::io::Write as _;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -51,6 +51,8 @@ pub const LENT_SERVERS: usize = usize::MAX;
 
 /// All addresses of a network. They exist inside these namespaces only.
 pub const SUBNET: &str = "10.77.0.0/24";
+/// The same after [`Network::add_ipv6`].
+pub const SUBNET_V6: &str = "fd77::/64";
 const HUB_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
@@ -157,6 +159,14 @@ impl Network {
 
     pub fn is_empty(&self) -> bool {
         self.machines.is_empty()
+    }
+
+    /// Gives the hub and each machine an address of [`SUBNET_V6`] as well. Cuts do not apply to these addresses.
+    pub fn add_ipv6(&self) {
+        ip(&self.hub, "addr add fd77::1/64 dev br0 nodad").unwrap_or_else(|e| panic!("{e}"));
+        for (i, machine) in self.machines.iter().enumerate() {
+            machine.ip(&format!("addr add fd77::{}/64 dev eth0 nodad", 11 + i));
+        }
     }
 
     /// Makes servers that listen on these ports of the hub's loopback reachable on each machine's loopback.
@@ -281,6 +291,20 @@ impl Machine {
         let files = files.map(|name| format!("/dev/shm/{name}{}", child.id()).into());
         self.clocks.lock().unwrap_or_else(PoisonError::into_inner).extend(files);
         Ok(child)
+    }
+
+    /// Runs `ip` with these words on this machine. Its interface is `eth0`.
+    pub fn ip(&self, words: &str) {
+        ip(&self.net, words).unwrap_or_else(|e| panic!("{e}"));
+    }
+
+    /// True if the kernel of this machine has `address` now, which is when a socket can be bound to it.
+    pub fn has_address(&self, address: IpAddr) -> bool {
+        match inside(&self.net, || UdpSocket::bind((address, 0))) {
+            Ok(_) => true,
+            Err(e) if e.kind() == std::io::ErrorKind::AddrNotAvailable => false,
+            Err(e) => panic!("bind {address}: {e}"),
+        }
     }
 
     /// Makes a socket of this machine, for a client that runs on it.

@@ -4,6 +4,7 @@ use crate::network::Machine;
 use crate::ports::TestAddress;
 use crate::tls;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 use tokio::net::TcpSocket;
 use tokio_postgres::{Client, SimpleQueryMessage};
@@ -43,8 +44,26 @@ pub async fn connect_with(
     within: Duration,
 ) -> Result<Session, String> {
     let place = place.at();
-    let socket = if place.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
-    log_in(socket, place, &login(password), within).await
+    log_in(socket_for(place), place, &login(password), tls::IfOffered::default(), within).await
+}
+
+/// Connects as `sslmode=verify-full` does, with the certificate of `authority`.
+///
+/// # Errors
+/// As [`connect`], or the server's certificate is not valid for the address.
+pub async fn connect_verified(
+    place: SocketAddr,
+    authority: &Path,
+    within: Duration,
+) -> Result<Session, String> {
+    let tls = tls::IfOffered::verifying(authority, place.ip()).map_err(|e| e.to_string())?;
+    let mut config = login(SUPERUSER_PASSWORD);
+    config.ssl_mode(tokio_postgres::config::SslMode::Require);
+    log_in(socket_for(place), place, &config, tls, within).await
+}
+
+fn socket_for(place: SocketAddr) -> std::io::Result<TcpSocket> {
+    if place.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
 }
 
 /// Connects as a client that runs on `machine`. The server does not log the statements that it refuses, which would
@@ -56,7 +75,7 @@ pub(crate) async fn connect_from(
 ) -> Result<Session, String> {
     let mut config = login(SUPERUSER_PASSWORD);
     config.options("-c log_min_messages=log -c log_min_error_statement=panic");
-    log_in(machine.socket(), place, &config, within).await
+    log_in(machine.socket(), place, &config, tls::IfOffered::default(), within).await
 }
 
 fn login(password: &str) -> tokio_postgres::Config {
@@ -69,13 +88,14 @@ async fn log_in(
     socket: std::io::Result<TcpSocket>,
     place: SocketAddr,
     config: &tokio_postgres::Config,
+    tls: tls::IfOffered,
     within: Duration,
 ) -> Result<Session, String> {
     let session = async {
         let unreachable = |e| format!("error connecting to server: {e}");
         let stream = socket.map_err(unreachable)?.connect(place).await.map_err(unreachable)?;
         stream.set_nodelay(true).map_err(unreachable)?;
-        config.connect_raw(stream, tls::IfOffered).await.map_err(|e| explain(&e))
+        config.connect_raw(stream, tls).await.map_err(|e| explain(&e))
     };
     let (client, connection) = tokio::time::timeout(within, session)
         .await

@@ -1,7 +1,10 @@
-//! TLS for the clients of the tests. They verify no certificate: `blackbox::init` does that with curl and psql.
+//! TLS for the clients of the tests. Few of them verify a certificate: `blackbox::init` does that with curl and psql.
 
-use openssl::ssl::{Ssl, SslContext, SslMethod};
+use openssl::error::ErrorStack;
+use openssl::ssl::{Ssl, SslContext, SslMethod, SslVerifyMode};
 use std::io;
+use std::net::IpAddr;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::LazyLock;
 use std::task::{Context, Poll};
@@ -18,13 +21,31 @@ pub struct Encrypted(SslStream<TcpStream>);
 
 /// Makes the client's handshake.
 pub async fn encrypt(stream: TcpStream) -> io::Result<Encrypted> {
-    let mut stream = SslStream::new(Ssl::new(&CONTEXT)?, stream)?;
+    handshake(stream, None).await
+}
+
+async fn handshake(stream: TcpStream, settings: Option<Ssl>) -> io::Result<Encrypted> {
+    let settings = settings.map_or_else(|| Ssl::new(&CONTEXT), Ok)?;
+    let mut stream = SslStream::new(settings, stream)?;
     Pin::new(&mut stream).connect().await.map_err(io::Error::other)?;
     Ok(Encrypted(stream))
 }
 
 /// Encrypts a session of PostgreSQL if the server offers it, as `sslmode=prefer` does.
-pub struct IfOffered;
+#[derive(Default)]
+pub struct IfOffered(Option<Ssl>);
+
+impl IfOffered {
+    /// Accepts only a certificate that `authority` has issued for `server`.
+    pub fn verifying(authority: &Path, server: IpAddr) -> Result<Self, ErrorStack> {
+        let mut context = SslContext::builder(SslMethod::tls_client())?;
+        context.set_ca_file(authority)?;
+        context.set_verify(SslVerifyMode::PEER);
+        let mut settings = Ssl::new(&context.build())?;
+        settings.param_mut().set_ip(server)?;
+        Ok(Self(Some(settings)))
+    }
+}
 
 impl TlsConnect<TcpStream> for IfOffered {
     type Stream = Encrypted;
@@ -32,7 +53,7 @@ impl TlsConnect<TcpStream> for IfOffered {
     type Future = Pin<Box<dyn Future<Output = io::Result<Encrypted>> + Send>>;
 
     fn connect(self, stream: TcpStream) -> Self::Future {
-        Box::pin(encrypt(stream))
+        Box::pin(handshake(stream, self.0))
     }
 }
 

@@ -4,7 +4,7 @@
 //! superuser and the REST API have the passwords of the tests, and it has the changes that the test asks for.
 
 use super::{Agent, Cluster, Node, write_private};
-use crate::network::SUBNET;
+use crate::network::{SUBNET, SUBNET_V6};
 use crate::process::Process;
 use crate::{osuser, rest, sql, yaml};
 use serde_json::{Value, json};
@@ -52,6 +52,9 @@ impl Cluster {
         let others = self.nodes.iter().filter(|other| other.name != node.name);
         let others: Vec<String> = others.map(|other| other.host.to_string()).collect();
         let mut words = format!("--cluster {} --clients {SUBNET}", yaml::SCOPE);
+        if let Some(address) = self.options.floating_address {
+            words += &format!(",{SUBNET_V6} --floating-address {address}");
+        }
         words += &format!(" --bin-dir {}", self.bin_dir());
         if !others.is_empty() {
             words += &format!(" --others {}", others.join(","));
