@@ -10,6 +10,7 @@ mod cuts;
 mod election;
 mod false_alarms;
 mod fast_failover;
+mod floating_address;
 mod frozen;
 mod identity;
 mod init;

@@ -53,11 +53,12 @@ pub async fn connect_with(
 /// As [`connect`], or the server's certificate is not valid for the address.
 pub async fn connect_verified(
     place: SocketAddr,
+    password: &str,
     authority: &Path,
     within: Duration,
 ) -> Result<Session, String> {
     let tls = tls::IfOffered::verifying(authority, place.ip()).map_err(|e| e.to_string())?;
-    let mut config = login(SUPERUSER_PASSWORD);
+    let mut config = login(password);
     config.ssl_mode(tokio_postgres::config::SslMode::Require);
     log_in(socket_for(place), place, &config, tls, within).await
 }
