@@ -21,7 +21,7 @@ const SECOND_DEATH: Duration = Duration::from_secs(20);
 
 /// Returns the primary of a cluster that is ready. The leader of etcd is on its machine or not, as wanted. The leader of
 /// the embedded store is always on another one.
-async fn ready(bed: &Testbed, phase: f64, with_etcd_leader: bool) -> usize {
+pub async fn ready(bed: &Testbed, phase: f64, with_etcd_leader: bool) -> usize {
     let primary = loop {
         let primary = bed.ready().await;
         let Some(etcd) = &bed.cluster.etcd else {
@@ -55,7 +55,7 @@ async fn kill(bed: &mut Testbed, node: usize) -> Result<(f64, Accepted), &'stati
     Ok((bed.longest_gap(died, &first).await?, first))
 }
 
-async fn measure(bed: &mut Testbed, node: usize) -> Outcome {
+pub async fn measure(bed: &mut Testbed, node: usize) -> Outcome {
     Ok(kill(bed, node).await?.0)
 }
 

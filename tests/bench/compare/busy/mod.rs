@@ -1,6 +1,7 @@
 //! Switchovers and failovers of a cluster at work: the files of `hathi init`, on a disk. docs/speed.md describes the rows.
 
 mod deaths;
+pub mod floating;
 mod switchovers;
 mod testbed;
 mod warmth;

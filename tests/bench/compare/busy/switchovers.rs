@@ -11,7 +11,7 @@ use tokio::io::AsyncReadExt;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-async fn measure(bed: &Testbed, old: usize) -> Outcome {
+pub async fn measure(bed: &Testbed, old: usize) -> Outcome {
     let (asked, first) = bed.switch_over(old).await?;
     bed.longest_gap(asked, &first).await
 }

@@ -3,11 +3,14 @@
 use super::{NOT_REACHED, Outcome};
 use crate::{Contender, init_options};
 use hathi_test_support::fast_failover::looks_ready;
-use hathi_test_support::network::DelayedLinks;
+use hathi_test_support::floating_address::ADDRESS;
+use hathi_test_support::network::{DelayedLinks, PG_PORT};
 use hathi_test_support::process::pause_pid;
 use hathi_test_support::wait::{self, PATIENCE};
 use hathi_test_support::writers::{Accepted, Pace, TABLE};
-use hathi_test_support::{Agent, Cluster, Network, Store, Writers, check, sql, yaml};
+use hathi_test_support::{
+    Agent, Cluster, ClusterOptions, Network, Store, Writers, check, sql, yaml,
+};
 use serde_json::json;
 use std::collections::HashSet;
 use std::path::Path;
@@ -37,6 +40,8 @@ pub enum Layout {
     Sites,
     /// Two members, and a third machine for the store.
     Witness,
+    /// A floating address, and a fourth machine for its clients.
+    Floating,
 }
 
 impl Layout {
@@ -44,7 +49,7 @@ impl Layout {
     pub fn is_reused(self) -> bool {
         match self {
             Self::Switchovers | Self::Prewarm | Self::StrictPair => true,
-            Self::Death | Self::Sites | Self::Witness => false,
+            Self::Death | Self::Sites | Self::Witness | Self::Floating => false,
         }
     }
 }
@@ -77,7 +82,11 @@ impl Testbed {
             "postgresql": {"parameters": {"max_wal_size": "4GB", "wal_level": "logical"}},
         });
         let (nodes, more) = match layout {
-            Layout::Switchovers | Layout::Prewarm | Layout::Death | Layout::Sites => (3, json!({})),
+            Layout::Switchovers
+            | Layout::Prewarm
+            | Layout::Death
+            | Layout::Sites
+            | Layout::Floating => (3, json!({})),
             Layout::Witness => (2, json!({"synchronous_mode": "quorum", "fast_failover": "on"})),
             Layout::StrictPair => {
                 let archive = json!({"archive_mode": "on", "archive_command": "test ! -e ../slow || sleep 1"});
@@ -90,6 +99,9 @@ impl Testbed {
         };
         options.nodes = nodes;
         yaml::merge(&mut options.dcs, &more);
+        if layout == Layout::Floating {
+            admit_floating_address(&mut options);
+        }
         let links = (layout == Layout::Sites).then(|| DelayedLinks::lay(&network));
         let links = links.transpose().unwrap_or_else(|why| panic!("{why}"));
 
@@ -298,6 +310,25 @@ impl Testbed {
             );
         }
         Ok((rows.len(), lost.len()))
+    }
+}
+
+/// Prepares the nodes for clients of a floating address.
+fn admit_floating_address(options: &mut ClusterOptions) {
+    match options.agent {
+        Agent::Hathi => options.floating_address = Some(ADDRESS),
+        Agent::Patroni => {
+            // Debian's vip-manager knows no later API.
+            options.store = Store::EtcdV2 { members: 3 };
+            // Patroni logs in through localhost if PostgreSQL listens on all addresses.
+            let pg_hba = [
+                "local all all peer",
+                "hostssl replication replicator all scram-sha-256",
+                "hostssl all all all scram-sha-256",
+            ];
+            let section = json!({"listen": format!("0.0.0.0:{PG_PORT}"), "pg_hba": pg_hba});
+            yaml::merge(&mut options.local["postgresql"], &section);
+        }
     }
 }
 

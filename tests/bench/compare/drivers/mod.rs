@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The machine of the clients, after those of the three members.
-const CLIENT_MACHINE: usize = 3;
+pub const CLIENT_MACHINE: usize = 3;
 /// How long after a fault the clients are watched.
 const WATCHED: Duration = Duration::from_secs(30);
 
@@ -23,15 +23,22 @@ const JDBC_LIMITS: &str = "&connectTimeout=2&socketTimeout=3&hostRecheckSeconds=
 const JARS: &str =
     "/usr/share/java/postgresql.jar:/usr/share/java/HikariCP.jar:/usr/share/java/slf4j-api.jar";
 
-#[derive(Clone, Copy, PartialEq)]
-enum Driver {
+#[derive(Clone, Copy)]
+pub enum Driver {
     Libpq,
     PsycopgPool,
     Jdbc,
+    /// Without a pool, and without asking for the primary.
+    PlainPsycopg,
+    /// The same.
+    PlainJdbc,
 }
 
-/// The rows of the table: name, driver, and the end of its URL.
-const CLIENTS: [(&str, Driver, &str); 6] = [
+/// A name, a driver, and the end of its URL.
+pub type Client = (&'static str, Driver, &'static str);
+
+/// The rows of the table.
+const CLIENTS: [Client; 6] = [
     ("libpq, defaults", Driver::Libpq, ""),
     ("libpq, time limits", Driver::Libpq, LIBPQ_LIMITS),
     ("psycopg pool, defaults", Driver::PsycopgPool, ""),
@@ -65,15 +72,7 @@ async fn measure(network: &Arc<Network>, rounds: usize) -> [String; CLIENTS.len(
     options.network = Some(network.clone());
     yaml::merge(&mut options.dcs, &yaml::timing(10));
     let cluster = Cluster::start(options).await;
-    let leader = cluster.healthy().await;
-    sql::query(cluster.nodes[leader].pg(), "CREATE TABLE noticed (client int)")
-        .await
-        .expect("a table");
-    for (name, text) in
-        [("writer.py", include_str!("writer.py")), ("Writer.java", include_str!("Writer.java"))]
-    {
-        std::fs::write(cluster.dir().join(name), text).expect("a file");
-    }
+    prepare(&cluster).await;
     let mut rows = CLIENTS.map(|(name, ..)| format!("| {name} |"));
     for fault in [Fault::Switchover, Fault::Crash, Fault::MachineLost, Fault::Frozen] {
         let mut all = Vec::new();
@@ -95,12 +94,54 @@ async fn measure(network: &Arc<Network>, rounds: usize) -> [String; CLIENTS.len(
 /// Returns for each client its longest time in seconds without a row, and the number of its errors.
 async fn round(network: &Network, cluster: &Cluster, fault: Fault) -> [(f64, f64); CLIENTS.len()] {
     let old = cluster.healthy().await;
-    let clients = CLIENTS.map(|(name, driver, limits)| {
+    // The primary stands first among the hosts, which is the worst place for one that fails.
+    let mut hosts: Vec<String> = cluster.nodes.iter().map(|node| node.pg().to_string()).collect();
+    hosts.rotate_left(old);
+    let clients = start(network, cluster, &hosts.join(","), CLIENTS).await;
+    let (began, began_ms) = (Instant::now(), chrono::Utc::now().timestamp_millis());
+    match fault {
+        Fault::Switchover => switch_over(cluster, old).await,
+        Fault::Crash => cluster.kill_postmaster(old),
+        Fault::MachineLost => network.cut(&network.isolation(old, Traffic::All)),
+        Fault::Frozen => cluster.freeze_node(old),
+    }
+    cluster.another_leader(old).await;
+    let gaps = longest_gaps(&clients, began_ms, began + WATCHED).await;
+    let noticed = std::array::from_fn(|at| (gaps[at], times(&clients[at], "error").len() as f64));
+    drop(clients);
+    network.heal_all();
+    cluster.thaw_node(old);
+    noticed
+}
+
+/// Creates the table and the programs of the clients.
+pub async fn prepare(cluster: &Cluster) {
+    let leader = cluster.healthy().await;
+    sql::query(cluster.nodes[leader].pg(), "CREATE TABLE noticed (client int)")
+        .await
+        .expect("a table");
+    for (name, text) in [
+        ("writer.py", include_str!("writer.py")),
+        ("Writer.java", include_str!("Writer.java")),
+        ("PlainWriter.java", include_str!("PlainWriter.java")),
+    ] {
+        std::fs::write(cluster.dir().join(name), text).expect("a file");
+    }
+}
+
+/// Starts the clients on their machine, and waits until they write.
+pub async fn start<const N: usize>(
+    network: &Network,
+    cluster: &Cluster,
+    hosts: &str,
+    clients: [Client; N],
+) -> [Process; N] {
+    let clients = clients.map(|(name, driver, limits)| {
         let log = cluster.dir().join(name);
         std::fs::write(&log, "").expect("an empty log");
         Process::start_on(
             Some(network.machine(CLIENT_MACHINE)),
-            command(cluster, old, driver, limits),
+            command(cluster, hosts, driver, limits),
             &log,
         )
     });
@@ -110,43 +151,38 @@ async fn round(network: &Network, cluster: &Cluster, fault: Fault) -> [(f64, f64
             || async { times(client, "row").get(50).copied().ok_or_else(|| output(client)) };
         cluster.wait("the first rows", writes).await;
     }
-    let (began, began_ms) = (Instant::now(), chrono::Utc::now().timestamp_millis());
-    match fault {
-        Fault::Switchover => switch_over(cluster, old).await,
-        Fault::Crash => cluster.kill_postmaster(old),
-        Fault::MachineLost => network.cut(&network.isolation(old, Traffic::All)),
-        Fault::Frozen => cluster.freeze_node(old),
-    }
-    cluster.another_leader(old).await;
-    let changed_ms = chrono::Utc::now().timestamp_millis();
-    let is_back = |client: &Process| times(client, "row").last().is_some_and(|at| *at > changed_ms);
-    while !clients.iter().all(is_back) && began.elapsed() < WATCHED {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    let noticed = clients.map(|client| {
-        let rows = times(&client, "row");
-        let gaps = rows
-            .windows(2)
-            .filter(|pair| pair[1] > began_ms)
-            .map(|pair| (pair[1] - pair[0]) as f64 / 1e3);
-        let gap = if is_back(&client) { gaps.fold(0.0, f64::max) } else { f64::INFINITY };
-        (gap, times(&client, "error").len() as f64)
-    });
-    network.heal_all();
-    cluster.thaw_node(old);
-    noticed
+    clients
 }
 
-/// Returns the command of a client. The primary stands first among its hosts, which is the worst place for one that fails.
-fn command(cluster: &Cluster, primary: usize, driver: Driver, limits: &str) -> Command {
-    let mut hosts: Vec<String> = cluster.nodes.iter().map(|node| node.pg().to_string()).collect();
-    hosts.rotate_left(primary);
+/// Waits until each client has written another row, and returns its longest time in seconds without one since `began_ms`.
+/// The time is infinite for a client that has not done so `by` then.
+pub async fn longest_gaps<const N: usize>(
+    clients: &[Process; N],
+    began_ms: i64,
+    by: Instant,
+) -> [f64; N] {
+    let changed_ms = chrono::Utc::now().timestamp_millis();
+    let is_back = |client: &Process| times(client, "row").last().is_some_and(|at| *at > changed_ms);
+    while !clients.iter().all(is_back) && Instant::now() < by {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    clients.each_ref().map(|client| {
+        if !is_back(client) {
+            return f64::INFINITY;
+        }
+        let rows = times(client, "row");
+        let pairs = rows.windows(2).filter(|pair| pair[1] > began_ms);
+        pairs.map(|pair| (pair[1] - pair[0]) as f64 / 1e3).fold(0.0, f64::max)
+    })
+}
+
+fn command(cluster: &Cluster, hosts: &str, driver: Driver, limits: &str) -> Command {
     let url = format!(
-        "postgresql://{}/postgres?user={SUPERUSER}&password={SUPERUSER_PASSWORD}{limits}",
-        hosts.join(",")
+        "postgresql://{hosts}/postgres?user={SUPERUSER}&password={SUPERUSER_PASSWORD}{limits}"
     );
     let python = hathi_test_support::etcd::cache_dir().join("drivers/bin/python");
-    let mut command = Command::new(if driver == Driver::Jdbc { "java".into() } else { python });
+    let is_java = matches!(driver, Driver::Jdbc | Driver::PlainJdbc);
+    let mut command = Command::new(if is_java { "java".into() } else { python });
     command.env_clear().env("PATH", "/usr/bin").current_dir(cluster.dir());
     let for_libpq = format!("{url}&target_session_attrs=read-write");
     match driver {
@@ -161,6 +197,14 @@ fn command(cluster: &Cluster, primary: usize, driver: Driver, limits: &str) -> C
                 &format!("jdbc:{url}&targetServerType=primary"),
             ])
         }
+        Driver::PlainPsycopg => command.args(["writer.py", "psycopg", &url]),
+        Driver::PlainJdbc => command.args([
+            "-XX:-UsePerfData",
+            "-cp",
+            JARS,
+            "PlainWriter.java",
+            &format!("jdbc:{url}"),
+        ]),
     };
     command
 }

@@ -1,4 +1,4 @@
-"""writer.py plain|pool URL: writes a row every 20 ms, and prints the time in ms and the outcome of each attempt."""
+"""writer.py plain|psycopg|pool URL: writes a row every 20 ms, and prints the time in ms and the outcome of each attempt."""
 import sys
 import time
 
@@ -17,7 +17,7 @@ while True:
                 lent.execute(INSERT)
         else:
             # psycopg2 leaves the choice of the host to libpq, as psql does.
-            session = session or psycopg2.connect(url)
+            session = session or (psycopg if kind == "psycopg" else psycopg2).connect(url)
             session.autocommit = True
             session.cursor().execute(INSERT)
         outcome = "row"
