@@ -60,6 +60,8 @@ pub struct HaSettings {
     /// A standby whose next WAL is gone is copied again without an operator's request. (HA-316,
     /// CFG-493)
     pub reinitialize_without_wal: bool,
+    /// The REST API accepts two passwords, as it does from the first step of a rotation to the last. (HA-922)
+    pub is_changing_passwords: bool,
 }
 
 impl HaSettings {
@@ -92,6 +94,7 @@ impl HaSettings {
             standby_cluster: None,
             short_ttl: false,
             reinitialize_without_wal: false,
+            is_changing_passwords: false,
         }
     }
 }

@@ -53,6 +53,7 @@ pub fn ha_settings(
             .as_ref()
             .map(|remote| remote_primary(remote, database)),
         reinitialize_without_wal: section.reinitialize_without_wal,
+        is_changing_passwords: local.restapi.previous_password.is_some(),
     }
 }
 

@@ -604,6 +604,8 @@ fn keys_of_the_dynamic_document() {
         ("member_slots_ttl: 0", |it| shown(it.cluster.member_slots_ttl), "1800", "0"),
         // CFG-489
         ("unknown_slots_ttl: 1h", |it| shown(it.cluster.unknown_slots_ttl), "0", "3600"),
+        // Proves CFG-790.
+        ("failback_after: 5min", |it| shown(it.cluster.failback_after), "0", "300"),
         // Proves CFG-770.
         (
             "archive_recovery_timeout: 2h",

@@ -10,7 +10,7 @@ use crate::loop_state::leader::PromotionCheckpoint;
 use crate::rules::fencing::DemotionMargins;
 use crate::rules::leader_trace::find_leader_trace;
 use crate::rules::{retained_rows, slots, target_timeline, timeline_history, timeline_origin};
-use crate::switchover::on_leader;
+use crate::switchover::{failback, on_leader};
 use crate::sync;
 use crate::sync::promotion::PromotionReadiness;
 use crate::task::stop::{fast_stop_within_lease, immediate_stop};
@@ -70,7 +70,11 @@ pub async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
     detect_missing_promotion_checkpoint(cycle).await;
     start_promotion_checkpoint(cycle);
     start_requested_checkpoint(cycle).await;
-    enforce_primary(cycle).await
+    let decision = enforce_primary(cycle).await;
+    if decision.is_idle {
+        failback::run(cycle).await;
+    }
+    decision
 }
 
 /// Demotes a primary whose disk does not complete writes any more. Its processes may not even die,

@@ -75,6 +75,7 @@ pub async fn run_cycle(
     let settings = ports.configuration.settings();
     let now = ports.clock.now();
     loop_state.failsafe.on_cycle(now);
+    loop_state.switchover.failback.on_cycle();
     let freshness = required_freshness(loop_state, urgent);
     // Both end before the lease requires an action, however slow the DCS and PostgreSQL are.
     let read_by = bounded_deadline(lease, &settings, now, settings.timing.retry_timeout_ms());

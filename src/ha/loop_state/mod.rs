@@ -114,6 +114,7 @@ impl LoopState {
             self.last_leader_view = Some(view.clone());
         }
         self.election.on_view(view, self.view.as_ref().map(|(before, _)| &**before));
+        self.switchover.failback.on_view(view);
         self.view = Some((view.clone(), now));
     }
 

@@ -1,5 +1,6 @@
 //! The part of the loop state that belongs to planned changes of the leader.
 
+use crate::rules::failback::FailbackState;
 use crate::rules::preparation::Backlogs;
 use hathi_dcs::{Failover, HandoverPart, Lsn, Millis, Preparation, Stored, Version};
 use serde::{Deserialize, Serialize};
@@ -63,6 +64,7 @@ pub struct SwitchoverState {
     /// The position in `/status` when this member acquired the leader lock, and when it saw that the lock was free;
     /// until its promotion is done. (REST-504)
     pub takeover_start: Option<(Lsn, Millis)>,
+    pub failback: FailbackState,
 }
 
 impl SwitchoverState {
@@ -88,8 +90,10 @@ impl SwitchoverState {
         }
     }
 
-    /// Begins to measure the next leader's part of a handover; `None`: no promotion follows.
+    /// Begins to measure the next leader's part of a handover; `None`: no promotion follows. Forgets the failbacks that this
+    /// member requested as an earlier leader.
     pub fn on_lock_acquired(&mut self, start: Option<(Lsn, Millis)>) {
         self.takeover_start = start;
+        self.failback = FailbackState::default();
     }
 }

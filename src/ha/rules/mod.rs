@@ -8,6 +8,7 @@ pub mod cascade;
 pub mod divergence;
 pub mod election_votes;
 pub mod eligibility;
+pub mod failback;
 pub mod failover_slots;
 pub mod fencing;
 pub mod leader_trace;

@@ -7,7 +7,7 @@ use crate::member_record;
 use crate::rules::schedule::ScheduleState;
 use crate::switchover::preparation::Readiness;
 use crate::switchover::request::CandidateSearch;
-use crate::switchover::{preparation, request};
+use crate::switchover::{failback, preparation, request};
 use hathi_dcs::Failover;
 
 /// Why a switchover is refused. It promises that no commit is lost, which needs a clean stop. (HA-472)
@@ -21,6 +21,9 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let (request, version) = (stored.value.clone(), stored.version);
     if cycle.settings.pause && !cycle.pg.is_primary {
         return None;
+    }
+    if let Some(why) = failback::find_withdrawal(cycle, &request) {
+        return reject_request(cycle, "HA-926", &why).await;
     }
     let (now, ttl_ms) = (cycle.now(), cycle.settings.timing.ttl_ms());
     let is_waiting = cycle.loop_state.switchover.on_request(&stored, now, ttl_ms);

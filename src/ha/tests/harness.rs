@@ -321,6 +321,7 @@ impl Scenario {
             standby_cluster: None,
             short_ttl: false,
             reinitialize_without_wal: false,
+            is_changing_passwords: false,
         };
         let script = TestWorld {
             now: Millis(1_000_000),

@@ -11,6 +11,7 @@ mod decisions;
 mod delta_copy;
 mod detachment;
 pub mod effect;
+mod failback;
 mod failover_slots;
 mod failsafe;
 mod freshness;

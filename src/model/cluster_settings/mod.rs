@@ -246,6 +246,14 @@ settings! {
                  [waits](../switchover.md#what-a-switchover-waits-for) for standbys, the archiver and consumers, at \
                  most 3600. With 0 it does not wait, and is not refused for a backlog. | no such key.";
         }
+        /// Seconds for which a preferred member must be healthy before the leader hands over to it; 0: never. (CFG-790)
+        failback_after: u32 = seconds {
+            "failback_after" = 0 =>
+                "seconds, or a time such as `2h` | | at once | The time for which a member with a higher \
+                 `failover_priority` must be healthy before the leader \
+                 [switches over to it](../switchover.md#go-back-to-a-preferred-node). With 0 the leader stays. | no \
+                 such key.";
+        }
         /// The number of timelines kept in `history`; 0: all. (CFG-265)
         max_timelines_history: u32 = number {
             "max_timelines_history" = 0 =>

@@ -282,6 +282,15 @@ impl Operations {
         self.decided.values().map(|last| format!("{}x", last.id())).fold(time, String::max)
     }
 
+    /// True from the check of an operation until it has failed or is complete. An upgrade can be rolled back until it is
+    /// finished. (HA-922)
+    pub fn is_under_way(&self) -> bool {
+        self.pending.iter().chain(self.decided.values()).any(|it| match it.step() {
+            OperationStep::Failed | OperationStep::Finished => false,
+            step => step != OperationStep::Done || it.kind() == OperationKind::Upgrade,
+        })
+    }
+
     /// Returns why no operation of this kind may begin, as a line for the operator. (CTL-581, CTL-611)
     pub fn obstacle(&self, kind: OperationKind) -> Option<&'static str> {
         use OperationKind as Kind;

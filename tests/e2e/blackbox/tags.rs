@@ -1,6 +1,7 @@
 //! Tags of a node on real servers: which members may take over, from which member a new node is copied, and
 //! from which member a replica streams.
 
+use super::faults::{has_marks, key_has, leads, mark, prepare, start};
 use super::options;
 use hathi_test_support::{Cluster, Store, sql};
 use serde_json::json;
@@ -57,6 +58,20 @@ async fn the_preferred_replica_takes_over() {
             cluster.tag(node, &json!({})).await;
         }
     }
+}
+
+/// Proves HA-920 and HA-923 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_goes_back_to_the_preferred_node() {
+    let mut cluster = prepare(2, json!({"failback_after": 1})).await;
+    start(&mut cluster).await;
+    has_marks(&cluster, 1, "first").await;
+    cluster.tag(1, &json!({"failover_priority": 2})).await;
+    leads(&cluster, 1).await;
+    cluster.logged(0, "it has a higher failover_priority, and has been healthy for 1 s").await;
+    key_has(&cluster, "history", "switchover").await;
+    mark(&cluster, 1, "second").await;
+    has_marks(&cluster, 0, "first second").await;
 }
 
 /// A third node is copied from the replica that offers itself. It streams from the configured member, from
