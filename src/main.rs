@@ -45,6 +45,9 @@ fn main() -> ExitCode {
         }
         (Some(CliCommand::Init(args)), None) => cli::init::run(args),
         (Some(CliCommand::RenewCertificate(args)), None) => cli::init::renew::run(args),
+        (Some(CliCommand::SetFloatingAddress(args)), None) => {
+            cli::init::set_floating_address::run(args)
+        }
         (Some(CliCommand::Demo(args)), None) => cli::demo::run(args),
         (Some(CliCommand::Witness(args)), None) => cli::witness::run(args),
         (Some(CliCommand::Route(args)), None) => cli::route::run(args),

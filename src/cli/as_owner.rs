@@ -58,6 +58,9 @@ impl CommandFiles {
             CliCommand::Ctl(arguments) => return Self::of_ctl(arguments),
             CliCommand::ValidateConfig(args) => Self::new(Check, args.config.as_deref()),
             CliCommand::RenewCertificate(args) => Self::new(Serve, Some(&args.config)),
+            // Root leaves the node's file to the steps. (PKG-171)
+            CliCommand::SetFloatingAddress(args) if args.step.is_none() => return None,
+            CliCommand::SetFloatingAddress(args) => Self::new(Serve, Some(&args.config)),
             CliCommand::Fence(args) => Self::new(Serve, args.config.as_deref()),
             CliCommand::Witness(args) => {
                 Self::new(if args.check { Ask } else { Serve }, args.config.as_deref())

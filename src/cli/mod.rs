@@ -95,6 +95,8 @@ pub enum CliCommand {
     Init(Box<init::InitArgs>),
     /// Replace the certificate that `init` made for this node, and put it in use.
     RenewCertificate(init::renew::RenewArgs),
+    /// Give this node of an existing cluster an address that follows the primary, or take it away.
+    SetFloatingAddress(init::set_floating_address::SetFloatingAddressArgs),
     /// Check a configuration without starting anything.
     ValidateConfig(validate_config::ValidateConfigArgs),
     /// Print the configuration with which an agent takes over a PostgreSQL that runs here.

@@ -162,7 +162,7 @@ fn the_programs_of_a_file_run_as_its_owner() {
     assert_eq!(it.notes(), expected, "the default file is root's: {}", said(&output));
 }
 
-/// Proves CFG-700, for the commands that run no program: each is refused a file that only root may read.
+/// Proves CFG-700 and PKG-171, for the commands that run no program: each is refused a file that only root may read.
 #[test]
 fn no_command_reads_for_postgres_what_only_root_may_read() {
     let it = Machine::new();
@@ -173,6 +173,7 @@ fn no_command_reads_for_postgres_what_only_root_may_read() {
         "validate-config FILE",
         "ctl -c FILE list",
         "renew-certificate FILE",
+        "set-floating-address FILE none",
         "fence FILE",
         "witness FILE",
         "witness --check FILE",

@@ -1,7 +1,7 @@
 //! `hathi init --join ADDRESS`: makes the file of a new node from that of a running member. (PKG-049, PKG-051)
 
 use super::plan::{self, EMBEDDED, NodePlan, TlsFiles, with_port};
-use super::{InitArgs, SYSTEM_FILES, questions, take_over};
+use super::{InitArgs, SYSTEM_FILES, floating_address, questions, take_over};
 use crate::cli::configuration_file;
 use crate::cli::demo::program;
 use anyhow::{Context, bail, ensure};
@@ -82,6 +82,10 @@ impl Invitation {
             options.iter().all(|option| option.is_none()),
             "--join {member}: the name of the cluster, its nodes, its store, TLS, the clients and fast failover come from that member; leave out those options"
         );
+        ensure!(
+            args.floating_address.as_deref().is_none_or(|text| text == questions::NONE),
+            "--join {member}: the floating address comes from that member; leave out --floating-address"
+        );
         let credential = questions::secret("Secret of the cluster, or a token").await?;
         let by = Deadline::in_ms(ANSWER_LIMIT_MS);
         let answer = match channel::call(&address, &[credential], &Request::Invite, by).await {
@@ -98,7 +102,13 @@ impl Invitation {
                 "{address}: {why}; name the REST API of a member that runs, and is no witness"
             ),
         };
-        let file = NodeFile::parse(Path::new(member), answer.configuration)?;
+        let mut file = NodeFile::parse(Path::new(member), answer.configuration)?;
+        // The option can only be `none`, which is for a node in another subnet. (PKG-164)
+        if let Some(keys) =
+            file.document.as_object_mut().filter(|_| args.floating_address.is_some())
+        {
+            keys.shift_remove(floating_address::KEY);
+        }
         let cluster = questions::parse_cluster(&file.cluster)?;
         let apis: Vec<_> =
             answer.members.iter().filter_map(|(_, api)| Address::parse(api, None)).collect();
@@ -192,6 +202,14 @@ impl Invitation {
         let bin_dir = program::postgres_bin_dir(args.bin_dir.as_deref())
             .context("this node needs the major version of PostgreSQL that the members have")?;
         let (address, name) = self.identify(args).await?;
+        let floating = self.document[floating_address::KEY].as_str().unwrap_or(questions::NONE);
+        let floating =
+            floating_address::parse(floating).context("the member's floating address")?;
+        if let Some(floating) = floating {
+            floating_address::check(floating, None).await.context(
+                "this node cannot hold the cluster's floating address, and joins only with --floating-address none",
+            )?;
+        }
         if self.document.pointer("/postgresql/pg_hba_members").is_none() {
             Console::default().print_notice(format!(
                 "warning: the member's file has no postgresql.pg_hba_members; before you start this node, admit {address} \
@@ -208,6 +226,7 @@ impl Invitation {
                 .collect(),
             name,
             address,
+            floating_address: floating,
             clients: Vec::new(),
             store: self.store().to_owned(),
             shared_hosts: self.shared_hosts.clone(),

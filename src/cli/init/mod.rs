@@ -1,10 +1,12 @@
 //! `hathi init`: writes the configuration of one node of a new cluster, and prints the commands for the other nodes; or
 //! that of a node that joins a running cluster. (PKG-040 … PKG-051)
 
+mod floating_address;
 mod join;
 mod plan;
 mod questions;
 pub mod renew;
+pub mod set_floating_address;
 mod take_over;
 
 use super::configuration_file;
@@ -54,6 +56,9 @@ pub struct InitArgs {
     /// Networks from which clients may log in, besides the nodes
     #[arg(long, value_name = "IP/BITS,...")]
     clients: Option<String>,
+    /// An unused IP address in the subnet of the nodes, which follows the primary [default: none, or that of the member]
+    #[arg(long, value_name = "ADDRESS|none")]
+    floating_address: Option<String>,
     /// With three nodes or more: replace a dead primary without waiting for its lease; each commit then waits for one standby, or for two with five nodes [default: yes]
     #[arg(long, value_name = "yes|no")]
     fast_failover: Option<String>,
@@ -93,7 +98,7 @@ pub struct InitArgs {
     /// Perform one step of a take-over, for the command itself
     #[arg(long, hide = true)]
     take_over_step: bool,
-    /// Enable and start the service hathi@NAME
+    /// Enable and start the service hathi@NAME, and with a floating address hathi-route@NAME
     #[arg(long)]
     start: bool,
     /// Take the defaults instead of asking
@@ -170,11 +175,11 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     // New passwords would not fit old data, and an old file may have the only copy of its passwords. (PKG-045)
     let data = [plan.path(""), plan.path(".raft")];
     let tls = plan.has_tls.then(|| TlsFiles::beside(&file));
-    let certificates = tls.iter().flat_map(|tls| [&tls.node, &tls.authority]);
+    let companions = companion_files(&plan, &file);
     let earlier_secret = match &candidate {
         Some(candidate) => candidate.earlier_secret(&plan, &file)?,
         None => {
-            check_absent([&file, &data[0], &data[1]].into_iter().chain(certificates.clone()))?;
+            check_absent([&file, &data[0], &data[1]].into_iter().chain(&companions))?;
             None
         }
     };
@@ -212,8 +217,7 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     }
     let owner = user.as_ref().map(|user| (user.uid, user.gid));
     // The check of the configuration reads the certificates.
-    let written = (tls.iter().try_for_each(|tls| write_certificates(&plan, &secret, tls, owner)))
-        .context("nothing was written")
+    let written = write_companion_files(&plan, &secret, &file, &text, owner)
         .and_then(|()| validate(&text, user.as_ref()))
         .and_then(|()| configuration_file::write(&file, &text, false, owner))
         .and_then(|()| {
@@ -230,7 +234,7 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
                 .and_then(|()| permit())
                 .inspect_err(|_| configuration_file::remove(&file))
         });
-    written.inspect_err(|_| certificates.for_each(|path| configuration_file::remove(path)))?;
+    written.inspect_err(|_| companions.iter().for_each(|path| configuration_file::remove(path)))?;
     if args.file.is_none() && user.is_some() {
         require_mounts(&plan, &data);
     }
@@ -287,6 +291,32 @@ fn start_service(unit: &str, file: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Lists the files that belong beside the node's file: its certificates, and that of its router.
+fn companion_files(plan: &NodePlan<'_>, file: &Path) -> Vec<PathBuf> {
+    let tls = plan.has_tls.then(|| TlsFiles::beside(file));
+    let router = plan.floating_address.map(|_| floating_address::router_file(file));
+    tls.into_iter().flat_map(|tls| [tls.node, tls.authority]).chain(router).collect()
+}
+
+/// Writes the [`companion_files`] of `file`, whose content will be `text`. After a failure the caller removes them.
+fn write_companion_files(
+    plan: &NodePlan<'_>,
+    secret: &ClusterSecret,
+    file: &Path,
+    text: &str,
+    owner: Option<(u32, u32)>,
+) -> anyhow::Result<()> {
+    let context = "nothing was written";
+    if plan.has_tls {
+        write_certificates(plan, secret, &TlsFiles::beside(file), owner).context(context)?;
+    }
+    if let Some(address) = plan.floating_address {
+        let agent = floating_address::Agent::of(&take_over::parse(text)?);
+        agent.write_router_file(file, address).context(context)?;
+    }
+    Ok(())
+}
+
 fn write_certificates(
     plan: &NodePlan<'_>,
     secret: &ClusterSecret,
@@ -301,10 +331,9 @@ fn write_certificates(
         owner,
         0o644,
     )?;
-    let hosts: Vec<_> = std::iter::once(&plan.address).chain(&plan.shared_hosts).cloned().collect();
     configuration_file::write(
         &files.node,
-        &authority.issue(&hosts, DEFAULT_DAYS, &plan.chain)?,
+        &authority.issue(&plan.certificate_hosts(), DEFAULT_DAYS, &plan.chain)?,
         true,
         owner,
     )
@@ -329,13 +358,14 @@ fn can_start(args: &InitArgs) -> bool {
     args.file.is_none()
         && !(args.witness && args.directory.is_some())
         && !READ_ONLY_FOR_THE_SERVICE.iter().any(is_below)
-        && rustix::process::geteuid().is_root()
+        && has_unit(if args.witness { "hathi-witness@.service" } else { "hathi@.service" })
+}
+
+/// True if this process is root's, and systemd runs and knows the unit.
+fn has_unit(unit: &str) -> bool {
+    rustix::process::geteuid().is_root()
         && Path::new("/run/systemd/system").is_dir()
-        && systemctl(&[
-            "cat",
-            if args.witness { "hathi-witness@.service" } else { "hathi@.service" },
-        ])
-        .is_ok()
+        && systemctl(&["cat", unit]).is_ok()
 }
 
 fn systemctl(words: &[&str]) -> anyhow::Result<()> {
@@ -435,6 +465,9 @@ fn finish(
             None => format!("hathi {file}"),
         };
         console.print_line(format!("\nStart this node:\n  {start}"));
+        if plan.floating_address.is_some() {
+            floating_address::print_start_command(path, can_start(plan.args));
+        }
     }
     if plan.others.is_empty() && joining_later.is_none_or(<[_]>::is_empty) {
         console.print_line(format!("\nTo add a node later, run there:\n  {}", plan.join_command()));
@@ -474,6 +507,9 @@ fn finish(
     }
     if plan.starts_service {
         start_service(&format!("hathi@{}", plan.cluster), path)?;
+        if plan.floating_address.is_some() {
+            start_service(&floating_address::router_unit(path), path)?;
+        }
     }
     Ok(())
 }

@@ -2,9 +2,11 @@
 //! other nodes.
 
 use super::InitArgs;
+use super::floating_address::{ALL_ADDRESSES, KEY};
 use hathi_config::Address;
 use hathi_secret::ClusterSecret;
 use serde_json::json;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 /// The section of the embedded store.
@@ -30,6 +32,7 @@ pub struct NodePlan<'a> {
     /// An IP address or a host name, as are `others`.
     pub address: String,
     pub others: Vec<String>,
+    pub floating_address: Option<IpAddr>,
     /// Networks.
     pub clients: Vec<String>,
     /// The name of the store's section.
@@ -91,6 +94,11 @@ impl NodePlan<'_> {
         let store_tls = with_tls(format!(
             "\n  # The members prove themselves by their certificates, or else by the password.\n  cacert: {authority}\n  cert: {node}"
         ));
+        let floating_address = self.floating_address.map(|address| {
+            format!("\n# `hathi set-floating-address` changes the address that follows the primary.\n{KEY}: \"{address}\"")
+        });
+        let listen_host =
+            if floating_address.is_some() { ALL_ADDRESSES } else { self.address.as_str() };
         format!(
             include_str!("node.yml.in"),
             secret = secret.text(&self.cluster),
@@ -98,6 +106,8 @@ impl NodePlan<'_> {
             name = json!(self.name),
             api = with_port(&self.address, self.args.api_port),
             postgres = with_port(&self.address, self.args.postgres_port),
+            postgres_listen = with_port(listen_host, self.args.postgres_port),
+            floating_address = floating_address.unwrap_or_default(),
             store = self.store_section(secret, &store_tls),
             api_tls = with_tls(format!(
                 "\n  # The certificate with its key; `hathi renew-certificate THIS_FILE` replaces it.\n  certfile: {node}\n  cafile: {authority}\n\n\
@@ -170,13 +180,23 @@ impl NodePlan<'_> {
         std::iter::once(&self.address).chain(&self.others)
     }
 
+    /// Returns the hosts for the node's certificate. (PKG-149, PKG-162)
+    pub fn certificate_hosts(&self) -> Vec<String> {
+        let floating = self.floating_address.map(|address| address.to_string());
+        let floating = floating.filter(|host| !self.shared_hosts.contains(host));
+        std::iter::once(&self.address).chain(&self.shared_hosts).cloned().chain(floating).collect()
+    }
+
     /// Returns a URI for libpq that finds the primary, and gives up a session with a dead machine. (PKG-050, PKG-130)
     pub fn connection_string(&self, port: u16, tls: Option<&TlsFiles>) -> String {
         // Keepalives cover the wait for a result, and only `tcp_user_timeout` covers a statement that is on its way. It is
         // long because Linux also applies it to a server that does not read, as in a COPY that waits for a lock.
         const TIMEOUTS: &str =
             "connect_timeout=2&tcp_user_timeout=15000&keepalives_idle=1&keepalives_interval=1";
-        let hosts: Vec<_> = self.nodes().map(|host| with_port(host, port)).collect();
+        let hosts: Vec<_> = match self.floating_address {
+            Some(address) => vec![with_port(&address.to_string(), port)],
+            None => self.nodes().map(|host| with_port(host, port)).collect(),
+        };
         let tls = tls
             .map(|files| format!("&sslmode=verify-full&sslrootcert={}", files.authority.display()));
         format!(
@@ -206,6 +226,7 @@ impl NodePlan<'_> {
             ("--store-hosts", list(&self.store_hosts)),
             ("--tls", (!self.has_tls).then(|| "no".to_owned())),
             ("--clients", list(&self.clients)),
+            ("--floating-address", self.floating_address.map(|address| address.to_string())),
             ("--fast-failover", is_declined.then(|| "no".to_owned())),
             // All nodes need the same major version, whatever else is installed.
             ("--bin-dir", Some(self.bin_dir.display().to_string())),

@@ -1,10 +1,10 @@
 //! Completes the options of `hathi init` by questions, and checks the answers. (PKG-040)
 
 use super::plan::{EMBEDDED, FAST_FAILOVER_NODES, NodePlan};
-use super::{InitArgs, can_start};
+use super::{InitArgs, can_start, floating_address};
 use crate::cli::configuration_file::LocalHost;
 use crate::cli::demo::program;
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use hathi_ctl::console::Console;
 use hathi_postgres::RunningServer;
 use std::io::IsTerminal;
@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 /// The sections of the stores that need nothing but addresses.
 const STORES: [&str; 5] = [EMBEDDED, "etcd3", "consul", "zookeeper", "redis"];
-/// The answer for an empty list.
-const NONE: &str = "none";
+/// The answer for an empty list, and for no floating address.
+pub const NONE: &str = "none";
 
 /// Returns the plan of this node, whose data will be below `directory`, unless it takes over `server`.
 pub async fn plan<'a>(
@@ -61,6 +61,7 @@ pub async fn plan<'a>(
 
     let question = "Networks from which applications connect (IP/BITS, ...)";
     let clients = option_or_prompt(args, &args.clients, question, NONE, parse_clients).await?;
+    let floating_address = ask_floating_address(args, &address, &others).await?;
     // The standbys of a server that is taken over join later. Until then the settings have no effect. (PKG-112)
     let expected = if server.is_some() { FAST_FAILOVER_NODES } else { 1 };
     let has_fast_failover = has_fast_failover(args, expected.max(others.len() + 1)).await?;
@@ -71,6 +72,7 @@ pub async fn plan<'a>(
         name: node_name(args, &address),
         address,
         others,
+        floating_address,
         clients,
         store,
         store_hosts,
@@ -82,6 +84,49 @@ pub async fn plan<'a>(
         has_fast_failover,
         starts_service,
     })
+}
+
+/// Asks only if other machines can reach this node. (PKG-160, PKG-161)
+async fn ask_floating_address(
+    args: &InitArgs,
+    own: &str,
+    others: &[String],
+) -> anyhow::Result<Option<IpAddr>> {
+    const OPTION: &str = "--floating-address";
+    let is_loopback = resolve("--address", own)?.is_loopback();
+    if is_loopback && args.floating_address.is_none() {
+        return Ok(None);
+    }
+    let parse = |text: &str| -> anyhow::Result<Option<IpAddr>> {
+        let Some(address) =
+            floating_address::parse(text).map_err(|why| anyhow!("{OPTION}: {why}"))?
+        else {
+            return Ok(None);
+        };
+        ensure!(
+            !is_loopback,
+            "{OPTION}: {own} is a loopback address, which no client on another machine reaches; give this node another --address"
+        );
+        ensure!(
+            !others.iter().any(|other| resolve("", other).is_ok_and(|other| other == address)),
+            "{OPTION}: {address} is the address of another node; choose one that no machine has"
+        );
+        Ok(Some(address))
+    };
+    // When a further node is set up, the earlier ones may have a primary already.
+    let is_never_held = || false;
+    let probe = args.join.is_none().then_some(&is_never_held as &dyn Fn() -> bool);
+    let may_ask_again = args.floating_address.is_none() && std::io::stdin().is_terminal();
+    let question =
+        "Floating address (an unused IP address of this subnet, which follows the primary)";
+    loop {
+        let answer = option_or_prompt(args, &args.floating_address, question, NONE, parse).await?;
+        let Some(address) = answer else { return Ok(None) };
+        match floating_address::check(address, probe).await.context(OPTION) {
+            Err(why) if may_ask_again => Console::default().print_notice(format!("{why:#}")),
+            checked => return checked.map(|()| answer),
+        }
+    }
 }
 
 /// Asks only if the cluster has enough nodes. (PKG-052)
@@ -292,15 +337,18 @@ mod tests {
         args: InitArgs,
     }
 
-    /// Returns the file of the first node, and the command for the second one.
-    async fn texts(nodes: usize, options: &[&str]) -> anyhow::Result<(String, String)> {
-        let args = CommandLine::parse_from(["init", "--yes"].iter().chain(options).copied()).args;
-        let plan = NodePlan {
-            args: &args,
+    fn arguments(options: &[&str]) -> InitArgs {
+        CommandLine::parse_from(["init", "--yes"].iter().chain(options).copied()).args
+    }
+
+    async fn first_node(args: &InitArgs, nodes: usize) -> anyhow::Result<NodePlan<'_>> {
+        Ok(NodePlan {
+            args,
             cluster: "main".into(),
             name: "a".into(),
             address: "10.0.0.1".into(),
             others: (2..=nodes).map(|n| format!("10.0.0.{n}")).collect(),
+            floating_address: None,
             clients: Vec::new(),
             store: EMBEDDED.into(),
             store_hosts: Vec::new(),
@@ -309,11 +357,52 @@ mod tests {
             has_tls: false,
             shared_hosts: Vec::new(),
             chain: String::new(),
-            has_fast_failover: has_fast_failover(&args, nodes).await?,
+            has_fast_failover: has_fast_failover(args, nodes).await?,
             starts_service: false,
-        };
+        })
+    }
+
+    /// Returns the file of the first node, and the command for the second one.
+    async fn texts(nodes: usize, options: &[&str]) -> anyhow::Result<(String, String)> {
+        let args = arguments(options);
+        let plan = first_node(&args, nodes).await?;
         let file = plan.configuration(&ClusterSecret::generate()?, Path::new("/run"), None);
         Ok((file, plan.command_for("10.0.0.2")))
+    }
+
+    /// Proves PKG-162 (the new node).
+    #[tokio::test]
+    async fn the_floating_address_is_in_all_that_is_written_and_printed() {
+        let args = arguments(&[]);
+        let mut plan = first_node(&args, 3).await.unwrap();
+        plan.floating_address = Some("fd00::9".parse().unwrap());
+        let file = plan.configuration(&ClusterSecret::generate().unwrap(), Path::new("/run"), None);
+        let document = hathi_config::parse_yaml("", &file).unwrap();
+        assert_eq!(document["floating_address"], "fd00::9");
+        assert_eq!(document["postgresql"]["listen"], "*:5432");
+        assert_eq!(document["postgresql"]["connect_address"], "10.0.0.1:5432");
+        assert!(plan.command_for("10.0.0.2").contains(" --floating-address fd00::9 "));
+        assert!(plan.connection_string(5432, None).contains("@[fd00::9]:5432/"));
+        assert_eq!(plan.certificate_hosts(), ["10.0.0.1", "fd00::9"]);
+        plan.shared_hosts = vec!["fd00::9".into()];
+        assert_eq!(plan.certificate_hosts(), ["10.0.0.1", "fd00::9"]);
+    }
+
+    /// Proves PKG-160 (the refusals).
+    #[tokio::test]
+    async fn a_floating_address_is_not_that_of_a_node() {
+        for (own, floating, expected) in [
+            ("127.0.0.1", "10.0.0.9", "127.0.0.1 is a loopback address"),
+            ("10.0.0.1", "10.0.0.2", "10.0.0.2 is the address of another node"),
+            ("10.0.0.1", "10.0.0.9/24", "\"10.0.0.9/24\" is neither"),
+        ] {
+            let args = arguments(&["--floating-address", floating]);
+            let why = ask_floating_address(&args, own, &["10.0.0.2".into()]).await.unwrap_err();
+            assert!(
+                why.to_string().starts_with(&format!("--floating-address: {expected}")),
+                "{why}"
+            );
+        }
     }
 
     /// Proves CFG-605.

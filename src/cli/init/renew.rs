@@ -20,10 +20,10 @@ pub struct RenewArgs {
     /// Further names or addresses under which clients reach this node, such as a balancer's [default: those of the old
     /// certificate]
     #[arg(long, value_name = "HOST,...", value_delimiter = ',', value_parser = parse_host)]
-    hosts: Option<Vec<String>>,
+    pub(super) hosts: Option<Vec<String>>,
     /// Days for which the certificate is valid
     #[arg(long, default_value_t = DEFAULT_DAYS, value_parser = clap::value_parser!(u32).range(1..=36_500))]
-    days: u32,
+    pub(super) days: u32,
 }
 
 fn parse_host(text: &str) -> Result<String, &'static str> {
@@ -77,6 +77,7 @@ pub fn run(args: &RenewArgs) -> anyhow::Result<()> {
     if let DcsSection::Raft(raft) = &local.dcs {
         hosts.push(raft.self_addr.host.clone());
     }
+    hosts.extend(local.floating_address.map(|address| address.to_string()));
     hosts.extend(
         args.hosts.clone().or_else(|| old.as_deref().map(hathi_tls::hosts)).unwrap_or_default(),
     );
@@ -116,7 +117,7 @@ fn write(file: &Path, content: &str, mode: u32) -> anyhow::Result<()> {
     })
 }
 
-fn request_reload(local: &hathi_config::Local) -> anyhow::Result<()> {
+pub(super) fn request_reload(local: &hathi_config::Local) -> anyhow::Result<()> {
     let settings = hathi_rest::client::ClientSettings::for_agent(&local.ctl);
     let url =
         hathi_rest::client::endpoint(&local.api_url(), "reload").context("it has no address")?;

@@ -211,11 +211,14 @@ pub fn default_file(options: &GlobalOptions) -> Option<PathBuf> {
     file.filter(|file| file.exists()).or_else(of_node)
 }
 
-/// Lists the files of nodes in a directory. The package's example and the router's file are none.
+/// Lists the files of nodes in a directory. The package's example and the routers' files are none.
 fn node_files(directory: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let is_of_node =
-        |name: &str| name.ends_with(".yml") && !["example.yml", "route.yml"].contains(&name);
+    let is_of_node = |name: &str| {
+        name.ends_with(".yml")
+            && !name.ends_with(".route.yml")
+            && !["example.yml", "route.yml"].contains(&name)
+    };
     let mut files: Vec<_> = entries
         .filter(|entry| is_of_node(&entry.file_name().to_string_lossy()))
         .map(|entry| entry.path())
@@ -365,7 +368,14 @@ mod tests {
     #[test]
     fn only_files_of_nodes_count() {
         let dir = tempfile::tempdir().unwrap();
-        for name in ["main.yml", "main.ca.crt", "main.yml.bak", "example.yml", "route.yml"] {
+        for name in [
+            "main.yml",
+            "main.ca.crt",
+            "main.yml.bak",
+            "main.route.yml",
+            "example.yml",
+            "route.yml",
+        ] {
             std::fs::write(dir.path().join(name), "").unwrap();
         }
         assert_eq!(node_files(dir.path()), [dir.path().join("main.yml")]);

@@ -12,7 +12,7 @@
 pub mod owner;
 pub mod settings;
 
-use super::plan::{EMBEDDED, NodePlan, TlsFiles};
+use super::plan::{EMBEDDED, NodePlan};
 use super::{InitArgs, READ_ONLY_FOR_THE_SERVICE, SYSTEM_SOCKETS, SYSTEM_UNITS, questions};
 use crate::cli::configuration_file;
 use crate::cli::generate_config::connection::MissingPassword;
@@ -250,7 +250,7 @@ impl Candidate {
         }
     }
 
-    /// Writes the certificates and the file, if the configuration is valid.
+    /// Writes the file and its companions, if the configuration is valid.
     fn write_files(
         &self,
         plan: &NodePlan<'_>,
@@ -260,16 +260,15 @@ impl Candidate {
     ) -> anyhow::Result<()> {
         let user = self.user.as_ref();
         let owner = user.map(|user| (user.uid, user.gid));
-        let tls = plan.has_tls.then(|| TlsFiles::beside(file));
         // After an interrupted run the server may be using the certificate.
         let is_repeated = file.symlink_metadata().is_ok();
-        let written =
-            (tls.iter().try_for_each(|tls| super::write_certificates(plan, secret, tls, owner)))
-                .context("nothing was written")
-                .and_then(|()| Step::Validate(text.to_owned()).run::<()>(user))
-                .and_then(|()| configuration_file::write(file, text, is_repeated, owner));
-        if let Some(tls) = tls.filter(|_| written.is_err() && !is_repeated) {
-            [tls.node, tls.authority].iter().for_each(|path| configuration_file::remove(path));
+        let written = super::write_companion_files(plan, secret, file, text, owner)
+            .and_then(|()| Step::Validate(text.to_owned()).run::<()>(user))
+            .and_then(|()| configuration_file::write(file, text, is_repeated, owner));
+        if written.is_err() && !is_repeated {
+            super::companion_files(plan, file)
+                .iter()
+                .for_each(|path| configuration_file::remove(path));
         }
         written
     }

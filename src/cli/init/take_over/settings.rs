@@ -2,6 +2,7 @@
 //! Reads and changes nothing else. (PKG-112 … PKG-114, PKG-117)
 
 use crate::cli::generate_config::takeover::{KeptSettings, merged, names_file};
+use crate::cli::init::floating_address;
 use anyhow::ensure;
 use hathi_config::{RECOVERY_PARAMETERS, python_text};
 use hathi_postgres::RunningServer;
@@ -83,9 +84,15 @@ pub fn adapt(
     if has_tls {
         choose_certificate(&mut document, &server, &mut own, &mut changes);
     }
-    let listen = listen_addresses(&server.listen_addresses, address);
+    let (listen, added) = match document.get(floating_address::KEY) {
+        Some(_) => (
+            floating_address::ALL_ADDRESSES.to_owned(),
+            "all other addresses, for the floating one",
+        ),
+        None => (listen_addresses(&server.listen_addresses, address), address),
+    };
     if listen != server.listen_addresses {
-        changes.push(format!("PostgreSQL also listens on {address}"));
+        changes.push(format!("PostgreSQL also listens on {added}"));
     }
     let section = &mut document["postgresql"];
     section["listen"] = json!(format!("{listen}:{}", server.port));
@@ -386,6 +393,17 @@ mod tests {
         assert_eq!(adapted(new_file(), &server).document, document);
         server.pg_hba.push("host all @clerks all md5".into());
         assert!(adapt(new_file(), &server, "10.0.0.1", &[]).is_err());
+    }
+
+    /// Proves PKG-166.
+    #[test]
+    fn a_floating_address_needs_all_addresses() {
+        let mut file = new_file();
+        file["floating_address"] = json!("10.0.0.9");
+        let Adapted { document, first, changes } = adapted(file, &server(&[]));
+        assert_eq!(document["postgresql"]["listen"], "*:5432");
+        assert_eq!(first.parameters["listen_addresses"], "*");
+        assert!(changes.iter().any(|it| it.contains("listens on all other")), "{changes:?}");
     }
 
     /// Proves PKG-114, PKG-119.
