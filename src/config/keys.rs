@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 /// The keys of the local file, as dotted paths; `*` is any name, `**` is anything below.
 const LOCAL_KEYS: &str = "
-name scope namespace site thread_pool_size thread_stack_size
+name scope namespace site floating_address thread_pool_size thread_stack_size
 etcd.namespace etcd3.namespace consul.namespace zookeeper.namespace raft.namespace
 log.type log.level log.traceback_level log.format log.dateformat log.static_fields.**
 log.max_queue_size log.dir log.file_size log.file_num log.mode log.loggers.**

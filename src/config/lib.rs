@@ -37,6 +37,7 @@ mod effective_values;
 mod emit;
 mod environment;
 mod error;
+mod floating_address;
 mod keys;
 #[cfg(test)]
 mod keys_test;

@@ -10,7 +10,7 @@ use super::yaml::{self, YamlValue};
 use super::yaml_traps::find_yaml_traps;
 use super::{
     ConfigError, ConfigIssue, DcsSection, Environment, Local, LogSection, Origin, RaftSection,
-    backup, effective, keys, postgresql, secret_files, services, stores,
+    backup, effective, floating_address, keys, postgresql, secret_files, services, stores,
 };
 use hathi_dcs::{MemberName, Scope};
 use hathi_process::owner;
@@ -318,10 +318,16 @@ fn read_local(
     let tags = services::tags(&root.get("tags"));
     let log = services::log(&root.get("log"));
     let site = root.get("site").text();
+    let floating_address = floating_address::read(
+        &root.get("floating_address"),
+        restapi.as_ref(),
+        postgresql.as_ref(),
+    );
     Some(Local {
         name: MemberName::new(name?),
         scope: Scope::new(&namespace, &scope?),
         site,
+        floating_address,
         restapi: restapi?,
         ctl,
         dcs: dcs?,

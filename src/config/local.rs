@@ -7,6 +7,7 @@ use hathi_dcs::{MemberName, Scope};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +21,8 @@ pub struct Local {
     pub scope: Scope,
     /// The place where this member runs. (CFG-580)
     pub site: Option<String>,
+    /// The address that the router of this machine holds while this member is the primary. (CFG-793)
+    pub floating_address: Option<IpAddr>,
     pub restapi: RestConfig,
     pub ctl: Ctl,
     pub dcs: DcsSection,
