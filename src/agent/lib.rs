@@ -22,6 +22,7 @@ mod config_changes_test;
 mod cycle_views;
 mod dcs_failures;
 mod event_sources;
+mod floating_address;
 mod gone_members;
 mod health_findings;
 mod instrumented_dcs;

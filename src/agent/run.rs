@@ -503,6 +503,15 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
             snapshot.clone(),
         ),
     );
+    tasks.spawn(
+        "floating address",
+        crate::floating_address::run(
+            agent.file.clone(),
+            publisher.clone(),
+            events.clone(),
+            snapshot.clone(),
+        ),
+    );
     tasks.spawn("node count", crate::node_count::adjust(dcs.clone(), snapshot.clone()));
     tokio::spawn(async {
         tokio::time::sleep(MEMORY_TRIM_DELAY).await;

@@ -15,6 +15,9 @@ pub struct HealthFindings {
     pub store_voters: Vec<ExternalVoter>,
     /// The kind of a problem for which [`stops_writes`] holds. (HA-904)
     pub refuses_writes: Option<String>,
+    /// An interface of this machine has the floating address. No forecast needs this. (HA-930)
+    #[serde(default)]
+    pub holds_floating_address: bool,
 }
 
 /// True if no client can commit on a member that has the problem of this kind and text. (HA-904, CTL-788)

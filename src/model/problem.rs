@@ -76,6 +76,8 @@ pub enum ProblemKind {
     MemberGone,
     /// The last backup has failed, or one is overdue.
     Backup,
+    /// Clients do not find the primary at the floating address, or would not after a failover.
+    FloatingAddress,
 }
 
 impl ProblemKind {
@@ -117,6 +119,7 @@ impl ProblemKind {
             Self::DcsVoters => "dcs_voters",
             Self::MemberGone => "member_gone",
             Self::Backup => "backup",
+            Self::FloatingAddress => "floating_address",
         }
     }
 
@@ -234,6 +237,7 @@ impl ProblemKind {
             Self::Backup => {
                 "`hathi ctl backup --list` shows the errors; remove the cause, and run `hathi ctl backup`"
             }
+            Self::FloatingAddress => "see the log of `hathi route` on this node",
             Self::Dcs => {
                 "repair the DCS, and restart no agent until then: a leader that cannot get a new lease stops PostgreSQL"
             }

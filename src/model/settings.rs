@@ -6,6 +6,7 @@ use crate::upstream::Upstream;
 use hathi_dcs::{AgentId, MemberName, Timing, is_truthy};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
 
 /// The settings in force during one cycle.
@@ -23,6 +24,9 @@ pub struct HaSettings {
     pub scope: String,
     /// The place where this member runs. (CFG-580)
     pub site: Option<String>,
+    /// It is only published. (HA-930)
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub floating_address: Option<IpAddr>,
     pub timing: Timing,
     /// The settings of the whole cluster. They are read as fields of this struct: `settings.pause`.
     pub cluster: ClusterSettings,
@@ -72,6 +76,7 @@ impl HaSettings {
             member_records_stay: false,
             scope,
             site: None,
+            floating_address: None,
             timing: Timing::default(),
             cluster: ClusterSettings::default(),
             config_source: ConfigSource::default(),

@@ -9,6 +9,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 pub mod directory_lock;
+pub mod interfaces;
 pub mod memory_trim;
 pub mod owner;
 pub mod private_file;

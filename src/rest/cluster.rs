@@ -104,6 +104,10 @@ document! {
         lsn?: Option<String>,
         /// On an external store: this member neither streams nor answers. `state` is still that of its record.
         is_gone?: bool,
+        /// The floating address in this member's configuration.
+        floating_address?: Option<String>,
+        /// The machine of this member has that address. A member that is gone holds none.
+        holds_floating_address?: bool,
         /// With `slots=true`: the failover slots with which consumers can continue here.
         failover_slots?: Option<Vec<String>>,
     }
@@ -241,6 +245,8 @@ fn member_of(view: &ClusterView, settings: &ClusterSettings, member: &Member) ->
         lag: lag(data.lsn()),
         lsn: position(data.lsn()),
         is_gone,
+        floating_address: data.floating_address.map(|address| address.to_string()),
+        holds_floating_address: data.holds_floating_address && outdated.is_none() && !is_gone, // REST-820
         failover_slots: None,
     }
 }
@@ -362,6 +368,26 @@ mod tests {
         let document = ClusterDocument::new("s", &view.build(), &ClusterSettings::default());
         let MemberDocument { state, lag, is_gone, .. } = &document.members[1];
         assert_eq!((state.as_str(), *lag, *is_gone), ("running", Some(Lag::Unknown), true));
+    }
+
+    /// Proves REST-820.
+    #[test]
+    fn a_member_that_is_gone_holds_no_floating_address() {
+        let holder = r#"{"floating_address":"10.0.0.9","holds_floating_address":true}"#;
+        for (key, value, is_held) in [
+            ("members/a", "{}", true),
+            ("members/a", r#"{"silent_members":["b"]}"#, false),
+            ("store", r#"{"servers":[{"name":"b","gone_since":1}]}"#, false),
+        ] {
+            let mut view = hathi_dcs::ViewBuilder::default();
+            for (key, value) in [("leader", "a"), ("members/b", holder), (key, value)] {
+                view.put(key, value, hathi_dcs::Version(1));
+            }
+            let document = ClusterDocument::new("s", &view.build(), &ClusterSettings::default());
+            let member = document.members.last().unwrap();
+            assert_eq!(member.floating_address.as_deref(), Some("10.0.0.9"));
+            assert_eq!(member.holds_floating_address, is_held, "{value}");
+        }
     }
 
     /// Proves REST-160 (host and port).

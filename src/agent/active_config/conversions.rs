@@ -22,6 +22,7 @@ pub fn ha_settings(
         member_records_stay: matches!(local.dcs, config::DcsSection::Kubernetes(_)),
         scope: local.scope.scope().to_owned(),
         site: local.site.clone(),
+        floating_address: local.floating_address,
         timing: leases.timing(settings),
         short_ttl: leases.is_short_ttl_possible(local, settings),
         cluster: settings.cluster.clone(),

@@ -149,7 +149,7 @@ pub fn is_out_of_service(snapshot: &Snapshot) -> bool {
 /// True if PostgreSQL would accept writes. The lease alone is not enough: PostgreSQL must run as a
 /// primary, and stay one. A query that timed out does not prove the opposite, but a server that lets no client in
 /// does. (REST-455, REST-490, REST-585)
-fn serves_writes(snapshot: &Snapshot) -> bool {
+pub fn serves_writes(snapshot: &Snapshot) -> bool {
     let observation = &snapshot.postgres;
     let is_primary = match &observation.server {
         ServerStatus::Primary { .. } => true,

@@ -33,6 +33,7 @@ pub fn build_record(
         role: Some(pg.role),
         version: Some(EMULATED_VERSION.to_owned()),
         site: settings.site.clone(),
+        floating_address: settings.floating_address,
         proxy_url: settings.proxy_url.clone(),
         checkpoint_after_promote: checkpoint_pending.then_some(false),
         tags: settings.tags.clone(),
@@ -197,6 +198,7 @@ pub async fn publish(
     data.refuses_writes.clone_from(&health.refuses_writes);
     data.silent_members.clone_from(&health.silent_members);
     data.store_voters.clone_from(&health.store_voters);
+    data.holds_floating_address = health.holds_floating_address && data.floating_address.is_some();
     data.waits_for = match loop_state.task {
         Some(task) if task.kind == TaskKind::Restore && loop_state.restore.undo.is_some() => {
             Some(OperationKind::Restore.waits_for().to_owned())
@@ -311,6 +313,8 @@ async fn publish_withdrawal(ports: &Ports, complete: fn(MemberData) -> MemberDat
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::effect::Effects;
+    use crate::tests::harness::Scenario;
     use hathi_dcs::{CopyProgress, Lsn};
 
     /// Proves HA-790 (the record).
@@ -326,6 +330,26 @@ mod tests {
         assert!(is_told(&Observation { refuses_sessions: true, ..pg.clone() }));
         pg.hang.ignores_logins = true;
         assert!(is_told(&pg));
+    }
+
+    /// Proves HA-930 (the record), HA-931.
+    #[test]
+    fn the_holder_of_the_floating_address_is_published() {
+        for (address, is_held) in
+            [(Some("10.0.0.9"), true), (Some("10.0.0.9"), false), (None, true)]
+        {
+            let floating_address = address.map(|it| it.parse::<std::net::IpAddr>().unwrap());
+            let mut scene = Scenario::leader()
+                .set(|world| world.settings.floating_address = floating_address)
+                .remember(|state| state.detach.health.holds_floating_address = is_held);
+            let came = scene.cycle();
+            assert_eq!(came.done.publishes("10.0.0.9"), address.is_some(), "{came:?}");
+            let is_shown = came.done.publishes("holds_floating_address");
+            assert_eq!(is_shown, is_held && address.is_some(), "{came:?}");
+        }
+        let old = (MemberData::default(), Millis(0));
+        let new = MemberData { holds_floating_address: true, ..MemberData::default() };
+        assert!(needs_writing(Some(&old), &new, Millis(1), 10_000));
     }
 
     /// Proves HA-317 (what waits for `loop_wait`): positions, and the progress of a copy.

@@ -316,6 +316,7 @@ impl Scenario {
             api_url: "http://a:8008/patroni".into(),
             proxy_url: None,
             site: None,
+            floating_address: None,
             nosync: false,
             sync_priority: 1,
             standby_cluster: None,

@@ -4,6 +4,7 @@ use crate::{Lsn, MemberName, Role, State, Timeline, is_truthy, json};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 /// The change of one parameter for which a restart is pending. (PG-243)
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -197,6 +198,12 @@ pub struct MemberData {
     /// Only hathi writes this, on the leader: the voters of an external store that tells them. (HA-902)
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub store_voters: Vec<ExternalVoter>,
+    /// Only hathi writes this: the floating address in the member's configuration. (HA-930)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub floating_address: Option<IpAddr>,
+    /// Only hathi writes this: an interface of the member's machine has that address. (HA-930)
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub holds_floating_address: bool,
     /// Only hathi writes this, on a primary: members whose name another standby uses as well. These
     /// members stream from the primary under an alias. (HA-341)
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -285,6 +292,8 @@ impl MemberData {
             refuses_writes: field(&map, "refuses_writes"),
             silent_members: field(&map, "silent_members").unwrap_or_default(),
             store_voters: field(&map, "store_voters").unwrap_or_default(),
+            floating_address: field(&map, "floating_address"),
+            holds_floating_address: field(&map, "holds_floating_address").unwrap_or(false),
             namesakes: field(&map, "namesakes").unwrap_or_default(),
             unreachable_members: field(&map, "unreachable_members").unwrap_or_default(),
             round_trips: field(&map, "round_trips").unwrap_or_default(),
@@ -393,6 +402,7 @@ mod tests {
             r#"{"state":"creating replica","copy_progress":{"copied_bytes":7,"total_bytes":20,"remaining_seconds":3}}"#,
             r#"{"state":"creating replica","copy_progress":{"copied_bytes":7}}"#,
             r#"{"state":"running","agent":{"volume":"1f","mount":"2e"}}"#,
+            r#"{"state":"running","floating_address":"fd00::9","holds_floating_address":true}"#,
             r#"{"state":"stopping","handover":{"announced":{"id":"1-a","reason":"switchover","at":"2026-12-22T08:30:00+00:00"},"optime":7,"steps_ms":{"writes_stopped":9}}}"#,
             r#"{"conn_url":"postgres://h:1/postgres","api_url":"http://h:2/patroni","state":"stopped","role":"demoted","version":"4.1.5","checkpoint_after_promote":false,"tags":{"datacenter":"dc1","rack":7},"pending_restart":true,"pending_restart_reason":{"max_connections":{"old_value":"40","new_value":"60"}},"pause":true}"#,
         ] {

@@ -1,0 +1,360 @@
+//! Watches the floating address, which the router of this machine holds while this member is the primary.
+//! (HA-930 … HA-936)
+//!
+//! ```text
+//!  interfaces ─────────────────────► is it held? ──► member record
+//!  router's socket, snapshot, view ──────┴─────────► problem `floating_address`
+//! ```
+//! The agent never changes an address, and decides nothing by what it finds here.
+
+use crate::publisher::Publisher;
+use hathi_api::Snapshot;
+use hathi_api::routes::health::serves_writes;
+use hathi_dcs::{Millis, boottime};
+use hathi_ha::Events;
+use hathi_model::problem::{Problem, ProblemKind};
+use hathi_process::interfaces;
+use hathi_rest::floating_address::{RouterStatus, socket_name};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+const KIND: ProblemKind = ProblemKind::FloatingAddress;
+/// Time between two looks at the interfaces, and between two attempts to reach the router. An address that expires
+/// causes no line of a router that hangs.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Time in milliseconds for which a fault must last. A start, a restart of the router and a switchover take less.
+const GRACE_MS: u64 = 10_000;
+/// Limits for the other end of the socket, which can be any local process: the bytes of a line, and the time between two.
+const LINE_LIMIT: u64 = 1_024;
+const LINE_INTERVAL: Duration = Duration::from_millis(20);
+
+type Snapshots = watch::Receiver<Arc<Snapshot>>;
+
+/// Runs until the task is aborted. Without the key it only waits for a reload. `file`: the node's configuration.
+pub async fn run(
+    file: Option<PathBuf>,
+    publisher: Arc<Publisher>,
+    events: Events,
+    mut snapshots: Snapshots,
+) {
+    loop {
+        let configured = snapshots.borrow_and_update().settings.floating_address;
+        if let Some(address) = configured {
+            let (sender, router) = watch::channel(None);
+            let check = AddressCheck::new(address, file.as_deref());
+            tokio::select! {
+                () = follow_router(address, &sender) => {}
+                () = watch_address(check, router, &publisher, &events, &snapshots) => {}
+            }
+        } else if snapshots.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Publishes the findings until a reload changes the address, and then takes them back.
+async fn watch_address(
+    mut check: AddressCheck,
+    mut router: watch::Receiver<Option<RouterStatus>>,
+    publisher: &Publisher,
+    events: &Events,
+    snapshots: &Snapshots,
+) {
+    loop {
+        let status = router.borrow_and_update().clone();
+        // There is no time limit, so that a kernel that hangs holds only one thread. Nothing waits for this task.
+        let addresses = tokio::task::spawn_blocking(interfaces::addresses).await;
+        let snapshot = snapshots.borrow().clone();
+        let is_configured = snapshot.settings.floating_address == Some(check.address);
+        let (is_held, problem) = match addresses.unwrap_or_else(|why| Err(why.into())) {
+            _ if !is_configured => (false, None),
+            Ok(addresses) => {
+                let is_held = addresses.iter().any(|it| it.address == check.address);
+                (is_held, check.find_problem(&snapshot, status.as_ref(), is_held, boottime()))
+            }
+            Err(why) => {
+                let what = format!("the agent cannot list the addresses of this machine: {why}");
+                let advice = "allow its service the address family AF_NETLINK";
+                (false, Some(Problem::with_advice(KIND, &what, advice)))
+            }
+        };
+        snapshot.heartbeats.change_health(events, |health| health.holds_floating_address = is_held);
+        publisher.set_checked_problem(KIND, problem);
+        if !is_configured {
+            return;
+        }
+        let _ = timeout(INTERVAL, router.changed()).await;
+    }
+}
+
+/// Sends each status of the router, and `None` while there is none. It never ends. (HA-932)
+async fn follow_router(address: IpAddr, sender: &watch::Sender<Option<RouterStatus>>) {
+    loop {
+        if let Ok(Ok(stream)) = timeout(INTERVAL, UnixStream::connect(socket_name(address))).await {
+            let mut stream = BufReader::new(stream);
+            // A router writes only after a change, so this wait has no limit.
+            while let Some(status) = read_status(&mut stream).await {
+                sender.send_replace(Some(status));
+                sleep(LINE_INTERVAL).await;
+            }
+            sender.send_replace(None);
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Reads one line. `None`: the connection has ended, or the line is no status.
+async fn read_status(stream: &mut BufReader<UnixStream>) -> Option<RouterStatus> {
+    let mut line = Vec::new();
+    stream.take(LINE_LIMIT).read_until(b'\n', &mut line).await.ok()?;
+    let mut status: RouterStatus = serde_json::from_slice(&line).ok()?;
+    for text in [&mut status.stranger, &mut status.error].into_iter().flatten() {
+        *text = text.replace(char::is_control, " ");
+    }
+    Some(status)
+}
+
+/// Decides whether the address is a problem of this member.
+struct AddressCheck {
+    address: IpAddr,
+    /// The node's file and the router's unit, for the commands in the advice.
+    file: String,
+    unit: String,
+    /// Time since which this machine has had the address without being the primary.
+    misplaced_since: Option<Millis>,
+    /// Time since which [`Self::find_fault`] has found something.
+    fault_since: Option<Millis>,
+}
+
+impl AddressCheck {
+    fn new(address: IpAddr, file: Option<&Path>) -> Self {
+        let name = file.and_then(Path::file_stem).and_then(|it| it.to_str()).unwrap_or("NAME");
+        let unit = format!("hathi-route@{name}");
+        let file = file.and_then(Path::to_str).unwrap_or("FILE").to_owned();
+        Self { address, file, unit, misplaced_since: None, fault_since: None }
+    }
+
+    /// Returns the problem. Two machines with one address come first, because clients may reach the wrong one.
+    /// (HA-933, HA-934)
+    fn find_problem(
+        &mut self,
+        snapshot: &Snapshot,
+        router: Option<&RouterStatus>,
+        is_held: bool,
+        now: Millis,
+    ) -> Option<Problem> {
+        let address = self.address;
+        let may_hold = snapshot.holds_lease(now)
+            && !snapshot.is_isolated
+            && snapshot.settings.standby_cluster.is_none();
+        let is_missing = may_hold && serves_writes(snapshot) && !is_held;
+        let fault = self.find_fault(snapshot, router, is_missing, now);
+        let has_lasted = |since: &mut Option<Millis>, applies: bool, limit_ms: u64| {
+            *since = applies.then_some(since.unwrap_or(now));
+            since.is_some_and(|since| now.since(since) > limit_ms)
+        };
+        let is_lasting = has_lasted(&mut self.fault_since, fault.is_some(), GRACE_MS);
+        let ttl_ms = snapshot.settings.timing.ttl_ms();
+        if has_lasted(&mut self.misplaced_since, is_held && !may_hold, ttl_ms) {
+            let what = format!("this member is no primary, and has the floating address {address}");
+            let advice = "the router's address would have expired, so remove this one with `ip address del`, and \
+                          from the configuration of the network or the program that has added it";
+            return Some(Problem::with_advice(KIND, &what, advice));
+        }
+        if let Some(stranger) = router.and_then(|it| it.stranger.as_ref()) {
+            let what = format!(
+                "another machine ({stranger}) answers for the floating address {address} too"
+            );
+            let advice =
+                "find the machine with that hardware address, and remove the address there";
+            return Some(Problem::with_advice(KIND, &what, advice));
+        }
+        fault.filter(|_| is_lasting)
+    }
+
+    /// Returns the first cause for which clients do not find the primary at the address, or would not after a
+    /// failover. `is_missing`: this member accepts writes without the address. (HA-935, HA-936)
+    fn find_fault(
+        &self,
+        snapshot: &Snapshot,
+        router: Option<&RouterStatus>,
+        is_missing: bool,
+        now: Millis,
+    ) -> Option<Problem> {
+        let Self { address, file, unit, .. } = self;
+        let fault = |cause: &str, advice: &str| {
+            let what = if is_missing {
+                format!("the primary does not hold the floating address {address}: {cause}")
+            } else {
+                format!("the floating address {address} is at risk: {cause}")
+            };
+            Some(Problem::with_advice(KIND, &what, advice))
+        };
+        let see_log = format!("`journalctl -u {unit}` shows the router's log");
+        let Some(router) = router else {
+            let advice = format!("run `systemctl restart {unit}`; if that fails, {see_log}");
+            return fault("no router runs on this node", &advice);
+        };
+        if let Some(error) = &router.error {
+            let advice = format!("remove the cause, and the router tries again; {see_log}");
+            return fault(&format!("the router reports: {error}"), &advice);
+        }
+        if is_missing {
+            let cause = if router.is_held {
+                "the router has not renewed it, or another program removes it"
+            } else {
+                "the router runs, and has not taken it"
+            };
+            return fault(cause, &format!("run `systemctl restart {unit}`; {see_log}"));
+        }
+        // The record of Patroni tells nothing of the router beside it, and the own record may be older than a reload.
+        let leader = snapshot.valid_view(now)?.leader_member()?;
+        if leader.data.agent.is_none() || leader.name == snapshot.settings.me {
+            return None;
+        }
+        let cause = match leader.data.floating_address {
+            Some(other) if other == *address => return None,
+            Some(other) => format!("the leader {} has {other} instead", leader.name),
+            None => format!("the leader {} has no floating address", leader.name),
+        };
+        let advice = format!(
+            "give all nodes the same one with `hathi set-floating-address {file} ADDRESS`, or `none`"
+        );
+        fault(&cause, &advice)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hathi_dcs::{Lsn, Role, State, Timeline, Version, ViewBuilder};
+    use hathi_model::observation::{Observation, ServerStatus};
+    use hathi_model::settings::RemotePrimary;
+    use serde_json::{Value, json};
+    use std::net::{Ipv4Addr, Ipv6Addr};
+    use tokio::io::AsyncWriteExt;
+
+    fn check() -> AddressCheck {
+        let address = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 9));
+        AddressCheck::new(address, Some(Path::new("/etc/hathi/main.yml")))
+    }
+
+    /// Returns the snapshot of the member `a` in this situation. The leader of a standby is `b`.
+    fn snapshot(situation: &str, now: Millis) -> Snapshot {
+        let pg = Observation {
+            alive: true,
+            is_primary: true,
+            state: State::Running,
+            role: Role::Primary,
+            server: ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(1) },
+            ..Observation::default()
+        };
+        let mut snapshot = Snapshot::new("a".into(), "main", pg);
+        snapshot.leader_until = Some(now.plus(1));
+        let agent = json!({"volume": "v", "mount": "m"});
+        let mut leader = Value::Null;
+        match situation {
+            "primary" => {}
+            "isolated" => snapshot.is_isolated = true,
+            "stopping" => snapshot.stopping_at = Some(now),
+            "standby leader" => {
+                Arc::make_mut(&mut snapshot.settings).standby_cluster =
+                    Some(RemotePrimary { conn_url: None });
+            }
+            "standby" => leader = json!({"agent": agent, "floating_address": "10.0.0.9"}),
+            "below another" => leader = json!({"agent": agent, "floating_address": "10.0.0.8"}),
+            "below none" => leader = json!({"agent": agent}),
+            "below Patroni" => leader = json!({}),
+            other => panic!("{other}"),
+        }
+        if !leader.is_null() {
+            let mut view = ViewBuilder::default();
+            view.put("leader", "b", Version(1));
+            view.put("members/b", &leader.to_string(), Version(1));
+            snapshot.view = Some((Arc::new(view.build()), now));
+            snapshot.leader_until = None;
+        }
+        snapshot
+    }
+
+    /// Proves HA-933, HA-934, HA-935, HA-936.
+    #[test]
+    fn each_cause_is_named_when_it_has_lasted() {
+        let idle = RouterStatus::default();
+        let holding = RouterStatus { is_held: true, ..RouterStatus::default() };
+        let failing = RouterStatus { error: Some("no link".into()), ..RouterStatus::default() };
+        let opposed = RouterStatus { stranger: Some("02:01".into()), ..holding.clone() };
+        let (late, expired) = (GRACE_MS + 1, hathi_dcs::Timing::default().ttl_ms() + 1);
+        for (situation, router, is_held, expected) in [
+            ("primary", Some(&holding), true, None),
+            ("primary", Some(&idle), false, Some((late, "has not taken it"))),
+            ("primary", Some(&holding), false, Some((late, "has not renewed it"))),
+            ("primary", None, false, Some((late, "hold the floating address 10.0.0.9: no router"))),
+            ("primary", None, true, Some((late, "at risk: no router"))),
+            ("primary", Some(&failing), false, Some((late, "the router reports: no link"))),
+            ("primary", Some(&opposed), true, Some((0, "another machine (02:01)"))),
+            ("stopping", Some(&holding), true, None),
+            ("stopping", Some(&idle), false, None),
+            ("isolated", Some(&idle), false, None),
+            ("standby leader", Some(&idle), false, None),
+            ("standby", Some(&idle), false, None),
+            ("standby", None, false, Some((late, "`systemctl restart hathi-route@main`"))),
+            ("standby", Some(&idle), true, Some((expired, "is no primary"))),
+            ("below another", Some(&idle), false, Some((late, "b has 10.0.0.8 instead"))),
+            ("below none", Some(&idle), false, Some((late, "address /etc/hathi/main.yml ADDRESS"))),
+            ("below Patroni", Some(&idle), false, None),
+        ] {
+            let mut check = check();
+            let first = [0, late - 1, late, expired - 1, expired].into_iter().find_map(|ms| {
+                let snapshot = snapshot(situation, Millis(ms));
+                let problem = check.find_problem(&snapshot, router, is_held, Millis(ms))?;
+                Some((ms, format!("{}; {}", problem.what, problem.advice)))
+            });
+            let case = format!("{situation}, {router:?}, {is_held}: {first:?}");
+            assert_eq!(first.as_ref().map(|it| it.0), expected.map(|it| it.0), "{case}");
+            if let (Some((_, text)), Some((_, part))) = (first, expected) {
+                assert!(text.contains(part), "{case}");
+            }
+        }
+    }
+
+    /// Proves HA-935 (the time begins again).
+    #[test]
+    fn two_restarts_of_the_router_are_no_problem() {
+        let (mut check, idle) = (check(), RouterStatus::default());
+        for (ms, router) in [(0, None), (GRACE_MS, Some(&idle)), (2 * GRACE_MS, None)] {
+            let snapshot = snapshot("standby", Millis(ms));
+            assert_eq!(check.find_problem(&snapshot, router, false, Millis(ms)), None, "{ms}");
+        }
+    }
+
+    /// Proves HA-932.
+    #[tokio::test]
+    async fn only_a_short_line_of_json_is_believed() {
+        // The name of the socket belongs to the whole machine.
+        let address = IpAddr::V6(Ipv6Addr::from(fastrand::u128(..)));
+        let listener = tokio::net::UnixListener::bind(socket_name(address)).unwrap();
+        let (sender, mut router) = watch::channel(None);
+        let long = format!("{}\n", json!({"error": "x".repeat(LINE_LIMIT as usize)}));
+        let impostor = async {
+            for bad in [long.as_str(), "nonsense\n"] {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                stream.write_all(b"{\"error\":\"a\\u001bb\"}\n").await.unwrap();
+                let status = router.wait_for(Option::is_some).await.unwrap().clone();
+                assert_eq!(status.unwrap().error.as_deref(), Some("a b"));
+                stream.write_all(bad.as_bytes()).await.unwrap();
+                drop(router.wait_for(Option::is_none).await.unwrap());
+            }
+        };
+        tokio::select! {
+            () = follow_router(address, &sender) => panic!("the router is not followed any more"),
+            ended = timeout(Duration::from_secs(60), impostor) => ended.unwrap(),
+        }
+    }
+}
