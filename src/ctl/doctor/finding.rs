@@ -32,6 +32,8 @@ pub enum Check {
     Disk,
     /// Watchdog, guard and lease.
     Fencing,
+    #[serde(rename = "floating_address")]
+    FloatingAddress,
     Member,
     Memory,
     Postgresql,

@@ -19,6 +19,7 @@ mod failover_slots;
 mod fast_failover;
 mod fencing;
 mod finding;
+mod floating_address;
 mod member;
 mod memory;
 mod node;
@@ -60,10 +61,11 @@ pub async fn run_checks(context: &Context<'_>, name: &str) -> Vec<Finding> {
 /// Checks what the DCS and the members tell.
 async fn check_cluster(context: &Context<'_>, name: &str, view: &ClusterView) -> Vec<Finding> {
     let requests = join_all(view.members.iter().map(|member| member::fetch_facts(context, member)));
-    let (members, health_checks, certificates) = tokio::join!(
+    let (members, health_checks, certificates, of_address) = tokio::join!(
         requests,
         balancer::probe_members(context, view),
-        certificate_hosts::check_members(name, view)
+        certificate_hosts::check_members(name, view),
+        floating_address::check_cluster(name, view),
     );
     let mut findings = replication::check_cluster(view);
     // The figure does not count on a member that is known to be gone. (CTL-789)
@@ -78,6 +80,7 @@ async fn check_cluster(context: &Context<'_>, name: &str, view: &ClusterView) ->
     findings.extend(fencing::check_members(view, &members));
     findings.extend(backup::check(&Backups::of(view), &members, chrono::Utc::now()));
     findings.extend(balancer::check_routing(view, &health_checks));
+    findings.extend(of_address);
     findings.extend(certificates);
     findings
 }
@@ -117,6 +120,11 @@ async fn check_this_node(
     );
     let (certificates, node, fencing, disk, memory) = all;
     findings.extend([certificates, node, fencing, disk, memory].into_iter().flatten());
+    if let Some(address) = local.floating_address {
+        let view = view.cloned();
+        let check = move || floating_address::check_node(address, view.as_ref());
+        findings.extend(run_blocking(Check::FloatingAddress, check).await);
+    }
     findings
 }
 

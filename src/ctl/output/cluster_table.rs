@@ -89,6 +89,9 @@ fn table(
     };
     let extra: Vec<_> = (0..EXTRA.len()).filter(|column| extended || has_value(*column)).collect();
     let with_port = needs_port(members);
+    // A pretty table has the holder in its footer. (CTL-871)
+    let with_address =
+        !layout.is_pretty() && members.iter().any(|member| member.floating_address.is_some());
     let mut rows: Vec<_> = match layout {
         Layout::Members(_) => members.iter().map(|member| (member.name.clone(), member)).collect(),
         Layout::Topology => order_by_topology(members),
@@ -105,6 +108,8 @@ fn table(
         ];
         let mut values = extra_values(member, layout);
         let extra = extra.iter().map(|column| values[*column].take().unwrap_or_default());
+        let held = member.floating_address.as_deref().filter(|_| member.holds_floating_address);
+        let extra = extra.chain(with_address.then(|| Value::from(held)));
         let site = with_site.then(|| member.site.clone().into());
         cluster.into_iter().chain(site).chain(fixed).chain(positions(member)).chain(extra).collect()
     });
@@ -113,9 +118,14 @@ fn table(
         Some("") => "initializing",
         Some(id) => id,
     };
+    let titles = extra.iter().map(|column| EXTRA[*column]);
     Table {
         title: Some(format!(" {}Cluster: {name} ({initialize}) ", common_site.unwrap_or_default())),
-        columns: columns(layout, with_site, extra.iter().map(|column| EXTRA[*column])),
+        columns: columns(
+            layout,
+            with_site,
+            titles.chain(with_address.then_some("Floating address")),
+        ),
         rows: rows.collect(),
         delimiter: None,
     }
@@ -281,7 +291,28 @@ fn footer(view: &ClusterView, document: &ClusterDocument) -> String {
             footer.extend(name.iter().map(|name| format!("\n{label:>24}: {name}")));
         }
     }
-    footer
+    footer + &floating_address_lines(view, &document.members)
+}
+
+/// Returns a line with the holders of each floating address, after an end of line. (CTL-870)
+fn floating_address_lines(view: &ClusterView, members: &[MemberDocument]) -> String {
+    let mut holders: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for member in members {
+        if let Some(address) = member.floating_address.as_deref() {
+            let name = member.holds_floating_address.then_some(member.name.as_str());
+            holders.entry(address).or_default().extend(name);
+        }
+    }
+    // The record of Patroni tells nothing of the router beside it.
+    let leader = view.leader_member().map(|leader| &leader.data);
+    let is_unknown = leader.is_some_and(|it| it.agent.is_none() && it.floating_address.is_none());
+    let none = if is_unknown { "no member that runs hathi" } else { "no member" };
+    let mut lines = String::new();
+    for (address, names) in holders {
+        let names = if names.is_empty() { none.to_owned() } else { names.join(", ") };
+        lines.push_str(&format!("\n Floating address {address}: held by {names}"));
+    }
+    lines
 }
 
 #[cfg(test)]
@@ -423,6 +454,40 @@ mod tests {
                 member.data.replication_state = Some("streaming".to_owned());
             }
             assert_eq!(footer(&view, &api_document("s", &view)), expected);
+        }
+    }
+
+    /// Proves CTL-870, CTL-871.
+    #[test]
+    fn the_holder_of_the_floating_address_is_shown() {
+        // For each member: H holds the address, c only has it configured, - runs Patroni.
+        let view_with = |kinds: &str| {
+            let mut view = crate::model::cluster_health::tests::cluster(&[]);
+            for (member, kind) in view.members.iter_mut().zip(kinds.chars()) {
+                member.data.floating_address = "10.0.0.9".parse().ok().filter(|_| kind != '-');
+                member.data.holds_floating_address = kind == 'H';
+            }
+            view
+        };
+        for (kinds, dead, holders) in [
+            ("Hcc", None, "p1"),
+            ("HHc", None, "p1, p2"),
+            ("ccc", None, "no member"),
+            ("Hcc", Some("p1"), "no member"),
+            ("-cc", None, "no member that runs hathi"),
+        ] {
+            let mut view = view_with(kinds);
+            view.found_dead.extend(dead.map(hathi_dcs::MemberName::from));
+            let expected = format!("\n Floating address 10.0.0.9: held by {holders}");
+            assert_eq!(footer(&view, &api_document("s", &view)), expected);
+        }
+        let shown =
+            |kinds, format| text("s", &view_with(kinds), Layout::Members(format), false, None);
+        let rows: Value = serde_json::from_str(&shown("Hcc", Format::Json)).unwrap();
+        assert_eq!(rows[0]["Floating address"], "10.0.0.9");
+        assert_eq!(rows[1].get("Floating address"), None);
+        for format in [Format::Pretty, Format::Tsv, Format::Json, Format::JsonFull] {
+            assert!(!shown("---", format).contains("loating"), "{format:?}");
         }
     }
 
