@@ -196,6 +196,11 @@ fn includes(listen: &Listen, address: IpAddr) -> bool {
 fn edit(text: &str, listen: &Listen, address: Option<IpAddr>) -> anyhow::Result<String> {
     let not_editable = "it cannot be edited as YAML";
     let (document, mut text) = (take_over::parse(text)?, text.to_owned());
+    ensure!(
+        address.is_none() || document["restapi"]["verify_client"] != "required",
+        "restapi.verify_client is required, and the router has no certificate with which to ask the agent; set it to \
+         optional, or use a balancer"
+    );
     if address.is_some_and(|address| !includes(listen, address)) {
         let all = format!("{ALL_ADDRESSES}:{}", listen.port);
         ensure!(
@@ -275,5 +280,15 @@ mod tests {
             assert!(edited(&of_ipv4, "10.0.0.9").unwrap().contains("0.0.0.0:5433"));
             assert!(edited(&of_ipv4, "fd00::9").is_err());
         }
+    }
+
+    /// Proves PKG-168 (the router's way to the agent).
+    #[test]
+    fn the_router_is_not_locked_out() {
+        let with = |mode: &str| format!("{FILE}restapi:\n  verify_client: {mode}\n");
+        let why = edited(&with("required"), "10.0.0.9").unwrap_err().to_string();
+        assert!(why.starts_with("restapi.verify_client is required"), "{why}");
+        assert_eq!(edited(&with("required"), "none").unwrap(), with("required"));
+        assert!(edited(&with("optional"), "10.0.0.9").unwrap().contains("10.0.0.9"));
     }
 }
