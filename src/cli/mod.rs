@@ -109,7 +109,7 @@ pub enum CliCommand {
     Replay(replay::ReplayArgs),
     /// Run a voting member of the embedded store, without PostgreSQL.
     Witness(witness::WitnessArgs),
-    /// Tell HAProxy or PgBouncer at once which server accepts writes.
+    /// Tell HAProxy or PgBouncer at once which server accepts writes, or hold a floating address.
     Route(route::RouteArgs),
     /// Stop a primary that nothing else would stop in time, after the agent has ended. For
     /// ExecStopPost of a systemd unit.

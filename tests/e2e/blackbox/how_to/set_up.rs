@@ -141,6 +141,35 @@ async fn balancers_clients_and_monitoring() {
     machines.run(4, &format!("{} check config prometheus.yml", promtool.display())).await;
 }
 
+/// Proves PKG-165, PKG-167 (the certificate and the service), PKG-170.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_floating_address() {
+    let mut page = Runbook::open("floating-address.md");
+    let [init, list] = steps(&mut page, "Set it up");
+    let options = init.commands[0].strip_prefix("hathi init ").unwrap();
+    let machines = Machines::with_cluster(options).await;
+    machines.type_block(2, &list).await;
+    // The printed command verifies the certificate.
+    let said = machines.run(1, "cat /mnt/init.txt").await;
+    let psql = said.lines().find(|line| line.starts_with("  psql ")).unwrap();
+    let superuser = password(&machines, SUPERUSER).await;
+    let ask = format!("PGPASSWORD={superuser} {psql} -XAtc 'SELECT inet_server_addr()'");
+    machines.shows(2, &ask, "10.0.0.9").await;
+
+    machines.follow(&mut page, "Remove the address", &ALL).await;
+    machines.run(1, "test ! -e /etc/hathi/main.route.yml").await;
+    machines.shows(1, "hathi ctl list | (! grep Floating)", "").await;
+
+    // db1 has the first address until its lifetime ends, and would answer the probe.
+    let [set] = steps(&mut page, "An existing cluster");
+    for n in ALL {
+        let said = machines.type_block(n, &set.with("10.0.0.9", "10.0.0.8")).await;
+        assert!(!said.contains("10.0.0.9"), "the certificate keeps the former address: {said}");
+    }
+    machines.shows(2, "hathi ctl list", "Floating address 10.0.0.8: held by db1").await;
+    machines.shows(2, &ask.replace("10.0.0.9", "10.0.0.8"), "10.0.0.8").await;
+}
+
 /// Boots three machines on which Patroni runs with the store that `store` returns for each. db1 leads.
 async fn start_patroni(machines: &mut Machines, store: impl Fn(usize) -> serde_json::Value) {
     for n in 1..=3 {
