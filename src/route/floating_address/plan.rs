@@ -7,11 +7,13 @@ use super::neighbours::HardwareAddress;
 use hathi_dcs::Millis;
 use hathi_rest::traffic::TrafficDocument;
 
-/// Linux removes an address up to this many milliseconds after its lifetime.
+/// Linux rounds the end of a lifetime up by at most this many milliseconds.
 const EXPIRY_DELAY_MS: u64 = 250;
 /// The lease in milliseconds of a member that does not tell its own. It outlasts the pause between two confirmations,
 /// and is shorter than the 10 s that a leading Patroni has left with its default settings. (CTL-856)
-const ASSUMED_LEASE_MS: u64 = 7_000;
+const ASSUMED_LEASE_MS: u64 = 8_000;
+/// Shortest time in milliseconds after which the address is renewed for the same lease.
+const MIN_RENEWAL_INTERVAL_MS: u64 = 500;
 /// Time in milliseconds in which a server that begins to stop can still tell its clients. A client that waits for an
 /// answer would otherwise wait for ever.
 const FAREWELL_MS: u64 = 250;
@@ -68,9 +70,17 @@ pub enum Step {
 
 /// Returns the whole seconds for which an address may be added at `now`; `None`: less than one. (CTL-852)
 pub fn lifetime(lease_until: Millis, now: Millis) -> Option<u32> {
-    let seconds = lease_until.minus(EXPIRY_DELAY_MS).since(now) / 1_000;
+    let left_ms = lease_until.minus(EXPIRY_DELAY_MS).since(now);
+    // The kernel's timers are coarser the longer they run, and fire up to about an eighth of their time late.
+    let seconds = (left_ms - left_ms / 8) / 1_000;
     // The greatest value means "for ever" to the kernel.
     u16::try_from(seconds).ok().map(u32::from).filter(|seconds| *seconds > 0)
+}
+
+/// Returns when a lifetime that begins at `now` is renewed. It ends well before the lease, which may not be extended by
+/// then.
+fn renewal_time(lease_until: Millis, now: Millis) -> Millis {
+    now.plus((lease_until.since(now) / 2).max(MIN_RENEWAL_INTERVAL_MS))
 }
 
 /// The state of the address on this machine.
@@ -86,6 +96,7 @@ pub struct Plan {
 struct Tenure {
     timeline: Option<u32>,
     lease_until: Millis,
+    renew_at: Millis,
     release_at: Millis,
     /// The end of the first lease. That of the earlier holder began before it, and so its address is gone by then.
     contested_until: Millis,
@@ -108,12 +119,13 @@ impl Plan {
             (Grant::Take { lease_until, timeline }, Some(tenure))
                 if timeline == tenure.timeline =>
             {
-                tenure.renew(lease_until)
+                tenure.renew(lease_until, now)
             }
             (Grant::Take { lease_until, timeline }, _) if lifetime(lease_until, now).is_some() => {
                 self.tenure = Some(Tenure {
                     timeline,
                     lease_until,
+                    renew_at: renewal_time(lease_until, now),
                     release_at: lease_until.minus(EXPIRY_DELAY_MS),
                     contested_until: lease_until,
                     probe_at: now.plus(ANNOUNCEMENT_DELAY_MS),
@@ -122,7 +134,7 @@ impl Plan {
                 });
                 vec![Step::Hold { lease_until }, Step::Announce]
             }
-            (Grant::Keep { lease_until }, Some(tenure)) => tenure.renew(lease_until),
+            (Grant::Keep { lease_until }, Some(tenure)) => tenure.renew(lease_until, now),
             (Grant::Take { .. }, _) | (Grant::Keep { .. }, None) => Vec::new(),
             (Grant::Nothing, Some(tenure)) if matches!(before, Some(Grant::Take { .. })) => {
                 tenure.release_at = tenure.release_at.min(now.plus(FAREWELL_MS));
@@ -166,6 +178,11 @@ impl Plan {
             return vec![Step::Release];
         }
         let mut steps = Vec::new();
+        // The address is also renewed with each probe, because a manager of the network may have removed it.
+        if now >= tenure.renew_at.min(tenure.probe_at) {
+            tenure.renew_at = renewal_time(tenure.lease_until, now);
+            steps.push(Step::Hold { lease_until: tenure.lease_until });
+        }
         let is_wanted = matches!(self.grant, Some(Grant::Take { .. }));
         if let Some(due) = tenure.announce_at.take_if(|due| *due <= now)
             && is_wanted
@@ -181,8 +198,7 @@ impl Plan {
             if is_contested {
                 tenure.announce_at.get_or_insert(now.plus(ANNOUNCEMENT_DELAY_MS));
             }
-            // A manager of the network may have removed the address.
-            steps.extend([Step::Hold { lease_until: tenure.lease_until }, Step::Probe]);
+            steps.push(Step::Probe);
         }
         steps
     }
@@ -190,7 +206,8 @@ impl Plan {
     /// Returns the moment at which [`Self::take_due_steps`] has something; `None`: only a report changes anything.
     pub fn due_at(&self) -> Option<Millis> {
         let tenure = self.tenure.as_ref()?;
-        [tenure.release_at, tenure.probe_at].into_iter().chain(tenure.announce_at).min()
+        let times = [tenure.renew_at, tenure.release_at, tenure.probe_at];
+        times.into_iter().chain(tenure.announce_at).min()
     }
 
     /// Returns the machine that answers for the address although it cannot be an earlier holder.
@@ -200,7 +217,8 @@ impl Plan {
 }
 
 impl Tenure {
-    fn renew(&mut self, lease_until: Millis) -> Vec<Step> {
+    fn renew(&mut self, lease_until: Millis, now: Millis) -> Vec<Step> {
+        self.renew_at = renewal_time(lease_until, now);
         (self.lease_until, self.release_at) = (lease_until, lease_until.minus(EXPIRY_DELAY_MS));
         vec![Step::Hold { lease_until }]
     }

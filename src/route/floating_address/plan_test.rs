@@ -37,16 +37,35 @@ fn times_of(step: Step, plan: &mut Plan, end: u64) -> Vec<u64> {
 /// Proves CTL-852: also with the kernel's delay, the address ends before the lease.
 #[test]
 fn the_lifetime_never_outlasts_the_lease() {
-    for left in 0..5_000 {
+    for left in 0..60_000 {
         let seconds = lifetime(Millis(7_000 + left), Millis(7_000));
-        assert_eq!(seconds.is_some(), left >= 1_250, "{left}");
-        assert!(seconds.is_none_or(|seconds| u64::from(seconds) * 1_000 + 250 <= left), "{left}");
+        assert!(seconds.is_some() || left < 1_400, "{left}");
+        // A timer of Linux is late by at most 8/63 of its time.
+        let latest_end = seconds.map(|seconds| u64::from(seconds) * 1_000 * 71 / 63 + 250);
+        assert!(latest_end.is_none_or(|end| end <= left), "{left}");
     }
     assert_eq!(lifetime(Millis(0), Millis(7_000)), None);
     assert_eq!(lifetime(Millis(u64::MAX), Millis(0)), None);
     assert_eq!(times_of(Step::Release, &mut holding(), 60_000), [28_250]);
     // A report that waited in the socket of a frozen router.
     assert_eq!(Plan::default().record_grant(take(28_500), Millis(28_000)), []);
+}
+
+/// Proves CTL-852: without news, the address lasts until shortly before the end of the lease.
+#[test]
+fn a_lifetime_is_renewed_before_it_ends() {
+    for until in (43_000..100_000).step_by(700) {
+        let mut plan = settled();
+        plan.record_grant(take(until), Millis(40_000));
+        let mut end = 40_000;
+        for now in [40_000].into_iter().chain(times_of(hold(until), &mut plan, until)) {
+            if let Some(seconds) = lifetime(Millis(until), Millis(now)) {
+                assert!(now <= end, "{until}: no address from {end} to {now}");
+                end = now + u64::from(seconds) * 1_000;
+            }
+        }
+        assert!(until - end < 2_000, "{until}: {end}");
+    }
 }
 
 /// Proves CTL-851, CTL-854.
@@ -124,8 +143,8 @@ fn a_stranger_is_reported_while_it_answers() {
 fn a_member_that_tells_no_lease_gets_a_short_one() {
     let event = r#"{"name": "a", "scope": "main", "writes": true, "reads": false, "timeline": 3}"#;
     let report = crate::report::from_event(event).unwrap();
-    assert_eq!(Grant::of(&report, Millis(1_000)), Some(take(8_000)));
-    assert_eq!(lifetime(Millis(8_000), Millis(1_000)), Some(6));
+    assert_eq!(Grant::of(&report, Millis(1_000)), Some(take(9_000)));
+    assert_eq!(lifetime(Millis(9_000), Millis(1_000)), Some(6));
 }
 
 /// Proves CTL-854.
