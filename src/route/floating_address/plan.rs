@@ -23,6 +23,8 @@ const SETTLED_INTERVAL_MS: u64 = 10_000;
 /// Delay in milliseconds of each announcement but the first. A router that was frozen reads its agent's news in this
 /// time, and so does not take the neighbours from a successor.
 const ANNOUNCEMENT_DELAY_MS: u64 = 100;
+/// Time in milliseconds after which a silent agent may have a successor. It confirms its report every 5 s.
+const CONFIRMATION_VALID_MS: u64 = 6_000;
 
 /// What the agent's last report allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +90,8 @@ fn renewal_time(lease_until: Millis, now: Millis) -> Millis {
 pub struct Plan {
     /// `None` before the first report. An address that an earlier router has left stays until then. (CTL-854)
     grant: Option<Grant>,
+    /// When the agent has last sent or confirmed the grant.
+    confirmed_at: Millis,
     tenure: Option<Tenure>,
 }
 
@@ -102,13 +106,19 @@ struct Tenure {
     contested_until: Millis,
     probe_at: Millis,
     announce_at: Option<Millis>,
-    /// Another machine that has answered since, and when this one has last defended the address against it.
+    /// Another machine that has answered since, and when it was last heard.
     stranger: Option<(HardwareAddress, Millis)>,
 }
 
 impl Plan {
     /// Takes over a report, and returns what has to be done now.
     pub fn record_grant(&mut self, grant: Grant, now: Millis) -> Vec<Step> {
+        if let Some(tenure) = &mut self.tenure
+            && tenure.stranger.is_some_and(|(_, at)| at > self.confirmed_at)
+        {
+            tenure.announce_at.get_or_insert(now.plus(ANNOUNCEMENT_DELAY_MS));
+        }
+        self.confirmed_at = now;
         let before = self.grant.replace(grant);
         if before == Some(grant) {
             return Vec::new();
@@ -149,17 +159,15 @@ impl Plan {
 
     /// Notes that another machine has used the address. (CTL-853, CTL-855)
     ///
-    /// A new holder answers each time, and a settled one rarely. So the successor has the last word, also against a
-    /// router whose agent is frozen.
+    /// A new holder answers each time. A settled one waits for its agent's next confirmation: if that agent is dead, the
+    /// other machine is the successor, and this one would reset the sessions of the neighbours that it took back.
     pub fn record_rival(&mut self, rival: HardwareAddress, now: Millis) {
         let Some(tenure) = &mut self.tenure else { return };
         if now >= tenure.contested_until {
-            if tenure.stranger.is_some_and(|(_, at)| now.since(at) < SETTLED_INTERVAL_MS / 2) {
-                return;
-            }
             tenure.stranger = Some((rival, now));
+        } else {
+            tenure.announce_at.get_or_insert(now.plus(ANNOUNCEMENT_DELAY_MS));
         }
-        tenure.announce_at.get_or_insert(now.plus(ANNOUNCEMENT_DELAY_MS));
     }
 
     /// Notes that a step has failed. All steps are repeated soon, because the neighbours may have heard nothing.
@@ -183,7 +191,8 @@ impl Plan {
             tenure.renew_at = renewal_time(tenure.lease_until, now);
             steps.push(Step::Hold { lease_until: tenure.lease_until });
         }
-        let is_wanted = matches!(self.grant, Some(Grant::Take { .. }));
+        let is_wanted = matches!(self.grant, Some(Grant::Take { .. }))
+            && now.since(self.confirmed_at) < CONFIRMATION_VALID_MS;
         if let Some(due) = tenure.announce_at.take_if(|due| *due <= now)
             && is_wanted
             && now.since(due) < CONTESTED_INTERVAL_MS

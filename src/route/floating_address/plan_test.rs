@@ -25,10 +25,11 @@ fn settled() -> Plan {
     plan
 }
 
-/// Runs the timers up to `end`, and returns when `step` was due.
+/// Runs the timers up to `end`, while the agent confirms its report, and returns when `step` was due.
 fn times_of(step: Step, plan: &mut Plan, end: u64) -> Vec<u64> {
     let mut times = Vec::new();
     while let Some(now) = plan.due_at().filter(|at| at.0 <= end) {
+        plan.record_grant(plan.grant.unwrap(), now);
         times.extend(plan.take_due_steps(now).contains(&step).then_some(now.0));
     }
     times
@@ -124,16 +125,25 @@ fn a_thawed_router_does_not_announce_at_once() {
     assert!(!plan.take_due_steps(Millis(5_000)).contains(&Step::Announce));
 }
 
+/// Proves CTL-853, CTL-855: the router of a dead agent leaves the neighbours to the successor.
+#[test]
+fn a_router_without_its_agent_does_not_defend_the_address() {
+    for (mut plan, times) in [(settled(), 40_000..60_000), (holding(), 6_000..28_000)] {
+        for now in times.step_by(100).map(Millis) {
+            plan.record_rival(RIVAL, now);
+            assert!(!plan.take_due_steps(now).contains(&Step::Announce), "{now:?}");
+        }
+    }
+}
+
 /// Proves CTL-855.
 #[test]
 fn a_stranger_is_reported_while_it_answers() {
     let mut plan = settled();
-    let mut announced = Vec::new();
-    for now in (40_000..46_000).step_by(500) {
-        plan.record_rival(RIVAL, Millis(now));
-        announced.extend(times_of(Step::Announce, &mut plan, now + 499));
-    }
-    assert_eq!((announced, plan.stranger()), (vec![40_100, 45_100], Some(RIVAL)));
+    plan.record_rival(RIVAL, Millis(41_000));
+    plan.record_grant(take(600_000), Millis(42_000));
+    let announced = times_of(Step::Announce, &mut plan, 55_000);
+    assert_eq!((announced, plan.stranger()), (vec![42_100], Some(RIVAL)));
     times_of(Step::Probe, &mut plan, 70_000);
     assert_eq!(plan.stranger(), None);
 }
