@@ -225,9 +225,13 @@ impl Holder {
     /// Returns false if a step has failed. The steps after it are left out.
     async fn perform(&mut self, steps: &[Step]) -> bool {
         for step in steps {
-            self.error = self.perform_step(*step).await.err().map(|why| why.to_string());
-            if self.error.is_some() {
+            if let Err(why) = self.perform_step(*step).await {
+                self.error = Some(why.to_string());
                 return false;
+            }
+            // The kernel also accepts the address for a link that is down. A probe follows each failure.
+            if !matches!(step, Step::Hold { .. }) {
+                self.error = None;
             }
         }
         true
@@ -236,6 +240,8 @@ impl Holder {
     async fn perform_step(&mut self, step: Step) -> Result<(), AddressError> {
         let address = self.address;
         let failed = |what| move |why| AddressError::failed(address, what, why);
+        // One text for all, so that the log has one line for a link that is down.
+        let unreachable = failed("the neighbours cannot be reached");
         match (step, &self.neighbours) {
             (Step::Hold { lease_until }, _) => {
                 let is_new = self.neighbours.is_none();
@@ -243,7 +249,7 @@ impl Holder {
                 let neighbours = match self.neighbours.take() {
                     Some(neighbours) => neighbours,
                     None => Neighbours::open(address, Interface::find(address).await?)
-                        .map_err(failed("the neighbours cannot be reached"))?,
+                        .map_err(unreachable)?,
                 };
                 let interface = &neighbours.interface;
                 match plan::lifetime(lease_until, boottime()) {
@@ -268,11 +274,9 @@ impl Holder {
                 }
             }
             (Step::Announce, Some(neighbours)) => {
-                neighbours.announce().await.map_err(failed("it cannot be announced"))?
+                neighbours.announce().await.map_err(unreachable)?
             }
-            (Step::Probe, Some(neighbours)) => {
-                neighbours.probe().await.map_err(failed("the neighbours cannot be asked"))?
-            }
+            (Step::Probe, Some(neighbours)) => neighbours.probe().await.map_err(unreachable)?,
             (Step::Announce | Step::Probe, None) => {}
         }
         Ok(())

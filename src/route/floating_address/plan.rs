@@ -175,6 +175,9 @@ impl Plan {
         if let Some(tenure) = &mut self.tenure {
             tenure.contested_until = tenure.lease_until;
             tenure.probe_at = tenure.probe_at.min(now.plus(CONTESTED_INTERVAL_MS));
+        } else {
+            // The next confirmation repeats the removal.
+            self.grant = None;
         }
     }
 

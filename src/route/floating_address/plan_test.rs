@@ -78,6 +78,8 @@ fn the_address_follows_the_reports() {
     assert_eq!(plan.record_grant(keep, Millis(0)), [], "a leader that is not promoted yet");
     assert_eq!(plan.record_grant(Grant::Nothing, Millis(0)), [Step::Release]);
     assert_eq!(plan.record_grant(Grant::Nothing, Millis(1)), []);
+    plan.record_failure(Millis(1));
+    assert_eq!(plan.record_grant(Grant::Nothing, Millis(2)), [Step::Release]);
 
     let mut switchover = holding();
     assert_eq!(switchover.record_grant(keep, Millis(10)), [hold(30_000)]);
