@@ -150,9 +150,10 @@ impl AddressCheck {
         now: Millis,
     ) -> Option<Problem> {
         let address = self.address;
-        let may_hold = snapshot.holds_lease(now)
+        let leads = snapshot.holds_lease(now)
             && !snapshot.is_isolated
             && snapshot.settings.standby_cluster.is_none();
+        let may_hold = leads || (snapshot.is_paused_without_view(now) && serves_writes(snapshot));
         let is_missing = may_hold && serves_writes(snapshot) && !is_held;
         let fault = self.find_fault(snapshot, router, is_missing, now);
         let has_lasted = |since: &mut Option<Millis>, applies: bool, limit_ms: u64| {
@@ -262,6 +263,10 @@ mod tests {
         match situation {
             "primary" => {}
             "isolated" => snapshot.is_isolated = true,
+            "paused without the DCS" => {
+                Arc::make_mut(&mut snapshot.settings).pause = true;
+                snapshot.leader_until = None;
+            }
             "stopping" => snapshot.stopping_at = Some(now),
             "standby leader" => {
                 Arc::make_mut(&mut snapshot.settings).standby_cluster =
@@ -299,6 +304,7 @@ mod tests {
             ("primary", None, true, Some((late, "at risk: no router"))),
             ("primary", Some(&failing), false, Some((late, "the router reports: no link"))),
             ("primary", Some(&opposed), true, Some((0, "another machine (02:01)"))),
+            ("paused without the DCS", Some(&holding), true, None),
             ("stopping", Some(&holding), true, None),
             ("stopping", Some(&idle), false, None),
             ("isolated", Some(&idle), false, None),

@@ -249,6 +249,11 @@ impl Snapshot {
         stored.map_or(self.settings.pause, |config| ClusterSettings::of(&config.value).pause)
     }
 
+    /// True in a pause without the DCS. A primary is not demoted then, and needs no lease. (REST-045)
+    pub fn is_paused_without_view(&self, now: Millis) -> bool {
+        self.valid_view(now).is_none() && self.shows_pause(now)
+    }
+
     /// Returns the planned change of the leader that this member began, if it ended since `before` did. (REST-506)
     pub fn own_handover_since(
         &self,

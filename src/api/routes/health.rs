@@ -114,9 +114,8 @@ pub struct NodeRoles {
 impl NodeRoles {
     /// Derives the roles from a snapshot as of `now`. The first matching row of REST-045 decides.
     pub fn of(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> Self {
-        let no_view = snapshot.valid_view(now).is_none();
         let none = Self { leader: false, primary: false, standby: false, may_be_replica: true };
-        if no_view && snapshot.shows_pause(now) {
+        if snapshot.is_paused_without_view(now) {
             // Row 1: a primary in pause is not demoted, so without the DCS its role decides.
             let primary = pg_status.role == Role::Primary;
             let standby = pg_status.role == Role::StandbyLeader;

@@ -127,15 +127,17 @@ fn document_without_lag(
 /// Returns the end of the time for which this machine may have the floating address. (REST-815)
 fn primary_until(input: &HealthInput<'_>, writes: bool) -> Option<Millis> {
     let HealthInput { snapshot, now, .. } = *input;
-    let lease = snapshot.leader_until.filter(|until| now < *until);
-    if writes {
-        // In a pause a primary needs no lease. The time then follows the HA loop, and ends with a frozen agent too.
-        let began_at = snapshot.status.observed_at;
-        return Some(lease.unwrap_or(began_at.plus(snapshot.settings.timing.ttl_ms())));
+    if writes && snapshot.is_paused_without_view(now) {
+        // The address must not lapse with the last lease. The time follows the HA loop, and ends with a frozen agent too.
+        return Some(snapshot.status.observed_at.plus(snapshot.settings.timing.ttl_ms()));
     }
-    // A leader that has lost the DCS may be cut off.
-    let is_undisputed = check(HealthCheck::Leader, input) && snapshot.valid_view(now).is_some();
-    lease.filter(|_| is_undisputed && snapshot.settings.standby_cluster.is_none())
+    // A leader that has lost the DCS may be cut off. And only the view shows that an agent that ends has released its
+    // lock, because no cycle follows.
+    let leader = snapshot.valid_view(now).and_then(|view| view.leader_name());
+    let is_undisputed = check(HealthCheck::Leader, input)
+        && leader == Some(&snapshot.settings.me)
+        && snapshot.settings.standby_cluster.is_none();
+    snapshot.leader_until.filter(|_| writes || is_undisputed)
 }
 
 /// The replay lag of a standby in bytes; `None`: unknown, or no standby.

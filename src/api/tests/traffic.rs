@@ -120,7 +120,17 @@ async fn a_router_hears_until_when_the_member_is_the_primary() {
         ("primary", leader.clone(), lease),
         ("failsafe mode", Snapshot { view: None, ..leader.clone() }, lease),
         ("switchover", stopping.clone(), lease),
+        (
+            "pause, last lease",
+            Snapshot { leader_until: lease, ..paused.clone() },
+            Some(next_cycles),
+        ),
         ("pause without the DCS", paused, Some(next_cycles)),
+        (
+            "released",
+            Snapshot { view: Some((Arc::default(), boottime())), ..stopping.clone() },
+            None,
+        ),
         ("cut off", Snapshot { view: None, ..stopping }, None),
         ("isolated", Snapshot { is_isolated: true, ..leader.clone() }, None),
         ("standby leader", leader.with_settings(|it| it.standby_cluster = remote), None),
