@@ -39,7 +39,9 @@ pub async fn publish_leaders(
             let before = std::mem::replace(&mut shown, configuration.settings());
             before.api_url != shown.api_url
         };
-        if has_moved || matches!(change, Change::Leader | Change::Everything) {
+        let is_news = has_moved || matches!(change, Change::Leader | Change::Everything);
+        // The first view comes with the lease, from a cycle. Without it the router would remove the address. (CTL-854)
+        if is_news && publisher.has_view() {
             publisher.publish_cluster(&*dcs).await;
         }
     }

@@ -219,6 +219,11 @@ impl Publisher {
         });
     }
 
+    /// True once a view has been published.
+    pub fn has_view(&self) -> bool {
+        self.snapshot.borrow().last_view.is_some()
+    }
+
     /// Reads the DCS and shows the result at once. The cycles do so when they end, some tenths of a second
     /// later. (REST-475)
     pub async fn publish_cluster(&self, dcs: &dyn Dcs) {
