@@ -25,10 +25,11 @@ fn settled() -> Plan {
     plan
 }
 
-/// Runs the timers up to `end`, and returns when `step` was due.
+/// Runs the timers up to `end`, while the agent confirms its report, and returns when `step` was due.
 fn times_of(step: Step, plan: &mut Plan, end: u64) -> Vec<u64> {
     let mut times = Vec::new();
     while let Some(now) = plan.due_at().filter(|at| at.0 <= end) {
+        plan.record_grant(plan.grant.unwrap(), now);
         times.extend(plan.take_due_steps(now).contains(&step).then_some(now.0));
     }
     times
@@ -37,16 +38,35 @@ fn times_of(step: Step, plan: &mut Plan, end: u64) -> Vec<u64> {
 /// Proves CTL-852: also with the kernel's delay, the address ends before the lease.
 #[test]
 fn the_lifetime_never_outlasts_the_lease() {
-    for left in 0..5_000 {
+    for left in 0..60_000 {
         let seconds = lifetime(Millis(7_000 + left), Millis(7_000));
-        assert_eq!(seconds.is_some(), left >= 1_250, "{left}");
-        assert!(seconds.is_none_or(|seconds| u64::from(seconds) * 1_000 + 250 <= left), "{left}");
+        assert!(seconds.is_some() || left < 1_400, "{left}");
+        // A timer of Linux is late by at most 8/63 of its time.
+        let latest_end = seconds.map(|seconds| u64::from(seconds) * 1_000 * 71 / 63 + 250);
+        assert!(latest_end.is_none_or(|end| end <= left), "{left}");
     }
     assert_eq!(lifetime(Millis(0), Millis(7_000)), None);
     assert_eq!(lifetime(Millis(u64::MAX), Millis(0)), None);
     assert_eq!(times_of(Step::Release, &mut holding(), 60_000), [28_250]);
     // A report that waited in the socket of a frozen router.
     assert_eq!(Plan::default().record_grant(take(28_500), Millis(28_000)), []);
+}
+
+/// Proves CTL-852: without news, the address lasts until shortly before the end of the lease.
+#[test]
+fn a_lifetime_is_renewed_before_it_ends() {
+    for until in (43_000..100_000).step_by(700) {
+        let mut plan = settled();
+        plan.record_grant(take(until), Millis(40_000));
+        let mut end = 40_000;
+        for now in [40_000].into_iter().chain(times_of(hold(until), &mut plan, until)) {
+            if let Some(seconds) = lifetime(Millis(until), Millis(now)) {
+                assert!(now <= end, "{until}: no address from {end} to {now}");
+                end = now + u64::from(seconds) * 1_000;
+            }
+        }
+        assert!(until - end < 2_000, "{until}: {end}");
+    }
 }
 
 /// Proves CTL-851, CTL-854.
@@ -58,6 +78,8 @@ fn the_address_follows_the_reports() {
     assert_eq!(plan.record_grant(keep, Millis(0)), [], "a leader that is not promoted yet");
     assert_eq!(plan.record_grant(Grant::Nothing, Millis(0)), [Step::Release]);
     assert_eq!(plan.record_grant(Grant::Nothing, Millis(1)), []);
+    plan.record_failure(Millis(1));
+    assert_eq!(plan.record_grant(Grant::Nothing, Millis(2)), [Step::Release]);
 
     let mut switchover = holding();
     assert_eq!(switchover.record_grant(keep, Millis(10)), [hold(30_000)]);
@@ -105,16 +127,25 @@ fn a_thawed_router_does_not_announce_at_once() {
     assert!(!plan.take_due_steps(Millis(5_000)).contains(&Step::Announce));
 }
 
+/// Proves CTL-853, CTL-855: the router of a dead agent leaves the neighbours to the successor.
+#[test]
+fn a_router_without_its_agent_does_not_defend_the_address() {
+    for (mut plan, times) in [(settled(), 40_000..60_000), (holding(), 6_000..28_000)] {
+        for now in times.step_by(100).map(Millis) {
+            plan.record_rival(RIVAL, now);
+            assert!(!plan.take_due_steps(now).contains(&Step::Announce), "{now:?}");
+        }
+    }
+}
+
 /// Proves CTL-855.
 #[test]
 fn a_stranger_is_reported_while_it_answers() {
     let mut plan = settled();
-    let mut announced = Vec::new();
-    for now in (40_000..46_000).step_by(500) {
-        plan.record_rival(RIVAL, Millis(now));
-        announced.extend(times_of(Step::Announce, &mut plan, now + 499));
-    }
-    assert_eq!((announced, plan.stranger()), (vec![40_100, 45_100], Some(RIVAL)));
+    plan.record_rival(RIVAL, Millis(41_000));
+    plan.record_grant(take(600_000), Millis(42_000));
+    let announced = times_of(Step::Announce, &mut plan, 55_000);
+    assert_eq!((announced, plan.stranger()), (vec![42_100], Some(RIVAL)));
     times_of(Step::Probe, &mut plan, 70_000);
     assert_eq!(plan.stranger(), None);
 }
@@ -124,8 +155,8 @@ fn a_stranger_is_reported_while_it_answers() {
 fn a_member_that_tells_no_lease_gets_a_short_one() {
     let event = r#"{"name": "a", "scope": "main", "writes": true, "reads": false, "timeline": 3}"#;
     let report = crate::report::from_event(event).unwrap();
-    assert_eq!(Grant::of(&report, Millis(1_000)), Some(take(8_000)));
-    assert_eq!(lifetime(Millis(8_000), Millis(1_000)), Some(6));
+    assert_eq!(Grant::of(&report, Millis(1_000)), Some(take(9_000)));
+    assert_eq!(lifetime(Millis(9_000), Millis(1_000)), Some(6));
 }
 
 /// Proves CTL-854.
