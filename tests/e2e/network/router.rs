@@ -26,7 +26,8 @@ const PAST_THE_LAST_REPORT: Duration = Duration::from_secs(15);
 pub async fn a_router_cut_from_the_cluster(network: Arc<Network>, store: Store) {
     let cluster = Cluster::start(ClusterOptions { nodes: 3, ..options(&network, store) }).await;
     let haproxy = Haproxy::start(&HaproxyOptions {
-        checks: "inter 500ms fall 2 rise 1 check-ssl verify none",
+        // `inter` also limits the TLS handshake of a check, which takes over half a second beside other tests.
+        checks: "inter 2s fall 3 rise 1 check-ssl verify none",
         machine: Some(network.machine(BALANCER).clone()),
         ..HaproxyOptions::new(haproxy::of_cluster(&cluster))
     })
