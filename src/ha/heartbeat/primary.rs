@@ -30,6 +30,9 @@ pub async fn watch_standbys(
     // One rewrite at a time. It may outlast many rounds, so that a slow DCS still counts as one that answers.
     let mut rewrite = std::pin::pin!(Fuse::terminated());
     let (mut unheard_rounds, mut is_isolated) = (0, false);
+    // Rounds for which an isolation still lasts. Pings that waited in the network arrive when a cut heals, and say
+    // nothing about a successor.
+    let mut isolated_rounds: u64 = 0;
     while let Some(view) = heartbeats.view_led_by(me) {
         let (settings, round_ms, now) =
             (ports.configuration.settings(), round_ms(ports, heartbeats), ports.clock.now());
@@ -73,10 +76,10 @@ pub async fn watch_standbys(
                 result = rewrite => match result {
                     // The rewrite may have taken back a lock that a successor has had meanwhile. (HA-414)
                     Ok(()) if unheard_rounds > 1 => {
-                        unheard_rounds = 0;
+                        (unheard_rounds, isolated_rounds) = (0, 0);
                         events.post(Event::Lease);
                     }
-                    Ok(()) => unheard_rounds = 0,
+                    Ok(()) => (unheard_rounds, isolated_rounds) = (0, 0),
                     Err(error) if error.says_not_owner() => events.post(Event::Lease),
                     Err(_) => {}
                 },
@@ -94,7 +97,9 @@ pub async fn watch_standbys(
         // If any member is heard, it is more likely that this machine is busy, or that one machine has died: a
         // synchronous standby that led the DCS.
         let is_reached = heartbeats.is_reached_since(silent_since);
-        if is_isolated != (silence_ms >= ROUNDS * round_ms && !is_reached) {
+        let is_cut_off = silence_ms >= ROUNDS * round_ms && !is_reached;
+        isolated_rounds = if is_cut_off { ROUNDS } else { isolated_rounds.saturating_sub(1) };
+        if is_isolated != (isolated_rounds > 0) {
             is_isolated = !is_isolated;
             ports.publish.report(if is_isolated {
                 HeartbeatEvent::Isolated

@@ -325,7 +325,7 @@ fn an_ipv6_address_follows_the_primary() {
     });
 }
 
-/// Proves CTL-851, CTL-853: a primary that is cut off, and one whose router is frozen during a switchover. The lease is
+/// Proves CTL-851, CTL-853, HA-425: a primary that is cut off and comes back, and one whose router is frozen during a switchover. The lease is
 /// long, so that no lifetime ends meanwhile.
 #[test]
 fn clients_leave_an_old_holder_that_still_answers() {
