@@ -352,7 +352,8 @@ mod tests {
             for bad in [long.as_str(), "nonsense\n"] {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 stream.write_all(b"{\"error\":\"a\\u001bb\"}\n").await.unwrap();
-                let status = router.wait_for(Option::<RouterStatus>::is_some).await.unwrap().clone();
+                let status =
+                    router.wait_for(Option::<RouterStatus>::is_some).await.unwrap().clone();
                 assert_eq!(status.unwrap().error.as_deref(), Some("a b"));
                 stream.write_all(bad.as_bytes()).await.unwrap();
                 drop(router.wait_for(Option::is_none).await.unwrap());
