@@ -59,7 +59,7 @@ async fn find_refusal(cycle: &mut Cycle<'_>, member: &Member) -> Option<(&'stati
     if search.candidate.is_none() {
         return Some(("HA-921", format!("not while it cannot take over ({})", search.reasons())));
     }
-    // An operator's switchover may give up a failover slot. One that nobody has asked for must not.
+    // An operator's switchover may give up a failover slot. An automatic switchover must not.
     let slots = failover_slots::wanted_slots(cycle);
     let lacks = failover_slots::missing_slots(cycle, name, &slots.all).await.join(", ");
     (!lacks.is_empty()).then(|| ("HA-921", format!("not while it lacks the slots {lacks}")))

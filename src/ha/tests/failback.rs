@@ -83,7 +83,7 @@ fn the_leader_hands_over_to_a_preferred_member() {
     assert!(came.did(WriteFailover(TO_B)) && came.task.is_none(), "{came:?}");
     assert_eq!(cycle_after(scene, 0).1.task, Some(Task::Demote(Demotion::Graceful)));
 
-    // The best member is waited for, and the next one stands in for it.
+    // The leader waits for the best member, and takes the next one if that member is not healthy.
     let best = || with_preferred().set(|world| set_priority(world, 2, 3));
     let candidate = |scene: Scenario| until_request(scene).0.view().failover?.value.candidate;
     assert_eq!(candidate(best()), Some("c".into()));
