@@ -33,6 +33,7 @@ pub(crate) const READABLE_ERROR_OPTIONS: [&str; 5] = [
     "log_error_verbosity=default",
     "lc_messages=C",
 ];
+const CONTROL_FILE: &str = "global/pg_control";
 const PRELOAD_PARAMETER: &str = "shared_preload_libraries";
 /// Libraries that each session loads. `postgres -C` does not load them, and a missing one prevents all
 /// logins, also the agent's.
@@ -40,6 +41,8 @@ const SESSION_LIBRARY_PARAMETERS: [&str; 3] =
     ["session_preload_libraries", "local_preload_libraries", "jit_provider"];
 /// Beginning of PostgreSQL's error for a library that is not installed.
 const MISSING_LIBRARY_ERROR: &str = "could not access file";
+/// Beginnings of its errors for a library that is installed and unusable. No code of the library has run then.
+const BROKEN_LIBRARY_ERRORS: [&str; 2] = ["could not load library", "incompatible library"];
 /// The time limit of PostgreSQL 19 for its WAL senders when the server stops.
 const SENDER_LIMIT_PARAMETER: &str = "wal_sender_shutdown_timeout";
 /// The first major version that checks the limits of the whole server when it computes
@@ -153,8 +156,8 @@ pub struct TrialKey {
     unread_file: Option<String>,
     /// The libraries of the last start: the data may need them.
     preloaded: Vec<String>,
-    /// The control file, if this version checks the limits of the whole server.
-    control: Option<PathBuf>,
+    /// The data directory, if it has a control file and this version checks the limits of the whole server.
+    data_dir: Option<PathBuf>,
     major: u32,
 }
 
@@ -225,7 +228,6 @@ impl TrialKey {
             }
         }
         let major = major_version(&settings.data_dir);
-        let control = settings.data_dir.join("global/pg_control");
         // This check loads libraries, so it never runs as root.
         let whole =
             major >= FIRST_MAJOR_WITH_SHARED_MEMORY_SIZE && !rustix::process::geteuid().is_root();
@@ -236,7 +238,8 @@ impl TrialKey {
                 preloaded.extend(libraries(line.value.split('\'').nth(1).unwrap_or_default()));
             }
         }
-        let control = Some(control).filter(|path| whole && path.exists());
+        let has_control_file = settings.data_dir.join(CONTROL_FILE).exists();
+        let data_dir = (whole && has_control_file).then(|| settings.data_dir.clone());
         Some(Self {
             program,
             invocation_path,
@@ -245,7 +248,7 @@ impl TrialKey {
             auto_conf,
             unread_file,
             preloaded,
-            control,
+            data_dir,
             major,
         })
     }
@@ -270,7 +273,7 @@ impl TrialKey {
     /// # Errors
     /// Why the program gave no usable answer. The configuration is neither accepted nor refused then.
     pub async fn run_trial(&self, by: Deadline) -> Result<AcceptedParameters, String> {
-        let control = self.control.clone();
+        let data_dir = self.data_dir.clone();
         let major = self.major;
         let trial_dir = run_blocking(move || -> std::io::Result<_> {
             // Commands in the files may contain passwords, and PostgreSQL requires this mode.
@@ -278,9 +281,15 @@ impl TrialKey {
             let trial_dir =
                 tempfile::Builder::new().prefix("hathi-dry-run-").permissions(ours).tempdir()?;
             std::fs::write(trial_dir.path().join("postgresql.auto.conf"), "")?;
-            if let Some(control) = control {
-                std::fs::create_dir(trial_dir.path().join("global"))?;
-                std::fs::copy(control, trial_dir.path().join("global/pg_control"))?;
+            if let Some(data_dir) = data_dir {
+                // A library may write into any of these while it is loaded. They are empty and no links, because
+                // it may also remove what it finds there.
+                for entry in std::fs::read_dir(&data_dir)?.flatten() {
+                    if entry.path().is_dir() {
+                        std::fs::create_dir(trial_dir.path().join(entry.file_name()))?;
+                    }
+                }
+                std::fs::copy(data_dir.join(CONTROL_FILE), trial_dir.path().join(CONTROL_FILE))?;
                 std::fs::write(trial_dir.path().join("PG_VERSION"), format!("{major}\n"))?;
             }
             Ok(trial_dir)
@@ -292,7 +301,7 @@ impl TrialKey {
             lines: self.lines.clone(),
             by,
             trial_dir: trial_dir.path().to_owned(),
-            whole: self.control.is_some(),
+            whole: self.data_dir.is_some(),
             failure: None,
             accepted: BTreeSet::new(),
             refused: BTreeMap::new(),
@@ -418,7 +427,7 @@ impl Trial<'_> {
     /// (PG-548, PG-454)
     async fn leave_out_missing_libraries(&mut self) {
         let mut checked = SESSION_LIBRARY_PARAMETERS.to_vec();
-        if self.key.control.is_none() || self.found.is_partial {
+        if self.key.data_dir.is_none() || self.found.is_partial {
             checked.push(PRELOAD_PARAMETER);
         }
         let valid = |at: &usize| !self.refused.contains_key(at);
@@ -576,20 +585,37 @@ impl Trial<'_> {
 
     /// Leaves out libraries that are not installed, except those that the server had before. Data, or the
     /// rights to read it, may depend on them, so a failed start is better.
+    ///
+    /// Only an error of PostgreSQL's loader is certain. A library's own error may be about the trial, which has none
+    /// of the data and no TLS, so it leaves the line unchecked. (PG-453)
     async fn refuse_libraries(&mut self, at: usize, line: &TrialLine, reason: &str) -> Option<()> {
-        let (mut present, mut missing) = (Vec::new(), Vec::new());
-        for library in libraries(&line.value) {
+        let list = line.plain_value().unwrap_or_else(|| included_files::argument(&line.value));
+        let (mut present, mut missing, mut certain) = (Vec::new(), Vec::new(), None);
+        for library in libraries(&list) {
             match self.try_value(at, &library).await {
-                TrialResult::Refused(why) if why.contains(MISSING_LIBRARY_ERROR) => {
-                    missing.push(library)
+                TrialResult::Refused(why) if is_missing_library(&why) => {
+                    certain = Some(error_reason(&why));
+                    missing.push(library);
+                }
+                TrialResult::Refused(why) if is_broken_library(&why) => {
+                    certain = certain.or(Some(error_reason(&why)));
+                    present.push(library);
                 }
                 TrialResult::Accepted | TrialResult::Refused(_) => present.push(library),
                 TrialResult::NoAnswer => return None,
             }
         }
+        self.lines.get_mut(at)?.clone_from(line);
+        let Some(reason) = certain else {
+            self.found.unchecked = Some(format!(
+                "{PRELOAD_PARAMETER} failed in a trial without the data, which a start need not do: {reason}"
+            ));
+            return Some(());
+        };
+        // The library may be installed or repaired later.
+        self.found.lacks_library = true;
         if missing.is_empty() || !self.may_go_without(line, &missing) {
-            self.warn_of_failing_start(line, reason);
-            self.lines.get_mut(at)?.clone_from(line);
+            self.warn_of_failing_start(line, &reason);
             return Some(());
         }
         let remark =
@@ -679,7 +705,8 @@ impl Trial<'_> {
     }
 
     fn outcome(self) -> AcceptedParameters {
-        let unchecked = self.failure.or(self.key.unread_file.clone());
+        let unchecked = self.failure.or(self.found.unchecked.clone());
+        let unchecked = unchecked.or(self.key.unread_file.clone());
         let mut outcome = AcceptedParameters { unchecked, ..self.found };
         let is_refused = |at: &usize| self.refused.contains_key(at);
         for (at, value) in &self.refused {
@@ -706,6 +733,18 @@ impl Trial<'_> {
         outcome.auto_conf = Some(auto_conf).filter(|text| *text != self.key.auto_conf);
         outcome
     }
+}
+
+/// True if the program did not find a library that a start would not find either. A relative path leads into the
+/// data directory, whose files the trial lacks.
+fn is_missing_library(output: &str) -> bool {
+    let rest = output.split_once(MISSING_LIBRARY_ERROR).map(|(_, rest)| rest);
+    let file = rest.and_then(|rest| rest.split('"').nth(1));
+    file.is_some_and(|file| !file.contains('/') || file.starts_with(['/', '$']))
+}
+
+fn is_broken_library(output: &str) -> bool {
+    BROKEN_LIBRARY_ERRORS.iter().any(|error| output.contains(error))
 }
 
 /// True if the program ended for a failure of the machine, which says nothing about the configuration. A lack
@@ -830,6 +869,23 @@ mod tests {
             assert_eq!(is_machine_failure(&format!("FATAL:  {message}")), expected, "{message}");
         }
         assert!(!is_machine_failure(r#"LOG:  invalid value for parameter "jit": "lock file""#));
+    }
+
+    /// Proves PG-453 (which errors of a library are certain).
+    #[test]
+    fn only_an_error_of_the_loader_is_certain() {
+        for (message, expected) in [
+            (r#"could not access file "a": No such file or directory"#, (true, false)),
+            (r#"could not access file "$libdir/a": No such file or directory"#, (true, false)),
+            (r#"could not access file "/opt/a": No such file or directory"#, (true, false)),
+            (r#"could not access file "own/a": No such file or directory"#, (false, false)),
+            (r#"could not load library "/lib/a.so": undefined symbol: b"#, (false, true)),
+            (r#"incompatible library "/lib/a.so": version mismatch"#, (false, true)),
+            (r#"could not create directory "base/a": No such file or directory"#, (false, false)),
+        ] {
+            let found = (is_missing_library(message), is_broken_library(message));
+            assert_eq!(found, expected, "{message}");
+        }
     }
 
     /// Proves PG-192 (the range), in the words of 13 and of later majors.

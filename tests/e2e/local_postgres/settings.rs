@@ -471,6 +471,37 @@ async fn a_dry_run_that_is_cut_short_is_not_remembered() {
     assert!(complete.contains("superuser_reserved_connections"), "{complete}");
 }
 
+/// Proves PG-453 (libraries): the dry run has the directories into which a library writes, and a library's own error
+/// is not taken for a start that will fail. The script stands for two such libraries.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_library_is_not_blamed_for_the_dry_run() {
+    let node = Node::primary("alpha").await;
+    stop(&node, StopMode::Fast, false, None).await;
+    node.wrap_postgres(
+        r#"fail() { echo "FATAL:  $1" >&2; exit 1; }
+        if [ "$2" = shared_memory_size ]; then
+            if grep -q auto_explain postgresql.conf; then mkdir base/own || fail "no directory base"; fi
+            if grep -q pg_prewarm postgresql.conf; then fail "no key file"; fi
+        fi"#,
+    );
+    let objections = async |libraries: &str| {
+        let mut settings = (*node.pg.settings()).clone();
+        settings.parameters.insert("shared_preload_libraries".into(), libraries.into());
+        let found = node.pg.parameter_checker.objections(settings, soon()).await;
+        let refusals = Vec::from_iter(found.refusals.iter().map(ToString::to_string));
+        (refusals.join("\n"), found.unchecked.unwrap_or_default())
+    };
+
+    assert_eq!(objections("auto_explain").await, (String::new(), String::new()));
+    assert!(!node.data().join("base/own").exists(), "the dry run wrote into the data");
+    let (refusals, unchecked) = objections("pg_prewarm").await;
+    assert_eq!(refusals, "");
+    assert!(unchecked.contains("no key file"), "{unchecked}");
+    let (refusals, _) = objections("pg_prewarm, absent_library").await;
+    assert!(refusals.contains("absent_library is not installed"), "{refusals}");
+    assert!(!refusals.contains("no key file"), "{refusals}");
+}
+
 /// Proves PG-453 (a check that cannot run): no new value reaches the file of a running server, a problem says why, and
 /// the change takes effect by itself when the check works again.
 #[tokio::test(flavor = "multi_thread")]
