@@ -4,7 +4,9 @@
 use super::dcs_url::{ADDRESS_KEYS, DcsUrl};
 use super::load::read_sources;
 use super::reader::{IssueCollector, Reader};
-use super::{BaseUnit, ConfigError, Ctl, DcsSection, Environment, secret_files, services, stores};
+use super::{
+    CitusSection, ConfigError, Ctl, DcsSection, Environment, citus, secret_files, services, stores,
+};
 use serde_json::{Map, Value};
 use std::path::Path;
 
@@ -19,8 +21,8 @@ pub struct CtlConfig {
     pub dcs: Option<DcsSection>,
     /// How to send requests to members. (CTL-020 … CTL-022)
     pub ctl: Ctl,
-    /// `citus.group`. (CTL-017)
-    pub citus_group: Option<i64>,
+    /// `None`: the cluster is no Citus formation. (CTL-017, CFG-800)
+    pub citus: Option<CitusSection>,
     /// The members' own REST API as the node's file has it: `http://host:port`; `None` in `patronictl.yaml`.
     pub own_api: Option<String>,
 }
@@ -66,7 +68,7 @@ pub fn load_ctl(
         namespace: stores::namespace(&reader, dcs.as_ref().map(DcsSection::name)),
         dcs,
         ctl,
-        citus_group: reader.get("citus").get("group").integer(BaseUnit::None, i64::MIN),
+        citus: citus::read(&reader.get("citus")),
         own_api,
     })
 }

@@ -4,7 +4,7 @@ use super::document::Origins;
 use super::local::LocalDocument;
 use super::postgresql::{local_or_dynamic, read_merged_section, replica_methods};
 use super::reader::{IssueCollector, Reader};
-use super::{ConfigIssue, Local, Origin, Settings, keys};
+use super::{ConfigIssue, Local, Origin, Settings, citus, keys};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::operation::legacy;
 use serde_json::{Map, Value};
@@ -19,7 +19,11 @@ use serde_json::{Map, Value};
 /// force, do not pass an empty document (CFG-039). The warnings concern only the document; those of
 /// the local configuration came with [`super::load()`].
 pub fn effective(local: &Local, dynamic: &Map<String, Value>) -> (Settings, Vec<ConfigIssue>) {
-    with_section(&local.document, dynamic)
+    let (mut settings, warnings) = with_section(&local.document, dynamic);
+    if local.citus.is_some() {
+        citus::force_parameters(&mut settings.postgresql);
+    }
+    (settings, warnings)
 }
 
 /// As [`effective`], for the section `postgresql` of a local configuration alone.

@@ -27,6 +27,7 @@
 
 mod backup;
 mod certificates;
+mod citus;
 mod ctl;
 mod dcs_url;
 mod document;
@@ -66,6 +67,7 @@ pub use backup::{BackupSection, Schedule};
 pub use certificates::{
     CertificateFile, EXPIRY_WARNING_DAYS, certificate_files, node_certificate_files,
 };
+pub use citus::CitusSection;
 pub use ctl::{CtlConfig, load_ctl};
 pub use dcs_url::DcsUrl;
 pub use document::merge;

@@ -10,7 +10,7 @@ use super::yaml::{self, YamlValue};
 use super::yaml_traps::find_yaml_traps;
 use super::{
     ConfigError, ConfigIssue, DcsSection, Environment, Local, LogSection, Origin, RaftSection,
-    backup, effective, floating_address, keys, postgresql, secret_files, services, stores,
+    backup, citus, effective, floating_address, keys, postgresql, secret_files, services, stores,
 };
 use hathi_dcs::{MemberName, Scope};
 use hathi_process::owner;
@@ -41,14 +41,16 @@ pub fn load(
         local.document = LocalDocument { values: root.clone(), origins: document.origins.clone() };
         local
     });
-    services::citus(&reader.get("citus"));
     if let Value::Object(values) = &root {
         keys::local().check(&findings, "", values);
     }
     // Checks the first dynamic document of a new cluster together with the local section, because
     // its author reads the warnings now.
     let first = root.pointer("/bootstrap/dcs").and_then(Value::as_object).cloned();
-    let first = first.unwrap_or_default();
+    let mut first = first.unwrap_or_default();
+    if local.as_ref().is_some_and(|local| local.citus.is_some()) {
+        citus::add_default_mode(&mut first);
+    }
     let section = reader.get("postgresql");
     let (_, dynamic) = effective::apply(&section, &first, &document.origins, "bootstrap.dcs");
     match findings.finish(local) {
@@ -131,6 +133,9 @@ pub fn load_witness(
     if !section.is_present() {
         section
             .fail("is not defined; a witness votes in the embedded store and needs this section");
+    }
+    if citus::read(&reader.get("citus")).is_some() {
+        citus::refuse_embedded_store(&reader.get("citus"));
     }
     let scope = reader.get("scope").required();
     let namespace = stores::namespace(&reader, Some("raft"));
@@ -306,7 +311,15 @@ fn read_local(
     let ctl = services::ctl(&root.get("ctl"), restapi.as_ref());
     let dcs = stores::choose(root, compiled_stores);
     let namespace = stores::namespace(root, dcs.as_ref().map(DcsSection::name));
-    let bootstrap = services::bootstrap(&root.get("bootstrap"));
+    let mut bootstrap = services::bootstrap(&root.get("bootstrap"));
+    let citus = citus::read(&root.get("citus"));
+    if citus.is_some() {
+        // As in Patroni, a member of a group may bootstrap without that section. (CFG-041)
+        citus::add_default_mode(&mut bootstrap.get_or_insert_default().dcs);
+        if matches!(dcs, Some(DcsSection::Raft(_))) {
+            citus::refuse_embedded_store(&root.get("citus"));
+        }
+    }
     let section = root.get("postgresql");
     if !section.is_present() {
         section.fail("is not defined; add postgresql with listen, data_dir and authentication");
@@ -325,7 +338,8 @@ fn read_local(
     );
     Some(Local {
         name: MemberName::new(name?),
-        scope: Scope::new(&namespace, &scope?),
+        scope: Scope::new(&namespace, &scope?).with_group(citus.as_ref().map(|citus| citus.group)),
+        citus,
         site,
         floating_address,
         restapi: restapi?,

@@ -2,7 +2,9 @@
 //! changes afterwards.
 
 use super::document::Origins;
-use super::{Address, BackupSection, DcsSection, Listen, Secret, WatchdogDriver, WatchdogMode};
+use super::{
+    Address, BackupSection, CitusSection, DcsSection, Listen, Secret, WatchdogDriver, WatchdogMode,
+};
 use hathi_dcs::{MemberName, Scope};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -17,8 +19,10 @@ use std::time::Duration;
 pub struct Local {
     /// The name of this member. (CFG-080)
     pub name: MemberName,
-    /// Namespace and cluster name. (CFG-081, CFG-082)
+    /// Namespace, cluster name, and the group of [`Self::citus`]. (CFG-081, CFG-082)
     pub scope: Scope,
+    /// `None`: this cluster is no group of a Citus formation. (CFG-800)
+    pub citus: Option<CitusSection>,
     /// The place where this member runs. (CFG-580)
     pub site: Option<String>,
     /// The address that the router of this machine holds while this member is the primary. (CFG-793)

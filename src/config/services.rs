@@ -12,20 +12,6 @@ use serde_json::{Map, Value, json};
 use std::time::Duration;
 use tracing::Level;
 
-/// Refuses a Citus group. Its nodes have their keys at another place in the DCS, where this node
-/// would not find them. Without `group` and `database` the section is ignored, as in Patroni
-/// (CFG-040). (REST-348, DCS-021, DCS-062)
-pub(super) fn citus(section: &Reader<'_>) {
-    let is =
-        |key: &str, kind: fn(&serde_json::Value) -> bool| section.get(key).raw().is_some_and(kind);
-    if is("group", serde_json::Value::is_i64) && is("database", serde_json::Value::is_string) {
-        section.fail(
-            "Citus groups are not coordinated by this version, and this node would not find those \
-             that are; stay with Patroni for them, or remove the section for a cluster of its own",
-        );
-    }
-}
-
 pub(super) fn restapi(section: &Reader<'_>) -> Option<RestConfig> {
     let listen = section.get("listen").listen(None);
     let connect = section.get("connect_address");

@@ -1,5 +1,6 @@
 //! Tests of whole documents with [`load`] and [`effective`].
 
+mod citus;
 mod effective_values;
 mod key_tables;
 mod patroni_peer;
@@ -138,21 +139,6 @@ fn relative_paths_are_completed() {
     assert_eq!(found, [&here.join("data/pg0"), &here.join("etc"), &here.join("pass")]);
 }
 
-/// Proves REST-348, DCS-021, DCS-062, CFG-140 and CFG-141: a node with a Citus group does not start, because the keys
-/// of the group are at another place in the DCS, and the node would begin a second cluster. The
-/// message says what to do instead. The section is ignored where Patroni ignores it.
-#[test]
-fn citus_groups_are_refused_unless_dropped() {
-    let (_, warnings) = loaded(json!({"citus": {"group": "x", "database": "x"}}));
-    assert!(warnings.is_empty(), "{warnings:?}");
-    for group in [0, 1, 12] {
-        let groups = with(json!({"citus": {"group": group, "database": "x"}})).to_string();
-        let line = load_text(&groups).unwrap_err().to_string();
-        assert_eq!(line.lines().count(), 1, "{line}");
-        assert!(line.contains("stay with Patroni for them, or remove the section"), "{line}");
-    }
-}
-
 /// Proves CFG-469, CFG-425: every missing or ill-typed key is one line with file, line and path.
 #[test]
 fn bad_values_are_named_with_path() {
@@ -171,7 +157,7 @@ fn bad_values_are_named_with_path() {
             "restapi.authentication.password",
             "is not defined",
         ),
-        (json!({"citus": {"group": 1, "database": "x"}}), "citus", "not coordinated"),
+        (json!({"citus": {"group": 1, "database": "x"}}), "citus", "the embedded store"),
         (
             json!({"postgresql": {"authentication": {"superuser": {"sslmode": "Require"}}}}),
             "postgresql.authentication.superuser.sslmode",

@@ -37,6 +37,9 @@ impl ActiveConfig {
         let (dynamic, source, old) = {
             let state = self.state.lock();
             let old = &state.local;
+            if local.citus != old.citus {
+                return Err("a change of the section citus needs a restart of hathi".into());
+            }
             let is_same_member = local.name == old.name
                 && local.scope == old.scope
                 && local.postgresql.data_dir == old.postgresql.data_dir;

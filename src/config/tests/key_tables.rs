@@ -742,11 +742,6 @@ fn keys_that_are_accepted_and_not_used() {
         assert!(warnings[0].contains(&format!(" {path}: ")), "{text}: {warnings:?}");
         assert!(!warnings[0].contains("dummy"), "a secret: {warnings:?}");
     }
-    // CFG-040: a section without a group is no Citus cluster.
-    for citus in ["{group: one, database: app}", "{database: app}", "{group: 1}"] {
-        let (_, warnings) = loaded(yaml(&format!("citus: {citus}")));
-        assert!(warnings.is_empty(), "{citus}: {warnings:?}");
-    }
 }
 
 /// Proves CFG-041: half a login is an error that names the other half.
