@@ -13,7 +13,7 @@ use hathi_pgclient::conninfo::Conninfo;
 use hathi_pgclient::session::{Session, SqlError};
 use hathi_process::PidFile;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use tokio_postgres::SimpleQueryRow;
 
 /// A server as it runs now.
@@ -89,6 +89,13 @@ const REPLICATION_ROLES: &str = "SELECT rolname AS name FROM pg_roles \
      WHERE rolreplication AND rolcanlogin AND NOT rolsuper ORDER BY 1";
 
 impl RunningServer {
+    /// True if the server has loaded Citus, which has to be its first library. (CFG-806)
+    pub fn loads_citus(&self) -> bool {
+        let libraries = self.parameters.get("shared_preload_libraries");
+        let first = libraries.and_then(|list| list.split(',').next()).unwrap_or_default();
+        Path::new(first.trim().trim_matches('"')).file_stem().is_some_and(|name| name == "citus")
+    }
+
     /// Reads everything over a session of a superuser. Changes nothing.
     ///
     /// # Errors

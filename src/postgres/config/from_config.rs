@@ -1,6 +1,7 @@
 //! Makes [`PostgresSettings`] from the configuration, and adapts its parameters to this member.
 
 use crate::config::PostgresSettings;
+use crate::config::citus::CitusSettings;
 use crate::config::files::synchronized_standby_slots;
 use hathi_config as config;
 use hathi_model::settings::PermanentSlotKind;
@@ -82,6 +83,7 @@ impl PostgresSettings {
             waits_after_start: settings.synchronous.mode != config::SynchronousMode::Off
                 && settings.synchronous.strict,
             bootstrap: local.bootstrap.clone().unwrap_or_default(),
+            citus: CitusSettings::from_config(local, settings),
             server_output: None,
         }
     }

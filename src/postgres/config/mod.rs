@@ -4,6 +4,7 @@
 pub mod accepted_settings;
 pub mod active_settings;
 pub mod auto_conf;
+pub mod citus;
 pub(crate) mod client_lockout;
 pub mod file_operations;
 pub mod files;
@@ -20,6 +21,7 @@ pub mod postgresql_conf;
 
 pub use hathi_config::{BootstrapMethod, CustomBootstrap, ReplicaMethod, ToolOption};
 
+use crate::config::citus::CitusSettings;
 use hathi_config::{
     BootstrapSection, ConfigIssue, Postgresql, RoleSettings, ServerRole, StandbyCluster,
 };
@@ -71,6 +73,8 @@ pub struct PostgresSettings {
     /// Synchronous mode is on and strict: the first commit after a start has to wait, too. (PG-855)
     pub waits_after_start: bool,
     pub bootstrap: BootstrapSection,
+    /// `None`: this member belongs to no Citus group. (PG-200)
+    pub citus: Option<CitusSettings>,
     /// File for the output of the postmaster before its logging collector starts; `None`: the agent's own
     /// standard output and error, as in Patroni. (PG-023)
     pub server_output: Option<PathBuf>,
@@ -154,6 +158,7 @@ impl PostgresSettings {
             waits_after_promotion: false,
             waits_after_start: false,
             bootstrap: BootstrapSection::default(),
+            citus: None,
             server_output: None,
         }
     }
@@ -261,6 +266,10 @@ impl PostgresSettings {
         all.insert("listen_addresses".into(), self.listen_addresses.clone());
         all.insert("port".into(), self.port.to_string());
         all.insert("cluster_name".into(), self.scope.clone());
+        if self.citus.is_some() {
+            // Citus connects to its own server as the agent does. (PG-200)
+            all.insert("citus.local_hostname".into(), self.local_host(self.use_unix_socket));
+        }
         if self.config_dir != self.data_dir {
             // The user's own file may come from another node, and name that node's directory. (PG-485)
             let data_dir: PathBuf = self.data_dir.components().collect();

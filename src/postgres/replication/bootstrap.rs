@@ -17,6 +17,7 @@ use crate::process::subprocess::{SubprocessOptions, command_line};
 use crate::process::supervisor::Supervisor;
 use crate::replication::basebackup::option_word;
 use crate::replication::copy_target::{CopyTarget, PreservedBootstrap};
+use crate::sql::citus::create_group;
 use crate::sql::monitor::Monitor;
 use crate::sql::users::{AgentUsers, create_other_users, create_superuser};
 use crate::state::ServerState;
@@ -35,6 +36,10 @@ const OPERATION: &str = "bootstrap";
 
 /// Milliseconds for which a new server may reject the agent's own login before the bootstrap fails.
 const LOGIN_LIMIT_MS: u64 = 10_000;
+
+/// Time limits in milliseconds for the creation of users, and for that of the Citus database with its extension.
+const USERS_LIMIT_MS: u64 = 60_000;
+const CITUS_LIMIT_MS: u64 = 300_000;
 
 /// Options of initdb that only the agent sets. (PG-102)
 const RESERVED_INITDB_OPTIONS: [&str; 5] = ["pgdata", "nosync", "pwfile", "sync-only", "version"];
@@ -200,12 +205,20 @@ impl Bootstrapper {
         &self,
         settings: &PostgresSettings,
     ) -> Result<(), PgError> {
-        let by = Deadline::in_ms(60_000);
-        create_superuser(settings, by).await?;
+        create_superuser(settings, Deadline::in_ms(USERS_LIMIT_MS)).await?;
         if let Some(text) = &settings.bootstrap.post_bootstrap {
             self.run_post_bootstrap(settings, text).await?;
         }
-        create_other_users(settings, by).await
+        // The script may have taken any time.
+        create_other_users(settings, Deadline::in_ms(USERS_LIMIT_MS)).await?;
+        // A restored backup has the extension, and the metadata of its formation. (PG-111)
+        if let (Some(citus), BootstrapMethod::Initdb) =
+            (&settings.citus, &settings.bootstrap.method)
+        {
+            let created = create_group(settings, citus, Deadline::in_ms(CITUS_LIMIT_MS)).await;
+            created.map_err(|why| PgError::failed("creating the Citus database", why))?;
+        }
+        Ok(())
     }
 
     /// Runs the script `post_bootstrap`. (PG-082)

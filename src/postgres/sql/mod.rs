@@ -1,5 +1,6 @@
 //! What the agent asks of its PostgreSQL: the queries of a cycle, replication commands, users and passwords.
 
+pub(crate) mod citus;
 pub mod monitor;
 pub mod monitoring;
 pub mod password_change;

@@ -3,6 +3,7 @@
 //! PostgreSQL refuses to run as root. Each test is a process of its own, which becomes the OS user `postgres` if
 //! it is started as root.
 
+mod citus;
 mod cluster;
 mod commit_wait;
 mod copy_progress;

@@ -17,7 +17,7 @@ use crate::config::files::commit_wait::CommitWait;
 use crate::config::files::synchronized_standby_slots::SynchronizedSlots;
 use crate::config::files::synchronous_standby_names::ManagedBy;
 use crate::config::postgresql_conf::{RecoverySettings, empty_recovery_targets};
-use crate::config::{PostgresSettings, client_lockout};
+use crate::config::{PostgresSettings, citus, client_lockout};
 use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::major_version;
 use crate::process::supervisor::Supervisor;
@@ -270,7 +270,11 @@ impl ConfigFiles {
             RecoverySettings::Explicit(_) | RecoverySettings::Existing => None,
         };
         let is_locked_out = self.has_client_lockout.load(Ordering::Acquire);
+        let server = self.server.clone();
         let work = run_blocking(move || {
+            if let Some(warning) = citus::add_tcp_timeouts(&settings, &mut parameters) {
+                server.warn_once(warning);
+            }
             let was_locked_out = client_lockout::set(&settings, false)
                 .map_err(|why| format!("pg_hba.conf: {why}"))?;
             let changed = write_all(&settings, &recovery, targets, &parameters)?;

@@ -9,6 +9,7 @@ use crate::data_dir::control_file::ControlFile;
 use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::inherited_wal::PrimaryWal;
 use crate::process::supervisor::Supervisor;
+use crate::sql::citus::is_shard_slot;
 use crate::sql::monitoring::{self, MonitoringRow};
 use crate::sql::replication_protocol::ReplicationConnection;
 use crate::state::ServerState;
@@ -106,6 +107,7 @@ impl Monitor {
             match answer {
                 Ok(row) => {
                     return monitoring::parse(&row, known.as_ref())
+                        .map(|row| self.without_shard_slots(row))
                         .ok_or_else(|| SqlError::Other("the row could not be read".into()));
                 }
                 Err(why) => {
@@ -122,6 +124,16 @@ impl Monitor {
                 }
             }
         }
+    }
+
+    /// Hides the slots of Citus on a primary, so that no rule drops them. On a standby they are unknown slots: Citus
+    /// never removes those that a failover leaves on the former primary. (PG-268)
+    fn without_shard_slots(&self, mut row: MonitoringRow) -> MonitoringRow {
+        let settings = self.server.settings();
+        if let (Some(citus), ServerStatus::Primary { .. }) = (&settings.citus, &row.server) {
+            row.slots.retain(|slot| !is_shard_slot(slot, &citus.section.database));
+        }
+        row
     }
 
     /// Replaces an open long-lived connection, so that changed options of the login, such as `sslmode`, apply to it.
