@@ -75,7 +75,7 @@ pub struct PostgresqlSections {
 }
 
 /// Returns a whole configuration, with the `PATRONI_*` variables merged over it. Its store is the embedded one with its
-/// files in `raft_dir`, unless the variables have another.
+/// files in `raft_dir`, unless the variables have another. A Citus group cannot use that one. (CFG-806)
 pub fn document(
     node: &LocalHost,
     scope: &str,
@@ -87,8 +87,12 @@ pub fn document(
         "self_addr": node.address_with_port(2222), "bind_addr": "0.0.0.0:2222", "partner_addrs": [],
         "data_dir": raft_dir, "password": PLACEHOLDER,
     });
+    let citus = from_environment.get("citus").cloned().unwrap_or_default();
+    let mut etcd3 = Value::Null;
     if from_environment.keys().any(|key| OTHER_STORES.contains(&key.as_str())) {
         raft = Value::Null;
+    } else if !citus.is_null() {
+        (raft, etcd3) = (Value::Null, json!({"hosts": PLACEHOLDER}));
     }
     let sections = [
         ("scope", json!(scope)),
@@ -96,6 +100,8 @@ pub fn document(
         ("name", json!(node.name)),
         ("log", json!({"level": "INFO"})),
         ("restapi", json!({"listen": "*:8008", "connect_address": node.address_with_port(8008)})),
+        ("citus", citus),
+        ("etcd3", etcd3),
         ("raft", raft),
         ("bootstrap", of_postgresql.bootstrap),
         ("postgresql", of_postgresql.postgresql),

@@ -108,4 +108,15 @@ mod tests {
         // Without PostgreSQL there is no key for its programs.
         assert!(sample(&node("::1"), None, Map::new())["postgresql"].get("bin_dir").is_none());
     }
+
+    /// Proves CFG-806 (the store of a generated file).
+    #[test]
+    fn a_citus_group_gets_an_external_store() {
+        let node = LocalHost { name: "node-1".to_owned(), address: "10.0.0.1".to_owned() };
+        let variables = json!({"citus": {"group": 1, "database": "app"}});
+        let document = sample(&node, None, variables.as_object().cloned().unwrap());
+        assert_eq!(document["citus"], variables["citus"]);
+        assert_eq!(document["etcd3"]["hosts"], PLACEHOLDER);
+        assert!(!document.contains_key("raft"));
+    }
 }

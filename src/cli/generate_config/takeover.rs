@@ -303,6 +303,14 @@ impl Takeover {
                 omitted.join(", ")
             ));
         }
+        if self.server.loads_citus() && !document.contains_key("citus") {
+            first.push(
+                "if this server is one of several nodes of Citus: add the section citus with its database and its group \
+                 (SELECT groupid FROM pg_dist_local_group), and use a store other than raft; without the section no \
+                 other node learns of a failover"
+                    .to_owned(),
+            );
+        }
         if document.contains_key("raft") {
             first.push(
                 "the embedded store (raft) has one member now: list the other nodes in partner_addrs, or put the \
@@ -605,11 +613,11 @@ mod tests {
         }
     }
 
-    /// Proves CFG-142 (ours), CFG-710: the operator reads what is to be done and what is different.
+    /// Proves CFG-142 (ours), CFG-710, CFG-806: the operator reads what is to be done and what is different.
     #[test]
     fn the_notes_name_what_matters() {
         type Change = fn(&mut Takeover);
-        let default: [(Change, &str); 18] = [
+        let default: [(Change, &str); 19] = [
             (|_| {}, "`hathi init` takes the server over"),
             (|_| {}, "a purge of its package, delete the data"),
             (
@@ -648,6 +656,13 @@ mod tests {
                     it.server.parameters.extend([names]);
                 },
                 "has to name members",
+            ),
+            (
+                |it| {
+                    let libraries = ("shared_preload_libraries".into(), "citus".into());
+                    it.server.parameters.extend([libraries]);
+                },
+                "add the section citus",
             ),
         ];
         for (change, expected) in default {

@@ -43,13 +43,19 @@ pub struct Adapted {
 /// may log in besides those that the server admits.
 ///
 /// # Errors
-/// The rules of the server cannot be moved.
+/// The rules of the server cannot be moved, or it has loaded Citus.
 pub fn adapt(
     mut document: Value,
     found: &RunningServer,
     address: &str,
     clients: &[String],
 ) -> anyhow::Result<Adapted> {
+    // No agent would tell the other groups of a failover, and they would not know the new superuser. (CFG-806)
+    ensure!(
+        !found.loads_citus(),
+        "PostgreSQL in {} has loaded Citus, and hathi init sets up no Citus group; begin with hathi generate-config instead",
+        found.data_dir.display()
+    );
     for (file, rules) in [(&found.hba_file, &found.pg_hba), (&found.ident_file, &found.pg_ident)] {
         ensure!(
             !rules.iter().any(|rule| names_file(rule)),
@@ -393,6 +399,21 @@ mod tests {
         assert_eq!(adapted(new_file(), &server).document, document);
         server.pg_hba.push("host all @clerks all md5".into());
         assert!(adapt(new_file(), &server, "10.0.0.1", &[]).is_err());
+    }
+
+    /// Proves CFG-806 (`hathi init`).
+    #[test]
+    fn a_server_with_citus_is_refused() {
+        for (libraries, is_refused) in [
+            ("citus", true),
+            ("\"$libdir/citus.so\", auto_explain", true),
+            ("citus_columnar", false),
+        ] {
+            let server = server(&[("shared_preload_libraries", libraries)]);
+            let error = adapt(new_file(), &server, "10.0.0.1", &[]).err();
+            let names_citus = error.is_some_and(|why| why.to_string().contains("loaded Citus"));
+            assert_eq!(names_citus, is_refused, "{libraries}");
+        }
     }
 
     /// Proves PKG-166.
