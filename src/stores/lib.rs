@@ -281,7 +281,7 @@ pub async fn named_by_dns(
 mod tests {
     use super::*;
     use hathi_config::Address;
-    use hathi_dcs::{Deadline, Expect, Freshness};
+    use hathi_dcs::{DcsError, Deadline, Expect, Freshness};
 
     #[test]
     fn the_book_has_the_defaults_of_the_embedded_store() {
@@ -300,7 +300,7 @@ mod tests {
     }
 
     /// Proves DCS-314: a tool with the section of a node reaches the agent's store beside that agent, and
-    /// touches no directory.
+    /// touches no directory. Proves DCS-796: neither of them reads Citus groups.
     #[tokio::test]
     async fn a_tool_opens_no_directory() {
         let dir = tempfile::tempdir().unwrap();
@@ -334,6 +334,10 @@ mod tests {
         let tool = client(&DcsSection::Raft(raft), scope, timing).unwrap();
         let view = tool.load(Freshness::Latest, by).await.unwrap();
         assert!(view.config.is_some());
+        for dcs in [&agent, &tool] {
+            let groups = dcs.load_groups(None, by).await;
+            assert!(matches!(groups, Err(DcsError::NotRetriable { .. })), "{groups:?}");
+        }
         assert!(!dir.path().join("tool").exists());
     }
 }

@@ -7,12 +7,12 @@ use crate::session::Sessions;
 use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use hathi_dcs::kv::watch_cache::{self, view_of};
+use hathi_dcs::kv::watch_cache::{self, group_views_of, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::sections::ConsulSection;
 use hathi_dcs::{
-    ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope,
-    ServerStatus, Timing,
+    CitusGroup, ClusterView, DcsError, Deadline, GroupViews, MemberName, PendingCredentials,
+    Renewable, Scope, ServerStatus, Timing,
 };
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ pub(crate) type Keys = BTreeMap<String, Entry>;
 /// State that the calls and the watch share.
 pub struct ConsulStore {
     pub(crate) agents: Agents,
-    /// The cluster's prefix, without the leading slash that other stores have. (DCS-050)
+    scope: Scope,
     pub(crate) prefix: String,
     pub(crate) me: MemberName,
     pub(crate) sessions: Sessions,
@@ -44,45 +44,70 @@ struct ListedKey {
     session: String,
 }
 
+/// Returns [`Scope::prefix_of`] without the leading slash that other stores have. (DCS-050)
+fn prefix_of(scope: &Scope, group: Option<CitusGroup>) -> String {
+    scope.prefix_of(group).trim_start_matches('/').to_owned()
+}
+
+/// Reads the keys in an answer, by the part after `prefix`. 404 means that there are none.
+pub(crate) fn parse_keys(prefix: &str, response: &ConsulResponse) -> Result<Keys, DcsError> {
+    if response.status == 404 {
+        return Ok(Keys::new());
+    }
+    let unexpected_answer = |why: String| DcsError::unreachable("consul", 0, why);
+    let listed: Vec<ListedKey> = serde_json::from_slice(&response.body)
+        .map_err(|why| unexpected_answer(format!("an invalid list of keys: {why}")))?;
+    let entries = listed.into_iter().filter_map(|kv| {
+        let name = kv.key.strip_prefix(prefix)?.to_owned();
+        let bytes = STANDARD.decode(kv.value.unwrap_or_default()).unwrap_or_default();
+        let value = String::from_utf8_lossy(&bytes).into_owned();
+        Some((name, Entry { value, version: kv.modify_index, lease: kv.session }))
+    });
+    Ok(entries.collect())
+}
+
 impl ConsulStore {
     /// The whole key of a record; `key("")` is the cluster's prefix.
     pub(crate) fn key(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
 
-    /// Reads the keys in an answer, by the part after the prefix. 404 means that there are none.
-    pub(crate) fn parse_keys(&self, response: &ConsulResponse) -> Result<Keys, DcsError> {
-        if response.status == 404 {
-            return Ok(Keys::new());
+    /// Reads every key with this prefix, as agreed by a majority of the servers. Returns the index of the answer, and the
+    /// keys by the part after `base`.
+    async fn list(&self, prefix: &str, base: &str, by: Deadline) -> Result<(u64, Keys), DcsError> {
+        let path = format!("{}?recurse=1{}", key_path(prefix), self.agents.flags(true));
+        let response = self.agents.call(by, &ConsulRequest::get(path)).await?;
+        let keys = parse_keys(base, &response)?;
+        if keys.is_empty() {
+            self.check_read_access(prefix, by).await?;
         }
-        let unexpected_answer = |why: String| DcsError::unreachable("consul", 0, why);
-        let listed: Vec<ListedKey> = serde_json::from_slice(&response.body)
-            .map_err(|why| unexpected_answer(format!("an invalid list of keys: {why}")))?;
-        let entries = listed.into_iter().filter_map(|kv| {
-            let name = kv.key.strip_prefix(&self.prefix)?.to_owned();
-            let bytes = STANDARD.decode(kv.value.unwrap_or_default()).unwrap_or_default();
-            let value = String::from_utf8_lossy(&bytes).into_owned();
-            Some((name, Entry { value, version: kv.modify_index, lease: kv.session }))
-        });
-        Ok(entries.collect())
+        Ok((response.index, keys))
     }
 
     /// Checks the right to read. Consul leaves out of a list what the token may not read, so a missing right
     /// looks like an empty cluster. A read of one key by its name is refused.
-    pub(crate) async fn check_read_access(&self, by: Deadline) -> Result<(), DcsError> {
-        self.read_entry("leader", by).await.map(drop)
+    pub(crate) async fn check_read_access(
+        &self,
+        prefix: &str,
+        by: Deadline,
+    ) -> Result<(), DcsError> {
+        self.read_key(&format!("{prefix}leader"), by).await.map(drop)
     }
 
-    /// Reads the current state of one key.
+    /// Reads the current state of one record.
     pub(crate) async fn read_entry(
         &self,
         name: &str,
         by: Deadline,
     ) -> Result<Option<Entry>, DcsError> {
+        self.read_key(&self.key(name), by).await
+    }
+
+    async fn read_key(&self, key: &str, by: Deadline) -> Result<Option<Entry>, DcsError> {
         let flags = self.agents.flags(true);
-        let path = format!("{}?{}", key_path(&self.key(name)), flags.trim_start_matches('&'));
+        let path = format!("{}?{}", key_path(key), flags.trim_start_matches('&'));
         let response = self.agents.hedged(by, &ConsulRequest::get(path)).await?;
-        Ok(self.parse_keys(&response)?.remove(name))
+        Ok(parse_keys("", &response)?.remove(key))
     }
 
     /// Notes the index of a write of this member; 0 for a deletion, which has none.
@@ -108,9 +133,10 @@ pub fn open(config: ConsulSection, scope: Scope, me: MemberName, timing: Timing)
     let sessions = Sessions::new(format!("{}-{me}", scope.scope()), timing);
     KvDcs::new(Arc::new(ConsulStore {
         agents: Agents::new(config),
-        prefix: scope.prefix().trim_start_matches('/').to_owned(),
+        prefix: prefix_of(&scope, scope.group()),
         own_writes: OwnWrites::new(&me),
         service: Service::new(scope.scope(), &me),
+        scope,
         me,
         sessions,
     }))
@@ -151,15 +177,22 @@ impl KvStore for ConsulStore {
     /// Reads every key of the cluster, as agreed by a majority of the servers. (DCS-001, DCS-120)
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
         let before = self.own_writes.write_mark();
-        let path = format!("{}?recurse=1{}", key_path(&self.key("")), self.agents.flags(true));
-        let response = self.agents.call(by, &ConsulRequest::get(path)).await?;
-        let keys = self.parse_keys(&response)?;
-        if keys.is_empty() {
-            self.check_read_access(by).await?;
-        }
-        let index = i64::try_from(response.index).unwrap_or(0);
-        self.own_writes.record_read(before, index, &keys);
+        let (index, keys) = self.list(&self.prefix, &self.prefix, by).await?;
+        self.own_writes.record_read(before, i64::try_from(index).unwrap_or(0), &keys);
         Ok(view_of(&keys))
+    }
+
+    fn scope(&self) -> Option<&Scope> {
+        Some(&self.scope)
+    }
+
+    async fn read_groups(
+        &self,
+        only: Option<CitusGroup>,
+        by: Deadline,
+    ) -> Result<GroupViews, DcsError> {
+        let (prefix, base) = (prefix_of(&self.scope, only), prefix_of(&self.scope, None));
+        Ok(group_views_of(&self.list(&prefix, &base, by).await?.1))
     }
 
     async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {

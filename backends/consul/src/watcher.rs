@@ -10,7 +10,7 @@
 //! hang there until the query's own time limit.
 
 use crate::http::{ConsulRequest, key_path};
-use crate::store::{ConsulStore, Keys};
+use crate::store::{ConsulStore, Keys, parse_keys};
 use hathi_dcs::kv::watch_cache::differences;
 use hathi_dcs::kv::{UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::{Change, DcsError, Deadline};
@@ -50,9 +50,10 @@ impl ConsulStore {
                     return Err(DcsError::unreachable("consul", 0, "the calls went to another agent"));
                 }
             };
-            let keys = self.parse_keys(&response)?;
+            let keys = parse_keys(&self.prefix, &response)?;
             if keys.is_empty() {
-                self.check_read_access(Deadline::in_ms(SETUP_TIMEOUT.as_millis() as u64)).await?;
+                let by = Deadline::in_ms(SETUP_TIMEOUT.as_millis() as u64);
+                self.check_read_access(&self.prefix, by).await?;
             }
             let index = i64::try_from(response.index).unwrap_or(0);
             let (changes, went_back) = match &last_read {

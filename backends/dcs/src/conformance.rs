@@ -8,6 +8,7 @@
 
 pub mod certificates;
 pub mod faults;
+pub mod groups;
 pub mod lock;
 pub mod outage;
 pub mod records;
@@ -16,7 +17,7 @@ mod strict;
 pub mod table;
 pub mod watching;
 
-use crate::{Address, Dcs, DcsError, Deadline, Timing, boottime, middleware};
+use crate::{Address, CitusGroup, Dcs, DcsError, Deadline, Timing, boottime, middleware};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -150,6 +151,16 @@ pub trait Store: Send + Sync {
     /// A new handle for this member, with a lease or session of its own, as after an agent restart.
     async fn open(&self, me: &str, timing: Timing) -> Arc<dyn Dcs>;
 
+    /// As [`Store::open`], for a member of a Citus group in the same scope.
+    async fn open_in_group(
+        &self,
+        _group: CitusGroup,
+        _me: &str,
+        _timing: Timing,
+    ) -> Result<Arc<dyn Dcs>, Unsupported> {
+        Err(Unsupported("it has no Citus groups"))
+    }
+
     /// The number of members of the store itself.
     fn members(&self) -> usize;
 
@@ -226,6 +237,10 @@ tests! {
     records::the_reason_of_a_refusal_is_in_the_next_view,
     records::delete_cluster_leaves_nothing,
     records::a_member_record_lives_on_the_lease,
+    groups::every_client_reads_every_group,
+    groups::namesakes_in_two_groups_share_nothing,
+    groups::a_scope_without_a_group_stays_apart,
+    groups::a_deletion_removes_one_group,
     watching::every_record_wakes,
     watching::an_operation_wakes_as_the_configuration_does,
     watching::equal_values_are_not_written,
@@ -390,6 +405,12 @@ impl TestStore {
     /// A new handle for this member, with another timing.
     pub async fn member_with(&self, me: &str, timing: Timing) -> Arc<dyn Dcs> {
         middleware::with(strict::Strict, self.store.open(me, timing).await)
+    }
+
+    /// A new handle for this member of a Citus group.
+    pub async fn group_member(&self, group: u32, me: &str) -> Result<Arc<dyn Dcs>, Unsupported> {
+        let handle = self.store.open_in_group(CitusGroup(group), me, self.timing).await?;
+        Ok(middleware::with(strict::Strict, handle))
     }
 
     /// The longest time that a leader lock may exist after its last renewal, in milliseconds.

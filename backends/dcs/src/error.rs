@@ -73,6 +73,12 @@ impl DcsError {
         Self::Conflict { key: key.into() }
     }
 
+    /// Makes the [`DcsError::NotRetriable`] of a DCS that has no Citus groups. (DCS-796)
+    pub(crate) fn groups_unsupported(store: &str) -> Self {
+        let why = "Citus groups are read only from etcd, Consul, ZooKeeper, Redis or Kubernetes";
+        Self::NotRetriable { store: store.to_owned(), why: why.to_owned() }
+    }
+
     /// True if the DCS itself reported that another member holds the leader lock. After every other error the
     /// lock is as it was last confirmed. (INV-31)
     pub fn says_not_owner(&self) -> bool {

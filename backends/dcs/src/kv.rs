@@ -20,7 +20,10 @@ pub use crate::kv::retry_backoff::RetryBackoff;
 pub use crate::kv::store_lease::StoreLease;
 pub use crate::kv::watch_task::WatchNotifier;
 
-use crate::{ClusterView, DcsError, Deadline, Expect, ServerStatus, Status, Timing, Version};
+use crate::{
+    CitusGroup, ClusterView, DcsError, Deadline, Expect, GroupViews, Scope, ServerStatus, Status,
+    Timing, Version,
+};
 use async_trait::async_trait;
 
 /// The leader key. Each method behaves as the corresponding method of [`Dcs`](crate::Dcs).
@@ -110,6 +113,20 @@ pub trait KvStore: LeaderKey + Records {
 
     /// Reads every key of the cluster, as agreed by the majority of the DCS. (DCS-001)
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError>;
+
+    /// The place of the cluster; `None` if this DCS has no Citus groups.
+    fn scope(&self) -> Option<&Scope> {
+        None
+    }
+
+    /// See [`Dcs::load_groups`](crate::Dcs::load_groups). The answer may include groups without records.
+    async fn read_groups(
+        &self,
+        _only: Option<CitusGroup>,
+        _by: Deadline,
+    ) -> Result<GroupViews, DcsError> {
+        Err(DcsError::groups_unsupported(Self::KIND))
+    }
 
     /// Reads all keys into the copy, follows the DCS from there, and reports each change. Ends with
     /// the first error. It need not report what it missed: the caller then discards the copy and

@@ -75,7 +75,7 @@ pub use address::{Address, Listen, split_host_port, url_host_port};
 pub use admin::{EmbeddedStore, ServerStatus};
 pub use credentials::{ActiveCredentials, PendingCredentials, Renewable};
 pub use error::{DcsError, with_causes};
-pub use names::{Lsn, MemberName, Scope, SystemId, Timeline, Version};
+pub use names::{CitusGroup, Lsn, MemberName, Scope, SystemId, Timeline, Version};
 pub use records::{
     AgentId, CopyProgress, CopyStep, ExternalVoter, Failover, Failsafe, FastFailoverRecord,
     HandoverAnnouncement, HandoverPart, History, HistoryEntry, MemberData, PendingChange,
@@ -86,4 +86,4 @@ pub use store::{Change, Dcs, Expect, Freshness};
 pub use switch::{is_on, is_truthy};
 pub use time::{Deadline, Millis, boottime};
 pub use timing::Timing;
-pub use view::{ClusterView, Leader, Member, Stored, ViewBuilder};
+pub use view::{ClusterView, GroupViews, Leader, Member, Stored, ViewBuilder};

@@ -2,8 +2,8 @@
 //! it. Every method that a backend may implement is forwarded to the wrapped one.
 
 use crate::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, MemberName, Record,
-    ServerStatus, Status, Timing, Version,
+    Change, CitusGroup, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, GroupViews,
+    MemberName, Record, ServerStatus, Status, Timing, Version,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -73,6 +73,14 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
             Freshness::Watched => "load watched",
         };
         self.middleware.call(what, by, self.store.load(freshness, by)).await
+    }
+
+    async fn load_groups(
+        &self,
+        only: Option<CitusGroup>,
+        by: Deadline,
+    ) -> Result<GroupViews, DcsError> {
+        self.middleware.call("load groups", by, self.store.load_groups(only, by)).await
     }
 
     async fn acquire_leader(&self, by: Deadline) -> Result<(), DcsError> {

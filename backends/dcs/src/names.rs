@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::str::FromStr;
 
 /// The name of one member of the cluster, as in its YAML and in the last part of its key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -49,34 +50,90 @@ impl From<&str> for MemberName {
     }
 }
 
-/// The place of a cluster in the DCS: `/<namespace>/<scope>/`. (DCS-050)
+/// The number of a Citus group. Each group is a cluster of its own within one scope. (DCS-062)
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct CitusGroup(pub u32);
+
+impl CitusGroup {
+    /// The group of the coordinator.
+    pub const COORDINATOR: Self = Self(0);
+
+    /// True for the group of the coordinator, false for that of a worker.
+    pub fn is_coordinator(self) -> bool {
+        self == Self::COORDINATOR
+    }
+}
+
+impl fmt::Display for CitusGroup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
+
+impl FromStr for CitusGroup {
+    type Err = String;
+
+    /// Accepts only the spelling of [`fmt::Display`], so that a group has one place in the DCS. The limit is that of
+    /// `pg_dist_node.groupid`. (DCS-790)
+    fn from_str(text: &str) -> Result<Self, String> {
+        let most = i32::MAX.unsigned_abs();
+        match text.parse::<u32>() {
+            Ok(number) if number <= most && number.to_string() == text => Ok(Self(number)),
+            _ => Err(format!(
+                "{text:?} is not a Citus group; write a number from 0 to {most}, without leading zeros"
+            )),
+        }
+    }
+}
+
+/// The place of a cluster in the DCS: `/<namespace>/<scope>/`, and below that its Citus group. (DCS-050)
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scope {
     /// Normalised: no slash at either end, doubled slashes collapsed; `service` by default.
     namespace: String,
     scope: String,
+    group: Option<CitusGroup>,
 }
 
 impl Scope {
     /// Removes surplus slashes from the namespace.
     pub fn new(namespace: &str, scope: &str) -> Self {
         let parts: Vec<&str> = namespace.split('/').filter(|part| !part.is_empty()).collect();
-        Self { namespace: parts.join("/"), scope: scope.to_owned() }
+        Self { namespace: parts.join("/"), scope: scope.to_owned(), group: None }
     }
 
-    /// The name of the cluster.
+    /// Returns the place of this Citus group in the same scope; with `None`, that of the scope itself.
+    pub fn with_group(self, group: Option<CitusGroup>) -> Self {
+        Self { group, ..self }
+    }
+
+    /// The Citus group; `None` for a cluster without Citus.
+    pub fn group(&self) -> Option<CitusGroup> {
+        self.group
+    }
+
+    /// The name of the cluster, which all its Citus groups share.
     pub fn scope(&self) -> &str {
         &self.scope
     }
 
-    /// The prefix of every key of the cluster: `/service/batman/`. (DCS-050)
+    /// The prefix of every key of the cluster: `/service/batman/`, or `/service/batman/1/` in group 1. (DCS-050)
     pub fn prefix(&self) -> String {
+        self.prefix_of(self.group)
+    }
+
+    /// The prefix of any Citus group of this scope; with `None`, the prefix that all groups share.
+    pub fn prefix_of(&self, group: Option<CitusGroup>) -> String {
         // Patroni collapses doubled slashes also in the scope, and before it adds the last one.
         let mut path = format!("/{}/{}", self.namespace, self.scope);
         while path.contains("//") {
             path = path.replace("//", "/");
         }
-        path + "/"
+        match group {
+            Some(group) => format!("{path}/{group}/"),
+            None => path + "/",
+        }
     }
 }
 
@@ -186,6 +243,27 @@ mod tests {
             ("", "/batman/"),
         ] {
             assert_eq!(Scope::new(namespace, "batman").prefix(), prefix);
+        }
+    }
+
+    /// Proves DCS-062.
+    #[test]
+    fn a_group_is_in_the_prefix_and_not_in_the_name() {
+        let scope = Scope::new("service", "demo").with_group(Some(CitusGroup(1)));
+        assert_eq!((scope.scope(), scope.group()), ("demo", Some(CitusGroup(1))));
+        assert_eq!(scope.prefix(), "/service/demo/1/");
+        assert_eq!(scope.prefix_of(Some(CitusGroup::COORDINATOR)), "/service/demo/0/");
+        assert_eq!(scope.prefix_of(None), "/service/demo/");
+    }
+
+    /// Proves DCS-790.
+    #[test]
+    fn a_group_has_one_spelling() {
+        for number in [0, 1, 10, 2_147_483_647] {
+            assert_eq!(number.to_string().parse::<CitusGroup>(), Ok(CitusGroup(number)));
+        }
+        for bad in ["", "00", "01", "+1", "-1", " 1", "1.0", "members", "2147483648"] {
+            assert!(bad.parse::<CitusGroup>().is_err(), "{bad}");
         }
     }
 

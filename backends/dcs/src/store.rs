@@ -1,8 +1,8 @@
 //! The contract between hathi and the DCS.
 
 use crate::{
-    ClusterView, DcsError, Deadline, Failover, Failsafe, History, MemberData, MemberName, Record,
-    ServerStatus, Status, StoreRecord, SyncState, Timing, Version,
+    CitusGroup, ClusterView, DcsError, Deadline, Failover, Failsafe, GroupViews, History,
+    MemberData, MemberName, Record, ServerStatus, Status, StoreRecord, SyncState, Timing, Version,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -133,6 +133,22 @@ pub trait Dcs: Send + std::marker::Sync {
     /// Only `Unreachable`, `Refused` and `NotRetriable`; section 13 of ha-loop.md describes what the HA
     /// loop does about each.
     async fn load(&self, freshness: Freshness, by: Deadline) -> Result<ClusterView, DcsError>;
+
+    /// Reads all Citus groups of the scope, or `only` this one, whichever group this client belongs to. The read is as
+    /// recent as with [`Freshness::Latest`], and changes neither the copy nor the lease of this client. A group without
+    /// records is absent. (DCS-021, DCS-791)
+    ///
+    /// On Kubernetes the leader is the last owner of the lock, even if its lease has ended. (DCS-795)
+    ///
+    /// # Errors
+    /// As for [`Dcs::load`]; `NotRetriable` if this DCS has no groups.
+    async fn load_groups(
+        &self,
+        _only: Option<CitusGroup>,
+        _by: Deadline,
+    ) -> Result<GroupViews, DcsError> {
+        Err(DcsError::groups_unsupported(self.kind()))
+    }
 
     /// Takes the leader lock for this member, only if it is free. (DCS-002)
     ///
@@ -302,7 +318,10 @@ pub trait Dcs: Send + std::marker::Sync {
         self.write(Record::History(history), Expect::Anything, by).await.map(drop)
     }
 
-    /// Removes every key of the cluster. (DCS-017)
+    /// Removes every key of the cluster; in a Citus group, only those of that group. (DCS-017)
+    ///
+    /// # Errors
+    /// * `NotRetriable`: this client has no group, and the scope has groups; nothing was deleted. (DCS-793)
     async fn delete_cluster(&self, by: Deadline) -> Result<(), DcsError>;
 
     /// The changes in the DCS, as long as the caller keeps the stream. The stream neither ends nor

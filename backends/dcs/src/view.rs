@@ -1,11 +1,12 @@
 //! The cluster as one read of the DCS returned it.
 
 use crate::{
-    Failover, Failsafe, History, Lsn, MemberData, MemberName, Removal, Status, StoreRecord,
-    SyncState, SystemId, Version,
+    CitusGroup, Failover, Failsafe, History, Lsn, MemberData, MemberName, Removal, Status,
+    StoreRecord, SyncState, SystemId, Version,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 
 /// A record, and its version for a compare-and-set.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -80,6 +81,9 @@ pub struct ClusterView {
     #[serde(skip)]
     pub found_dead: Vec<MemberName>,
 }
+
+/// The Citus groups of one scope, each as a cluster of its own. (DCS-021)
+pub type GroupViews = BTreeMap<CitusGroup, ClusterView>;
 
 impl ClusterView {
     /// The key under which the backend for Kubernetes passes on `pending_pods`, separated by commas. No store has it.

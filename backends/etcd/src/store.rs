@@ -7,12 +7,12 @@ use crate::tls::Credentials;
 use crate::watcher::run_watch;
 use async_trait::async_trait;
 use etcd_client::{GetOptions, GetResponse, KeyValue, ResponseHeader, Txn, TxnResponse};
-use hathi_dcs::kv::watch_cache::{self, view_of};
+use hathi_dcs::kv::watch_cache::{self, group_views_of, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, StoreLease, WatchNotifier};
 use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{
-    ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope,
-    ServerStatus, Timing,
+    CitusGroup, ClusterView, DcsError, Deadline, GroupViews, MemberName, PendingCredentials,
+    Renewable, Scope, ServerStatus, Timing,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,6 +23,7 @@ pub(crate) type Entry = watch_cache::KeyValue<i64>;
 /// State that the calls and the watch share.
 pub struct EtcdStore {
     pub(crate) endpoints: Arc<Endpoints>,
+    scope: Scope,
     pub(crate) prefix: String,
     pub(crate) me: MemberName,
     pub(crate) lease: StoreLease<i64>,
@@ -32,6 +33,17 @@ pub struct EtcdStore {
 /// Converts bytes of the store to text. Invalid UTF-8 is unusable anyway, and is read as such. (DCS-050)
 pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Returns the keys of an answer, by the part after `prefix`.
+pub(crate) fn entries(prefix: &str, response: &GetResponse) -> BTreeMap<String, Entry> {
+    let entries = response.kvs().iter().filter_map(|kv| {
+        let key = text(kv.key());
+        let name = key.strip_prefix(prefix)?;
+        let (version, lease) = (kv.mod_revision(), kv.lease());
+        Some((name.to_owned(), Entry { value: text(kv.value()), version, lease }))
+    });
+    entries.collect()
 }
 
 impl CallError {
@@ -77,14 +89,18 @@ impl EtcdStore {
             .await
     }
 
-    pub(crate) fn entries(&self, response: &GetResponse) -> BTreeMap<String, Entry> {
-        let entries = response.kvs().iter().filter_map(|kv| {
-            let key = text(kv.key());
-            let name = key.strip_prefix(&self.prefix)?;
-            let (version, lease) = (kv.mod_revision(), kv.lease());
-            Some((name.to_owned(), Entry { value: text(kv.value()), version, lease }))
-        });
-        entries.collect()
+    /// Reads every key with this prefix, as agreed by the majority.
+    async fn read_prefix(&self, prefix: String, by: Deadline) -> Result<GetResponse, DcsError> {
+        let response = self
+            .endpoints
+            .call(by, |client| {
+                let prefix = prefix.clone();
+                let options = GetOptions::new().with_prefix();
+                async move { client.kv_client().get(prefix, Some(options)).await }
+            })
+            .await
+            .map_err(CallError::into_error)?;
+        Ok(response.value)
     }
 
     /// Notes the revision of a write of this member, and returns it.
@@ -116,6 +132,7 @@ pub fn open(config: EtcdSection, scope: Scope, me: MemberName, timing: Timing) -
     KvDcs::new(Arc::new(EtcdStore {
         endpoints: Endpoints::for_member(config, &me, timing),
         prefix: scope.prefix(),
+        scope,
         own_writes: OwnWrites::new(&me),
         me,
         lease: StoreLease::new(timing),
@@ -157,21 +174,25 @@ impl KvStore for EtcdStore {
 
     /// Reads every key of the cluster, as agreed by the majority. (DCS-001)
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        let prefix = self.key("");
         let before = self.own_writes.write_mark();
-        let response = self
-            .endpoints
-            .call(by, |client| {
-                let prefix = prefix.clone();
-                let options = GetOptions::new().with_prefix();
-                async move { client.kv_client().get(prefix, Some(options)).await }
-            })
-            .await
-            .map_err(CallError::into_error)?;
-        let keys = self.entries(&response.value);
-        let revision = response.value.header().map_or(0, ResponseHeader::revision);
+        let response = self.read_prefix(self.key(""), by).await?;
+        let keys = entries(&self.prefix, &response);
+        let revision = response.header().map_or(0, ResponseHeader::revision);
         self.own_writes.record_read(before, revision, &keys);
         Ok(view_of(&keys))
+    }
+
+    fn scope(&self) -> Option<&Scope> {
+        Some(&self.scope)
+    }
+
+    async fn read_groups(
+        &self,
+        only: Option<CitusGroup>,
+        by: Deadline,
+    ) -> Result<GroupViews, DcsError> {
+        let response = self.read_prefix(self.scope.prefix_of(only), by).await?;
+        Ok(group_views_of(&entries(&self.scope.prefix_of(None), &response)))
     }
 
     async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {

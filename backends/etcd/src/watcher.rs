@@ -10,7 +10,7 @@
 
 use crate::endpoints::Endpoint;
 use crate::error::{ErrorKind, classify, classify_status, describe_error};
-use crate::store::{Entry, EtcdStore, text};
+use crate::store::{Entry, EtcdStore, entries, text};
 use etcd_client::{
     Client, Error, Event, EventType, GetOptions, ResponseHeader, WatchOptions, WatchResponse,
 };
@@ -92,7 +92,7 @@ pub(crate) async fn run_watch(
         return format!("{} lacks this member's last write", endpoint.url);
     }
     store.own_writes.resolve_unknown_revision(before, revision);
-    store.own_writes.copy.replace(revision, store.entries(&read));
+    store.own_writes.copy.replace(revision, entries(&store.prefix, &read));
     loop {
         let next = async {
             if *was_established {

@@ -3,7 +3,8 @@
 //! The rest of the crate uses records as a flat store has them (`status`, `sync`). Reading never fails, as
 //! with every store. (DCS-051 … DCS-058)
 
-use hathi_dcs::{Failover, Status, SyncState, json};
+use hathi_dcs::sections::KubernetesSection;
+use hathi_dcs::{CitusGroup, Failover, Scope, Status, SyncState, json};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -18,6 +19,8 @@ pub(crate) const BOOTSTRAP_ANNOTATION: &str = "hathi-bootstrap";
 /// Annotation with the record `operation`. It belongs to the object of `config`, because the control plane may delete
 /// the Endpoints that have no Service. Patroni ignores it. (DCS-152, DCS-732)
 const OPERATION_ANNOTATION: &str = "hathi-operation";
+/// Label with the Citus group of an object or a Pod. (DCS-150)
+pub(crate) const GROUP_LABEL: &str = "citus-group";
 
 /// The objects of one cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,9 +70,35 @@ const STATUS_ANNOTATIONS: &[&str] =
     &["optime", "slots", "retain_slots", "current_site", "archived"];
 const FAILOVER_ANNOTATIONS: &[&str] = &["leader", "member", "scheduled_at", "site"];
 
-/// Converts the scope to the beginning of the objects' names.
-pub(crate) fn base(scope: &str) -> String {
-    scope.replace('/', "-")
+/// Converts the scope and its Citus group to the beginning of the objects' names.
+pub(crate) fn base(scope: &Scope) -> String {
+    let group = scope.group().map(|group| format!("-{group}")).unwrap_or_default();
+    format!("{}{group}", scope.scope().replace('/', "-"))
+}
+
+/// Returns the labels of the cluster's objects and Pods. (DCS-150)
+pub(crate) fn labels(config: &KubernetesSection, scope: &Scope) -> BTreeMap<String, String> {
+    let mut labels = config.labels.clone();
+    labels.insert(config.scope_label.clone(), scope.scope().to_owned());
+    if let Some(group) = scope.group() {
+        labels.insert(GROUP_LABEL.to_owned(), group.to_string());
+    }
+    labels
+}
+
+/// Returns the selector `k=v,k=v` of these labels.
+pub(crate) fn selector(labels: &BTreeMap<String, String>) -> String {
+    labels.iter().map(|(label, value)| format!("{label}={value}")).collect::<Vec<_>>().join(",")
+}
+
+/// Returns the selector of all Citus groups of the cluster with these labels, or of one group. (DCS-795)
+pub(crate) fn groups_selector(
+    mut labels: BTreeMap<String, String>,
+    only: Option<CitusGroup>,
+) -> String {
+    labels.remove(GROUP_LABEL);
+    let value = only.map(|group| format!("={group}")).unwrap_or_default();
+    format!("{},{GROUP_LABEL}{value}", selector(&labels))
 }
 
 fn text_of<T: ToString>(value: Option<T>) -> Option<String> {
@@ -346,10 +375,24 @@ mod tests {
         assert_eq!(broken.ttl_ms(30), 30_000);
     }
 
+    /// Proves DCS-795 (names and selectors).
+    #[test]
+    fn a_group_is_in_the_names_and_in_the_selectors() {
+        let config = KubernetesSection::default();
+        let scope = Scope::new("service", "demo");
+        assert_eq!(selector(&labels(&config, &scope)), "cluster-name=demo");
+        let scope = scope.with_group(Some(CitusGroup(1)));
+        assert_eq!(base(&scope), "demo-1");
+        let own = labels(&config, &scope);
+        assert_eq!(selector(&own), "citus-group=1,cluster-name=demo");
+        assert_eq!(groups_selector(own.clone(), None), "cluster-name=demo,citus-group");
+        assert_eq!(groups_selector(own, Some(CitusGroup(0))), "cluster-name=demo,citus-group=0");
+    }
+
     /// Proves DCS-150 (names).
     #[test]
     fn objects_are_named_after_the_scope() {
-        assert_eq!(ClusterObject::Leader.object(&base("a/b"), true), "a-b");
+        assert_eq!(ClusterObject::Leader.object(&base(&Scope::new("", "a/b")), true), "a-b");
         assert_eq!(ClusterObject::Leader.object("golden", false), "golden-leader");
         assert_eq!(ClusterObject::of("members/x"), None);
         for target in ClusterObject::ALL {

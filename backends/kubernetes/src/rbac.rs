@@ -4,7 +4,7 @@
 use crate::layout::{ClusterObject, base};
 use crate::servers::{ApiRequest, Servers};
 use hathi_dcs::sections::KubernetesSection;
-use hathi_dcs::{DcsError, Deadline, MemberName};
+use hathi_dcs::{DcsError, Deadline, MemberName, Scope};
 use http::Request;
 use http::header::CONTENT_TYPE;
 use serde_json::{Value, json};
@@ -20,7 +20,7 @@ const REVIEW_PATH: &str = "/apis/authorization.k8s.io/v1/selfsubjectaccessreview
 /// Those of every call.
 pub async fn missing_rights(
     config: KubernetesSection,
-    scope: &str,
+    scope: &Scope,
     me: &MemberName,
     by: Deadline,
 ) -> Result<Vec<String>, DcsError> {
@@ -30,7 +30,7 @@ pub async fn missing_rights(
 pub(crate) async fn find_missing_rights(
     servers: &Servers,
     config: &KubernetesSection,
-    scope: &str,
+    scope: &Scope,
     me: &MemberName,
     by: Deadline,
 ) -> Result<Vec<String>, DcsError> {

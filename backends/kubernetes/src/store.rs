@@ -1,7 +1,7 @@
 //! [`KvStore`] for Kubernetes: reads of all objects, and the requests that the other modules use.
 
 use crate::cache::{ObjectCache, WatchedKind};
-use crate::layout::{self, Changes, ClusterObject};
+use crate::layout::{self, Changes, ClusterObject, GROUP_LABEL};
 use crate::objects::{Object, ObjectKind, WireList, WireObject, version};
 use crate::pod::Labels;
 use crate::servers::{ApiRequest, ApiResponse, Servers, call};
@@ -10,14 +10,15 @@ use hathi_dcs::kv::watch_cache::view_of;
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::sections::KubernetesSection;
 use hathi_dcs::{
-    ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope, Timing,
-    boottime,
+    CitusGroup, ClusterView, DcsError, Deadline, GroupViews, MemberName, PendingCredentials,
+    Renewable, Scope, Timing, boottime,
 };
 use http::Request;
 use kube::core::params::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams};
 use kube::core::request::Request as Requests;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use tokio::sync::Notify;
@@ -32,7 +33,7 @@ pub struct KubernetesStore {
     timing: Mutex<Timing>,
     /// `k=v,k=v`, for lists and watches. (DCS-150)
     pub(crate) selector: String,
-    pub(crate) scope: String,
+    pub(crate) scope: Scope,
     /// Marks the calls of this process that begin a bootstrap.
     pub(crate) bootstrap_mark: String,
     /// Notified when something was seen, so that the watcher need not wait for its event.
@@ -57,16 +58,12 @@ pub fn open(
     me: MemberName,
     timing: Timing,
 ) -> Arc<Kubernetes> {
-    let base = layout::base(scope.scope());
-    let mut labels: Vec<String> =
-        config.labels.iter().map(|(label, value)| format!("{label}={value}")).collect();
-    labels.push(format!("{}={}", config.scope_label, scope.scope()));
     let servers = Servers::new(config.clone());
     servers.set_loop_wait(timing.loop_wait_ms());
     KvDcs::new(Arc::new(KubernetesStore {
-        cache: ObjectCache::new(&base, config.use_endpoints),
-        selector: labels.join(","),
-        scope: scope.scope().to_owned(),
+        cache: ObjectCache::new(&layout::base(&scope), config.use_endpoints),
+        selector: layout::selector(&layout::labels(&config, &scope)),
+        scope,
         bootstrap_mark: format!("{me}.{}.{}", std::process::id(), boottime().0),
         own_writes: OwnWrites::new(&me),
         me,
@@ -123,13 +120,8 @@ impl KubernetesStore {
         request.map_err(|why| self.not_retriable(why))
     }
 
-    /// The cluster's labels. (DCS-150)
-    fn labels(&self) -> Map<String, Value> {
-        let each = self.config.labels.iter();
-        let mut labels: Map<String, Value> =
-            each.map(|(label, value)| (label.clone(), json!(value))).collect();
-        labels.insert(self.config.scope_label.clone(), json!(self.scope));
-        labels
+    fn labels(&self) -> BTreeMap<String, String> {
+        layout::labels(&self.config, &self.scope)
     }
 
     fn watched_kind(kind: ObjectKind) -> WatchedKind {
@@ -298,12 +290,15 @@ impl KubernetesStore {
         self.servers.call(by, &call).await.map(drop)
     }
 
-    /// Takes all objects of one kind into the cache, and returns the version of the list.
-    pub(crate) async fn list(&self, kind: ObjectKind, by: Deadline) -> Result<u64, DcsError> {
-        let watched = Self::watched_kind(kind);
-        let newest_at_request = self.cache.newest(watched);
+    /// Returns the version of a list, and the objects in it.
+    async fn read_list(
+        &self,
+        kind: ObjectKind,
+        selector: &str,
+        by: Deadline,
+    ) -> Result<(u64, Vec<WireObject>), DcsError> {
         // Without a version the list shows the current state, as agreed by the store's majority.
-        let params = ListParams::default().labels(&self.selector);
+        let params = ListParams::default().labels(selector);
         let request = self.check_request(self.requests(kind.resource()).list(&params))?;
         let response = self.servers.call(by, &call("list", kind, request)).await?;
         if response.status != 200 {
@@ -317,7 +312,14 @@ impl KubernetesStore {
         let list = list.map_err(|why| self.unexpected_answer(why))?;
         let list_version = version(list.metadata.resource_version.as_deref());
         let list_version = list_version.map_err(|why| self.unexpected_answer(why))?;
-        let items = list.items.unwrap_or_default();
+        Ok((list_version, list.items.unwrap_or_default()))
+    }
+
+    /// Takes all objects of one kind into the cache, and returns the version of the list.
+    pub(crate) async fn list(&self, kind: ObjectKind, by: Deadline) -> Result<u64, DcsError> {
+        let watched = Self::watched_kind(kind);
+        let newest_at_request = self.cache.newest(watched);
+        let (list_version, items) = self.read_list(kind, &self.selector, by).await?;
         self.cache
             .adopt_list(watched, list_version, newest_at_request, items)
             .map_err(|why| self.unexpected_answer(why))?;
@@ -392,6 +394,39 @@ impl KvStore for KubernetesStore {
         let keys = self.cache.keys(self.timing().ttl);
         self.own_writes.record_read(before, 0, &keys);
         Ok(view_of(&keys))
+    }
+
+    fn scope(&self) -> Option<&Scope> {
+        Some(&self.scope)
+    }
+
+    /// Each group gets a new cache, in which its lock counts as just renewed. (DCS-795)
+    async fn read_groups(
+        &self,
+        only: Option<CitusGroup>,
+        by: Deadline,
+    ) -> Result<GroupViews, DcsError> {
+        let selector = layout::groups_selector(self.labels(), only);
+        let objects = self.read_list(self.objects(), &selector, by);
+        let pods = self.read_list(ObjectKind::Pods, &selector, by);
+        let ((_, objects), (_, pods)) = tokio::try_join!(objects, pods)?;
+        let mut caches = BTreeMap::<CitusGroup, ObjectCache>::new();
+        for (watched, items) in [(WatchedKind::Objects, objects), (WatchedKind::Pods, pods)] {
+            for item in items {
+                let (name, object) = Object::of(item).map_err(|why| self.unexpected_answer(why))?;
+                let label = object.labels.get(GROUP_LABEL);
+                let Some(Ok(group)) = label.map(|text| text.parse::<CitusGroup>()) else {
+                    continue;
+                };
+                let cache = caches.entry(group).or_insert_with(|| {
+                    let base = layout::base(&self.scope.clone().with_group(Some(group)));
+                    ObjectCache::new(&base, self.config.use_endpoints)
+                });
+                cache.put(watched, name, object.version, Some(object));
+            }
+        }
+        let ttl = self.timing().ttl;
+        Ok(caches.into_iter().map(|(group, cache)| (group, view_of(&cache.keys(ttl)))).collect())
     }
 
     async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {

@@ -107,7 +107,7 @@ fn parse_reply(value: Value, load: bool) -> Option<ScriptReply> {
 }
 
 impl Servers {
-    /// `prefix` is the beginning of all keys of the cluster, in braces, so that all keys are in one slot.
+    /// `prefix` is the beginning of all keys of the cluster. Its scope is in braces, so that all keys are in one slot.
     pub fn new(config: RedisSection, prefix: String) -> Self {
         let first = config.clone();
         Self {

@@ -1,8 +1,10 @@
 -- All operations of the store. ARGV[1] is the operation, KEYS[1] the cluster's prefix. A record is a hash: v
 -- is the value, r the revision of its last write, l the lease to which it is bound, w the call that wrote it.
 local P, op = KEYS[1], ARGV[1]
-local function get(name)
-  local e = redis.call('HMGET', P .. '/' .. name, 'v', 'r', 'l', 'w')
+-- S is the prefix of the scope, and G the Citus group, if there is one. The set S:groups lists the groups.
+local S, G = string.match(P, '^(.*})/?(%d*)$')
+local function get(name, prefix)
+  local e = redis.call('HMGET', (prefix or P) .. '/' .. name, 'v', 'r', 'l', 'w')
   if not e[1] then return nil end
   return { v = e[1], r = e[2], l = e[3], w = e[4] }
 end
@@ -14,6 +16,7 @@ local function put(name, value, lease, ttl, call)
   local r, key = redis.call('INCR', P .. ':rev'), P .. '/' .. name
   redis.call('HSET', key, 'v', value, 'r', r, 'l', lease, 'w', call)
   redis.call('SADD', P .. ':keys', name)
+  if G ~= '' then redis.call('SADD', S .. ':groups', G) end
   if ttl > 0 then redis.call('PEXPIRE', key, ttl) else redis.call('PERSIST', key) end
   return said(r)
 end
@@ -36,12 +39,22 @@ end
 
 if op == 'load' then
   local all = { tonumber(redis.call('GET', P .. ':rev') or 0) }
-  for _, name in ipairs(redis.call('SMEMBERS', P .. ':keys')) do
-    local e = get(name)
-    if e then
-      for _, part in ipairs({ name, e.v, tonumber(e.r), e.l, redis.call('PTTL', P .. '/' .. name) }) do
-        all[#all + 1] = part
+  local function add(prefix, head)
+    for _, name in ipairs(redis.call('SMEMBERS', prefix .. ':keys')) do
+      local e = get(name, prefix)
+      if e then
+        local left = redis.call('PTTL', prefix .. '/' .. name)
+        for _, part in ipairs({ head .. name, e.v, tonumber(e.r), e.l, left }) do all[#all + 1] = part end
       end
+    end
+  end
+  -- With a group or 'all' as the argument, each name begins with its group: 1/leader.
+  local wanted = ARGV[2]
+  if wanted == nil then
+    add(P, '')
+  else
+    for _, group in ipairs(redis.call('SMEMBERS', S .. ':groups')) do
+      if wanted == 'all' or wanted == group then add(S .. '/' .. group, group .. '/') end
     end
   end
   return all
@@ -96,6 +109,7 @@ elseif op == 'release' then
 elseif op == 'wipe' then
   for _, name in ipairs(redis.call('SMEMBERS', P .. ':keys')) do redis.call('DEL', P .. '/' .. name) end
   redis.call('DEL', P .. ':keys')
+  if G ~= '' then redis.call('SREM', S .. ':groups', G) end
   return { 1, said(redis.call('INCR', P .. ':rev')) }
 end
 return redis.error_reply('no operation ' .. op)

@@ -3,12 +3,12 @@
 use crate::config::Credentials;
 use crate::server::{ScriptReply, Servers, number, text};
 use async_trait::async_trait;
-use hathi_dcs::kv::watch_cache::{self, view_of};
+use hathi_dcs::kv::watch_cache::{self, group_views_of, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchNotifier};
 use hathi_dcs::sections::RedisSection;
 use hathi_dcs::{
-    ClusterView, DcsError, Deadline, MemberName, Millis, PendingCredentials, Renewable, Scope,
-    Timing, boottime,
+    CitusGroup, ClusterView, DcsError, Deadline, GroupViews, MemberName, Millis,
+    PendingCredentials, Renewable, Scope, Timing, boottime,
 };
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -22,6 +22,7 @@ pub(crate) type Keys = BTreeMap<String, Entry>;
 /// State that the calls and the watch share.
 pub struct RedisStore {
     pub(crate) servers: Servers,
+    scope: Scope,
     pub(crate) me: MemberName,
     /// Names this process, not only this member, as the owner of the leader key and of the member record.
     pub(crate) lease: String,
@@ -77,7 +78,11 @@ impl RedisStore {
 
     /// Reads all keys with one script. (DCS-203)
     pub(crate) async fn read_all(&self, by: Deadline) -> Result<StoreSnapshot, DcsError> {
-        let ScriptReply::All(parts) = self.servers.call(by, &["load"]).await?.reply else {
+        self.load(&["load"], by).await
+    }
+
+    async fn load(&self, args: &[&str], by: Deadline) -> Result<StoreSnapshot, DcsError> {
+        let ScriptReply::All(parts) = self.servers.call(by, args).await?.reply else {
             return Err(self.servers.unreachable(0, "an invalid answer to a read"));
         };
         let revision = parts.first().map_or(0, number);
@@ -101,7 +106,9 @@ pub type Redis = KvDcs<RedisStore>;
 /// Creates the backend. This uses neither the network nor a file; the first call does. A wrong password is
 /// then reported as `Refused`, an unreadable certificate as `NotRetriable`.
 pub fn open(config: RedisSection, scope: Scope, me: MemberName, timing: Timing) -> Arc<Redis> {
-    let prefix = format!("{{{}}}", scope.prefix().trim_end_matches('/'));
+    // The group follows the hash tag, so that one script can read all groups. (DCS-794)
+    let group = scope.group().map(|group| format!("/{group}")).unwrap_or_default();
+    let prefix = format!("{{{}}}{group}", scope.prefix_of(None).trim_end_matches('/'));
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let nanos = now.map_or(0, |since| since.as_nanos());
     static HANDLES: AtomicU64 = AtomicU64::new(0);
@@ -109,6 +116,7 @@ pub fn open(config: RedisSection, scope: Scope, me: MemberName, timing: Timing) 
     let lease = format!("{me}-{:x}-{:x}-{nanos:x}-{handle:x}", std::process::id(), boottime().0);
     KvDcs::new(Arc::new(RedisStore {
         servers: Servers::new(config, prefix),
+        scope,
         own_writes: OwnWrites::new(&me),
         me,
         lease,
@@ -146,6 +154,19 @@ impl KvStore for RedisStore {
         let snapshot = self.read_all(by).await?;
         self.own_writes.record_read(before, snapshot.revision, &snapshot.keys);
         Ok(view_of(&snapshot.keys))
+    }
+
+    fn scope(&self) -> Option<&Scope> {
+        Some(&self.scope)
+    }
+
+    async fn read_groups(
+        &self,
+        only: Option<CitusGroup>,
+        by: Deadline,
+    ) -> Result<GroupViews, DcsError> {
+        let wanted = only.map_or_else(|| "all".to_owned(), |group| group.to_string());
+        Ok(group_views_of(&self.load(&["load", wanted.as_str()], by).await?.keys))
     }
 
     async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {

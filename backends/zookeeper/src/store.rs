@@ -3,11 +3,13 @@
 use crate::config::{Credentials, acl_list};
 use crate::session::{Session, Sessions};
 use async_trait::async_trait;
+use futures::future::try_join_all;
 use hathi_dcs::kv::watch_cache::{self, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchNotifier};
 use hathi_dcs::sections::ZooKeeperSection;
 use hathi_dcs::{
-    ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope, Timing,
+    CitusGroup, ClusterView, DcsError, Deadline, GroupViews, MemberName, PendingCredentials,
+    Renewable, Scope, Timing,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,8 +50,14 @@ pub(crate) fn is_deleted(name: &str, value: &str) -> bool {
     name == "sync" && value.trim() == DELETED_VALUE
 }
 
+/// Returns the node of a Citus group, or that of the scope.
+fn root_of(scope: &Scope, group: Option<CitusGroup>) -> String {
+    scope.prefix_of(group).trim_end_matches('/').to_owned()
+}
+
 /// State that the calls and the watch share.
 pub struct ZooKeeperStore {
+    scope: Scope,
     /// `/service/batman`, without a slash at the end.
     pub(crate) root: String,
     pub(crate) me: MemberName,
@@ -77,18 +85,20 @@ impl ZooKeeperStore {
         self.changed.notify_one();
     }
 
-    /// Reads every record, node after node, in two rounds. The result is not the state of one moment.
+    /// Reads every record below `root`, node after node, in two rounds. The result is not the state of one moment.
     /// (DCS-137)
     pub(crate) async fn read_on(
         &self,
         session: &Session,
+        root: &str,
         linearizable: bool,
     ) -> Result<Keys, Error> {
         let client = &session.client;
+        let path = |name: &str| format!("{root}/{name}");
         let barrier = if linearizable { Some(self.barrier(session)?) } else { None };
         let fixed: Vec<_> =
-            RECORD_NAMES.iter().map(|name| (*name, client.get_data(&self.path(name)))).collect();
-        let members = self.path("members");
+            RECORD_NAMES.iter().map(|name| (*name, client.get_data(&path(name)))).collect();
+        let members = path("members");
         let members = client.list_children(&members);
         if let Some(barrier) = barrier {
             barrier.await?;
@@ -118,12 +128,37 @@ impl ZooKeeperStore {
             Err(error) => return Err(error),
         };
         let members = members.into_iter().map(|member| format!("members/{member}"));
-        let members: Vec<_> =
-            members.map(|name| (client.get_data(&self.path(&name)), name)).collect();
+        let members: Vec<_> = members.map(|name| (client.get_data(&path(&name)), name)).collect();
         for (read, name) in members {
             take(name, read.await)?;
         }
         Ok(keys)
+    }
+
+    /// Reads all Citus groups at the same time, or one of them, behind one barrier.
+    async fn read_groups_on(
+        &self,
+        session: &Session,
+        only: Option<CitusGroup>,
+    ) -> Result<GroupViews, Error> {
+        self.barrier(session)?.await?;
+        let parent = root_of(&self.scope, None);
+        let groups: Vec<CitusGroup> = match only {
+            Some(group) => vec![group],
+            None => match session.client.list_children(&parent).await {
+                Ok(names) => names.iter().filter_map(|name| name.parse().ok()).collect(),
+                Err(Error::NoNode) => Vec::new(),
+                Err(error) => return Err(error),
+            },
+        };
+        let mut reads = Vec::new();
+        for group in groups {
+            reads.push(async move {
+                let keys = self.read_on(session, &root_of(&self.scope, Some(group)), false).await;
+                keys.map(|keys| (group, view_of(&keys)))
+            });
+        }
+        Ok(try_join_all(reads).await?.into_iter().collect())
     }
 }
 
@@ -139,7 +174,8 @@ pub fn open(
     timing: Timing,
 ) -> Arc<ZooKeeper> {
     KvDcs::new(Arc::new(ZooKeeperStore {
-        root: scope.prefix().trim_end_matches('/').to_owned(),
+        root: root_of(&scope, scope.group()),
+        scope,
         own_writes: OwnWrites::new(&me),
         me,
         acls: acl_list(&config),
@@ -176,12 +212,28 @@ impl KvStore for ZooKeeperStore {
 
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
         let (before, revision) = (self.own_writes.write_mark(), self.own_writes.revision());
-        let steps = |session: Arc<Session>| async move { self.read_on(&session, true).await };
+        let root = self.root.as_str();
+        let steps = |session: Arc<Session>| async move { self.read_on(&session, root, true).await };
         let keys = self.call(by, steps).await?;
         let keys = keys.map_err(|error| DcsError::unreachable(self.sessions.store(), 0, error))?;
         // The revisions here count this member's writes, so a read has all that were counted before it.
         self.own_writes.record_read(before, revision, &keys);
         Ok(view_of(&keys))
+    }
+
+    fn scope(&self) -> Option<&Scope> {
+        Some(&self.scope)
+    }
+
+    async fn read_groups(
+        &self,
+        only: Option<CitusGroup>,
+        by: Deadline,
+    ) -> Result<GroupViews, DcsError> {
+        let steps =
+            |session: Arc<Session>| async move { self.read_groups_on(&session, only).await };
+        let groups = self.call(by, steps).await?;
+        groups.map_err(|error| DcsError::unreachable(self.sessions.store(), 0, error))
     }
 
     async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {

@@ -31,8 +31,8 @@ impl ZooKeeperStore {
     async fn refresh_cache(&self, session: &Session, linearizable: bool) -> Result<Keys, String> {
         let revision = self.own_writes.revision();
         let step = Duration::from_millis(STEP_TIMEOUT_MS);
-        let read = timeout(step, self.read_on(session, linearizable)).await.map_err(timed_out)?;
-        let keys = read.map_err(|error| error.to_string())?;
+        let read = timeout(step, self.read_on(session, &self.root, linearizable)).await;
+        let keys = read.map_err(timed_out)?.map_err(|error| error.to_string())?;
         self.own_writes.copy.replace(revision, keys.clone());
         self.own_writes.copy.mark_usable();
         Ok(keys)

@@ -6,8 +6,8 @@ use chrono::{DateTime, Utc};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
 use hathi_dcs::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, MemberName, Millis, Record,
-    Role, State, Status, Timeline, Timing, Version,
+    Change, CitusGroup, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, GroupViews,
+    MemberName, Millis, Record, Role, State, Status, Timeline, Timing, Version,
 };
 use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
@@ -262,6 +262,7 @@ recorded_port! {
     Dcs as dcs,
     wait {
         load(freshness: Freshness, by: Deadline) -> Result<ClusterView, DcsError>;
+        load_groups(only: Option<CitusGroup>, by: Deadline) -> Result<GroupViews, DcsError>;
         acquire_leader(by: Deadline) -> Result<(), DcsError>;
         take_leader(by: Deadline) -> Result<(), DcsError>;
         renew_leader(by: Deadline) -> Result<(), DcsError>;

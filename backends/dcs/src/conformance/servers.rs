@@ -5,7 +5,7 @@ use super::{
     Fault, FaultTarget, Harness, Outcome, PATIENCE_MS, Requirement, Store, Summary,
     TrafficDirection, Unsupported, run_all,
 };
-use crate::{Dcs, Deadline, MemberName, Timing};
+use crate::{CitusGroup, Dcs, Deadline, MemberName, Scope, Timing};
 use async_trait::async_trait;
 use hathi_test_support::StoreServers;
 use hathi_test_support::proxy::Proxy;
@@ -66,7 +66,7 @@ pub trait ServerKind: Clone + Send + Sync + 'static {
     fn open(
         &self,
         servers: &Self::Servers,
-        scope: &str,
+        scope: Scope,
         me: MemberName,
         timing: Timing,
     ) -> Arc<dyn Dcs>;
@@ -210,7 +210,18 @@ impl<K: ServerKind> Cluster<K> {
 #[async_trait]
 impl<K: ServerKind> Store for Cluster<K> {
     async fn open(&self, me: &str, timing: Timing) -> Arc<dyn Dcs> {
-        self.kind.open(&*self.servers.read().await, &self.scope, MemberName::from(me), timing)
+        let scope = Scope::new("service", &self.scope);
+        self.kind.open(&*self.servers.read().await, scope, MemberName::from(me), timing)
+    }
+
+    async fn open_in_group(
+        &self,
+        group: CitusGroup,
+        me: &str,
+        timing: Timing,
+    ) -> Result<Arc<dyn Dcs>, Unsupported> {
+        let scope = Scope::new("service", &self.scope).with_group(Some(group));
+        Ok(self.kind.open(&*self.servers.read().await, scope, MemberName::from(me), timing))
     }
 
     fn members(&self) -> usize {

@@ -3,8 +3,8 @@
 use crate::kv::watch_task::WatchTask;
 use crate::kv::{KvStore, UNKNOWN_REVISION};
 use crate::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, PendingCredentials, Record,
-    Renewable, ServerStatus, Status, Timing, Version,
+    Change, CitusGroup, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, GroupViews,
+    History, PendingCredentials, Record, Renewable, ServerStatus, Status, Timing, Version,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -57,6 +57,12 @@ impl<S: KvStore> KvDcs<S> {
     }
 }
 
+/// True if the view shows a cluster. The removal of a cluster leaves its Pods, and the key `history`. (DCS-791, HA-457)
+fn has_records(view: &ClusterView) -> bool {
+    let records = ClusterView { history: History::default(), pending_pods: None, ..view.clone() };
+    records != ClusterView::default()
+}
+
 impl<S: KvStore + Renewable> Renewable for KvDcs<S> {
     type Config = S::Config;
 
@@ -105,6 +111,16 @@ impl<S: KvStore> Dcs for KvDcs<S> {
             }
         }
         self.store.read(by).await
+    }
+
+    async fn load_groups(
+        &self,
+        only: Option<CitusGroup>,
+        by: Deadline,
+    ) -> Result<GroupViews, DcsError> {
+        let mut groups = self.store.read_groups(only, by).await?;
+        groups.retain(|_, view| has_records(view));
+        Ok(groups)
     }
 
     async fn acquire_leader(&self, by: Deadline) -> Result<(), DcsError> {
@@ -163,6 +179,15 @@ impl<S: KvStore> Dcs for KvDcs<S> {
     }
 
     async fn delete_cluster(&self, by: Deadline) -> Result<(), DcsError> {
+        // The groups lie below the scope, and the operator has not seen them in its view. (DCS-793)
+        if self.store.scope().is_some_and(|scope| scope.group().is_none())
+            && let Some(group) = self.load_groups(None, by).await?.into_keys().next()
+        {
+            let why = format!(
+                "the Citus group {group} would be removed with its scope; remove each group by itself, with --group"
+            );
+            return Err(DcsError::NotRetriable { store: S::KIND.to_owned(), why });
+        }
         self.store.delete_all(by).await
     }
 

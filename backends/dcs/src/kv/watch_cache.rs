@@ -3,7 +3,7 @@
 //! The copy is used only while the watch lives, and only once it has every write of this process.
 //! In every other case the DCS is asked. (DCS-084, [`crate::Freshness::Watched`])
 
-use crate::{Change, ClusterView, Deadline, Version, ViewBuilder};
+use crate::{Change, CitusGroup, ClusterView, Deadline, GroupViews, Version, ViewBuilder};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -129,6 +129,19 @@ pub fn view_of<L>(keys: &BTreeMap<String, KeyValue<L>>) -> ClusterView {
         builder.put(key, &entry.value, version(entry.version));
     }
     builder.build()
+}
+
+/// Builds the view of each Citus group from keys such as `1/leader`. Other keys are ignored. (DCS-790)
+pub fn group_views_of<L>(keys: &BTreeMap<String, KeyValue<L>>) -> GroupViews {
+    let mut builders = BTreeMap::<CitusGroup, ViewBuilder>::new();
+    for (key, entry) in keys {
+        if let Some((group, name)) = key.split_once('/')
+            && let Ok(group) = group.parse::<CitusGroup>()
+        {
+            builders.entry(group).or_default().put(name, &entry.value, version(entry.version));
+        }
+    }
+    builders.into_iter().map(|(group, builder)| (group, builder.build())).collect()
 }
 
 /// The records that differ, each once.

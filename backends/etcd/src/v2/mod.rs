@@ -18,7 +18,8 @@ use hathi_dcs::kv::watch_cache::{KeyValue, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{
-    ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope, Timing,
+    CitusGroup, ClusterView, DcsError, Deadline, GroupViews, MemberName, PendingCredentials,
+    Renewable, Scope, Timing,
 };
 use parking_lot::Mutex;
 use request::{Answer, KeyRequest, Node};
@@ -31,6 +32,7 @@ type Keys = BTreeMap<String, KeyValue<()>>;
 /// State that the calls and the watch share.
 pub struct EtcdV2Store {
     endpoints: Arc<Endpoints>,
+    scope: Scope,
     prefix: String,
     me: MemberName,
     timing: Mutex<Timing>,
@@ -46,6 +48,7 @@ pub fn open_v2(config: EtcdSection, scope: Scope, me: MemberName, timing: Timing
     KvDcs::new(Arc::new(EtcdV2Store {
         endpoints: Endpoints::for_member(config, &me, timing),
         prefix: request::clean_directory(&scope.prefix()),
+        scope,
         own_writes: OwnWrites::new(&me),
         me,
         timing: Mutex::new(timing),
@@ -83,7 +86,7 @@ impl EtcdV2Store {
         let answer = self.endpoints.call_v2(&KeyRequest::read(&self.key("")), by).await?;
         let mut keys = Keys::new();
         if let Some(directory) = &answer.node {
-            self.apply(directory, &mut keys);
+            apply(&self.prefix, directory, &mut keys);
         }
         self.own_writes.record_read(before, answer.index, &keys);
         if before.are_missing_at(answer.index) {
@@ -92,22 +95,22 @@ impl EtcdV2Store {
         }
         Ok((keys, answer))
     }
+}
 
-    /// Enters a key, its deletion, or all keys of a directory.
-    fn apply(&self, node: &Node, keys: &mut Keys) {
-        node.nodes.iter().for_each(|child| self.apply(child, keys));
-        let Some(name) = node.key.strip_prefix(&self.prefix) else { return };
-        let Some(value) = &node.value else {
-            keys.remove(name);
-            return;
-        };
-        // A record is kept alive by writing it again, which must not look like a change. The leader key needs its true
-        // version for a revocation, and changes only with its owner. (DCS-355)
-        let version = if name.starts_with("members/") { 0 } else { node.modified_index };
-        let is_claim = name == records::INITIALIZE_KEY && value.starts_with(records::CLAIM);
-        let value = if is_claim { String::new() } else { value.clone() };
-        keys.insert(name.to_owned(), KeyValue { value, version, lease: () });
-    }
+/// Enters a key, its deletion, or all keys of a directory, by the part after `prefix`.
+fn apply(prefix: &str, node: &Node, keys: &mut Keys) {
+    node.nodes.iter().for_each(|child| apply(prefix, child, keys));
+    let Some(name) = node.key.strip_prefix(prefix) else { return };
+    let Some(value) = &node.value else {
+        keys.remove(name);
+        return;
+    };
+    // A record is kept alive by writing it again, which must not look like a change. The leader key needs its true
+    // version for a revocation, and changes only with its owner. (DCS-355)
+    let version = if name.starts_with("members/") { 0 } else { node.modified_index };
+    let is_claim = name == records::INITIALIZE_KEY && value.starts_with(records::CLAIM);
+    let value = if is_claim { String::new() } else { value.clone() };
+    keys.insert(name.to_owned(), KeyValue { value, version, lease: () });
 }
 
 impl Renewable for EtcdV2Store {
@@ -133,6 +136,30 @@ impl KvStore for EtcdV2Store {
 
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
         Ok(view_of(&self.read_all(by).await?.0))
+    }
+
+    fn scope(&self) -> Option<&Scope> {
+        Some(&self.scope)
+    }
+
+    async fn read_groups(
+        &self,
+        only: Option<CitusGroup>,
+        by: Deadline,
+    ) -> Result<GroupViews, DcsError> {
+        let request = KeyRequest::read(&request::clean_directory(&self.scope.prefix_of(only)));
+        let directories = match self.endpoints.call_v2(&request, by).await?.node {
+            Some(group) if only.is_some() => vec![group],
+            Some(scope) => scope.nodes,
+            None => Vec::new(),
+        };
+        let views = directories.iter().filter_map(|directory| {
+            let group = directory.key.rsplit('/').next()?.parse::<CitusGroup>().ok()?;
+            let mut keys = Keys::new();
+            apply(&format!("{}/", directory.key), directory, &mut keys);
+            Some((group, view_of(&keys)))
+        });
+        Ok(views.collect())
     }
 
     async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {

@@ -10,7 +10,7 @@
 //! waiting without an error, and one that catches up by a snapshot does not report the changes in it.
 
 use super::request::KeyRequest;
-use super::{EtcdV2Store, Keys};
+use super::{EtcdV2Store, Keys, apply};
 use hathi_dcs::kv::WatchNotifier;
 use hathi_dcs::kv::watch_cache::differences;
 use hathi_dcs::{Change, DcsError, Deadline};
@@ -59,7 +59,7 @@ impl EtcdV2Store {
                 // The deletion of a directory does not name the keys in it.
                 let Some(node) = change?.node.filter(|node| !node.dir) else { break };
                 let before = keys.clone();
-                self.apply(&node, &mut keys);
+                apply(&self.prefix, &node, &mut keys);
                 index = node.modified_index;
                 publish(index, &keys, differences(&before, &keys));
             }

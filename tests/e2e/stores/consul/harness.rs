@@ -77,8 +77,8 @@ impl ServerKind for RealConsul {
         .await
     }
 
-    fn open(&self, consul: &Consul, scope: &str, me: MemberName, timing: Timing) -> Arc<dyn Dcs> {
-        open(config(consul), Scope::new("service", scope), me, timing)
+    fn open(&self, consul: &Consul, scope: Scope, me: MemberName, timing: Timing) -> Arc<dyn Dcs> {
+        open(config(consul), scope, me, timing)
     }
 
     async fn raw(

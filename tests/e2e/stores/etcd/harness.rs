@@ -94,8 +94,8 @@ impl ServerKind for RealEtcd {
             .await
     }
 
-    fn open(&self, etcd: &Etcd, scope: &str, me: MemberName, timing: Timing) -> Arc<dyn Dcs> {
-        open(config(etcd), Scope::new("service", scope), me, timing)
+    fn open(&self, etcd: &Etcd, scope: Scope, me: MemberName, timing: Timing) -> Arc<dyn Dcs> {
+        open(config(etcd), scope, me, timing)
     }
 
     async fn raw(

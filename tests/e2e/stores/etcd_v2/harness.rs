@@ -100,8 +100,8 @@ impl ServerKind for RealEtcdV2 {
         Etcd::start_with(EtcdOptions { proxied, ..options(self.version, self.members) }).await
     }
 
-    fn open(&self, etcd: &Etcd, scope: &str, me: MemberName, timing: Timing) -> Arc<dyn Dcs> {
-        open_v2(config(etcd), Scope::new("service", scope), me, timing)
+    fn open(&self, etcd: &Etcd, scope: Scope, me: MemberName, timing: Timing) -> Arc<dyn Dcs> {
+        open_v2(config(etcd), scope, me, timing)
     }
 
     async fn raw(

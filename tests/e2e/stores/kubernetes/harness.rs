@@ -129,18 +129,22 @@ impl ServerKind for RealKubernetes {
     fn open(
         &self,
         kubernetes: &Kubernetes,
-        namespace: &str,
+        scope: Scope,
         me: MemberName,
         timing: Timing,
     ) -> Arc<dyn Dcs> {
-        kubernetes.make_pod(namespace, me.as_str(), &labels(SCOPE));
+        let (namespace, mut labels) = (scope.scope(), labels(SCOPE));
+        if let Some(group) = scope.group() {
+            labels["citus-group"] = json!(group.to_string());
+        }
+        kubernetes.make_pod(namespace, me.as_str(), &labels);
         let config = KubernetesSection {
             namespace: namespace.to_owned(),
             use_endpoints: self.endpoints,
             bypass_api_service: self.servers > 1,
             ..config(kubernetes)
         };
-        open(config, Scope::new("service", SCOPE), me, timing)
+        open(config, Scope::new("service", SCOPE).with_group(scope.group()), me, timing)
     }
 
     async fn raw(

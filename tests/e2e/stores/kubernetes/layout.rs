@@ -4,10 +4,11 @@ use super::harness::{TIMING, config, labels, member};
 use hathi_dcs::conformance::{soon, until};
 use hathi_dcs::sections::{KubernetesPort, KubernetesSection, RoleLabels};
 use hathi_dcs::{
-    Dcs, Expect, Failover, Failsafe, Freshness, History, MemberData, MemberName, Role, Scope,
-    State, Status, SyncState, Timing,
+    CitusGroup, Dcs, Expect, Failover, Failsafe, Freshness, History, MemberData, MemberName, Role,
+    Scope, State, Status, SyncState, Timing,
 };
 use hathi_kubernetes::open;
+use hathi_test_support::kubernetes::MEMBER;
 use hathi_test_support::{Kubernetes, KubernetesOptions};
 use serde_json::{Map, Value, json};
 
@@ -285,4 +286,36 @@ async fn each_observer_counts_for_itself() {
     assert_eq!(lost, Err(hathi_dcs::DcsError::NotOwner { holder: Some("beta".into()) }));
     let now = object(&kubernetes, "configmaps/golden-leader");
     assert_eq!(now["annotations"]["transitions"], "1");
+}
+
+/// Proves DCS-795: the objects of a group have its number in their names and in a label, and the Role of section 9.2 is
+/// enough to read another group.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn objects_are_named_after_their_group() {
+    let kubernetes = start().await;
+    kubernetes.write_token(MEMBER);
+    let verbs = "create get list patch watch";
+    let (pods, services) = (("pods", "list patch watch"), ("services", "create"));
+    kubernetes.allow("default", &[("endpoints", verbs), ("configmaps", verbs), pods, services]);
+    let mut expected = labels("demo");
+    expected["citus-group"] = json!("1");
+    kubernetes.make_pod("default", "alpha", &expected);
+    for (kind, leader) in [("endpoints", "demo-1"), ("configmaps", "demo-1-leader")] {
+        let handle = |group: u32, me: &str| {
+            let use_endpoints = kind == "endpoints";
+            let section = KubernetesSection { use_endpoints, ..config(&kubernetes) };
+            let scope = Scope::new("service", "demo").with_group(Some(CitusGroup(group)));
+            open(section, scope, MemberName::from(me), TIMING)
+        };
+        let alpha = handle(1, "alpha");
+        alpha.acquire_leader(soon()).await.expect("free");
+        alpha.write_config(&Map::new(), Expect::Absent, soon()).await.expect("absent");
+        alpha.write_member(&MemberData::default(), soon()).await.expect("healthy");
+        for name in [leader, "demo-1-config"] {
+            let found = object(&kubernetes, &format!("{kind}/{name}"));
+            assert_eq!(found["labels"], expected, "{name}");
+        }
+        let groups = handle(0, "beta").load_groups(None, soon()).await.expect("it may list");
+        assert!(groups[&CitusGroup(1)].leader_member().is_some(), "{groups:?}");
+    }
 }

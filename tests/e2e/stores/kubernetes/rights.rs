@@ -6,7 +6,7 @@ use hathi_dcs::conformance::soon;
 use hathi_dcs::sections::{KubernetesSection, ServiceAccount};
 use hathi_dcs::{
     Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History, MemberData, Renewable,
-    Status, SyncState,
+    Scope, Status, SyncState,
 };
 use hathi_kubernetes::{Kubernetes as Backend, credential_files, missing_rights};
 use hathi_test_support::certs::Certs;
@@ -69,6 +69,7 @@ async fn the_smallest_role_is_enough() {
             .api("DELETE", "/api/v1/namespaces/default/pods/alpha?gracePeriodSeconds=0", None)
             .expect("a Pod goes");
 
+        let scope = Scope::new("service", &scope);
         assert_eq!(
             missing_rights(config.clone(), &scope, &"alpha".into(), soon()).await,
             Ok(vec![])

@@ -84,8 +84,8 @@ impl ServerKind for RealRedis {
         redis
     }
 
-    fn open(&self, redis: &Redis, scope: &str, me: MemberName, timing: Timing) -> Arc<dyn Dcs> {
-        open(config(redis), Scope::new("service", scope), me, timing)
+    fn open(&self, redis: &Redis, scope: Scope, me: MemberName, timing: Timing) -> Arc<dyn Dcs> {
+        open(config(redis), scope, me, timing)
     }
 
     async fn raw(

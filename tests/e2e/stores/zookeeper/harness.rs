@@ -85,11 +85,11 @@ impl ServerKind for RealZooKeeper {
     fn open(
         &self,
         zookeeper: &ZooKeeper,
-        scope: &str,
+        scope: Scope,
         me: MemberName,
         timing: Timing,
     ) -> Arc<dyn Dcs> {
-        open(config(zookeeper), Scope::new("service", scope), me, timing)
+        open(config(zookeeper), scope, me, timing)
     }
 
     async fn raw(
