@@ -94,5 +94,8 @@ postgresql:
 {{- end }}
 
 {{- define "hathi.file" -}}
+{{- if hasKey (.Values.config | default dict) "citus" }}
+{{- fail "config.citus is not supported, because the Role and the labels of this chart name no Citus group; remove it, or write manifests of your own" }}
+{{- end -}}
 {{ mustMergeOverwrite (include "hathi.defaults" . | fromYaml) (deepCopy (.Values.config | default dict)) | toYaml }}
 {{- end }}
