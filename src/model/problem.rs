@@ -78,6 +78,14 @@ pub enum ProblemKind {
     Backup,
     /// Clients do not find the primary at the floating address, or would not after a failover.
     FloatingAddress,
+    /// Citus's table `pg_dist_node` differs from the DCS, or cannot be checked.
+    CitusNodes,
+    /// Citus has not copied its metadata to a worker.
+    CitusMetadata,
+    /// A transaction in the Citus database has been prepared for long.
+    CitusPrepared,
+    /// Citus's coordinator commits without a synchronous standby.
+    CitusSynchronous,
 }
 
 impl ProblemKind {
@@ -120,6 +128,10 @@ impl ProblemKind {
             Self::MemberGone => "member_gone",
             Self::Backup => "backup",
             Self::FloatingAddress => "floating_address",
+            Self::CitusNodes => "citus_nodes",
+            Self::CitusMetadata => "citus_metadata",
+            Self::CitusPrepared => "citus_prepared",
+            Self::CitusSynchronous => "citus_synchronous",
         }
     }
 
@@ -238,6 +250,20 @@ impl ProblemKind {
                 "`hathi ctl backup --list` shows the errors; remove the cause, and run `hathi ctl backup`"
             }
             Self::FloatingAddress => "see the log of `hathi route` on this node",
+            Self::CitusNodes => {
+                "bring up the primary of every group, and remove the cause of an error; the agent tries again"
+            }
+            Self::CitusMetadata => {
+                "bring up the primary of that group; PostgreSQL's log on the coordinator shows why the copy fails"
+            }
+            Self::CitusPrepared => {
+                "bring up the primary of every group, and run SELECT recover_prepared_transactions() on each; do not \
+                 commit or roll back a transaction of Citus by hand"
+            }
+            Self::CitusSynchronous => {
+                "start a standby in group 0, and set synchronous_mode there; synchronous_mode_strict makes commits \
+                 wait while the standby is away"
+            }
             Self::Dcs => {
                 "repair the DCS, and restart no agent until then: a leader that cannot get a new lease stops PostgreSQL"
             }
