@@ -1,0 +1,128 @@
+//! Turns what is wrong into problems, once it has lasted longer than an ordinary switchover. (HA-960 … HA-963)
+
+use crate::plan::{self, Formation};
+use crate::sql::{OLD_TRANSACTION_SECONDS, ServerFacts};
+use hathi_dcs::Millis;
+use hathi_model::problem::{Problem, ProblemKind};
+use std::collections::BTreeMap;
+
+/// The kinds of the problems that this crate reports.
+pub const PROBLEM_KINDS: &[ProblemKind] = &[
+    ProblemKind::CitusNodes,
+    ProblemKind::CitusMetadata,
+    ProblemKind::CitusPrepared,
+    ProblemKind::CitusSynchronous,
+];
+
+/// Milliseconds for which a finding is no problem, and a stopped secondary keeps its row.
+const GRACE_MS: u64 = 30_000;
+
+/// Something that is wrong now. Its text stays the same as long as it lasts.
+pub(crate) type Finding = (ProblemKind, String);
+
+/// The time since which each of some conditions has lasted without a break.
+pub(crate) struct Ages<T>(BTreeMap<T, Millis>);
+
+impl<T: Clone + Ord> Ages<T> {
+    pub fn new() -> Self {
+        Self(BTreeMap::new())
+    }
+
+    /// Takes all present conditions, and returns those whose grace period is over.
+    pub fn update(&mut self, present: &[T], now: Millis) -> Vec<T> {
+        self.0.retain(|known, _| present.contains(known));
+        let mut lasting = present.to_vec();
+        lasting.retain(|it| now.since(*self.0.entry(it.clone()).or_insert(now)) >= GRACE_MS);
+        lasting
+    }
+}
+
+/// Returns the findings of a primary. Only that of the coordinator has a formation.
+pub(crate) fn find(facts: &ServerFacts, formation: Option<&Formation>) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if let Some(name) = &facts.old_transaction {
+        let what = format!("{name} has been prepared for over {OLD_TRANSACTION_SECONDS} seconds");
+        found.push((ProblemKind::CitusPrepared, format!("the transaction {what}")));
+    }
+    let Some(formation) = formation else { return found };
+    for difference in plan::differences(&facts.rows, formation) {
+        found.push((ProblemKind::CitusNodes, difference.to_string()));
+    }
+    for row in facts.rows.iter().filter(|row| row.has_metadata && !row.is_synced) {
+        let what = format!("the metadata of group {} at {}", row.group, row.address);
+        found.push((ProblemKind::CitusMetadata, format!("{what} are out of sync")));
+    }
+    if !facts.waits_for_standby {
+        let what = "the coordinator commits without a synchronous standby, so its failover can leave a \
+                    distributed transaction half committed";
+        found.push((ProblemKind::CitusSynchronous, what.to_owned()));
+    }
+    found
+}
+
+/// Makes one problem of each kind that has findings.
+pub(crate) fn problems(lasting: &[Finding], last_error: Option<&str>) -> Vec<Problem> {
+    let problem = |&kind: &ProblemKind| {
+        let mut findings = lasting.iter().filter(|finding| finding.0 == kind);
+        let mut what = findings.next()?.1.clone();
+        let more = findings.count();
+        if more > 0 {
+            what = format!("{what} (and {more} more)");
+        }
+        if let Some(error) = last_error.filter(|_| kind == ProblemKind::CitusNodes) {
+            what = format!("{what}; the last error: {error}");
+        }
+        Some(Problem::new(kind, &what))
+    };
+    PROBLEM_KINDS.iter().filter_map(problem).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::{Node, Row, Wanted};
+    use hathi_dcs::{Address, CitusGroup};
+
+    /// Proves HA-944 (the time), and the grace period of HA-960.
+    #[test]
+    fn only_a_condition_without_a_break_lasts() {
+        let mut ages = Ages::new();
+        assert!(ages.update(&['a', 'b'], Millis(0)).is_empty());
+        assert!(ages.update(&['a'], Millis(GRACE_MS - 1)).is_empty());
+        assert_eq!(ages.update(&['a', 'b'], Millis(GRACE_MS)), ['a']);
+    }
+
+    /// Proves HA-960, HA-961, HA-962 and HA-963.
+    #[test]
+    fn each_finding_has_its_problem() {
+        let address = |host: &str| Address { host: host.to_owned(), port: 1 };
+        let node = |host: &str, wanted| Node { address: address(host), wanted };
+        let group = CitusGroup(1);
+        let row = Row {
+            id: 1,
+            group,
+            address: address("a"),
+            is_primary: true,
+            has_metadata: true,
+            is_synced: true,
+        };
+        let mut facts =
+            ServerFacts { rows: vec![row], old_transaction: None, waits_for_standby: true };
+        let formation = Formation::from([(group, vec![node("a", Wanted::Primary)])]);
+        assert!(find(&facts, Some(&formation)).is_empty());
+
+        facts.rows[0].is_synced = false;
+        facts.old_transaction = Some("'citus_0_1'".to_owned());
+        facts.waits_for_standby = false;
+        let nodes = vec![node("b", Wanted::Primary), node("c", Wanted::Secondary)];
+        let found = find(&facts, Some(&Formation::from([(group, nodes)])));
+        let reported = problems(&found, Some("no answer"));
+        assert_eq!(reported.iter().map(|it| it.kind).collect::<Vec<_>>(), PROBLEM_KINDS);
+        assert_eq!(
+            reported[0].what,
+            "the primary of group 1 is b:1, but pg_dist_node has a:1 (and 1 more); the last error: no answer"
+        );
+        let of_worker: Vec<_> = find(&facts, None).iter().map(|it| it.0).collect();
+        assert_eq!(of_worker, [ProblemKind::CitusPrepared]);
+    }
+}

@@ -1,0 +1,66 @@
+//! Keeps Citus's table `pg_dist_node` in step with the DCS, and holds the writes to a worker group while its primary
+//! changes. (docs/spec/citus.md)
+//!
+//! ```text
+//!  timer ──► monitor ── reads the DCS and the table ──► problems
+//!               ├── plan::upkeep ──► one call at a time: rows are added and removed
+//!               ▼
+//!  events ──► router, one for each group ── pause::decide, plan::move_primary ──► the pause, the primary's row
+//! ```
+//! The monitor takes no lock that Citus's calls conflict with, and each router has a session of its own. So a call that
+//! waits delays neither the report of it nor the task of another group. `plan` and `pause` are pure functions.
+//!
+//! Never in here: a write to the DCS, and anything for which the HA loop or the lease waits.
+
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
+mod announcements;
+mod context;
+mod findings;
+mod members;
+mod monitor;
+mod pause;
+mod plan;
+mod router;
+mod sql;
+
+pub use announcements::Announcements;
+pub use context::{CitusHost, LocalState};
+pub use findings::PROBLEM_KINDS;
+
+use context::Context;
+use hathi_dcs::{CitusGroup, Dcs};
+use monitor::Monitor;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// Returns the queue for the events of the workers, and the task of a member of this group. (HA-940)
+///
+/// The task ends when the sender of `state` is dropped. Its sessions, and with them all pauses, end with it.
+pub fn service(
+    group: CitusGroup,
+    dcs: Arc<dyn Dcs>,
+    host: Arc<dyn CitusHost>,
+    mut state: watch::Receiver<LocalState>,
+) -> (Announcements, impl Future<Output = ()> + Send + 'static) {
+    let announcements = Announcements::default();
+    let queues = announcements.clone();
+    let task = async move {
+        loop {
+            // Nothing outlasts a change of the role.
+            let is_primary = state.borrow().is_primary;
+            let context = Arc::new(Context::new(dcs.clone(), host.clone(), state.clone()));
+            let monitor = Monitor::new(context, queues.clone(), group, is_primary);
+            let change = async { state.wait_for(|it| it.is_primary != is_primary).await.is_ok() };
+            let has_changed = tokio::select! {
+                () = monitor.run() => false,
+                has_changed = change => has_changed,
+            };
+            queues.close();
+            if !has_changed {
+                return;
+            }
+        }
+    };
+    (announcements, task)
+}

@@ -1,0 +1,113 @@
+//! The statements. Each error is one line, and the session must be dropped after it.
+//!
+//! A session cancels a statement that passes its deadline. The server has the same limit, so that the statement and its
+//! transaction also end if that request is lost or the agent is frozen. (HA-947)
+
+use crate::plan::{Call, Row};
+use hathi_dcs::{Address, Deadline};
+use hathi_pgclient::session::{Session, literal};
+
+/// Age in seconds from which a prepared transaction is old. Citus looks for forgotten ones once a minute.
+pub(crate) const OLD_TRANSACTION_SECONDS: u32 = 90;
+
+/// What a primary tells about itself.
+pub(crate) struct ServerFacts {
+    pub rows: Vec<Row>,
+    /// The name of the oldest prepared transaction, if that is old.
+    pub old_transaction: Option<String>,
+    pub waits_for_standby: bool,
+}
+
+/// Returns the values of each row as text. Null is the empty text.
+async fn query(session: &Session, sql: &str, by: Deadline) -> Result<Vec<Vec<String>>, String> {
+    let mut table: Vec<Vec<String>> = Vec::new();
+    for row in session.rows(sql, by).await.map_err(|error| error.to_string())? {
+        table.push((0..row.len()).map(|at| row.get(at).unwrap_or_default().to_owned()).collect());
+    }
+    Ok(table)
+}
+
+pub(crate) async fn run(session: &Session, sql: &str, by: Deadline) -> Result<(), String> {
+    session.run(sql, by).await.map_err(|error| error.to_string())
+}
+
+/// Gives the server the time until `by` as its limit for a statement, and for an idle transaction.
+pub(crate) async fn limit(session: &Session, by: Deadline) -> Result<(), String> {
+    // Zero would be no limit.
+    let ms = by.left().as_millis().max(1);
+    let sql =
+        format!("SET statement_timeout = {ms}; SET idle_in_transaction_session_timeout = {ms}");
+    run(session, &sql, by).await
+}
+
+/// Ends a session, and with it a transaction that is still open.
+pub(crate) async fn close(session: Session) {
+    session.close(Deadline::in_ms(1_000)).await;
+}
+
+pub(crate) async fn read_rows(session: &Session, by: Deadline) -> Result<Vec<Row>, String> {
+    let sql = "SELECT nodeid, groupid, nodename, nodeport, noderole = 'primary', \
+               noderole = 'primary' AND isactive AND hasmetadata, metadatasynced \
+               FROM pg_catalog.pg_dist_node ORDER BY nodeid";
+    let mut rows = Vec::new();
+    for cells in query(session, sql, by).await? {
+        rows.push(parse_row(&cells).ok_or_else(|| format!("pg_dist_node has the row {cells:?}"))?);
+    }
+    Ok(rows)
+}
+
+fn parse_row(cells: &[String]) -> Option<Row> {
+    let [id, group, host, port, is_primary, has_metadata, is_synced] = cells else { return None };
+    Some(Row {
+        id: id.parse().ok()?,
+        group: group.parse().ok()?,
+        address: Address { host: host.clone(), port: port.parse().ok()? },
+        is_primary: is_primary == "t",
+        has_metadata: has_metadata == "t",
+        is_synced: is_synced == "t",
+    })
+}
+
+/// Reads the facts. The first query after a start or a promotion also starts Citus's maintenance daemon. (HA-940)
+pub(crate) async fn read_facts(session: &Session, by: Deadline) -> Result<ServerFacts, String> {
+    let rows = read_rows(session, by).await?;
+    let sql = format!(
+        "SELECT current_setting('synchronous_standby_names') <> '', \
+         (SELECT quote_literal(gid) FROM pg_catalog.pg_prepared_xacts WHERE database = current_database() \
+         AND prepared < now() - interval '{OLD_TRANSACTION_SECONDS} s' ORDER BY prepared LIMIT 1)"
+    );
+    let cells = query(session, &sql, by).await?.concat();
+    Ok(ServerFacts {
+        rows,
+        old_transaction: cells.get(1).filter(|name| !name.is_empty()).cloned(),
+        waits_for_standby: cells.first().is_some_and(|cell| cell == "t"),
+    })
+}
+
+/// Returns the statement that holds the writes to the shards of this primary until the transaction ends. Unlike an
+/// update of the row, it leaves `pg_dist_node` free for the changes of other groups. (HA-951)
+pub(crate) fn pause(primary: &Row, cooldown_ms: u64) -> String {
+    format!("SELECT pg_catalog.citus_pause_node_within_txn({}, true, {cooldown_ms})", primary.id)
+}
+
+/// Returns the statement of a call. The update of a primary ends the sessions in its way after `cooldown_ms`.
+pub(crate) fn call(call: &Call, cooldown_ms: u64) -> String {
+    let arguments = |address: &Address| format!("{}, {}", literal(&address.host), address.port);
+    match call {
+        Call::Add { group, address, is_primary } => {
+            let role = if *is_primary { "primary" } else { "secondary" };
+            let address = arguments(address);
+            format!("SELECT pg_catalog.citus_add_node({address}, {group}, '{role}', 'default')")
+        }
+        Call::Update { id, address } => {
+            let address = arguments(address);
+            format!("SELECT pg_catalog.citus_update_node({id}, {address}, true, {cooldown_ms})")
+        }
+        // The address that was read may have passed to the primary's row since then, but a row keeps its role.
+        Call::Remove { id } => format!(
+            "BEGIN; LOCK TABLE pg_catalog.pg_dist_node IN EXCLUSIVE MODE; \
+             SELECT pg_catalog.citus_remove_node(nodename, nodeport) FROM pg_catalog.pg_dist_node \
+             WHERE nodeid = {id}; COMMIT"
+        ),
+    }
+}
