@@ -6,6 +6,7 @@
 
 use hathi_model::command::{MemberCommand, OperatorReply, SwitchoverRequest};
 use hathi_model::observation::Observation;
+use hathi_rest::citus::CitusEvent;
 use hathi_rest::reply::RefusedSettings;
 use hathi_secret::Caller;
 use hathi_secret::channel::{Request, Response};
@@ -54,6 +55,9 @@ pub enum AgentCommand {
     FreshStatus { reply: oneshot::Sender<Observation> },
     /// A request of the client at `address`, which has proved the cluster's secret or a token. (PKG-140)
     Secret { request: Request, caller: Caller, address: IpAddr, reply: oneshot::Sender<Response> },
+    /// Pass the event of a worker group to the coordinator. The agent answers within [`CitusEvent::wait_ms`].
+    /// (REST-255)
+    Citus { event: CitusEvent, reply: oneshot::Sender<()> },
     /// Read the local configuration again. (REST-240)
     Reload { reply: oneshot::Sender<()> },
 }

@@ -8,7 +8,7 @@
 use crate::known_members::KnownMembers;
 use crate::metrics::agent_metrics::AgentMetrics;
 use crate::pausing_routers::PausingRouters;
-use hathi_dcs::{ClusterView, Failsafe, Lsn, MemberName, Millis, Role, Timing, boottime};
+use hathi_dcs::{CitusGroup, ClusterView, Failsafe, Lsn, MemberName, Millis, Role, Timing, boottime};
 use hathi_ha::{CompletedHandover, DecisionLog, Heartbeats, PromiseGuard, find_completed};
 use hathi_model::backup::BackupStatus;
 use hathi_model::cluster_settings::ClusterSettings;
@@ -19,7 +19,7 @@ use hathi_model::settings::HaSettings;
 use hathi_model::status::LoopStatus;
 use hathi_model::wraparound::CounterAge;
 use hathi_rest::cluster::ClusterDocument;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Everything that the REST API may answer. Times are on the clock of [`hathi_dcs::boottime`]
@@ -40,6 +40,10 @@ pub struct Snapshot {
     pub failsafe: Option<Failsafe>,
     /// The members of the last successful read; they outlive the view, too.
     pub known_members: Arc<KnownMembers>,
+    /// The group of this member; `None` without Citus.
+    pub citus_group: Option<CitusGroup>,
+    /// On the coordinator, the `api_url` of each member of each group, from the last successful read. (REST-274)
+    pub citus_api_urls: Arc<BTreeSet<String>>,
     /// The longest `ttl` that was configured or in force since the start, in seconds. (REST-554)
     pub longest_ttl: u32,
     /// Seconds since the epoch, wall clock, of the last successful read of the DCS; 0 before the
@@ -111,6 +115,8 @@ impl Snapshot {
             view_read_began_at: Millis(0),
             failsafe: None,
             known_members: Arc::default(),
+            citus_group: None,
+            citus_api_urls: Arc::default(),
             longest_ttl: Timing::PATRONIS_SHORTEST_TTL,
             dcs_last_seen: 0,
             postgres,

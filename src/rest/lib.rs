@@ -8,6 +8,7 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+pub mod citus;
 pub mod client;
 pub mod cluster;
 pub mod config_hash;

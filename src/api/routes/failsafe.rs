@@ -38,7 +38,10 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
 fn answer_failsafe_request(context: &ApiContext, document: &JsonObject, now: Millis) -> Response {
     let rendered = context.responses.at(now);
     let (snapshot, pg_status) = (&rendered.snapshot, &rendered.pg_status);
-    let identity = serde_json::json!({"scope": snapshot.settings.scope, "name": snapshot.settings.me.as_str()});
+    let mut identity = serde_json::json!({"scope": snapshot.settings.scope, "name": snapshot.settings.me.as_str()});
+    if let Some(group) = snapshot.citus_group {
+        identity["group"] = group.0.into(); // REST-834
+    }
     if document.get("to").is_some_and(|to| *to != identity) {
         return response::text(StatusCode::INTERNAL_SERVER_ERROR, "Not the member that is meant"); // HA-376
     }

@@ -7,7 +7,7 @@ use crate::context::ApiContext;
 use crate::render::response::{self, ExemptFromEviction};
 use crate::routes::caller::{Caller, caller};
 use crate::routes::read_request::{ReadRequest, read_requests_under};
-use hathi_dcs::boottime;
+use hathi_dcs::{CitusGroup, boottime};
 use hathi_model::heartbeat::{Heartbeat, Ping};
 use hathi_rest::heartbeat::HeartbeatDocument;
 use http::StatusCode;
@@ -30,6 +30,11 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
 }
 
 async fn respond(context: &ApiContext, request: &ReadRequest, caller: &Caller) -> Response {
+    // All groups of a Citus cluster have one scope, and may have the same names. (REST-834)
+    let group = context.responses.at(boottime()).snapshot.citus_group;
+    if request.query.get("group").is_some_and(|meant| meant.parse::<CitusGroup>().ok() != group) {
+        return response::text(StatusCode::NOT_FOUND, "Not the group that is meant");
+    }
     let has_missed = request.query.get("missed").is_some();
     let ping = request.query.get("from").map(|name| Ping { from: name.into(), has_missed });
     let refuses_ping = ping.is_some() && caller.authorize(context, "heartbeat").await.is_err();

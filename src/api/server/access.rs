@@ -190,6 +190,7 @@ impl Access {
         if self.include_members {
             let members = snapshot.known_members.0.values();
             hosts.extend(members.filter_map(|member| host_of(member.api_url.as_deref()?)));
+            hosts.extend(snapshot.citus_api_urls.iter().map(String::as_str).filter_map(host_of));
         }
         for host in hosts {
             if self.resolved.has_address(&host, address, needs).await {

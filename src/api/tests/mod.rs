@@ -1,5 +1,6 @@
 //! Tests of the REST API as a whole: from snapshots to the bytes on a socket.
 
+mod citus;
 mod decisions;
 mod events;
 mod freshness;

@@ -45,7 +45,7 @@ pub async fn obedient(config: RestConfig, snapshot: Snapshot) -> Served {
                     let _ = reply.send(OperatorReply::new(200, "done"));
                 }
                 AgentCommand::Secret { .. } => unreachable!("no route sends it"),
-                AgentCommand::Reload { reply } => {
+                AgentCommand::Reload { reply } | AgentCommand::Citus { reply, .. } => {
                     let _ = reply.send(());
                 }
                 AgentCommand::CheckConfig { reply, .. } => {
