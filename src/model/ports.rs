@@ -163,6 +163,12 @@ pub trait Routers: Send + Sync {
     /// Shows the present state of PostgreSQL now, a second later at most, and not at the end of the next cycle: a
     /// task has made this server a primary. (REST-508)
     async fn show_server(&self) {}
+
+    /// Returns the work that makes the coordinator of a Citus cluster hold the writes to this primary, which is about to
+    /// stop. It ends within `ttl`, and may be dropped. `None`: this member belongs to no worker group. (REST-831)
+    fn pause_coordinator(&self) -> Option<BoxFuture<'_, ()>> {
+        None
+    }
 }
 
 /// The other members' REST APIs.

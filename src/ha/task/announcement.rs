@@ -8,9 +8,10 @@ use crate::task::context::TaskContext;
 use crate::task::preparation::wait_for_backlogs;
 use crate::task::prewarm;
 use futures::FutureExt;
-use hathi_dcs::{Deadline, HandoverAnnouncement, Lsn, Millis, timestamp};
+use hathi_dcs::{ClusterView, Deadline, HandoverAnnouncement, Lsn, Millis, State, timestamp};
 use hathi_model::effects::{StopMode, StopRequest, WalReceivers};
 use hathi_model::handover::{AnnouncedHandover, HandoverStep};
+use hathi_model::settings::HaSettings;
 
 /// The reason for a handover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +37,7 @@ impl HandoverReason {
 const MAX_CHECK_AGE_MS: u64 = 1_000;
 
 /// Prepares the stop of this leader, with a checkpoint unless its agent ends, and tells the routers that it comes. `immediate_at`: the time at which the stop
-/// becomes immediate. Returns that time, moved by the waits for backlogs and for the routers.
+/// becomes immediate. Returns that time, moved by the waits for backlogs, for a Citus coordinator and for the routers.
 ///
 /// # Errors
 /// No member can take over any more, or a backlog stays. PostgreSQL serves its clients as before.
@@ -99,6 +100,14 @@ pub async fn prepare(
         let how = StopRequest { immediate_at, ..how };
         run_while_lease_renewed(context, ports.postgres.before_stop(&how)).await;
     }
+    // Before the routers pause: the coordinator waits for open transactions, which may run through them.
+    let wants_pause = match reason {
+        HandoverReason::Switchover => true,
+        HandoverReason::Shutdown => has_running_successor(&settings, &context.view),
+        HandoverReason::Failover => false,
+    };
+    let waited_ms = if wants_pause { wait_for_coordinator(context).await } else { 0 };
+    let immediate_at = immediate_at.map(|at| at.plus(waited_ms));
     // Only now: a checkpoint may take minutes, and clients would wait for it.
     let HandoverAnnouncement { id, at, reason: why } = announcement;
     let announced = AnnouncedHandover { id, at, reason: why, from: settings.me.clone(), to };
@@ -122,6 +131,23 @@ pub async fn prepare(
         return Err("no member can take over any more".into());
     }
     Ok(immediate_at.map(|at| at.plus(paused_at.since(announced_at))))
+}
+
+/// True if the records show a running member that may take over. Without one, writes would be held in vain.
+fn has_running_successor(settings: &HaSettings, view: &ClusterView) -> bool {
+    let names = request::possible_successors(settings, view);
+    let mut members = names.iter().filter_map(|name| view.member(name));
+    members.any(|member| member.data.state == Some(State::Running))
+}
+
+/// Waits until the coordinator of a Citus cluster holds the writes to this primary, but only while the lease is renewed.
+/// Returns the milliseconds that this took. (REST-831)
+pub async fn wait_for_coordinator(context: &TaskContext) -> u64 {
+    let ports = &context.ports;
+    let Some(pause) = ports.routers.pause_coordinator() else { return 0 };
+    let began = ports.clock.now();
+    run_while_lease_renewed(context, pause).await;
+    ports.clock.now().since(began)
 }
 
 /// Time in milliseconds that the routers have before an upgrade. Writes are down for seconds then, so it does not depend on

@@ -2,6 +2,7 @@
 
 use crate::member_record;
 use crate::rules::preparation::Occasion;
+use crate::task::announcement::wait_for_coordinator;
 use crate::task::context::TaskContext;
 use crate::task::preparation::{shorten_recovery, wait_for_backlogs};
 use crate::task::stop::{fast_stop_without_successor, stop_server};
@@ -31,6 +32,9 @@ pub async fn run(context: &TaskContext, how: StartMode, timeout_ms: u64) -> Task
     let _ = ports.postgres.checkpoint(by).await;
     if primary && let Err(why) = wait_for_backlogs(context, Occasion::Restart).await {
         return TaskOutcome::Failed(why); // HA-828
+    }
+    if primary {
+        wait_for_coordinator(context).await;
     }
     ports.postgres.set_state(State::Restarting);
     let stop = StopRequest { checkpoint: true, ..fast_stop_without_successor() };

@@ -53,6 +53,7 @@ pub enum Effect {
     Announce(Text, Option<Text>),
     AnnounceNothing,
     WaitForRouters(u64),
+    PauseCoordinator,
     ShowServer,
     /// The request, and its deadline.
     CallFailsafe(Text, u64),

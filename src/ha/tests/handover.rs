@@ -10,10 +10,10 @@ use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, member, running};
 use hathi_dcs::{
     ClusterView, Deadline, Failover, HandoverAnnouncement, HandoverPart, Leader, Lsn, MemberName,
-    Millis, Stored, Version,
+    Millis, State, Stored, Version,
 };
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
-use hathi_model::effects::{StopMode, StopProgress};
+use hathi_model::effects::{StartMode, StopMode, StopProgress};
 use hathi_model::event::LoopExit;
 use hathi_model::handover::{HandoverStep, HandoverTimes};
 use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome};
@@ -159,6 +159,56 @@ fn the_end_of_a_leaders_agent_is_announced() {
     assert_eq!(scene.stops(), [(StopMode::Fast, false)]);
     let record = done.member_records().pop().expect("a last record");
     assert!(record.contains(r#""reason":"shutdown""#), "{record}");
+}
+
+/// The leader of a Citus worker group.
+fn worker(change: impl FnOnce(&mut TestWorld)) -> Scenario {
+    asked_leader(|script| {
+        script.coordinator_answers = Some(true);
+        script.settings.router_pause_timeout_ms = 0;
+        change(script);
+    })
+}
+
+/// Proves REST-831 (which stops wait).
+#[test]
+fn only_a_planned_stop_waits_for_the_coordinator() {
+    let waits = |task: Task, change: fn(&mut TestWorld)| {
+        let (_, done) = worker(change).perform(task);
+        assert!(done.has(like!(Stop(..))), "{done:?}");
+        done.only(like!(PauseCoordinator | Stop(..))).first() == Some(&PauseCoordinator)
+    };
+    assert!(waits(GRACEFUL, |_| {}));
+    assert!(waits(Task::Restart { how: StartMode::AsPrimary, timeout_ms: 1_000 }, |_| {}));
+    assert!(!waits(GRACEFUL, |script| ask(script, None, Some("b"))), "a failover");
+    for how in [Demotion::Immediate, Demotion::LostLock, Demotion::Offline { until: None }] {
+        assert!(!waits(Task::Demote(how), |_| {}), "{how:?}");
+    }
+    for state in [State::Running, State::Stopped] {
+        let scene = worker(|script| {
+            script.view.failover = None;
+            script.sleeps = Some(|_| {});
+            script.view.members.iter_mut().for_each(|member| member.data.state = Some(state));
+        });
+        let (ports, lease) = (scene.ports(), scene.shared_lease());
+        let view = Some((Arc::new(scene.view()), scene.now()));
+        let mut loop_state = LoopState { view, ..LoopState::default() };
+        futures::executor::block_on(shutdown::stop(&ports, &lease, &mut loop_state, None));
+        assert_eq!(scene.done().has(PauseCoordinator), state == State::Running, "{state}");
+    }
+}
+
+/// Proves REST-831 (the lease).
+#[test]
+fn a_silent_coordinator_never_costs_the_lease() {
+    let mut scene = worker(|script| {
+        script.coordinator_answers = Some(false);
+        script.sleeps = Some(|_| {});
+    });
+    let began = scene.now();
+    let (_, done) = scene.perform(GRACEFUL);
+    assert_eq!(done.only(like!(Stop(..))), [Stop(Fast, None)], "{done:?}");
+    assert_eq!(scene.now().since(began), 23_500, "5 s of the lease are left");
 }
 
 fn first_part() -> HandoverPart {

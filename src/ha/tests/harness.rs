@@ -129,6 +129,8 @@ pub struct TestWorld {
     pub delta_copy: [Result<(), DeltaRefusal>; 2],
     /// Milliseconds until the routers have paused their clients; `None`: they never do.
     pub routers_pause_after: Option<u64>,
+    /// For a Citus worker, whether its coordinator answers.
+    pub coordinator_answers: Option<bool>,
     /// Progress of a stop.
     pub stop: Vec<StopProgress>,
     /// Mode of each stop, and whether a checkpoint comes before it.
@@ -384,6 +386,7 @@ impl Scenario {
             pre_promote: Ok(()),
             delta_copy: [Ok(()), Ok(())],
             routers_pause_after: None,
+            coordinator_answers: None,
             stop: vec![StopProgress::Stopped],
             stops: Vec::new(),
             preparation_hangs: false,
@@ -756,6 +759,16 @@ impl Routers for TestPorts {
 
     async fn show_server(&self) {
         self.note(Effect::ShowServer);
+    }
+
+    fn pause_coordinator(&self) -> Option<BoxFuture<'_, ()>> {
+        let answers = self.with(|script| script.coordinator_answers)?;
+        Some(Box::pin(async move {
+            self.note(Effect::PauseCoordinator);
+            if !answers {
+                std::future::pending::<()>().await;
+            }
+        }))
     }
 }
 
