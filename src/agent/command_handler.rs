@@ -43,6 +43,8 @@ pub struct CommandHandler {
     pub configuration: Arc<ActiveConfig>,
     pub reload_requests: Arc<Notify>,
     pub secrets: Arc<SecretService>,
+    /// `None` without Citus.
+    pub citus: Option<hathi_citus::Announcements>,
 }
 
 /// Executes commands until all senders are gone.
@@ -126,6 +128,13 @@ impl CommandHandler {
                     self.publisher.set_observation(&observation, requested_at);
                     let _ = reply.send(observation);
                 }
+            }
+            AgentCommand::Citus { event, reply } => {
+                if let Some(announcements) = &self.citus {
+                    let by = Deadline::in_ms(event.wait_ms());
+                    announcements.submit(event, by).await;
+                }
+                let _ = reply.send(());
             }
             AgentCommand::Reload { reply } => {
                 let _ = reply.send(());

@@ -15,6 +15,7 @@ mod archive;
 mod background_tasks;
 mod backup_service;
 mod certificate_expiry;
+mod citus;
 mod clock;
 mod command_handler;
 #[cfg(test)]

@@ -20,6 +20,8 @@ const STEP_LIMIT_MS: u64 = 3_000;
 /// Puts changed passwords in force.
 pub struct PasswordChange {
     pub me: MemberName,
+    /// The roles belong to all groups of a Citus cluster, so no leader may change them by itself. (PG-590)
+    pub is_citus_member: bool,
     pub postgres: LocalPostgres,
     pub dcs: Arc<dyn Dcs>,
     pub peers: Arc<HttpPeers>,
@@ -64,6 +66,13 @@ impl PasswordChange {
             return None;
         }
         let users_text = keys(&users).join(", ");
+        if self.is_citus_member {
+            return Some(format!(
+                "the new password of {users_text} is not in force, because the agent changes no role of a Citus \
+                 cluster. When the members of all groups have the password, run ALTER ROLE in the Citus database of \
+                 the coordinator; for the superuser, also update pg_dist_authinfo on the primary of each group"
+            ));
+        }
         let others = view.members.iter().filter(|member| member.name != self.me);
         let requests = others.map(|member| self.check_member(member, &users, by));
         let lacking: Vec<String> =

@@ -3,12 +3,13 @@
 
 use futures::future::{BoxFuture, Either};
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
-use hathi_dcs::{Deadline, Lsn, MemberData, MemberName, boottime};
+use hathi_dcs::{CitusGroup, Deadline, Lsn, MemberData, MemberName, boottime};
 use hathi_model::heartbeat::{Heartbeat, Ping};
 use hathi_model::namesake::NamesakeNotice;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Probe};
 use hathi_model::ports::Peers;
 use hathi_postgres::PageLsnClient;
+use hathi_rest::citus::CitusEvent;
 use hathi_rest::client::{HttpAnswer, HttpClient, HttpError, endpoint};
 use hathi_rest::cluster::host_and_port;
 use hathi_rest::heartbeat::parse_heartbeat;
@@ -65,10 +66,14 @@ pub(crate) enum FailureKind {
 }
 
 /// Returns the path of a request for a heartbeat.
-fn heartbeat_path(ping: Option<Ping>) -> String {
-    let Some(Ping { from, has_missed }) = ping else { return "heartbeat".to_owned() };
-    let from = utf8_percent_encode(from.as_str(), NON_ALPHANUMERIC);
-    format!("heartbeat?from={from}{}", if has_missed { "&missed=1" } else { "" })
+fn heartbeat_path(ping: Option<Ping>, group: Option<CitusGroup>) -> String {
+    let of_ping = ping.map(|Ping { from, has_missed }| {
+        let from = utf8_percent_encode(from.as_str(), NON_ALPHANUMERIC);
+        format!("from={from}{}", if has_missed { "&missed=1" } else { "" })
+    });
+    let of_group = group.map(|group| format!("group={group}"));
+    let query = of_ping.into_iter().chain(of_group).collect::<Vec<_>>().join("&");
+    format!("heartbeat{}{query}", if query.is_empty() { "" } else { "?" })
 }
 
 /// How long a request for a heartbeat goes on after its deadline, in milliseconds.
@@ -84,6 +89,8 @@ pub struct HttpPeers {
     ping_times: Arc<PingTimes>,
     /// The name of this cluster.
     scope: String,
+    /// The other groups of a Citus cluster have the same scope. (REST-834)
+    group: Option<CitusGroup>,
 }
 
 impl HttpPeers {
@@ -93,7 +100,14 @@ impl HttpPeers {
             client: Mutex::new(client),
             ping_times: Arc::default(),
             scope: scope.to_owned(),
+            group: None,
         }
+    }
+
+    /// Takes the members of other Citus groups for strangers. (REST-834)
+    #[must_use]
+    pub fn with_group(self, group: Option<CitusGroup>) -> Self {
+        Self { group, ..self }
     }
 
     /// Uses another client from now on, after a change of the section `ctl`. (CFG-072)
@@ -127,7 +141,7 @@ impl HttpPeers {
     ) -> Result<(), CheckFailure> {
         let failure = |why: String, kind: FailureKind| CheckFailure { why, kind };
         // Such a ping runs through the access checks, and changes nothing. (REST-701)
-        let path = heartbeat_path(Some(Ping { from: me.clone(), has_missed: true }));
+        let path = heartbeat_path(Some(Ping { from: me.clone(), has_missed: true }), self.group);
         let url = endpoint(api_url, &path).ok_or_else(|| {
             failure(format!("{api_url:.200} is not a URL"), FailureKind::NoAnswer)
         })?;
@@ -184,6 +198,28 @@ impl HttpPeers {
             (Some(url), Ok(body)) => self.client().post(&url, &body, by).await.is_ok(),
             (None, _) | (_, Err(_)) => false,
         }
+    }
+
+    /// Checks that an agent answers at this address, with whatever status.
+    pub(crate) async fn check_liveness(&self, api_url: &str, by: Deadline) -> Result<(), String> {
+        let url = endpoint(api_url, "liveness").ok_or_else(|| format!("{api_url} is not a URL"))?;
+        self.client().get(&url, by).await.map(drop).map_err(|why| why.to_string())
+    }
+
+    /// Sends an event to the leader of the Citus coordinator, and waits for its answer. (REST-348)
+    pub(crate) async fn announce_citus_event(
+        &self,
+        api_url: &str,
+        event: &CitusEvent,
+        by: Deadline,
+    ) -> Result<(), String> {
+        let url = endpoint(api_url, "citus").ok_or_else(|| format!("{api_url} is not a URL"))?;
+        let body = event.to_wire();
+        let answer = self.client().post(&url, &body, by).await.map_err(|why| why.to_string())?;
+        if answer.status == http::StatusCode::OK {
+            return Ok(());
+        }
+        Err(format!("{url}: {} {:.200}", answer.status, String::from_utf8_lossy(&answer.body)))
     }
 
     /// Asks a member which new passwords it has. `None`: it does not answer. (PG-590)
@@ -270,7 +306,7 @@ impl Peers for HttpPeers {
         let ping_times = ping.is_some().then(|| self.ping_times.clone());
         // A round that suits the round trip holds two and a half of them. (HA-860)
         let slow_at = Deadline(by.0.minus(by.0.since(boottime()) / 2));
-        let path = heartbeat_path(ping);
+        let path = heartbeat_path(ping, self.group);
         let ask = |(name, url): (MemberName, String)| {
             // A late request goes on, and leaves its connection to the next one. Otherwise a busy machine that
             // has missed one round would need a TLS handshake within each later one. (HA-757)
@@ -331,6 +367,9 @@ impl Peers for HttpPeers {
             let (client, mut body) = (self.client(), call.to_wire());
             // The answer does not tell who gives it, so a stranger at this address has to refuse. (HA-376)
             body["to"] = json!({"scope": self.scope, "name": name.as_str()});
+            if let Some(group) = self.group {
+                body["to"]["group"] = json!(group.0);
+            }
             async move { (name, ask_twice(&client, &url, &body, by).await) }
         };
         members.into_iter().map(ask).collect::<FuturesUnordered<_>>().boxed()

@@ -33,6 +33,31 @@ fn http(body: &str) -> Vec<u8> {
     format!("HTTP/1.0 503 Service Unavailable\r\nServer: x\r\n\r\n{body}").into_bytes()
 }
 
+/// Proves REST-348 (the request).
+#[tokio::test]
+async fn a_refused_citus_event_is_an_error() {
+    let peers = HttpPeers::new(client(), "batman");
+    let document = json!({"type": "after_promote", "group": 1, "leader": "a"});
+    let event = CitusEvent::parse(document.as_object().expect("an object")).expect("an event");
+    for (status, is_accepted) in [("200 OK", true), ("401 Unauthorized", false)] {
+        let (url, asked) = answering(format!("HTTP/1.0 {status}\r\n\r\n").into_bytes()).await;
+        let outcome = peers.announce_citus_event(&url, &event, Deadline::in_ms(60_000)).await;
+        assert_eq!(outcome.is_ok(), is_accepted, "{outcome:?}");
+        assert!(asked.await.expect("a request").starts_with("POST /citus "));
+    }
+}
+
+/// Proves REST-834 (the sender).
+#[test]
+fn a_heartbeat_names_the_citus_group() {
+    let ping = || Some(Ping { from: "a".into(), has_missed: true });
+    let group = Some(CitusGroup(2));
+    assert_eq!(heartbeat_path(None, None), "heartbeat");
+    assert_eq!(heartbeat_path(None, group), "heartbeat?group=2");
+    assert_eq!(heartbeat_path(ping(), None), "heartbeat?from=a&missed=1");
+    assert_eq!(heartbeat_path(ping(), group), "heartbeat?from=a&missed=1&group=2");
+}
+
 /// Proves REST-346 (what is read).
 #[test]
 fn a_status_document_is_read() {

@@ -17,6 +17,7 @@ use hathi_model::wraparound::CounterAge;
 use hathi_rest::config_hash;
 use parking_lot::Mutex;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -190,6 +191,17 @@ impl Publisher {
             let is_new = snapshot.awaited_passwords != users;
             if is_new {
                 Arc::make_mut(snapshot).awaited_passwords = users.to_vec();
+            }
+            is_new
+        });
+    }
+
+    /// Shows the addresses of the members of all Citus groups to the allowlist. (REST-274)
+    pub fn set_citus_api_urls(&self, urls: BTreeSet<String>) {
+        self.snapshot.send_if_modified(|snapshot| {
+            let is_new = *snapshot.citus_api_urls != urls;
+            if is_new {
+                Arc::make_mut(snapshot).citus_api_urls = Arc::new(urls);
             }
             is_new
         });

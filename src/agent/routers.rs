@@ -1,7 +1,10 @@
 //! Tells the routers that follow this member what happens to the leader. (REST-500 … REST-503)
 
+use crate::citus::announcer::Announcer;
 use crate::publisher::Publisher;
 use async_trait::async_trait;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use hathi_api::PausingRouters;
 use hathi_dcs::{Deadline, boottime};
 use hathi_model::handover::AnnouncedHandover;
@@ -17,6 +20,8 @@ pub struct FollowingRouters {
     pub publisher: Arc<Publisher>,
     pub pausing: Arc<PausingRouters>,
     pub postgres: LocalPostgres,
+    /// Only in a Citus worker group.
+    pub announcer: Option<Arc<Announcer>>,
 }
 
 #[async_trait]
@@ -41,5 +46,9 @@ impl Routers for FollowingRouters {
         let began = boottime();
         let observation = self.postgres.observe(Deadline(began.plus(OBSERVATION_LIMIT_MS))).await;
         self.publisher.set_observation(&observation, began);
+    }
+
+    fn pause_coordinator(&self) -> Option<BoxFuture<'_, ()>> {
+        self.announcer.as_ref().map(|announcer| announcer.announce_stop().boxed())
     }
 }

@@ -3,6 +3,7 @@
 use crate::active_config::{self, ActiveConfig, ConfigConsumers, OnReload, StartConfig};
 use crate::background_tasks::BackgroundTasks;
 use crate::backup_service::BackupService;
+use crate::citus::announcer::Announcer;
 use crate::clock::{RealClock, TaskSpawner};
 use crate::command_handler::{self, CommandHandler};
 use crate::dcs_failures::DcsFailures;
@@ -16,7 +17,7 @@ use crate::publisher::Publisher;
 use crate::replacement::{self, Replacement};
 use crate::routers::FollowingRouters;
 use crate::secret_service::SecretService;
-use crate::{namesakes, problem_monitor, removal, startup_checks, systemd_watchdog};
+use crate::{citus, namesakes, problem_monitor, removal, startup_checks, systemd_watchdog};
 use hathi_api::{self as api, Snapshot};
 use hathi_config::{self as config, GuardMode, Local, LogControl};
 use hathi_dcs::{Deadline, Scope, Timing};
@@ -156,6 +157,8 @@ struct Agent {
     ports: Ports,
     postgres: LocalPostgres,
     peers: Arc<HttpPeers>,
+    /// Only in a Citus worker group.
+    announcer: Option<Arc<Announcer>>,
     upgrader: Arc<LocalUpgrader>,
     publisher: Arc<Publisher>,
     snapshot: watch::Receiver<Arc<Snapshot>>,
@@ -193,6 +196,8 @@ async fn assemble(
     let lease = Arc::new(Lease::default());
     let heartbeats = Arc::new(Heartbeats::new(lease.clone()));
     first.heartbeats = heartbeats.clone();
+    let group = local.scope.group();
+    first.citus_group = group;
     let data_dir = local.postgresql.data_dir.clone();
     if settings.failsafe_mode {
         first.known_members = Arc::new(crate::known_members_file::read(&data_dir));
@@ -225,7 +230,10 @@ async fn assemble(
         active_config::ha_settings(&local, &settings, leases, ConfigSource::Read, None);
     publisher.change(|snapshot| snapshot.set_settings(Arc::new(ha_settings.clone())));
     let watchdog = create_watchdog(&local, settings.timing);
-    let peers = Arc::new(HttpPeers::new(client.clone(), local.scope.scope()));
+    let peers = Arc::new(HttpPeers::new(client.clone(), local.scope.scope()).with_group(group));
+    let announcer = group
+        .filter(|group| !group.is_coordinator())
+        .map(|group| Announcer::new(group, dcs.clone(), peers.clone(), snapshot.clone()));
     postgres.delta_copier.set_page_lsn_client(peers.clone());
     let of_changes = publisher.clone();
     let active_config = Arc::new(ActiveConfig::new(
@@ -270,6 +278,7 @@ async fn assemble(
             publisher: publisher.clone(),
             pausing: pausing_routers,
             postgres: postgres.clone(),
+            announcer: announcer.clone(),
         }),
         upgrader: upgrader.clone(),
         clock: Arc::new(RealClock),
@@ -288,6 +297,7 @@ async fn assemble(
         ports,
         postgres,
         peers,
+        announcer,
         upgrader,
         publisher,
         snapshot,
@@ -335,6 +345,10 @@ fn start_services(
         }
         server.run(snapshots, command, async move { api_ends.await.unwrap_or_default() }).await;
     }));
+    let announcements = agent.local.scope.group().map(|group| {
+        let host = citus::AgentHost { postgres: postgres.clone(), publisher: publisher.clone() };
+        citus::start(group, host, ports.dcs.clone(), snapshot.clone(), tasks)
+    });
     let handler = CommandHandler {
         ports: ports.clone(),
         peers: agent.peers.clone(),
@@ -347,12 +361,14 @@ fn start_services(
         secrets: Arc::new(SecretService {
             path: agent.file.clone(),
             environment: agent.environment.clone(),
+            is_citus_member: agent.local.citus.is_some(),
             keyring: agent.keyring.clone(),
             dcs: ports.dcs.clone(),
             postgres: postgres.clone(),
             configuration: active_config.clone(),
             turn: Default::default(),
         }),
+        citus: announcements,
     };
     tasks.spawn(
         "reloads",
@@ -465,6 +481,7 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
     tasks.spawn("backups", backups.run());
     let password_change = PasswordChange {
         me: local.name.clone(),
+        is_citus_member: local.citus.is_some(),
         postgres: postgres.clone(),
         dcs: dcs.clone(),
         peers: peers.clone(),
@@ -512,6 +529,9 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
             snapshot.clone(),
         ),
     );
+    if let Some(announcer) = agent.announcer.clone() {
+        tasks.spawn("Citus announcements", announcer.run());
+    }
     tasks.spawn("node count", crate::node_count::adjust(dcs.clone(), snapshot.clone()));
     tokio::spawn(async {
         tokio::time::sleep(MEMORY_TRIM_DELAY).await;

@@ -29,6 +29,7 @@ pub struct SecretService {
     /// The agent's configuration file.
     pub path: Option<PathBuf>,
     pub environment: hathi_config::Environment,
+    pub is_citus_member: bool,
     pub keyring: Arc<Keyring>,
     pub dcs: Arc<dyn Dcs>,
     pub postgres: LocalPostgres,
@@ -93,6 +94,10 @@ impl SecretService {
                 let names = self.keyring.revoke_tokens();
                 tracing::info!("{address} has withdrawn all tokens: [{}]", names.join(", "));
                 Ok(Response::Names(names))
+            }
+            Request::Rotate { .. } if self.is_citus_member => {
+                let why = "its passwords are those of all Citus groups; change them by hand";
+                Err(SecretError(why.to_owned()))
             }
             Request::Rotate { rotation, step } => self.rotate(file, rotation, step, address).await,
         }

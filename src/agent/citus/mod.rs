@@ -1,0 +1,92 @@
+//! Connects the service of [`hathi_citus`] to the agent. Nothing in here runs without the section `citus`.
+//!
+//! ```text
+//!  worker:       HA loop, snapshots ──► announcer ── POST /citus ──┐
+//!  coordinator:  pg_dist_node ◄── service ◄── command_handler ◄────┘
+//! ```
+
+pub mod announcer;
+
+use crate::background_tasks::BackgroundTasks;
+use crate::publisher::Publisher;
+use async_trait::async_trait;
+use hathi_api::Snapshot;
+use hathi_citus::{Announcements, CitusHost, LocalState, PROBLEM_KINDS};
+use hathi_dcs::{CitusGroup, Dcs, Deadline, GroupViews, Millis, Role, State, boottime};
+use hathi_model::observation::{Observation, ServerStatus};
+use hathi_model::problem::Problem;
+use hathi_pgclient::session::Session;
+use hathi_postgres::LocalPostgres;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// What the service needs of this agent.
+pub struct AgentHost {
+    pub postgres: LocalPostgres,
+    pub publisher: Arc<Publisher>,
+}
+
+#[async_trait]
+impl CitusHost for AgentHost {
+    async fn open_session(&self, by: Deadline) -> Result<Session, String> {
+        self.postgres.open_citus_session(by).await.map_err(|why| why.to_string())
+    }
+
+    fn show_groups(&self, groups: &GroupViews) {
+        let members = groups.values().flat_map(|view| &view.members);
+        let urls: BTreeSet<String> = members.filter_map(|it| it.data.api_url.clone()).collect();
+        self.publisher.set_citus_api_urls(urls);
+    }
+
+    fn show_problems(&self, problems: Vec<Problem>) {
+        for kind in PROBLEM_KINDS {
+            let of_kind = problems.iter().filter(|problem| problem.kind == *kind).cloned();
+            let joined = of_kind.reduce(|first, next| Problem {
+                what: format!("{}; {}", first.what, next.what),
+                ..first
+            });
+            self.publisher.set_checked_problem(*kind, joined);
+        }
+    }
+}
+
+/// Starts the service for a member of this group. Returns the queue for the events of the workers.
+pub fn start(
+    group: CitusGroup,
+    host: AgentHost,
+    dcs: Arc<dyn Dcs>,
+    mut snapshots: watch::Receiver<Arc<Snapshot>>,
+    tasks: &Arc<BackgroundTasks>,
+) -> Announcements {
+    let (state, states) = watch::channel(local_state(&snapshots.borrow(), boottime()));
+    let (announcements, service) = hathi_citus::service(group, dcs, Arc::new(host), states);
+    tasks.spawn("Citus", service);
+    tasks.spawn("Citus state", async move {
+        while snapshots.changed().await.is_ok() {
+            let latest = local_state(&snapshots.borrow_and_update(), boottime());
+            state.send_if_modified(|state| std::mem::replace(state, latest) != *state);
+        }
+    });
+    announcements
+}
+
+fn local_state(snapshot: &Snapshot, now: Millis) -> LocalState {
+    let timing = snapshot.settings.timing;
+    // Before its first view the agent has not checked that this server belongs to the cluster.
+    let is_paused = snapshot.last_view.is_some() && snapshot.shows_pause(now);
+    LocalState {
+        is_running: snapshot.postgres.alive && snapshot.postgres.state == State::Running,
+        is_primary: is_writable(&snapshot.postgres) && (snapshot.holds_lease(now) || is_paused),
+        loop_wait_ms: timing.loop_wait_ms(),
+        ttl_ms: timing.ttl_ms(),
+        retry_timeout_ms: timing.retry_timeout_ms(),
+    }
+}
+
+/// True if the server runs and has left recovery. One late answer does not change that.
+fn is_writable(postgres: &Observation) -> bool {
+    let has_left_recovery =
+        postgres.role == Role::Primary || matches!(postgres.server, ServerStatus::Primary { .. });
+    postgres.is_primary && postgres.state == State::Running && has_left_recovery
+}
