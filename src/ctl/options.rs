@@ -1,5 +1,6 @@
 //! The options that all commands share.
 
+use hathi_dcs::CitusGroup;
 use std::path::PathBuf;
 
 /// The options that stand before the command, as `patronictl` has them. (CTL-002)
@@ -31,6 +32,9 @@ pub struct GlobalOptions {
         global = true
     )]
     pub api_url: Option<String>,
+    /// Citus group [default: all groups, or for a command that needs one, that of the configuration]
+    #[arg(long, value_name = "N", global = true)]
+    pub group: Option<CitusGroup>,
     /// Print one JSON document in place of texts and tables
     #[arg(long, global = true)]
     pub json: bool,

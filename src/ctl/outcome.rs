@@ -47,6 +47,9 @@ pub enum CtlError {
     /// `Error: <text>`, exit code 1.
     #[error("{0}")]
     Refused(String),
+    /// As `Refused`: the DCS has Citus groups, and neither `--group` nor the configuration names one. (CTL-881)
+    #[error("{0}")]
+    NeedsGroup(String),
     /// `Error: <text>`, exit code 2: the command line is incomplete.
     #[error("{0}")]
     Usage(String),
@@ -64,7 +67,7 @@ impl CtlError {
     /// The exit code. (CTL-003)
     pub fn exit_code(&self) -> u8 {
         match self {
-            Self::Refused(_) | Self::Aborted => 1,
+            Self::Refused(_) | Self::NeedsGroup(_) | Self::Aborted => 1,
             Self::Usage(_) => 2,
         }
     }

@@ -30,7 +30,6 @@ pub struct BackupArguments {
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &BackupArguments) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(None)?;
     let cluster =
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
     let (console, backups) = (context.console, Backups::of(&cluster.load_view().await?));
@@ -54,7 +53,7 @@ pub async fn run(context: &Context<'_>, arguments: &BackupArguments) -> Result<O
     }
     console.print_line(format!(
         "Success: backup of cluster {} on {member}, in {}",
-        cluster.name,
+        cluster.label(),
         format_duration(result.seconds.unwrap_or_default())
     ));
     Ok(Outcome::Done)

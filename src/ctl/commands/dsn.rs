@@ -1,9 +1,8 @@
 //! Prints how to connect to a member. (CTL-063)
 
 use crate::connection::Context;
-use crate::operations::selection::RoleFilter;
+use crate::operations::selection::{self, RoleFilter};
 use crate::outcome::{CtlError, Outcome};
-use hathi_dcs::{ClusterView, Member};
 use hathi_rest::cluster::host_and_port;
 
 /// `dsn`
@@ -11,9 +10,6 @@ use hathi_rest::cluster::host_and_port;
 pub struct DsnArguments {
     /// Name of the cluster [default: scope of the configuration]
     cluster_name: Option<String>,
-    /// Citus group
-    #[arg(long, value_name = "N")]
-    group: Option<i64>,
     /// Only members with this role
     #[arg(short = 'r', long, value_enum)]
     role: Option<RoleFilter>,
@@ -27,11 +23,11 @@ pub async fn run(context: &Context<'_>, arguments: &DsnArguments) -> Result<Outc
     if arguments.role.is_some() && arguments.member.is_some() {
         return Err(CtlError::refused("--role and --member are mutually exclusive options"));
     }
-    context.refuse_citus_group(arguments.group)?;
     let cluster =
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
-    let view = cluster.load_view().await?;
-    let Some(member) = select_member(&view, arguments) else {
+    let groups = cluster.load_groups().await?;
+    let members = selection::candidates(&groups, arguments.role, arguments.member.as_deref())?;
+    let Some(member) = members.first() else {
         return Err(CtlError::refused("Can not find a suitable member"));
     };
     let Some((host, port)) = member.data.conn_url.as_deref().and_then(host_and_port) else {
@@ -45,11 +41,4 @@ pub async fn run(context: &Context<'_>, arguments: &DsnArguments) -> Result<Outc
     context.console.set_json_field("host", host);
     context.console.set_json_field("port", port);
     Ok(Outcome::Done)
-}
-
-fn select_member<'a>(view: &'a ClusterView, arguments: &DsnArguments) -> Option<&'a Member> {
-    match &arguments.member {
-        Some(name) => view.members.iter().find(|member| member.name.as_str() == name),
-        None => arguments.role.unwrap_or(RoleFilter::Leader).members(view).first().copied(),
-    }
 }

@@ -25,9 +25,6 @@ use serde_json::{Map, Value};
 pub struct EditConfigArguments {
     /// Name of the cluster [default: scope of the configuration]
     cluster_name: Option<String>,
-    /// Citus group
-    #[arg(long, value_name = "N")]
-    group: Option<i64>,
     /// Do not show the difference
     #[arg(short = 'q', long)]
     quiet: bool,
@@ -53,13 +50,12 @@ pub async fn run(
     context: &Context<'_>,
     arguments: &EditConfigArguments,
 ) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(arguments.group)?;
     let cluster =
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
     let mut stored =
         stored_config(&cluster, cluster.load_view().await?, arguments.replace.is_some())?;
     let mut before = legacy::settings(stored.value.clone());
-    let check = ConfigCheck::new(context, &cluster.name);
+    let check = ConfigCheck::new(context, &cluster);
     let edited = match changes::apply_arguments(arguments, &before).await? {
         Some(after) => after,
         None => {

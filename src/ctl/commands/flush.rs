@@ -1,6 +1,7 @@
 //! Discards what is scheduled. (CTL-170, CTL-171)
 
 use crate::connection::{Cluster, Context};
+use crate::model::groups::Groups;
 use crate::model::schedule;
 use crate::operations::replies::{self, Replies};
 use crate::operations::selection::{self, RoleFilter};
@@ -17,9 +18,6 @@ pub struct FlushArguments {
     /// Names of members, and last what to discard: restart or switchover
     #[arg(required = true, value_name = "MEMBER_NAMES... restart|switchover")]
     members_and_target: Vec<String>,
-    /// Citus group
-    #[arg(long, value_name = "N")]
-    group: Option<i64>,
     /// Only members with this role
     #[arg(short = 'r', long, value_enum, default_value = "any")]
     role: RoleFilter,
@@ -30,7 +28,6 @@ pub struct FlushArguments {
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &FlushArguments) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(arguments.group)?;
     let (target, names) = match arguments.members_and_target.split_last() {
         Some((target, names)) => (target.as_str(), names),
         None => ("", &[][..]),
@@ -41,23 +38,24 @@ pub async fn run(context: &Context<'_>, arguments: &FlushArguments) -> Result<Ou
         )));
     }
     let cluster = context.connect(&arguments.cluster_name).await?;
-    let view = cluster.load_view().await?;
+    let groups = cluster.load_groups().await?;
+    let (group, view) = groups.first();
     match target {
-        "restart" => flush_restarts(context, &cluster, &view, names, arguments).await,
-        _ => flush_switchover(context, &cluster, &view).await,
+        "restart" => flush_restarts(context, &groups, names, arguments).await,
+        // Of all groups, `patronictl` takes the coordinator. (CTL-880)
+        _ => flush_switchover(context, &context.connect_to_group(&cluster, *group)?, view).await,
     }
 }
 
 /// Discards scheduled restarts, those of all members at the same time. (CTL-170, CTL-354)
 async fn flush_restarts(
     context: &Context<'_>,
-    cluster: &Cluster,
-    view: &ClusterView,
+    groups: &Groups,
     names: &[String],
     arguments: &FlushArguments,
 ) -> Result<Outcome, CtlError> {
     let console = context.console;
-    let members = selection::select(console, &cluster.name, view, arguments.role, names)?;
+    let members = selection::select(console, groups, arguments.role, names)?;
     selection::confirm(console, "flush", &members, arguments.force).await?;
     let requests = members.iter().map(async |member| {
         member.data.scheduled_restart.as_ref()?;

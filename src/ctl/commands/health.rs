@@ -5,8 +5,10 @@ use crate::model::cluster_health::{
     streaming_problems, synchronous_standbys, vanished_members, working_leader,
 };
 use crate::model::dynamic_settings::{is_paused, is_synchronous};
+use crate::model::groups::{Groups, label, line_about};
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::reported_problem;
+use futures::future::join_all;
 use hathi_dcs::ClusterView;
 use hathi_rest::survival::SurvivalDocument;
 use serde_json::json;
@@ -18,8 +20,8 @@ pub struct HealthArguments {
     cluster_name: Option<String>,
 }
 
-/// How a cluster is. The exit codes are those that monitoring knows: OK, warning, critical, unknown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+/// How a cluster is; the worst is the greatest. The exit codes are those that monitoring knows: OK, warning, critical, unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Health {
     Healthy,
@@ -50,45 +52,16 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
     let read = async {
         let name = context.cluster_name(arguments.cluster_name.as_deref())?;
         let cluster = context.connect(&name).await?;
-        let view = cluster.load_view().await?;
-        Ok((cluster.name, view))
+        cluster.load_groups().await
     };
-    let mut closing_line = None;
     let (health, findings) = match read.await {
-        Ok((name, view)) => {
-            let survival = SurvivalDocument::of(&view);
-            let (mut health, mut findings) = assess_health(&view, &survival);
-            let reported =
-                reported_problem::of_cluster(context, &view, reported_problem::LONG_TIMEOUT).await;
-            if reported.stops_writes {
-                health = Health::NoWrites;
-            }
-            // The records promise too much while a member is dead and its record has not expired. (CTL-789)
-            let is_in_doubt = reported.stops_writes || !reported.silent.is_empty();
-            if survival.is_at_risk || !is_in_doubt {
-                console.set_json_field("survival", json!(survival));
-                closing_line = survival_note(health, &survival).map(str::to_owned);
-            }
-            if reported.names_gone_members {
-                let said_better = vanished_members(&view);
-                findings.retain(|finding| !said_better.contains(finding));
-            }
-            findings.extend(reported.known);
-            findings.extend(reported.unknown);
-            if health == Health::Healthy && !findings.is_empty() {
-                health = Health::Degraded;
-            }
-            if health == Health::Healthy {
-                console.print_line(format!("{name} is healthy: {}", summary(&view)));
-            }
-            (health, findings)
-        }
+        Ok(groups) => report(context, &groups).await,
         Err(CtlError::Aborted) => return Err(CtlError::Aborted),
-        Err(error) => (Health::Unknown, vec![error.to_string()]),
+        Err(error) => {
+            console.print_line(error.to_string());
+            (Health::Unknown, vec![error.to_string()])
+        }
     };
-    for line in findings.iter().chain(&closing_line) {
-        console.print_line(line);
-    }
     console.set_json_field("health", json!(health));
     console.set_json_field("findings", findings);
     Ok(match health {
@@ -97,6 +70,60 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
             Outcome::Finding(health.exit_code())
         }
     })
+}
+
+/// Prints how each group is. Returns the worst state, and the findings of all groups. (CTL-884)
+async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>) {
+    let console = context.console;
+    let results = join_all(groups.views.iter().map(|(_, view)| examine(context, view))).await;
+    let (mut worst, mut all_findings, mut documents) = (Health::Healthy, Vec::new(), Vec::new());
+    for ((group, view), (health, findings, survival)) in groups.views.iter().zip(results) {
+        if health == Health::Healthy {
+            let name = label(&groups.cluster_name, *group);
+            console.print_line(format!("{name} is healthy: {}", summary(view)));
+        }
+        let note = survival.as_ref().and_then(|survival| survival_note(health, survival));
+        for line in findings.iter().map(String::as_str).chain(note) {
+            console.print_line(line_about(*group, line));
+        }
+        if groups.is_all {
+            documents.push(json!({"group": group, "health": health, "survival": survival}));
+        } else if let Some(survival) = survival {
+            console.set_json_field("survival", json!(survival));
+        }
+        all_findings.extend(findings.iter().map(|line| line_about(*group, line)));
+        worst = worst.max(health);
+    }
+    if groups.is_all {
+        console.set_json_field("groups", documents);
+    }
+    (worst, all_findings)
+}
+
+/// Judges one group by its records and by the answers of its members. The failures that it survives may be unknown.
+async fn examine(
+    context: &Context<'_>,
+    view: &ClusterView,
+) -> (Health, Vec<String>, Option<SurvivalDocument>) {
+    let survival = SurvivalDocument::of(view);
+    let (mut health, mut findings) = assess_health(view, &survival);
+    let reported =
+        reported_problem::of_cluster(context, view, reported_problem::LONG_TIMEOUT).await;
+    if reported.stops_writes {
+        health = Health::NoWrites;
+    }
+    // The records promise too much while a member is dead and its record has not expired. (CTL-789)
+    let is_in_doubt = reported.stops_writes || !reported.silent.is_empty();
+    if reported.names_gone_members {
+        let said_better = vanished_members(view);
+        findings.retain(|finding| !said_better.contains(finding));
+    }
+    findings.extend(reported.known);
+    findings.extend(reported.unknown);
+    if health == Health::Healthy && !findings.is_empty() {
+        health = Health::Degraded;
+    }
+    (health, findings, (survival.is_at_risk || !is_in_doubt).then_some(survival))
 }
 
 /// Returns how the cluster is, and a sentence for everything that is wrong. (CTL-363, CTL-781, CTL-788)

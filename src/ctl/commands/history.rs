@@ -12,9 +12,6 @@ use serde_json::{Value, json};
 pub struct HistoryArguments {
     /// Name of the cluster [default: scope of the configuration]
     cluster_name: Option<String>,
-    /// Citus group
-    #[arg(long, value_name = "N")]
-    group: Option<i64>,
     /// Output format
     #[arg(short = 'f', long, value_enum, default_value = "pretty")]
     format: Format,
@@ -22,7 +19,6 @@ pub struct HistoryArguments {
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &HistoryArguments) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(arguments.group)?;
     let cluster =
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
     let history = cluster.load_view().await?.history;

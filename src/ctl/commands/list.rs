@@ -2,13 +2,14 @@
 
 use crate::connection::{Cluster, ClusterChanges, Context};
 use crate::console::Console;
+use crate::model::groups::{Groups, line_about};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::Format;
-use crate::output::cluster_document::site_document;
+use crate::output::cluster_document::group_documents;
 use crate::output::cluster_table::{self, Layout};
 use crate::reports::{dead_members, reported_problem};
 use chrono::Local;
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use hathi_dcs::ClusterView;
 use hathi_rest::survival::SurvivalDocument;
 use serde_json::Value;
@@ -26,9 +27,6 @@ const MIN_INTERVAL: f64 = 0.1;
 pub struct ListArguments {
     /// Names of clusters [default: scope of the configuration]
     cluster_names: Vec<String>,
-    /// Citus group
-    #[arg(long, value_name = "N")]
-    group: Option<i64>,
     /// Show all columns
     #[arg(short = 'e', long)]
     extended: bool,
@@ -51,7 +49,6 @@ pub struct ListArguments {
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &ListArguments) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(arguments.group)?;
     let listing = Listing {
         layout: Layout::Members(arguments.format),
         extended: arguments.extended,
@@ -73,11 +70,14 @@ pub struct Listing<'a> {
 }
 
 impl Listing<'_> {
-    fn tables(self, clusters: &[Cluster], views: &[ClusterView]) -> String {
-        let tables = clusters.iter().zip(views).map(|(cluster, view)| {
-            let table =
-                cluster_table::text(&cluster.name, view, self.layout, self.extended, self.site);
-            table + &survival_line(view, self.layout).unwrap_or_default()
+    fn tables(self, clusters: &[Groups]) -> String {
+        let tables = clusters.iter().map(|groups| {
+            let mut table = cluster_table::text(groups, self.layout, self.extended, self.site);
+            for (group, view) in &groups.views {
+                let line = survival_line(view, self.layout);
+                table.extend(line.map(|line| format!("\n {}", line_about(*group, &line))));
+            }
+            table
         });
         tables.collect::<Vec<_>>().join("\n")
     }
@@ -92,11 +92,10 @@ impl Listing<'_> {
     }
 }
 
-/// Returns the last line of the footer, after an end of line. The output for programs, and that for a cluster in which only
+/// Returns the last line of the footer. The output for programs, and that for a cluster in which only
 /// Patroni runs, remain patronictl's to the letter. (CTL-780)
 fn survival_line(view: &ClusterView, layout: Layout) -> Option<String> {
-    (layout.is_pretty() && has_hathi(view))
-        .then(|| format!("\n {}", SurvivalDocument::of(view).summary))
+    (layout.is_pretty() && has_hathi(view)).then(|| SurvivalDocument::of(view).summary)
 }
 
 /// Returns a warning if members may be dead whose records do not show it. (CTL-789)
@@ -143,21 +142,15 @@ pub async fn print_clusters(
     let Some(interval) = interval else {
         let views = load_views(&clusters).await?;
         if console.is_json() {
-            let documents = clusters.iter().zip(&views);
-            let documents =
-                documents.map(|(cluster, view)| site_document(&cluster.name, view, listing.site));
-            console.set_json_field("clusters", documents.map(Value::Object).collect::<Value>());
+            let documents = views.iter().flat_map(|groups| group_documents(groups, listing.site));
+            console.set_json_field("clusters", documents.collect::<Value>());
         } else {
-            console.print_line(listing.with_time(&listing.tables(&clusters, &views)));
+            console.print_line(listing.with_time(&listing.tables(&views)));
         }
         // The other formats are for programs that expect patronictl's output to the letter.
         if !console.is_json() && listing.layout.is_pretty() {
-            for view in &views {
-                let limit = reported_problem::SHORT_TIMEOUT;
-                let reported = reported_problem::of_cluster(context, view, limit).await;
-                for line in doubt_line(view, &reported.silent).iter().chain(&reported.known) {
-                    console.print_line(format!(" {line}"));
-                }
+            for groups in &views {
+                print_problems(context, groups).await;
             }
         }
         return Ok(Outcome::Done);
@@ -169,14 +162,29 @@ pub async fn print_clusters(
     watch(console, &clusters, listing, interval).await
 }
 
-async fn load_views(clusters: &[Cluster]) -> Result<Vec<ClusterView>, CtlError> {
-    try_join_all(clusters.iter().map(load_view)).await
+/// Asks the members of all groups at the same time, and prints what they report.
+async fn print_problems(context: &Context<'_>, groups: &Groups) {
+    let limit = reported_problem::SHORT_TIMEOUT;
+    let requests =
+        groups.views.iter().map(|(_, view)| reported_problem::of_cluster(context, view, limit));
+    for ((group, view), reported) in groups.views.iter().zip(join_all(requests).await) {
+        for line in doubt_line(view, &reported.silent).iter().chain(&reported.known) {
+            context.console.print_line(format!(" {}", line_about(*group, line)));
+        }
+    }
 }
 
-async fn load_view(cluster: &Cluster) -> Result<ClusterView, CtlError> {
-    let mut view = cluster.load_view().await?;
-    view.found_dead = dead_members::find(&view).await; // CTL-840
-    Ok(view)
+async fn load_views(clusters: &[Cluster]) -> Result<Vec<Groups>, CtlError> {
+    try_join_all(clusters.iter().map(load_groups)).await
+}
+
+async fn load_groups(cluster: &Cluster) -> Result<Groups, CtlError> {
+    let mut groups = cluster.load_groups().await?;
+    let dead = join_all(groups.views.iter().map(|(_, view)| dead_members::find(view))).await;
+    for ((_, view), names) in groups.views.iter_mut().zip(dead) {
+        view.found_dead = names; // CTL-840
+    }
+    Ok(groups)
 }
 
 /// Shows the clusters again after each change, and at least once a round. After the first round an unreachable DCS
@@ -189,7 +197,7 @@ async fn watch(
 ) -> Result<Outcome, CtlError> {
     let mut changes = ClusterChanges::of(clusters);
     let screen = Screen { console, is_terminal: io::stdout().is_terminal() };
-    let mut last_tables = listing.tables(clusters, &load_views(clusters).await?);
+    let mut last_tables = listing.tables(&load_views(clusters).await?);
     screen.paint(&listing.with_time(&last_tables));
     let mut next_round = Instant::now() + interval;
     // An error is on the screen, which the next answer replaces even if it tells nothing new.
@@ -202,7 +210,7 @@ async fn watch(
         }
         match load_views(clusters).await {
             Ok(views) => {
-                let tables = listing.tables(clusters, &views);
+                let tables = listing.tables(&views);
                 if is_due || is_outdated || tables != last_tables {
                     screen.paint(&listing.with_time(&tables));
                     last_tables = tables;
@@ -267,7 +275,7 @@ mod tests {
         let agent = serde_json::json!({"volume": "v", "mount": "m"});
         view.members[1].data.agent = serde_json::from_value(agent).ok();
         let line = survival_line(&view, Layout::Members(Format::Pretty)).unwrap();
-        let start = "\n The cluster survives 2 failures (a failover may lose commits, and failures of the store are not counted); writes would stop if p1, p2 and p3 were lost";
+        let start = "The cluster survives 2 failures (a failover may lose commits, and failures of the store are not counted); writes would stop if p1, p2 and p3 were lost";
         assert!(line.starts_with(start), "{line}");
         assert_eq!(survival_line(&view, Layout::Members(Format::Tsv)), None);
         assert_eq!(doubt_line(&view, &[]), None);

@@ -135,12 +135,30 @@ impl CtlCommand {
         Some(files)
     }
 
+    /// Returns the refusal of a command that would have to act on all Citus groups at once. (CTL-886)
+    fn refusal_with_citus(&self) -> Option<CtlError> {
+        let (command, instead) = match self {
+            Self::Upgrade(_) => ("upgrade", "upgrade them"),
+            Self::Restore(_) => ("restore", "restore them"),
+            Self::Dcs(dcs::DcsCommand::Move(_)) => ("dcs move", "move them"),
+            Self::ChangePasswords(_) => ("change-passwords", "change their passwords"),
+            Self::RotateSecret(_) => ("rotate-secret", "replace their credentials"),
+            _ => return None,
+        };
+        Some(CtlError::refused(format!(
+            "`{command}` does not support a Citus cluster, because it would have to act on all groups at once: {instead} by hand"
+        )))
+    }
+
     /// Runs the command.
     ///
     /// # Errors
     /// See [`CtlError`].
     pub async fn run(&self, context: &Context<'_>) -> Result<Outcome, CtlError> {
-        match self {
+        if let Some(refusal) = context.group().and(self.refusal_with_citus()) {
+            return Err(refusal);
+        }
+        let result = match self {
             Self::List(arguments) => list::run(context, arguments).await,
             Self::Topology(arguments) => topology::run(context, arguments).await,
             Self::Dsn(arguments) => dsn::run(context, arguments).await,
@@ -178,6 +196,11 @@ impl CtlCommand {
             Self::Top(arguments) => top::run(context, arguments).await,
             Self::Completions(arguments) => completions::run(context, arguments),
             Self::ManPages(arguments) => completions::man_pages(context, arguments),
+        };
+        match (result, self.refusal_with_citus()) {
+            // The first read has found groups, so nothing was changed.
+            (Err(CtlError::NeedsGroup(_)), Some(refusal)) => Err(refusal),
+            (result, _) => result,
         }
     }
 }

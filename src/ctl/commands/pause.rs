@@ -17,9 +17,6 @@ use std::time::{Duration, Instant};
 pub struct PauseArguments {
     /// Name of the cluster [default: scope of the configuration]
     pub cluster_name: Option<String>,
-    /// Citus group
-    #[arg(long, value_name = "N")]
-    pub group: Option<i64>,
     /// Wait until all members know it
     #[arg(long)]
     pub wait: bool,
@@ -31,7 +28,6 @@ pub async fn run(
     arguments: &PauseArguments,
     pause: bool,
 ) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(arguments.group)?;
     let cluster =
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
     let view = cluster.load_view().await?;

@@ -8,11 +8,11 @@ mod array_text;
 mod json_values;
 
 use crate::connection::{Cluster, Context};
-use crate::operations::selection::RoleFilter;
+use crate::operations::selection::{self, RoleFilter};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Column, Format, Table};
 use hathi_config::Address;
-use hathi_dcs::{ClusterView, Deadline, Member};
+use hathi_dcs::{Deadline, Member};
 use hathi_pgclient::client_parameters::{ClientParameters, ClientTarget, GivenLogin};
 use hathi_pgclient::conninfo::ServerAddress;
 use hathi_pgclient::session::SqlError;
@@ -29,9 +29,6 @@ const CONNECT_MS: u64 = 5_000;
 pub struct QueryArguments {
     /// Name of the cluster [default: scope of the configuration]
     cluster_name: Option<String>,
-    /// Citus group
-    #[arg(long, value_name = "N")]
-    group: Option<i64>,
     /// Output format
     #[arg(long, value_enum, default_value = "tsv")]
     format: Format,
@@ -72,7 +69,6 @@ pub struct QueryArguments {
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &QueryArguments) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(arguments.group)?;
     if arguments.role.is_some() && arguments.member.is_some() {
         return Err(CtlError::refused("--role and --member are mutually exclusive options"));
     }
@@ -166,9 +162,11 @@ struct Query<'a> {
 impl Query<'_> {
     /// Reads the cluster, runs the SQL on the member that has the role now, and shows the results. (CTL-077)
     async fn run_once(&self) -> Result<Outcome, CtlError> {
-        let view = self.cluster.load_view().await?;
+        let groups = self.cluster.load_groups().await?;
+        let (role, name) = (self.arguments.role, self.arguments.member.as_deref());
+        let candidates = selection::candidates(&groups, role, name)?;
         let console = self.context.console;
-        match self.run_on_member(&view).await {
+        match self.run_on_member(&candidates).await {
             Ok((member, server_address, answer)) => {
                 console.set_json_field("member", member.as_str());
                 self.print_results(&answer);
@@ -235,10 +233,10 @@ impl Query<'_> {
     /// Returns the member that answered, its address, and the answer.
     async fn run_on_member(
         &self,
-        view: &ClusterView,
+        candidates: &[&Member],
     ) -> Result<(String, String, StatementsAnswer), NoAnswer> {
         let mut failure = NoAnswer::NoMember;
-        for member in self.candidates(view) {
+        for member in candidates {
             let name = member.name.to_string();
             let url = member.data.conn_url.as_deref();
             let Some(address) = url.and_then(ServerAddress::from_url) else { continue };
@@ -275,15 +273,6 @@ impl Query<'_> {
             }
         }
         Err(failure)
-    }
-
-    fn candidates<'v>(&self, view: &'v ClusterView) -> Vec<&'v Member> {
-        match &self.arguments.member {
-            Some(name) => {
-                view.members.iter().filter(|member| member.name.as_str() == name).collect()
-            }
-            None => self.arguments.role.unwrap_or(RoleFilter::Leader).members(view),
-        }
     }
 
     /// Connects. `None`: the server is not in recovery, or is, against what its role says. (CTL-072)

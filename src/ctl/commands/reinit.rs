@@ -19,9 +19,6 @@ pub struct ReinitArguments {
     cluster_name: String,
     /// Names of members [default: all]
     member_names: Vec<String>,
-    /// Citus group
-    #[arg(long, value_name = "N")]
-    group: Option<i64>,
     /// Copy from the leader
     #[arg(long)]
     from_leader: bool,
@@ -41,12 +38,11 @@ pub struct ReinitArguments {
 
 /// Runs the command. (CTL-160)
 pub async fn run(context: &Context<'_>, arguments: &ReinitArguments) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(arguments.group)?;
     let console = context.console;
     let cluster = context.connect(&arguments.cluster_name).await?;
-    let view = cluster.load_view().await?;
+    let groups = cluster.load_groups().await?;
     let names = &arguments.member_names;
-    let mut members = selection::select_replicas(console, &cluster.name, &view, names)?;
+    let mut members = selection::select_replicas(console, &groups, names)?;
     if names.is_empty() && arguments.force {
         console.print_notice("No member is reinitialized: with --force they have to be named");
         return Ok(Outcome::Done);
@@ -55,6 +51,7 @@ pub async fn run(context: &Context<'_>, arguments: &ReinitArguments) -> Result<O
         let names = selection::names(&members);
         let question = format!("Which member do you want to reinitialize [{names}]?");
         let answer = console.ask(&question, Some("")).await?;
+        groups.check_name(&answer)?;
         members.retain(|member| member.name.as_str() == answer);
         if members.is_empty() {
             return Err(CtlError::refused(format!("{answer} is not a member of cluster")));

@@ -20,14 +20,13 @@ pub struct ReloadArguments {
 
 /// Runs the command. The members are asked at the same time. (CTL-354)
 pub async fn run(context: &Context<'_>, arguments: &ReloadArguments) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(arguments.members.group)?;
     let cluster = context.connect(&arguments.members.cluster_name).await?;
-    let view = cluster.load_view().await?;
+    let groups = cluster.load_groups().await?;
     let (console, selected) = (context.console, &arguments.members);
-    let members =
-        selection::select(console, &cluster.name, &view, selected.role, &selected.member_names)?;
+    let members = selection::select(console, &groups, selected.role, &selected.member_names)?;
     selection::confirm(console, "reload", &members, arguments.force).await?;
-    let seconds = dynamic_settings::timing(&view).loop_wait;
+    let loop_waits = groups.views.iter().map(|(_, view)| dynamic_settings::timing(view).loop_wait);
+    let seconds = loop_waits.max().unwrap_or_default();
     let requests =
         members.iter().map(|member| context.members.send(member, Method::POST, "reload", None));
     let answers = join_all(requests).await;

@@ -15,9 +15,6 @@ const CONFIRMATION_PHRASE: &str = "Yes I am aware";
 pub struct RemoveArguments {
     /// Name of the cluster
     cluster_name: String,
-    /// Citus group
-    #[arg(long, value_name = "N")]
-    group: Option<i64>,
     /// Output format
     #[arg(short = 'f', long, value_enum, default_value = "pretty")]
     format: Format,
@@ -31,17 +28,17 @@ pub struct RemoveArguments {
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(arguments.group)?;
     if context.api_url.is_some() {
         return Err(CtlError::refused(
             "the REST API cannot remove a cluster: name its DCS with -c or -d, in place of --api-url",
         ));
     }
+    context.require_named_group()?;
     let console = context.console;
     let name = &arguments.cluster_name;
     let cluster = context.connect(name).await?;
     let view = cluster.load_view().await?;
-    cluster_table::print(console, name, &view, arguments.format);
+    cluster_table::print(console, &cluster.with_view(&view), arguments.format);
     if arguments.force {
         if let Some(leader) = view.leader_name() {
             return Err(CtlError::refused(format!(

@@ -58,7 +58,6 @@ pub struct RestartArguments {
 
 /// Runs the command. (CTL-150)
 pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(arguments.members.group)?;
     if arguments.rolling {
         return rolling::run(context, arguments).await;
     }
@@ -69,14 +68,16 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
         .scheduled
         .as_deref()
         .is_some_and(|text| matches!(schedule::parse(text), Ok(Some(_))));
-    let view = if arguments.pending && !is_scheduled {
-        applied_config::load_view_when_applied(context, &cluster, cluster.deadline()).await?
-    } else {
-        cluster.load_view().await?
-    };
+    let mut groups = cluster.load_groups().await?;
+    if arguments.pending && !is_scheduled {
+        for (group, view) in &mut groups.views {
+            let cluster = context.connect_to_group(&cluster, *group)?;
+            let by = cluster.deadline();
+            *view = applied_config::load_view_when_applied(context, &cluster, by).await?;
+        }
+    }
     let selected = &arguments.members;
-    let mut members =
-        selection::select(console, &cluster.name, &view, selected.role, &selected.member_names)?;
+    let mut members = selection::select(console, &groups, selected.role, &selected.member_names)?;
     let at = ask_schedule(console, arguments).await?;
     if arguments.pending && at.is_none() {
         members.retain(|member| member.data.pending_restart);
@@ -87,20 +88,30 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
     if arguments.any {
         keep_random_member(&mut members);
     }
-    plan::print_plan(context, &view, PlannedOperation::Restart(&members), arguments.force).await;
+    let parts = groups.split(&members);
+    // The document of `--json` has room for one plan.
+    if parts.len() == 1 || !console.is_json() {
+        for ((_, view), members) in &parts {
+            let operation = PlannedOperation::Restart(members);
+            plan::print_plan(context, view, operation, arguments.force).await;
+        }
+    }
     confirm_restart(console, &members, at.as_ref(), arguments).await?;
     let version = ask_version(console, arguments).await?;
-    if at.is_some() && dynamic_settings::is_paused(&view) {
+    if at.is_some() && parts.iter().any(|((_, view), _)| dynamic_settings::is_paused(view)) {
         return Err(CtlError::refused("Can't schedule restart in the paused state"));
     }
     let body = request_body(arguments, at.as_ref(), version);
     let mut replies = Replies::new(console);
-    for member in members {
-        if at.is_some() && arguments.force && member.data.scheduled_restart.is_some() {
-            discard_schedule(context, member, &mut replies).await;
+    for ((group, _), members) in parts {
+        let cluster = context.connect_to_group(&cluster, *group)?;
+        for member in members {
+            if at.is_some() && arguments.force && member.data.scheduled_restart.is_some() {
+                discard_schedule(context, member, &mut replies).await;
+            }
+            let request = restart_member(context, member, &body, at.is_some(), &mut replies);
+            with_preparation_shown(context, &cluster, request).await;
         }
-        let request = restart_member(context, member, &body, at.is_some(), &mut replies);
-        with_preparation_shown(context, &cluster, request).await;
     }
     Ok(replies.finish())
 }

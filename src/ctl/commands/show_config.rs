@@ -11,9 +11,6 @@ use serde_json::Value;
 pub struct ShowConfigArguments {
     /// Name of the cluster [default: scope of the configuration]
     cluster_name: Option<String>,
-    /// Citus group
-    #[arg(long, value_name = "N")]
-    group: Option<i64>,
 }
 
 /// Runs the command. A cluster without a configuration prints nothing.
@@ -21,7 +18,6 @@ pub async fn run(
     context: &Context<'_>,
     arguments: &ShowConfigArguments,
 ) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(arguments.group)?;
     let cluster =
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
     let view = cluster.load_view().await?;

@@ -119,6 +119,7 @@ pub async fn promote(
 /// Stores the change, and waits until the leader has its new role. (CTL-232)
 async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<Outcome, CtlError> {
     let (console, verb, noun) = (context.console, change.verb, change.noun);
+    context.require_named_group()?;
     let cluster = context.connect(&context.cluster_name(change.cluster_name)?).await?;
     let name = &cluster.name;
     let view = cluster.load_view().await?;
@@ -130,7 +131,7 @@ async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<O
         return Err(CtlError::refused("Cluster is already in the required state"));
     }
     console.print_line("Current cluster topology");
-    cluster_table::print_pretty(console, name, &view);
+    cluster_table::print_pretty(console, &cluster.with_view(&view));
     plan::print_plan(context, &view, change.operation, change.force).await;
     let question = format!("Are you sure you want to {verb} {name} cluster?");
     console.require_consent(change.force, &question, &format!("Aborted cluster {noun}")).await?;
@@ -172,7 +173,7 @@ async fn wait_for_role(
         let time = Local::now().format("%Y-%m-%d %H:%M:%S");
         if progress.is_done(change.role) {
             console.print_line(format!("{time} cluster is successfully {}d", change.verb));
-            cluster_table::print_pretty(console, &cluster.name, &view);
+            cluster_table::print_pretty(console, &cluster.with_view(&view));
             return Ok(Outcome::Done);
         }
         if last_printed_at

@@ -1,6 +1,6 @@
 //! Changes the leader: switchover and failover. (CTL-180 … CTL-193)
 
-use crate::connection::{Cluster, Context};
+use crate::connection::{Cluster, Context, GROUP_IS_REQUIRED};
 use crate::console::Console;
 use crate::model::{dynamic_settings, schedule};
 use crate::operations::ongoing_operation::OngoingOperation;
@@ -9,7 +9,7 @@ use crate::outcome::{CtlError, Outcome};
 use crate::output::cluster_table;
 use crate::plan::{self, PlannedOperation};
 use chrono::{DateTime, FixedOffset};
-use hathi_dcs::{ClusterView, Failover, Member, MemberName, timestamp};
+use hathi_dcs::{CitusGroup, ClusterView, Failover, Member, MemberName, timestamp};
 use hathi_ha::is_in_site;
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use hathi_model::handover::HandoverTimes;
@@ -20,9 +20,6 @@ use serde_json::{Map, Value};
 pub struct SwitchoverArguments {
     /// Name of the cluster [default: scope of the configuration]
     cluster_name: Option<String>,
-    /// Citus group
-    #[arg(long, value_name = "N")]
-    group: Option<i64>,
     /// Name of the current leader
     #[arg(long, visible_alias = "primary")]
     leader: Option<String>,
@@ -45,9 +42,6 @@ pub struct SwitchoverArguments {
 pub struct FailoverArguments {
     /// Name of the cluster [default: scope of the configuration]
     cluster_name: Option<String>,
-    /// Citus group
-    #[arg(long, value_name = "N")]
-    group: Option<i64>,
     /// Name of the next leader
     #[arg(long)]
     candidate: Option<String>,
@@ -72,10 +66,9 @@ pub async fn failover(
     context: &Context<'_>,
     arguments: &FailoverArguments,
 ) -> Result<Outcome, CtlError> {
-    let FailoverArguments { cluster_name, group, candidate, site, force } = arguments.clone();
+    let FailoverArguments { cluster_name, candidate, site, force } = arguments.clone();
     let (leader, scheduled) = (None, None);
-    let options =
-        SwitchoverArguments { cluster_name, group, leader, candidate, site, scheduled, force };
+    let options = SwitchoverArguments { cluster_name, leader, candidate, site, scheduled, force };
     change_leader(context, &options, false).await
 }
 
@@ -85,15 +78,22 @@ async fn change_leader(
     options: &SwitchoverArguments,
     is_switchover: bool,
 ) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(options.group)?;
     let console = context.console;
     if options.candidate.is_some() && options.site.is_some() {
         return Err(CtlError::refused("--candidate and --site are mutually exclusive options"));
     }
     let cluster = context.connect(&context.cluster_name(options.cluster_name.as_deref())?).await?;
-    let view = cluster.load_view().await?;
+    let groups = cluster.load_groups().await?;
     console.print_line("Current cluster topology");
-    cluster_table::print_pretty(console, &cluster.name, &view);
+    cluster_table::print_pretty(console, &groups);
+    let (cluster, view) = if groups.is_all {
+        let group = ask_group(console, options.force).await?;
+        let cluster = context.connect_to_group(&cluster, Some(group))?;
+        let view = cluster.load_view().await?;
+        (cluster, view)
+    } else {
+        (cluster, groups.first().1.clone())
+    };
     let mut failover = Failover::default();
     if is_switchover {
         failover.leader = Some(ask_leader(console, &cluster.name, &view, options).await?);
@@ -110,6 +110,20 @@ async fn change_leader(
     plan::print_plan(context, &view, PlannedOperation::LeaderChange(&request), options.force).await;
     confirm_leader_change(console, &cluster.name, &view, &request, options.force).await?;
     send_and_report(context, &cluster, &view, &request).await
+}
+
+/// Returns the Citus group whose leader changes. It has no default. (CTL-181)
+async fn ask_group(console: &Console, force: bool) -> Result<CitusGroup, CtlError> {
+    if force {
+        return Err(CtlError::refused(GROUP_IS_REQUIRED));
+    }
+    loop {
+        let answer = console.ask("Citus group", None).await?;
+        match answer.parse() {
+            Ok(group) => return Ok(group),
+            Err(_) => console.print_line(format!("Error: '{answer}' is not a valid integer.")),
+        }
+    }
 }
 
 /// Returns the leader that hands over, which an operator has to name or to accept. (CTL-182)
@@ -297,7 +311,7 @@ pub(super) async fn send_and_report(
             print_handover_times(console, times);
         }
         match cluster.load_view().await {
-            Ok(view) => cluster_table::print_pretty(console, &cluster.name, &view),
+            Ok(view) => cluster_table::print_pretty(console, &cluster.with_view(&view)),
             Err(error) => console.warn(error.to_string()),
         }
         return Ok(Outcome::Done);

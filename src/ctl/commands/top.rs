@@ -43,14 +43,13 @@ pub struct TopArguments {
 
 /// Runs the command until the operator ends it.
 pub async fn run(context: &Context<'_>, arguments: &TopArguments) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(None)?;
     if context.console.is_json() || !stdin().is_terminal() || !stdout().is_terminal() {
         let text = "top draws on a terminal, and there is none: use `list -w 2`";
         return Err(CtlError::Usage(text.to_owned()));
     }
     let cluster =
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
-    let mut state = TopState::new(&cluster.name, cluster.load_view().await?);
+    let mut state = TopState::new(&cluster.label(), cluster.load_view().await?);
     let began = Instant::now();
     let mut views = pin!(watch_views(&cluster));
     let mut search = Box::pin(find_dead(state.view.clone(), Duration::ZERO));

@@ -10,9 +10,6 @@ use crate::output::cluster_table::Layout;
 pub struct TopologyArguments {
     /// Names of clusters [default: scope of the configuration]
     cluster_names: Vec<String>,
-    /// Citus group
-    #[arg(long, value_name = "N")]
-    group: Option<i64>,
     /// Show it again every 2 seconds
     #[arg(short = 'W')]
     refresh: bool,
@@ -26,7 +23,6 @@ pub async fn run(
     context: &Context<'_>,
     arguments: &TopologyArguments,
 ) -> Result<Outcome, CtlError> {
-    context.refuse_citus_group(arguments.group)?;
     let listing =
         Listing { layout: Layout::Topology, extended: false, timestamp: false, site: None };
     let interval = list::watch_interval(arguments.refresh, arguments.watch);

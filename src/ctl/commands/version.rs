@@ -17,9 +17,6 @@ pub struct VersionArguments {
     cluster_name: Option<String>,
     /// Names of members [default: all]
     member_names: Vec<String>,
-    /// Citus group
-    #[arg(long, value_name = "N")]
-    group: Option<i64>,
 }
 
 /// Runs the command. All members are asked at the same time. (CTL-354)
@@ -30,21 +27,24 @@ pub async fn run(context: &Context<'_>, arguments: &VersionArguments) -> Result<
     console.set_json_field("version", EMULATED_VERSION);
     console.set_json_field("hathi_version", env!("CARGO_PKG_VERSION"));
     let Some(name) = &arguments.cluster_name else { return Ok(Outcome::Done) };
-    context.refuse_citus_group(arguments.group)?;
     console.print_line("");
-    let view = context.connect(name).await?.load_view().await?;
+    let groups = context.connect(name).await?.load_groups().await?;
     let is_wanted = |member: &&Member| {
         let names = &arguments.member_names;
         let is_named = names.is_empty() || names.iter().any(|name| name == member.name.as_str());
         is_named && member.data.api_url.is_some()
     };
-    let members = view.members.iter().filter(is_wanted);
+    let members = groups.views.iter().flat_map(|(group, view)| {
+        view.members.iter().filter(is_wanted).map(move |member| (*group, member))
+    });
     let client = &context.members;
-    let answers =
-        members.map(|member| async move { (member, fetch_versions(client, member).await) });
+    let answers = members.map(|(group, member)| async move {
+        let answer = fetch_versions(client, member).await;
+        (group, member, answer)
+    });
     let mut outcome = Outcome::Done;
     let mut documents = Map::new();
-    for (member, answer) in join_all(answers).await {
+    for (group, member, answer) in join_all(answers).await {
         let document = match answer {
             Ok(versions) => {
                 console.print_line(format!("{}: {}", member.name, versions.text()));
@@ -56,7 +56,9 @@ pub async fn run(context: &Context<'_>, arguments: &VersionArguments) -> Result<
                 json!({ "error": why })
             }
         };
-        documents.insert(member.name.to_string(), document);
+        let is_shared = groups.with_member(member.name.as_str()).len() > 1;
+        let prefix = group.filter(|_| is_shared).map(|group| format!("{group}/")); // CTL-883
+        documents.insert(prefix.unwrap_or_default() + member.name.as_str(), document);
     }
     console.set_json_field("members", documents);
     Ok(outcome)

@@ -1,6 +1,6 @@
 //! Waits until a cluster is as a script needs it.
 
-use crate::connection::{ClusterChanges, Context};
+use crate::connection::{Cluster, ClusterChanges, Context};
 use crate::model::cluster_health::{
     joining_members, pending_restarts, streaming_problems, synchronous_standbys, vanished_members,
     working_leader,
@@ -51,7 +51,7 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
     let end = Instant::now() + Duration::from_secs_f64(seconds);
     let cluster = context.connect_with_retries(&name, end).await?;
     let mut changes = ClusterChanges::of([&cluster]);
-    let this_node = name_of_this_node(context, &cluster.name);
+    let this_node = name_of_this_node(context, &cluster);
     loop {
         let left = (end - Instant::now()).max(SHORTEST_READ);
         let by = Deadline::in_ms(u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
@@ -70,6 +70,11 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
                 .await
                 .map_err(CtlError::from)
         };
+        if read.as_ref().is_ok_and(|view| view.initialize.is_none())
+            && let Err(error @ CtlError::NeedsGroup(_)) = cluster.refuse_unnamed_groups().await
+        {
+            return Err(error);
+        }
         let missing = match read.map(|view| arguments.condition.check(&view, this_node.as_ref())) {
             Ok(Ok(met)) => {
                 console.print_line(met);
@@ -81,7 +86,7 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
         if Instant::now() >= end {
             return Err(CtlError::refused(format!(
                 "cluster {} after {seconds} s: {}",
-                cluster.name,
+                cluster.label(),
                 missing.join("; ")
             )));
         }
@@ -91,9 +96,9 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
 
 /// Returns the name in the file of the command, if that is the file of a node of this cluster. Right after `hathi init`,
 /// nothing else knows of the node. (CTL-721)
-fn name_of_this_node(context: &Context<'_>, cluster: &str) -> Option<MemberName> {
-    let local = context.config_file.as_ref().and_then(|_| context.load_local())?;
-    (local.scope.scope() == cluster).then(|| local.name.clone())
+fn name_of_this_node(context: &Context<'_>, cluster: &Cluster) -> Option<MemberName> {
+    let local = context.config_file.as_ref().and_then(|_| context.load_local_of(cluster))?;
+    Some(local.name.clone())
 }
 
 impl Condition {

@@ -12,11 +12,13 @@ pub use members::{MemberClient, MemberError};
 pub use secret_channel::ask_member;
 
 use crate::console::Console;
+use crate::model::groups::{self, Groups};
 use crate::options::GlobalOptions;
 use crate::outcome::CtlError;
 use hathi_config::{self as config, CtlConfig, DcsSection, DcsUrl, Environment};
 use hathi_dcs::{
-    ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Scope, ServerStatus, Stored, Timing,
+    CitusGroup, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Scope, ServerStatus,
+    Stored, Timing,
 };
 use hathi_process::owner;
 use rustix::fs::{Access, access};
@@ -36,6 +38,9 @@ const NODE_FILES: &str = "/etc/hathi";
 /// What to do if the DCS does not answer.
 const CHECK_DCS: &str = "check that the DCS runs and that its address is right";
 
+/// The refusal of `patronictl`, with its slip, because scripts may match on it. (CTL-181, CTL-220)
+pub const GROUP_IS_REQUIRED: &str = "For Citus clusters the --group must me specified";
+
 /// What every command has: the configuration, the console, and the clients.
 #[derive(Clone)]
 pub struct Context<'a> {
@@ -51,6 +56,8 @@ pub struct Context<'a> {
     pub members: MemberClient,
     /// `--api-url` as `scheme://host:port`: the only way to the cluster.
     pub api_url: Option<String>,
+    /// `--group`.
+    named_group: Option<CitusGroup>,
     /// Time limit of one request to the DCS.
     limit: Duration,
 }
@@ -82,10 +89,25 @@ impl<'a> Context<'a> {
         let limit = Duration::from_secs_f64(seconds.clamp(0.1, 86_400.0));
         let api_url = options.api_url.as_deref().filter(|url| !url.is_empty());
         let (api_url, login) = api_url.map(api_url::parse).transpose()?.unzip();
+        if api_url.is_some() && options.group.is_some() {
+            return Err(CtlError::refused(
+                "--api-url reaches only the Citus group of its member: leave out --group, or name the DCS with -c or -d",
+            ));
+        }
         config.ctl.authentication = login.flatten().or(config.ctl.authentication);
         let members = MemberClient::new(&config.ctl, options.insecure, limit, api_url.clone())
             .map_err(|error| CtlError::refused(error.to_string()))?;
-        Ok(Self { console, program, config, config_file, environment, members, api_url, limit })
+        Ok(Self {
+            console,
+            program,
+            config,
+            config_file,
+            environment,
+            members,
+            api_url,
+            named_group: options.group,
+            limit,
+        })
     }
 
     /// Returns the same context with another console, for a command whose lines are not printed.
@@ -97,6 +119,12 @@ impl<'a> Context<'a> {
     pub fn load_local(&self) -> Option<config::Local> {
         let file = self.config_file.as_deref();
         Some(config::load(file, &self.environment, hathi_stores::COMPILED_STORES).ok()?.0)
+    }
+
+    /// As [`Self::load_local`], if that node belongs to this cluster and to its group.
+    pub fn load_local_of(&self, cluster: &Cluster) -> Option<config::Local> {
+        self.load_local()
+            .filter(|it| it.scope.scope() == cluster.name && it.scope.group() == cluster.group)
     }
 
     /// Returns the name that a command was given, or the default of the configuration. (CTL-016)
@@ -115,21 +143,26 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Refuses a Citus group, named by `--group` or by the configuration: its keys are at another place in the DCS,
-    /// where a command would find no cluster. (CTL-017, CTL-392)
+    /// Returns the group of a command that acts on one: that of `--group`, or of the configuration. Behind `--api-url` the
+    /// member's group appears as a cluster without Citus, because the REST API does not name it. (CTL-880, CTL-885)
+    pub fn group(&self) -> Option<CitusGroup> {
+        let of_file = self.config.citus.as_ref().map(|citus| citus.group);
+        self.named_group.or(of_file).filter(|_| self.api_url.is_none())
+    }
+
+    /// Refuses to take the group from the configuration, for a command that is too grave for a default. (CTL-880)
     ///
     /// # Errors
-    /// There is a group.
-    pub fn refuse_citus_group(&self, argument: Option<i64>) -> Result<(), CtlError> {
-        match argument.or(self.config.citus_group) {
-            None => Ok(()),
-            Some(group) => Err(CtlError::refused(format!(
-                "Citus group {group}: this version does not know the groups of Citus; use Patroni's own patronictl for them"
-            ))),
+    /// Only the configuration names a group.
+    pub fn require_named_group(&self) -> Result<(), CtlError> {
+        if self.group() == self.named_group {
+            Ok(())
+        } else {
+            Err(CtlError::refused(GROUP_IS_REQUIRED))
         }
     }
 
-    /// Connects to a cluster. (CTL-013, CTL-015)
+    /// Connects to a cluster, and with Citus to the group of [`Self::group`]. (CTL-013, CTL-015)
     ///
     /// # Errors
     /// No DCS is configured, or its client cannot be made.
@@ -152,7 +185,7 @@ impl<'a> Context<'a> {
                     "{url} belongs to cluster {member_scope}, not to {name}"
                 )));
             }
-            return Ok(Cluster::new(member_scope, Arc::new(store), None, self.limit));
+            return Ok(self.cluster(member_scope, None, Arc::new(store), None));
         }
         let Some(section) = &self.config.dcs else {
             return Err(CtlError::refused(format!(
@@ -174,9 +207,43 @@ impl<'a> Context<'a> {
         namespace: &str,
         name: &str,
     ) -> Result<Cluster, CtlError> {
-        let dcs = hathi_stores::client(section, Scope::new(namespace, name), Timing::default());
+        self.open(section, Scope::new(namespace, name).with_group(self.group()))
+    }
+
+    /// Connects to one of the groups that [`Cluster::load_groups`] has returned.
+    ///
+    /// # Errors
+    /// The client cannot be made.
+    pub fn connect_to_group(
+        &self,
+        cluster: &Cluster,
+        group: Option<CitusGroup>,
+    ) -> Result<Cluster, CtlError> {
+        match &cluster.section {
+            Some(section) if group != cluster.group => {
+                let scope = Scope::new(&self.config.namespace, &cluster.name);
+                self.open(section, scope.with_group(group))
+            }
+            Some(_) | None => Ok(cluster.clone()),
+        }
+    }
+
+    fn open(&self, section: &DcsSection, scope: Scope) -> Result<Cluster, CtlError> {
+        let (name, group) = (scope.scope().to_owned(), scope.group());
+        let dcs = hathi_stores::client(section, scope, Timing::default());
         let dcs = dcs.map_err(|error| CtlError::refused(error.to_string()))?;
-        Ok(Cluster::new(name.to_owned(), dcs, Some(section.clone()), self.limit))
+        Ok(self.cluster(name, group, dcs, Some(section.clone())))
+    }
+
+    fn cluster(
+        &self,
+        name: String,
+        group: Option<CitusGroup>,
+        dcs: Arc<dyn Dcs>,
+        section: Option<DcsSection>,
+    ) -> Cluster {
+        let (is_group_named, limit) = (self.named_group.is_some(), self.limit);
+        Cluster { name, group, is_group_named, dcs, section, has_answered: Arc::default(), limit }
     }
 }
 
@@ -239,20 +306,31 @@ pub fn node_files_hint() -> String {
 }
 
 /// One cluster, and the way to its records.
+#[derive(Clone)]
 pub struct Cluster {
     pub name: String,
+    /// The Citus group whose records `dcs` reads and writes.
+    pub group: Option<CitusGroup>,
+    /// `--group` was given.
+    is_group_named: bool,
     /// The DCS itself, or the REST API of a member as one.
     pub dcs: Arc<dyn Dcs>,
     /// The servers of the DCS. `None`: the REST API of a member, whose client tells a refusal at once.
     section: Option<DcsSection>,
     /// Once the DCS has answered, its client may know more servers than the configuration names.
-    has_answered: AtomicBool,
+    has_answered: Arc<AtomicBool>,
     limit: Duration,
 }
 
 impl Cluster {
-    fn new(name: String, dcs: Arc<dyn Dcs>, section: Option<DcsSection>, limit: Duration) -> Self {
-        Self { name, dcs, section, has_answered: AtomicBool::new(false), limit }
+    /// Returns the name for a sentence, with the group if there is one.
+    pub fn label(&self) -> String {
+        groups::label(&self.name, self.group)
+    }
+
+    /// Returns a view of [`Self::load_view`] in the form in which tables and selections take it.
+    pub fn with_view(&self, view: &ClusterView) -> Groups {
+        Groups::one(&self.name, self.group, view.clone())
     }
 
     /// Returns the moment by which a request to the DCS must be answered. (CTL-351)
@@ -268,21 +346,74 @@ impl Cluster {
         }
     }
 
-    /// Reads the whole cluster now.
+    /// Reads the cluster now; with Citus, its one group.
+    ///
+    /// # Errors
+    /// The DCS does not answer in time, or refuses; or see [`Self::refuse_unnamed_groups`].
+    pub async fn load_view(&self) -> Result<ClusterView, CtlError> {
+        let view = self.read(self.dcs.load(Freshness::Latest, self.deadline())).await?;
+        if view.initialize.is_none() {
+            self.refuse_unnamed_groups().await?;
+        }
+        Ok(view)
+    }
+
+    /// Reads the cluster now; with Citus, the group of `--group`, or else all groups. (CTL-880, CTL-881)
     ///
     /// # Errors
     /// The DCS does not answer in time, or refuses.
-    pub async fn load_view(&self) -> Result<ClusterView, CtlError> {
-        let read = self.dcs.load(Freshness::Latest, self.deadline());
-        let view = match &self.section {
+    pub async fn load_groups(&self) -> Result<Groups, CtlError> {
+        if self.group.is_some() && !self.is_group_named {
+            let views = self.read(self.dcs.load_groups(None, self.deadline())).await?;
+            return Ok(Groups::all(&self.name, views));
+        }
+        let view = self.read(self.dcs.load(Freshness::Latest, self.deadline())).await?;
+        let found = if view.initialize.is_none() { self.find_groups().await? } else { None };
+        Ok(found.unwrap_or_else(|| Groups::one(&self.name, self.group, view)))
+    }
+
+    /// Checks that no Citus groups lie below a cluster for which none is named. (CTL-881)
+    ///
+    /// # Errors
+    /// `NeedsGroup` if some do; or the DCS does not answer.
+    pub async fn refuse_unnamed_groups(&self) -> Result<(), CtlError> {
+        let Some(found) = self.find_groups().await? else { return Ok(()) };
+        Err(CtlError::NeedsGroup(format!(
+            "cluster {} has the Citus groups {}: name one of them with --group",
+            self.name,
+            groups::numbers(found.views.iter().filter_map(|(group, _)| *group))
+        )))
+    }
+
+    /// Looks for groups of which the command was not told, as with `-d` alone.
+    async fn find_groups(&self) -> Result<Option<Groups>, CtlError> {
+        if self.group.is_some() {
+            return Ok(None);
+        }
+        match self.dcs.load_groups(None, self.deadline()).await {
+            Ok(views) if views.values().any(groups::exists) => {
+                Ok(Some(Groups::all(&self.name, views)))
+            }
+            Err(error @ DcsError::Unreachable { .. }) => Err(error.into()),
+            // The embedded store and the REST API know no groups.
+            Ok(_) | Err(_) => Ok(None),
+        }
+    }
+
+    /// Waits for a read, unless all servers of the DCS refuse connections.
+    async fn read<T>(
+        &self,
+        read: impl Future<Output = Result<T, DcsError>>,
+    ) -> Result<T, CtlError> {
+        let answer = match &self.section {
             Some(section) if !self.has_answered.load(Ordering::Relaxed) => tokio::select! {
-                view = read => view,
+                answer = read => answer,
                 error = server_probe::wait_until_all_refuse(section) => Err(error),
             },
             Some(_) | None => read.await,
         };
-        self.has_answered.fetch_or(view.is_ok(), Ordering::Relaxed);
-        view.map_err(CtlError::from)
+        self.has_answered.fetch_or(answer.is_ok(), Ordering::Relaxed);
+        answer.map_err(CtlError::from)
     }
 
     /// Changes `/config` by a compare-and-set, again after a conflict with a member's write. An unchanged document

@@ -3,35 +3,33 @@
 use super::finding::{Check, Finding};
 use crate::connection::Context;
 use crate::model::dynamic_settings;
+use crate::model::groups::Groups;
 use crate::outcome::CtlError;
 use hathi_config::{Address, DcsSection, check_dynamic};
 use hathi_dcs::{ClusterView, ServerStatus, StoreRecord};
 use std::time::{Duration, Instant};
 
-/// Reads the cluster twice: the second time tells what a request costs on an open connection. Returns the name of the
-/// cluster, too, which `--api-url` alone may know.
-pub async fn load_and_check(
-    context: &Context<'_>,
-    name: &str,
-) -> (String, Option<ClusterView>, Vec<Finding>) {
+/// Reads the cluster twice: the second time tells what a request costs on an open connection.
+pub async fn load_and_check(context: &Context<'_>, name: &str) -> (Option<Groups>, Vec<Finding>) {
     let store = context.config.dcs.as_ref().map_or("DCS", |section| section.name());
     let subject = context.api_url.as_deref().unwrap_or(store);
     let read = async {
         let cluster = context.connect(name).await?;
-        cluster.load_view().await?;
+        cluster.load_groups().await?;
         let began = Instant::now();
-        let view = cluster.load_view().await?;
+        let groups = cluster.load_groups().await?;
         let latency = began.elapsed();
         // The record of the embedded store says enough, and a token may not be allowed to ask another DCS.
-        let servers = match view.store {
+        let servers = match groups.first().1.store {
             Some(_) => Ok(Vec::new()),
             None => cluster.dcs.servers(cluster.deadline()).await,
         };
-        Ok::<_, CtlError>((cluster.name, view, latency, servers))
+        Ok::<_, CtlError>((groups, latency, servers))
     };
     match read.await {
-        Ok((name, view, latency, servers)) => {
-            let mut findings = vec![check_latency(subject, latency, &view)];
+        Ok((groups, latency, servers)) => {
+            let (_, view) = groups.first();
+            let mut findings = vec![check_latency(subject, latency, view)];
             let servers = servers.unwrap_or_else(|why| {
                 let what = format!("its servers are not checked: {why}");
                 findings.push(Finding::skipped(Check::Dcs, subject, what));
@@ -49,15 +47,13 @@ pub async fn load_and_check(
                         .filter(|_| is_of_node && !waits),
                 );
             }
-            findings.extend(check_configuration(&view));
-            findings.extend(super::sites::check_sites(&view));
-            (name, Some(view), findings)
+            (Some(groups), findings)
         }
         Err(why) => {
             let advice =
                 "without it no member can become the leader, and nothing of the members is checked";
             let finding = Finding::error(Check::Dcs, subject, why.to_string(), advice);
-            (name.to_owned(), None, vec![finding])
+            (None, vec![finding])
         }
     }
 }
@@ -119,7 +115,7 @@ fn check_partners(store: &StoreRecord, own: &Address, partners: &[Address]) -> O
 }
 
 /// Reports what members cannot use of the dynamic configuration.
-fn check_configuration(view: &ClusterView) -> Vec<Finding> {
+pub fn check_configuration(view: &ClusterView) -> Vec<Finding> {
     let subject = "dynamic configuration";
     let advice = "correct it with hathi ctl edit-config";
     if view.unreadable_config.is_some() {

@@ -1,5 +1,7 @@
 //! One finding of a check: how bad, what, where, and what to do. (CTL-382)
 
+use crate::model::groups::with_group_option;
+use hathi_dcs::CitusGroup;
 use serde::Serialize;
 use std::fmt;
 
@@ -47,6 +49,9 @@ pub enum Check {
 pub struct Finding {
     pub severity: Severity,
     check: Check,
+    /// The Citus group of the subject.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<CitusGroup>,
     /// The member, file or address.
     #[serde(rename = "where")]
     subject: String,
@@ -58,7 +63,7 @@ pub struct Finding {
 impl Finding {
     pub fn good(check: Check, subject: impl fmt::Display, what: impl Into<String>) -> Self {
         let (subject, what) = (subject.to_string(), what.into());
-        Self { severity: Severity::Good, check, subject, what, advice: None }
+        Self { severity: Severity::Good, check, group: None, subject, what, advice: None }
     }
 
     pub fn skipped(check: Check, subject: impl fmt::Display, what: impl Into<String>) -> Self {
@@ -83,6 +88,13 @@ impl Finding {
     ) -> Self {
         Self { severity: Severity::Error, ..Self::warning(check, subject, what, advice) }
     }
+
+    /// Marks the finding as one about this Citus group. (CTL-884)
+    pub fn in_group(self, group: Option<CitusGroup>) -> Self {
+        let Some(number) = group else { return self };
+        let advice = self.advice.as_deref().map(|advice| with_group_option(number, advice));
+        Self { group, advice, ..self }
+    }
 }
 
 impl fmt::Display for Finding {
@@ -93,7 +105,8 @@ impl fmt::Display for Finding {
             Severity::Warning => "warning",
             Severity::Error => "error",
         };
-        write!(f, "{severity}: {}: {}", self.subject, self.what)?;
+        let group = self.group.map(|group| format!("group {group}: ")).unwrap_or_default();
+        write!(f, "{severity}: {group}{}: {}", self.subject, self.what)?;
         match &self.advice {
             Some(advice) => write!(f, "; {advice}"),
             None => Ok(()),

@@ -31,6 +31,7 @@ pub use finding::Severity;
 pub use postgres::format_version;
 
 use crate::connection::Context;
+use crate::model::groups::Group;
 use finding::{Check, Finding};
 use futures::future::join_all;
 use hathi_dcs::ClusterView;
@@ -42,24 +43,23 @@ const DISK_LIMIT: Duration = Duration::from_secs(10);
 
 /// Runs all checks. The worst findings come first.
 pub async fn run_checks(context: &Context<'_>, name: &str) -> Vec<Finding> {
-    let (name, view, mut findings) = dcs::load_and_check(context, name).await;
-    let (of_cluster, of_node) = tokio::join!(
-        async {
-            match &view {
-                Some(view) => check_cluster(context, &name, view).await,
-                None => Vec::new(),
-            }
-        },
-        check_this_node(context, &name, view.as_ref()),
+    let (groups, mut findings) = dcs::load_and_check(context, name).await;
+    // With `--api-url` only the member may know the name.
+    let name = groups.as_ref().map_or(name, |groups| groups.cluster_name.as_str());
+    let views = groups.iter().flat_map(|groups| &groups.views);
+    let own_group = context.config.citus.as_ref().map(|citus| citus.group);
+    let (of_groups, of_node) = tokio::join!(
+        join_all(views.map(|group| check_group(context, name, group))),
+        check_this_node(context, name, groups.as_ref().and_then(|groups| groups.view(own_group))),
     );
-    findings.extend(of_cluster);
+    findings.extend(of_groups.into_iter().flatten());
     findings.extend(of_node);
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     findings
 }
 
-/// Checks what the DCS and the members tell.
-async fn check_cluster(context: &Context<'_>, name: &str, view: &ClusterView) -> Vec<Finding> {
+/// Checks what the DCS and the members tell of one group.
+async fn check_group(context: &Context<'_>, name: &str, (group, view): &Group) -> Vec<Finding> {
     let requests = join_all(view.members.iter().map(|member| member::fetch_facts(context, member)));
     let (members, health_checks, certificates, of_address) = tokio::join!(
         requests,
@@ -67,7 +67,9 @@ async fn check_cluster(context: &Context<'_>, name: &str, view: &ClusterView) ->
         certificate_hosts::check_members(name, view),
         floating_address::check_cluster(name, view),
     );
-    let mut findings = replication::check_cluster(view);
+    let mut findings = dcs::check_configuration(view);
+    findings.extend(sites::check_sites(view));
+    findings.extend(replication::check_cluster(view));
     // The figure does not count on a member that is known to be gone. (CTL-789)
     let mut answers = view.members.iter().zip(&members);
     let do_all_answer = answers.all(|(it, facts)| facts.status.is_ok() || view.is_gone(&it.name));
@@ -82,7 +84,7 @@ async fn check_cluster(context: &Context<'_>, name: &str, view: &ClusterView) ->
     findings.extend(balancer::check_routing(view, &health_checks));
     findings.extend(of_address);
     findings.extend(certificates);
-    findings
+    findings.into_iter().map(|finding| finding.in_group(*group)).collect()
 }
 
 /// Checks the configuration file, and the machine if the file is that of a node.

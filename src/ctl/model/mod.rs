@@ -4,6 +4,7 @@ pub mod cluster_health;
 pub mod consumers;
 pub mod copy_progress;
 pub mod dynamic_settings;
+pub mod groups;
 pub mod protection;
 pub mod restored_version;
 pub mod schedule;

@@ -59,7 +59,6 @@ impl<'a> Driver<'a> {
         cluster_name: Option<&str>,
         is_forced: bool,
     ) -> Result<Self, CtlError> {
-        context.refuse_citus_group(None)?;
         if context.api_url.is_some() {
             return Err(CtlError::refused(format!(
                 "the REST API cannot {} a cluster: name its DCS with -c or -d, in place of --api-url",

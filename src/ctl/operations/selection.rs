@@ -1,6 +1,7 @@
 //! Members that a command acts on: by role, by name, and after a question. (CTL-034, CTL-080 … CTL-084)
 
 use crate::console::Console;
+use crate::model::groups::Groups;
 use crate::outcome::CtlError;
 use crate::output::cluster_table;
 use clap::ValueEnum;
@@ -46,9 +47,6 @@ pub struct MemberArguments {
     pub cluster_name: String,
     /// Names of members [default: all]
     pub member_names: Vec<String>,
-    /// Citus group
-    #[arg(long, value_name = "N")]
-    pub group: Option<i64>,
     /// Only members with this role
     #[arg(short = 'r', long, value_enum, default_value = "any")]
     pub role: RoleFilter,
@@ -58,15 +56,14 @@ pub struct MemberArguments {
 /// role. (CTL-080 … CTL-082)
 ///
 /// # Errors
-/// No member is left.
+/// No member is left, or a name is not unique.
 pub fn select<'a>(
     console: &Console,
-    cluster: &str,
-    view: &'a ClusterView,
+    groups: &'a Groups,
     role: RoleFilter,
     names: &[String],
 ) -> Result<Vec<&'a Member>, CtlError> {
-    select_by_role_and_name(console, cluster, view, role, names, &format!("'{}'", role.name()))
+    select_by_role_and_name(console, groups, role, names, &format!("'{}'", role.name()))
 }
 
 /// As [`select`], for a command that acts on replicas only. (CTL-080, CTL-082)
@@ -75,26 +72,27 @@ pub fn select<'a>(
 /// No member is left.
 pub fn select_replicas<'a>(
     console: &Console,
-    cluster: &str,
-    view: &'a ClusterView,
+    groups: &'a Groups,
     names: &[String],
 ) -> Result<Vec<&'a Member>, CtlError> {
-    select_by_role_and_name(console, cluster, view, RoleFilter::Replica, names, "replica")
+    select_by_role_and_name(console, groups, RoleFilter::Replica, names, "replica")
 }
 
 fn select_by_role_and_name<'a>(
     console: &Console,
-    cluster: &str,
-    view: &'a ClusterView,
+    groups: &'a Groups,
     role: RoleFilter,
     names: &[String],
     role_in_words: &str,
 ) -> Result<Vec<&'a Member>, CtlError> {
-    let mut members = role.members(view);
+    names.iter().try_for_each(|name| groups.check_name(name))?;
+    let cluster = &groups.cluster_name;
+    let mut members: Vec<&Member> =
+        groups.views.iter().flat_map(|(_, view)| role.members(view)).collect();
     if members.is_empty() && names.is_empty() {
         return Err(CtlError::refused(format!("{cluster} cluster doesn't have any members")));
     }
-    cluster_table::print_pretty(console, cluster, view);
+    cluster_table::print_pretty(console, groups);
     if names.is_empty() {
         return Ok(members);
     }
@@ -111,6 +109,26 @@ fn select_by_role_and_name<'a>(
         return Err(CtlError::refused(format!("No {role_in_words} among provided members")));
     }
     Ok(members)
+}
+
+/// Returns the members that may answer `dsn` or `query`: the one with this name, or else those with the role. They belong
+/// to the first group that has any, so that a query whose connection fails does not go on to another group. (CTL-883)
+///
+/// # Errors
+/// The name is not unique.
+pub fn candidates<'a>(
+    groups: &'a Groups,
+    role: Option<RoleFilter>,
+    name: Option<&str>,
+) -> Result<Vec<&'a Member>, CtlError> {
+    if let Some(name) = name {
+        groups.check_name(name)?;
+        let members = groups.views.iter().flat_map(|(_, view)| &view.members);
+        return Ok(members.filter(|member| member.name.as_str() == name).collect());
+    }
+    let role = role.unwrap_or(RoleFilter::Leader);
+    let mut by_group = groups.views.iter().map(|(_, view)| role.members(view));
+    Ok(by_group.find(|members| !members.is_empty()).unwrap_or_default())
 }
 
 /// Asks whether to act on these members. (CTL-083)
@@ -180,13 +198,27 @@ mod tests {
         assert_eq!(names(&leader_first(&view("b", "replica"))), "b, a, c");
     }
 
+    /// Proves CTL-883.
+    #[test]
+    fn members_are_chosen_among_all_groups() {
+        let groups = crate::model::groups::tests::two_groups();
+        let console = Console::new(true);
+        let replicas = select(&console, &groups, RoleFilter::Replica, &[]).unwrap();
+        assert_eq!(names(&replicas), "p2, p3, p2, w");
+        assert!(select(&console, &groups, RoleFilter::Any, &["p2".to_owned()]).is_err());
+        let chosen = |role, name| candidates(&groups, role, name).map(|it| names(&it)).ok();
+        assert_eq!(chosen(Some(RoleFilter::Replica), None).as_deref(), Some("p2, p3"));
+        assert_eq!(chosen(None, Some("w")).as_deref(), Some("w"));
+        assert_eq!(chosen(None, Some("p2")), None);
+    }
+
     /// Proves CTL-080, CTL-082, CTL-084 (the order).
     #[test]
     fn names_choose_among_candidates() {
-        let view = view("a", "primary");
+        let groups = Groups::one("x", None, view("a", "primary"));
         let selected = |role: RoleFilter, names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-            let members = select(&Console::new(true), "x", &view, role, &names);
+            let members = select(&Console::new(true), &groups, role, &names);
             members.map(|members| self::names(&members)).map_err(|error| error.to_string())
         };
         let refused = |text: &str| Err(text.to_owned());
@@ -203,7 +235,7 @@ mod tests {
         );
         let none = refused("x cluster doesn't have any members");
         assert_eq!(selected(RoleFilter::StandbyLeader, &[]), none);
-        let reinit = select_replicas(&Console::new(true), "x", &view, &["a".to_owned()]);
+        let reinit = select_replicas(&Console::new(true), &groups, &["a".to_owned()]);
         let text = "No replica among provided members";
         assert_eq!(reinit.map(|members| names(&members)), Err(CtlError::refused(text)));
     }

@@ -1,5 +1,6 @@
 //! A cluster as one JSON object: `-f json-full`, and the field `cluster` of `--json`. (CTL-304, CTL-355)
 
+use crate::model::groups::Groups;
 use hathi_dcs::ClusterView;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_rest::cluster::ClusterDocument;
@@ -7,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 /// Describes the cluster as `GET /cluster` does, with the same names. `pause`, `scheduled_switchover` and
 /// `database_system_identifier` are always there, and `dcs_last_seen` tells when the DCS was read.
-pub fn cluster_document(name: &str, view: &ClusterView) -> Map<String, Value> {
+fn cluster_document(name: &str, view: &ClusterView) -> Map<String, Value> {
     let Value::Object(mut document) = json!(api_document(name, view)) else { return Map::new() };
     document.entry("pause").or_insert(false.into());
     document.entry("scheduled_switchover").or_insert(Value::Null);
@@ -26,7 +27,17 @@ pub fn api_document(name: &str, view: &ClusterView) -> ClusterDocument {
     document
 }
 
-/// As [`cluster_document`], with only the members of this site if one is given. The records of the other sites still tell
+/// Returns the document of each group, which with Citus has the field `group`. (CTL-882)
+pub fn group_documents(groups: &Groups, site: Option<&str>) -> Vec<Value> {
+    let documents = groups.views.iter().map(|(group, view)| {
+        let mut document = site_document(&groups.cluster_name, view, site);
+        document.extend(group.map(|group| ("group".to_owned(), Value::from(group.0))));
+        Value::Object(document)
+    });
+    documents.collect()
+}
+
+/// As `cluster_document`, with only the members of this site if one is given. The records of the other sites still tell
 /// which members are gone. (CTL-593, CTL-841)
 pub fn site_document(name: &str, view: &ClusterView, site: Option<&str>) -> Map<String, Value> {
     let mut document = cluster_document(name, view);

@@ -1,7 +1,8 @@
 //! The table of a cluster's members: `list`, `topology`, and what other commands show first. (CTL-040 … CTL-057)
 
 use crate::console::Console;
-use crate::output::cluster_document::{api_document, cluster_document, site_document};
+use crate::model::groups::Groups;
+use crate::output::cluster_document::{api_document, group_documents};
 use crate::output::{Column, Format, Table, python_json};
 use hathi_config::{to_flow_yaml, to_sorted_yaml};
 use hathi_dcs::ClusterView;
@@ -33,52 +34,59 @@ impl Layout {
     }
 }
 
-/// Prints the members of a cluster, as `list` does. With `--json` the cluster becomes the field `cluster`.
-pub fn print(console: &Console, name: &str, view: &ClusterView, format: Format) {
-    if console.is_json() {
-        console.set_json_field("cluster", cluster_document(name, view));
+/// Prints the members of a cluster, as `list` does. With `--json` one group becomes the field `cluster`, and all groups
+/// become `clusters`.
+pub fn print(console: &Console, groups: &Groups, format: Format) {
+    if !console.is_json() {
+        console.print_line(text(groups, Layout::Members(format), false, None));
+    } else if groups.is_all {
+        console.set_json_field("clusters", group_documents(groups, None));
     } else {
-        console.print_line(text(name, view, Layout::Members(format), false, None));
+        console.set_json_field("cluster", group_documents(groups, None).pop());
     }
 }
 
 /// Prints the pretty table with which commands that act begin and end. (CTL-081)
-pub fn print_pretty(console: &Console, name: &str, view: &ClusterView) {
-    print(console, name, view, Format::Pretty);
+pub fn print_pretty(console: &Console, groups: &Groups) {
+    print(console, groups, Format::Pretty);
 }
 
 /// Returns the table and its footer, without the last end of line. With `site` it has only the rows of that site.
-pub fn text(
-    name: &str,
-    view: &ClusterView,
-    layout: Layout,
-    extended: bool,
-    site: Option<&str>,
-) -> String {
+pub fn text(groups: &Groups, layout: Layout, extended: bool, site: Option<&str>) -> String {
     let format = match layout {
         Layout::Members(Format::JsonFull) => {
-            return python_json(&site_document(name, view, site));
+            let documents = group_documents(groups, site);
+            return documents.iter().map(python_json).collect::<Vec<_>>().join("\n");
         }
         Layout::Members(format) => format,
         Layout::Topology => Format::Pretty,
     };
-    let document = api_document(name, view);
-    let mut text = table(name, view, &document, layout, extended, site).text(format);
+    let documents: Vec<_> =
+        groups.views.iter().map(|(_, view)| api_document(&groups.cluster_name, view)).collect();
+    let mut text = table(groups, &documents, layout, extended, site).text(format);
     if layout.is_pretty() {
-        text.push_str(&footer(view, &document));
+        for ((group, view), document) in groups.views.iter().zip(&documents) {
+            let footer = footer(view, document);
+            if let Some(group) = group.filter(|_| groups.is_all && !footer.is_empty()) {
+                text.push_str(&format!("\nCitus group: {group}"));
+            }
+            text.push_str(&footer);
+        }
     }
     text
 }
 
+/// `documents`: one for each group.
 fn table(
-    name: &str,
-    view: &ClusterView,
-    document: &ClusterDocument,
+    groups: &Groups,
+    documents: &[ClusterDocument],
     layout: Layout,
     extended: bool,
     site: Option<&str>,
 ) -> Table {
-    let members = &document.members;
+    let members: Vec<_> = documents.iter().flat_map(|document| &document.members).collect();
+    // A pretty table of one group has the group in its title. (CTL-041)
+    let with_group = groups.is_all || (groups.first().0.is_some() && !layout.is_pretty());
     // A site that all members share is in the title. (CTL-593)
     let first_site = members.first().and_then(|member| member.site.as_ref());
     let with_site = members.iter().any(|member| member.site.as_ref() != first_site);
@@ -88,17 +96,22 @@ fn table(
         with_host.any(|member| extra_values(member, layout)[column].is_some())
     };
     let extra: Vec<_> = (0..EXTRA.len()).filter(|column| extended || has_value(*column)).collect();
-    let with_port = needs_port(members);
+    let with_port = needs_port(&members);
     // A pretty table has the holder in its footer. (CTL-871)
     let with_address =
         !layout.is_pretty() && members.iter().any(|member| member.floating_address.is_some());
-    let mut rows: Vec<_> = match layout {
-        Layout::Members(_) => members.iter().map(|member| (member.name.clone(), member)).collect(),
-        Layout::Topology => order_by_topology(members),
-    };
-    rows.retain(|(_, member)| site.is_none() || member.site.as_deref() == site);
-    let rows = rows.into_iter().map(|(label, member)| {
-        let cluster = if layout.is_pretty() { None } else { Some(Value::from(name)) };
+    let mut rows: Vec<(_, String, &MemberDocument)> = Vec::new();
+    for ((group, _), document) in groups.views.iter().zip(documents) {
+        let ordered: Vec<_> = match layout {
+            Layout::Members(_) => document.members.iter().map(|it| (it.name.clone(), it)).collect(),
+            Layout::Topology => order_by_topology(&document.members),
+        };
+        rows.extend(ordered.into_iter().map(|(label, member)| (*group, label, member)));
+    }
+    rows.retain(|(_, _, member)| site.is_none() || member.site.as_deref() == site);
+    let rows = rows.into_iter().map(|(group, label, member)| {
+        let cluster = (!layout.is_pretty()).then(|| Value::from(groups.cluster_name.as_str()));
+        let group = group.filter(|_| with_group).map(|group| Value::from(group.0));
         let fixed = [
             label.into(),
             host(member, with_port).into(),
@@ -111,18 +124,15 @@ fn table(
         let held = member.floating_address.as_deref().filter(|_| member.holds_floating_address);
         let extra = extra.chain(with_address.then(|| Value::from(held)));
         let site = with_site.then(|| member.site.clone().into());
-        cluster.into_iter().chain(site).chain(fixed).chain(positions(member)).chain(extra).collect()
+        let place = cluster.into_iter().chain(group).chain(site);
+        place.chain(fixed).chain(positions(member)).chain(extra).collect()
     });
-    let initialize = match view.initialize.as_deref() {
-        None => "uninitialized",
-        Some("") => "initializing",
-        Some(id) => id,
-    };
     let titles = extra.iter().map(|column| EXTRA[*column]);
     Table {
-        title: Some(format!(" {}Cluster: {name} ({initialize}) ", common_site.unwrap_or_default())),
+        title: Some(format!(" {}{} ", common_site.unwrap_or_default(), title(groups))),
         columns: columns(
             layout,
+            with_group,
             with_site,
             titles.chain(with_address.then_some("Floating address")),
         ),
@@ -131,8 +141,24 @@ fn table(
     }
 }
 
+/// Names the cluster, and the group if the table has one. (CTL-055)
+fn title(groups: &Groups) -> String {
+    let (name, (group, view)) = (&groups.cluster_name, groups.first());
+    let initialize = match view.initialize.as_deref() {
+        None => "uninitialized",
+        Some("") => "initializing",
+        Some(id) => id,
+    };
+    match group {
+        None => format!("Cluster: {name} ({initialize})"),
+        Some(_) if groups.is_all => format!("Citus cluster: {name}"),
+        Some(group) => format!("Citus cluster: {name} (group: {group}, {initialize})"),
+    }
+}
+
 fn columns<'a>(
     layout: Layout,
+    with_group: bool,
     with_site: bool,
     extra: impl Iterator<Item = &'a str>,
 ) -> Vec<Column> {
@@ -151,12 +177,14 @@ fn columns<'a>(
         Column::right("Replay LSN"),
         Column::right(replay),
     ];
+    let group = with_group.then(|| Column::right("Group"));
     let site = with_site.then(|| Column::left("Site"));
-    cluster.into_iter().chain(site).chain(fixed).chain(extra.map(Column::left)).collect()
+    let place = cluster.into_iter().chain(group).chain(site);
+    place.chain(fixed).chain(extra.map(Column::left)).collect()
 }
 
 /// Returns whether the hosts alone would not tell the members apart. (CTL-043)
-fn needs_port(members: &[MemberDocument]) -> bool {
+fn needs_port(members: &[&MemberDocument]) -> bool {
     let hosts: Vec<_> = members.iter().filter_map(|member| member.host.as_ref()).collect();
     members.iter().any(|member| member.port.is_some_and(|port| port != 5432))
         || hosts.iter().collect::<HashSet<_>>().len() < hosts.len()
@@ -318,8 +346,21 @@ fn floating_address_lines(view: &ClusterView, members: &[MemberDocument]) -> Str
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::groups::tests::two_groups;
+    use crate::output::cluster_document::site_document;
     use hathi_dcs::{Version, ViewBuilder};
     use serde_json::json;
+
+    /// Returns the text for a cluster without Citus.
+    fn text(
+        name: &str,
+        view: &ClusterView,
+        layout: Layout,
+        extended: bool,
+        site: Option<&str>,
+    ) -> String {
+        super::text(&Groups::one(name, None, view.clone()), layout, extended, site)
+    }
 
     fn view_of(keys: &Value) -> ClusterView {
         let mut builder = ViewBuilder::default();
@@ -370,6 +411,28 @@ mod tests {
         assert!(wrong.is_empty(), "{} differ\n{}", wrong.len(), wrong.join("\n"));
     }
 
+    /// Proves CTL-041, CTL-055, CTL-056, CTL-882 (the documents), with Citus.
+    #[test]
+    fn groups_are_in_a_column_or_in_the_title() {
+        let all = two_groups();
+        let (group, view) = all.views[1].clone();
+        let one = Groups::one("s", group, view);
+        let shown =
+            |groups: &Groups, format| super::text(groups, Layout::Members(format), false, None);
+        let pretty = shown(&all, Format::Pretty);
+        assert!(pretty.starts_with("+ Citus cluster: s -"), "{pretty}");
+        assert!(pretty.contains("|     0 | p3 ") && pretty.contains("|     1 | w "), "{pretty}");
+        assert!(pretty.contains("\nCitus group: 1\n Maintenance mode: on"), "{pretty}");
+        let pretty = shown(&one, Format::Pretty);
+        assert!(pretty.starts_with("+ Citus cluster: s (group: 1, 7277694203142172922) "));
+        assert!(pretty.contains("\n| Member ") && pretty.contains("+\n Maintenance"), "{pretty}");
+        assert!(shown(&one, Format::Tsv).starts_with("Cluster\tGroup\tMember\t"));
+        assert!(shown(&one, Format::Json).starts_with(r#"[{"Cluster": "s", "Group": 1, "#));
+        let number = |line: &str| serde_json::from_str::<Value>(line).unwrap()["group"].as_u64();
+        let numbers: Vec<_> = shown(&all, Format::JsonFull).lines().map(number).collect();
+        assert_eq!(numbers, [Some(0), Some(1)]);
+    }
+
     /// Proves CTL-356 (in the cluster's own table).
     #[test]
     fn tsv_has_one_line_a_member() {
@@ -393,6 +456,7 @@ mod tests {
         let full: Value =
             serde_json::from_str(&text("batman", &view, layout, false, None)).unwrap();
         assert_eq!(full["members"][0]["name"], "p1");
+        assert_eq!(full.get("group"), None);
         assert_eq!((&full["pause"], &full["scheduled_switchover"]), (&json!(false), &Value::Null));
         assert_eq!(full["database_system_identifier"], "7277694203142172922");
         assert!(full["dcs_last_seen"].as_i64().unwrap() > 1_700_000_000);

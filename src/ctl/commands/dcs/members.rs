@@ -159,7 +159,7 @@ pub async fn recover(
     }
     status::table(cluster, &servers, true).print(console, Format::Pretty);
     console.print_line(format!("This is what {name} last knew of the cluster:"));
-    cluster_table::print_pretty(console, &cluster.name, &copy);
+    cluster_table::print_pretty(console, &cluster.with_view(&copy));
     // The copy may be old, so it proves nothing about what the others did later.
     let commits = if promotion::has_every_commit(&copy, name) {
         format!("no commit, unless the others went on without {name}")

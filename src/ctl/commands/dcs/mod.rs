@@ -35,7 +35,6 @@ pub enum DcsCommand {
 impl DcsCommand {
     /// Runs the command on the cluster of the configuration.
     pub async fn run(&self, context: &Context<'_>) -> Result<Outcome, CtlError> {
-        context.refuse_citus_group(None)?;
         if context.api_url.is_some() {
             return Err(CtlError::refused(
                 "the REST API does not reach the DCS itself: name it with -c or -d, in place of --api-url",

@@ -31,6 +31,7 @@ pub struct RestoreArguments {
 /// The records that the members cannot make again. The others describe a moment, and would mislead an election.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Snapshot {
+    /// With its Citus group, so that the file fits no other group. (CTL-887)
     pub cluster: String,
     saved_at: String,
     pub initialize: String,
@@ -51,7 +52,7 @@ impl Snapshot {
             )));
         };
         Ok(Self {
-            cluster: cluster.name.clone(),
+            cluster: cluster.label(),
             saved_at: timestamp::utc(chrono::Utc::now().timestamp()),
             initialize: view.initialize.clone().unwrap_or_default(),
             config: config.value.clone(),
@@ -142,7 +143,7 @@ pub async fn save(
     write_file(file, &Snapshot::of(cluster, &cluster.load_view().await?)?)?;
     context.console.print_line(format!(
         "Saved the configuration and the history of {} to {}",
-        cluster.name,
+        cluster.label(),
         file.display()
     ));
     Ok(Outcome::Done)
@@ -154,12 +155,12 @@ pub async fn restore(
     arguments: &RestoreArguments,
 ) -> Result<Outcome, CtlError> {
     let mut snapshot: Snapshot = read_file(&arguments.file, "dcs save")?;
-    if snapshot.cluster != cluster.name {
+    if snapshot.cluster != cluster.label() {
         return Err(CtlError::refused(format!(
             "{}: is of the cluster {}, not of {}",
             arguments.file.display(),
             snapshot.cluster,
-            cluster.name
+            cluster.label()
         )));
     }
     let view = cluster.load_view().await?;

@@ -3,7 +3,7 @@
 //! Every operator gets the checks of keys and types. If the configuration file of the command is that of a node of this
 //! cluster, the node's PostgreSQL checks its parameters, too.
 
-use crate::connection::Context;
+use crate::connection::{Cluster, Context};
 use hathi_config::{self as config, Local, check_dynamic};
 use hathi_dcs::Deadline;
 use hathi_model::settings::PermanentSlot;
@@ -31,8 +31,8 @@ pub struct ConfigCheck {
 }
 
 impl ConfigCheck {
-    pub fn new(context: &Context<'_>, cluster_name: &str) -> Self {
-        let local = context.load_local().filter(|local| local.scope.scope() == cluster_name);
+    pub fn new(context: &Context<'_>, cluster: &Cluster) -> Self {
+        let local = context.load_local_of(cluster);
         let warns_if_unchecked = context.api_url.is_none() && std::io::stderr().is_terminal();
         Self { local, warns_if_unchecked }
     }

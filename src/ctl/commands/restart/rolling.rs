@@ -48,8 +48,8 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
     let selected = &arguments.members;
     let cluster = context.connect(&selected.cluster_name).await?;
     let view = load_settled_view(context, &cluster).await?;
-    let mut members =
-        selection::select(console, &cluster.name, &view, selected.role, &selected.member_names)?;
+    let groups = cluster.with_view(&view);
+    let mut members = selection::select(console, &groups, selected.role, &selected.member_names)?;
     if arguments.pending {
         members.retain(|member| member.data.pending_restart);
         if members.is_empty() {
@@ -72,7 +72,9 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
     restart.ensure_cluster_works().await?;
     let body = request_body(arguments, None, String::new());
     let mut replies = Replies::new(console);
-    let mut progress = Progress::new(console, &cluster.name, arguments.switchover, &steps);
+    let option = cluster.group.map(|group| format!(" --group {group}")).unwrap_or_default();
+    let target = format!("{}{option}", cluster.name);
+    let mut progress = Progress::new(console, &target, arguments.switchover, &steps);
     let mut outcome = Outcome::Done;
     for step in &steps {
         outcome = restart.run_step(step, &body, &mut replies, &mut progress).await;
@@ -82,7 +84,7 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
     }
     replies.finish();
     if outcome == Outcome::Done {
-        console.print_line(format!("Success: rolling restart of cluster {}", cluster.name));
+        console.print_line(format!("Success: rolling restart of cluster {}", cluster.label()));
     }
     Ok(outcome)
 }
