@@ -91,7 +91,7 @@ pub const INTENDED: &[(&str, Difference)] = {
         ("CTL-372", Line(" is left out: it is not a member of ")),
         ("CTL-372", Line("No member is reinitialized: with --force they have to be named")),
         ("CTL-372", Line("No parameter waits for a restart on these members")),
-        ("CTL-392", Refusal("Error: Citus group ")),
+        ("CTL-392", Refusal(" each have a member ")),
         (
             "CTL-409",
             Text {

@@ -13,6 +13,7 @@ mod absent;
 mod comparison;
 mod embedded;
 mod explain_and_doctor;
+mod groups;
 mod pair;
 mod programs;
 mod records;

@@ -81,10 +81,9 @@ impl<'a> Pair<'a> {
         }
     }
 
-    /// Starts the members of the cluster `scripted` for both. Those of an earlier cluster end.
-    pub async fn script_members(&mut self) {
+    /// Starts the members of a cluster, or of a group such as `demo/1`, for both. Those of an earlier cluster end.
+    pub async fn script_members(&mut self, name: &str) {
         let [first, second] = self.clusters;
-        let name = "scripted";
         let started =
             tokio::join!(ScriptedMembers::start(first, name), ScriptedMembers::start(second, name));
         self.scripted = Some(started.into());

@@ -42,14 +42,61 @@ const SOURCES: &[Step] = &[
     Step::With(&[], "flush restart"),
 ];
 
-/// Proves CTL-017, CTL-392: a group of Citus is refused, whether an argument or the configuration names it.
+/// Proves CTL-017, CTL-181, CTL-220, CTL-392, CTL-880: the group that each command takes. The file names group 1, whose
+/// members are scripted; groups 0 and 10 are records only.
 const GROUPS: &[Step] = &[
-    Step::Call("list scripted --group 0"),
-    Step::Call("switchover scripted --group 1 --force"),
-    Step::With(
-        &[("PATRONI_CITUS_GROUP", "1"), ("PATRONI_CITUS_DATABASE", "postgres")],
-        "show-config scripted",
+    Step::File("citus.yaml", "{etcd3: {hosts: 'ETCD'}, citus: {group: 1, database: app}}"),
+    Step::Record("demo/0/initialize", "7277694203142172900"),
+    Step::Record("demo/0/config", r#"{"loop_wait": 1}"#),
+    Step::Record("demo/0/leader", "c0"),
+    Step::Record(
+        "demo/0/members/c0",
+        r#"{"conn_url": "postgres://127.0.0.10:1/postgres", "state": "running", "role": "primary", "timeline": 1}"#,
     ),
+    Step::Record("demo/10/initialize", "7277694203142172910"),
+    Step::Record("demo/10/config", r#"{"loop_wait": 1, "pause": true}"#),
+    Step::Record("demo/10/leader", "c"),
+    Step::Record(
+        "demo/10/members/c",
+        r#"{"conn_url": "postgres://127.0.0.20:1/postgres", "state": "running", "role": "primary", "timeline": 1}"#,
+    ),
+    Step::Call("-c DIR/citus.yaml show-config demo"),
+    Step::Call("-c DIR/citus.yaml show-config demo --group 0"),
+    Step::Call("-c DIR/citus.yaml pause demo"),
+    Step::Call("-c DIR/citus.yaml pause demo --group 10"),
+    Step::Call("-c DIR/citus.yaml dsn demo"),
+    Step::Call("-c DIR/citus.yaml dsn demo -r replica"),
+    Step::Call("-c DIR/citus.yaml dsn demo -m c"),
+    Step::Call("-c DIR/citus.yaml dsn demo -m c --group 10"),
+    Step::Replies(&[("b", "POST /reload", 202, "reload scheduled")]),
+    Step::Call("-c DIR/citus.yaml reload demo b --force"),
+    Step::Call("-c DIR/citus.yaml reload demo b --group 0 --force"),
+    Step::Answered("-c DIR/citus.yaml reload demo -r leader", "n\n"),
+    Step::Call("-c DIR/citus.yaml restart demo b --force"),
+    Step::Call("restart demo c --group 1 --force"),
+    Step::Call("-c DIR/citus.yaml reinit demo b --force"),
+    Step::Call("-c DIR/citus.yaml flush demo b restart --force"),
+    Step::Replies(&[("a", "GET /patroni", 200, r#"{"patroni": {"version": "4.1.5"}}"#)]),
+    Step::Call("-c DIR/citus.yaml version demo a"),
+    Step::Call("-c DIR/citus.yaml switchover demo --force"),
+    Step::Answered("-c DIR/citus.yaml switchover demo", "one\n1\n\nb\n\nn\n"),
+    Step::Replies(&[("a", "POST /failover", 412, "failover is not possible")]),
+    Step::Call("failover demo --group 1 --candidate c --force"),
+    Step::Call("-c DIR/citus.yaml remove demo"),
+];
+
+/// Proves CTL-041, CTL-055, CTL-056, CTL-882, on the records that `GROUPS` has written.
+const TABLES_OF_GROUPS: &[Step] = &[
+    Step::Call("-c DIR/citus.yaml list demo"),
+    Step::Call("-c DIR/citus.yaml list demo -f tsv"),
+    Step::Call("-c DIR/citus.yaml list demo -f json"),
+    Step::Call("-c DIR/citus.yaml list demo -f yaml"),
+    Step::Call("-c DIR/citus.yaml topology demo"),
+    Step::Call("-c DIR/citus.yaml list demo --group 0"),
+    Step::Call("-c DIR/citus.yaml list no-such-cluster"),
+    Step::Call("list demo --group 10"),
+    Step::Call("list demo --group 1 -f json"),
+    Step::Call("list demo --group 7"),
 ];
 
 /// Proves CTL-018, CTL-020, CTL-066, CTL-140, CTL-141, CTL-151, CTL-153, CTL-154, CTL-160, CTL-161, CTL-170, CTL-171.
@@ -206,14 +253,16 @@ const ABSENT_MEMBERS: &[Step] = &[
 pub async fn run(clusters: &[Cluster; 2]) -> Pair<'_> {
     let mut pair = Pair::of(clusters);
     pair.run_on_records("sources of the configuration", SOURCES).await;
-    pair.script_members().await;
+    pair.script_members("demo/1").await;
     pair.run_on_records("groups", GROUPS).await;
+    pair.script_members("scripted").await;
     pair.run_on_records("replies", REPLIES).await;
     pair.run_on_records("editors", EDITORS).await;
     pair.script_members_with_tls().await;
     pair.run_on_records("certificates", CERTIFICATES).await;
     pair.end_scripted_members();
     pair.run_on_records("a request in the DCS", REQUEST_IN_THE_DCS).await;
+    pair.run_exactly("tables of groups", TABLES_OF_GROUPS).await;
     pair.write_absent().await;
     pair.run_exactly("tables", TABLES).await;
     pair.run_on_records("absent members", ABSENT_MEMBERS).await;
