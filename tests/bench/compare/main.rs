@@ -1,10 +1,11 @@
 //! Measures hathi beside real Patroni, on this machine, in one run, and prints a table of medians.
 //! Nothing here is a test: a slow machine gives slow numbers, and the ratio is what counts.
 //!
-//! `scripts/bench [--rounds N] [--baseline PROGRAM] [--only hathi-raft|hathi-etcd|patroni-etcd]... [--part idle|failover|switchover|http|crowd|ctl|restart|balancers|drivers|delta|upgrade|lease|stalls|exposure|fast|fast-haproxy|fast-store|fast-nine|fast-idle|busy|busy-…|floating]...`
+//! `scripts/bench [--rounds N] [--baseline PROGRAM] [--only hathi-raft|hathi-etcd|patroni-etcd]... [--part idle|failover|switchover|http|crowd|ctl|restart|balancers|drivers|delta|upgrade|lease|stalls|exposure|fast|fast-haproxy|fast-store|fast-nine|fast-idle|busy|busy-…|floating|citus]...`
 
 mod balancers;
 mod busy;
+mod citus;
 mod crowd;
 mod ctl;
 mod delta_copy;
@@ -38,7 +39,7 @@ const CONTENDERS: [Contender; 3] = [
     Contender { name: "hathi-etcd", agent: Agent::Hathi, store: Store::Etcd { members: 1 } },
     Contender { name: "patroni-etcd", agent: Agent::Patroni, store: Store::Etcd { members: 1 } },
 ];
-/// Another build of hathi on the same stores, for the parts `idle`, `failover`, `switchover`, `upgrade`, `fast…`, `busy…` and `floating`.
+/// Another build of hathi on the same stores, for the parts `idle`, `failover`, `switchover`, `upgrade`, `fast…`, `busy…`, `floating` and `citus`.
 const BASELINES: [Contender; 2] = [
     Contender { name: "baseline-raft", ..CONTENDERS[0] },
     Contender { name: "baseline-etcd", ..CONTENDERS[1] },
@@ -113,6 +114,9 @@ async fn main() {
     busy::compare(rounds, &builds, wanted);
     if wanted("floating") {
         busy::floating::compare(rounds, &builds);
+    }
+    if wanted("citus") {
+        citus::compare(rounds, &builds);
     }
 }
 

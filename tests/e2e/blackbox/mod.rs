@@ -11,6 +11,7 @@ mod backup_tools;
 mod backups;
 mod bad_input;
 mod book;
+mod citus;
 mod configuration;
 mod consumers;
 mod crashes;

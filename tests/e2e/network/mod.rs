@@ -4,6 +4,7 @@
 
 mod chaos;
 mod checkpointer;
+mod citus;
 mod clocks;
 mod control;
 mod cuts;

@@ -17,6 +17,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
@@ -664,11 +665,16 @@ impl Cluster {
     /// # Errors
     /// None or several do.
     pub async fn leader(&self) -> Result<usize, String> {
+        self.leader_among(0..self.nodes.len()).await
+    }
+
+    /// As [`Self::leader`], among these nodes.
+    pub(crate) async fn leader_among(&self, nodes: Range<usize>) -> Result<usize, String> {
         let mut leaders = Vec::new();
         let mut seen = Vec::new();
-        for (i, node) in self.nodes.iter().enumerate() {
+        for i in nodes {
             let answer = self.get(i, "/primary").await;
-            seen.push(format!("{}: {}", node.name, brief(&answer)));
+            seen.push(format!("{}: {}", self.nodes[i].name, brief(&answer)));
             if answer.is_ok_and(|a| a.status == 200) {
                 leaders.push(i);
             }

@@ -9,6 +9,7 @@ pub mod absence;
 pub mod certs;
 pub mod chaos;
 pub mod check;
+pub mod citus;
 pub mod cluster;
 pub mod consul;
 pub mod dns;

@@ -148,6 +148,18 @@ pub async fn query(place: impl TestAddress, sql: &str) -> Result<Vec<Vec<Option<
     connect(place, LOGIN_LIMIT).await?.rows(sql, STATEMENT_LIMIT).await
 }
 
+/// As [`query`], in another database than `postgres`.
+pub(crate) async fn query_in(
+    place: SocketAddr,
+    database: &str,
+    sql: &str,
+) -> Result<Vec<Vec<Option<String>>>, String> {
+    let mut config = login(SUPERUSER_PASSWORD);
+    config.dbname(database);
+    let session = log_in(socket_for(place), place, &config, tls::IfOffered::default(), LOGIN_LIMIT);
+    session.await?.rows(sql, STATEMENT_LIMIT).await
+}
+
 /// Reads one value on a new session.
 ///
 /// # Errors

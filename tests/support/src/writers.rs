@@ -88,7 +88,7 @@ type Place = (Option<Arc<Machine>>, SocketAddr);
 
 /// The table all writers share.
 pub const TABLE: &str = "hathi_rows";
-/// Time limits of a writer for its login and for each row. A row without an answer is in doubt.
+/// Time limits of a writer for its login and, usually, for each row. A row without an answer is in doubt.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
 impl Writers {
@@ -109,15 +109,21 @@ impl Writers {
                 sql::query(cluster.nodes[leader].pg(), &ddl).await
             })
             .await;
-        Self::on_places(cluster.nodes.iter().map(|node| (node.machine(), node.pg())), pace)
+        let places = cluster.nodes.iter().map(|node| (node.machine(), node.pg()));
+        Self::on_places(places, pace, ANSWER_LIMIT)
     }
 
     /// Starts the writers alone. The table must exist.
     pub fn on_ports<P: TestAddress>(places: &[P], pace: Pace) -> Self {
-        Self::on_places(places.iter().map(|place| (None, place.at())), pace)
+        Self::on_places(places.iter().map(|place| (None, place.at())), pace, ANSWER_LIMIT)
     }
 
-    fn on_places(places: impl Iterator<Item = Place>, pace: Pace) -> Self {
+    /// Starts writers that wait up to `limit` for the answer to each row.
+    pub(crate) fn on_places(
+        places: impl Iterator<Item = Place>,
+        pace: Pace,
+        limit: Duration,
+    ) -> Self {
         stall::observe();
         let stop = Arc::new(AtomicBool::new(false));
         let journal = Arc::new(Mutex::new(Journal::default()));
@@ -126,7 +132,7 @@ impl Writers {
             .enumerate()
             .map(|(node, place)| {
                 let (stop, journal, next) = (stop.clone(), journal.clone(), next.clone());
-                tokio::spawn(write_on(place, node, pace, stop, journal, next))
+                tokio::spawn(write_on(place, node, pace, limit, stop, journal, next))
             })
             .collect();
         Self { stop, journal, tasks }
@@ -208,6 +214,7 @@ async fn write_on(
     (machine, server): Place,
     node: usize,
     pace: Pace,
+    limit: Duration,
     stop: Arc<AtomicBool>,
     journal: Arc<Mutex<Journal>>,
     next: Arc<AtomicU64>,
@@ -221,7 +228,9 @@ async fn write_on(
             };
         }
         let attempt = match &session {
-            Some(open) => insert(open, node, next.fetch_add(1, Ordering::Relaxed), &journal).await,
+            Some(open) => {
+                insert(open, node, next.fetch_add(1, Ordering::Relaxed), limit, &journal).await
+            }
             None => Attempt::NoSession,
         };
         let changed = {
@@ -241,13 +250,19 @@ async fn write_on(
 }
 
 /// Sends one row, and notes the outcome in the journal.
-async fn insert(session: &Session, node: usize, id: u64, journal: &Mutex<Journal>) -> Attempt {
+async fn insert(
+    session: &Session,
+    node: usize,
+    id: u64,
+    limit: Duration,
+    journal: &Mutex<Journal>,
+) -> Attempt {
     let insert = format!(
         "INSERT INTO {TABLE} (id, node) VALUES ({id}, {node}) \
          RETURNING pg_walfile_name(pg_current_wal_insert_lsn())"
     );
     let sent = Instant::now();
-    let answer = tokio::time::timeout(ANSWER_LIMIT, session.client.simple_query(&insert)).await;
+    let answer = tokio::time::timeout(limit, session.client.simple_query(&insert)).await;
     let acked = Instant::now();
     let mut journal = journal.lock().unwrap_or_else(|e| e.into_inner());
     match answer {

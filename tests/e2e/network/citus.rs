@@ -1,0 +1,95 @@
+//! Formations of Citus whose nodes have machines of their own, and the files of `hathi init`.
+//!
+//! The tests with `real_citus` in their name run once for each directory of `HATHI_CITUS_BIN`.
+
+use super::network_test::options;
+use super::on_machines;
+use hathi_test_support::Store;
+use hathi_test_support::citus::{Extension, Formation, installations};
+use hathi_test_support::writers::Pace;
+use serde_json::json;
+
+/// Its one member is on the machine of the first node, which no test kills.
+const ETCD: Store = Store::Etcd { members: 1 };
+
+/// The files have a login and TLS. If the announcement is refused, there is no pause, and the writer gets errors.
+#[test]
+fn a_worker_passes_the_access_checks_of_the_coordinator() {
+    on_machines(3, |network| async move {
+        let options = options(&network, ETCD);
+        let mut formation = Formation::prepare(options, Extension::StandIn, &[1, 2]).await;
+        let members_only = |file: &mut serde_json::Value| {
+            file["restapi"]["allowlist_include_members"] = json!(true);
+        };
+        formation.cluster.change_file(0, members_only);
+        formation.start_agents().await;
+        formation.switch_over_unnoticed(1).await;
+
+        // This test has the login, but not the address of a member.
+        let event = json!({"type": "before_demote", "group": 1, "leader": "node3", "timeout": 30, "cooldown": 10});
+        let answer = formation.cluster.send(0, "POST", "/citus", event).await.expect("an answer");
+        assert_eq!(answer.status, 403, "{}", answer.body);
+    });
+}
+
+/// Runs a scenario on groups of these sizes, with each installation of Citus.
+fn on_real_citus(sizes: &[usize], scenario: impl AsyncFn(Formation)) {
+    let installations = installations();
+    assert!(!installations.is_empty(), "HATHI_CITUS_BIN names no PostgreSQL with Citus");
+    let scenario = &scenario;
+    for programs in installations {
+        on_machines(sizes.iter().sum(), |network| async move {
+            let options = options(&network, ETCD);
+            let formation = Formation::start(options, Extension::Real(programs), sizes).await;
+            let versions = formation.execute(0, "SELECT citus_version(), version()").await;
+            println!("{versions:?}");
+            scenario(formation).await;
+        });
+    }
+}
+
+/// Kills the machine of a group's primary under writers, and brings it back when they write again.
+async fn survives_a_death(formation: &mut Formation, group: usize) {
+    let writers = formation.start_writers(formation.groups[0].clone(), Pace::Adaptive).await;
+    let old = formation.leader(group).await;
+    formation.cluster.power_off(old);
+    formation.writes(&writers).await;
+    // The other workers need the new address too, while the old one is still silent.
+    let new = formation.leader(group).await;
+    let ask = format!(
+        "SELECT 1 FROM pg_dist_node WHERE groupid = {group} AND noderole = 'primary' AND nodename = '{}'",
+        formation.cluster.nodes[new].host
+    );
+    let worker = formation.leader(formation.groups.len() - 1).await;
+    let has_the_address = || async {
+        formation.query(worker, &ask).await?.pop().ok_or_else(|| "another address".to_owned())
+    };
+    formation.cluster.wait("the new primary in the copy of a worker", has_the_address).await;
+    formation.cluster.power_on(old);
+    formation.ready().await;
+    formation.verify(writers).await;
+}
+
+#[test]
+fn real_citus_hides_the_switchover_of_a_worker() {
+    on_real_citus(&[1, 2, 1], async |formation| {
+        for _ in 0..2 {
+            formation.switch_over_unnoticed(1).await;
+        }
+    });
+}
+
+#[test]
+fn real_citus_outlives_the_machine_of_a_worker() {
+    on_real_citus(&[1, 3, 1], async |mut formation| survives_a_death(&mut formation, 1).await);
+}
+
+#[test]
+fn real_citus_outlives_the_machine_of_the_coordinator() {
+    on_real_citus(&[3, 1, 1], async |mut formation| {
+        // Away from the machine of etcd.
+        formation.switch_over(0).await;
+        formation.ready().await;
+        survives_a_death(&mut formation, 0).await;
+    });
+}
