@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 const SIZES: [usize; 3] = [1, 3, 1];
 const PAUSE: Duration = Duration::from_millis(20);
 const LOOP_WAIT: Duration = Duration::from_secs(10);
-/// The value of `citus.node_conninfo` that hathi sets, and that Patroni is given.
+/// The value of `citus.node_conninfo` that hathi sets with fast failover, and that Patroni is given.
 const NODE_CONNINFO: &str =
-    "sslmode=require tcp_user_timeout=2000 keepalives_idle=1 keepalives_interval=1";
+    "tcp_user_timeout=1000 keepalives_idle=1 keepalives_interval=1 sslmode=require";
 
 #[derive(Clone, Copy)]
 enum Event {

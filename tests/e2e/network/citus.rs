@@ -12,7 +12,7 @@ use serde_json::json;
 /// Its one member is on the machine of the first node, which no test kills.
 const ETCD: Store = Store::Etcd { members: 1 };
 
-/// The files have a login and TLS. If the announcement is refused, there is no pause, and the writer gets errors.
+/// Proves REST-348 with a login, TLS and an allowlist. A refused announcement would cost the writer errors.
 #[test]
 fn a_worker_passes_the_access_checks_of_the_coordinator() {
     on_machines(3, |network| async move {
@@ -70,6 +70,7 @@ async fn survives_a_death(formation: &mut Formation, group: usize) {
     formation.verify(writers).await;
 }
 
+/// Proves HA-942 and HA-951 on Citus.
 #[test]
 fn real_citus_hides_the_switchover_of_a_worker() {
     on_real_citus(&[1, 2, 1], async |formation| {
@@ -79,6 +80,7 @@ fn real_citus_hides_the_switchover_of_a_worker() {
     });
 }
 
+/// Proves CFG-804 and HA-946 on Citus.
 #[test]
 fn real_citus_outlives_the_machine_of_a_worker() {
     on_real_citus(&[1, 3, 1], async |mut formation| survives_a_death(&mut formation, 1).await);

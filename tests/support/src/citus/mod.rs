@@ -28,8 +28,8 @@ pub fn installations() -> Vec<PathBuf> {
     list.split(':').filter(|dir| !dir.is_empty()).map(PathBuf::from).collect()
 }
 
-/// The body of the trigger that sends a row to each worker. As Citus does, it waits while the row of a group is being
-/// changed, and then uses the address of that row.
+/// The body of the trigger that sends a row to each worker. As Citus does, it waits while a group is paused, and then
+/// uses the address in `pg_dist_node`.
 const SEND_BY_STAND_IN: &str = "PERFORM pg_advisory_xact_lock_shared(k); \
      PERFORM dblink_exec(format('host=%s port=%s dbname=postgres user=%s %s', nodename, nodeport, rolename, authinfo), \
                          format('INSERT INTO hathi_parts VALUES (%s, %s)', k, NEW.id)) \

@@ -1,5 +1,5 @@
 -- A stand-in for the extension citus: the tables and functions that an agent uses, with the rules that it must keep.
--- It distributes nothing, and copies no metadata to the workers.
+-- It distributes nothing, copies no metadata to the workers, and ends no session that is in its way.
 SET LOCAL allow_system_table_mods = on;
 
 CREATE TYPE noderole AS ENUM ('primary', 'secondary');
@@ -33,9 +33,15 @@ RETURNS void LANGUAGE sql AS $$
 $$;
 
 -- The advisory lock of a group is the pause: the writers of the tests share it for each row that they send there.
+CREATE FUNCTION citus_pause_node_within_txn(id int, force bool, cooldown int) RETURNS void LANGUAGE sql AS $$
+    SELECT pg_advisory_xact_lock(groupid) FROM pg_dist_node WHERE nodeid = id AND noderole = 'primary'
+$$;
+
+-- Until its transaction ends, an update keeps all other rows from changing.
 CREATE FUNCTION citus_update_node(id int, host text, port int, force bool, cooldown int)
 RETURNS void LANGUAGE sql AS $$
-    SELECT pg_advisory_xact_lock(groupid) FROM pg_dist_node WHERE nodeid = id AND noderole = 'primary';
+    SELECT citus_pause_node_within_txn(id, force, cooldown);
+    LOCK TABLE pg_dist_node IN EXCLUSIVE MODE;
     UPDATE pg_dist_node SET nodename = host, nodeport = port WHERE nodeid = id;
 $$;
 

@@ -1,0 +1,190 @@
+//! Formations of Citus on the stand-in for the extension. It shows what the agents do, but not what Citus makes of it;
+//! the tests of the real extension are in `network/citus.rs`.
+
+use super::options;
+use super::problems::{reports, shows};
+use hathi_test_support::citus::{Extension, Formation};
+use hathi_test_support::{Agent, ClusterOptions, Store, yaml};
+use serde_json::json;
+
+const ETCD: Store = Store::Etcd { members: 1 };
+/// The groups whose writes the coordinator holds.
+const PAUSED_GROUPS: &str =
+    "SELECT coalesce(string_agg(objid::text, ' '), '') FROM pg_locks WHERE locktype = 'advisory'";
+
+async fn start(options: ClusterOptions, sizes: &[usize]) -> Formation {
+    Formation::start(options, Extension::StandIn, sizes).await
+}
+
+/// Proves DCS-062, CFG-802, PG-111, PG-200, HA-941, HA-942, HA-951 and REST-831 with whole groups.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_formation_begins_and_a_worker_switches_over() {
+    let formation = start(options(ETCD), &[2, 2]).await;
+    let cluster = &formation.cluster;
+    let etcd = cluster.etcd.as_ref().expect("the store");
+    for (key, expected) in
+        [("0/leader", Some("node1")), ("1/leader", Some("node3")), ("leader", None)]
+    {
+        let value = etcd.value(&format!("/service/{}/{key}", yaml::SCOPE));
+        assert_eq!(value.as_deref(), expected, "{key}");
+    }
+    let settings = "SHOW shared_preload_libraries; SHOW wal_level; SHOW max_prepared_transactions";
+    for i in 0..cluster.nodes.len() {
+        assert_eq!(formation.execute(i, settings).await, ["citus", "logical", "120"]);
+    }
+    let (code, list) = cluster.run_ctl(3, "list").await;
+    assert!(code == 0 && cluster.nodes.iter().all(|node| list.contains(&node.name)), "{list}");
+
+    formation.switch_over_unnoticed(1).await;
+}
+
+/// Proves HA-940 and HA-941: the new primary takes over its own row, and the announcements of the workers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_coordinator_fails_over() {
+    let options = ClusterOptions { dcs: json!({"primary_start_timeout": 0}), ..options(ETCD) };
+    let formation = start(options, &[2, 2]).await;
+    formation.cluster.kill_postmaster(0);
+    shows(&formation.cluster, 1, "SELECT pg_is_in_recovery()", "f").await;
+    formation.ready().await;
+    formation.switch_over_unnoticed(1).await;
+}
+
+/// Proves HA-953 and HA-954, and PG-111 for a database that has to be created.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_paused_or_stopped_group_holds_up_no_other() {
+    // No wait of this test lasts until the end of a pause or of a lease.
+    let (dcs, local) = (yaml::timing(300), json!({"citus": {"database": "Sharded app"}}));
+    let mut formation = start(ClusterOptions { dcs, local, ..options(ETCD) }, &[1, 1, 2]).await;
+    for (kind, paused) in [("before_demote", "1"), ("cancel_demote", "")] {
+        let event =
+            json!({"type": kind, "group": 1, "leader": "node2", "timeout": 300, "cooldown": 1});
+        let answer = formation.cluster.send(0, "POST", "/mpp", event).await.expect("an answer");
+        assert_eq!(answer.status, 200, "{}", answer.body);
+        shows(&formation.cluster, 0, PAUSED_GROUPS, paused).await;
+        formation.switch_over(2).await;
+        formation.ready().await;
+        shows(&formation.cluster, 0, PAUSED_GROUPS, paused).await;
+    }
+
+    formation.cluster.stop_agent(1).await;
+    let new = formation.switch_over(2).await;
+    let ports = [0, 1, new].map(|i| formation.cluster.nodes[i].pg_port.to_string());
+    let ask = "SELECT nodeport FROM pg_dist_node WHERE noderole = 'primary' ORDER BY groupid";
+    let has_the_primaries = || async {
+        let rows = formation.query(0, ask).await?;
+        if rows == ports { Ok(()) } else { Err(format!("{rows:?}")) }
+    };
+    formation.cluster.wait("the new row, and that of the stopped group", has_the_primaries).await;
+    shows(&formation.cluster, 0, PAUSED_GROUPS, "").await;
+}
+
+/// Proves HA-960, HA-961, HA-962 and HA-963 with whole groups.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_problem_is_reported_and_ends() {
+    let mut formation = start(options(ETCD), &[2, 1]).await;
+    formation.execute(2, "BEGIN; CREATE TABLE half (); PREPARE TRANSACTION 'forgotten'").await;
+    let spoil = "UPDATE pg_dist_node SET nodeport = 1, metadatasynced = false WHERE groupid = 1; \
+                 ALTER TABLE pg_dist_node ADD CONSTRAINT wrong_port CHECK (groupid = 0 OR nodeport = 1)";
+    formation.execute(0, spoil).await;
+    formation.cluster.stop_agent(1).await;
+    for (i, kind, words) in [
+        (0, "citus_nodes", "wrong_port"),
+        (0, "citus_metadata", "the metadata of group 1"),
+        (0, "citus_synchronous", "without a synchronous standby"),
+        // This one takes two minutes, of which the others have used a part.
+        (2, "citus_prepared", "forgotten"),
+    ] {
+        reports(&formation.cluster, i, kind, words).await;
+    }
+    let (code, said) = formation.cluster.run_ctl(0, "health").await;
+    assert!(code != 0 && said.contains("forgotten"), "{said}");
+
+    formation.execute(2, "ROLLBACK PREPARED 'forgotten'").await;
+    let repair = "ALTER TABLE pg_dist_node DROP CONSTRAINT wrong_port; \
+                  UPDATE pg_dist_node SET metadatasynced = true WHERE groupid = 1";
+    formation.execute(0, repair).await;
+    formation.cluster.start_agent(1);
+    formation.ready().await;
+    for i in [0, 2] {
+        let has_none = || async {
+            let status = formation.cluster.get(i, "/patroni").await?.json();
+            status.get("problems").map_or(Ok(()), |problems| Err(problems.to_string()))
+        };
+        formation.cluster.wait("no problems", has_none).await;
+    }
+}
+
+/// The table and the pause of the writes do not depend on the pause of the agents.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_switches_over_in_maintenance_mode() {
+    let formation = start(options(ETCD), &[1, 2]).await;
+    for leader in [0, 1] {
+        let answer = formation.cluster.send(leader, "PATCH", "/config", json!({"pause": true}));
+        assert_eq!(answer.await.expect("an answer").status, 200);
+    }
+    for i in 0..3 {
+        formation.cluster.decides_in_pause(i, true).await;
+    }
+    formation.switch_over_unnoticed(1).await;
+}
+
+async fn start_with_patroni() -> Formation {
+    start(ClusterOptions { agent: Agent::Patroni, ..options(ETCD) }, &[2, 2]).await
+}
+
+/// Replaces the agent of the standby and switches over to it, twice.
+async fn move_from_patroni(formation: &mut Formation, group: usize) {
+    for standby in formation.groups[group].clone().rev() {
+        formation.cluster.stop_agent(standby).await;
+        formation.cluster.nodes[standby].agent = Agent::Hathi;
+        formation.cluster.start_agent(standby);
+        formation.ready().await;
+        if group == 0 {
+            formation.switch_over(0).await;
+            formation.ready().await;
+        } else {
+            formation.switch_over_unnoticed(group).await;
+        }
+        assert_eq!(formation.leader(group).await, standby);
+    }
+}
+
+/// Proves REST-833: Patroni's coordinator holds and releases the writes for hathi's workers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_formation_moves_from_patroni_with_the_worker_first() {
+    let mut formation = start_with_patroni().await;
+    move_from_patroni(&mut formation, 1).await;
+    move_from_patroni(&mut formation, 0).await;
+    formation.switch_over_unnoticed(1).await;
+}
+
+/// Proves REST-255: hathi's coordinator holds and releases the writes for Patroni's workers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_formation_moves_from_patroni_with_the_coordinator_first() {
+    let mut formation = start_with_patroni().await;
+    move_from_patroni(&mut formation, 0).await;
+    // To and fro, because the move begins with the first node as the leader.
+    for _ in 0..2 {
+        formation.switch_over_unnoticed(1).await;
+    }
+    move_from_patroni(&mut formation, 1).await;
+}
+
+/// Proves DCS-021 with agents: the coordinator finds the worker, and the worker the coordinator.
+macro_rules! on_other_stores {
+    ($($name:ident: $store:expr),* $(,)?) => {
+        $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn $name() {
+            start(options($store), &[1, 2]).await.switch_over_unnoticed(1).await;
+        })*
+    };
+}
+
+on_other_stores! {
+    on_etcd_v2: Store::EtcdV2 { members: 1 },
+    on_consul: Store::Consul { members: 1 },
+    on_zookeeper: Store::ZooKeeper { members: 1 },
+    on_redis: Store::Redis,
+    on_kubernetes_with_endpoints: Store::Kubernetes { endpoints: true },
+    on_kubernetes_with_config_maps: Store::Kubernetes { endpoints: false },
+}
