@@ -211,7 +211,6 @@ mod tests {
         };
         let arguments = EditConfigArguments {
             cluster_name: None,
-            group: None,
             quiet: false,
             set: vec!["ttl=20".into()],
             pg: vec!["work_mem=4MB".into()],

@@ -88,7 +88,7 @@ impl Operation {
             }
             Self::Pause | Self::Resume => {
                 let cluster_name = Some(cluster.name.clone());
-                let arguments = PauseArguments { cluster_name, group: None, wait: false };
+                let arguments = PauseArguments { cluster_name, wait: false };
                 pause::run(context, &arguments, *self == Self::Pause).await.map(drop)
             }
         };
