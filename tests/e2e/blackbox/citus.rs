@@ -16,7 +16,8 @@ async fn start(options: ClusterOptions, sizes: &[usize]) -> Formation {
     Formation::start(options, Extension::StandIn, sizes).await
 }
 
-/// Proves DCS-062, CFG-802, PG-111, PG-200, HA-941, HA-942, HA-951 and REST-831 with whole groups.
+/// Proves DCS-062, CFG-802, PG-111, PG-200, HA-941, HA-942, HA-951 and REST-831 with whole groups, and HA-947 (the
+/// server's limits), without which the stand-in refuses a row.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_formation_begins_and_a_worker_switches_over() {
     let formation = start(options(ETCD), &[2, 2]).await;
