@@ -12,9 +12,7 @@ use tokio::sync::watch;
 /// The state of this member, and its timing in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalState {
-    /// PostgreSQL runs.
-    pub is_running: bool,
-    /// PostgreSQL runs and is out of recovery, and this member has the leader lock or the cluster is paused.
+    /// PostgreSQL runs and is out of recovery, and this member has the leader lock.
     pub is_primary: bool,
     pub loop_wait_ms: u64,
     pub ttl_ms: u64,

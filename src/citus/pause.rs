@@ -114,7 +114,6 @@ pub(crate) mod tests {
     use hathi_dcs::{Version, ViewBuilder};
 
     const STATE: LocalState = LocalState {
-        is_running: true,
         is_primary: true,
         loop_wait_ms: 10_000,
         ttl_ms: 30_000,

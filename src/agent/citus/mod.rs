@@ -73,11 +73,10 @@ pub fn start(
 
 fn local_state(snapshot: &Snapshot, now: Millis) -> LocalState {
     let timing = snapshot.settings.timing;
-    // Before its first view the agent has not checked that this server belongs to the cluster.
-    let is_paused = snapshot.last_view.is_some() && snapshot.shows_pause(now);
     LocalState {
-        is_running: snapshot.postgres.alive && snapshot.postgres.state == State::Running,
-        is_primary: is_writable(&snapshot.postgres) && (snapshot.holds_lease(now) || is_paused),
+        // Also in pause, where a second primary may run. Citus's daemon there would roll back the prepared transactions
+        // of the leader, and copy its own table to the workers. (HA-940)
+        is_primary: is_writable(&snapshot.postgres) && snapshot.holds_lease(now),
         loop_wait_ms: timing.loop_wait_ms(),
         ttl_ms: timing.ttl_ms(),
         retry_timeout_ms: timing.retry_timeout_ms(),
@@ -89,4 +88,23 @@ fn is_writable(postgres: &Observation) -> bool {
     let has_left_recovery =
         postgres.role == Role::Primary || matches!(postgres.server, ServerStatus::Primary { .. });
     postgres.is_primary && postgres.state == State::Running && has_left_recovery
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves HA-940 (only the leader counts as the primary).
+    #[test]
+    fn a_second_primary_in_pause_leaves_citus_alone() {
+        let mut snapshot = Snapshot::new("a".into(), "demo", Observation::default());
+        let postgres = &mut snapshot.postgres;
+        (postgres.state, postgres.role) = (State::Running, Role::Primary);
+        postgres.is_primary = true;
+        snapshot.last_view = Some(Arc::default());
+        Arc::make_mut(&mut snapshot.settings).pause = true;
+        assert!(!local_state(&snapshot, Millis(1)).is_primary);
+        snapshot.leader_until = Some(Millis(2));
+        assert!(local_state(&snapshot, Millis(1)).is_primary);
+    }
 }
