@@ -13,6 +13,9 @@ use tokio::sync::mpsc;
 
 /// The time between two reads of the DCS during a pause, whose last event may be lost.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Milliseconds that a read has even at the end of a pause. After a read that is too late, the client of the DCS gives up
+/// its connection, which the lease uses too.
+const SHORTEST_READ_MS: u64 = 1_000;
 /// The longest cooldown in milliseconds while another group is paused. All groups have the shard of a reference table,
 /// so that pause may be in the way, and so may the writers that wait for it. (HA-954)
 const CONTENDED_COOLDOWN_MS: u64 = 2_000;
@@ -86,7 +89,8 @@ impl Router {
 
     async fn read_group(&self) -> Option<ClusterView> {
         let by = self.context.deadline();
-        let by = self.pause.as_ref().map_or(by, |pause| by.earlier(Deadline(pause.until)));
+        let end = self.pause.as_ref().map(|it| it.until.max(boottime().plus(SHORTEST_READ_MS)));
+        let by = end.map_or(by, |end| by.earlier(Deadline(end)));
         match self.context.dcs.load_groups(Some(self.group), by).await {
             Ok(mut views) => Some(views.remove(&self.group).unwrap_or_default()),
             Err(error) => {
