@@ -64,7 +64,14 @@ impl Router {
         match pause::decide(&mut self.pause, &facts) {
             Step::Wait => return,
             Step::Hold { until, cooldown_ms, successor } => {
-                match self.hold(cooldown_ms, successor, Deadline(until)).await {
+                let (successor, by) = (successor.as_ref(), Deadline(until));
+                let mut held = self.hold(cooldown_ms, successor, by).await;
+                // Citus locks one shard after the other, so a transaction that writes to two of them can make the pause
+                // the victim of a deadlock. The stop would end that transaction anyway. (HA-951)
+                if held.as_ref().is_err_and(|why| sql::is_deadlock(why)) {
+                    held = self.hold(SHORT_COOLDOWN_MS, successor, by).await;
+                }
+                match held {
                     Ok(true) => return,
                     Ok(false) => {}
                     Err(why) => {
@@ -119,7 +126,7 @@ impl Router {
     async fn hold(
         &mut self,
         cooldown_ms: u64,
-        successor: Option<Address>,
+        successor: Option<&Address>,
         by: Deadline,
     ) -> Result<bool, String> {
         let cooldown_ms = {
@@ -130,7 +137,7 @@ impl Router {
         let session = self.take_transaction(by).await?;
         let rows = sql::read_rows(&session, by).await?;
         let primary = plan::primary_row(&rows, self.group);
-        let primary = primary.filter(|row| Some(&row.address) != successor.as_ref());
+        let primary = primary.filter(|row| Some(&row.address) != successor);
         if let Some(primary) = primary {
             sql::run(&session, &sql::pause(primary, cooldown_ms), by).await?;
             tracing::info!("Citus: the writes to group {} are held", self.group);

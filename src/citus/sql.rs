@@ -31,6 +31,11 @@ pub(crate) async fn run(session: &Session, sql: &str, by: Deadline) -> Result<()
     session.run(sql, by).await.map_err(|error| error.to_string())
 }
 
+/// True if this error of [`run`] says that the server has ended the statement to resolve a deadlock.
+pub(crate) fn is_deadlock(error: &str) -> bool {
+    error.ends_with("(40P01)")
+}
+
 /// Gives the server the time until `by` as its limit for a statement, and for an idle transaction.
 pub(crate) async fn limit(session: &Session, by: Deadline) -> Result<(), String> {
     // Zero would be no limit.
@@ -109,5 +114,20 @@ pub(crate) fn call(call: &Call, cooldown_ms: u64) -> String {
              SELECT pg_catalog.citus_remove_node(nodename, nodeport) FROM pg_catalog.pg_dist_node \
              WHERE nodeid = {id}; COMMIT"
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hathi_pgclient::session::SqlError;
+
+    /// Proves HA-951 (which failure is a deadlock).
+    #[test]
+    fn a_deadlock_is_known_by_its_code() {
+        for (code, expected) in [("40P01", true), ("57P01", false)] {
+            let error = SqlError::Server { code: code.into(), message: "in any language".into() };
+            assert_eq!(is_deadlock(&error.to_string()), expected, "{code}");
+        }
     }
 }
