@@ -31,8 +31,9 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
 
 async fn respond(context: &ApiContext, request: &ReadRequest, caller: &Caller) -> Response {
     // All groups of a Citus cluster have one scope, and may have the same names. (REST-834)
-    let group = context.responses.at(boottime()).snapshot.citus_group;
-    if request.query.get("group").is_some_and(|meant| meant.parse::<CitusGroup>().ok() != group) {
+    if let Some(meant) = request.query.get("group")
+        && meant.parse::<CitusGroup>().ok() != context.responses.at(boottime()).snapshot.citus_group
+    {
         return response::text(StatusCode::NOT_FOUND, "Not the group that is meant");
     }
     let has_missed = request.query.get("missed").is_some();
