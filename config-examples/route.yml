@@ -26,6 +26,9 @@ haproxy: {}                           # what runs on this machine: haproxy, pgbo
 # members must then be this machine's agent. `hathi init --floating-address` writes such a file; see docs/floating-address.md.
 #floating_address: 10.0.0.9
 
+# With Citus, the group that the balancer leads to. Members of other groups are refused.
+#citus: {group: 0}
+
 #replicas:
 #  maximum_lag: 64MB                  # a replica that lags by more than this gets no new clients
 #  return_after: 10                   # it gets clients again after this many seconds with less than half of that lag

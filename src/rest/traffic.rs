@@ -3,7 +3,7 @@
 //!
 //! Only hathi sends these documents, and they decide where clients go, so they are read strictly.
 
-use hathi_dcs::MemberName;
+use hathi_dcs::{CitusGroup, MemberName};
 use hathi_model::handover::{AnnouncedHandover, HandoverTimes};
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -14,6 +14,10 @@ pub struct TrafficDocument {
     #[cfg_attr(test, schemars(with = "String"))]
     pub name: MemberName,
     pub scope: String,
+    /// The Citus group of this member; absent without Citus.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(with = "Option<u32>"))]
+    pub citus_group: Option<CitusGroup>,
     /// Where its PostgreSQL listens; null if the member does not know it.
     pub host: Option<String>,
     pub port: Option<u16>,

@@ -5,7 +5,7 @@ use super::api_url::ApiUrl;
 use super::event_stream::{EventReader, StreamMessage};
 use super::report;
 use bytes::Bytes;
-use hathi_dcs::{Deadline, Millis, boottime};
+use hathi_dcs::{CitusGroup, Deadline, Millis, boottime};
 use hathi_rest::client::{HttpAnswer, HttpClient, HttpError, HttpStream};
 use hathi_rest::traffic::TrafficDocument;
 use http::header::{CONTENT_TYPE, WARNING};
@@ -44,6 +44,8 @@ pub struct MemberFollower {
     pub client: HttpClient,
     /// The cluster that it must belong to.
     pub scope: String,
+    /// The Citus group that it must belong to if it names one; `None`: any.
+    pub group: Option<CitusGroup>,
     /// The name under which this router registers as one that pauses its clients. (REST-502)
     pub pauses_as: Option<String>,
     pub updates: mpsc::Sender<MemberUpdate>,
@@ -229,11 +231,17 @@ impl MemberFollower {
 
     /// Refuses the reports of another cluster: its member may have got the address of one of ours. (CTL-500)
     fn check_scope(&self, report: &TrafficDocument) -> Result<(), EndReason> {
-        if report.scope == self.scope {
-            return Ok(());
+        let TrafficDocument { name, scope, citus_group, .. } = report;
+        if *scope != self.scope {
+            let why = format!("{name} belongs to cluster {scope}, not to {}", self.scope);
+            return Err(EndReason::Lost(why));
         }
-        let TrafficDocument { name, scope, .. } = report;
-        Err(EndReason::Lost(format!("{name} belongs to cluster {scope}, not to {}", self.scope)))
+        match citus_group.zip(self.group) {
+            Some((its, ours)) if its != ours => Err(EndReason::Lost(format!(
+                "{name} belongs to Citus group {its}, but citus.group in the router's file is {ours}"
+            ))),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Waits while there is more news than the router can read: the member's own buffers hold the rest.

@@ -137,7 +137,7 @@ impl Members {
             }
         };
         let old = std::mem::replace(&mut self.clients, clients).settings;
-        if old.scope != new.scope {
+        if old.scope != new.scope || old.group != new.group {
             self.selector = ServerSelector::new(new.replicas);
             self.names.clear();
         }
@@ -175,6 +175,7 @@ impl Members {
                 url: url.clone(),
                 client,
                 scope: settings.scope.clone(),
+                group: Some(settings.group),
                 pauses_as: settings.pgbouncer.is_some().then(router_name),
                 updates: self.sender.clone(),
             };

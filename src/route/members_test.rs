@@ -265,6 +265,19 @@ async fn members_come_and_go() {
     router.sees_primary("a").await;
 }
 
+/// Proves CTL-500: all groups of a Citus formation have one scope.
+#[tokio::test]
+async fn a_member_of_another_citus_group_is_refused() {
+    let (a, b) = (ScriptedMember::new().await, ScriptedMember::new().await);
+    for (member, name, group) in [(&a, "a", 0), (&b, "b", 1)] {
+        let fields = format!(r#""citus_group":{group},"scope""#);
+        member.says(&event(name, true, 3, &[]).replace(r#""scope""#, &fields));
+    }
+    let mut router = Router::client_for(&[&a, &b]);
+    b.is_asked(2, "GET /events").await;
+    router.sees_primary("a").await;
+}
+
 /// Proves CTL-503, CTL-504: a member without events for balancers, and one with an event that is too large, are asked
 /// what they are.
 #[tokio::test]

@@ -39,6 +39,7 @@ pub fn from_responses(
     Ok(TrafficDocument {
         name: MemberName(name),
         scope: identity.scope.ok_or("/patroni has no scope")?,
+        citus_group: None,
         host: record.and_then(|record| record.host.clone()),
         port: record.and_then(|record| record.port),
         writes,

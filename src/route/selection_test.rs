@@ -11,6 +11,7 @@ fn says(name: &str, writes: bool, timeline: u32) -> TrafficDocument {
     TrafficDocument {
         name: MemberName::from(name),
         scope: "main".to_owned(),
+        citus_group: None,
         host: Some(format!("host-{name}")),
         port: Some(5432),
         writes,

@@ -6,6 +6,7 @@ use hathi_config::{
     self as config, Address, BaseUnit, ConfigError, ConfigIssue, Ctl, Environment, LogSection,
     Reader, Secret,
 };
+use hathi_dcs::CitusGroup;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,7 +15,7 @@ use std::time::Duration;
 
 /// The keys of the file, besides the sections that it has in common with that of a node.
 const OWN_KEYS: &str = "
-scope members floating_address replicas.maximum_lag replicas.return_after
+scope citus.group members floating_address replicas.maximum_lag replicas.return_after
 haproxy.socket haproxy.writes haproxy.reads
 pgbouncer.admin.host pgbouncer.admin.port pgbouncer.admin.user pgbouncer.admin.password
 pgbouncer.databases_file pgbouncer.databases.** pgbouncer.pause_timeout
@@ -29,6 +30,8 @@ const DEBIAN_SOCKET: &str = "/run/haproxy/admin.sock";
 pub struct RouterSettings {
     /// The name of the cluster. Members of other clusters are refused: an address may be given to another machine.
     pub scope: String,
+    /// The Citus group that the balancers lead to. It means nothing for a cluster without Citus.
+    pub group: CitusGroup,
     /// The REST APIs of members; one that answers is enough. Never empty.
     pub members: Vec<ApiUrl>,
     /// Credentials and certificates for requests to members.
@@ -168,6 +171,7 @@ fn read(root: &Reader<'_>) -> Option<RouterSettings> {
         pgbouncer: pgbouncer.is_present().then(|| self::pgbouncer(&pgbouncer)),
         floating_address: floating_address(&root.get("floating_address")),
         log: config::read_log(&root.get("log")),
+        group: CitusGroup(root.get("citus").get("group").integer_u32(CitusGroup::COORDINATOR.0)),
         scope: scope?,
     })
 }

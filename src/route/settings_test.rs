@@ -30,6 +30,7 @@ fn a_short_file_is_enough() {
 fn every_key_is_read() {
     let yaml = "
 scope: main
+citus: {group: 2}
 members: ['https://node1:8008', '[::1]:8010', 'https://node1:8008/patroni']
 ctl: {authentication: {username: u, password: p}, cacert: /ca.pem}
 replicas: {maximum_lag: 1MB, return_after: 2.5}
@@ -45,7 +46,7 @@ log: {level: debug}
 ";
     let (settings, warnings) = loaded(yaml).unwrap();
     assert_eq!(warnings, []);
-    assert_eq!(settings.members.len(), 2);
+    assert_eq!((settings.members.len(), settings.group), (2, CitusGroup(2)));
     assert!(settings.members[0].is_https());
     assert_eq!(settings.ctl.authentication.unwrap().username, "u");
     assert_eq!(settings.replicas, LagLimit { maximum: 1024 * 1024, return_after_ms: 2500 });

@@ -112,6 +112,7 @@ fn document_without_lag(
     TrafficDocument {
         name: snapshot.settings.me.clone(),
         scope: snapshot.settings.scope.clone(),
+        citus_group: snapshot.citus_group,
         host,
         port,
         writes,

@@ -198,7 +198,9 @@ fn follow(
     let FloatingSettings { agent: url, scope, ctl, .. } = settings.clone();
     match new_client(&ctl, url.is_https()) {
         Ok(client) => {
-            Box::pin(MemberFollower { url, client, scope, pauses_as: None, updates }.follow())
+            // The address follows the agent on this machine, whatever its group is.
+            let (group, pauses_as) = (None, None);
+            Box::pin(MemberFollower { url, client, scope, group, pauses_as, updates }.follow())
         }
         Err(why) => {
             tracing::error!("{url} is not followed: {why}");
