@@ -8,7 +8,9 @@
 use crate::known_members::KnownMembers;
 use crate::metrics::agent_metrics::AgentMetrics;
 use crate::pausing_routers::PausingRouters;
-use hathi_dcs::{CitusGroup, ClusterView, Failsafe, Lsn, MemberName, Millis, Role, Timing, boottime};
+use hathi_dcs::{
+    CitusGroup, ClusterView, Failsafe, Lsn, MemberName, Millis, Role, Timing, boottime,
+};
 use hathi_ha::{CompletedHandover, DecisionLog, Heartbeats, PromiseGuard, find_completed};
 use hathi_model::backup::BackupStatus;
 use hathi_model::cluster_settings::ClusterSettings;
