@@ -170,7 +170,9 @@ const CONFIGURATION: &[Step] = &[
 /// Proves CTL-050, CTL-051, CTL-052, CTL-056, CTL-140, CTL-150, CTL-151, CTL-170, CTL-171, CTL-187, CTL-189.
 const RESTARTS_AND_SCHEDULES: &[Step] = &[
     Step::Call("reload hathi-test --force"),
-    Step::Call("edit-config -q --force -p max_connections=70"),
+    // The leader restarts first. With a parameter that a standby must match, such as max_connections, Patroni's member
+    // might shut its server down before its turn.
+    Step::Call("edit-config -q --force -p max_files_per_process=900"),
     Step::Until("pending_restart_reason", 3),
     Step::Call("list"),
     Step::Call("topology"),
