@@ -19,8 +19,19 @@ const SHORTEST_READ_MS: u64 = 1_000;
 /// The longest cooldown in milliseconds while another group is paused. All groups have the shard of a reference table,
 /// so that pause may be in the way, and so may the writers that wait for it. (HA-954)
 const CONTENDED_COOLDOWN_MS: u64 = 2_000;
+/// Milliseconds that the sessions in the way have to end, after their cooldown. One that talks to a dead machine first
+/// tries to cancel its statement there, which takes a `tcp_user_timeout`, or minutes with libpq 17. (HA-948)
+const TERMINATION_TIMEOUT_MS: u64 = 1_500;
 /// Milliseconds that the move of a row may take after its cooldown.
 const MOVE_TIMEOUT_MS: u64 = 15_000;
+
+/// Whether the move of a row waits for the sessions that write to the shards of its group.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ShardLocks {
+    Take,
+    /// This is safe, because the former primary cannot commit once its successor accepts writes.
+    Skip,
+}
 
 pub(crate) struct Router {
     context: Arc<Context>,
@@ -80,10 +91,15 @@ impl Router {
                 }
             }
             Step::Route(address) => {
-                // The update for another group may have ended the session, or a row was added meanwhile.
-                if self.route(&address).await.is_err()
-                    && let Err(why) = self.route(&address).await
-                {
+                let mut routed = self.route(&address, ShardLocks::Take).await;
+                // A session in the way does not end, the update for another group has ended this one, or a row was added.
+                if let Err(why) = &routed {
+                    tracing::warn!(
+                        "Citus: group {group} is moved without the locks of its shards: {why}"
+                    );
+                    routed = self.route(&address, ShardLocks::Skip).await;
+                }
+                if let Err(why) = routed {
                     self.context.report(format!("cannot move group {group} to {address}: {why}"));
                 }
             }
@@ -108,7 +124,11 @@ impl Router {
     }
 
     /// Takes the transaction of the pause, or begins one.
-    async fn take_transaction(&mut self, by: Deadline) -> Result<Session, String> {
+    async fn take_transaction(
+        &mut self,
+        cooldown_ms: u64,
+        by: Deadline,
+    ) -> Result<Session, String> {
         let session = match self.session.take() {
             Some(session) => session,
             None => {
@@ -119,6 +139,8 @@ impl Router {
             }
         };
         sql::limit(&session, by).await?;
+        let lock_timeout = format!("SET lock_timeout = {}", cooldown_ms + TERMINATION_TIMEOUT_MS);
+        sql::run(&session, &lock_timeout, by).await?;
         Ok(session)
     }
 
@@ -134,7 +156,7 @@ impl Router {
             paused.insert(self.group);
             if paused.len() > 1 { cooldown_ms.min(CONTENDED_COOLDOWN_MS) } else { cooldown_ms }
         };
-        let session = self.take_transaction(by).await?;
+        let session = self.take_transaction(cooldown_ms, by).await?;
         let rows = sql::read_rows(&session, by).await?;
         let primary = plan::primary_row(&rows, self.group);
         let primary = primary.filter(|row| Some(&row.address) != successor);
@@ -147,7 +169,7 @@ impl Router {
     }
 
     /// Gives the primary's row this address, and commits the transaction of the pause. (HA-942, HA-946)
-    async fn route(&mut self, address: &Address) -> Result<(), String> {
+    async fn route(&mut self, address: &Address, locks: ShardLocks) -> Result<(), String> {
         // The sessions in the way of the coordinator's own row are those of a healthy server.
         let cooldown_ms = if self.group.is_coordinator() {
             self.context.state().retry_timeout_ms
@@ -155,10 +177,18 @@ impl Router {
             SHORT_COOLDOWN_MS
         };
         let by = Deadline::in_ms(cooldown_ms + MOVE_TIMEOUT_MS);
-        let session = self.take_transaction(by).await?;
-        let calls = plan::move_primary(&sql::read_rows(&session, by).await?, self.group, address);
-        for call in &calls {
-            sql::run(&session, &sql::call(call, cooldown_ms), by).await?;
+        let session = self.take_transaction(cooldown_ms, by).await?;
+        let rows = sql::read_rows(&session, by).await?;
+        let calls = plan::move_primary(&rows, self.group, address);
+        let mut statements: Vec<String> =
+            calls.iter().map(|it| sql::call(it, cooldown_ms)).collect();
+        if let Some(primary) = plan::primary_row(&rows, self.group)
+            && locks == ShardLocks::Skip
+        {
+            statements = vec![sql::without_shard_locks(primary, &statements)];
+        }
+        for statement in &statements {
+            sql::run(&session, statement, by).await?;
         }
         // It is sent alone, so that a call which was given up cannot commit later.
         sql::run(&session, "COMMIT", by).await?;

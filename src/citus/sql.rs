@@ -95,6 +95,19 @@ pub(crate) fn pause(primary: &Row, cooldown_ms: u64) -> String {
     format!("SELECT pg_catalog.citus_pause_node_within_txn({}, true, {cooldown_ms})", primary.id)
 }
 
+/// Returns these statements in a form that updates the row of this primary without a lock on its shards. Citus takes none
+/// for a secondary, and no other transaction sees that role. (HA-948)
+pub(crate) fn without_shard_locks(primary: &Row, statements: &[String]) -> String {
+    let set_role = |role: &str| {
+        format!(
+            "UPDATE pg_catalog.pg_dist_node SET noderole = '{role}' WHERE nodeid = {}",
+            primary.id
+        )
+    };
+    let lock = "LOCK TABLE pg_catalog.pg_dist_node IN EXCLUSIVE MODE".to_owned();
+    [&[lock, set_role("secondary")], statements, &[set_role("primary")]].concat().join("; ")
+}
+
 /// Returns the statement of a call. The update of a primary ends the sessions in its way after `cooldown_ms`.
 pub(crate) fn call(call: &Call, cooldown_ms: u64) -> String {
     let arguments = |address: &Address| format!("{}, {}", literal(&address.host), address.port);

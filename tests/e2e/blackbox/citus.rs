@@ -79,6 +79,19 @@ async fn a_paused_or_stopped_group_holds_up_no_other() {
     shows(&formation.cluster, 0, PAUSED_GROUPS, "").await;
 }
 
+/// Proves HA-948. A prepared transaction stands for a session that cannot be ended.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lock_that_stays_keeps_no_row_from_moving() {
+    let options = ClusterOptions { dcs: json!({"primary_start_timeout": 0}), ..options(ETCD) };
+    let formation = start(options, &[1, 2]).await;
+    let hold = "BEGIN; SELECT pg_advisory_xact_lock_shared(1); PREPARE TRANSACTION 'stuck'";
+    formation.execute(0, hold).await;
+    formation.cluster.kill_postmaster(1);
+    shows(&formation.cluster, 2, "SELECT pg_is_in_recovery()", "f").await;
+    formation.ready().await;
+    assert_eq!(formation.execute(0, PAUSED_GROUPS).await, ["1"]);
+}
+
 /// Proves HA-960, HA-961, HA-962 and HA-963 with whole groups.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_problem_is_reported_and_ends() {

@@ -225,12 +225,13 @@ impl Formation {
         assert_eq!(keys.len() + 1, self.groups.len(), "not one key for each worker: {keys:?}");
         let function = format!(
             "CREATE OR REPLACE FUNCTION hathi_send() RETURNS trigger LANGUAGE plpgsql AS $$ DECLARE k int; \
-             BEGIN FOREACH k IN ARRAY ARRAY[{}] LOOP {send}; END LOOP; RETURN NULL; END $$",
+             BEGIN FOREACH k IN ARRAY ARRAY[{}] LOOP {send}; END LOOP; RETURN NEW; END $$",
             keys.join(", ")
         );
+        // Citus commits each statement of an AFTER trigger at once, unless the client has begun a transaction.
         let table = format!(
             "CREATE TABLE {TABLE} (id bigint PRIMARY KEY, node int); \
-             CREATE TRIGGER send AFTER INSERT ON {TABLE} FOR EACH ROW EXECUTE FUNCTION hathi_send()"
+             CREATE TRIGGER send BEFORE INSERT ON {TABLE} FOR EACH ROW EXECUTE FUNCTION hathi_send()"
         );
         self.execute(coordinator, &function).await;
         self.execute(coordinator, &table).await;
@@ -285,6 +286,18 @@ impl Formation {
         let written = writers.stop().await;
         self.cluster.wait("all rows, and whole", || self.looks_consistent(&written)).await;
         written
+    }
+
+    /// Restarts the primary of a worker while a client writes at the coordinator, which must get no error.
+    pub async fn restart_unnoticed(&self, group: usize) {
+        let (coordinator, primary) = (self.leader(0).await, self.leader(group).await);
+        let writers = self.start_writers(coordinator..coordinator + 1, Pace::Adaptive).await;
+        let answer =
+            self.cluster.send(primary, "POST", "/restart", json!({})).await.expect("an answer");
+        assert_eq!(answer.status, 200, "{}\n{}", answer.body, self.cluster.report());
+        self.ready().await;
+        let written = self.verify(writers).await;
+        assert_eq!((written.refused, written.in_doubt), (0, 0), "{}", self.cluster.report());
     }
 
     /// Switches a worker over while a client writes at the coordinator, which must get no error.
