@@ -108,9 +108,7 @@ impl Observer {
             }
             Some(_) => match self.monitor.query_status(by).await {
                 Ok(ServerAnswer::Standby(standby)) => {
-                    if !self.server.is_busy() && self.server.state() == State::Starting {
-                        self.starter.complete_start();
-                    }
+                    self.record_answer();
                     ServerStatus::Standby(standby)
                 }
                 Ok(ServerAnswer::Row(row)) => {
@@ -233,8 +231,21 @@ impl Observer {
         run_blocking_until(by, read).await == Some(true)
     }
 
+    /// Enters the state `running` after any answer of the server, unless the server has ended since. (PG-030, PG-652)
+    fn record_answer(&self) {
+        let is_known_to_run =
+            matches!(self.server.state(), State::Running | State::Stopping | State::Restarting);
+        if !is_known_to_run && !self.server.is_busy() && self.supervisor.postmaster().is_some() {
+            self.starter.complete_start();
+        }
+    }
+
     /// Updates the state after the server has ended although the agent did not stop it.
     fn record_unexpected_exit(&self) {
+        // A start may have begun, or even ended, since the server was found to be down.
+        if self.server.is_busy() || self.supervisor.postmaster().is_some() {
+            return;
+        }
         match self.server.state() {
             State::Running => self.server.set_state(State::Crashed),
             State::Starting if self.memory.has_run.swap(false, Ordering::AcqRel) => {
@@ -361,23 +372,11 @@ impl Observer {
             };
             self.server.set_role(role);
         }
-        match self.server.state() {
+        if is_joining_server && self.server.state() == State::Running {
             // The start was completed by an answer without a row, which does not set the role. (PG-975)
-            State::Running if is_joining_server => self.callbacks.report_role_change(),
-            State::Running | State::Stopping | State::Restarting => {}
-            State::Initdb
-            | State::InitdbFailed
-            | State::CustomBootstrap
-            | State::CustomBootstrapFailed
-            | State::CreatingReplica
-            | State::Starting
-            | State::BootstrapStarting
-            | State::StartFailed
-            | State::RestartFailed
-            | State::Stopped
-            | State::StopFailed
-            | State::Crashed => self.starter.complete_start(),
+            self.callbacks.report_role_change();
         }
+        self.record_answer();
         if !is_joining_server {
             self.config_files.apply_due_settings();
             return;
