@@ -1,7 +1,7 @@
 //! The monitoring query against the same facts from SQL.
 
 use super::node::{Node, eventually, soon};
-use hathi_dcs::{Lsn, Timeline};
+use hathi_dcs::{Lsn, State, Timeline};
 use hathi_model::observation::{ServerStatus, StandbyStatus, SynchronousCommit};
 use hathi_model::ports::Postgres;
 use serde_json::Value;
@@ -109,4 +109,29 @@ async fn the_holder_of_the_oldest_transaction_id_is_found() {
     assert_eq!(monitor.oldest_id(multixact.counter).await.unwrap().holder, None);
     holder.batch_execute("ROLLBACK").await.unwrap();
     assert_eq!(monitor.oldest_id(xid.counter).await.unwrap().holder, None);
+}
+
+/// The lock blocks every new login on the standby, so that an agent without a session gets no row.
+///
+/// Proves PG-652 (the state).
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_answers_only_over_replication_is_running() {
+    let (alpha, beta) = Node::pair().await;
+    let (holder, watcher) = (alpha.client().await, beta.client().await);
+    // The switch flushes the record of the lock.
+    let lock = "BEGIN; LOCK TABLE pg_database IN ACCESS EXCLUSIVE MODE; SELECT pg_switch_wal()";
+    holder.batch_execute(lock).await.unwrap();
+    let held = "SELECT pid FROM pg_locks \
+                WHERE relation = 'pg_database'::regclass AND mode = 'AccessExclusiveLock'";
+    let is_held = async || !watcher.query(held, &[]).await.unwrap().is_empty();
+    eventually("the lock is on the standby", is_held).await;
+
+    let beta = beta.another_agent();
+    beta.streams().await;
+    for believed in [State::Starting, State::StartFailed, State::Crashed] {
+        beta.pg.set_state(believed);
+        let seen = beta.observe().await;
+        assert!(seen.details.is_none(), "the query has answered: {seen:?}");
+        assert_eq!(seen.state, State::Running, "after {believed}");
+    }
 }
