@@ -5,6 +5,7 @@ mod patroni_raft;
 mod pglift;
 
 use crate::blackbox::upgrade::{is_refused, request};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use hathi_test_support::cluster::patroni_bin;
 use hathi_test_support::{Agent, Cluster, ClusterOptions, Store, Writers, check, osuser, sql};
 use serde_json::{Value, json};
@@ -345,12 +346,32 @@ async fn failsafe_mode_holds_across_both() {
         let accepted = writers.accepts_after(long_after).await;
         assert_eq!(accepted.map(|a| a.node), Ok(leader), "{}", cluster.report());
         etcd.resume();
+        cluster.wait("records that stay", || has_live_leases(&cluster)).await;
         assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
         assert_eq!(cluster.nodes[leader].postmaster(), postmaster, "{}", cluster.report());
     }
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
     check::same_rows_everywhere(&cluster).await;
+}
+
+/// Checks that the leases of the leader lock and of all member records have time left. After a pause, etcd shows the
+/// records of expired leases for a moment.
+async fn has_live_leases(cluster: &Cluster) -> Result<(), String> {
+    let (etcd, scope) = (cluster.etcd.as_ref().expect("its etcd"), hathi_test_support::yaml::SCOPE);
+    let mut names = vec!["leader".to_owned()];
+    names.extend(cluster.nodes.iter().map(|node| format!("members/{}", node.name)));
+    for name in names {
+        let key = BASE64_STANDARD.encode(format!("/service/{scope}/{name}"));
+        let found = etcd.gateway("kv/range", &json!({"key": key})).await?;
+        let id = found["kvs"][0]["lease"].as_str().ok_or_else(|| format!("{name}: {found}"))?;
+        let lease = etcd.gateway("lease/timetolive", &json!({"ID": id})).await?;
+        let left = lease["TTL"].as_str().and_then(|text| text.parse::<i64>().ok());
+        if left.is_none_or(|seconds| seconds <= 0) {
+            return Err(format!("{name}: {lease}"));
+        }
+    }
+    Ok(())
 }
 
 /// Waits until `count` standbys are synchronous, both in PostgreSQL and in `/sync`. Returns the leader.

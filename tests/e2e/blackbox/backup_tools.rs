@@ -4,6 +4,7 @@
 //! The backup host of Barman is this machine. So a small script stands for ssh: it runs its command here.
 
 use super::options;
+use super::problems::shows;
 use super::restore::{command, now};
 use hathi_test_support::process::alive;
 use hathi_test_support::{Cluster, ClusterOptions, Store, osuser, postgresql, sql, yaml};
@@ -430,6 +431,9 @@ async fn a_switchover_without_the_archive_leaves_no_gap_in_it() {
         insert(&cluster, old, row).await;
         segments.push(execute(&cluster, old, "SELECT pg_walfile_name(pg_switch_wal())").await);
     }
+    // The leader refuses a candidate that lags by a segment.
+    let end = execute(&cluster, old, "SELECT pg_current_wal_flush_lsn()").await;
+    shows(&cluster, 1 - old, &format!("SELECT pg_last_wal_receive_lsn() >= '{end}'"), "t").await;
     let names = (&cluster.nodes[old].name, &cluster.nodes[1 - old].name);
     let order = json!({"leader": names.0, "candidate": names.1});
     let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");

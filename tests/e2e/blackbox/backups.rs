@@ -55,8 +55,13 @@ async fn a_backup_outlasts_a_failure_and_its_runner() {
     assert!(code == 1 && printed.contains("exit status: 3: ERROR: dummy-reason"), "{printed}");
     std::fs::remove_file(dir.join("fails")).unwrap();
     shows(&cluster, leader, "health", "the cluster has a problem (backup)").await;
-    let shown = cluster.get(standby, "/cluster?slots=true").await.unwrap().body;
-    assert!(shown.contains("exit status: 3") && !shown.contains("dummy-reason"), "{shown}");
+    // Each member answers from its own last view of the store.
+    let has_the_result = || async {
+        let shown = cluster.get(standby, "/cluster?slots=true").await?.body;
+        if shown.contains("exit status: 3") { Ok(shown) } else { Err(shown) }
+    };
+    let shown = cluster.wait("the failure in the standby's view", has_the_result).await;
+    assert!(!shown.contains("dummy-reason"), "{shown}");
 
     // The member on which it has failed comes last.
     let (code, printed) = cluster.run_ctl(leader, "backup").await;

@@ -4,7 +4,7 @@ use super::faults::{execute, leads, prepare, start};
 use super::{TTL, cluster, options};
 use hathi_process::stat;
 use hathi_test_support::process::{alive, ends_with_its_parent, signal_pid};
-use hathi_test_support::{Cluster, Store, Writers, check, sql};
+use hathi_test_support::{Agent, Cluster, Store, Writers, check, sql};
 use rustix::process::Signal;
 use serde_json::json;
 use std::time::{Duration, Instant};
@@ -28,6 +28,12 @@ async fn set_pause(cluster: &Cluster, through: usize, on: bool) {
             Ok(())
         })
         .await;
+    // An agent shows a pause before its HA loop has applied it.
+    for (i, node) in cluster.nodes.iter().enumerate() {
+        if on && node.agent == Agent::Hathi {
+            cluster.decides_in_pause(i, true).await;
+        }
+    }
 }
 
 /// Checks that a condition holds for a whole lease.
@@ -152,9 +158,6 @@ async fn a_promotion_by_hand_runs_the_callback() {
     });
     start(&mut cluster).await;
     set_pause(&cluster, 0, true).await;
-    for i in 0..2 {
-        cluster.decides_in_pause(i, true).await;
-    }
     let postmaster = cluster.nodes[0].postmaster().expect("it runs");
     signal_pid(postmaster, Signal::INT);
     let has_ended = || async { if alive(postmaster) { Err("it runs".to_owned()) } else { Ok(()) } };

@@ -211,7 +211,8 @@ async fn a_node_moves_dies_and_is_removed() {
         1
     );
     assert!(cluster.run_ctl(leader, "doctor").await.1.contains(&warning));
-    assert!(succeeds(&cluster, leader, "list").await.contains(&warning));
+    // This command waits only a second for the problems of the members.
+    says(&cluster, leader, "list", 0, &warning).await;
     says(&cluster, leader, "dcs status", 1, "| gone since 20").await;
     let metrics = cluster.get(leader, "/metrics").await.unwrap().body;
     assert!(

@@ -1,6 +1,7 @@
 //! `hathi ctl upgrade` on real servers. All contents are compared before and after, on every node.
 
 use super::backup_tools::{attempt, execute, make_directory, run, words, write_program};
+use super::faults::leads;
 use super::options;
 use super::restore::operations;
 use hathi_test_support::fast_failover::looks_armed;
@@ -175,6 +176,8 @@ async fn promote_and_write(cluster: &Cluster, from: usize) {
             .and_then(|it| if it.status == 200 { Ok(()) } else { Err(it.body) })
     };
     cluster.wait("a switchover", switch).await;
+    // The answer waits for the promotion for three seconds at most. (REST-505)
+    leads(cluster, to).await;
     for text in ["UPDATE plain SET text = text", "INSERT INTO unlogged VALUES (3)", "VACUUM"] {
         statement(cluster, to, text).await;
     }
@@ -700,11 +703,11 @@ async fn a_logical_slot_is_kept_from_18_to_19() {
     let cluster = Cluster::start(options).await;
     let leader = cluster.healthy().await;
     let place = cluster.nodes[leader].pg();
-    cluster
-        .wait("the slot", || {
-            sql::value(place, "SELECT 1 FROM pg_replication_slots WHERE slot_name = 'cdc'")
-        })
-        .await;
+    // The standby restarts to copy the slot, and an upgrade is refused while it does not stream.
+    let slot = "SELECT 1 FROM pg_replication_slots WHERE slot_name = 'cdc'";
+    for node in &cluster.nodes {
+        cluster.wait("the slot", || sql::value(node.pg(), slot)).await;
+    }
     statement(&cluster, leader, "CREATE TABLE rows (n int); INSERT INTO rows VALUES (1)").await;
     cluster.healthy().await;
     is_refused(&cluster, &request(19, ""), &["no consumer reads the logical slot cdc"]).await;

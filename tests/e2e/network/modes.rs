@@ -6,7 +6,7 @@ use super::network_test::{NetworkTest, PAST_THE_LEASE, options};
 use hathi_test_support::chaos::Mode;
 use hathi_test_support::check::Loss;
 use hathi_test_support::network::Traffic;
-use hathi_test_support::{Network, Store};
+use hathi_test_support::{Agent, Network, Store};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -150,5 +150,8 @@ async fn paused(test: &NetworkTest, pause: bool) {
                 if told == pause { Ok(()) } else { Err(answer.body) }
             })
             .await;
+        if test.cluster.nodes[node].agent == Agent::Hathi {
+            test.cluster.decides_in_pause(node, pause).await;
+        }
     }
 }

@@ -59,6 +59,12 @@ async fn the_page_shows_the_cluster() {
     let later = json!({"leader": names[new], "candidate": names[old], "scheduled_at": at});
     let answer = cluster.send(old, "POST", "/switchover", later).await.expect("an answer");
     assert_eq!(answer.status, 202, "{}", answer.body);
+    // Only the member that answered shows it at once. (REST-475)
+    let is_scheduled = || async {
+        let shown = cluster.get(new, "/cluster").await?.body;
+        if shown.contains("scheduled_switchover") { Ok(()) } else { Err(shown) }
+    };
+    cluster.wait("the schedule in the leader's view", is_scheduled).await;
 
     let dom = load_page(page, work.path(), &["--dump-dom".to_owned()]).await;
     for shown in names.iter().copied().chain([

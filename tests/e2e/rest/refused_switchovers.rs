@@ -30,8 +30,10 @@ async fn roles(
         .wait("one synchronous standby", || async {
             let mut found = Vec::new();
             for i in (0..3).filter(|i| *i != leads) {
-                let document = replay.cluster.get(i, "/patroni").await?.json();
-                if replay.cluster.get(i, "/sync").await?.status == 200 {
+                // Status and document are of one answer, because the view may change between two requests.
+                let answer = replay.cluster.get(i, "/sync").await?;
+                let document = answer.json();
+                if answer.status == 200 {
                     assert_eq!(document["sync_standby"], true, "REST-088: {document}");
                     found.push(i);
                 } else {

@@ -143,7 +143,8 @@ async fn change_passwords(machines: &Machines) {
         format!("hathi ctl -c bare.yml -d raft://:{password}@10.0.0.1:2222 list main")
     };
     machines.run(1, &list("NEW-STORE-PASSWORD")).await;
-    machines.attempt(1, &list(old.trim_matches('"'))).await.unwrap_err();
+    // The reload only sends a signal.
+    machines.shows(1, &format!("! {}", list(old.trim_matches('"'))), "").await;
 }
 
 /// None of these pages may restart a server.
@@ -212,6 +213,8 @@ async fn turn_tls_on(machines: &Machines) {
         .await;
     let plain = "SELECT count(*) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE NOT ssl AND client_addr IS NOT NULL";
     machines.has(1, plain, "0").await;
+    // The standbys have connected again, and their records tell that later.
+    machines.shows(1, "hathi ctl health", "The cluster survives 1 failure").await;
     machines.follow(&mut page, "Check the result", &[1]).await;
 }
 
