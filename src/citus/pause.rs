@@ -5,8 +5,11 @@ use crate::members;
 use hathi_dcs::{Address, CitusGroup, ClusterView, Member, MemberName, Millis};
 use hathi_rest::citus::{CitusEvent, CitusEventKind};
 
-/// Milliseconds after which the sessions in the way are ended, if the server that they use is gone. (HA-946)
+/// Milliseconds after which the sessions in the way are ended, if nothing is gained by waiting for them.
 pub(crate) const SHORT_COOLDOWN_MS: u64 = 100;
+/// The same if the machine that they use may be dead. It outlasts the default TCP timeout of fast failover: a session
+/// that is ended before its connection fails cancels its statement, which takes minutes with libpq 17. (HA-946)
+pub(crate) const FAILOVER_COOLDOWN_MS: u64 = 1_500;
 /// The limits of the time that a worker may ask for, in milliseconds.
 const SHORTEST_PAUSE_MS: u64 = 1_000;
 const LONGEST_PAUSE_MS: u64 = 300_000;
@@ -72,7 +75,7 @@ pub(crate) fn decide(pause: &mut Option<Pause>, facts: &Facts<'_>) -> Step {
                 if earlier.is_none() {
                     let member = facts.view.and_then(ClusterView::leader_member);
                     let successor = member.and_then(members::address);
-                    return Step::Hold { until, cooldown_ms: SHORT_COOLDOWN_MS, successor };
+                    return Step::Hold { until, cooldown_ms: FAILOVER_COOLDOWN_MS, successor };
                 }
             }
             CitusEventKind::BeforePromote
@@ -222,7 +225,7 @@ pub(crate) mod tests {
     /// Proves HA-952.
     #[test]
     fn a_failover_holds_writes_only_before_the_promotion() {
-        let first: Moment = (0, from("b", BeforePromote), "b pr", "hold 20 100 b");
+        let first: Moment = (0, from("b", BeforePromote), "b pr", "hold 20 1500 b");
         run(1, &[first, (1, None, "b pr", "wait"), (2, None, "b pp", "route b")]);
         run(1, &[(0, from("b", BeforePromote), "b pp", "route b")]);
     }

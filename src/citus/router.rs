@@ -2,7 +2,7 @@
 
 use crate::announcements::Request;
 use crate::context::Context;
-use crate::pause::{self, Facts, Pause, SHORT_COOLDOWN_MS, Step};
+use crate::pause::{self, FAILOVER_COOLDOWN_MS, Facts, Pause, SHORT_COOLDOWN_MS, Step};
 use crate::{plan, sql};
 use hathi_dcs::{Address, CitusGroup, ClusterView, Deadline, boottime};
 use hathi_pgclient::session::Session;
@@ -174,7 +174,7 @@ impl Router {
         let cooldown_ms = if self.group.is_coordinator() {
             self.context.state().retry_timeout_ms
         } else {
-            SHORT_COOLDOWN_MS
+            FAILOVER_COOLDOWN_MS
         };
         let by = Deadline::in_ms(cooldown_ms + MOVE_TIMEOUT_MS);
         let session = self.take_transaction(cooldown_ms, by).await?;

@@ -64,8 +64,8 @@ async fn survives_a_death(formation: &mut Formation, group: usize) {
         formation.query(worker, &ask).await?.pop().ok_or_else(|| "another address".to_owned())
     };
     formation.cluster.wait("the new primary in the copy of a worker", has_the_address).await;
-    // A new session, because with libpq 17 a writer may still wait for the dead machine.
-    formation.execute(formation.leader(0).await, "DELETE FROM hathi_parts WHERE id < 0").await;
+    // With libpq 17, a writer whose session was ended too early would wait until the machine is back.
+    formation.writes(&writers).await;
     formation.cluster.power_on(old);
     formation.ready().await;
     formation.verify(writers).await;
