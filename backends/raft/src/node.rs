@@ -88,6 +88,8 @@ pub(crate) struct RaftNode {
     pub(crate) id: u64,
     pub(crate) engine: Engine,
     pub(crate) log: LogStore,
+    /// The end of the log when this member started. Any entry up to it may have been acknowledged.
+    pub(crate) log_end_at_start: Option<LogId>,
     pub(crate) state: StateStorage,
     pub(crate) network: Network,
     pub(crate) keyring: Arc<Keyring>,
@@ -293,15 +295,23 @@ impl RaftNode {
     }
 
     /// Returns the index up to which a reader must have applied the log, to see everything that was
-    /// acknowledged before this call.
+    /// acknowledged before this call. This member has applied it by then. (DCS-194)
     pub(crate) async fn read_index_as_leader(&self) -> Result<u64, String> {
-        match self.run_outside_handover(self.engine.ensure_linearizable()).await {
+        let read = async {
+            // The commit index is not on disk, so a leader that goes on in its term after a restart begins with too low
+            // a one. The first entry of a new term comes after the old end of the log anyway.
+            let confirmed = self.engine.ensure_linearizable().await?;
+            let index = confirmed.max(self.log_end_at_start).map_or(0, |id| id.index);
+            self.state.wait_until_applied(index).await;
+            Ok(index)
+        };
+        match self.run_outside_handover(read).await {
             Err(_) => Err(no_majority()),
             Ok(Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))) => {
                 Err(no_majority())
             }
             Ok(Err(error)) => Err(error.to_string()),
-            Ok(Ok(at)) => Ok(at.map_or(0, |id: LogId| id.index)),
+            Ok(Ok(index)) => Ok(index),
         }
     }
 

@@ -83,6 +83,7 @@ impl RaftNode {
             // It would write other entries in the place of those that it has lost. (DCS-334)
             log.resign_leadership(id);
         }
+        let log_end_at_start = log.last_log_id();
         let engine =
             Engine::new(id, Arc::new(engine_config), network.clone(), log.clone(), state.clone())
                 .await
@@ -124,6 +125,7 @@ impl RaftNode {
             id,
             engine,
             log,
+            log_end_at_start,
             state,
             network,
             keyring,
