@@ -41,7 +41,7 @@ pub enum RouterError {
     #[error("{}: there is neither haproxy nor pgbouncer nor floating_address; add what this router serves, such as `haproxy: {{}}`", .0.display())]
     NoTarget(PathBuf),
     #[error("floating_address: {0}")]
-    FloatingAddress(#[from] AddressError),
+    FloatingAddress(AddressError),
     #[error("{what}: {why}")]
     System { what: &'static str, why: String },
 }
@@ -195,7 +195,7 @@ async fn reload(source: &Source, log: &dyn LogControl) -> Option<Arc<RouterSetti
 
 async fn check_floating_address(settings: &RouterSettings) -> Result<(), RouterError> {
     let Some(floating) = settings.floating() else { return Ok(()) };
-    Ok(floating_address::check(&floating).await?)
+    floating_address::check(&floating).await.map_err(RouterError::FloatingAddress)
 }
 
 /// Tells systemd's watchdog from time to time that the router works.

@@ -78,7 +78,7 @@ pub enum CallError {
     #[error("it does not accept this secret or token, or is not the REST API of a hathi agent")]
     NotAccepted,
     /// The outcome is unknown.
-    #[error("{0}")]
+    #[error(transparent)]
     Connection(#[from] io::Error),
 }
 

@@ -534,7 +534,9 @@ fn bad_input_gets_one_line() {
             std::fs::write(&file, settings.to_string()).unwrap();
             let mut router = start_router_with(&hathi, machine, &file, capabilities);
             let code = router.ended().and_then(|status| status.code());
-            assert_refusal(code, &tail(router.log(), 20), words);
+            let said = tail(router.log(), 20);
+            assert_refusal(code, &said, words);
+            assert_eq!(said.matches(words).count(), 1, "{said}");
         }
         assert!(holders(&network, ADDRESS).is_empty());
         assert!(machine.has_address(machine.address.into()));
