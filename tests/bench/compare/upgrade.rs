@@ -49,11 +49,12 @@ pub async fn compare(baseline: Option<&str>) {
             writers.accepts_after(Instant::now()).await.expect("a write");
             let written = writers.stop().await;
             let gap = check::longest_gap(&written.accepted, began, written.until).as_secs_f64();
-            let record = &cluster
-                .get(leader, "/cluster?slots=true")
-                .await
-                .expect("an answer")
-                .json()["operation"]["upgraded"];
+            let read = async |path| cluster.get(leader, path).await.expect("an answer").json();
+            let mut record = read("/cluster?slots=true").await["operation"]["upgraded"].take();
+            if record.is_null() {
+                // A baseline of version 0.1.0 keeps it there.
+                record = read("/config").await["upgraded"].take();
+            }
             let number = |value: &serde_json::Value| value.as_f64().expect("a number");
             let predicted =
                 number(&record["checks"][&cluster.nodes[leader].name]["predicted_ms"]) / 1e3;
