@@ -15,6 +15,7 @@ mod interop;
 mod layers;
 mod local_postgres;
 mod network;
+mod program_exit;
 mod rest;
 mod route;
 mod scripts;
