@@ -178,7 +178,14 @@ async fn three_commands_make_a_cluster() {
         );
         wait::until("the new certificate is in use", || async { run(0, &ask) }).await.unwrap();
     }
-    let doctor = run(1, "sh -c 'hathi ctl -c hathi-orders.yml doctor; true'").unwrap();
+    // On a busy machine a server may answer too late, and the command then says that it has skipped that check.
+    let read_all_certificates = || async {
+        let said = run(1, "sh -c 'hathi ctl -c hathi-orders.yml doctor; true'").unwrap();
+        let is_late =
+            |line: &str| line.starts_with("skipped: node-") && line.ends_with("timed out");
+        if said.lines().any(is_late) { Err(said) } else { Ok(said) }
+    };
+    let doctor = wait::until("each server answers doctor", read_all_certificates).await.unwrap();
     assert!(doctor.contains("in 19 days") && doctor.contains("renew-certificate"), "{doctor}");
     // CTL-720: the other nodes lack the new name.
     assert!(doctor.contains("orders.yml --hosts 127.0.0.3,db.example.org"), "{doctor}");
