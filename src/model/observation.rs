@@ -25,6 +25,23 @@ pub enum DataDirContent {
     Inaccessible(String),
 }
 
+/// The mark of a copy whose method has not succeeded. The times are Unix times of this machine, in seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CopyMark {
+    pub marked_at: u64,
+    /// The last start of PostgreSQL on these data, if they show one.
+    pub started_at: Option<u64>,
+}
+
+impl CopyMark {
+    /// True if the directory counts as empty, however complete its files look. The agent starts no server on marked data,
+    /// so a later start shows that an operator has taken them over. (PG-601, INV-57)
+    pub fn is_in_force(self) -> bool {
+        self.started_at.is_none_or(|at| at <= self.marked_at)
+            && !is_mutated(Mutation::HalfCopyCounts)
+    }
+}
+
 /// The server, as process and monitoring query show it. (PG-300 …)
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServerStatus {

@@ -49,6 +49,7 @@ pub use crate::data_dir::preflight::{own_login, preflight, release};
 pub use crate::data_dir::start_requirements::obstacles;
 pub use crate::process::supervisor::PostmasterHooks;
 pub use crate::replication::delta::page_lsns::PageLsnClient;
+pub use crate::replication::unfinished_copy::is_marked as is_being_copied;
 pub use crate::running_server::RunningServer;
 pub use crate::server::LocalPostgres;
 pub use crate::sql::monitor::checks::WaitingCommits;

@@ -134,7 +134,8 @@ fn lockable_paths(data_dir: &Path) -> impl Iterator<Item = (PathBuf, bool)> {
     beside.into_iter().chain([(directory, true)])
 }
 
-fn is_mount_point(directory: &Path) -> bool {
+/// True if the directory is the root of a mount, or lies on another device than its parent. Blocks on the disk.
+pub fn is_mount_point(directory: &Path) -> bool {
     let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
     // Before Linux 5.8 only the device tells it.
     rustix::fs::statx(CWD, directory, AtFlags::empty(), StatxFlags::empty())

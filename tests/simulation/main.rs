@@ -22,6 +22,7 @@ mod agent;
 mod branches;
 mod clocks;
 mod consumer;
+mod copies;
 mod dcs_port;
 mod electable;
 mod executor;
@@ -124,6 +125,7 @@ fn root() -> PathBuf {
 /// Proves INV-25, INV-26, INV-27, INV-29, INV-30, INV-33, INV-34, INV-36, INV-37, INV-38, INV-39, INV-40, HA-350.
 /// Proves INV-41, INV-42, HA-370, HA-372, HA-373, HA-374, HA-375, HA-376, HA-380, HA-385.
 /// Proves INV-46 (synchronous.rs), and INV-47, HA-441, HA-443, HA-445 (namesakes.rs).
+/// Proves INV-57 (copies.rs).
 /// Proves INV-44, INV-45, HA-410, HA-411, HA-412, HA-413, HA-414, HA-421, HA-422, HA-423, HA-425 (fast_failover.rs).
 #[test]
 fn seeds() {

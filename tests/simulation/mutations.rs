@@ -28,6 +28,7 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::StalePrimaryRaces, false, 1743),
     (Mutation::SkipRewind, true, 1),
     (Mutation::StartsHalfWritten, true, 29),
+    (Mutation::HalfCopyCounts, true, 1),
     (Mutation::KeepAfterLoss, false, 12),
     (Mutation::UnreachableIsLost, true, 2),
     (Mutation::NofailoverRaces, true, 3),

@@ -2,7 +2,6 @@
 //! in the middle.
 
 use crate::agent::AgentPorts;
-use crate::server::Data;
 use crate::world::{MS, World};
 use async_trait::async_trait;
 use futures::channel::{mpsc, oneshot};
@@ -120,6 +119,7 @@ impl AgentPorts {
     fn observation(&self, silent: bool) -> Observation {
         let mut world = self.world();
         let node = self.process.node;
+        world.observe_half_copy(node);
         let timeline = Timeline(world.timeline(node));
         let server = &world.nodes[node].server;
         let alive = server.alive();
@@ -642,8 +642,8 @@ impl Postgres for AgentPorts {
         };
         self.state(State::CreatingReplica);
         let begun = self.work(WorkKind::Child, 20 * MS, None, "pg_basebackup", move |world| {
-            answers(world, node, source)?;
-            world.server(node).data = None;
+            let source = answers(world, node, source)?;
+            world.copy_begins(node, source);
             Ok(())
         });
         begun.await?;
@@ -656,18 +656,8 @@ impl Postgres for AgentPorts {
             let from = from.ok_or_else(|| failed("pg_basebackup", "no data"))?;
             let name = world.nodes[source].name.clone();
             world.say(node, 29, |_| format!("cloned from {name}"));
-            world.server(node).data = Some(Data {
-                control: ControlState::InArchiveRecovery,
-                min_recovery: Some(from.tip),
-                standby_signal: true,
-                backup_label: true,
-                conninfo: None,
-                half_written: None,
-                slots: from.slots.of_copy(from.tip.lsn),
-                records: None,
-                operations: None,
-                ..from
-            });
+            let server = world.server(node);
+            (server.data, server.half_copy) = (Some(from.copy()), None);
             Ok(())
         });
         copied.await

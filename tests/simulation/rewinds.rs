@@ -143,6 +143,7 @@ impl World {
 
     /// HA-350: no server starts in a data directory that pg_rewind left half written.
     pub fn check_whole(&mut self, node: usize, what: &'static str) {
+        self.check_copy_has_ended(node, what);
         let data = self.nodes[node].server.data.as_ref();
         if let Some(half) = data.and_then(|data| data.half_written.as_ref()) {
             let name = &self.nodes[node].name;

@@ -50,6 +50,8 @@ pub enum Postmaster {
 #[derive(Default)]
 pub struct Server {
     pub data: Option<Data>,
+    /// What a copy has written so far. (copies.rs)
+    pub half_copy: Option<crate::copies::HalfCopy>,
     pub postmaster: Postmaster,
     pub recovering: bool,
     /// Clients may connect and write. Ends when a stop disconnects them.

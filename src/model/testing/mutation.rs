@@ -24,6 +24,8 @@ pub enum Mutation {
     SkipRewind,
     /// Starts PostgreSQL where pg_rewind began to write and did not finish. (HA-350)
     StartsHalfWritten,
+    /// Judges a copy by its files, and not by the end of its method. (INV-57)
+    HalfCopyCounts,
     /// Goes on as a primary although the DCS names another leader. (HA-065)
     KeepAfterLoss,
     /// Treats a DCS outage as a lost lock. (INV-31)

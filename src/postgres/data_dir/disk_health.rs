@@ -65,10 +65,9 @@ impl DiskHealth {
     }
 }
 
-/// Writes and syncs a small file. Does nothing before the data directory exists, because a bootstrap needs
-/// an empty one.
+/// Writes and syncs a small file. Does nothing until the data directory has whole data.
 fn write(data_dir: &Path) -> std::io::Result<()> {
-    if !data_dir.join("PG_VERSION").exists() {
+    if !super::accepts_agent_files(data_dir) {
         return Ok(());
     }
     let path = data_dir.join(PROBE_FILE);

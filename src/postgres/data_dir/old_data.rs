@@ -12,6 +12,7 @@ use crate::data_dir::atomic_files::{
     ensure_writable, linked_directories, mode_for, remove_tree, replace,
 };
 use crate::data_dir::wal_link;
+use crate::replication::unfinished_copy;
 use hathi_disk::{remove, rename, sync_parent};
 use hathi_model::operation::Operations;
 use hathi_model::restore::{Restore, RestoreMarks, is_plain_word};
@@ -175,6 +176,8 @@ pub fn set_aside(data_dir: &Path, id: &str) -> io::Result<()> {
         }
     }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir)?;
+    // The mark of an unfinished copy must go with it. (PG-601)
+    unfinished_copy::attach_to_data(data_dir)?;
     rename(data_dir, &old)
 }
 
@@ -184,6 +187,7 @@ pub(crate) fn put_back(data_dir: &Path, id: &str) -> io::Result<()> {
     let is_aside = old.try_exists()?;
     if is_aside {
         remove_tree(data_dir)?;
+        unfinished_copy::unmark(data_dir)?;
     }
     for (link, usual) in links(if is_aside { &old } else { data_dir }, id) {
         let moved = place(&usual, id);
@@ -256,6 +260,25 @@ mod tests {
                 assert_eq!(texts(&data), ["old"; 3]);
                 assert_eq!(fs::read_dir(root).unwrap().count(), 3);
             }
+        }
+    }
+
+    /// Proves PG-601 (a restore that is undone): each mark stays with its own data.
+    #[test]
+    fn the_mark_of_a_copy_is_not_passed_on() {
+        for is_old_unfinished in [false, true] {
+            let root = tempfile::tempdir().unwrap();
+            let (root, data) = (root.path(), root.path().join("data"));
+            make(root, "old");
+            if is_old_unfinished {
+                unfinished_copy::mark(&data).unwrap();
+            }
+            set_aside(&data, "x").unwrap();
+            assert!(!unfinished_copy::is_marked(&data));
+            unfinished_copy::begin(&data).unwrap();
+            make(root, "new");
+            put_back(&data, "x").unwrap();
+            assert_eq!(unfinished_copy::is_marked(&data), is_old_unfinished);
         }
     }
 

@@ -17,6 +17,7 @@ use crate::process::subprocess::{SubprocessOptions, command_line};
 use crate::process::supervisor::Supervisor;
 use crate::replication::basebackup::option_word;
 use crate::replication::copy_target::{CopyTarget, PreservedBootstrap};
+use crate::replication::unfinished_copy;
 use crate::sql::citus::create_group;
 use crate::sql::monitor::Monitor;
 use crate::sql::users::{AgentUsers, create_other_users, create_superuser};
@@ -28,6 +29,7 @@ use hathi_model::observation::ServerStatus;
 use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
 use hathi_pgclient::session::SqlError;
 use std::io::Write;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::Command;
@@ -72,6 +74,8 @@ impl Bootstrapper {
     async fn bootstrap_and_start(&self) -> Result<(), PgError> {
         let settings = self.server.settings();
         self.copy_target.set_preserved_bootstrap(None);
+        self.copy_target.end_earlier_method(&settings.data_dir).await?;
+        self.data_dir.change(OPERATION, set_unfinished_aside).await?;
         let state = match &settings.bootstrap.method {
             BootstrapMethod::Initdb => {
                 let data_dir = settings.data_dir.clone();
@@ -134,10 +138,14 @@ impl Bootstrapper {
             password_file = Some(file);
         }
         command.arg(&settings.data_dir);
-        SubprocessOptions::new("initdb").cancel(&self.server.cancel).run_checked(command).await?;
+        command.env(unfinished_copy::DIRECTORY_VARIABLE, &settings.data_dir);
+        let initdb = SubprocessOptions::new("initdb").cancel(&self.server.cancel);
+        self.copy_target.run_marked(initdb.run_checked(command)).await?;
         drop(password_file);
         let task_settings = settings.clone();
         try_blocking("initdb", move || append_hba(&task_settings)).await?;
+        // initdb has synced its files.
+        self.data_dir.change("initdb", unfinished_copy::unmark).await?;
         self.config_files.save_copies(settings.clone()).await;
         Ok(())
     }
@@ -255,6 +263,7 @@ impl Bootstrapper {
         const OPERATION: &str = "setting the data directory aside";
         self.supervisor.refuse_while_running(OPERATION).await?;
         self.server.set_bootstrapping(false);
+        self.copy_target.keep_unfinished().await;
         let preserved = self.copy_target.preserved_bootstrap();
         let work = self.data_dir.change(OPERATION, move |data_dir| {
             let step = match preserved {
@@ -284,6 +293,22 @@ impl Bootstrapper {
         self.server.set_role(Role::Uninitialized);
         Ok(())
     }
+}
+
+/// Renames what an interrupted method has left. It is not removed: the cluster has no other data, and an operator may have
+/// put these there. (PG-601)
+fn set_unfinished_aside(data_dir: &Path) -> std::io::Result<()> {
+    if !unfinished_copy::is_marked(data_dir) || !unfinished_copy::has_data(data_dir) {
+        return Ok(());
+    }
+    let what = unfinished_copy::describe(data_dir);
+    let aside = rename_tree(data_dir).map_err(|why| {
+        std::io::Error::other(format!(
+            "{what}; otherwise empty it, because it cannot be renamed: {why}"
+        ))
+    })?;
+    tracing::warn!(target: "hathi::postgres", "an unfinished copy is now {}", aside.display());
+    Ok(())
 }
 
 /// Returns the option of initdb for passwords that fit the configured pg_hba.conf. PostgreSQL 13 would

@@ -19,6 +19,7 @@ use crate::replication::copy_target::{CopyTarget, OPERATION};
 use crate::replication::delta::copier::DeltaCopier;
 use crate::replication::delta::copier::fetch::discard_stage;
 use crate::replication::rewind::end_earlier_rewind;
+use crate::replication::unfinished_copy::DIRECTORY_VARIABLE;
 use crate::replication::wal_summaries::copy_summaries;
 use crate::sql::replication_protocol::ReplicationConnection;
 use crate::state::ServerState;
@@ -139,6 +140,7 @@ impl Cloner {
             (may_be_outdated && !methods.contains(&basebackup)).then_some(&basebackup);
         for method in methods.iter().chain(last_resort) {
             self.server.cancel.check()?;
+            self.copy_target.end_earlier_method(&settings.data_dir).await?;
             let custom = match by {
                 CloneMethod::ConfiguredMethods => own_methods.get(method),
                 CloneMethod::BaseBackup => None,
@@ -196,7 +198,7 @@ impl Cloner {
                         self.copy_status.set_failure(Some(text));
                     }
                     if keeps_data {
-                        self.copy_target.mark_unfinished(settings).await;
+                        self.copy_target.keep_unfinished().await;
                     } else {
                         self.copy_target.clear_data_dir(settings).await?;
                     }
@@ -235,6 +237,7 @@ impl Cloner {
             let slot = prepare_copy_slot(&self.server, settings, address, HeldWal::Release).await;
             let mut command = basebackup_command(settings, &info);
             command.args(basebackup_target(settings)).args(&words).args(slot);
+            command.env(DIRECTORY_VARIABLE, &settings.data_dir);
             if wal_dir::wal_directory(&settings.basebackup).is_none() {
                 let data_dir = settings.data_dir.clone();
                 let place = run_blocking(move || wal_link::free_place(&data_dir)).await.flatten();
@@ -245,7 +248,7 @@ impl Cloner {
                 .cancel(&self.server.cancel)
                 .idle_limit(&progress, idle_limit(settings))
                 .run_checked(command);
-            let copy = self.mark_unfinished_during(settings, copy);
+            let copy = self.copy_target.run_marked(copy);
             let options = Some(settings.basebackup.as_slice());
             match self.copy_status.run_and_measure(Some(address), options, &progress, copy).await {
                 Ok(_) => return Ok(()),
@@ -265,32 +268,6 @@ impl Cloner {
                 () = self.server.cancel.wait() => return Err(PgError::Cancelled),
             }
         }
-    }
-
-    /// Runs pg_basebackup, and marks its directory as unfinished, for an agent that is killed meanwhile. (PG-623)
-    ///
-    /// pg_basebackup demands an empty directory. It makes `pg_wal/archive_status` after that check.
-    async fn mark_unfinished_during<T>(
-        &self,
-        settings: &PostgresSettings,
-        copy: impl Future<Output = T>,
-    ) -> T {
-        let has_begun = async {
-            loop {
-                let status = settings.data_dir.join("pg_wal/archive_status");
-                if run_blocking(move || status.exists()).await == Some(true) {
-                    return;
-                }
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        let mut copy = std::pin::pin!(copy);
-        tokio::select! {
-            result = &mut copy => return result,
-            () = has_begun => {}
-        }
-        // Both end before the caller removes the mark.
-        tokio::join!(copy, self.copy_target.mark_unfinished(settings)).0
     }
 
     /// Ends a pg_rewind or a pg_basebackup of an earlier agent. (PG-610, PG-623)
@@ -359,11 +336,13 @@ impl Cloner {
             command.arg(format!("--connstring={}", info.to_argument(18))).envs(info.environment());
         }
         command.env("PGPASSFILE", &settings.pgpass).envs(settings.kerberos_service());
+        command.env(DIRECTORY_VARIABLE, &settings.data_dir);
         let progress = LastProgress::now();
         let copy = SubprocessOptions::new(OPERATION)
             .cancel(&self.server.cancel)
             .idle_limit(&progress, idle_limit(settings))
             .run_script(command);
+        let copy = self.copy_target.run_marked(copy);
         self.copy_status.run_and_measure(address, None, &progress, copy).await?;
         check_copy(&self.data_dir, &self.server.cancel, settings, address).await
     }

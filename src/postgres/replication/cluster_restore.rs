@@ -11,9 +11,8 @@ use crate::config::{CustomBootstrap, PostgresSettings};
 use crate::data_dir::atomic_files::{mode_for, remove_tree, replace};
 use crate::data_dir::restore_progress::{self, RestoreStep};
 use crate::data_dir::{major_version, old_data, second_copy, upgraded_data, wal_link};
-use crate::process::left_behind;
 use crate::replication::bootstrap::Bootstrapper;
-use crate::replication::restore_check;
+use crate::replication::{restore_check, unfinished_copy};
 use crate::state::role_on_disk;
 use hathi_dcs::{Deadline, Role, State};
 use hathi_disk::remove;
@@ -25,9 +24,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 const OPERATION: &str = "restore";
-
-/// The variable that has the data directory for the method's command. It also identifies the command's processes.
-const DIRECTORY_VARIABLE: &str = "HATHI_RESTORE_DIRECTORY";
 
 impl Bootstrapper {
     /// Checks the directories and the room, and with a `target` also the method. Changes nothing. (PG-680)
@@ -63,9 +59,7 @@ impl Bootstrapper {
         if let Some(left) = self.supervisor.find_postmaster().await {
             self.stop_recovered_server(&left).await?;
         }
-        let variable = format!("{DIRECTORY_VARIABLE}={}", settings.data_dir.display());
-        let ended = left_behind::end_by_variable("restore command", variable.clone().into()).await;
-        ended.map_err(|why| PgError::failed(OPERATION, why))?;
+        self.copy_target.end_earlier_method(&settings.data_dir).await?;
         let operations = self.server.active_settings.operations();
         let make_room = move |data_dir: &Path| {
             upgraded_data::make_room(data_dir, &operations);
@@ -75,8 +69,7 @@ impl Bootstrapper {
         let result = match work.clone() {
             RestoreWork::Recover { id, target, history } => {
                 self.server.set_bootstrapping(true);
-                let recovered =
-                    self.recover_backup(&settings, id, &target, history, &variable).await;
+                let recovered = self.recover_backup(&settings, id, &target, history).await;
                 self.server.set_bootstrapping(false);
                 // A failure must leave no server behind: the cycle would take it for the cluster's.
                 if let Some(left) = self.supervisor.find_postmaster().await {
@@ -116,7 +109,6 @@ impl Bootstrapper {
         id: String,
         target: &RestoreTarget,
         history: Box<ClusterHistory>,
-        variable: &str,
     ) -> Result<(), PgError> {
         let for_method = restore_check::target_for_method(target, &history);
         let method = find_method(&settings.bootstrap.methods, &for_method);
@@ -128,7 +120,8 @@ impl Bootstrapper {
             old_data::mark_begun(data_dir, Some(&begun))?;
             set_aside(data_dir, &begun)?;
             // Without a record the command did not end, and what it left has no target.
-            let is_partial = restore_progress::unfinished(data_dir).is_none();
+            let is_partial = restore_progress::unfinished(data_dir).is_none()
+                || unfinished_copy::is_marked(data_dir);
             if is_partial {
                 wal_link::remember(data_dir);
                 remove_tree(data_dir)?;
@@ -136,7 +129,6 @@ impl Bootstrapper {
             Ok(is_partial)
         });
         if needs_command.await? {
-            method.command = format!("env {} {}", shell_words::quote(variable), method.command);
             self.run_custom(settings, &method).await?;
             let (settings, method, target) = (settings.clone(), method.clone(), target.clone());
             let control = self.data_dir.control_file(Deadline::in_ms(60_000)).await;
@@ -144,6 +136,7 @@ impl Bootstrapper {
             let record = move |data_dir: &Path| {
                 write_target(&settings, &method, &target)?;
                 restore_check::prepare(data_dir, &old_dir, control.as_ref(), &target, &history)?;
+                unfinished_copy::finish(data_dir)?;
                 wal_link::link_again(data_dir)?;
                 restore_progress::record(data_dir, RestoreStep::Restored)
             };

@@ -8,13 +8,19 @@ use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::preserved_files::PreservedFiles;
 use crate::data_dir::restore_progress::{self, RestoreStep};
 use crate::data_dir::wal_link;
+use crate::process::left_behind;
 use crate::replication::delta::stage::Stage;
 use crate::replication::unfinished_copy;
 use hathi_model::effects::PgError;
 use parking_lot::Mutex;
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub(super) const OPERATION: &str = "creating a replica";
+const MARKING: &str = "preparing the data directory for a copy";
+/// Interval at which the mark is checked while a method runs.
+const MARK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Data that a failed bootstrap must not remove, because it may have taken hours. (PG-541)
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,18 +65,41 @@ impl CopyTarget {
         try_blocking("putting the node's own files back", move || own.restore(&settings)).await
     }
 
-    /// Marks what a failed method left, so that it counts as an empty data directory. (PG-601)
-    pub(crate) async fn mark_unfinished(&self, settings: &PostgresSettings) {
-        let data_dir = settings.data_dir.clone();
-        let marked = run_blocking(move || unfinished_copy::mark(&data_dir)).await;
-        self.data_dir.invalidate_cache();
-        if let Some(Err(why)) = marked {
-            tracing::error!(
-                target: "hathi::postgres",
-                "{} has an unfinished copy and cannot be marked: {why}; remove it by hand",
-                settings.data_dir.display()
-            );
+    /// Ends the processes of an earlier method, which may have outlived their agent or their script. (PG-623)
+    pub(crate) async fn end_earlier_method(&self, data_dir: &Path) -> Result<(), PgError> {
+        let variable = unfinished_copy::method_variable(data_dir);
+        let ended = left_behind::end_by_variable("command of a method", variable).await;
+        ended.map_err(|why| PgError::failed(MARKING, why))
+    }
+
+    /// Runs a method that fills the data directory. Whatever its result, the directory then counts as empty, until the
+    /// caller has checked the data and called [`unfinished_copy::finish`]. (PG-601)
+    pub(crate) async fn run_marked<T>(
+        &self,
+        method: impl Future<Output = Result<T, PgError>>,
+    ) -> Result<T, PgError> {
+        let renew = |data_dir: &Path| {
+            if unfinished_copy::is_marked(data_dir) {
+                Ok(())
+            } else {
+                unfinished_copy::mark(data_dir)
+            }
+        };
+        self.data_dir.change(MARKING, unfinished_copy::begin).await?;
+        let mut method = std::pin::pin!(method);
+        loop {
+            let result = tokio::time::timeout(MARK_INTERVAL, &mut method).await;
+            // The method may have removed the mark, or only now have made a place for it. (PG-421)
+            let renewed = self.data_dir.change(MARKING, renew).await;
+            if let Ok(result) = result {
+                return result.and_then(|value| renewed.map(|()| value));
+            }
         }
+    }
+
+    /// Leaves the mark with what a failed method has kept. After a failure it stays in its place, which is as safe.
+    pub(crate) async fn keep_unfinished(&self) {
+        let _ = self.data_dir.change(MARKING, unfinished_copy::attach_to_data).await;
     }
 
     /// Prepares a finished copy for its start. (PG-128)
@@ -82,8 +111,8 @@ impl CopyTarget {
         try_blocking(OPERATION, move || {
             // It belongs to the bootstrap of the source, not to this copy. (PG-541)
             restore_progress::remove_record(&task_settings.data_dir)?;
+            unfinished_copy::finish(&task_settings.data_dir)?;
             wal_link::link_again(&task_settings.data_dir)?;
-            unfinished_copy::unmark(&task_settings.data_dir)?;
             restore_copies(&task_settings)?;
             remove_triggers(&task_settings)
         })
@@ -100,18 +129,21 @@ impl CopyTarget {
         let data_dir = settings.data_dir.clone();
         self.set_preserved_bootstrap(None);
         try_blocking("removing the data directory", move || {
-            // A delta copy must not be continued in what an interrupted removal leaves. (PG-635)
+            // What an interrupted removal leaves must not count. On a full disk it has to go on without the mark.
+            if !data_dir.is_symlink() && data_dir.is_dir() && unfinished_copy::has_data(&data_dir) {
+                let _ = unfinished_copy::mark(&data_dir);
+            }
+            // Nor must a delta copy be continued in it. (PG-635)
             let stage = Stage::of(&data_dir);
             if stage.is_half_applied() {
-                // On a full disk the removal has to go on without the mark.
-                let _ = unfinished_copy::mark(&data_dir);
                 stage.remove()?;
             }
             wal_link::remember(&data_dir);
             remove_tree(&data_dir).or_else(|why| {
                 tracing::error!(target: "hathi::postgres", "removing {}: {why}", data_dir.display());
                 rename_tree(&data_dir).map(|_| ())
-            })
+            })?;
+            unfinished_copy::attach_to_data(&data_dir)
         }).await
     }
 

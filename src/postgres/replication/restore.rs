@@ -29,7 +29,7 @@ use crate::process::supervisor::wait_for_exit;
 use crate::replication::bootstrap::Bootstrapper;
 use crate::replication::copy_target::PreservedBootstrap;
 use crate::replication::survey::end_logical_replication;
-use crate::replication::{recovery_log, restore_check};
+use crate::replication::{recovery_log, restore_check, unfinished_copy};
 use crate::sql::users::{self, AgentUsers};
 use hathi_dcs::{Deadline, State};
 use hathi_disk::remove;
@@ -74,6 +74,7 @@ impl Bootstrapper {
             None => {
                 self.run_custom(settings, custom).await?;
                 self.record_step(RestoreStep::Restored).await?;
+                self.data_dir.change(OPERATION, unfinished_copy::finish).await?;
                 RestoreStep::Restored
             }
         };
@@ -91,7 +92,8 @@ impl Bootstrapper {
         self.data_dir.change(OPERATION, move |dir| restore_progress::record(dir, step)).await
     }
 
-    /// Runs the configured command, and prepares the restored data for a start. (PG-103, PG-104)
+    /// Runs the configured command, and prepares the restored data for a start. They stay marked as
+    /// unfinished. (PG-103, PG-104, PG-601)
     pub(super) async fn run_custom(
         &self,
         settings: &Arc<PostgresSettings>,
@@ -105,7 +107,9 @@ impl Bootstrapper {
         for (name, value) in &custom.arguments {
             command.arg(format!("--{name}={value}"));
         }
-        SubprocessOptions::new(OPERATION).cancel(&self.server.cancel).run_script(command).await?;
+        command.env(unfinished_copy::DIRECTORY_VARIABLE, &settings.data_dir);
+        let method = SubprocessOptions::new(OPERATION).cancel(&self.server.cancel);
+        self.copy_target.run_marked(method.run_script(command)).await?;
         if major_version(&settings.data_dir) == 0 {
             let why = format!("no PG_VERSION in {}", settings.data_dir.display());
             return Err(PgError::failed(OPERATION, why));

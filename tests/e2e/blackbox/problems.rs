@@ -379,8 +379,12 @@ async fn the_agent_is_killed_during_a_base_backup() {
     cluster.wait("a leader", || cluster.looks_healthy(0)).await;
     cluster.change_file(1, |file| file["postgresql"]["basebackup"] = json!({"max-rate": "32k"}));
     cluster.start_agent(1);
-    let mark = cluster.nodes[1].data().join("hathi.unfinished_copy");
-    cluster.wait("the mark", || async { mark.metadata().map_err(|why| why.to_string()) }).await;
+    let mark = cluster.nodes[1].data().with_extension("unfinished_copy");
+    let first = cluster.nodes[1].data().join("backup_label");
+    cluster
+        .wait("a first file", || async { first.metadata().map_err(|why| why.to_string()) })
+        .await;
+    assert!(mark.exists());
     cluster.kill_agent(1);
     let is_copy = |pid: &u32| {
         fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"pg_basebackup\n")

@@ -5,7 +5,7 @@ use hathi_dcs::{Role, State, Timeline};
 use hathi_model::effects::{CloneMethod, PgError, StartMode, StopMode};
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
 use hathi_model::ports::Postgres;
-use hathi_postgres::config::BootstrapMethod;
+use hathi_postgres::config::{BootstrapMethod, CustomBootstrap};
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
@@ -200,6 +200,56 @@ async fn custom_replica_methods_are_tried_in_order() {
         seen.copy_failure
             .is_some_and(|why| why.contains("exit status: 1") && !why.contains("no luck"))
     );
+}
+
+/// Proves PG-601, PG-421 and PG-623: what a method has written when its agent is lost does not count, whether it makes a
+/// standby or a cluster. The next agent ends that method, and the next attempt finds an empty directory.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_counts_only_after_its_method_has_ended() {
+    for (is_bootstrap, parent_mode) in [(false, 0o700), (false, 0o500), (true, 0o700)] {
+        let node = Node::new("beta");
+        let (parent, pid) = (node.dir.path().join("parent"), node.dir.path().join("pid"));
+        let data = parent.join("data");
+        std::fs::create_dir_all(&data).unwrap();
+        let body = format!(
+            "mkdir -p {0}; [ -z \"$(ls -A {0})\" ] || exit 1; mkdir {0}/global; {1}\n\
+             [ -f {2} ] && exit 0; echo $$ > {2}.new; mv {2}.new {2}; exec sleep 600",
+            data.display(),
+            looks_complete(&data),
+            pid.display()
+        );
+        let command = node.script("copy.sh", &body).display().to_string();
+        node.change(|settings| {
+            (settings.data_dir, settings.config_dir) = (data.clone(), data.clone());
+            settings.create_replica_methods = vec![command.clone()];
+            let custom = CustomBootstrap { command, ..Default::default() };
+            settings.bootstrap.method = BootstrapMethod::Custom(custom);
+        });
+        let fill = async |node: &Node| {
+            if is_bootstrap {
+                return node.pg.bootstrap().await;
+            }
+            node.pg.clone_from(&node.upstream(), CloneMethod::ConfiguredMethods).await
+        };
+        std::fs::set_permissions(&parent, Permissions::from_mode(parent_mode)).unwrap();
+        // An agent that is killed does nothing more, not even what the end of a future does.
+        let mut lost = Box::pin(fill(&node));
+        tokio::select! {
+            ended = &mut lost => panic!("{ended:?}"),
+            () = eventually("half a copy", async || pid.exists()) => {}
+        }
+        let next = node.another_agent();
+        assert_eq!(next.observe().await.data_dir, DataDirContent::Empty);
+        let refusal = next.pg.start(StartMode::AsStandby(None), soon()).await.unwrap_err();
+        assert!(refusal.to_string().contains("did not finish"), "{refusal}");
+
+        // No server can recover these files, so the bootstrap fails in its next step.
+        assert_eq!(fill(&next).await.is_ok(), !is_bootstrap);
+        std::fs::set_permissions(&parent, Permissions::from_mode(0o700)).unwrap();
+        assert!(!hathi_postgres::is_being_copied(&data) && data.join("PG_VERSION").exists());
+        assert_eq!(parent.join("data.failed/PG_VERSION").exists(), is_bootstrap);
+        assert!(lost.await.unwrap_err().to_string().contains("SIGKILL"));
+    }
 }
 
 /// Returns the commands that make a directory look like a finished copy. (PG-600)

@@ -198,6 +198,13 @@ impl DataDirectory {
                 }
                 Ok(()) => read_disk(&data_dir, &passfile),
             };
+            if disk.0.data_dir == DataDirContent::Empty
+                && !directory.server.is_busy()
+                && unfinished_copy::is_marked(&data_dir)
+                && unfinished_copy::has_data(&data_dir)
+            {
+                directory.server.warn_once(unfinished_copy::describe(&data_dir));
+            }
             disk.0.notes.creation = creation_files.read();
             directory.cache_state(&disk.0);
             directory.is_reading.store(false, Ordering::Release);
@@ -410,12 +417,12 @@ fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlF
 
 /// Determines whether the data directory has content, is empty, or cannot be read. (PG-004)
 fn data_dir_state(data_dir: &Path) -> DataDirContent {
-    // The data belongs to an unfinished bootstrap, which continues with it. (PG-541)
-    if restore_progress::unfinished(data_dir).is_some() {
+    // The next copy continues with it, or replaces it. (PG-601)
+    if unfinished_copy::check_mark(data_dir) {
         return DataDirContent::Empty;
     }
-    // The next copy continues with it, or replaces it. (PG-601)
-    if unfinished_copy::is_marked(data_dir) {
+    // The data belongs to an unfinished bootstrap, which continues with it. (PG-541)
+    if restore_progress::unfinished(data_dir).is_some() {
         return DataDirContent::Empty;
     }
     match data_dir.join(CONTROL_FILE).try_exists() {

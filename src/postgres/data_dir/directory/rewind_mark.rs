@@ -1,8 +1,9 @@
 //! Sets and clears the mark of a data directory that pg_rewind may have left half written. (PG-610)
 
-use crate::blocking::run_blocking;
+use crate::blocking::{run_blocking, try_blocking};
 use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::unfinished_rewind;
+use crate::replication::unfinished_copy;
 use hathi_model::effects::PgError;
 use hathi_model::observation::UnfinishedRewind;
 
@@ -36,8 +37,18 @@ impl DataDirectory {
         }
     }
 
-    /// Refuses to run PostgreSQL on data that pg_rewind may have left half written. (PG-610)
+    /// Refuses to run PostgreSQL on data that pg_rewind may have left half written, or on an unfinished copy.
+    /// (PG-610, PG-601)
     pub(crate) async fn refuse_half_written(&self, what: &'static str) -> Result<(), PgError> {
+        let data_dir = self.server.settings().data_dir.clone();
+        let check = move || {
+            if unfinished_copy::is_marked(&data_dir) {
+                Err(unfinished_copy::describe(&data_dir))
+            } else {
+                Ok(())
+            }
+        };
+        try_blocking(what, check).await?;
         let Some(rewind) = self.unfinished_rewind().await? else { return Ok(()) };
         let mark = unfinished_rewind::path(&self.server.settings().data_dir, &rewind);
         let why = format!(

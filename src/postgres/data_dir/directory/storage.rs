@@ -3,6 +3,7 @@
 use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
 use crate::config::last_start::RESTORE_COMMAND;
+use crate::data_dir::accepts_agent_files;
 use crate::data_dir::atomic_files::{list_if_present, replace_if_changed};
 use crate::data_dir::backup_label::WalPosition;
 use crate::data_dir::cluster_notes::CreationFiles;
@@ -104,11 +105,13 @@ impl DataDirectory {
 
     /// Writes or removes the note about kept data in the background. The next cycle repeats a failure.
     pub(crate) fn write_diverged_data_note(self: &Arc<Self>, data: Option<&DivergedData>) {
-        let file = self.server.settings().data_dir.join(DIVERGED_DATA_FILE);
+        let data_dir = self.server.settings().data_dir.clone();
+        let file = data_dir.join(DIVERGED_DATA_FILE);
         let text = data.and_then(|data| serde_json::to_vec(data).ok());
         let directory = self.clone();
         tokio::spawn(async move {
             let write = move || match text {
+                Some(_) if !accepts_agent_files(&data_dir) => false,
                 Some(text) => replace_if_changed(&file, &text, 0o600).is_ok(),
                 None => std::fs::remove_file(&file).is_ok(),
             };
@@ -123,6 +126,9 @@ impl DataDirectory {
     ) {
         let data_dir = self.server.settings().data_dir.clone();
         self.write_cluster_note(move || {
+            if !accepts_agent_files(&data_dir) {
+                return Ok(());
+            }
             write(&data_dir).map_err(|why| format!("{}: {why}", data_dir.display()))
         });
     }

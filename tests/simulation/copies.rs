@@ -1,0 +1,64 @@
+//! The model of a copy that is cut short, by a failure of its method or by the end of its agent or its machine. What it
+//! leaves looks like a whole data directory. (INV-57, PG-601)
+
+use crate::server::Data;
+use crate::world::{SECOND, World};
+use hathi_model::observation::{ControlState, CopyMark};
+
+/// The files of a copy whose method has not succeeded.
+pub struct HalfCopy {
+    /// `None`: the agent has taken them for the member's data.
+    files: Option<Data>,
+    mark: CopyMark,
+}
+
+impl Data {
+    /// Returns what a copy of these data contains.
+    pub fn copy(&self) -> Self {
+        Self {
+            control: ControlState::InArchiveRecovery,
+            min_recovery: Some(self.tip),
+            standby_signal: true,
+            backup_label: true,
+            conninfo: None,
+            half_written: None,
+            slots: self.slots.of_copy(self.tip.lsn),
+            records: None,
+            operations: None,
+            ..self.clone()
+        }
+    }
+}
+
+impl World {
+    /// Replaces the data by the first files of a copy. The method also brings the evidence of its source's last start.
+    pub fn copy_begins(&mut self, node: usize, source: usize) {
+        let from = &self.nodes[source].server;
+        let files = from.data.as_ref().map(Data::copy);
+        let started_at = Some(from.ready_since / SECOND);
+        let mark = CopyMark { marked_at: self.now_us / SECOND, started_at };
+        // The model of Patroni has only pg_basebackup, which writes the control file last.
+        let half_copy =
+            (files.is_some() && !self.is_patroni(node)).then_some(HalfCopy { files, mark });
+        let server = self.server(node);
+        (server.data, server.half_copy) = (None, half_copy);
+    }
+
+    /// Lets the agent's rule decide whether the files of an unfinished copy are data.
+    pub fn observe_half_copy(&mut self, node: usize) {
+        let server = self.server(node);
+        if let Some(half) = server.half_copy.as_mut().filter(|it| !it.mark.is_in_force())
+            && server.data.is_none()
+        {
+            server.data = half.files.take();
+        }
+    }
+
+    /// INV-57: no server starts on a copy whose method has not succeeded.
+    pub fn check_copy_has_ended(&mut self, node: usize, what: &'static str) {
+        if self.nodes[node].server.half_copy.as_ref().is_some_and(|half| half.files.is_none()) {
+            let text = format!("{what} on {}, whose copy has not ended", self.nodes[node].name);
+            self.violation("INV-57", text);
+        }
+    }
+}
