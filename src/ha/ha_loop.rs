@@ -376,6 +376,7 @@ async fn on_background_end(
     match report.outcome {
         TaskOutcome::Done
         | TaskOutcome::StillStarting
+        | TaskOutcome::FellBack(_)
         | TaskOutcome::Failed(_)
         | TaskOutcome::DataKept(_) => None,
         TaskOutcome::PromotionRefused(_) => {

@@ -83,9 +83,11 @@ pub enum StartMode {
 }
 
 /// The result of a start that did not fail.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StartOutcome {
     Ready,
+    /// The server is ready, but did not start with the configured values of these settings. (PG-544)
+    FellBack(String),
     /// The postmaster lives, but did not accept connections by the deadline.
     StillStarting,
 }

@@ -233,6 +233,7 @@ impl std::fmt::Display for TaskReport {
         match &self.outcome {
             TaskOutcome::StillStarting => f.write_str("is still starting"),
             TaskOutcome::Done => f.write_str("done"),
+            TaskOutcome::FellBack(why) => write!(f, "fell back: {why}"),
             TaskOutcome::Failed(why) => write!(f, "failed: {why}"),
             TaskOutcome::DataKept(why) => write!(f, "data kept: {why}"),
             TaskOutcome::PromotionRefused(why) => write!(f, "refused: {why}"),
@@ -247,6 +248,8 @@ pub enum TaskOutcome {
     Done,
     /// The server lives, but did not accept connections in the given time.
     StillStarting,
+    /// The server runs after a restart, but not as configured, and why. Only the operator takes this for a failure. (REST-600)
+    FellBack(String),
     /// It failed, and why. The next cycle observes and decides anew.
     Failed(String),
     /// No copy or rewind was made, and why. The data directory is as before. (HA-360)
@@ -261,7 +264,7 @@ impl TaskOutcome {
     /// The reason why the task did not reach its aim, if it did not.
     pub fn failure(&self) -> Option<&str> {
         match self {
-            Self::Done | Self::StillStarting => None,
+            Self::Done | Self::StillStarting | Self::FellBack(_) => None,
             Self::Failed(why)
             | Self::DataKept(why)
             | Self::PromotionRefused(why)

@@ -96,7 +96,7 @@ impl LocalPostgres {
         self.config_files.rewrite_configuration().await?;
         self.supervisor.signal_reload().await?;
         match self.starter.wait_until_ready(&postmaster, by).await? {
-            StartOutcome::Ready => Ok(()),
+            StartOutcome::Ready | StartOutcome::FellBack(_) => Ok(()),
             StartOutcome::StillStarting => {
                 Err(PgError::failed(OPERATION, "PostgreSQL is still starting"))
             }

@@ -610,7 +610,7 @@ impl Postgres for AgentPorts {
         }
         let by = self.local_now().plus(60_000);
         match self.start_now(true, None, Deadline(by)).await? {
-            StartOutcome::Ready => Ok(()),
+            StartOutcome::Ready | StartOutcome::FellBack(_) => Ok(()),
             StartOutcome::StillStarting => Err(failed("start", "took too long")),
         }
     }

@@ -225,6 +225,7 @@ pub fn reply_for(outcome: &TaskOutcome) -> OperatorReply {
         TaskOutcome::Done => OperatorReply::new(200, "restarted successfully"),
         TaskOutcome::StillStarting => OperatorReply::new(503, "postgres is still starting"),
         TaskOutcome::Failed(why)
+        | TaskOutcome::FellBack(why)
         | TaskOutcome::DataKept(why)
         | TaskOutcome::PromotionRefused(why)
         | TaskOutcome::Fatal(why) => failure_reply(why),

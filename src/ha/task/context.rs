@@ -43,7 +43,9 @@ pub async fn start_server(context: &TaskContext, how: StartMode, by: Deadline) -
         StartMode::AsStandby(_) => context.ports.watchdog.disable(), // HA-174
     }
     match context.ports.postgres.start(how, by).await {
-        Ok(StartOutcome::Ready | StartOutcome::StillStarting) => TaskOutcome::Done,
+        Ok(StartOutcome::Ready | StartOutcome::FellBack(_) | StartOutcome::StillStarting) => {
+            TaskOutcome::Done
+        }
         Err(error) => TaskOutcome::Failed(error.to_string()),
     }
 }

@@ -53,6 +53,10 @@ pub async fn run(context: &TaskContext, how: StartMode, timeout_ms: u64) -> Task
     let by = Deadline(ports.clock.now().plus(wait_ms));
     match ports.postgres.start(how, by).await {
         Ok(StartOutcome::Ready) => TaskOutcome::Done,
+        Ok(StartOutcome::FellBack(names)) => TaskOutcome::FellBack(format!(
+            "PostgreSQL runs again, but only with earlier values for {names}; the agent's log says why \
+             it did not start as configured"
+        )),
         Ok(StartOutcome::StillStarting) => TaskOutcome::StillStarting,
         Err(error) => {
             ports.postgres.set_state(State::RestartFailed);

@@ -69,6 +69,7 @@ pub async fn rewind(
         TaskOutcome::Failed(_)
         | TaskOutcome::DataKept(_)
         | TaskOutcome::StillStarting
+        | TaskOutcome::FellBack(_)
         | TaskOutcome::Done => TaskOutcome::Done,
         other @ (TaskOutcome::PromotionRefused(_) | TaskOutcome::Fatal(_)) => other,
     }

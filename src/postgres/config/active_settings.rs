@@ -4,12 +4,14 @@
 use crate::blocking::{run_blocking, run_blocking_until};
 use crate::config::known_passwords::{AgentUser, KnownPasswords, passwords_file};
 use crate::config::last_start::{RECORD_FILE, StartMemory, StartedConfiguration, record_file};
-use crate::config::{PostgresSettings, role_of_settings};
+use crate::config::protections::is_tls;
+use crate::config::{PostgresSettings, auto_conf, role_of_settings};
 use crate::data_dir::atomic_files::replace_if_changed;
 use crate::data_dir::cluster_notes::first_operations;
 use crate::programs;
 use hathi_dcs::{Deadline, Role};
 use hathi_model::operation::Operations;
+use hathi_pgclient::ping::certificate_hosts;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeSet;
 use std::ops::Deref;
@@ -225,6 +227,30 @@ impl ActiveSettings {
         }
         let started = run_blocking(move || StartedConfiguration::of_files(&settings)).await;
         self.last_start.lock().started = started.flatten();
+    }
+
+    /// Notes for good if the running server offers TLS. `SHOW ssl` does not tell: it is on even after a reload that could
+    /// not load the certificate. `reachable` has the addresses of that server. (PG-422)
+    pub(crate) async fn note_tls(&self, reachable: &PostgresSettings, by: Deadline) {
+        if self.last_start.lock().has_served_tls {
+            return;
+        }
+        let data_dir = reachable.data_dir.clone();
+        let altered = run_blocking_until(by, move || auto_conf::entries(&data_dir)).await;
+        if !reachable
+            .parameters
+            .keys()
+            .chain(altered.unwrap_or_default().keys())
+            .any(|it| is_tls(it))
+        {
+            return;
+        }
+        let host = reachable.local_host(false);
+        let offer = tokio::time::timeout(by.left(), certificate_hosts(&host, reachable.port)).await;
+        if matches!(offer, Ok(Ok(Some(_)))) {
+            self.last_start.lock().has_served_tls = true;
+            self.save_last_start().await;
+        }
     }
 
     pub(crate) async fn save_last_start(&self) {

@@ -68,6 +68,11 @@ impl AutoConf {
         lines.map(|(at, _)| at).collect()
     }
 
+    /// Returns the name of the parameter in this line.
+    pub fn name_at(&self, line: usize) -> String {
+        name(self.text.lines().nth(line).unwrap_or_default())
+    }
+
     /// Returns the file without these lines. The entries of the last start take their place.
     fn text_without(&self, aside: &BTreeSet<usize>) -> String {
         let mut text = String::new();

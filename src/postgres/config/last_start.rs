@@ -177,6 +177,21 @@ impl RevertedValues {
         Self { restore_command: settings.recovery_conf.get(RESTORE_COMMAND).cloned(), ..self }
     }
 
+    /// Adds those of `other` that have one of these names, which are those of [`Self::names`].
+    pub fn and_some_of(mut self, other: &Self, names: &BTreeSet<String>) -> Self {
+        let parameters = other.parameters.clone().into_iter();
+        self.parameters.extend(parameters.filter(|(name, _)| names.contains(name)));
+        let access = other.access.clone().into_iter();
+        self.access.extend(access.filter(|(file, _)| names.contains(file.key())));
+        self
+    }
+
+    /// Returns the names of the parameters, and the keys of the access files.
+    pub fn names(&self) -> (BTreeSet<String>, BTreeSet<String>) {
+        let access = self.access.keys().map(|file| file.key().to_owned());
+        (self.parameters.keys().cloned().collect(), access.collect())
+    }
+
     /// Returns all differences between the configuration and that of the last start.
     pub(super) fn between(configured: &PostgresSettings, started: &StartedConfiguration) -> Self {
         let names: BTreeSet<&String> =
@@ -278,6 +293,8 @@ pub(super) struct StartRecord {
     started: Option<StartedConfiguration>,
     #[serde(rename = "held")]
     reverted: RevertedValues,
+    #[serde(default)]
+    has_served_tls: bool,
 }
 
 /// The configuration of the last start, and the settings that follow from it.
@@ -293,6 +310,8 @@ pub struct StartMemory {
     pub(crate) reverted: RevertedValues,
     /// True if this agent has asked the server about the access files.
     pub(super) access_checked: bool,
+    /// The running server has been seen to offer TLS. (PG-422)
+    pub(super) has_served_tls: bool,
 }
 
 impl StartMemory {
@@ -303,6 +322,7 @@ impl StartMemory {
         let record = serde_json::from_slice::<StartRecord>(&text).ok().filter(|record| {
             record.scope == configured.scope && record.member == configured.name.as_str()
         });
+        let has_served_tls = record.as_ref().is_some_and(|it| it.has_served_tls);
         let (started, mut reverted) =
             record.map(|it| (it.started, it.reverted)).unwrap_or_default();
         reverted.release_changed(&configured);
@@ -320,6 +340,7 @@ impl StartMemory {
             start_in_progress: None,
             reverted,
             access_checked: false,
+            has_served_tls,
         }
     }
 
@@ -361,12 +382,19 @@ impl StartMemory {
         self.reverted.restore_command = None;
     }
 
-    /// Returns what has to be reverted to start with the values of the last start. `None`: there are none,
-    /// or they are in use already.
-    pub fn changes_since_start(&self) -> Option<RevertedValues> {
-        let mut reverted = RevertedValues::between(&self.configured, self.started.as_ref()?);
-        reverted.restore_command.clone_from(&self.reverted.restore_command);
-        (!reverted.is_empty() && reverted != self.reverted).then_some(reverted)
+    /// Returns the values in use that differ from those of the last start.
+    pub fn changes_since_start(&self) -> RevertedValues {
+        let Some(started) = &self.started else { return RevertedValues::default() };
+        let mut changes = RevertedValues::between(&self.configured, started);
+        changes.parameters.retain(|name, _| !self.reverted.parameters.contains_key(name));
+        changes.access.retain(|file, _| !self.reverted.access.contains_key(file));
+        changes
+    }
+
+    /// True if clients may rely on TLS: the last start had it, or a reload has turned it on. (PG-422)
+    pub fn has_served_tls(&self) -> bool {
+        let ssl = self.started.as_ref().and_then(|started| started.parameters.get("ssl"));
+        self.has_served_tls || ssl.is_some_and(|it| hathi_dcs::is_on(Some(&it.as_str().into())))
     }
 
     /// The entries of postgresql.auto.conf at the last start.
@@ -404,6 +432,7 @@ impl StartMemory {
             member: self.configured.name.to_string(),
             started: self.started.clone(),
             reverted: self.reverted.clone(),
+            has_served_tls: self.has_served_tls,
         }
     }
 }
@@ -448,6 +477,7 @@ mod tests {
             start_in_progress: None,
             reverted: RevertedValues::default(),
             access_checked: true,
+            has_served_tls: false,
         }
     }
 
@@ -459,8 +489,11 @@ mod tests {
         let wrong = settings(&wrong, &["local all all pear"]);
         let mut memory = memory(wrong.clone(), &good);
         let go_back = |memory: &mut StartMemory| {
-            let reverted = memory.changes_since_start();
-            reverted.map(|reverted| memory.reverted = reverted).is_some()
+            let changes = memory.changes_since_start();
+            let (parameters, access) = changes.names();
+            memory.reverted =
+                memory.reverted.clone().and_some_of(&changes, &(&parameters | &access));
+            !changes.is_empty()
         };
         assert!(go_back(&mut memory) && !go_back(&mut memory), "once");
         let used = memory.settings();
@@ -491,7 +524,7 @@ mod tests {
         let mut wrong = settings(&[("shared_buffers", "900GB")], &[]);
         wrong.data_dir = dir.path().to_owned();
         let mut memory = memory(wrong.clone(), &settings(&[("shared_buffers", "9MB")], &[]));
-        memory.reverted = memory.changes_since_start().unwrap();
+        memory.reverted = memory.changes_since_start();
         let text = serde_json::to_string(&memory.record()).unwrap();
         let path = record_file(&wrong);
         let used = |settings: &PostgresSettings| {

@@ -18,6 +18,7 @@ mod missing_resources;
 pub mod overridden_values;
 pub mod parameter_check;
 pub mod postgresql_conf;
+pub(crate) mod protections;
 
 pub use hathi_config::{BootstrapMethod, CustomBootstrap, ReplicaMethod, ToolOption};
 

@@ -154,10 +154,8 @@ impl Starter {
             };
             let why = match started {
                 Ok(outcome) => {
-                    if let Some(failed) = failed {
-                        self.conclude_attempts(failed, outcome).await;
-                    }
-                    return Ok(outcome);
+                    let Some(failed) = failed else { return Ok(outcome) };
+                    return Ok(self.conclude_attempts(failed, outcome).await);
                 }
                 Err(why) => why,
             };

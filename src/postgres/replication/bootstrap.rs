@@ -107,7 +107,7 @@ impl Bootstrapper {
         self.server.set_role(Role::Primary);
         let by = Deadline::in_ms(u64::from(settings.pg_ctl_timeout) * 1000);
         match self.starter.start_with_recovery(RecoverySettings::Primary, state, by).await? {
-            StartOutcome::Ready => Ok(()),
+            StartOutcome::Ready | StartOutcome::FellBack(_) => Ok(()),
             StartOutcome::StillStarting if state == State::BootstrapStarting => Ok(()),
             StartOutcome::StillStarting => Err(PgError::TimedOut {
                 what: "the first start",

@@ -176,7 +176,7 @@ impl Node for LocalUpgrader {
             self.postgres.start(StartMode::AsStandby(None), Deadline::in_ms(START_LIMIT_MS)).await;
         self.postgres.set_target_timeline(None);
         match started.map_err(|why| why.to_string())? {
-            StartOutcome::Ready => Ok(()),
+            StartOutcome::Ready | StartOutcome::FellBack(_) => Ok(()),
             StartOutcome::StillStarting => {
                 Err("the new version does not accept connections".into())
             }

@@ -133,7 +133,7 @@ async fn a_witness_takes_a_new_password_at_sighup() {
     wait::until("the witness answers", is_reached).await.expect("the new password");
 }
 
-/// Proves PG-544 on a real cluster: a value of `/config` that only a start refuses is named with PostgreSQL's
+/// Proves PG-544 and REST-600 on a real cluster: a value of `/config` that only a start refuses is named with PostgreSQL's
 /// own words, the primary is back after the restart, and a wrong line of pg_hba is reported once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_restart_survives_what_postgresql_refuses() {
@@ -152,7 +152,8 @@ async fn a_restart_survives_what_postgresql_refuses() {
     let log = |cluster: &Cluster| std::fs::read_to_string(cluster.nodes[0].log()).expect("the log");
     for _ in 0..2 {
         let answer = cluster.send(0, "POST", "/restart", json!({})).await.expect("an answer");
-        assert_eq!(answer.status, 200, "{}", cluster.report());
+        let said = (answer.status, answer.body.as_str());
+        assert_eq!(said, (503, "restart failed"), "{}", cluster.report());
         cluster.healthy().await;
     }
     cluster

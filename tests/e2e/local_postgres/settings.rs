@@ -2,7 +2,7 @@
 
 use super::node::{Node, eventually, soon, stop};
 use hathi_dcs::{Role, State};
-use hathi_model::effects::{CloneMethod, StartMode, StopMode};
+use hathi_model::effects::{CloneMethod, StartMode, StartOutcome, StopMode};
 use hathi_model::observation::ServerStatus;
 use hathi_model::ports::Postgres;
 use hathi_test_support::ports::free_port;
@@ -244,21 +244,20 @@ async fn a_configuration_that_prevents_a_start_is_reverted() {
     node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     assert_eq!(failures(), 1);
     let shown = async |name: &str| node.sql(&format!("SHOW {name}")).await;
-    assert_eq!((&*shown("ssl").await, &*shown("shared_buffers").await), ("off", "4MB"));
+    assert_eq!((&*shown("ssl").await, &*shown("shared_buffers").await), ("off", "5MB"));
     assert_eq!(shown("work_mem").await, "6MB", "a reload was enough for that");
     let pending = node.observe().await.pending_restart;
     let change = |name: &str| (pending[name].old_value.clone(), pending[name].new_value.clone());
     assert_eq!(change("ssl"), ("off".into(), "on".into()));
-    assert_eq!(change("shared_buffers"), ("4MB".into(), "5MB".into()));
-    assert_eq!(pending.len(), 3, "{pending:?}");
+    assert_eq!(pending.len(), 2, "{pending:?}");
 
     node.kill_postmaster();
     eventually("the crash is seen", async || !node.observe().await.alive).await;
     node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     assert_eq!(failures(), 1, "a crash is no reason to try it again");
-    restart(&node).await;
+    assert_eq!(restart(&node).await, StartOutcome::FellBack("ssl, ssl_cert_file".into()));
     assert_eq!(failures(), 2, "an operator's restart is");
-    assert_eq!(node.observe().await.pending_restart.len(), 3);
+    assert_eq!(node.observe().await.pending_restart.len(), 2);
 
     // The agent that comes after this one knows what to start with, too.
     stop(&node, StopMode::Fast, false, None).await;
@@ -273,6 +272,61 @@ async fn a_configuration_that_prevents_a_start_is_reverted() {
     restart(&second).await;
     assert_eq!(shown("shared_buffers").await, "5MB");
     assert!(second.observe().await.pending_restart.is_empty());
+}
+
+/// Proves PG-422: of many changes only those that prevent the start are taken back, wherever they are set. A server
+/// that has offered TLS stays down rather than start without it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fallback_keeps_tls_and_all_that_is_not_the_cause() {
+    let node = Node::primary("alpha").await;
+    make_certificate(&node);
+    let set = |name: &str, value: &str| {
+        node.change(|settings| drop(settings.parameters.insert(name.into(), value.into())));
+    };
+    set("ssl", "on");
+    node.pg.config_files.apply_configuration().await.unwrap();
+    // No server starts with so many reserved connections.
+    set("superuser_reserved_connections", "9000");
+    set("shared_buffers", "5MB");
+    for change in
+        ["wal_buffers = '1MB'", "max_files_per_process = 500", "shared_memory_type = mmap"]
+    {
+        node.sql(&format!("ALTER SYSTEM SET {change}")).await;
+    }
+    stop(&node, StopMode::Fast, false, None).await;
+    let started = node.pg.start(StartMode::AsPrimary, soon()).await;
+    assert_eq!(started, Ok(StartOutcome::FellBack("superuser_reserved_connections".into())));
+    for (name, value) in [("ssl", "on"), ("shared_buffers", "5MB"), ("wal_buffers", "1MB")] {
+        assert_eq!(node.sql(&format!("SHOW {name}")).await, value);
+    }
+
+    set("ssl_ca_file", "server.crt");
+    set("ssl_crl_file", "lost.crl");
+    stop(&node, StopMode::Fast, false, None).await;
+    let error = node.pg.start(StartMode::AsPrimary, soon()).await.unwrap_err();
+    assert!(!node.observe().await.alive, "{error}");
+}
+
+/// Proves PG-422: TLS that only a reload has turned on counts as well.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fallback_does_not_turn_tls_off_for_a_lost_key() {
+    let node = Node::primary("alpha").await;
+    let key = make_certificate(&node);
+    node.change(|settings| drop(settings.parameters.insert("ssl".into(), "on".into())));
+    node.pg.config_files.apply_configuration().await.unwrap();
+    stop(&node, StopMode::Fast, false, None).await;
+    std::fs::remove_file(key).unwrap();
+    let error = node.another_agent().pg.start(StartMode::AsPrimary, soon()).await.unwrap_err();
+    assert!(error.to_string().contains("server.key"), "{error}");
+}
+
+/// Puts a certificate where PostgreSQL looks for it by default, and returns the path of its key.
+fn make_certificate(node: &Node) -> std::path::PathBuf {
+    let (key, certificate) = (node.data().join("server.key"), node.data().join("server.crt"));
+    let mut openssl = std::process::Command::new("openssl");
+    openssl.args("req -x509 -nodes -newkey rsa:2048 -subj /CN=alpha -keyout".split(' '));
+    assert!(openssl.arg(&key).arg("-out").arg(&certificate).output().unwrap().status.success());
+    key
 }
 
 /// Proves PG-548: a missing library does not prevent logins.

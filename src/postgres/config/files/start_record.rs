@@ -11,19 +11,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl ConfigFiles {
-    /// Logs the values that are not in force, and why, after the server has started with those of its last
+    /// Logs the values that are not in force, and why, after the server has started with some of its last
     /// start. Asks the server about the access files, which may not have been the cause.
-    pub(crate) async fn report_reverted(&self, why: &str, outcome: StartOutcome) {
+    pub(crate) async fn report_reverted(&self, why: &str, outcome: &StartOutcome) {
         let text = {
             let memory = self.server.active_settings.start_memory();
             memory.reverted.text(&memory.configured)
         };
         tracing::error!(
             target: "hathi::postgres",
-            "PostgreSQL does not start as configured, and runs with the configuration of its last start. Not in \
+            "PostgreSQL does not start as configured, and runs with some values of its last start. Not in \
              force until it is corrected, or a restart is asked for: {text}. The reason: {why}"
         );
-        if outcome == StartOutcome::StillStarting {
+        if *outcome == StartOutcome::StillStarting {
             return self.server.active_settings.save_last_start().await;
         }
         let had_lines = self.server.active_settings.change_start_memory(|memory| {
@@ -52,6 +52,7 @@ impl ConfigFiles {
         if reverted.is_empty() {
             return;
         }
+        self.server.active_settings.note_tls(&self.supervisor.reachable_settings(), by).await;
         let names: Vec<String> = reverted.parameters.keys().map(|name| literal(name)).collect();
         let mut contexts = BTreeMap::new();
         if !names.is_empty() {
