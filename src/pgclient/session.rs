@@ -76,6 +76,31 @@ impl SqlError {
     }
 }
 
+/// Something that fails the logins to a working server, and that a superuser can go past. All members may share it, so it
+/// must not keep the agents out. (PG-523, PG-423)
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoginObstacle {
+    /// An event trigger, since PostgreSQL 17.
+    Trigger,
+    /// A library that each new session loads.
+    Library,
+}
+
+impl LoginObstacle {
+    /// Returns the options that go past it. `None`: it does not raise an error with this code.
+    fn bypass(self, code: &str) -> Option<&'static str> {
+        let is_any = |classes: &[&str]| classes.iter().any(|class| code.starts_with(class));
+        match self {
+            // These are the server's own: no such user or database, no free resources, shutting down.
+            Self::Trigger => {
+                (!is_any(&["28", "3D", "53", "57"])).then_some("-c event_triggers=off")
+            }
+            Self::Library => is_any(&["58", "XX", "42", "55", "0A"])
+                .then_some("-c session_preload_libraries= -c local_preload_libraries="),
+        }
+    }
+}
+
 /// A connection and the task that drives it; both end when it is dropped.
 pub struct Session {
     client: Client,
@@ -83,8 +108,8 @@ pub struct Session {
     tls: Connector,
     /// `None` only while the session is being closed.
     driver: Option<JoinHandle<()>>,
-    /// The error of the login before this one, which went past the login triggers.
-    login_trigger_error: Option<SqlError>,
+    /// What this login went past, and the error of the login before it.
+    bypassed: Option<(LoginObstacle, SqlError)>,
     /// The last query has no answer, and was not cancelled.
     is_busy: AtomicBool,
 }
@@ -160,20 +185,23 @@ impl Session {
     }
 
     async fn open_with_password(target: &ConnectTarget, by: Deadline) -> Result<Self, SqlError> {
-        match Self::log_in(target, by).await {
-            Err(SqlError::Server { code, message }) if may_come_from_login_trigger(&code) => {
-                let options = format!("{} -c event_triggers=off", target.options);
-                let without_triggers = ConnectTarget { options, ..target.clone() };
-                let error = SqlError::Server { code, message };
-                // Only a superuser may do this, and only since PostgreSQL 17.
-                let Ok(mut session) = Self::log_in(&without_triggers, by).await else {
-                    return Err(error);
-                };
-                session.login_trigger_error = Some(error);
-                Ok(session)
+        let error = match Self::log_in(target, by).await {
+            Ok(session) => return Ok(session),
+            Err(error) => error,
+        };
+        for obstacle in [LoginObstacle::Trigger, LoginObstacle::Library] {
+            let Some(bypass) = error.code().and_then(|code| obstacle.bypass(code)) else {
+                continue;
+            };
+            let options = format!("{} {bypass}", target.options);
+            if let Ok(mut session) =
+                Self::log_in(&ConnectTarget { options, ..target.clone() }, by).await
+            {
+                session.bypassed = Some((obstacle, error));
+                return Ok(session);
             }
-            other => other,
         }
+        Err(error)
     }
 
     async fn log_in(target: &ConnectTarget, by: Deadline) -> Result<Self, SqlError> {
@@ -212,7 +240,7 @@ impl Session {
             client,
             tls: tls.connector,
             driver: Some(driver),
-            login_trigger_error: None,
+            bypassed: None,
             is_busy: AtomicBool::new(false),
         };
         if !lift_limits.is_empty() {
@@ -221,9 +249,9 @@ impl Session {
         Ok(session)
     }
 
-    /// Returns the error with which a login trigger refused this session, before it logged in without triggers. (PG-523)
-    pub fn login_trigger_error(&self) -> Option<&SqlError> {
-        self.login_trigger_error.as_ref()
+    /// Returns what has refused this session at first, with its error.
+    pub fn bypassed(&self) -> Option<&(LoginObstacle, SqlError)> {
+        self.bypassed.as_ref()
     }
 
     /// Ends the session as the protocol demands. A server may log a session that is only dropped. (PG-960)
@@ -275,13 +303,6 @@ impl Session {
     pub async fn run(&self, sql: &str, by: Deadline) -> Result<(), SqlError> {
         self.rows(sql, by).await.map(|_| ())
     }
-}
-
-/// True if an event trigger for logins may have raised this error. Such a trigger affects the agent as
-/// well. Other codes are the server's own: no such user or database, no free resources, shutting down.
-/// (PG-523)
-fn may_come_from_login_trigger(code: &str) -> bool {
-    !["28", "3D", "53", "57"].iter().any(|class| code.starts_with(class))
 }
 
 /// Returns the statements that lift [`NEWER_TIME_LIMITS`] on a server that reports this version, such as `19beta1`.

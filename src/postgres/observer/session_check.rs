@@ -10,7 +10,7 @@ use crate::state::ServerState;
 use hathi_dcs::{Deadline, Millis, State, boottime};
 use hathi_model::observation::ServerStatus;
 use hathi_model::problem::{Problem, ProblemKind};
-use hathi_pgclient::session::{Session, SqlError};
+use hathi_pgclient::session::{ConnectTarget, LoginObstacle, Session, SqlError};
 use hathi_process::{Postmaster, ProcessId};
 use parking_lot::Mutex;
 use std::mem::{Discriminant, discriminant};
@@ -41,6 +41,14 @@ SELECT CASE WHEN NOT pg_is_in_recovery() AND current_setting('default_transactio
               WHEN source = 'global' THEN 'ALTER ROLE ALL'
               WHEN source = 'database' THEN 'ALTER DATABASE ' || quote_ident(current_database()) END
   FROM pg_show_all_settings() WHERE name = 'default_transaction_read_only') END";
+
+/// Returns a row if a setting of a role or a database chooses the libraries of this session. Such settings are replicated.
+/// (PG-423)
+const STORED_LIBRARIES_QUERY: &str = "\
+SELECT 1 FROM pg_db_role_setting, unnest(setconfig) AS setting
+ WHERE setrole IN (0, (SELECT oid FROM pg_roles WHERE rolname = session_user))
+   AND setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
+   AND setting ~ '^((session|local)_preload_libraries|dynamic_library_path)='";
 
 /// The part of an answer to the monitoring query whose change calls for a check.
 #[derive(Debug, PartialEq, Eq)]
@@ -212,6 +220,9 @@ async fn check_until_sound(
         }
         let finding = try_session(&supervisor, postmaster).await;
         let is_sound = finding.is_none();
+        // ALTER SYSTEM may have turned TLS on. (PG-422)
+        let reachable = supervisor.reachable_settings();
+        server.active_settings.note_tls(&reachable, Deadline::in_ms(LIMIT_MS)).await;
         let has_changed = {
             let mut evidence = evidence.lock();
             let before = evidence.confirmed_kind();
@@ -232,29 +243,52 @@ async fn check_until_sound(
 /// Opens one session. `None`: nothing is wrong, or the server is starting or stopping.
 async fn try_session(supervisor: &Supervisor, postmaster: ProcessId) -> Option<Finding> {
     let settings = supervisor.reachable_settings();
-    let by = Deadline::in_ms(LIMIT_MS);
-    let error = match Session::open(&settings.monitoring_target(), by).await {
-        Ok(session) => {
-            let finding = examine(&session, by).await;
-            session.close(by).await;
-            return finding;
+    let target = settings.monitoring_target();
+    let finding = match open_and_examine(&target).await {
+        Ok(finding) => finding,
+        // A login that is slow, or waits for a lock, differs from a postmaster that takes no connection. (PG-875)
+        Err(error @ SqlError::TimedOut { .. }) => {
+            let answer = wait_for_answer(settings.replication_target(), postmaster);
+            if tokio::time::timeout(Duration::from_millis(LIMIT_MS), answer).await.is_err() {
+                return Some(Finding::Fault("it does not react to new connections".into()));
+            }
+            classify(&error)
         }
-        Err(error) => error,
+        Err(error) => classify(&error),
     };
-    // A login that is slow, or waits for a lock, differs from a postmaster that takes no connection. (PG-875)
-    if matches!(error, SqlError::TimedOut { .. }) {
-        let answer = wait_for_answer(settings.replication_target(), postmaster);
-        if tokio::time::timeout(Duration::from_millis(LIMIT_MS), answer).await.is_err() {
-            return Some(Finding::Fault("it does not react to new connections".into()));
-        }
-    }
-    classify(&error)
+    let Some(Finding::Fault(why)) = finding else { return finding };
+    // A fault in the agent's database says nothing about those of the clients. (PG-423)
+    let other = open_and_examine(&ConnectTarget { dbname: "template1".into(), ..target }).await;
+    Some(match other {
+        Ok(Some(Finding::Fault(_))) | Err(_) => Finding::Fault(why),
+        Ok(_) => Finding::Refusal(format!("only its own database fails, with: {why}")),
+    })
+}
+
+async fn open_and_examine(target: &ConnectTarget) -> Result<Option<Finding>, SqlError> {
+    let by = Deadline::in_ms(LIMIT_MS);
+    let session = Session::open(target, by).await?;
+    let finding = examine(&session, by).await;
+    session.close(by).await;
+    Ok(finding)
 }
 
 /// Finds out whether a client could work in a session like this one.
 async fn examine(session: &Session, by: Deadline) -> Option<Finding> {
-    if let Some(error) = session.login_trigger_error() {
-        return Some(Finding::Refusal(format!("a login trigger fails with: {error}")));
+    match session.bypassed() {
+        Some((LoginObstacle::Trigger, error)) => {
+            return Some(Finding::Refusal(format!("a login trigger fails with: {error}")));
+        }
+        Some((LoginObstacle::Library, error)) => {
+            return match session.rows(STORED_LIBRARIES_QUERY, by).await {
+                Ok(rows) if rows.is_empty() => classify(error),
+                Ok(_) => Some(Finding::Refusal(format!(
+                    "a library that ALTER ROLE or ALTER DATABASE has set fails with: {error}"
+                ))),
+                Err(_) => Some(Finding::Refusal(error.to_string())),
+            };
+        }
+        None => {}
     }
     match session.row(READ_ONLY_QUERY, by).await {
         Ok(row) => row.try_get(0).ok().flatten().map(|command| Finding::ReadOnly(command.into())),
@@ -275,7 +309,7 @@ fn classify(error: &SqlError) -> Option<Finding> {
     }
 }
 
-/// True for an error that lies in this server or its machine, and not in its load or in the login: a system error, an
+/// True for an error that may lie in this server or its machine, and not in its load or in the login: a system error, an
 /// internal error, a full disk, or a file that may not be opened. (PG-961)
 pub(super) fn is_server_fault(error: &SqlError) -> bool {
     let SqlError::Server { code, message } = error else { return false };

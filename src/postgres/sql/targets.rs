@@ -19,7 +19,7 @@ impl PostgresSettings {
     /// `synchronous_commit`, and leaves the operator's statement statistics alone. (PG-323)
     pub fn monitoring_target(&self) -> ConnectTarget {
         let options = "-c statement_timeout=2000 -c search_path=pg_catalog -c lock_timeout=0 \
-                       -c pg_stat_statements.track=none \
+                       -c pg_stat_statements.track=none -c role=none \
                        -c default_transaction_isolation=read\\ committed"
             .to_owned();
         ConnectTarget { options, ..self.local_target(0) }

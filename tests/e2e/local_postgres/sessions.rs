@@ -37,3 +37,28 @@ async fn a_new_session_finds_what_the_old_one_does_not() {
     let seen = reports(&node, ProblemKind::ReadOnly, "ALTER SYSTEM").await;
     assert!(!seen.refuses_sessions, "{seen:?}");
 }
+
+/// Proves PG-423: a cause that all members share, or that only the agent meets, leaves the server in service, and the next
+/// agent can still observe it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replicated_cause_takes_no_server_out_of_service() {
+    let check = async |statement: &str, words: &str| {
+        let node = Node::primary("alpha").await;
+        node.observe().await;
+        node.sql(&format!("{statement}; SELECT pg_reload_conf()")).await;
+        let seen = reports(&node, ProblemKind::Sessions, words).await;
+        assert!(!seen.refuses_sessions, "{statement}: {seen:?}");
+        node.another_agent().observe().await.server
+    };
+    let (of_role, of_all, _) = tokio::join!(
+        check("ALTER ROLE postgres SET session_preload_libraries = absent", "ALTER ROLE"),
+        check("ALTER ROLE ALL SET local_preload_libraries = absent", "ALTER ROLE"),
+        check(
+            "UPDATE pg_class SET relfilenode = 4000000000 WHERE relname = 'pg_namespace_nspname_index'",
+            "only its own database"
+        ),
+    );
+    for server in [of_role, of_all] {
+        assert!(matches!(server, ServerStatus::Primary { .. }), "{server:?}");
+    }
+}
