@@ -175,6 +175,13 @@ impl ActiveSettings {
         is_new
     }
 
+    /// Notes whether another member has refused the password for replication. (PG-424)
+    pub(crate) fn note_upstream_login(self: &Arc<Self>, is_refused: bool) {
+        if self.passwords.lock().is_refused_upstream() != is_refused {
+            self.change_known_passwords(|known| known.record_upstream_login(is_refused));
+        }
+    }
+
     /// Watches the users whose configured password the local server does not accept yet.
     pub fn awaited_passwords(&self) -> watch::Receiver<BTreeSet<AgentUser>> {
         self.pending_users.subscribe()

@@ -70,6 +70,9 @@ pub struct UserPasswords {
     /// The local server has refused all of them.
     #[serde(skip)]
     is_refused: bool,
+    /// Another member has, and this one has not streamed since. (PG-424)
+    #[serde(skip)]
+    is_refused_upstream: bool,
 }
 
 impl UserPasswords {
@@ -154,14 +157,27 @@ impl KnownPasswords {
         }
     }
 
+    /// Notes whether another member has refused all passwords of the replication user.
+    pub fn record_upstream_login(&mut self, is_refused: bool) {
+        if let Some(known) = self.0.get_mut(&AgentUser::Replication) {
+            known.is_refused_upstream = is_refused;
+        }
+    }
+
+    pub fn is_refused_upstream(&self) -> bool {
+        self.0.values().any(|known| known.is_refused_upstream)
+    }
+
     /// Returns the users for whom a new password is configured, while the old one is in force.
     pub fn changed(&self) -> BTreeSet<AgentUser> {
         self.users(UserPasswords::is_changed)
     }
 
-    /// Returns these, and the users whose configured password is refused although no other one is known.
+    /// Returns these, or all users if the passwords of one are refused. The old passwords do not serve such a member, so
+    /// the leader need not keep them for it: the cluster may have returned to data from before a change. (PG-424)
     pub fn users_with_pending_password(&self) -> BTreeSet<AgentUser> {
-        self.users(|known| known.is_changed() || known.is_refused)
+        let is_locked_out = self.0.values().any(|it| it.is_refused || it.is_refused_upstream);
+        self.users(|known| known.is_changed() || is_locked_out)
     }
 
     fn users(&self, is_wanted: impl Fn(&UserPasswords) -> bool) -> BTreeSet<AgentUser> {
@@ -270,6 +286,23 @@ mod tests {
         known.record_refusal();
         assert_eq!(known.users_with_pending_password(), [AgentUser::Superuser].into());
         assert!(known.changed().is_empty(), "no other password is known");
+    }
+
+    /// Proves PG-424: a member whose passwords are refused does not make the leader keep the old ones.
+    #[test]
+    fn a_member_that_is_locked_out_awaits_all_passwords() {
+        let mut settings = settings("new");
+        settings.replication =
+            Login { username: Some("copy".into()), ..settings.superuser.clone() };
+        let mut known = KnownPasswords::default();
+        known.configure(&settings);
+        known.record_upstream_login(true);
+        store(&mut known, Some("new"));
+        assert_eq!(known.users_with_pending_password().len(), 2, "its own data are newer");
+        known.record_upstream_login(false);
+        assert!(known.users_with_pending_password().is_empty());
+        known.record_refusal();
+        assert_eq!(known.users_with_pending_password().len(), 2, "its data are from a backup");
     }
 
     /// Proves PG-593: the next agent knows the old password, and another member's agent does not.

@@ -189,7 +189,11 @@ impl Observer {
             self.data_dir.accept_half_written().await;
         }
         let streams = matches!(&server, ServerStatus::Standby(standby) if standby.streaming);
-        if disk.is_unused_copy && (streams || matches!(server, ServerStatus::Primary { .. })) {
+        let is_at_work = streams || matches!(server, ServerStatus::Primary { .. });
+        if is_at_work {
+            self.server.active_settings.note_upstream_login(false);
+        }
+        if disk.is_unused_copy && is_at_work {
             let data_dir = settings.data_dir.clone();
             // The next observation repeats a removal that failed.
             run_blocking_until(by, move || unused_copy::unmark(&data_dir)).await;

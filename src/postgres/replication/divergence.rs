@@ -121,7 +121,12 @@ impl Rewinder {
             let share = by.left() / count.saturating_sub(at).max(1);
             let share = u64::try_from(share.as_millis()).unwrap_or(u64::MAX);
             let by = by.earlier(Deadline::in_ms(share));
-            match query_history(target, link, own.as_ref(), until, by).await {
+            let history = query_history(target, link, own.as_ref(), until, by).await;
+            let is_refused = history.as_ref().is_err_and(SqlError::is_wrong_password);
+            if !source.remote && (is_refused || history.is_ok()) {
+                self.server.active_settings.note_upstream_login(is_refused);
+            }
+            match history {
                 Ok(answer) if answer.in_recovery => in_recovery = in_recovery.or(Some(answer)),
                 Ok(answer) => {
                     self.checkpoint_source(&settings, source, target, &answer, by).await;

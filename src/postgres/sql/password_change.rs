@@ -23,6 +23,14 @@ const QUERY_LIMIT_MS: u64 = 1_000;
 /// The stored passwords, by the user's name in the database.
 type StoredPasswords = BTreeMap<String, String>;
 
+/// The stored passwords that a change replaces.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Replaced {
+    /// Only those that this agent has had. Another one is an operator's, who may be about to change the files.
+    Known,
+    Any,
+}
+
 /// Changes the passwords of the agent's users, and finds out which ones are in force.
 pub struct PasswordChanger {
     pub(crate) server: Arc<ServerState>,
@@ -141,7 +149,18 @@ impl PasswordChanger {
         users: &BTreeSet<AgentUser>,
         by: Deadline,
     ) -> Result<(), PgError> {
-        let changed = self.change_stored_passwords(users, by).await;
+        let changed = self.change_stored_passwords(users, Replaced::Known, by).await;
+        self.check_passwords(by).await;
+        changed.map_err(|why| PgError::failed(OPERATION, why))
+    }
+
+    /// Gives all users their configured passwords, whichever ones they have, because the cluster has returned to older
+    /// data. A user without a stored password logs in otherwise, and gets none. (PG-424)
+    ///
+    /// # Errors
+    /// No password was changed.
+    pub async fn reset_passwords(&self, by: Deadline) -> Result<(), PgError> {
+        let changed = self.change_stored_passwords(&AgentUser::ALL.into(), Replaced::Any, by).await;
         self.check_passwords(by).await;
         changed.map_err(|why| PgError::failed(OPERATION, why))
     }
@@ -149,6 +168,7 @@ impl PasswordChanger {
     async fn change_stored_passwords(
         &self,
         users: &BTreeSet<AgentUser>,
+        replaced: Replaced,
         by: Deadline,
     ) -> Result<(), SqlError> {
         const STORAGE: &str = "SELECT current_setting('password_encryption') AS encryption, \
@@ -163,7 +183,9 @@ impl PasswordChanger {
         let stored_passwords = self.stored_passwords(&session, by).await?;
         let mut known = self.server.active_settings.known_passwords().clone();
         known.0.retain(|user, _| users.contains(user));
-        let new = run_blocking(move || new_passwords(&known, &stored_passwords, &storage)).await;
+        let new =
+            run_blocking(move || new_passwords(&known, &stored_passwords, &storage, replaced))
+                .await;
         let new = new.unwrap_or_default();
         if new.is_empty() {
             return Ok(());
@@ -189,13 +211,15 @@ fn new_passwords(
     known: &KnownPasswords,
     stored_passwords: &StoredPasswords,
     storage: &PasswordStorage,
+    replaced: Replaced,
 ) -> StoredPasswords {
     let new = |passwords: &UserPasswords| {
         let UserPasswords { username, configured, tried, .. } = passwords;
         let old = stored_passwords.get(username)?;
         let is_stored =
             |password: &String| stored_password::matches_password(old, username, password);
-        let is_earlier = !is_stored(configured) && tried.iter().any(is_stored);
+        let is_earlier =
+            !is_stored(configured) && (replaced == Replaced::Any || tried.iter().any(is_stored));
         is_earlier
             .then(|| (username.clone(), storage.hash_for_alter_role(old, username, configured)))
     };

@@ -71,9 +71,18 @@ impl LocalUpgrader {
                 let is_hook_due =
                     upgrade.step == OperationStep::Starting && !upgrade.is_rolled_back;
                 let hook = upgrade.request.archive_hook.as_ref().filter(|_| is_hook_due);
-                let note = hook.map(|_| {
+                let mut note = hook.map(|_| {
                     "Check that WAL is archived: the archive hook may not have run.".to_owned()
                 });
+                if upgrade.is_rolled_back {
+                    // The other members know only the passwords of their files. (PG-424)
+                    let by = Deadline::in_ms(UPDATE_LIMIT_MS);
+                    note = self.postgres.passwords.reset_passwords(by).await.err().map(|why| {
+                        format!(
+                            "Check that the roles have the passwords of the files, because {why}"
+                        )
+                    });
+                }
                 let advance = |it: &mut Upgrade| {
                     if is_same(it) && it.step < OperationStep::Analyzing {
                         it.step = OperationStep::Analyzing;

@@ -59,6 +59,20 @@ async fn a_server_has_the_settings_of_its_role() {
     alpha.streams().await;
 }
 
+/// Proves PG-424: a member that knows only newer passwords than its primary has tells so, and a reset lets it in again.
+#[tokio::test(flavor = "multi_thread")]
+async fn older_data_get_the_passwords_of_the_files() {
+    let (alpha, beta) = Node::pair().await;
+    stop(&beta, StopMode::Fast, false, None).await;
+    alpha.sql("ALTER ROLE replicator PASSWORD 'dummy-forgotten'").await;
+    let awaited = || beta.pg.server.active_settings.awaited_passwords().borrow().len();
+    beta.pg.source_history(&alpha.upstream(), soon()).await.unwrap_err();
+    assert_eq!(awaited(), 3);
+    alpha.pg.passwords.reset_passwords(soon()).await.unwrap();
+    beta.pg.source_history(&alpha.upstream(), soon()).await.unwrap();
+    assert_eq!(awaited(), 0);
+}
+
 /// Proves PG-590, PG-591 and PG-592 on one pair of servers: a standby that has the new passwords first goes on with
 /// the old ones, also after a restart. When the primary has changed them, each server uses the new ones, and the
 /// stream is not interrupted. No login was refused.
