@@ -188,8 +188,8 @@ impl ProblemKind {
                  later callback succeeds"
             }
             Self::Registration => {
-                "check the Consul agent of this machine and the rights of the token; until then clients may not find \
-                 this member, or find it with an old role"
+                "check the Consul agent of this machine and the rights of the token, or on Kubernetes the Role; until then \
+                 clients may not find this member, or find a member with an old role"
             }
             Self::Namesake => {
                 "give one of the two another name; if the other agent is gone for good, restart the one that stays out"

@@ -117,7 +117,7 @@ pub trait Dcs: Send + std::marker::Sync {
     }
 
     /// Why this member has long failed to keep its entry in the service catalogue of the DCS, if it has. No decision
-    /// depends on that entry. (DCS-746)
+    /// depends on that entry. On Kubernetes the entry is the leader's label. (DCS-746, DCS-421)
     fn registration_failure(&self) -> Option<String> {
         None
     }

@@ -110,6 +110,13 @@ impl ObjectCache {
         self.inner.lock().pods.get(name).cloned()
     }
 
+    /// Returns what `select` finds in the Pods, each of which it gets with its name.
+    pub fn select_pods<T>(&self, select: impl Fn(&str, &Object) -> Option<T>) -> Vec<T> {
+        let inner = self.inner.lock();
+        let slots = inner.pods.slots.iter();
+        slots.filter_map(|(name, slot)| select(name, slot.object.as_ref()?)).collect()
+    }
+
     /// The Pods that have a member record.
     pub fn members(&self) -> Vec<String> {
         let inner = self.inner.lock();

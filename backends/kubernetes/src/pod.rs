@@ -47,6 +47,17 @@ pub(crate) fn labels(config: &KubernetesSection, data: &MemberData, leads: bool)
     desired
 }
 
+/// Returns the change that takes the leader's labels from another member's Pod; empty if it has none. (DCS-420)
+pub(crate) fn without_leader_labels(config: &KubernetesSection, pod: &Object) -> Labels {
+    let (roles, standard) = (&config.roles, RoleLabels::default());
+    let both = [(Some(&roles.label), roles), (roles.tmp_label.as_ref(), &standard)];
+    let stale = both.into_iter().filter_map(|(label, values)| {
+        let value = pod.labels.get(label?).filter(|value| **value != values.follower)?;
+        label.filter(|_| *value == values.leader || *value == values.standby_leader)
+    });
+    stale.map(|label| (label.clone(), None)).collect()
+}
+
 /// True if the Pod has these labels and this record already.
 pub(crate) fn is_up_to_date(pod: &Object, labels: &Labels, status: &str) -> bool {
     let labelled = labels.iter().all(|(label, value)| pod.labels.get(label) == value.as_ref());

@@ -14,7 +14,8 @@ const POD_VERBS: &[&str] = &["list", "patch", "watch"];
 const REVIEW_PATH: &str = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
 
 /// Returns the rights that the member `me` of this cluster lacks, each as `verb resource`. The rights to get and to patch
-/// may be limited to the objects of the cluster and to the member's Pod.
+/// may be limited to the objects of the cluster and to the member's Pod; the lack of the right to patch another Pod
+/// shows when it is needed (DCS-421).
 ///
 /// # Errors
 /// Those of every call.

@@ -4,13 +4,14 @@
 use crate::layout::{
     BOOTSTRAP_ANNOTATION, ClusterObject, changes_to_remove, changes_to_write, read, version_of,
 };
-use crate::objects::Object;
-use crate::pod::{REVISION_LABEL, is_up_to_date, labels};
+use crate::objects::{Object, ObjectKind};
+use crate::pod::{REVISION_LABEL, is_up_to_date, labels, without_leader_labels};
 use crate::store::{KubernetesStore, Precondition, WriteResult};
 use async_trait::async_trait;
 use hathi_dcs::kv::Records;
 use hathi_dcs::kv::watch_cache::KeyValue;
 use hathi_dcs::{DcsError, Deadline, Expect, MemberData, Version};
+use serde_json::{Value, json};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -159,6 +160,87 @@ impl KubernetesStore {
         Err(too_many_conflicts(name))
     }
 
+    /// True if this member owns the lock, as far as it has seen.
+    fn leads(&self) -> bool {
+        let holder = self.cache.lock_holder(self.timing().ttl);
+        holder.is_some_and(|holder| !holder.expired && holder.name == self.me.as_str())
+    }
+
+    /// Writes this member's labels and record to its Pod in one patch; none if the Pod has both already.
+    /// (DCS-155)
+    async fn write_own_pod(&self, value: String, by: Deadline) -> Result<(), DcsError> {
+        let (me, data) = (self.me.as_str(), MemberData::parse(&value));
+        let labels = labels(&self.config, &data, self.leads());
+        let pod = self.cache.pod(me);
+        let value = match pod.as_ref().and_then(|pod| pod.labels.get(REVISION_LABEL)) {
+            Some(revision) => MemberData { revision: Some(revision.clone()), ..data }.to_wire(),
+            None => value,
+        };
+        if pod.is_some_and(|pod| is_up_to_date(&pod, &labels, &value)) {
+            return Ok(());
+        }
+        match self.patch_pod(me, &labels, Some(&value), by).await {
+            Ok(WriteResult::Written(_)) => Ok(()),
+            Ok(WriteResult::Absent { .. } | WriteResult::Conflict { .. }) => {
+                Err(self.not_retriable(format!(
+                    "there is no Pod {me:?} in namespace {:?}; a member's name must be that of its Pod",
+                    self.config.namespace
+                )))
+            }
+            Err(error) => {
+                if let DcsError::Unreachable { .. } = error {
+                    self.cache.forget_pod(me);
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Returns the other Pods that have the leader's label while this member leads, each with the change that removes it.
+    /// It makes no request unless there is one. (DCS-420)
+    async fn read_rivals(&self, by: Deadline) -> Result<Vec<(String, Value)>, DcsError> {
+        let rivals = self.cache.select_pods(|name, pod| {
+            let labels = without_leader_labels(&self.config, pod);
+            // A Pod that has changed since may be that of a new leader.
+            let change = || json!({"labels": labels, "resourceVersion": pod.version.to_string()});
+            (name != self.me.as_str() && !labels.is_empty()).then(|| (name.to_owned(), change()))
+        });
+        if !rivals.is_empty() && self.leads() {
+            // The rival may be this member's successor. So the lock is read after the Pods.
+            self.get(ClusterObject::Leader, false, by).await?;
+        }
+        Ok(if self.leads() { rivals } else { Vec::new() })
+    }
+
+    /// Makes the changes of [`Self::read_rivals`]. A missing right is no error, because it must not cost this member its
+    /// record. (DCS-420, DCS-421)
+    async fn remove_leader_labels(
+        &self,
+        mut rivals: Vec<(String, Value)>,
+        by: Deadline,
+    ) -> Result<(), DcsError> {
+        let mut refusal = None;
+        // Each attempt has a request, so the deadline ends the loop.
+        while let Some((name, change)) = rivals.pop() {
+            match self.patch_pod_metadata(&name, change, by).await {
+                Ok(WriteResult::Written(_)) => {
+                    tracing::info!("the Pod {name} no longer has the label of the leader");
+                }
+                Ok(WriteResult::Absent { .. }) => {}
+                Ok(WriteResult::Conflict { .. }) => {
+                    self.list(ObjectKind::Pods, by).await?;
+                    rivals = self.read_rivals(by).await?;
+                }
+                Err(DcsError::Refused { why, .. }) => {
+                    refusal = Some(format!("the Pod {name} keeps the label of the leader: {why}"));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        *self.label_refusal.lock() = refusal;
+        Ok(())
+    }
+
     async fn ensure_service(&self, by: Deadline) {
         if self.is_service_ensured.load(Ordering::Relaxed) {
             return;
@@ -200,39 +282,15 @@ impl Records for KubernetesStore {
         }
     }
 
-    /// Writes this member's labels and record to its Pod in one patch; none if the Pod has both already.
-    /// (DCS-155)
+    /// Writes this member's Pod. The leader also takes its label from every other Pod, because a member that is dead or
+    /// cut off cannot withdraw it, and the Service would lead to both. (DCS-155, DCS-420)
     async fn set_member(&self, value: String, by: Deadline) -> Result<(), DcsError> {
-        let data = MemberData::parse(&value);
-        let holder = self.cache.lock_holder(self.timing().ttl);
-        let leads = holder.is_some_and(|h| !h.expired && h.name == self.me.as_str());
-        let labels = labels(&self.config, &data, leads);
-        let pod = self.cache.pod(self.me.as_str());
-        let value = match pod.as_ref().and_then(|pod| pod.labels.get(REVISION_LABEL)) {
-            Some(revision) => MemberData { revision: Some(revision.clone()), ..data }.to_wire(),
-            None => value,
-        };
-        if !pod.is_some_and(|pod| is_up_to_date(&pod, &labels, &value)) {
-            let me = self.me.as_str();
-            match self.patch_pod(me, &labels, Some(&value), by).await {
-                Ok(WriteResult::Written(_)) => {}
-                Ok(WriteResult::Absent { .. } | WriteResult::Conflict { .. }) => {
-                    return Err(self.not_retriable(format!(
-                        "there is no Pod {me:?} in namespace {:?}; a member's name must be that of \
-                         its Pod",
-                        self.config.namespace
-                    )));
-                }
-                Err(error) => {
-                    if let DcsError::Unreachable { .. } = error {
-                        self.cache.forget_pod(me);
-                    }
-                    return Err(error);
-                }
-            }
-        }
+        let rivals = self.read_rivals(by).await?;
+        let (written, removed) =
+            tokio::join!(self.write_own_pod(value, by), self.remove_leader_labels(rivals, by));
+        written?;
         self.ensure_service(by).await;
-        Ok(())
+        removed
     }
 
     /// Writes the empty value that begins a bootstrap. All members write the same value, so this member adds

@@ -44,6 +44,8 @@ pub struct KubernetesStore {
     pub(crate) are_rights_checked: AtomicBool,
     /// True if the headless Service exists, or if this member cannot create it. (DCS-152)
     pub(crate) is_service_ensured: AtomicBool,
+    /// Why this leader may not take the leader's label from another Pod, as long as one has it. (DCS-421)
+    pub(crate) label_refusal: Mutex<Option<String>>,
 }
 
 /// One cluster's objects in Kubernetes, as one member uses them. The member's name is that of its Pod.
@@ -73,6 +75,7 @@ pub fn open(
         may_own_lock: AtomicBool::new(false),
         are_rights_checked: AtomicBool::new(false),
         is_service_ensured: AtomicBool::new(!config.use_endpoints),
+        label_refusal: Mutex::default(),
         config,
     }))
 }
@@ -259,12 +262,19 @@ impl KubernetesStore {
         status: Option<&str>,
         by: Deadline,
     ) -> Result<WriteResult, DcsError> {
-        let body = json!({"metadata": {
-            "namespace": self.config.namespace,
-            "name": name,
-            "labels": labels,
-            "annotations": {"status": status},
-        }});
+        let changes = json!({"labels": labels, "annotations": {"status": status}});
+        self.patch_pod_metadata(name, changes, by).await
+    }
+
+    /// Merges this JSON object into the metadata of a Pod.
+    pub(crate) async fn patch_pod_metadata(
+        &self,
+        name: &str,
+        mut metadata: Value,
+        by: Deadline,
+    ) -> Result<WriteResult, DcsError> {
+        (metadata["namespace"], metadata["name"]) = (json!(self.config.namespace), json!(name));
+        let body = json!({"metadata": metadata});
         let params = PatchParams::default();
         let requests = self.requests("pods");
         let request = self.check_request(requests.patch(name, &params, &Patch::Merge(body)))?;
@@ -386,6 +396,10 @@ impl KvStore for KubernetesStore {
     fn apply_timing(&self, timing: Timing) {
         *self.timing.lock() = timing;
         self.servers.set_loop_wait(timing.loop_wait_ms());
+    }
+
+    fn registration_failure(&self) -> Option<String> {
+        self.label_refusal.lock().clone()
     }
 
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {

@@ -223,6 +223,73 @@ async fn pods_are_labelled() {
     assert!(why.contains(r#"no Pod "ghost" in namespace "default""#), "{why}");
 }
 
+/// Proves DCS-420 and DCS-421. The former leader does nothing after its lock was revoked, as on a dead node.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_takes_its_label_from_a_dead_pod() {
+    let kubernetes = start().await;
+    kubernetes.write_token(MEMBER);
+    let all = [("configmaps", "create get list patch watch"), ("pods", "list patch watch")];
+    kubernetes.allow("default", &all);
+    let roles = RoleLabels {
+        leader: "master".into(),
+        tmp_label: Some("tmp_role".into()),
+        ..RoleLabels::default()
+    };
+    let config = KubernetesSection { roles, ..config(&kubernetes) };
+    let [alpha, beta, gamma] =
+        ["alpha", "beta", "gamma"].map(|name| member(&kubernetes, config.clone(), "golden", name));
+    let shown = || {
+        ["alpha", "beta", "gamma"].map(|name| {
+            let labels = object(&kubernetes, &format!("pods/{name}"))["labels"].clone();
+            ["role", "tmp_role"].map(|key| labels[key].as_str().unwrap_or("-")).join(" ")
+        })
+    };
+    let data = |role| MemberData {
+        role: Some(role),
+        state: Some(State::Running),
+        ..MemberData::default()
+    };
+    let (primary, replica) = (data(Role::Primary), data(Role::Replica));
+    let patch_alpha = |labels: Value| {
+        let body = json!({"metadata": {"labels": labels}});
+        kubernetes
+            .api("PATCH", "/api/v1/namespaces/default/pods/alpha", Some(&body))
+            .expect("a Pod");
+    };
+    alpha.acquire_leader(soon()).await.expect("free");
+    alpha.write_member(&primary, soon()).await.expect("healthy");
+    gamma.load(Freshness::Latest, soon()).await.expect("healthy");
+    gamma.write_member(&replica, soon()).await.expect("healthy");
+    assert_eq!(shown(), ["master primary", "- -", "replica replica"], "a standby removes nothing");
+
+    let lock = beta.load(Freshness::Latest, soon()).await.expect("healthy").leader.expect("alpha");
+    beta.revoke_leader(lock.version, soon()).await.expect("unchanged");
+    beta.acquire_leader(soon()).await.expect("free");
+    // Kubernetes changes the Pod of a dead node too.
+    patch_alpha(json!({"other": "change"}));
+    beta.write_member(&replica, soon()).await.expect("healthy");
+    let moved = ["- -", "master primary", "replica replica"];
+    assert_eq!(shown(), moved, "before the promotion");
+    let view = beta.load(Freshness::Latest, soon()).await.expect("healthy");
+    assert!(view.member(&"alpha".into()).is_some(), "its record stays");
+
+    // A request of the former leader arrives late.
+    patch_alpha(json!({"role": "master"}));
+    beta.load(Freshness::Latest, soon()).await.expect("healthy");
+    beta.write_member(&primary, soon()).await.expect("healthy");
+    assert_eq!(shown(), moved);
+
+    patch_alpha(json!({"role": "master"}));
+    beta.load(Freshness::Latest, soon()).await.expect("healthy");
+    kubernetes.allow("default", &[all[0], ("pods", "list watch")]);
+    beta.write_member(&primary, soon()).await.expect("its own Pod is up to date");
+    let why = beta.registration_failure().expect("a problem");
+    assert!(why.contains("the Pod alpha") && why.contains(r#""patch" on "pods""#), "{why}");
+    kubernetes.allow("default", &all);
+    beta.write_member(&primary, soon()).await.expect("healthy");
+    assert_eq!((shown(), beta.registration_failure()), (moved.map(str::to_owned), None));
+}
+
 /// Proves DCS-747: a role label and an address that were removed or changed are written again, although neither the
 /// record nor the owner of the lock changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
