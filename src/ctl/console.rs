@@ -27,6 +27,12 @@ pub fn escape_controls(text: &str) -> Cow<'_, str> {
     text.replace("\r\n", "\n").chars().map(show).collect()
 }
 
+/// Returns a value as one word of a shell, for a command that the operator may copy and run as root. Names and paths come
+/// from the DCS or from a file of the agent's user. (PKG-174)
+pub fn shell_word(value: impl std::fmt::Display) -> String {
+    shell_words::quote(&value.to_string()).into_owned()
+}
+
 /// The terminal of one command. With `--json` the lines go into one document, which is printed at the end.
 #[derive(Debug, Default)]
 pub struct Console {

@@ -321,7 +321,11 @@ impl Takeover {
         if let Some(unit) = &self.unit {
             // Debian starts each server whose start.conf says auto, whatever is enabled.
             let how = match (unit.contains('@'), self.server.config_file.parent()) {
-                (true, Some(etc)) => format!("echo manual > {}/start.conf", etc.display()),
+                // The server has named the directory, so root does not write there. (PKG-174)
+                (true, Some(etc)) => format!(
+                    "echo manual | runuser -u postgres -- tee {}",
+                    hathi_ctl::console::shell_word(etc.join("start.conf").display())
+                ),
                 _ => format!("systemctl disable {unit}"),
             };
             first.push(format!(
@@ -625,7 +629,7 @@ mod tests {
                 "replace #FIXME in raft.password, postgresql.authentication.replication.password",
             ),
             (|_| {}, "[Service] and ExecStop="),
-            (|_| {}, "echo manual > /etc/postgresql/17/main/start.conf"),
+            (|_| {}, "runuser -u postgres -- tee /etc/postgresql/17/main/start.conf"),
             (
                 |it| it.unit = Some("postgresql-17.service".into()),
                 "systemctl disable postgresql-17",

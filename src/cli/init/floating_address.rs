@@ -1,10 +1,11 @@
 //! What `hathi init` and `hathi set-floating-address` both do for a floating address: its checks, and the file and the
 //! service of its router. (PKG-160 … PKG-166)
 
-use super::questions::NONE;
+use super::plan::{API_PORT, TlsFiles};
+use super::questions::{NONE, is_plain_host};
 use crate::cli::configuration_file;
-use anyhow::{Context, anyhow, bail};
-use hathi_config::python_text;
+use anyhow::{Context, anyhow, bail, ensure};
+use hathi_config::{Address, python_text};
 use hathi_ctl::console::Console;
 use hathi_route::floating_address::{AddressError, check_subnet, check_unused};
 use serde::{Deserialize, Serialize};
@@ -44,7 +45,22 @@ pub async fn check(address: IpAddr, may_be_held: Option<&dyn Fn() -> bool>) -> a
     Ok(())
 }
 
-/// What the router has to know of the agent on its machine. It has no secret.
+/// Checks as [`check`] does for a first node, but accepts an answer from the machine of one of these members. The hardware
+/// addresses show that, and no file or record of a member does. (PKG-164)
+pub async fn check_among(address: IpAddr, members: &[IpAddr]) -> anyhow::Result<()> {
+    if let Err(AddressError::InUse { by: holder, .. }) = check_unused(address).await {
+        for &member in members {
+            if let Err(AddressError::InUse { by, .. }) = check_unused(member).await
+                && by == holder
+            {
+                return check(address, None).await;
+            }
+        }
+    }
+    check(address, Some(&|| false)).await
+}
+
+/// What the router has to know of the agent on its machine. It has no secret, and comes from a file of the agent's user.
 #[derive(Serialize, Deserialize)]
 pub struct Agent {
     scope: String,
@@ -67,10 +83,36 @@ impl Agent {
         }
     }
 
+    /// Returns the file with which the router verifies the agent. Its name follows from that of the node's file, which root
+    /// has chosen, so only root can let it lead elsewhere. (PKG-174)
+    fn authority(&self, node_file: &Path) -> anyhow::Result<Option<PathBuf>> {
+        let Some(configured) = self.cacert.as_deref().map(Path::new) else { return Ok(None) };
+        let usual = TlsFiles::beside(node_file).authority;
+        let is_same = |real: PathBuf| configured.canonicalize().is_ok_and(|it| it == real);
+        ensure!(
+            configured == usual || usual.canonicalize().is_ok_and(is_same),
+            "the router verifies the agent with {}, and the node's file names {configured:?}; if that is the right \
+             authority, make the first a symbolic link to it, and run this command again",
+            usual.display()
+        );
+        Ok(Some(usual))
+    }
+
     /// Writes the router's file beside that of the node. It is not given to the agent's user, who must not choose what
     /// the router does with its capabilities. (PKG-163)
     pub fn write_router_file(&self, node_file: &Path, address: IpAddr) -> anyhow::Result<()> {
-        let ctl = self.cacert.as_ref().map(|file| format!("ctl: {{cacert: {}}}\n", json!(file)));
+        // The router itself refuses an agent on another machine. (CTL-850)
+        let place = self.url.strip_prefix("https://").or(self.url.strip_prefix("http://"));
+        ensure!(
+            place
+                .and_then(|place| Address::parse(place, Some(API_PORT)))
+                .is_some_and(|it| is_plain_host(&it.host)),
+            "{:?} is not the address of an agent; correct restapi.connect_address in the node's file",
+            self.url
+        );
+        let authority = self.authority(node_file)?;
+        let ctl =
+            authority.map(|file| format!("ctl: {{cacert: {}}}\n", json!(file.to_string_lossy())));
         let text = format!(
             "# The router that gives this machine the floating address while it has the primary.\n\
              # `hathi set-floating-address` writes this file again.\n\
@@ -144,11 +186,38 @@ mod tests {
             written(json!({"listen": "[fd00::1]:8008", "authentication": {"password": "geheim"}})),
             json!({"scope": "main", "members": ["http://[fd00::1]:8008"], "floating_address": "fd00::9"})
         );
+        let authority = dir.path().join("a.ca.crt");
         let with_tls = written(
-            json!({"listen": "*:1", "connect_address": "a:1", "certfile": "/a.pem", "cafile": "/my ca"}),
+            json!({"listen": "*:1", "connect_address": "a:1", "certfile": "/a.pem", "cafile": authority}),
         );
         assert_eq!(with_tls["members"], json!(["https://a:1"]));
-        assert_eq!(with_tls["ctl"], json!({"cacert": "/my ca"}));
+        assert_eq!(with_tls["ctl"], json!({"cacert": authority}));
+    }
+
+    /// Proves PKG-174 (the router's file).
+    #[test]
+    fn the_node_chooses_no_path_and_no_url_of_the_router() {
+        let dir = tempfile::tempdir().unwrap();
+        let (node_file, company) = (dir.path().join("a.yml"), dir.path().join("company.crt"));
+        std::fs::write(&company, "").unwrap();
+        let write = |restapi: &Value| {
+            let agent = Agent::of(&json!({"scope": "main", "restapi": restapi}));
+            agent.write_router_file(&node_file, "10.0.0.9".parse().unwrap())
+        };
+        let foreign = json!({"listen": "a:1", "certfile": "/a.pem", "cafile": company});
+        for (restapi, expected) in [
+            (&foreign, "symbolic link"),
+            (&json!({"listen": "a:1/other?page"}), "not the address"),
+            (&json!({"listen": "user@a:1"}), "not the address"),
+            (&json!({"listen": "[::1%a/b]:1"}), "not the address"),
+        ] {
+            let why = write(restapi).unwrap_err().to_string();
+            assert!(why.contains(expected) && !router_file(&node_file).exists(), "{why}");
+        }
+        std::os::unix::fs::symlink(&company, dir.path().join("a.ca.crt")).unwrap();
+        write(&foreign).unwrap();
+        let text = std::fs::read_to_string(router_file(&node_file)).unwrap();
+        assert!(text.contains("a.ca.crt") && !text.contains("company"), "{text}");
     }
 
     /// Proves PKG-172.

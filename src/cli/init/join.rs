@@ -6,11 +6,12 @@ use crate::cli::configuration_file;
 use crate::cli::demo::program;
 use anyhow::{Context, bail, ensure};
 use hathi_config::Address;
-use hathi_ctl::console::{Console, escape_controls};
+use hathi_ctl::console::{Console, escape_controls, shell_word};
 use hathi_dcs::{Deadline, StoreServer};
 use hathi_secret::channel::{self, CallError, Request, Response};
 use hathi_secret::{ClusterSecret, NodeFile};
 use serde_json::{Value, json};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 /// Time limit in milliseconds for the answer of a member.
@@ -82,10 +83,6 @@ impl Invitation {
             options.iter().all(|option| option.is_none()),
             "--join {member}: the name of the cluster, its nodes, its store, TLS, the clients and fast failover come from that member; leave out those options"
         );
-        ensure!(
-            args.floating_address.as_deref().is_none_or(|text| text == questions::NONE),
-            "--join {member}: the floating address comes from that member; leave out --floating-address"
-        );
         let credential = questions::secret("Secret of the cluster, or a token").await?;
         let by = Deadline::in_ms(ANSWER_LIMIT_MS);
         let answer = match channel::call(&address, &[credential], &Request::Invite, by).await {
@@ -102,21 +99,20 @@ impl Invitation {
                 "{address}: {why}; name the REST API of a member that runs, and is no witness"
             ),
         };
-        let mut file = NodeFile::parse(Path::new(member), answer.configuration)?;
-        // The option can only be `none`, which is for a node in another subnet. (PKG-164)
-        if let Some(keys) =
-            file.document.as_object_mut().filter(|_| args.floating_address.is_some())
-        {
-            keys.shift_remove(floating_address::KEY);
-        }
+        let file = NodeFile::parse(Path::new(member), answer.configuration)?;
         let cluster = questions::parse_cluster(&file.cluster)?;
         let apis: Vec<_> =
             answer.members.iter().filter_map(|(_, api)| Address::parse(api, None)).collect();
         let as_server = |(name, address)| StoreServer { name, address, ..StoreServer::default() };
-        let nodes = match answer.store {
+        let mut nodes = match answer.store {
             Some(store) => store.servers,
             None => answer.members.into_iter().map(as_server).collect(),
         };
+        // These addresses go into a command for root, and into the file of a witness, which is root's. (PKG-174)
+        nodes.retain(|server| {
+            Address::parse(&server.address, None)
+                .is_some_and(|it| questions::is_plain_host(&it.host))
+        });
         let shared_hosts = shared_hosts(&apis, &file.credentials()).await;
         let NodeFile { document, secret, .. } = file;
         Ok(Self {
@@ -186,12 +182,48 @@ impl Invitation {
                 (_, _, Some(_)) => bail!(
                     "the store has a member {} at {}, which is gone; if this node replaces it, first run on another node: \
                      hathi ctl dcs remove {0}",
-                    server.name,
+                    shell_word(&server.name),
                     server.address
                 ),
             }
         }
         Ok((address, name))
+    }
+
+    /// Returns the floating address of the node at `own`. The member's value comes from a file of the agent's user, and a
+    /// router takes the traffic of any address that it is given. So the operator has to name it. (PKG-164)
+    async fn floating_address(&self, args: &InitArgs, own: &str) -> anyhow::Result<Option<IpAddr>> {
+        let of_member = self.document[floating_address::KEY].as_str();
+        let answer = match (&args.floating_address, of_member) {
+            (Some(text), _) => text.clone(),
+            (None, None) => return Ok(None),
+            (None, Some(text)) => {
+                let found = format!("the member's file has the floating address {text:?}");
+                let missing = format!(
+                    "{found}; name the address that you have chosen for this cluster with --floating-address, or none"
+                );
+                ensure!(!args.yes, missing);
+                let question =
+                    format!("Floating address ({found}; type it if it is right, or none)");
+                Console::default().ask(&question, None).await.ok().context(missing)?
+            }
+        };
+        let addresses =
+            self.nodes.iter().filter_map(|server| Address::parse(&server.address, None));
+        let hosts: Vec<String> = addresses.map(|it| it.host).chain([self.host.clone()]).collect();
+        let Some(address) = questions::parse_floating_address(&answer, own, &hosts)? else {
+            return Ok(None);
+        };
+        ensure!(
+            of_member.and_then(|text| text.parse().ok()) == Some(address),
+            "--floating-address: the member's file has {:?}, and not {address}; if that file is wrong, find out who has changed it",
+            of_member.unwrap_or(questions::NONE)
+        );
+        let members: Vec<_> = hosts.iter().flat_map(|host| questions::resolve("", host)).collect();
+        floating_address::check_among(address, &members).await.context(
+            "this node cannot hold the cluster's floating address, and joins only with --floating-address none",
+        )?;
+        Ok(Some(address))
     }
 
     pub async fn plan<'a>(
@@ -202,14 +234,7 @@ impl Invitation {
         let bin_dir = program::postgres_bin_dir(args.bin_dir.as_deref())
             .context("this node needs the major version of PostgreSQL that the members have")?;
         let (address, name) = self.identify(args).await?;
-        let floating = self.document[floating_address::KEY].as_str().unwrap_or(questions::NONE);
-        let floating =
-            floating_address::parse(floating).context("the member's floating address")?;
-        if let Some(floating) = floating {
-            floating_address::check(floating, None).await.context(
-                "this node cannot hold the cluster's floating address, and joins only with --floating-address none",
-            )?;
-        }
+        let floating = self.floating_address(args, &address).await?;
         if self.document.pointer("/postgresql/pg_hba_members").is_none() {
             Console::default().print_notice(format!(
                 "warning: the member's file has no postgresql.pg_hba_members; before you start this node, admit {address} \
@@ -267,6 +292,10 @@ impl Invitation {
                 .pointer_mut(parent)
                 .and_then(Value::as_object_mut)
                 .and_then(|section| section.shift_remove(key));
+        }
+        // A node in another subnet joins without the address. (PKG-164)
+        if own.get(floating_address::KEY).is_none() {
+            document.as_object_mut().and_then(|keys| keys.shift_remove(floating_address::KEY));
         }
         if let Some(tls) = tls {
             for (pointer, file) in

@@ -56,7 +56,7 @@ pub struct InitArgs {
     /// Networks from which clients may log in, besides the nodes
     #[arg(long, value_name = "IP/BITS,...")]
     clients: Option<String>,
-    /// An unused IP address in the subnet of the nodes, which follows the primary [default: none, or that of the member]
+    /// An unused IP address in the subnet of the nodes, which follows the primary; a node that joins must repeat the cluster's [default: none]
     #[arg(long, value_name = "ADDRESS|none")]
     floating_address: Option<String>,
     /// With three nodes or more: replace a dead primary without waiting for its lease; each commit then waits for one standby, or for two with five nodes [default: yes]
@@ -493,9 +493,8 @@ fn finish(
     // A server that was taken over has another superuser, and may have kept its certificate. (PKG-113, PKG-114)
     let superuser = &document["postgresql"]["authentication"]["superuser"];
     let is_verified = plan.has_tls && superuser["sslmode"] != "require";
-    let uri = plan.connection_string(plan.args.postgres_port, is_verified.then_some(&tls));
     let name = superuser["username"].as_str().unwrap_or("postgres");
-    let uri = uri.replacen("//postgres@", &format!("//{name}@"), 1);
+    let uri = plan.connection_string(name, is_verified.then_some(&tls));
     console.print_line(format!(
         "\nThis connects to the primary; the password is that of the superuser in {file}:\n  psql {}",
         shell_words::quote(&uri)

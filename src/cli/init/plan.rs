@@ -5,6 +5,7 @@ use super::InitArgs;
 use super::floating_address::{ALL_ADDRESSES, KEY};
 use hathi_config::Address;
 use hathi_secret::ClusterSecret;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -16,6 +17,8 @@ pub const API_PORT: u16 = 8008;
 pub const RAFT_PORT: u16 = 2222;
 /// The smallest number of nodes that gets fast failover. With two, the only standby delays commits when it fails.
 pub const FAST_FAILOVER_NODES: usize = 3;
+/// The characters that are encoded in a part of a URI.
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
 /// The lines of `bootstrap.dcs` for fast failover. Without its quotes, `on` is a boolean in YAML 1.1.
 const FAST_FAILOVER: &str = r#"
     # Each commit waits for one standby, or for more in a cluster of five or more nodes.
@@ -188,11 +191,14 @@ impl NodePlan<'_> {
     }
 
     /// Returns a URI for libpq that finds the primary, and gives up a session with a dead machine. (PKG-050, PKG-130)
-    pub fn connection_string(&self, port: u16, tls: Option<&TlsFiles>) -> String {
+    pub fn connection_string(&self, superuser: &str, tls: Option<&TlsFiles>) -> String {
         // Keepalives cover the wait for a result, and only `tcp_user_timeout` covers a statement that is on its way. It is
         // long because Linux also applies it to a server that does not read, as in a COPY that waits for a lock.
         const TIMEOUTS: &str =
             "connect_timeout=2&tcp_user_timeout=15000&keepalives_idle=1&keepalives_interval=1";
+        // The name may come from a file of the agent's user, and root runs the command. (PKG-174)
+        let superuser = utf8_percent_encode(superuser, RESERVED);
+        let port = self.args.postgres_port;
         let hosts: Vec<_> = match self.floating_address {
             Some(address) => vec![with_port(&address.to_string(), port)],
             None => self.nodes().map(|host| with_port(host, port)).collect(),
@@ -200,7 +206,7 @@ impl NodePlan<'_> {
         let tls = tls
             .map(|files| format!("&sslmode=verify-full&sslrootcert={}", files.authority.display()));
         format!(
-            "postgresql://postgres@{}/postgres?target_session_attrs=read-write{}&{TIMEOUTS}",
+            "postgresql://{superuser}@{}/postgres?target_session_attrs=read-write{}&{TIMEOUTS}",
             hosts.join(","),
             tls.unwrap_or_default()
         )
@@ -209,7 +215,9 @@ impl NodePlan<'_> {
     /// Returns the command with which another node joins through this one, when its agent runs. (PKG-121)
     pub fn join_command(&self) -> String {
         let start = if self.starts_service { " --start" } else { "" };
-        format!("hathi init --join {}{start}", with_port(&self.address, self.args.api_port))
+        let floating = self.floating_address.map(|it| format!(" --floating-address {it}"));
+        let member = with_port(&self.address, self.args.api_port);
+        format!("hathi init --join {member}{start}{}", floating.unwrap_or_default())
     }
 
     /// Returns the command that makes `node` a member of the same cluster. It contains no secret. (PKG-043)

@@ -97,22 +97,7 @@ async fn ask_floating_address(
     if is_loopback && args.floating_address.is_none() {
         return Ok(None);
     }
-    let parse = |text: &str| -> anyhow::Result<Option<IpAddr>> {
-        let Some(address) =
-            floating_address::parse(text).map_err(|why| anyhow!("{OPTION}: {why}"))?
-        else {
-            return Ok(None);
-        };
-        ensure!(
-            !is_loopback,
-            "{OPTION}: {own} is a loopback address, which no client on another machine reaches; give this node another --address"
-        );
-        ensure!(
-            !others.iter().any(|other| resolve("", other).is_ok_and(|other| other == address)),
-            "{OPTION}: {address} is the address of another node; choose one that no machine has"
-        );
-        Ok(Some(address))
-    };
+    let parse = |text: &str| parse_floating_address(text, own, others);
     // When a further node is set up, the earlier ones may have a primary already.
     let is_never_held = || false;
     let probe = args.join.is_none().then_some(&is_never_held as &dyn Fn() -> bool);
@@ -127,6 +112,26 @@ async fn ask_floating_address(
             checked => return checked.map(|()| answer),
         }
     }
+}
+
+/// Reads the floating address for the node at `own`, or `none`. (PKG-160)
+pub fn parse_floating_address(
+    text: &str,
+    own: &str,
+    others: &[String],
+) -> anyhow::Result<Option<IpAddr>> {
+    const OPTION: &str = "--floating-address";
+    let parsed = floating_address::parse(text).map_err(|why| anyhow!("{OPTION}: {why}"))?;
+    let Some(address) = parsed else { return Ok(None) };
+    ensure!(
+        !resolve("--address", own)?.is_loopback(),
+        "{OPTION}: {own} is a loopback address, which no client on another machine reaches; give this node another --address"
+    );
+    ensure!(
+        !others.iter().any(|other| resolve("", other).is_ok_and(|other| other == address)),
+        "{OPTION}: {address} is the address of another node; choose one that no machine has"
+    );
+    Ok(Some(address))
 }
 
 /// Asks only if the cluster has enough nodes. (PKG-052)
@@ -299,6 +304,11 @@ fn split_list(list: &str) -> Vec<String> {
     list.split([',', ' ']).filter(|item| !["", NONE].contains(item)).map(str::to_owned).collect()
 }
 
+/// True if this host has no character with a meaning in a URL or in a shell, other than the colons of IPv6.
+pub fn is_plain_host(host: &str) -> bool {
+    host.chars().all(|c| c.is_alphanumeric() || "-_.:".contains(c))
+}
+
 /// Returns the address of a node, which is given as one or as a host name.
 pub fn resolve(option: &str, text: &str) -> anyhow::Result<IpAddr> {
     // The resolver would read `10.1` as an address.
@@ -382,10 +392,19 @@ mod tests {
         assert_eq!(document["postgresql"]["listen"], "*:5432");
         assert_eq!(document["postgresql"]["connect_address"], "10.0.0.1:5432");
         assert!(plan.command_for("10.0.0.2").contains(" --floating-address fd00::9 "));
-        assert!(plan.connection_string(5432, None).contains("@[fd00::9]:5432/"));
+        assert!(plan.join_command().ends_with(" --floating-address fd00::9"));
+        assert!(plan.connection_string("postgres", None).contains("//postgres@[fd00::9]:5432/"));
         assert_eq!(plan.certificate_hosts(), ["10.0.0.1", "fd00::9"]);
         plan.shared_hosts = vec!["fd00::9".into()];
         assert_eq!(plan.certificate_hosts(), ["10.0.0.1", "fd00::9"]);
+    }
+
+    /// Proves PKG-174 (the command of psql).
+    #[tokio::test]
+    async fn the_name_of_the_superuser_adds_nothing_to_the_uri() {
+        let args = arguments(&[]);
+        let uri = first_node(&args, 1).await.unwrap().connection_string("a@b/c?d=e f", None);
+        assert!(uri.starts_with("postgresql://a%40b%2Fc%3Fd%3De%20f@10.0.0.1:5432/"), "{uri}");
     }
 
     /// Proves PKG-160 (the refusals).

@@ -1,9 +1,11 @@
 //! `hathi renew-certificate`: replaces the certificate that `hathi init` made for this node. (PKG-048)
 
+use super::plan::TlsFiles;
 use crate::cli::configuration_file;
 use crate::cli::environment;
 use anyhow::{Context, bail, ensure};
 use hathi_config::DcsSection;
+use hathi_ctl::console::shell_word;
 use hathi_dcs::Deadline;
 use hathi_rest::client::HttpClient;
 use hathi_secret::{Authority, DEFAULT_DAYS, NodeFile, Replacement};
@@ -83,16 +85,18 @@ pub fn run(args: &RenewArgs) -> anyhow::Result<()> {
     );
     let mut seen = std::collections::HashSet::new();
     hosts.retain(|host| seen.insert(host.clone()));
+    let usual = TlsFiles::beside(&std::path::absolute(&args.config).context("FILE")?);
     if is_blank(cafile) {
-        write(cafile, &authority.certificate()?, 0o644)?;
+        write(cafile, &usual.authority, &authority.certificate()?, 0o644)?;
     }
     let chain = if old.is_some() { node.chain()? } else { String::new() };
-    write(file, &authority.issue(&hosts, args.days, &chain)?, 0o600)?;
+    write(file, &usual.node, &authority.issue(&hosts, args.days, &chain)?, 0o600)?;
     println!("Wrote {}, for {}, valid for {} days.", file.display(), hosts.join(", "), args.days);
     match request_reload(&local) {
         Ok(()) => println!("The agent and PostgreSQL are reloading."),
         Err(why) => println!(
-            "The agent was not told ({why}). It uses the certificate after its next reload: systemctl reload hathi@{cluster}"
+            "The agent was not told ({why}). It uses the certificate after its next reload: systemctl reload hathi@{}",
+            shell_word(cluster)
         ),
     }
     Ok(())
@@ -103,17 +107,21 @@ fn is_blank(file: &Path) -> bool {
     file.metadata().map_or_else(|why| why.kind() == ErrorKind::NotFound, |found| found.len() == 0)
 }
 
-/// Replaces a file, or creates it with this mode. (PKG-103)
-fn write(file: &Path, content: &str, mode: u32) -> anyhow::Result<()> {
+/// Replaces a file, or creates it with this mode. `usual` is its name after `hathi init`. (PKG-103)
+fn write(file: &Path, usual: &Path, content: &str, mode: u32) -> anyhow::Result<()> {
     if file.exists() {
         return Ok(Replacement::stage(file, content)?.commit()?);
     }
     configuration_file::write_with_mode(file, content, false, None, mode).map_err(|_| {
         let user = hathi_process::owner::User::by_id(rustix::process::geteuid().as_raw()).name;
-        let file = file.display();
-        anyhow::anyhow!(
-            "{file}: the user {user} cannot create it; run as root, and then this command again: install -o {user} -m {mode:o} /dev/null {file}"
-        )
+        let shown = shell_word(usual.display());
+        // The user has chosen the path, and must not make root give it a file in any place. (PKG-174)
+        let advice = if file == usual {
+            format!("run as root, and then this command again: install -o {user} -m {mode:o} /dev/null {shown}")
+        } else {
+            format!("name {shown} in the node's file instead, or a place where that user may write")
+        };
+        anyhow::anyhow!("{}: the user {user} cannot create it; {advice}", shell_word(file.display()))
     })
 }
 
@@ -127,4 +135,20 @@ pub(super) fn request_reload(local: &hathi_config::Local) -> anyhow::Result<()> 
     let answer = runtime.block_on(client.post(&url, &body, by))?;
     ensure!(answer.status.is_success(), "{url}: {}", answer.status);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves PKG-174 (the advice for a certificate).
+    #[test]
+    fn root_is_told_to_create_only_the_usual_file() {
+        let usual = Path::new("/proc/no such place/main.node.pem");
+        let advice = |file: &Path| write(file, usual, "", 0o600).unwrap_err().to_string();
+        let why = advice(usual);
+        assert!(why.ends_with("-m 600 /dev/null '/proc/no such place/main.node.pem'"), "{why}");
+        let why = advice(Path::new("/proc/no such place/other"));
+        assert!(!why.contains("install") && !why.contains("root,"), "{why}");
+    }
 }

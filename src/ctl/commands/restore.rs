@@ -246,11 +246,20 @@ impl OperationRequest for RestoreRequest<'_> {
     }
 }
 
+/// Returns the places of each member's old data, as words of a shell. The members report them, and root may delete them, so
+/// only the absolute path of a directory that a restore has set aside counts. (PKG-174)
 fn old_data(restore: &Restore) -> impl Iterator<Item = (&MemberName, String)> {
     restore.checks.iter().filter_map(|(name, check)| match check {
-        RestoreCheck::Ready { old_data, .. } => Some((name, shell_words::join(old_data))),
+        RestoreCheck::Ready { old_data, .. } => {
+            Some((name, shell_words::join(old_data.iter().filter(|place| is_set_aside(place)))))
+        }
         RestoreCheck::Refused(_) => None,
     })
+}
+
+fn is_set_aside(place: &str) -> bool {
+    let id = place.rsplit_once(".before-").map(|(_, id)| id);
+    place.starts_with('/') && id.is_some_and(hathi_model::restore::is_plain_word)
 }
 
 fn print_plan(driver: &Driver<'_>, restore: &Restore) {
@@ -358,6 +367,15 @@ mod tests {
     use super::*;
     use hathi_dcs::{Version, ViewBuilder};
     use serde_json::{Value, json};
+
+    /// Proves PKG-174 (the advice after a restore).
+    #[test]
+    fn only_old_data_are_named_for_deletion() {
+        assert!(is_set_aside("/srv/my data.before-20261228T084749431"));
+        for place in ["/srv/data", "/srv/a.before-1/../b", "/srv/a.before-", "-a.before-1"] {
+            assert!(!is_set_aside(place), "{place}");
+        }
+    }
 
     fn view(config: &Value, operation: &Value) -> ClusterView {
         let mut builder = ViewBuilder::default();

@@ -4,6 +4,7 @@
 //! an interrupted rotation for as long as any other file does, and each step can be taken again.
 
 use crate::connection::{Cluster, Context, ask_member};
+use crate::console::shell_word;
 use crate::operations::ongoing_operation::OngoingOperation;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::{DcsSection, RaftSection, Secret};
@@ -173,7 +174,8 @@ impl RotationRun<'_> {
         let has_no_record = |name: &&str| view.members.iter().all(|it| it.name.as_str() != *name);
         if let Some(name) = voters.chain(first).chain([own.as_str()]).find(has_no_record) {
             return Err(format!(
-                "{name} does not run; start it, or remove it with `hathi ctl dcs remove {name}`"
+                "{name} does not run; start it, or remove it with `hathi ctl dcs remove {}`",
+                shell_word(name)
             ));
         }
         if view.leader_name().is_none() {

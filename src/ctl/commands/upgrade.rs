@@ -1,6 +1,7 @@
 //! Upgrades the cluster to another major version of PostgreSQL. (CTL-610 … CTL-614)
 
 use crate::connection::Context;
+use crate::console::shell_word;
 use crate::model::cluster_health::{streaming_problems, working_leader};
 use crate::model::consumers::{self, DataChange};
 use crate::model::dynamic_settings;
@@ -177,7 +178,7 @@ fn obstacles(upgrade: &Upgrade, view: &ClusterView) -> Vec<String> {
                 if check.obstacles.is_empty()
                     && of_leader.is_some_and(|it| it.obstacles.is_empty() && it.has_checksums != check.has_checksums)
                 {
-                    obstacles.push(format!("{name}: its data checksums differ from the leader's: run `hathi ctl reinit CLUSTER {name} --full`"));
+                    obstacles.push(format!("{name}: its data checksums differ from the leader's: run `hathi ctl reinit CLUSTER {} --full`", shell_word(name)));
                 }
             }
             Some(_) | None => obstacles.push(format!(

@@ -4,6 +4,7 @@
 //! every member. A member that lacks it fails only when it becomes the leader.
 
 use super::finding::{Check, Finding};
+use crate::console::shell_word;
 use futures::future::join_all;
 use hathi_config::Address;
 use hathi_dcs::{ClusterView, Member, MemberName};
@@ -125,8 +126,9 @@ fn check_hosts(
         missing.join(", ")
     );
     let advice = format!(
-        "unless no client uses it, run on {name}: hathi renew-certificate /etc/hathi/{cluster}.yml --hosts {}",
-        shell_words::quote(&hosts)
+        "unless no client uses it, run on {name}: hathi renew-certificate {} --hosts {}",
+        shell_word(format!("/etc/hathi/{cluster}.yml")),
+        shell_word(hosts)
     );
     Some(Finding::warning(Check::Certificate, name, what, advice))
 }

@@ -2,6 +2,7 @@
 
 use super::finding::{Check, Finding};
 use super::member::MemberFacts;
+use crate::console::shell_word;
 use crate::model::cluster_health::pending_restarts;
 use hathi_dcs::{ClusterView, MemberName};
 use hathi_model::operation::OperationKind;
@@ -24,7 +25,11 @@ pub fn check_servers(cluster: &str, view: &ClusterView, members: &[MemberFacts])
             return Finding::warning(Check::Postgresql, name, what, "see hathi ctl upgrade");
         }
         let what = format!("its data belong to another cluster (system identifier {id})");
-        let advice = format!("copy the data again: hathi ctl reinit {cluster} {name}");
+        let advice = format!(
+            "copy the data again: hathi ctl reinit {} {}",
+            shell_word(cluster),
+            shell_word(name)
+        );
         Finding::error(Check::Postgresql, name, what, advice)
     }));
     let is_paused = |member: &&MemberFacts| {
@@ -40,7 +45,7 @@ pub fn check_servers(cluster: &str, view: &ClusterView, members: &[MemberFacts])
         "restart no other member until PostgreSQL starts with these values where it has failed"
             .to_owned()
     } else {
-        format!("hathi ctl restart {cluster} --rolling --pending")
+        format!("hathi ctl restart {} --rolling --pending", shell_word(cluster))
     };
     findings.extend(
         pending_restarts(view)

@@ -1,6 +1,7 @@
 //! Leader, replicas and slots, as the records in the DCS tell. (CTL-386)
 
 use super::finding::{Check, Finding};
+use crate::console::shell_word;
 use crate::model::cluster_health::{
     streaming_problems_by_name, synchronous_standbys, vanished_members, vanished_names,
     working_leader,
@@ -30,7 +31,10 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
         }
         Ok(leader) => {
             for (name, what) in streaming_problems_by_name(view) {
-                findings.push(warning(what, &format!("hathi ctl explain {name} shows why")));
+                findings.push(warning(
+                    what,
+                    &format!("hathi ctl explain {} shows why", shell_word(name)),
+                ));
             }
             if dynamic_settings::is_synchronous(view) {
                 let advice = "commits are safe on fewer members, or wait: bring replicas back";

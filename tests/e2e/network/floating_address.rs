@@ -19,6 +19,7 @@ use hathi_test_support::{Cluster, ClusterOptions, Network, Store, osuser, progra
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::collections::HashSet;
+use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -266,13 +267,20 @@ impl FloatingTest {
 
 /// Runs `hathi` as root on a machine. Returns its exit code and its standard error.
 fn run_as_root(machine: &Machine, words: &str) -> (Option<i32>, String) {
+    run_as_root_with(machine, words, "")
+}
+
+/// As [`run_as_root`], with this text on the standard input.
+fn run_as_root_with(machine: &Machine, words: &str, input: &str) -> (Option<i32>, String) {
     let mut command = Command::new(crate::hathi());
     command
         .args(words.split(' '))
-        .stdin(Stdio::null())
+        .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped());
-    let output = machine.spawn(&mut command).unwrap().wait_with_output().unwrap();
+    let mut child = machine.spawn(&mut command).unwrap();
+    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    let output = child.wait_with_output().unwrap();
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
@@ -449,7 +457,7 @@ fn maintenance_moves_no_address_and_drops_no_session() {
     });
 }
 
-/// Proves CTL-855, CTL-857, in a cluster that gets its address later. The stranger's machine then joins, and inherits it.
+/// Proves CTL-855, CTL-857, in a cluster that gets its address later. The stranger's machine then joins, and gets it too.
 #[test]
 fn an_existing_cluster_gets_an_address_a_stranger_and_a_node() {
     const STRANGER: &str = "02:00:00:00:00:99";
@@ -491,6 +499,46 @@ fn an_existing_cluster_gets_an_address_a_stranger_and_a_node() {
         test.switch_over(joined).await;
         test.settles_on(joined).await;
         test.end().await;
+    });
+}
+
+/// Proves PKG-164. The member's file belongs to the agent's user, and the third machine is no member.
+#[test]
+fn root_names_the_address_of_a_node_that_joins() {
+    on_machines(3, |network| async move {
+        let options = ClusterOptions {
+            nodes: 1,
+            floating_address: Some(ADDRESS),
+            ..options(&network, Store::Raft)
+        };
+        let cluster = Cluster::start(options).await;
+        let (member, dir) = (&cluster.nodes[0], osuser::server_dir("hathi-floating-"));
+        let (machine, place) = (network.machine(1), dir.path().display());
+        let join = |option: &str| {
+            let (host, own) = (member.host, machine.address);
+            let words = format!(
+                "init --yes --join {host} --address {own} --directory {place} --file {place}/node.yml{option}"
+            );
+            run_as_root_with(machine, &words, &format!("{}\n", member.secret().unwrap()))
+        };
+        let named = format!(" --floating-address {ADDRESS}");
+        network.machine(2).ip(&format!("addr add {ADDRESS}/32 dev eth0"));
+        for (option, words) in [
+            ("", "name the address"),
+            (" --floating-address 10.77.0.8", "and not 10.77.0.8"),
+            (&format!(" --floating-address {}", member.host), "of another node"),
+            (&named, "is in use"),
+        ] {
+            let (code, said) = join(option);
+            assert!(code == Some(1) && said.contains(words), "{option}: {said}");
+            assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "{option}");
+        }
+        network.machine(2).ip(&format!("addr del {ADDRESS}/32 dev eth0"));
+        network.machine(0).ip(&format!("addr add {ADDRESS}/32 dev eth0"));
+        let (code, said) = join(&named);
+        assert_eq!(code, Some(0), "{said}");
+        let router = std::fs::read_to_string(dir.path().join("node.route.yml")).unwrap();
+        assert!(router.contains(&format!("\"{ADDRESS}\"")), "{router}");
     });
 }
 

@@ -4,6 +4,7 @@ use super::members::CHANGE_LIMIT_MS;
 use super::poll;
 use crate::commands::switchover::send_and_report;
 use crate::connection::{Cluster, Context};
+use crate::console::shell_word;
 use crate::model::dynamic_settings;
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{ClusterView, Failover, MemberName, Role, State};
@@ -86,7 +87,8 @@ pub async fn offer(
     };
     if !is_wanted {
         console.print_line(format!(
-            "The cluster accepts no writes until you run `hathi ctl failover --candidate {name}`.{loss}"
+            "The cluster accepts no writes until you run `hathi ctl failover --candidate {}`.{loss}",
+ shell_word(name)
         ));
         return Ok(Outcome::Done);
     }

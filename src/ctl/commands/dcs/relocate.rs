@@ -10,6 +10,7 @@
 use super::confirm;
 use super::snapshot::{Snapshot, read_file, write_file};
 use crate::connection::{Cluster, Context};
+use crate::console::shell_word;
 use crate::model::cluster_health::{streaming_problems, vanished_members, working_leader};
 use crate::model::dynamic_settings::is_paused;
 use crate::outcome::{CtlError, Outcome};
@@ -300,9 +301,10 @@ fn instructions(section: &DcsSection, cluster: &str) -> String {
     format!(
         "The cluster is paused. Follow these steps on each node, beginning with the standbys:\n\
          1. In the configuration file, replace the section of the old store with `{}`{particulars}.\n\
-         2. Replace the agent, which leaves PostgreSQL running: systemctl kill --kill-who=main -s USR2 hathi@{cluster}\n\
+         2. Replace the agent, which leaves PostgreSQL running: systemctl kill --kill-who=main -s USR2 hathi@{}\n\
          If the old store has a witness, stop it last. Make no other changes until the move has finished.",
-        section.name()
+        section.name(),
+        shell_word(cluster)
     )
 }
 

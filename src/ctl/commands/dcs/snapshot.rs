@@ -2,6 +2,7 @@
 
 use super::confirm;
 use crate::connection::{Cluster, Context};
+use crate::console::shell_word;
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{ClusterView, DcsError, Expect, History, timestamp};
 use hathi_model::operation::{Operations, legacy};
@@ -66,10 +67,11 @@ impl Snapshot {
         match &view.initialize {
             Some(other) if *other != self.initialize => Err(CtlError::refused(format!(
                 "{} has a cluster {} with the system identifier {other:?}, and {} is expected; check that you have named the right one; if that cluster is not \
-                 wanted, stop its agents and run `hathi ctl remove {1}` there",
+                 wanted, stop its agents and run `hathi ctl remove {}` there",
                 cluster.dcs.kind(),
                 cluster.name,
-                self.initialize
+                self.initialize,
+                shell_word(&cluster.name)
             ))),
             Some(_) | None => Ok(()),
         }

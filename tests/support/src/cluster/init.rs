@@ -168,7 +168,9 @@ impl Cluster {
     fn run_join(&self, node: &Node, member: usize, more: &str) {
         let member = &self.nodes[member];
         let secret = member.secret().expect("a file from `hathi init`");
-        self.run_init(node, &format!("--join {}{more}", member.host), &secret);
+        let floating = member.file()["floating_address"].as_str().unwrap_or("none").to_owned();
+        let words = format!("--join {} --floating-address {floating}{more}", member.host);
+        self.run_init(node, &words, &secret);
     }
 
     /// Runs `hathi init` on the machine of `node`, as the servers' user.
