@@ -109,7 +109,9 @@ impl BackupService {
         };
         let taken = update(&*self.dcs, Deadline::in_ms(WRITE_LIMIT_MS), take_step).await;
         match taken {
-            Ok(Some(run)) => self.execute(section, run, sent_at).await,
+            Ok(Some(run)) => {
+                self.execute(section, run, snapshot.postgres.is_primary, sent_at).await
+            }
             Ok(None) | Err(UpdateError::Refused(_)) => {}
             Err(why) => tracing::warn!("the record of the backups cannot be written: {why}"),
         }
@@ -139,7 +141,13 @@ impl BackupService {
     }
 
     /// Runs the command for a claim that was sent at `claimed_at`, and records the result.
-    async fn execute(&mut self, section: &BackupSection, run: BackupRun, claimed_at: Millis) {
+    async fn execute(
+        &mut self,
+        section: &BackupSection,
+        run: BackupRun,
+        is_of_primary: bool,
+        claimed_at: Millis,
+    ) {
         tracing::info!("a backup begins ({})", run.reason.as_str());
         let ended = tokio::select! {
             ended = run_tethered("backup", &section.command) => ended.map_err(|why| why.to_string()),
@@ -162,8 +170,9 @@ impl BackupService {
             None => tracing::info!("the backup succeeded after {seconds} s"),
         }
         let result = BackupResult { run, seconds: Some(seconds), failure, output };
-        let end = |record: &mut Backups, _: &ClusterView| {
-            (record.running.as_ref() == Some(&result.run)).then(|| record.end(result.clone()))
+        let end = |record: &mut Backups, view: &ClusterView| {
+            let result = if is_of_primary { result.of_primary(view) } else { result.clone() };
+            (record.running.as_ref() == Some(&result.run)).then(|| record.end(result))
         };
         // A DCS that does not answer is a problem of its own, and no backup can begin until it does.
         while let Err(UpdateError::Dcs(_)) =

@@ -102,6 +102,17 @@ pub struct BackupResult {
     pub output: Option<String>,
 }
 
+impl BackupResult {
+    /// Returns the result of a backup that began on a primary, by a view that was read after its end. A primary that was
+    /// replaced meanwhile may have ended the backup with WAL that the cluster does not have. (HA-553)
+    pub fn of_primary(&self, view: &ClusterView) -> Self {
+        let is_replaced = view.leader_name() != Some(&self.run.member);
+        let why = "its server has ceased to be the primary, so it may end on an abandoned timeline";
+        let failure = self.failure.clone().or_else(|| is_replaced.then(|| why.to_owned()));
+        Self { failure, ..self.clone() }
+    }
+}
+
 /// The field `backups` of the key `operation`. (DCS-740)
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

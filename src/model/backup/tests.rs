@@ -280,3 +280,23 @@ fn the_record_is_a_field_of_the_key_operation() {
     assert!(!copy.contains_key("backups"));
     assert_eq!(Backups::parse(Some(&json!({"results": 5}))), Backups::default());
 }
+
+/// Proves HA-553.
+#[test]
+fn the_backup_of_a_replaced_primary_is_no_good_one() {
+    let view = |leader: Option<&str>| {
+        let mut builder = hathi_dcs::ViewBuilder::default();
+        if let Some(name) = leader {
+            builder.put("leader", name, hathi_dcs::Version(1));
+        }
+        builder.build()
+    };
+    for (leader, is_good) in [(Some("a"), true), (Some("b"), false), (None, false)] {
+        let mut record = Backups::default();
+        let run =
+            record.begin("a".into(), BackupReason::First, DateTime::UNIX_EPOCH, &view(Some("a")));
+        let result = BackupResult { run, seconds: Some(1), failure: None, output: None };
+        record.end(result.of_primary(&view(leader)));
+        assert_eq!(record.last_good.is_some(), is_good, "{leader:?}");
+    }
+}
