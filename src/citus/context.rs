@@ -22,9 +22,9 @@ pub struct LocalState {
 /// The agent, as this crate needs it.
 #[async_trait]
 pub trait CitusHost: Send + Sync {
-    /// Opens a session of the superuser in the Citus database of the local server. Its commits wait for standbys as
-    /// those of clients do, because they decide distributed transactions. The error is one line.
-    async fn open_session(&self, by: Deadline) -> Result<Session, String>;
+    /// Opens a session of the superuser in this database of the local server, or else in the Citus database. Its commits
+    /// wait for standbys as those of clients do, because they decide distributed transactions. The error is one line.
+    async fn open_session(&self, database: Option<&str>, by: Deadline) -> Result<Session, String>;
 
     /// Takes the result of each successful read of all groups.
     fn show_groups(&self, groups: &GroupViews);

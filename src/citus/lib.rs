@@ -6,6 +6,7 @@
 //!               ├── plan::upkeep ──► one call at a time: rows are added and removed
 //!               ▼
 //!  events ──► router, one for each group ── pause::decide, plan::move_primary ──► the pause, the primary's row
+//!  timer ──► recovery, on each primary ── a confirmed commit ──► Citus finishes the group's prepared transactions
 //! ```
 //! The monitor takes no lock that Citus's calls conflict with, and each router has a session of its own. So a call that
 //! waits delays neither the report of it nor the task of another group. `plan` and `pause` are pure functions.
@@ -21,6 +22,7 @@ mod members;
 mod monitor;
 mod pause;
 mod plan;
+mod recovery;
 mod router;
 mod sql;
 
@@ -50,10 +52,11 @@ pub fn service(
             // Nothing outlasts a change of the role.
             let is_primary = state.borrow().is_primary;
             let context = Arc::new(Context::new(dcs.clone(), host.clone(), state.clone()));
-            let monitor = Monitor::new(context, queues.clone(), group, is_primary);
+            let monitor = Monitor::new(context.clone(), queues.clone(), group, is_primary);
             let change = async { state.wait_for(|it| it.is_primary != is_primary).await.is_ok() };
             let has_changed = tokio::select! {
                 () = monitor.run() => false,
+                () = recovery::run(&context), if is_primary => false,
                 has_changed = change => has_changed,
             };
             queues.close();

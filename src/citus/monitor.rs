@@ -115,7 +115,7 @@ impl Monitor {
         let explain = |why: String| format!("cannot read the Citus database: {why}");
         let session = match self.session.take().filter(|session| !session.is_closed()) {
             Some(session) => session,
-            None => self.context.host.open_session(by).await.map_err(explain)?,
+            None => self.context.host.open_session(None, by).await.map_err(explain)?,
         };
         let facts = sql::read_facts(&session, by).await.map_err(explain)?;
         self.session = Some(session);
@@ -174,7 +174,7 @@ async fn make_call(context: Arc<Context>, call: Call) -> bool {
     let by = Deadline::in_ms(if adds_primary { ADD_PRIMARY_TIMEOUT_MS } else { CALL_TIMEOUT_MS });
     let statement = sql::call(&call, SHORT_COOLDOWN_MS);
     let result = async {
-        let session = context.host.open_session(context.deadline()).await?;
+        let session = context.host.open_session(None, context.deadline()).await?;
         sql::limit(&session, by).await?;
         // Writes to reference tables wait behind a call that waits for its lock.
         sql::run(&session, "SET lock_timeout = 1000", by).await?;

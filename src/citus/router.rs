@@ -132,7 +132,7 @@ impl Router {
         let session = match self.session.take() {
             Some(session) => session,
             None => {
-                let session = self.context.host.open_session(by).await?;
+                let session = self.context.host.open_session(None, by).await?;
                 // The writers must not wait for the coordinator's standby: its successor repairs the row. (HA-947)
                 sql::run(&session, "BEGIN; SET LOCAL synchronous_commit = local", by).await?;
                 session

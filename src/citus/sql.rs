@@ -89,6 +89,16 @@ pub(crate) async fn read_facts(session: &Session, by: Deadline) -> Result<Server
     })
 }
 
+/// Returns the other databases in which Citus has started a maintenance daemon, as it does at their first query.
+pub(crate) async fn read_other_databases(
+    session: &Session,
+    by: Deadline,
+) -> Result<Vec<String>, String> {
+    let sql = "SELECT DISTINCT datname FROM pg_catalog.pg_stat_activity WHERE datname <> current_database() \
+               AND application_name = 'Citus Maintenance Daemon' AND backend_type <> 'client backend'";
+    Ok(query(session, sql, by).await?.concat())
+}
+
 /// Returns the statement that holds the writes to the shards of this primary until the transaction ends. Unlike an
 /// update of the row, it leaves `pg_dist_node` free for the changes of other groups. (HA-951)
 pub(crate) fn pause(primary: &Row, cooldown_ms: u64) -> String {

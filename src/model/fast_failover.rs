@@ -11,6 +11,9 @@ use std::fmt;
 /// Number of rounds in `fast_failover_timeout`. A request between two members has the time of one round. (HA-421)
 pub const ROUNDS: u64 = 5;
 
+/// The fewest rounds of silence after which a primary that is cut off stops. (HA-425, HA-550)
+pub const STEP_DOWN_ROUNDS: u64 = 2 * ROUNDS;
+
 /// The length in milliseconds beyond which round trips do not lengthen a round.
 const LONGEST_ROUND_MS: u64 = 1_000;
 

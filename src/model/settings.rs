@@ -22,6 +22,9 @@ pub struct HaSettings {
     pub member_records_stay: bool,
     /// The name of the cluster.
     pub scope: String,
+    /// The cluster is a group of Citus, whose primary acts on the other groups without a commit. (HA-550)
+    #[serde(default)]
+    pub is_citus_group: bool,
     /// The place where this member runs. (CFG-580)
     pub site: Option<String>,
     /// It is only published. (HA-930)
@@ -77,6 +80,7 @@ impl HaSettings {
             former_agents: Vec::new(),
             member_records_stay: false,
             scope,
+            is_citus_group: false,
             site: None,
             floating_address: None,
             timing: Timing::default(),

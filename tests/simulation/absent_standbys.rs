@@ -7,6 +7,7 @@ use crate::executor::Executor;
 use crate::world::{MS, SECOND, World};
 use hathi_dcs::{SyncState, Timing};
 use hathi_model::fast_failover::FastFailoverMode;
+use hathi_model::settings::HaSettings;
 use hathi_model::settings::SynchronousMode::{self, Priority, Quorum};
 use hathi_model::testing::mutation::{Mutation, set_mutation};
 
@@ -14,11 +15,11 @@ const SEEDS: u64 = 5;
 /// `wal_sender_timeout`, as far as these runs need it.
 const SENDER_TIMEOUT: u64 = 30 * SECOND;
 
-struct Run {
-    executor: Executor,
+pub struct Run {
+    pub executor: Executor,
     /// The time of the fault.
-    began: u64,
-    primary: usize,
+    pub began: u64,
+    pub primary: usize,
     /// A voter of `/sync` at that time.
     voter: usize,
     record: SyncState,
@@ -33,6 +34,16 @@ struct Moment {
 impl Run {
     /// Runs a new cluster with fast failover until it is calm.
     fn start(seed: u64, size: usize, mode: SynchronousMode, strict: bool) -> Self {
+        Self::start_with(seed, size, mode, |base| base.synchronous.strict = strict)
+    }
+
+    /// As [`Self::start`], with a change of the settings.
+    pub fn start_with(
+        seed: u64,
+        size: usize,
+        mode: SynchronousMode,
+        change: impl FnOnce(&mut HaSettings),
+    ) -> Self {
         let shared = World::empty(seed);
         {
             let mut world = shared.lock().unwrap();
@@ -41,8 +52,8 @@ impl Run {
             world.base.timing = Timing { ttl: 30, loop_wait: 10, retry_timeout: 10 };
             world.base.synchronous.mode = mode;
             world.base.synchronous.node_count = 1;
-            world.base.synchronous.strict = strict;
             world.base.fast_failover = FastFailoverMode::On;
+            change(&mut world.base);
             for name in ["a", "b", "c"].into_iter().take(size) {
                 let node = world.add_node(name, 1_000, 0);
                 world.at(node as u64 * SECOND, move |world| world.start_agent(node));
@@ -60,7 +71,7 @@ impl Run {
     }
 
     /// Plans the fault as an event, so that the executor drops the tasks of the agents.
-    fn strike(&self, name: &'static str, fault: impl FnOnce(&mut World) + Send + 'static) {
+    pub fn strike(&self, name: &'static str, fault: impl FnOnce(&mut World) + Send + 'static) {
         self.executor.world.lock().unwrap().at(self.began + MS, move |world| {
             world.fault(name);
             fault(world);

@@ -139,6 +139,7 @@ impl World {
         self.check_standby_tick();
         self.check_undisturbed();
         self.check_step_back();
+        self.check_other_groups();
         self.check_namesakes();
         self.check_old_data();
     }

@@ -30,6 +30,7 @@ mod failsafe;
 mod fast_failover;
 mod faults;
 mod forecasts;
+mod former_primary;
 mod freshness;
 mod invariants;
 mod judge;

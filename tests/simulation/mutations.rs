@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// instant. The decision has a test of its own (HA-326). So have `DetachmentIsNotConfirmed` and `AttachesByOldView`: a primary
 /// would have to get its lock back and lose it again, without writing `/status` in between.
 /// `CutPrimaryGoesOnAlone` and `NeverRewritesLock` need the dead WAL senders of absent_standbys.rs, which looks for them.
+/// former_primary.rs does the same for the two mutations of Citus.
 const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::PromoteWithoutLock, true, 1),
     (Mutation::IgnoreLeaseDeadline, true, 3),

@@ -21,6 +21,7 @@ pub fn ha_settings(
         former_agents: Vec::new(),
         member_records_stay: matches!(local.dcs, config::DcsSection::Kubernetes(_)),
         scope: local.scope.scope().to_owned(),
+        is_citus_group: local.citus.is_some(),
         site: local.site.clone(),
         floating_address: local.floating_address,
         timing: leases.timing(settings),

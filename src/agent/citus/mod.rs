@@ -29,8 +29,8 @@ pub struct AgentHost {
 
 #[async_trait]
 impl CitusHost for AgentHost {
-    async fn open_session(&self, by: Deadline) -> Result<Session, String> {
-        self.postgres.open_citus_session(by).await.map_err(|why| why.to_string())
+    async fn open_session(&self, database: Option<&str>, by: Deadline) -> Result<Session, String> {
+        self.postgres.open_citus_session(database, by).await.map_err(|why| why.to_string())
     }
 
     fn show_groups(&self, groups: &GroupViews) {

@@ -279,6 +279,13 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
         let line = "released leader key: the cluster went on without me";
         return Decision::release(line, ReleaseCause::Superseded);
     }
+    if let Some(until) = sync::detachment::awaited_stop(cycle) {
+        cycle.add_reason("HA-551", "the former primary may still act on the other groups of Citus");
+        // This wait is no lack of progress. (HA-387)
+        cycle.loop_state.progress.restart_promotion();
+        let line = "postponing promotion until the former primary has stopped";
+        return Decision::line(line).again_at(until);
+    }
     if let Some(decision) = leave_dead_timeline(cycle) {
         return decision;
     }

@@ -10,7 +10,7 @@ use futures::future::{Fuse, FusedFuture};
 use hathi_dcs::{Deadline, MemberName, Role};
 use hathi_model::effects::StopRequest;
 use hathi_model::event::Event;
-use hathi_model::fast_failover::{FastFailoverMode, check_watched};
+use hathi_model::fast_failover::{FastFailoverMode, STEP_DOWN_ROUNDS, check_watched};
 use hathi_model::heartbeat::HeartbeatEvent;
 use hathi_model::ports::Ports;
 use hathi_model::settings::HaSettings;
@@ -120,12 +120,17 @@ pub async fn watch_standbys(
 }
 
 /// The silence after which the primary stops, in milliseconds. It outlasts an election of the DCS, which takes up to a
-/// fifth of the ttl in the embedded store. (DCS-391)
+/// fifth of the ttl in the embedded store. A group of Citus cannot wait so long, because its successor waits for this stop.
+/// (DCS-391, HA-550)
 fn stop_after_ms(settings: &HaSettings, round_ms: u64) -> u64 {
     if is_mutated(Mutation::StepsDownAtOnce) {
         return settings.fast_failover_timeout_ms;
     }
-    (settings.timing.ttl_ms() / 3).max(2 * ROUNDS * round_ms)
+    let shortest_ms = STEP_DOWN_ROUNDS * round_ms;
+    if settings.is_citus_group && !is_mutated(Mutation::CitusPrimaryStopsLate) {
+        return shortest_ms;
+    }
+    (settings.timing.ttl_ms() / 3).max(shortest_ms)
 }
 
 /// Stops PostgreSQL, which probably has a successor. To the cycles this looks like a crash after the end of the lease.

@@ -40,6 +40,9 @@ pub struct DetachState {
     pub health: HealthFindings,
     /// The version of `/sync` under which the last election needed no detachment.
     pub waived_for: Option<Version>,
+    /// Since when the winner of the last election has waited for its former primary to stop. (HA-551)
+    #[serde(default)]
+    pub awaits_stop_since: Option<Millis>,
 }
 
 impl DetachState {

@@ -11,8 +11,11 @@ use crate::decision::Decision;
 use crate::peers;
 use crate::rules::sync::{active_record, is_same_name};
 use futures::stream::{BoxStream, StreamExt};
-use hathi_dcs::{MemberName, Stored, SyncState};
-use hathi_model::fast_failover::{FastFailoverMode, longest_round_trip_ms};
+use hathi_dcs::{MemberName, Millis, Stored, SyncState};
+use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::fast_failover::{
+    FastFailoverMode, STEP_DOWN_ROUNDS, longest_round_trip_ms, round_length_ms,
+};
 use hathi_model::heartbeat::{Detachment, Heartbeat};
 use hathi_model::observation::{ServerStatus, WalEnd};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -98,6 +101,7 @@ pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
 pub async fn check_before_race(cycle: &mut Cycle<'_>, is_waived: bool) -> Result<(), String> {
     let version = cycle.view.sync.as_ref().map(|record| record.version);
     cycle.loop_state.detach.waived_for = version.filter(|_| is_waived);
+    cycle.loop_state.detach.awaits_stop_since = None;
     check(cycle).await
 }
 
@@ -155,6 +159,28 @@ async fn check(cycle: &mut Cycle<'_>) -> Result<(), String> {
     Err(format!(
         "{primary} may still confirm commits: fewer than {needed} of its voters are detached and not ahead of me"
     ))
+}
+
+/// Returns the time until which the owner of the lock must not be promoted, because the former primary of a Citus group may
+/// still run. Detachment does not fence that primary: it changes the other groups without a commit of its own. (HA-551)
+///
+/// The primary has been counting rounds since before its lock was revoked, and no rewrite of the lock can succeed now. The
+/// rounds between its last ping and the revocation are the margin for its stop.
+pub fn awaited_stop(cycle: &mut Cycle<'_>) -> Option<Millis> {
+    let settings = &cycle.settings;
+    if !settings.is_citus_group || is_mutated(Mutation::CitusSuccessorDoesNotWait) {
+        return None;
+    }
+    let modes = [settings.fast_failover, ClusterSettings::stored(&cycle.view).fast_failover];
+    let (_, record) = former_primary(cycle).filter(|_| modes.contains(&FastFailoverMode::On))?;
+    if cycle.loop_state.detach.waived_for == Some(record.version) {
+        return None;
+    }
+    let round_trip_ms = longest_round_trip_ms(&cycle.view, None);
+    let round_ms = round_length_ms(settings.fast_failover_timeout_ms, round_trip_ms);
+    let now = cycle.now();
+    let since = *cycle.loop_state.detach.awaits_stop_since.get_or_insert(now);
+    Some(since.plus(STEP_DOWN_ROUNDS * round_ms)).filter(|until| now < *until)
 }
 
 /// True if the detached standby may have a commit that WAL with this end lacks. Known timelines are compared first. (HA-322)

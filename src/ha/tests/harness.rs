@@ -302,6 +302,7 @@ impl Scenario {
             former_agents: Vec::new(),
             member_records_stay: false,
             scope: "batman".into(),
+            is_citus_group: false,
             timing: Timing::default(),
             cluster: ClusterSettings { use_slots: false, ..ClusterSettings::default() },
             config_source: Default::default(),

@@ -142,6 +142,10 @@ pub enum Mutation {
     NeverStepsDown,
     /// A primary does not wait for an election of the DCS. (HA-425)
     StepsDownAtOnce,
+    /// The primary of a Citus group stops as late as any other one. (HA-550)
+    CitusPrimaryStopsLate,
+    /// The successor in a Citus group does not wait for that stop. (HA-551)
+    CitusSuccessorDoesNotWait,
     /// A standby revokes the lock although another one hears the primary. (HA-423)
     RevokesAlone,
     /// A primary that hears none of its standbys gives them all up at once. (HA-842)

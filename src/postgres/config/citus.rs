@@ -132,6 +132,7 @@ mod tests {
             let expected = format!("{timeouts} keepalives_interval=1 sslmode=require");
             assert_eq!(written(&settings), (Some(expected), false), "{mode}");
             assert_eq!(settings.effective_parameters()["citus.local_hostname"], "10.0.0.1");
+            assert_eq!(settings.effective_parameters()["citus.recover_2pc_interval"], "-1");
         }
         let plain = PostgresSettings::new("a", "s", dir.path(), 5432);
         assert_eq!(written(&plain), (None, false));

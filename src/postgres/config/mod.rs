@@ -270,6 +270,8 @@ impl PostgresSettings {
         if self.citus.is_some() {
             // Citus connects to its own server as the agent does. (PG-200)
             all.insert("citus.local_hostname".into(), self.local_host(self.use_unix_socket));
+            // The agent recovers the prepared transactions, because only it knows whether this server leads. (HA-552)
+            all.entry("citus.recover_2pc_interval".into()).or_insert_with(|| "-1".into());
         }
         if self.config_dir != self.data_dir {
             // The user's own file may come from another node, and name that node's directory. (PG-485)

@@ -23,18 +23,23 @@ const SHARD_SLOTS: [(&str, &str); 2] =
     [("citus_shard_move_slot_", "pgoutput"), ("citus_shard_split_slot_", "citus")];
 
 impl LocalPostgres {
-    /// Opens a session of the superuser in the Citus database. The server puts no time limit on it, so the caller needs
-    /// a deadline for each statement. Its commits wait for synchronous standbys. (CFG-805)
+    /// Opens a session of the superuser in this database, or else in the Citus database. The server puts no time limit on
+    /// it, so the caller needs a deadline for each statement. Its commits wait for synchronous standbys. (CFG-805)
     ///
     /// # Errors
     /// This member belongs to no group, or the login failed.
-    pub async fn open_citus_session(&self, by: Deadline) -> Result<Session, PgError> {
+    pub async fn open_citus_session(
+        &self,
+        database: Option<&str>,
+        by: Deadline,
+    ) -> Result<Session, PgError> {
         const OPERATION: &str = "logging in to the Citus database";
         let settings = self.supervisor.reachable_settings();
         let Some(citus) = &settings.citus else {
             return Err(PgError::failed(OPERATION, "the configuration has no section citus"));
         };
-        let (dbname, options) = (citus.section.database.clone(), UPKEEP_OPTIONS.to_owned());
+        let dbname = database.unwrap_or(&citus.section.database).to_owned();
+        let options = UPKEEP_OPTIONS.to_owned();
         let target = ConnectTarget { dbname, options, ..settings.local_target(0) };
         let failed = |why: SqlError| PgError::failed(OPERATION, why);
         let session = Session::open(&target, by).await.map_err(failed)?;

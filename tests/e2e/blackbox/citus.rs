@@ -50,6 +50,23 @@ async fn the_coordinator_fails_over() {
     formation.switch_over_unnoticed(1).await;
 }
 
+/// Proves HA-552. The stand-in counts the recoveries. In strict mode a primary without a standby is like a replaced one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_primary_whose_commits_are_confirmed_recovers() {
+    const RECOVERIES: &str = "SELECT coalesce(pg_sequence_last_value('citus_recoveries'), 0)";
+    let dcs = json!({"synchronous_mode_strict": true});
+    let options = ClusterOptions { dcs, ..options(ETCD) };
+    let mut formation = Formation::prepare(options, Extension::StandIn, &[2]).await;
+    formation.cluster.start_agent(0);
+    let waits = "SELECT count(*) > 0 FROM pg_stat_activity \
+                 WHERE application_name = 'hathi citus' AND wait_event = 'SyncRep'";
+    shows(&formation.cluster, 0, waits, "t").await;
+    let ask = format!("SHOW citus.recover_2pc_interval; {RECOVERIES}");
+    assert_eq!(formation.execute(0, &ask).await, ["-1", "0"]);
+    formation.cluster.start_agent(1);
+    shows(&formation.cluster, 0, &format!("SELECT ({RECOVERIES}) > 0"), "t").await;
+}
+
 /// Proves HA-953 and HA-954, and PG-111 for a database that has to be created.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_or_stopped_group_holds_up_no_other() {

@@ -6,6 +6,7 @@ use super::network_test::options;
 use super::on_machines;
 use hathi_test_support::Store;
 use hathi_test_support::citus::{Extension, Formation, installations};
+use hathi_test_support::network::Traffic;
 use hathi_test_support::writers::Pace;
 use serde_json::json;
 
@@ -29,6 +30,27 @@ fn a_worker_passes_the_access_checks_of_the_coordinator() {
         let event = json!({"type": "before_demote", "group": 1, "leader": "node3", "timeout": 30, "cooldown": 10});
         let answer = formation.cluster.send(0, "POST", "/citus", event).await.expect("an answer");
         assert_eq!(answer.status, 403, "{}", answer.body);
+    });
+}
+
+/// Proves HA-550 and HA-551 with real agents, in a worker group.
+#[test]
+fn a_primary_that_is_cut_off_stops_before_its_successor_serves() {
+    on_machines(3, |network| async move {
+        let formation =
+            Formation::start(options(&network, ETCD), Extension::StandIn, &[1, 2]).await;
+        let (cluster, old, new) = (&formation.cluster, 1, 2);
+        network.cut(&network.isolation(old, Traffic::All));
+        let is_promoted = || async {
+            let answer = formation.query(new, "SELECT pg_is_in_recovery()").await?;
+            if answer == ["f"] { Ok(()) } else { Err("in recovery".to_owned()) }
+        };
+        cluster.wait("the successor", is_promoted).await;
+        let answer = formation.query(old, "SELECT pg_is_in_recovery()").await;
+        assert_ne!(answer, Ok(vec!["f".to_owned()]), "{}", cluster.report());
+        cluster.logged(new, "until the former primary has stopped").await;
+        network.heal_all();
+        formation.ready().await;
     });
 }
 

@@ -53,3 +53,10 @@ $$;
 CREATE FUNCTION citus_remove_node(host text, port int) RETURNS void LANGUAGE sql AS $$
     DELETE FROM pg_dist_node WHERE nodename = host AND nodeport = port
 $$;
+
+-- A sequence counts the calls, because it shows them without a commit.
+CREATE SEQUENCE citus_recoveries;
+
+CREATE FUNCTION recover_prepared_transactions() RETURNS int LANGUAGE sql AS $$
+    SELECT 0 * nextval('pg_catalog.citus_recoveries')::int
+$$;
