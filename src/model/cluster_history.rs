@@ -64,7 +64,8 @@ impl ClusterHistory {
         other_ids.retain(|id| *id != restore.system_id);
         // A cluster has no `/history` before its first promotion.
         let timeline = view.history.cluster_timeline().max(restore.old_timeline);
-        let ends = view.history.entries.iter().map(|row| (row.timeline, row.switch_lsn)).collect();
+        let ends =
+            view.history.promotions().iter().map(|row| (row.timeline, row.switch_lsn)).collect();
         Self {
             system_id: restore.system_id.clone(),
             other_ids,

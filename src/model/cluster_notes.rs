@@ -13,10 +13,14 @@ pub struct RecordsNote {
     /// The timeline that `/history` had reached.
     #[serde(serialize_with = "write_timeline", deserialize_with = "read_timeline")]
     pub history: Option<Timeline>,
-    /// The leader's timeline. It is higher than `history` if the promotion has skipped a number.
+    /// The leader's timeline. It is higher than `history` if a promotion of Patroni's has skipped a number.
     #[serde(serialize_with = "write_timeline", deserialize_with = "read_timeline")]
     pub timeline: Option<Timeline>,
-    /// The last row of `/history`.
+    /// The last timeline on which these data have led, or followed a leader. It describes the data and not the member, so a
+    /// copy under another name keeps it. (HA-512)
+    #[serde(serialize_with = "write_timeline", deserialize_with = "read_timeline")]
+    pub led_timeline: Option<Timeline>,
+    /// The last promotion in `/history`.
     pub beginning: Option<HistoryEntry>,
     /// The position in `/status` when `history` or `sync` last changed. Writes alone do not change the note.
     pub optime: Lsn,

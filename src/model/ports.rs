@@ -440,8 +440,9 @@ pub trait Postgres: Send + Sync {
     /// Runs the user's script before a promotion; an error forbids the promotion. (PG-081)
     async fn pre_promote(&self) -> Result<(), PgError>;
 
-    /// Requests promotion and waits until the server is out of recovery. (PG-063)
-    async fn promote(&self, by: Deadline) -> Result<(), PgError>;
+    /// Requests promotion and waits until the server is out of recovery. The new timeline gets none of the numbers in
+    /// `skipped`, which are those that follow the server's own. (PG-063, PG-225)
+    async fn promote(&self, skipped: &[Timeline], by: Deadline) -> Result<(), PgError>;
 
     /// Crash recovery without clients, once. (PG-132)
     async fn recover_in_single_user_mode(&self) -> Result<(), PgError>;

@@ -252,8 +252,8 @@ impl Postgres for LocalPostgres {
         self.promoter.run_pre_promote().await
     }
 
-    async fn promote(&self, by: Deadline) -> Result<(), PgError> {
-        timed("promote", self.promoter.promote_server(by)).await?;
+    async fn promote(&self, skipped: &[Timeline], by: Deadline) -> Result<(), PgError> {
+        timed("promote", self.promoter.promote_server(skipped, by)).await?;
         if tracing::enabled!(target: "hathi::step", tracing::Level::DEBUG) {
             let monitor = self.monitor.clone();
             tokio::spawn(async move { monitor.log_first_standby().await });

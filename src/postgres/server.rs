@@ -94,7 +94,7 @@ impl LocalPostgres {
             server, callbacks, data_dir, supervisor, monitor, parameter_checker, config_files, archiver, slots
         });
         let stopper = wire!(Stopper { server, callbacks, data_dir, supervisor, monitor, hooks; memory: Default::default() });
-        let promoter = wire!(Promoter { server, callbacks, data_dir, supervisor, config_files });
+        let promoter = wire!(Promoter { server, callbacks, data_dir, supervisor, config_files, archiver });
         let single_user = wire!(SingleUserMode { server, data_dir, supervisor, config_files, archiver });
         let slot_copier = wire!(SlotCopier { server, callbacks, supervisor, config_files, slots, starter, stopper });
         let copy_status = wire!(CopyStatus::new(server));

@@ -31,7 +31,7 @@ pub struct Accidents {
     /// This node must not become a primary without this WAL.
     pub owed: Option<(usize, Tip)>,
     /// The branch of a standby that was promoted by mistake.
-    mistake: Option<usize>,
+    pub mistake: Option<usize>,
 }
 
 impl Accidents {
@@ -134,7 +134,7 @@ fn promoted_by_mistake(world: &mut World, primary: usize, random: &mut Random) {
     world.wal.is_archived = true;
     world.nodes[standby].hands_until = world.now_us + 2 * world.base.timing.ttl_ms() * MS;
     world.watched.confirmed.manual = true;
-    world.pg_promoted(standby);
+    world.pg_promoted(standby, 0);
     world.accidents.mistake = world.tip(standby).map(|tip| tip.branch);
     if random.percent(50) {
         world.lasts(150 * SECOND, move |world| world.lose_power(primary, 80 * SECOND));

@@ -45,6 +45,7 @@ pub struct InvariantState {
     pub confirmed: crate::synchronous::Confirmed,
     pub fit_standbys: crate::electable::FitStandbys,
     pub pause: crate::pause::Pause,
+    pub timelines: crate::timelines::Timelines,
     /// The last owner of the leader lock, if it should not have got it. It is not promoted yet.
     pub unfit: Option<(usize, &'static str)>,
     /// System identifiers of all clusters that were created.
@@ -304,6 +305,7 @@ impl World {
         }
         self.note_elected(node);
         self.check_may_lead(node);
+        self.check_lineage(node);
         self.check_promise(node);
         self.check_synchronous_acquire(node);
         if self.any_in_operators_hands() {
@@ -727,8 +729,9 @@ impl World {
         self.check_copies_at_end(leader);
         let timeline = self.timeline(leader);
         let cluster = Timeline::to_wire(self.store.history.cluster_timeline());
-        // A row of the history does not say which number the next timeline got.
-        let is_known = if self.wal.is_archived { cluster <= timeline } else { cluster == timeline };
+        // A row of Patroni's does not say which number the next timeline got.
+        let is_known =
+            if self.is_patroni(leader) { cluster <= timeline } else { cluster == timeline };
         if !is_known && timeline > 1 {
             let what = format!("history is at {cluster}, the leader at {timeline}");
             return self.violation("INV-35", what);

@@ -44,6 +44,8 @@ pub enum Obstacle {
     /// `/failsafe` does not list it, so a primary may go on without its consent. (HA-092)
     OutsideFailsafe,
     Nofailover,
+    /// No leader has begun its timeline.
+    ForeignTimeline,
     /// The cluster has had a later timeline.
     OldTimeline,
     LacksConfirmedCommits,
@@ -68,6 +70,11 @@ impl World {
         others.filter_map(|peer| Some((peer, self.usable_tip(peer)?)))
     }
 
+    /// True if this timeline was begun by hand, and has never been the leader's.
+    fn is_by_hand(&self, tip: Tip) -> bool {
+        self.watched.pause.branches.contains(&tip.branch) || self.accidents.is_mistake(tip.branch)
+    }
+
     fn lags(&self, tip: Tip) -> bool {
         self.store.status.optime.0.saturating_sub(tip.lsn) > self.base.maximum_lag_on_failover
     }
@@ -75,8 +82,7 @@ impl World {
     /// True if the node has all WAL of so many members of `/sync` that one of them must have each confirmed commit.
     fn can_show_commits(&self, node: usize, tip: Tip, record: &SyncState) -> bool {
         // An election has shown that no confirmed commit is left on an earlier timeline. A promotion by hand has not.
-        let was_elected = !self.watched.pause.branches.contains(&tip.branch)
-            && !self.accidents.is_mistake(tip.branch);
+        let was_elected = !self.is_by_hand(tip);
         let is_covered = |theirs: Tip| {
             self.wal.holds(tip, theirs)
                 || (was_elected && self.wal.timeline(theirs) < self.wal.timeline(tip))
@@ -130,6 +136,7 @@ impl World {
             (self.watchdog_failed(node), Obstacle::NoWatchdog),
             (self.is_outside_the_map(node), Obstacle::OutsideFailsafe),
             (self.nodes[node].nofailover, Obstacle::Nofailover),
+            (self.is_by_hand(tip), Obstacle::ForeignTimeline),
             (is_outdated || is_behind_history, Obstacle::OldTimeline),
             (
                 record.is_some() && self.lacks_confirmed_commits(node),

@@ -60,6 +60,7 @@ mod standby;
 mod store;
 mod stores;
 mod synchronous;
+mod timelines;
 mod transcript;
 mod wal;
 mod watchdog;

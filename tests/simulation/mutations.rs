@@ -5,6 +5,7 @@ use crate::old_store::FIRST_SEED as OLD_STORE;
 use crate::plan::Case;
 use crate::run;
 use crate::single_faults::FIRST_SEED;
+use crate::timelines::FIRST_SEED as TIMELINES;
 use hathi_model::testing::mutation::{Mutation, set_mutation};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -75,6 +76,9 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::OldLockDemotes, true, OLD_STORE),
     (Mutation::OldRecordsJustifyRewind, true, OLD_STORE + 154),
     (Mutation::CreatesSecondCluster, true, OLD_STORE + 17),
+    (Mutation::ReusesTimeline, true, TIMELINES),
+    (Mutation::TrustsAnyTimeline, true, TIMELINES),
+    (Mutation::RewindsToAnyTimeline, true, TIMELINES),
     (Mutation::StrangerCounts, true, 27),
     (Mutation::FollowingNeedsRewindLogin, true, 17),
     (Mutation::ArchiveChoosesTimeline, true, 253),
@@ -126,7 +130,7 @@ fn every_mutation_is_found() {
                     }
                     set_mutation(Some(*mutation));
                     // After a change of the simulator another seed may be needed; write it into the list.
-                    let first = [1, FIRST_SEED, OLD_STORE]
+                    let first = [1, FIRST_SEED, OLD_STORE, TIMELINES]
                         .into_iter()
                         .filter(|first| first <= last)
                         .max()

@@ -180,6 +180,7 @@ impl World {
 
     /// INV-48: old records justify no rewind, and no removal of data.
     pub fn check_commits_are_kept(&mut self, node: usize) {
+        self.check_not_replaced_by_copy(node);
         if self.old_store.restored_at.is_some()
             && self.primary().is_some_and(|primary| self.lacks_confirmed_commits(primary))
             && !self.lacks_confirmed_commits(node)

@@ -624,7 +624,7 @@ impl PatroniMember {
             }
         }
         if let ServerStatus::Primary { lsn, .. } = pg.server {
-            let status = Status { optime: lsn, ..view.status.clone() };
+            let status = Status { optime: lsn, reservation: None, ..view.status.clone() };
             let _ = self.it.write_status(&status, Expect::Anything, self.by()).await;
         }
         self.write_map(view).await;
@@ -736,7 +736,7 @@ impl PatroniMember {
                 self.say("promoted self to leader by acquiring session lock");
                 self.begin("promote", |it| async move {
                     let by = Deadline(it.local_now().plus(10_000));
-                    let _ = it.promote(by).await;
+                    let _ = it.promote(&[], by).await;
                 });
             }
             ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => {}

@@ -212,7 +212,7 @@ impl World {
             if same && !server.stopping && !server.promoting && world.is_paused(node) {
                 world.handled(node);
                 world.nodes[node].server.by_hand = true;
-                world.pg_promoted(node);
+                world.pg_promoted(node, 0);
                 if let Some(tip) = world.tip(node) {
                     world.watched.pause.branches.push(tip.branch);
                     world.watched.pause.last_branch = Some(tip.branch);

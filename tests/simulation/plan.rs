@@ -76,7 +76,8 @@ impl Case {
         crate::synchronous::draw(&mut world, self.seed);
         crate::stores::draw(&mut world, self.seed);
         draw_short_ttl(&mut world, self.seed);
-        if !crate::old_store::plan(&mut world, self.seed)
+        if !crate::timelines::plan(&mut world, self.seed)
+            && !crate::old_store::plan(&mut world, self.seed)
             && !crate::single_faults::plan(&mut world, self.seed)
             && !crate::accidents::plan(&mut world, self.seed)
             && !crate::namesakes::plan(&mut world, self.seed)

@@ -710,7 +710,8 @@ impl Postgres for AgentPorts {
         Ok(())
     }
 
-    async fn promote(&self, by: Deadline) -> Result<(), PgError> {
+    async fn promote(&self, skipped: &[Timeline], by: Deadline) -> Result<(), PgError> {
+        let skipped = skipped.last().map_or(0, |last| last.0);
         let node = self.process.node;
         let (takes, epoch, fails) = {
             let mut world = self.world();
@@ -736,7 +737,8 @@ impl Postgres for AgentPorts {
                         server.promoting = false;
                         return;
                     }
-                    world.pg_promoted(node);
+                    world.pg_promoted(node, skipped);
+                    world.on_agents_promotion(node);
                     let _ = done.send(());
                 });
             });

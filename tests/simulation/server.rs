@@ -436,10 +436,10 @@ impl World {
         self.pg_gone(node);
     }
 
-    /// Ends recovery: the server is a primary on a new timeline.
-    pub fn pg_promoted(&mut self, node: usize) {
+    /// Ends recovery: the server is a primary on a new timeline, whose number is above `skipped`.
+    pub fn pg_promoted(&mut self, node: usize, skipped: u32) {
         let Some(at) = self.tip(node) else { return };
-        let branch = self.wal.fork(at);
+        let branch = self.wal.fork_above(at, skipped);
         let server = &mut self.nodes[node].server;
         server.recovering = false;
         server.streaming = false;

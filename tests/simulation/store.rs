@@ -360,7 +360,12 @@ impl World {
         if self.store.status != status {
             meets(expect, self.store.status_version, "status")?;
             self.store.status_version = Some(self.store.revision + 1);
-            self.check_status(me.node, status.optime);
+            // A reservation leaves the positions of the former leader as they are. (HA-510)
+            if (Status { reservation: status.reservation.clone(), ..self.store.status.clone() })
+                != status
+            {
+                self.check_status(me.node, status.optime);
+            }
             self.store.status = status;
             self.changed(Change::Status);
         }

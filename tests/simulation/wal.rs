@@ -44,7 +44,12 @@ impl Wal {
 
     /// Adds the branch of a promotion.
     pub fn fork(&mut self, at: Tip) -> usize {
-        let timeline = self.timeline(self.newest_in_archive().unwrap_or(at)) + 1;
+        self.fork_above(at, 0)
+    }
+
+    /// Adds the branch of a promotion that passes over the numbers up to `skipped`.
+    pub fn fork_above(&mut self, at: Tip, skipped: u32) -> usize {
+        let timeline = self.timeline(self.newest_in_archive().unwrap_or(at)).max(skipped) + 1;
         self.branches.push(Branch { timeline, parent: Some(at) });
         self.branches.len() - 1
     }

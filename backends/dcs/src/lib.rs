@@ -79,7 +79,8 @@ pub use names::{CitusGroup, Lsn, MemberName, Scope, SystemId, Timeline, Version}
 pub use records::{
     AgentId, CopyProgress, CopyStep, ExternalVoter, Failover, Failsafe, FastFailoverRecord,
     HandoverAnnouncement, HandoverPart, History, HistoryEntry, MemberData, PendingChange,
-    Preparation, Record, Removal, Role, State, Status, StoreRecord, StoreServer, SyncState, Voters,
+    Preparation, Record, Removal, Reservation, Role, State, Status, StoreRecord, StoreServer,
+    SyncState, Voters,
 };
 pub use secret::Secret;
 pub use store::{Change, Dcs, Expect, Freshness};

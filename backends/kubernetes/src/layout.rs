@@ -67,7 +67,7 @@ impl ClusterObject {
 }
 
 const STATUS_ANNOTATIONS: &[&str] =
-    &["optime", "slots", "retain_slots", "current_site", "archived"];
+    &["optime", "slots", "retain_slots", "current_site", "archived", "reservation"];
 const FAILOVER_ANNOTATIONS: &[&str] = &["leader", "member", "scheduled_at", "site"];
 
 /// Converts the scope and its Citus group to the beginning of the objects' names.
@@ -162,6 +162,7 @@ pub(crate) fn status(status: &Status) -> Changes {
         ("retain_slots", retained),
         ("current_site", status.current_site.clone()),
         ("archived", text_of(status.archived.map(|lsn| lsn.0))),
+        ("reservation", status.reservation.as_ref().map(json::compact)),
     ]
 }
 

@@ -269,6 +269,7 @@ async fn check_eligibility(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
     if let Some(why) = config_source::unknown_reason(cycle) {
         return Err(("CFG-494", why.into()));
     }
+    gate::check_lineage(cycle).await;
     if let Some(why) =
         cycle.loop_state.gate.ineligible.clone().filter(|_| !gate::is_overruled(cycle))
     {

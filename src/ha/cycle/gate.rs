@@ -13,13 +13,12 @@ use crate::cycle::leader;
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::loop_state::gate::WalLoss;
 use crate::peers::{self, PROBE_LIMIT_MS};
-use crate::rules::eligibility;
-use crate::rules::sync;
+use crate::rules::{eligibility, lineage, sync};
 use crate::switchover::request::is_manual_failover;
 use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, MemberName, Role, Timeline};
 use hathi_model::decision::Lock;
-use hathi_model::observation::{ControlData, DataDirContent, ServerStatus, WalEnd};
+use hathi_model::observation::{ControlData, DataDirContent, DivergedData, ServerStatus, WalEnd};
 use hathi_model::peers::Probe;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -119,6 +118,25 @@ fn own_ineligibility(cycle: &Cycle<'_>) -> Option<String> {
     Some(format!("I have confirmed WAL up to {confirmed}, and my WAL ends at {}", end.lsn))
 }
 
+/// Returns the evidence that no leader of this cluster has begun the timeline of the data here, unless another member leads.
+/// Such data stay ineligible, and are kept: an operator may have promoted the server in an outage, and clients may have
+/// written to it. (HA-512)
+pub async fn check_lineage(cycle: &mut Cycle<'_>) -> Option<String> {
+    if !is_in_force(cycle) || is_led_by_another(cycle) {
+        return None;
+    }
+    let timeline = cycle.pg.wal_end()?.timeline;
+    let led = cycle.loop_state.records.note.as_ref()?.led_timeline;
+    if lineage::is_led(timeline, led) {
+        return None;
+    }
+    let ends = cycle.ports.postgres.local_history(timeline, cycle.deadline(1_000)).await;
+    let why = lineage::check_timeline(&cycle.view, led, timeline, ends.as_deref()).err()?;
+    let data = DivergedData { leader: cycle.my_name().clone(), why: why.clone(), is_kept: true };
+    cycle.loop_state.gate.keep(data);
+    Some(why)
+}
+
 /// Returns the evidence that the data here are older than those in which the last server ran. (HA-446)
 fn hidden_wal_reason(cycle: &Cycle<'_>) -> Option<String> {
     let hidden = cycle.loop_state.gate.hidden_wal.filter(|_| is_in_force(cycle))?;
@@ -178,7 +196,7 @@ fn wal_loss_in_dcs(view: &ClusterView, me: &MemberName, end: WalEnd) -> Option<S
         Some(leader) => leader == me && end.timeline >= cluster,
         None => end.timeline == cluster,
     };
-    let row = view.history.entries.iter().find(|row| row.timeline == end.timeline);
+    let row = view.history.promotions().iter().find(|row| row.timeline == end.timeline);
     let dcs_lsn = if wrote_status { view.status.optime } else { row?.switch_lsn };
     (dcs_lsn > end.max_sent_lsn).then(|| {
         format!(
@@ -237,6 +255,9 @@ async fn probe_members(cycle: &mut Cycle<'_>) -> PeerEvidence {
 
 /// Returns what speaks against this running server as the primary, if it has not been compared in an election. (HA-372)
 pub async fn check_running_server(cycle: &mut Cycle<'_>) -> Option<String> {
+    if let Some(why) = check_lineage(cycle).await {
+        return Some(why);
+    }
     let evidence = probe_members(cycle).await;
     // A tablespace that is missing is no reason to stop a primary that serves the others.
     let own = if cycle.pg.is_primary {
@@ -302,6 +323,9 @@ pub async fn check_before_start(
         let line =
             "not starting PostgreSQL: the disk of its WAL or of a tablespace does not answer";
         return Some(Decision::line(line).again_at(cycle.now().plus(KEEP_DOWN_POLL_MS)));
+    }
+    if let Some(why) = check_lineage(cycle).await.filter(|_| cycle.holds_lock()) {
+        return Some(give_up_lock(cycle, &why, ReleaseCause::FailedGate));
     }
     let was_primary = control.is_some_and(|it| !it.has_standby_signal && !it.has_backup_label);
     if !was_primary || !is_in_force(cycle) {

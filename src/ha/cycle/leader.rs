@@ -9,12 +9,16 @@ use crate::loop_state::RunningTask;
 use crate::loop_state::leader::PromotionCheckpoint;
 use crate::rules::fencing::DemotionMargins;
 use crate::rules::leader_trace::find_leader_trace;
-use crate::rules::{retained_rows, slots, target_timeline, timeline_history, timeline_origin};
+use crate::rules::timeline_history::HistorySource;
+use crate::rules::{
+    lineage, retained_rows, slots, target_timeline, timeline_history, timeline_origin,
+};
 use crate::switchover::{failback, on_leader};
 use crate::sync;
-use crate::sync::promotion::PromotionReadiness;
 use crate::task::stop::{fast_stop_within_lease, immediate_stop};
-use hathi_dcs::{Deadline, Expect, MemberName, Role, Timeline};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use hathi_dcs::{DcsError, Deadline, Expect, MemberName, Reservation, Role, Status, Timeline};
 use hathi_model::decision::Lock;
 use hathi_model::effects::StopRequest;
 use hathi_model::observation::ServerStatus;
@@ -140,6 +144,7 @@ pub async fn write_status(cycle: &mut Cycle<'_>) {
     if let Some(mut status) = status {
         status.current_site.clone_from(&cycle.settings.site);
         status.archived = hathi_model::archive::position_to_publish(&cycle.view.status, &cycle.pg);
+        status.reservation = lineage::remaining_reservation(&cycle.view, &cycle.pg.server);
         let by = cycle.dcs_deadline();
         // The lock may have been revoked since the renewal, and a successor may have written. (INV-29)
         let expect = cycle.view.status_version.map_or(Expect::Absent, Expect::Version);
@@ -292,16 +297,26 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = abandon_slow_promotion(cycle).await {
         return decision;
     }
-    match sync::promotion::prepare(cycle).await {
-        PromotionReadiness::Ready => {}
-        PromotionReadiness::Postponed => {
-            let line = "postponing promotion because synchronous replication is not prepared";
-            return Decision::line(line).again_at(cycle.now().plus(500));
+    if !sync::promotion::is_election_valid(cycle).await {
+        let line = "released leader key: the synchronous members changed";
+        return Decision::release(line, ReleaseCause::VotersChanged);
+    }
+    // Both at once, because no member accepts writes meanwhile.
+    let reserving = reserve_timeline(cycle);
+    let (reserved, is_prepared) = futures::join!(reserving, sync::promotion::prepare(cycle));
+    let reserved = match reserved {
+        Ok(reserved) => reserved,
+        Err(error) => {
+            cycle.add_failure("HA-510", format!("the next timeline was not reserved: {error}"));
+            let line = "postponing promotion because its timeline is not reserved";
+            return Decision::line(line).again_at(cycle.now().plus(100));
         }
-        PromotionReadiness::RepeatElection => {
-            let line = "released leader key: the synchronous members changed";
-            return Decision::release(line, ReleaseCause::VotersChanged);
-        }
+    };
+    // The task reads it from this view.
+    std::sync::Arc::make_mut(&mut cycle.view).status.reservation = reserved;
+    if !is_prepared {
+        let line = "postponing promotion because synchronous replication is not prepared";
+        return Decision::line(line).again_at(cycle.now().plus(500));
     }
     if let Err(error) = cycle.set_first_synchronized_slots().await {
         cycle.add_reason("PG-570", format!("synchronized_standby_slots was not set: {error}"));
@@ -315,6 +330,23 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     let me = cycle.my_name().clone();
     let line = format!("promoted self to leader by acquiring session lock; I am ({me})");
     Decision::task(line, Task::Promote)
+}
+
+/// Writes the number of the next timeline into `/status`, unless it is there, and returns what the DCS then has. (HA-510)
+fn reserve_timeline(
+    cycle: &mut Cycle<'_>,
+) -> BoxFuture<'static, Result<Option<Reservation>, DcsError>> {
+    let note = cycle.loop_state.records.note.as_ref();
+    let is_trusted = !cycle.loop_state.gate.is_diverged()
+        && lineage::has_evidence(&cycle.view, note.and_then(|note| note.led_timeline));
+    let reservation = lineage::reserve(&cycle.view, cycle.my_name(), &cycle.pg, note, is_trusted);
+    if reservation == cycle.view.status.reservation {
+        return std::future::ready(Ok(reservation)).boxed();
+    }
+    let status = Status { reservation, ..cycle.view.status.clone() };
+    let expect = cycle.view.status_version.map_or(Expect::Absent, Expect::Version);
+    let (dcs, by) = (cycle.ports.dcs.clone(), cycle.begin_write());
+    async move { dcs.write_status(&status, expect, by).await.map(|()| status.reservation) }.boxed()
 }
 
 /// The time that a promotion gets with a `primary_start_timeout` of 0, which only forbids a start in place, in milliseconds.
@@ -454,7 +486,10 @@ async fn write_history(cycle: &mut Cycle<'_>, timeline: Timeline) {
     };
     let max = cycle.settings.max_timelines_history;
     let cause = cycle.loop_state.leader.election_cause.as_deref();
-    let new = timeline_history::merge(&stored, &local, &cycle.settings.me, cause, max);
+    let (name, reserved) = (&cycle.settings.me, cycle.view.status.reservation.as_ref());
+    let is_trusted = reserved.is_some_and(|it| it.from.is_some());
+    let source = HistorySource { name, timeline, ends: &local, cause, is_trusted };
+    let new = timeline_history::merge(&stored, source, max);
     if new == cycle.view.history {
         return;
     }

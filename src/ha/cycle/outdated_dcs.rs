@@ -17,7 +17,7 @@ use crate::loop_state::rewind::RewindState;
 use crate::peers::{self, PROBE_LIMIT_MS};
 use crate::rules::divergence::Divergence;
 use crate::rules::outdated_records::{self, Candidate, sync_record};
-use crate::rules::sync;
+use crate::rules::{lineage, sync};
 use crate::switchover::request::is_manual_failover;
 use crate::sync::reconcile;
 use futures::stream::StreamExt;
@@ -88,23 +88,30 @@ fn own_note(cycle: &mut Cycle<'_>) -> Option<RecordsNote> {
     let (settings, pg, state) = (&cycle.settings, &cycle.pg, &mut cycle.loop_state.records);
     let is_foreign =
         cycle.view.system_id().zip(pg.system_id.as_ref()).is_some_and(|(a, b)| a != *b);
-    if pg.data_dir == DataDirContent::Empty || is_foreign || settings.standby_cluster.is_some() {
+    let is_standby_cluster = settings.standby_cluster.is_some();
+    let has_other_data = pg.data_dir == DataDirContent::Empty || is_foreign;
+    if has_other_data || is_standby_cluster {
         (state.note, state.outdated) = (None, None);
+    }
+    let system_id =
+        pg.system_id.as_ref().filter(|_| !has_other_data && !pg.storage.restore.is_unreadable)?;
+    let restore = pg.storage.restore.origin.as_deref().unwrap_or_default();
+    let (cluster, data) = (format!("{}/", settings.scope), format!("/{system_id}/{restore}"));
+    let blank =
+        RecordsNote { owner: format!("{cluster}{}{data}", settings.me), ..RecordsNote::default() };
+    let stored = pg.storage.records.as_ref();
+    if is_standby_cluster {
         // The timelines of a standby cluster are those of another cluster, and may go back with that.
-        if settings.standby_cluster.is_some() && cycle.loop_state.task.is_none() {
-            let blank = RecordsNote::default();
-            if pg.storage.records.as_ref().is_some_and(|note| *note != blank) {
-                cycle.ports.postgres.note_records(&blank);
-            }
+        let blank = RecordsNote { led_timeline: Some(lineage::ANY_TIMELINE), ..blank };
+        if cycle.loop_state.task.is_none() && stored != Some(&blank) {
+            cycle.ports.postgres.note_records(&blank);
         }
         return None;
     }
-    let system_id = pg.system_id.as_ref().filter(|_| !pg.storage.restore.is_unreadable)?;
-    let restore = pg.storage.restore.origin.as_deref().unwrap_or_default();
-    let owner = format!("{}/{}/{system_id}/{restore}", settings.scope, settings.me);
-    let known =
-        [&state.note, &pg.storage.records].into_iter().flatten().find(|it| it.owner == owner);
-    Some(known.cloned().unwrap_or(RecordsNote { owner, ..RecordsNote::default() }))
+    let known = state.note.iter().chain(stored).find(|it| it.owner == blank.owner);
+    let copied = stored.filter(|it| it.owner.starts_with(&cluster) && it.owner.ends_with(&data));
+    let led_timeline = copied.and_then(|it| it.led_timeline);
+    Some(known.cloned().unwrap_or(RecordsNote { led_timeline, ..blank }))
 }
 
 /// The timeline of the owner of the leader lock, if that is a primary.
@@ -121,6 +128,10 @@ fn leader_timeline(cycle: &Cycle<'_>) -> Option<Timeline> {
 /// Decides whether the records are outdated, and learns from them if they are not. (HA-450, HA-451)
 fn judge_records(cycle: &mut Cycle<'_>, note: &mut RecordsNote) {
     let (view, me, leader) = (cycle.view.clone(), cycle.my_name().clone(), leader_timeline(cycle));
+    let is_at_work = is_at_work(cycle, leader);
+    if is_at_work {
+        note.led_timeline = leader;
+    }
     let (optime, sync) = (view.status.optime, sync_record(&view).map(|(_, version)| version));
     let had_own_evidence = cycle.loop_state.records.has_own_evidence();
     let before = cycle.loop_state.records.outdated.take();
@@ -142,7 +153,7 @@ fn judge_records(cycle: &mut Cycle<'_>, note: &mut RecordsNote) {
     let Some(why) = why else {
         note.has_seen_rollback |= is_current && outdated_records::has_forked(note, &view);
         outdated_records::learn(note, &view, &me, leader);
-        note.has_seen_rollback &= !is_at_work(cycle, leader);
+        note.has_seen_rollback &= !is_at_work;
         return;
     };
     if before.is_none() {
@@ -311,16 +322,13 @@ pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRef
 pub fn keep_diverged_data(cycle: &mut Cycle<'_>, divergence: Divergence, leader: &MemberName) {
     let is_diverged = matches!(divergence, Divergence::Diverged(_) | Divergence::OtherHistory(_));
     let note = cycle.loop_state.records.note.as_ref();
-    let gate = &mut cycle.loop_state.gate;
     if !is_diverged
         || !note.is_some_and(|note| note.has_seen_rollback)
-        || gate.diverged.as_ref().is_some_and(|data| data.is_kept)
         || is_mutated(Mutation::OldRecordsJustifyRewind)
     {
         return;
     }
     let why =
         format!("I have WAL that {leader} lacks, and the DCS has shown that WAL as the cluster's");
-    gate.ineligible = Some(why.clone());
-    gate.diverged = Some(DivergedData { leader: leader.clone(), why, is_kept: true });
+    cycle.loop_state.gate.keep(DivergedData { leader: leader.clone(), why, is_kept: true });
 }

@@ -7,10 +7,11 @@ use crate::decision::{Decision, ReleaseCause};
 use crate::freshness;
 use crate::loop_state::rewind::RewindState;
 use crate::rules::divergence::{Divergence, compare_histories};
+use crate::rules::lineage::{self, SourceLineage};
 use crate::rules::timeline_origin;
 use crate::switchover::on_leader;
 use hathi_dcs::{Deadline, Role};
-use hathi_model::observation::{ServerStatus, WalEnd};
+use hathi_model::observation::{DivergedData, ServerStatus, WalEnd};
 use hathi_model::task::{ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd, Upstream};
@@ -252,7 +253,9 @@ async fn check_divergence(
         None => history.position = None,
     }
     let has_foreign_origin = has_two_origins(cycle, &local, source, &history);
-    let has_forked = has_foreign_origin || has_other_switch_points(cycle, &local, &history).await;
+    let own_ends = read_history(cycle, &local).await;
+    let has_forked =
+        has_foreign_origin || has_other_switch_points(&local, own_ends.as_deref(), &history);
     let shares_numbers = "we share the numbers of our timelines, not their history";
     let (divergence, rule) =
         if has_foreign_origin || has_forked && local.timeline == history.timeline {
@@ -262,9 +265,9 @@ async fn check_divergence(
         } else {
             compare_histories(&local, &history)
         };
-    if !standby_cluster {
-        cycle.loop_state.gate.record_divergence(divergence, &local, source, &history);
-        super::outdated_dcs::keep_diverged_data(cycle, divergence, &source.name);
+    let own_ends = own_ends.unwrap_or_default();
+    if !standby_cluster && !judge_leader(cycle, divergence, (&local, &own_ends), source, &history) {
+        return true;
     }
     match divergence {
         Divergence::None => {
@@ -311,21 +314,67 @@ fn is_replay_at_rest(server: &ServerStatus) -> bool {
     matches!(server, ServerStatus::Standby(it) if !it.streaming && !it.from_archive && it.replayed >= Some(it.lsn()))
 }
 
+/// Notes what the comparison with the leader means for the data here: they may follow it, or may have to be kept. `local`: their
+/// end and their history. False: `/history` does not show yet whether the leader's timeline is the cluster's. (HA-382, HA-455,
+/// HA-512, HA-513)
+fn judge_leader(
+    cycle: &mut Cycle<'_>,
+    divergence: Divergence,
+    (local, own_ends): (&LocalEnd, &[TimelineEnd]),
+    source: &Upstream,
+    history: &SourceHistory,
+) -> bool {
+    let is_later = local.timeline > history.timeline || own_ends.len() > history.ends.len();
+    cycle.loop_state.gate.record_divergence(divergence, local, source, history, is_later);
+    super::outdated_dcs::keep_diverged_data(cycle, divergence, &source.name);
+    match divergence {
+        Divergence::None => {
+            if let Some(note) = &mut cycle.loop_state.records.note {
+                note.led_timeline = Some(history.timeline);
+            }
+        }
+        Divergence::Diverged(_) | Divergence::OtherHistory(_) => {
+            let leader = source.name.clone();
+            match lineage::judge_source(&cycle.view.history, own_ends, &history.ends) {
+                SourceLineage::Known => {}
+                SourceLineage::Unrecorded => {
+                    cycle.add_failure("HA-513", format!("{leader} has not written /history yet"));
+                    cycle.wake_at(cycle.now().plus(500));
+                    return false;
+                }
+                SourceLineage::Foreign(end) => {
+                    let why = format!(
+                        "the history of the leader {leader} leaves timeline {} at {}, where no leader of this cluster was promoted",
+                        end.timeline, end.switch_lsn
+                    );
+                    cycle.loop_state.gate.keep(DivergedData { leader, why, is_kept: true });
+                }
+            }
+        }
+        Divergence::Ahead => {}
+    }
+    true
+}
+
+/// Reads the history file of the local timeline. `None`: it cannot be read.
+async fn read_history(cycle: &Cycle<'_>, local: &LocalEnd) -> Option<Vec<TimelineEnd>> {
+    cycle.ports.postgres.local_history(local.timeline, Deadline(cycle.now().plus(1_000))).await
+}
+
 /// True if the earlier timelines ended at other positions in the source's history. Then two members
 /// were promoted from the same timeline without knowing of each other.
-async fn has_other_switch_points(
-    cycle: &Cycle<'_>,
+fn has_other_switch_points(
     local: &LocalEnd,
+    own_ends: Option<&[TimelineEnd]>,
     source: &SourceHistory,
 ) -> bool {
-    let by = Deadline(cycle.now().plus(1_000));
-    match cycle.ports.postgres.local_history(local.timeline, by).await {
+    match own_ends {
         Some(mine) if local.timeline <= source.timeline => {
             let points = |ends: &[TimelineEnd]| -> Vec<_> {
                 let before = ends.iter().filter(|end| end.timeline < local.timeline);
                 before.map(|end| (end.timeline, end.switch_lsn)).collect()
             };
-            points(&mine) != points(&source.ends)
+            points(mine) != points(&source.ends)
         }
         // Timeline 1 has no history, and what cannot be read proves nothing.
         Some(_) | None => false,
@@ -348,7 +397,7 @@ pub async fn is_earlier_state_of_leader(cycle: &mut Cycle<'_>) -> Option<bool> {
     };
     let is_shared = compare_histories(&local, &history).0 == Divergence::None
         && !has_two_origins(cycle, &local, &source, &history)
-        && !has_other_switch_points(cycle, &local, &history).await;
+        && !has_other_switch_points(&local, read_history(cycle, &local).await.as_deref(), &history);
     Some(is_shared)
 }
 

@@ -5,7 +5,7 @@ use crate::context::Cycle;
 use crate::cycle::follower;
 use crate::cycle::follower::FollowPlan;
 use crate::decision::{Decision, DemotionCause};
-use crate::rules::timeline_history;
+use crate::rules::timeline_history::{self, HistorySource};
 use crate::upstream::remote_primary;
 use hathi_dcs::{Deadline, Expect, MemberName, Role, Timeline};
 use hathi_model::decision::Lock;
@@ -106,7 +106,9 @@ async fn clear_primary_records(cycle: &mut Cycle<'_>) {
     let by = Deadline(cycle.now().plus(1_000));
     let Some(local) = cycle.ports.postgres.local_history(timeline, by).await else { return };
     let max = cycle.settings.max_timelines_history;
-    let new = timeline_history::merge(&cycle.view.history, &local, &cycle.settings.me, None, max);
+    let name = &cycle.settings.me;
+    let source = HistorySource { name, timeline, ends: &local, cause: None, is_trusted: false };
+    let new = timeline_history::merge(&cycle.view.history, source, max);
     cycle.add_reason("HA-117", format!("history ends before timeline {timeline} again"));
     let by = cycle.dcs_deadline();
     // The next cycle repeats it.

@@ -36,13 +36,15 @@ pub struct GateState {
 
 impl GateState {
     /// Remembers data with WAL that the leader lacks although no later timeline has replaced it. Either the leader has gone
-    /// back in time, or this server was promoted without the leader lock. (HA-382)
+    /// back in time, or this server was promoted without the leader lock. `is_later`: the data here have gone through more
+    /// promotions than the leader's, or have a higher timeline. (HA-382)
     pub fn record_divergence(
         &mut self,
         divergence: Divergence,
         local: &LocalEnd,
         source: &Upstream,
         history: &SourceHistory,
+        is_later: bool,
     ) {
         let (name, mine, theirs) = (&source.name, local.timeline, history.timeline);
         let has_successor =
@@ -60,7 +62,7 @@ impl GateState {
             Some(DivergedData { leader, why, is_kept: true })
         } else {
             let why = format!("I am on timeline {mine}, and the leader {name} was on {theirs}");
-            (mine > theirs).then_some(DivergedData {
+            is_later.then_some(DivergedData {
                 leader,
                 why,
                 is_kept: Some(mine) <= self.cluster_timeline,
@@ -68,6 +70,14 @@ impl GateState {
         };
         if let Some(data) = &self.diverged {
             self.ineligible = Some(data.why.clone());
+        }
+    }
+
+    /// Keeps the data for this reason, unless they are kept already.
+    pub fn keep(&mut self, data: DivergedData) {
+        if !self.diverged.as_ref().is_some_and(|data| data.is_kept) {
+            self.ineligible = Some(data.why.clone());
+            self.diverged = Some(data);
         }
     }
 

@@ -343,7 +343,7 @@ recorded_port! {
         prepare_stop(how: &StopRequest);
         before_stop(how: &StopRequest);
         pre_promote() -> Result<(), PgError>;
-        promote(by: Deadline) -> Result<(), PgError>;
+        promote(skipped: &[Timeline], by: Deadline) -> Result<(), PgError>;
         recover_in_single_user_mode() -> Result<(), PgError>;
         rewind(source: &Upstream) -> Result<(), PgError>;
         remove_data_dir() -> Result<(), PgError>;

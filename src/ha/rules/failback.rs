@@ -73,7 +73,8 @@ impl FailbackState {
         wall: DateTime<Utc>,
     ) -> Option<u64> {
         let day_ago_ms = wall.timestamp_millis().saturating_sub_unsigned(DAY_MS);
-        let times = history.entries.iter().filter_map(|row| row.at.as_deref()).map(timestamp::read);
+        let named = history.promotions().iter().filter(|row| row.new_leader.is_some());
+        let times = named.filter_map(|row| row.at.as_deref()).map(timestamp::read);
         let recent = times.filter(
             |at| matches!(at, ParsedTimestamp::At(at) if at.timestamp_millis() > day_ago_ms),
         );

@@ -1,7 +1,7 @@
 //! Tells whether a member has led between two views. The leader lock does not show a leader that came and went, and what
 //! that leader wrote would be lost. (INV-8, INV-17)
 
-use hathi_dcs::ClusterView;
+use hathi_dcs::{ClusterView, Status};
 
 /// What only the owner of the leader lock leaves in the DCS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,5 +18,7 @@ pub fn find_leader_trace(before: &ClusterView, now: &ClusterView) -> Option<Lead
     if before.history != now.history {
         return Some(LeaderTrace::History);
     }
-    (before.status != now.status).then_some(LeaderTrace::Status)
+    // A reservation comes before the promotion, and may be this member's own. (HA-510)
+    let written = |view: &ClusterView| Status { reservation: None, ..view.status.clone() };
+    (before.status != now.status && written(before) != written(now)).then_some(LeaderTrace::Status)
 }

@@ -12,6 +12,7 @@ pub mod failback;
 pub mod failover_slots;
 pub mod fencing;
 pub mod leader_trace;
+pub mod lineage;
 pub mod outdated_records;
 pub mod preparation;
 pub mod progress;

@@ -64,7 +64,7 @@ pub fn detect(note: &RecordsNote, view: &ClusterView, was_outdated: bool) -> Opt
 /// noted position. This shows a member that was away that the DCS has gone back meanwhile. (HA-455)
 pub fn has_forked(note: &RecordsNote, view: &ClusterView) -> bool {
     let Some((record, _)) = &note.sync else { return false };
-    let rows = view.history.entries.iter();
+    let rows = view.history.promotions().iter();
     let mut rows = rows.filter(|row| !row.reason.starts_with(timeline_history::BY_OPERATOR));
     rows.any(|row| {
         let is_unnamed = row.new_leader.as_ref().is_some_and(|leader| !record.names(leader));
@@ -101,7 +101,7 @@ pub fn learn(
     if (history, &sync) != (note.history, &note.sync) || note.optime == Lsn(0) || has_lost_member {
         (note.history, note.sync, note.optime) = (history, sync, view.status.optime);
     }
-    note.beginning = view.history.entries.last().cloned();
+    note.beginning = view.history.promotions().last().cloned();
     note.timeline = leader_timeline.or(history);
     note.was_leader = leader_timeline.is_some() && view.leader_name() == Some(me);
     if leader_timeline.is_some() {

@@ -37,52 +37,64 @@ pub fn is_stale(stored: &History, mine: Timeline) -> bool {
     })
 }
 
-/// Builds the rows from the local history file. Only the newest row gets a new time and leader, and the `cause` of
-/// the election if it is known; older rows keep what the DCS has. `max`: how many rows are kept, 0 for all.
-pub fn merge(
-    stored: &History,
-    local: &[TimelineEnd],
-    me: &MemberName,
-    cause: Option<&str>,
-    max: u32,
-) -> History {
-    let newest = local.len().saturating_sub(1);
-    let mut entries: Vec<HistoryEntry> = local
-        .iter()
-        .enumerate()
-        .map(|(at, end)| {
-            let stored_entry = stored
-                .entries
-                .iter()
-                .find(|entry| entry.timeline == end.timeline && entry.switch_lsn == end.switch_lsn);
-            let stamp =
-                stored_entry.and_then(|entry| Some((entry.at.clone()?, entry.new_leader.clone()?)));
-            let stamp = match stamp {
-                Some(stamp) => Some(stamp),
-                None if at == newest => end.at.clone().map(|at| (at, me.clone())),
-                None => None,
-            };
-            // PostgreSQL's words stay, because clients of Patroni look for them.
-            let cause =
-                cause.filter(|_| at == newest).map(|cause| format!("{cause} ({NO_TARGET})"));
-            let reason = stored_entry.map(|entry| entry.reason.clone()).or(cause);
-            let reason =
-                reason.filter(|_| end.reason == NO_TARGET).unwrap_or_else(|| end.reason.clone());
-            let (at, new_leader) = stamp.unzip();
-            HistoryEntry {
-                timeline: end.timeline,
-                switch_lsn: end.switch_lsn,
-                reason,
-                at,
-                new_leader,
+/// The server whose history file becomes `/history`.
+#[derive(Clone, Copy, Debug)]
+pub struct HistorySource<'a> {
+    pub name: &'a MemberName,
+    pub timeline: Timeline,
+    /// The lines of the file. The last one has the time of the promotion.
+    pub ends: &'a [TimelineEnd],
+    /// Why there was an election, if that is known.
+    pub cause: Option<&'a str>,
+    /// Leaders have begun the earlier timelines too, although one may have died before it wrote its row. (HA-513)
+    pub is_trusted: bool,
+}
+
+/// Builds the rows from a history file. Only the newest row gets a new leader and the cause of the election; older rows keep
+/// what the DCS has. A row without a time is a promotion that no leader is known to have made. `max`: how many rows are
+/// kept, 0 for all.
+pub fn merge(stored: &History, source: HistorySource<'_>, max: u32) -> History {
+    let promoted_at = source.ends.last().and_then(|end| end.at.clone());
+    let promoted = promoted_at.as_ref().map(|_| source.name.clone());
+    let row = |(index, end): (usize, &TimelineEnd)| {
+        let is_newest = index + 1 == source.ends.len();
+        let stored = stored.entries.iter().find(|row| is_row_of(row, end));
+        let (at, new_leader) = match stored.filter(|row| row.at.is_some()) {
+            Some(row) if !is_newest || row.new_leader.is_some() => {
+                (row.at.clone(), row.new_leader.clone())
             }
-        })
-        .collect();
+            Some(_) | None if is_newest => (promoted_at.clone(), promoted.clone()),
+            Some(_) | None => {
+                (promoted_at.clone().filter(|_| source.is_trusted && stored.is_none()), None)
+            }
+        };
+        // PostgreSQL's words stay, because clients of Patroni look for them.
+        let cause =
+            source.cause.filter(|_| is_newest).map(|cause| format!("{cause} ({NO_TARGET})"));
+        let reason = stored.map(|row| row.reason.clone()).or(cause);
+        let reason =
+            reason.filter(|_| end.reason == NO_TARGET).unwrap_or_else(|| end.reason.clone());
+        HistoryEntry { timeline: end.timeline, switch_lsn: end.switch_lsn, reason, at, new_leader }
+    };
+    let mut entries: Vec<HistoryEntry> = source.ends.iter().enumerate().map(row).collect();
+    // Readers, Patroni among them, take the number after the last row for the cluster's timeline. (HA-511)
+    let before = Timeline(source.timeline.0.saturating_sub(1));
+    if let Some(last) = entries.last().filter(|last| last.timeline < before) {
+        let reason = format!("the numbers up to {before} were passed over");
+        let switch_lsn = last.switch_lsn;
+        let (at, new_leader) = (promoted_at, promoted);
+        entries.push(HistoryEntry { timeline: before, switch_lsn, reason, at, new_leader });
+    }
     if max > 0 {
         let surplus = entries.len().saturating_sub(max as usize);
         entries.drain(..surplus);
     }
     History { entries, readable: true }
+}
+
+/// True if the row of `/history` and the line of a history file are about the same promotion.
+pub fn is_row_of(row: &HistoryEntry, end: &TimelineEnd) -> bool {
+    (row.timeline, row.switch_lsn) == (end.timeline, end.switch_lsn)
 }
 
 /// Removes the row of the promotion to this timeline, so that [`merge`] writes a new one.
@@ -106,6 +118,39 @@ mod tests {
         }
     }
 
+    /// The leader b after a switchover.
+    fn source(timeline: u32, ends: &[TimelineEnd]) -> HistorySource<'_> {
+        static NAME: std::sync::LazyLock<MemberName> = std::sync::LazyLock::new(|| "b".into());
+        let (timeline, cause) = (Timeline(timeline), Some("switchover"));
+        HistorySource { name: &NAME, timeline, ends, cause, is_trusted: false }
+    }
+
+    /// Proves HA-511.
+    #[test]
+    fn the_last_row_gives_the_timeline_after_skipped_numbers() {
+        let skipped = merge(&History::default(), source(4, &[end(1, 100)]), 0);
+        assert_eq!(skipped.cluster_timeline(), Some(Timeline(4)));
+        assert!(!is_stale(&skipped, Timeline(4)));
+        assert_eq!(skipped.promotions(), &skipped.entries[..1]);
+        let next = merge(&skipped, source(5, &[end(1, 100), end(4, 200)]), 0);
+        assert_eq!(Vec::from_iter(next.promotions().iter().map(|row| row.timeline.0)), [1, 4]);
+        assert_eq!(next.entries.len(), 2);
+    }
+
+    /// Proves HA-513 (the rows).
+    #[test]
+    fn only_a_trusted_leader_dates_the_rows_that_are_missing() {
+        let ends = [end(1, 100), end(2, 200)];
+        let is_dated = |stored: &str, is_trusted| {
+            let source = HistorySource { is_trusted, ..source(3, &ends) };
+            merge(&History::parse(stored), source, 0).entries[0].at.is_some()
+        };
+        assert!(is_dated("[]", true));
+        assert!(!is_dated("[]", false));
+        assert!(is_dated(r#"[[1,100,"r","then"]]"#, false));
+        assert!(!is_dated(r#"[[1,100,"r"]]"#, true), "an earlier leader could not tell");
+    }
+
     /// Proves HA-120, HA-390.
     #[test]
     fn the_newest_row_is_stamped_and_older_ones_keep_theirs() {
@@ -114,7 +159,7 @@ mod tests {
         assert!(!is_stale(&stored, Timeline(2)));
         assert!(is_stale(&stored, Timeline(1)));
         assert!(!is_stale(&History::parse("[]"), Timeline(1)));
-        let new = merge(&stored, &[end(1, 100), end(2, 200)], &"b".into(), Some("switchover"), 0);
+        let new = merge(&stored, source(3, &[end(1, 100), end(2, 200)]), 0);
         assert_eq!(new.entries[0].new_leader, Some("a".into()));
         assert_eq!(new.entries[1].new_leader, Some("b".into()));
         assert_eq!(new.cluster_timeline(), Some(Timeline(3)));
@@ -122,14 +167,8 @@ mod tests {
             [&new.entries[0].reason, &new.entries[1].reason],
             ["r", "switchover (no recovery target specified)"]
         );
-        let other_branch =
-            merge(&stored, &[end(1, 101), end(2, 200)], &"b".into(), Some("switchover"), 0);
+        let other_branch = merge(&stored, source(3, &[end(1, 101), end(2, 200)]), 0);
         assert_eq!(other_branch.entries[0].new_leader, None);
-        assert_eq!(
-            merge(&stored, &[end(1, 100), end(2, 200)], &"b".into(), Some("switchover"), 1)
-                .entries
-                .len(),
-            1
-        );
+        assert_eq!(merge(&stored, source(3, &[end(1, 100), end(2, 200)]), 1).entries.len(), 1);
     }
 }

@@ -11,40 +11,39 @@ use hathi_dcs::{Lsn, SyncState};
 use hathi_model::settings::SynchronousMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
-/// The result of the preparation.
-#[derive(Debug, PartialEq, Eq)]
-pub enum PromotionReadiness {
-    Ready,
-    /// Not ready; the next cycle tries again.
-    Postponed,
-    /// The `/sync` by which this member won is not in force any more, or a detachment has ended: the election must be
-    /// repeated.
-    RepeatElection,
-}
-
-/// Takes over `/sync` before a commit can be confirmed here.
-pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
+/// False if the election must be repeated: the `/sync` by which this member won is not in force any more, or a detachment has
+/// ended.
+pub async fn is_election_valid(cycle: &mut Cycle<'_>) -> bool {
     if is_mutated(Mutation::PromoteUnprepared) {
-        return PromotionReadiness::Ready;
+        return true;
     }
     if let Err(why) = detachment::confirm(cycle).await {
         cycle.add_reason("HA-412", why);
-        return PromotionReadiness::RepeatElection;
+        return false;
+    }
+    let record = active_record(&cycle.settings, &cycle.view);
+    let has_changed = record.filter(|_| is_requested(&cycle.settings)).is_some_and(|record| {
+        !record.value.leader.as_ref().is_some_and(|leader| is_same_name(leader, cycle.my_name()))
+            && cycle.loop_state.sync.race_version != Some(record.version)
+    });
+    if has_changed {
+        cycle.add_reason("HA-099", "/sync changed since I was found eligible");
+    }
+    !has_changed
+}
+
+/// Takes over `/sync` before a commit can be confirmed here. False: that is not done yet, and the next cycle tries again.
+pub async fn prepare(cycle: &mut Cycle<'_>) -> bool {
+    if is_mutated(Mutation::PromoteUnprepared) {
+        return true;
     }
     if !is_requested(&cycle.settings) {
         // `/sync` binds no election any more. A later cycle deletes it if this fails.
         disable_synchronous_mode(cycle).await;
-        return PromotionReadiness::Ready;
+        return true;
     }
     let me = cycle.my_name().clone();
     let record = active_record(&cycle.settings, &cycle.view).cloned();
-    if let Some(record) = &record
-        && !record.value.leader.as_ref().is_some_and(|leader| is_same_name(leader, &me))
-        && cycle.loop_state.sync.race_version != Some(record.version)
-    {
-        cycle.add_reason("HA-099", "/sync changed since I was found eligible");
-        return PromotionReadiness::RepeatElection;
-    }
     cycle.loop_state.sync.replay_samples.clear();
     if let Some(former) = record.as_ref().and_then(|record| record.value.leader.as_ref())
         && !is_same_name(former, &me)
@@ -76,10 +75,10 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
         }
     };
     if !prepared || !allow_for_missing_proof(cycle).await {
-        return PromotionReadiness::Postponed;
+        return false;
     }
     cycle.loop_state.sync.promoted_at = Some(cycle.now());
-    PromotionReadiness::Ready
+    true
 }
 
 /// True after a switchover, and if the leader of the record is promoted again. The members of the record then connect in a

@@ -20,6 +20,7 @@ pub mod stop;
 mod upgrade;
 
 use crate::member_record;
+use crate::rules::lineage;
 use crate::task::context::{TaskContext, start_deadline, start_server, task_outcome};
 use crate::task::stop::{fast_stop_without_successor, stop_server};
 use hathi_dcs::{Deadline, Role, State};
@@ -135,7 +136,8 @@ async fn promote(context: &TaskContext) -> TaskOutcome {
     let by = Deadline(
         ports.clock.now().plus(ports.configuration.settings().timing.loop_wait_ms().max(10_000)),
     );
-    let promoted = ports.postgres.promote(by).await;
+    let skipped = lineage::skipped_timelines(&context.view);
+    let promoted = ports.postgres.promote(&skipped, by).await;
     if promoted.is_ok() {
         // The HA loop gets the report only after its cycle, which may be waiting for the DCS. (HA-882)
         ports.routers.show_server().await;

@@ -1308,7 +1308,7 @@ impl Postgres for TestPorts {
         self.with(|script| script.pre_promote.clone())
     }
 
-    async fn promote(&self, _: Deadline) -> Result<(), PgError> {
+    async fn promote(&self, _: &[Timeline], _: Deadline) -> Result<(), PgError> {
         self.note(Effect::Promote);
         Ok(())
     }

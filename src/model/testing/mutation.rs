@@ -132,6 +132,12 @@ pub enum Mutation {
     OldLockDemotes,
     /// Rewinds to a leader that old records have chosen. (HA-455)
     OldRecordsJustifyRewind,
+    /// Leaves the number of a new timeline to PostgreSQL. (HA-510)
+    ReusesTimeline,
+    /// Takes every timeline for one of the cluster. (HA-512)
+    TrustsAnyTimeline,
+    /// Rewinds to a timeline that no leader has begun. (HA-513)
+    RewindsToAnyTimeline,
     /// Creates a cluster whenever the DCS has none. (HA-456)
     CreatesSecondCluster,
     /// A primary takes over a `/sync` that its successor wrote. (HA-414)

@@ -36,34 +36,42 @@ impl Drop for FetchedFile {
 impl Archiver {
     /// Fetches the newest complete segment of this standby again, and discards it.
     pub(crate) async fn probe_restore_command(&self, timeline: Timeline) -> Result<(), String> {
-        let settings = self.server.settings();
-        let in_force = self.monitor.last_known().row.map(|row| row.restore_command);
-        let configured = settings.recovery_conf.get(RESTORE_COMMAND).cloned();
-        let command = in_force.into_iter().chain(configured).find(|text| !text.is_empty());
-        let command = command.ok_or("it does not stream, and has no restore_command")?;
-
-        let data_dir = settings.data_dir.clone();
-        let prepare = move || {
-            hathi_disk::remove(&data_dir.join(FETCHED_FILE))?;
-            newest_complete_segment(&data_dir, timeline)
-        };
-        let segment = try_blocking(OPERATION, prepare).await.map_err(|why| why.to_string())?;
+        let command =
+            self.restore_command().ok_or("it does not stream, and has no restore_command")?;
+        let data_dir = self.server.settings().data_dir.clone();
+        let find = move || newest_complete_segment(&data_dir, timeline);
+        let segment = try_blocking(OPERATION, find).await.map_err(|why| why.to_string())?;
         let Some(segment) = segment else { return Ok(()) };
+        let fetched = self.fetch_and_discard(&command, &segment).await;
+        fetched.map_err(|why| format!("even for {segment}, which the archive should have, {why}"))
+    }
 
+    /// Returns the `restore_command` in force, or else the configured one.
+    pub(super) fn restore_command(&self) -> Option<String> {
+        let in_force = self.monitor.last_known().row.map(|row| row.restore_command);
+        let configured = self.server.settings().recovery_conf.get(RESTORE_COMMAND).cloned();
+        in_force.into_iter().chain(configured).find(|text| !text.is_empty())
+    }
+
+    /// Fetches one file of the archive, and discards it. The error says why it has not arrived.
+    pub(super) async fn fetch_and_discard(&self, command: &str, name: &str) -> Result<(), String> {
+        let settings = self.server.settings();
         let fetched = FetchedFile(settings.data_dir.join(FETCHED_FILE));
+        let path = fetched.0.clone();
+        let removed = try_blocking(OPERATION, move || hathi_disk::remove(&path)).await;
+        removed.map_err(|why| why.to_string())?;
         let mut shell = Command::new("sh");
-        shell.arg("-c").arg(expand_with_path(&command, &segment, FETCHED_FILE));
+        shell.arg("-c").arg(expand_with_path(command, name, FETCHED_FILE));
         shell.current_dir(&settings.data_dir);
         let by = Deadline::in_ms(FETCH_LIMIT_MS);
         let ended = SubprocessOptions::new(RESTORE_COMMAND).by(by).quiet().run_script(shell).await;
         let path = fetched.0.clone();
         let has_arrived = run_blocking(move || path.exists()).await == Some(true);
-        let why = match ended {
-            Ok(()) if has_arrived => return Ok(()),
-            Ok(()) => "restore_command has written no file".to_owned(),
-            Err(why) => why.to_string(),
-        };
-        Err(format!("even for {segment}, which the archive should have, {why}"))
+        match ended {
+            Ok(()) if has_arrived => Ok(()),
+            Ok(()) => Err("restore_command has written no file".to_owned()),
+            Err(why) => Err(why.to_string()),
+        }
     }
 }
 

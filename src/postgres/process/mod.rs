@@ -8,6 +8,7 @@ pub mod left_behind;
 pub mod listen_addresses;
 pub mod promote;
 pub mod single_user;
+mod skipped_timelines;
 pub mod spawn;
 mod stale_locks;
 pub mod start;

@@ -6,10 +6,12 @@ use crate::config::files::ConfigFiles;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::data_dir::atomic_files::create_signal_file;
 use crate::data_dir::directory::DataDirectory;
+use crate::process::archiver::Archiver;
+use crate::process::skipped_timelines;
 use crate::process::subprocess::SubprocessOptions;
 use crate::process::supervisor::Supervisor;
 use crate::state::ServerState;
-use hathi_dcs::{Deadline, Role, boottime};
+use hathi_dcs::{Deadline, Role, Timeline, boottime};
 use hathi_model::effects::PgError;
 use hathi_model::observation::ControlState;
 use hathi_process::{Postmaster, ProcessId};
@@ -27,6 +29,7 @@ pub(crate) struct Promoter {
     pub(crate) data_dir: Arc<DataDirectory>,
     pub(crate) supervisor: Arc<Supervisor>,
     pub(crate) config_files: Arc<ConfigFiles>,
+    pub(crate) archiver: Arc<Archiver>,
 }
 
 impl Promoter {
@@ -40,7 +43,11 @@ impl Promoter {
     /// Requests the promotion as `pg_ctl promote` does (a file and a signal), and waits until the control
     /// file shows that production has begun. Only the request can be cancelled: once requested, a promotion
     /// cannot be taken back.
-    pub(crate) async fn promote_server(&self, by: Deadline) -> Result<(), PgError> {
+    pub(crate) async fn promote_server(
+        &self,
+        skipped: &[Timeline],
+        by: Deadline,
+    ) -> Result<(), PgError> {
         self.server.cancel.check()?;
         let Some(postmaster) = self.supervisor.find_postmaster().await else {
             return Err(PgError::failed(OPERATION, "PostgreSQL does not run"));
@@ -52,6 +59,22 @@ impl Promoter {
         }
         self.prepare_promotion(&postmaster, by).await?;
         let settings = self.server.settings();
+        let placeholders = skipped_timelines::write(settings.data_dir.clone(), skipped).await?;
+        if let Some(&last) = skipped.last() {
+            // The promotion may outlast this call.
+            let (archiver, command) = (self.archiver.clone(), self.archiver.restore_command());
+            let (data_dir, postmaster) = (self.data_dir.clone(), postmaster.clone());
+            tokio::spawn(async move {
+                while postmaster.is_alive() {
+                    let state = data_dir.control_state(Deadline::in_ms(1_000)).await;
+                    if state == Some(ControlState::InProduction) {
+                        return archiver.archive_placeholders(placeholders, command).await;
+                    }
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
+            });
+            tracing::info!(target: "hathi::postgres", "the promotion passes over the timelines up to {last}, which may be in use");
+        }
         let file = settings.data_dir.join("promote");
         try_blocking(OPERATION, move || create_signal_file(&file)).await?;
         match postmaster.signal(Signal::USR1) {

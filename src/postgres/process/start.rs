@@ -130,6 +130,7 @@ impl Starter {
         discard_stage(&self.server.settings()).await;
         if matches!(recovery, RecoverySettings::Standby(_)) {
             conflict_slot::discard(&self.server.settings().data_dir).await;
+            super::skipped_timelines::remove_unused(self.server.settings().data_dir.clone()).await;
         }
         self.server.set_state(state);
         let mut failed: Option<FailedStart> = None;

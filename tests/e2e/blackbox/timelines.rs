@@ -1,8 +1,9 @@
 //! The timeline of the cluster is the leader's, whatever an archive holds, and a standby's position counts beside it.
 
 use super::faults::{
-    LONG_TTL, Snapshot, execute, forbid_failover, has_marks, has_no_problem, kill_postgres, leads,
-    leave_canary, lose, make_directory, mark, pause_agent, prepare, start,
+    LONG_TTL, Snapshot, execute, forbid_failover, has_marks, has_no_problem, key_has,
+    kill_postgres, leads, leave_canary, lose, make_directory, mark, pause_agent, power_off,
+    prepare, start,
 };
 use super::gate::overrule;
 use super::problems::{reports, shows};
@@ -99,6 +100,69 @@ async fn a_promotion_names_no_timeline_that_was_never_reached() {
         has_marks(&cluster, i, "first later").await;
     }
     assert_eq!(cluster.healthy().await, 1, "{}", cluster.report());
+}
+
+/// No other member and no archive has heard of the first successor. It comes back by a rewind, and a standby of the first
+/// timeline finds its way past the skipped number.
+///
+/// Proves HA-510, HA-511, PG-225 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_successor_passes_over_the_timeline_of_its_predecessor() {
+    let mut cluster = with_shared_archive().await;
+    cluster.change_file(2, |file| file["postgresql"]["parameters"]["archive_mode"] = json!("off"));
+    cluster.change_file(0, |file| file["postgresql"]["recovery_conf"] = json!({}));
+    start(&mut cluster).await;
+    has_marks(&cluster, 1, "first").await;
+    lose(&mut cluster, &[1, 0]).await;
+    leads(&cluster, 2).await;
+    mark(&cluster, 2, "alone").await;
+    lose(&mut cluster, &[2]).await;
+
+    cluster.start_agent(1);
+    leads(&cluster, 1).await;
+    assert_second_timeline_is_skipped(&cluster, 1);
+    key_has(&cluster, "history", "the numbers up to 2 were passed over").await;
+    second_timeline_is_archived(&cluster).await;
+    mark(&cluster, 1, "later").await;
+    cluster.start_agent(0);
+    cluster.start_agent(2);
+    for i in 0..3 {
+        has_marks(&cluster, i, "first later").await;
+    }
+    assert_eq!(cluster.healthy().await, 1, "{}", cluster.report());
+}
+
+/// The copy has more WAL and a higher timeline than any member, and is the first one back after a power cut.
+///
+/// Proves HA-512, HA-513 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_that_was_promoted_by_hand_leads_only_if_it_is_named() {
+    let removal = json!({"remove_data_directory_on_diverged_timelines": true});
+    let mut cluster = prepare(2, json!({"postgresql": removal})).await;
+    start(&mut cluster).await;
+    pause_agent(&cluster, 1);
+    execute(&cluster, 1, "SELECT pg_promote()").await;
+    execute(&cluster, 1, "CREATE TABLE filler AS SELECT generate_series(1, 30000)").await;
+    mark(&cluster, 1, "test").await;
+    power_off(&mut cluster, 1).await;
+    mark(&cluster, 0, "real").await;
+    lose(&mut cluster, &[0, 1]).await;
+
+    cluster.start_agent(1);
+    reports(&cluster, 1, "ineligible", "no leader of this cluster has begun my timeline 2").await;
+    shows(&cluster, 1, "SELECT pg_is_in_recovery()", "t").await;
+    cluster.start_agent(0);
+    leads(&cluster, 0).await;
+    has_marks(&cluster, 0, "first real").await;
+    has_marks(&cluster, 1, "first test").await;
+
+    lose(&mut cluster, &[0]).await;
+    overrule(&cluster, 1).await;
+    has_marks(&cluster, 1, "first test").await;
+    let canary = leave_canary(&cluster, 0);
+    cluster.start_agent(0);
+    reports(&cluster, 0, "ineligible", "where no leader of this cluster was promoted").await;
+    assert!(canary.exists(), "its data were replaced\n{}", cluster.report());
 }
 
 /// The leader's disk goes back while the standby is away, so nothing keeps it from a start in place on the same timeline.

@@ -77,7 +77,7 @@ async fn promotion_ends_recovery() {
         assert_eq!(beta.sql("SELECT pg_is_in_recovery()").await, "t");
         kill(recovery, Signal::CONT);
     };
-    let (promoted, ()) = tokio::join!(beta.pg.promote(soon()), meanwhile);
+    let (promoted, ()) = tokio::join!(beta.pg.promote(&[], soon()), meanwhile);
     promoted.unwrap();
     beta.sql("CREATE TABLE t(x int)").await;
     let seen = beta.observe().await;
@@ -90,7 +90,7 @@ async fn promotion_ends_recovery() {
     let source = alpha.pg.source_history(&beta.upstream(), soon()).await.unwrap();
     assert_eq!((source.in_recovery, source.timeline), (false, Timeline(2)));
     assert_eq!(source.ends[0].switch_lsn, history[0].switch_lsn);
-    beta.pg.promote(soon()).await.unwrap();
+    beta.pg.promote(&[], soon()).await.unwrap();
     let again = alpha.pg.source_history(&alpha.upstream(), soon()).await.unwrap();
     assert_eq!((again.timeline, again.ends.len()), (Timeline(1), 0));
 }
@@ -103,7 +103,7 @@ async fn the_history_of_a_leader_waits_for_its_promotion() {
     let promote = async {
         let asks = "SELECT count(*) > 0 FROM pg_stat_replication WHERE application_name = 'hathi'";
         eventually("alpha asks", async || beta.sql(asks).await == "t").await;
-        beta.pg.promote(soon()).await.unwrap();
+        beta.pg.promote(&[], soon()).await.unwrap();
     };
     let ask = alpha.pg.history_after_promotion(&leader, soon(), soon());
     let (history, ()) = tokio::join!(ask, promote);
@@ -153,7 +153,7 @@ async fn a_diverged_primary_is_rewound() {
     let (alpha, beta) = Node::pair().await;
     alpha.sql("CREATE TABLE common(x int)").await;
     eventually("beta has it", async || beta.try_sql("SELECT * FROM common").await.is_ok()).await;
-    beta.pg.promote(soon()).await.unwrap();
+    beta.pg.promote(&[], soon()).await.unwrap();
     beta.sql("CREATE TABLE new_way(x int)").await;
     beta.pg.checkpoint(soon()).await.unwrap();
     alpha.sql("CREATE TABLE old_way(x int)").await;
@@ -225,7 +225,7 @@ async fn a_rewind_keeps_tablespaces_and_the_wal_directory() {
 
     for (old, new, own, rows) in [(&alpha, &beta, "fast", "0,1"), (&beta, &alpha, "quick", "0,1,1")]
     {
-        new.pg.promote(soon()).await.unwrap();
+        new.pg.promote(&[], soon()).await.unwrap();
         eventually("it takes writes", async || {
             new.try_sql("INSERT INTO t VALUES (1)").await.is_ok()
         })
@@ -302,7 +302,7 @@ async fn a_killed_standby_is_rewound() {
     });
     alpha.pg.config_files.apply_configuration().await.unwrap();
     eventually("it keeps WAL", async || alpha.sql("SHOW wal_keep_size").await == "64MB").await;
-    beta.pg.promote(soon()).await.unwrap();
+    beta.pg.promote(&[], soon()).await.unwrap();
     beta.pg.checkpoint(soon()).await.unwrap();
     beta.slot("alpha").await;
     alpha.sql("CREATE TABLE old_way(x int)").await;
@@ -325,7 +325,7 @@ async fn a_killed_standby_is_rewound() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_on_the_timeline_of_its_source_stays_there() {
     let (alpha, beta) = Node::pair().await;
-    beta.pg.promote(soon()).await.unwrap();
+    beta.pg.promote(&[], soon()).await.unwrap();
     beta.pg.checkpoint(soon()).await.unwrap();
     beta.slot("alpha").await;
     alpha.sql("CREATE TABLE old_way(x int)").await;

@@ -137,7 +137,7 @@ async fn a_standby_needs_no_wait(node: &Node, major: u32) {
     assert!(!node.observe().await.replication.is_unproven);
     // The promotion of PostgreSQL 19 does not end while that process is stopped.
     let busy = (major < 19).then_some(busy);
-    node.pg.promote(soon()).await.unwrap();
+    node.pg.promote(&[], soon()).await.unwrap();
     assert!(does_commit_wait(node).await);
     drop(busy);
 

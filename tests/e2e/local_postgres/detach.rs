@@ -129,7 +129,7 @@ async fn the_archive_is_back_under_the_next_leader() {
     // With this table the next leader is not behind the detached standby.
     alpha.sql("CREATE TABLE t (n int)").await;
     shows(&beta, "SELECT count(*) FROM t", "0").await;
-    beta.pg.promote(soon()).await.unwrap();
+    beta.pg.promote(&[], soon()).await.unwrap();
 
     let has_archive = || {
         let file = std::fs::read_to_string(gamma.data().join("postgresql.conf")).unwrap();

@@ -131,7 +131,7 @@ async fn one_release(major: u32, programs: &Path) {
     assert_eq!(unknown.state, ControlState::ShutDown);
     assert_eq!(Some(unknown.system_id), tool.ok().map(|control| control.system_id));
 
-    beta.pg.promote(soon()).await.unwrap();
+    beta.pg.promote(&[], soon()).await.unwrap();
     eventually("it takes writes", async || beta.try_sql("CREATE TABLE t()").await.is_ok()).await;
 }
 

@@ -123,7 +123,7 @@ async fn promote_with_backlog(before: impl AsyncFnOnce(&Node)) {
 
     beta.observe().await;
     before(&beta).await;
-    beta.pg.promote(soon()).await.unwrap();
+    beta.pg.promote(&[], soon()).await.unwrap();
     assert_eq!(beta.sql("SELECT count(*) FROM later").await, "2");
     assert!(beta.sql(SEGMENT).await.starts_with("00000003"));
     let asked = std::fs::read_to_string(beta.dir.path().join("asked")).unwrap();
@@ -163,7 +163,7 @@ async fn spare_wal_files_are_deleted_after_the_promotion() {
         file.set_len(16 << 20).unwrap();
         file.write_all_at(&MARK, MARK_AT).unwrap();
     }
-    beta.pg.promote(soon()).await.unwrap();
+    beta.pg.promote(&[], soon()).await.unwrap();
     beta.sql("CREATE TABLE promoted ()").await;
 
     let is_marked = |entry: &std::fs::DirEntry| {

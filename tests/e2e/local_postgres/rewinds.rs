@@ -51,7 +51,7 @@ async fn a_rewind_is_cut_short(major: u32, programs: &Path) {
     beta.pg.clone_from(&alpha.upstream(), CloneMethod::ConfiguredMethods).await.unwrap();
     beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     beta.streams().await;
-    beta.pg.promote(soon()).await.unwrap();
+    beta.pg.promote(&[], soon()).await.unwrap();
     eventually("it takes writes", async || beta.try_sql("CREATE TABLE t()").await.is_ok()).await;
     beta.pg.checkpoint(soon()).await.unwrap();
     beta.slot("alpha").await;

@@ -31,7 +31,7 @@ async fn a_server_has_the_settings_of_its_role() {
 
     stop(&alpha, StopMode::Fast, true, None).await;
     let server = beta.postmaster_pid();
-    beta.pg.promote(soon()).await.unwrap();
+    beta.pg.promote(&[], soon()).await.unwrap();
     eventually("the primary's value", async || beta.sql("SHOW work_mem").await == "9MB").await;
     eventually("the primary's lines", async || {
         beta.sql("SELECT count(*) FROM pg_hba_file_rules").await == "4"

@@ -342,7 +342,7 @@ async fn a_standby_forgets_its_synchronous_standbys() {
     assert_eq!(node.sql("SHOW synchronous_standby_names").await, "beta");
     stop(&node, StopMode::Fast, false, None).await;
     node.pg.start(StartMode::AsStandby(None), soon()).await.unwrap();
-    node.pg.promote(soon()).await.unwrap();
+    node.pg.promote(&[], soon()).await.unwrap();
     assert_eq!(node.sql("SHOW synchronous_standby_names").await, "");
     node.sql("CREATE TABLE waits_for_nobody(x int)").await;
 }
@@ -393,7 +393,7 @@ async fn a_promotion_ends_sessions_that_delay_the_replay() {
     .await;
     stop(&alpha, StopMode::Fast, false, None).await;
     let began = Instant::now();
-    beta.pg.promote(soon()).await.unwrap();
+    beta.pg.promote(&[], soon()).await.unwrap();
     println!("promotion took {:?}", began.elapsed());
     assert_eq!(beta.sql("SELECT x FROM last").await, "7");
     assert!(report.is_closed() && reader.is_closed());

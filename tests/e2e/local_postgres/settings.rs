@@ -126,7 +126,7 @@ async fn callbacks_report_a_switchover() {
     stop(&alpha, StopMode::Fast, true, None).await;
     assert_eq!(alpha.observe().await.state, State::Stopped);
     beta.pg.pre_promote().await.unwrap();
-    beta.pg.promote(soon()).await.unwrap();
+    beta.pg.promote(&[], soon()).await.unwrap();
     heard(&beta, &["pre_promote", "on_role_change primary test"]).await;
     beta.slot("alpha").await;
     alpha.pg.start(StartMode::AsStandby(Some(beta.upstream())), soon()).await.unwrap();

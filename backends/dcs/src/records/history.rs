@@ -56,6 +56,17 @@ impl History {
         next.or(self.readable.then_some(Timeline(1)))
     }
 
+    /// The rows of promotions. A promotion that has passed over numbers is followed by one more row with the same position,
+    /// which only makes [`Self::cluster_timeline`] true, and is left out here. (HA-511)
+    pub fn promotions(&self) -> &[HistoryEntry] {
+        match &self.entries[..] {
+            [rows @ .., last] if rows.last().is_some_and(|it| it.switch_lsn == last.switch_lsn) => {
+                rows
+            }
+            rows => rows,
+        }
+    }
+
     /// The history as JSON, as `/history` shows it.
     pub fn to_value(&self) -> Value {
         let rows = self.entries.iter().map(|entry| {

@@ -1,6 +1,6 @@
 //! The record `status`: the leader's WAL position and its slots.
 
-use crate::{Lsn, json};
+use crate::{Lsn, MemberName, Timeline, json};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -25,6 +25,25 @@ pub struct Status {
     /// Only hathi writes this, and only with archiving: each segment that ends before this position is archived. (HA-740)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archived: Option<Lsn>,
+    /// Only hathi writes this, and only until `history` has reached that timeline. (HA-510)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reservation: Option<Reservation>,
+}
+
+/// The number of a timeline that the owner of the leader lock has taken before its promotion. (HA-510)
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reservation {
+    /// The number.
+    pub timeline: Timeline,
+    /// The timeline of the member that has taken the number. It passes over those in between.
+    pub parent: Timeline,
+    /// The member that may use the number. `None`: another leader has followed, so the number is only not used again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader: Option<MemberName>,
+    /// The promotions that `history` does not show yet are at this position or later. `None`: there are none, or the member
+    /// cannot tell that its data are the cluster's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<Lsn>,
 }
 
 impl Status {
@@ -61,7 +80,16 @@ impl Status {
                 let current_site = map.get("current_site").and_then(Value::as_str);
                 let current_site = current_site.filter(|site| !site.is_empty()).map(str::to_owned);
                 let archived = unpack(map.get("archived")).and_then(|lsn| lsn.as_u64()).map(Lsn);
-                Self { optime: Lsn(optime), slots, retain_slots, current_site, archived }
+                let reservation =
+                    unpack(map.get("reservation")).and_then(|it| serde_json::from_value(it).ok());
+                Self {
+                    optime: Lsn(optime),
+                    slots,
+                    retain_slots,
+                    current_site,
+                    archived,
+                    reservation,
+                }
             }
             _ => Self::default(),
         }
@@ -83,6 +111,10 @@ mod tests {
         let wire = r#"{"optime":50331744,"slots":{"pg1":1,"pg2":2},"retain_slots":["pg1","pg2"],"current_site":"dc1"}"#;
         assert_eq!(Status::parse(wire).to_wire(), wire);
         assert_eq!(Status::parse(r#"{"archived":"7"}"#).to_wire(), r#"{"optime":0,"archived":7}"#);
+        let reserved =
+            r#"{"optime":1,"reservation":{"timeline":3,"parent":1,"leader":"a","from":9}}"#;
+        assert_eq!(Status::parse(reserved).to_wire(), reserved);
+        assert_eq!(Status::parse(r#"{"optime":1,"reservation":[]}"#).to_wire(), r#"{"optime":1}"#);
         assert_eq!(Status::parse("42").optime, Lsn(42));
         assert_eq!(Status::parse("garbage"), Status::default());
         let nested = r#"{"optime":"7","slots":"{\"a\":3}","retain_slots":"[\"a\"]"}"#;

@@ -109,7 +109,14 @@ impl TopState {
             survival: SurvivalDocument::of(&view),
             rows: rows(cluster, &view),
             lags: LagHistory::default(),
-            events: view.history.entries.iter().rev().take(MAX_EVENTS).map(history_event).collect(),
+            events: view
+                .history
+                .promotions()
+                .iter()
+                .rev()
+                .take(MAX_EVENTS)
+                .map(history_event)
+                .collect(),
             outdated: None,
             question: None,
             notice: None,
