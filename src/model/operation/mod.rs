@@ -18,7 +18,7 @@ mod tests;
 use crate::archive::ArchiveGap;
 use crate::backup::Backups;
 use crate::operation::replication::ReplicationSurvey;
-use crate::restore::Restore;
+use crate::restore::{Restore, is_plain_word};
 use crate::slot_conditions::{self, SlotCondition, SlotConditions};
 use crate::upgrade::Upgrade;
 use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, MemberData, Removal};
@@ -28,6 +28,8 @@ use std::collections::BTreeMap;
 
 /// Attempts of a write to the key, to which all members write at the same time.
 const WRITE_ATTEMPTS: usize = 100;
+/// The field of the key with the id of the last operation that has failed or was cancelled.
+const UNDONE_FIELD: &str = "undone";
 
 /// The kinds of operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -203,6 +205,8 @@ pub enum UpdateError {
 pub struct Operations {
     pending: Option<Operation>,
     decided: BTreeMap<OperationKind, Operation>,
+    /// The id of the last operation that has failed or was cancelled after its start. (HA-591)
+    undone: Option<String>,
     /// The entries of [`Removal`], by the name of the member.
     pub removed: Map<String, Value>,
     /// The last gap that was found in the WAL archive. (HA-742)
@@ -239,6 +243,10 @@ impl Operations {
                 .filter(|it| it.step().is_decided())
                 .map(|it| (it.kind(), it))
                 .collect(),
+            undone: field(UNDONE_FIELD)
+                .and_then(Value::as_str)
+                .filter(|id| is_plain_word(id))
+                .map(str::to_owned),
             removed: field(Removal::KEY).and_then(Value::as_object).cloned().unwrap_or_default(),
             archive_gap: field(ArchiveGap::KEY).and_then(|gap| ArchiveGap::deserialize(gap).ok()),
             logical_slots: slot_conditions::parse(field(slot_conditions::FIELD)),
@@ -263,9 +271,14 @@ impl Operations {
     }
 
     /// Takes over each decided operation that `copy` knows better, and returns whether there was one. A pending
-    /// operation from before it has come back with old records, and is dropped. (HA-504)
+    /// operation from before it has come back with old records, and is dropped. So is one that has been undone, which
+    /// counts as a step that the records lacked. (HA-504, HA-591)
     pub fn catch_up(&mut self, copy: &Self) -> bool {
-        let mut was_behind = false;
+        let is_undone = |it: &mut Operation| {
+            it.step() != OperationStep::Failed && Some(it.id()) <= copy.undone.as_deref()
+        };
+        let mut was_behind = self.pending.take_if(is_undone).is_some();
+        self.undone = self.undone.take().max(copy.undone.clone());
         for (kind, known) in &copy.decided {
             if self.decided.get(kind).is_none_or(|own| own.position() < known.position()) {
                 self.pending.take_if(|pending| pending.id() <= known.id());
@@ -279,7 +292,8 @@ impl Operations {
     /// Returns the id for a new operation. Ids tell which record is the later one, so it is greater than the others
     /// also if `time`, a plain word, comes from a clock that is wrong.
     pub fn next_id(&self, time: String) -> String {
-        self.decided.values().map(|last| format!("{}x", last.id())).fold(time, String::max)
+        let ids = self.decided.values().map(Operation::id).chain(self.undone.as_deref());
+        ids.map(|id| format!("{id}x")).fold(time, String::max)
     }
 
     /// True from the check of an operation until it has failed or is complete. An upgrade can be rolled back until it is
@@ -342,7 +356,10 @@ impl Operations {
         latest: OperationStep,
     ) -> Result<(), UpdateError> {
         let removed = self.pending.take_if(|it| it.id() == id && it.step() <= latest);
-        removed.map(drop).ok_or(UpdateError::Gone(kind))
+        if removed.ok_or(UpdateError::Gone(kind))?.step() != OperationStep::Checking {
+            self.undone = Some(id.to_owned());
+        }
+        Ok(())
     }
 
     /// Changes the record with this id, and returns the new one.
@@ -377,6 +394,9 @@ impl Operations {
             self.pending.take_if(|pending| *pending == before);
             self.decided.insert(R::KIND, after);
         } else {
+            if after.step() == OperationStep::Failed {
+                self.undone = Some(id.to_owned());
+            }
             self.pending = Some(after);
         }
         Ok(record)
@@ -461,7 +481,9 @@ impl From<Operations> for Map<String, Value> {
         let slots = slots.map(|slots| (slot_conditions::FIELD, serde_json::json!(slots)));
         let backups = (operations.backups != Backups::default())
             .then(|| (Backups::KEY, serde_json::to_value(&operations.backups).unwrap_or_default()));
-        let fields = pending.chain(decided).chain([removed]).chain(slots).chain(backups);
+        let undone = operations.undone.map(|id| (UNDONE_FIELD, Value::String(id)));
+        let fields =
+            pending.chain(decided).chain(undone).chain([removed]).chain(slots).chain(backups);
         fields.map(|(name, value)| (name.to_owned(), value)).collect()
     }
 }

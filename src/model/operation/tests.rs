@@ -109,6 +109,36 @@ fn one_operation_runs_at_a_time() {
     assert_eq!(serde_json::from_value::<Operations>(json!(all)).unwrap(), all);
 }
 
+/// Proves HA-591.
+#[test]
+fn an_operation_that_was_undone_does_not_come_back() {
+    let at = |id, step| operations(&json!({"restore": record(id, step)}));
+    let (mut failed, mut cancelled, mut unconfirmed) =
+        (at("2", Running), at("2", Running), at("2", Checking));
+    let fail = |it: &mut Restore| {
+        it.step = Failed;
+        Ok(())
+    };
+    failed.advance("2", fail).unwrap();
+    cancelled.withdraw(OperationKind::Restore, "2", Failed).unwrap();
+    unconfirmed.withdraw(OperationKind::Restore, "2", Checking).unwrap();
+    assert_eq!(unconfirmed, Operations::default(), "a check leaves no trace");
+    for ended in [failed, cancelled] {
+        let copy: Operations = serde_json::from_value(json!(ended.without_pending())).unwrap();
+        for (id, step, is_dropped) in [
+            ("1", Running, true),
+            ("2", Checking, true),
+            ("2", Running, true),
+            ("2", Failed, false),
+            ("3", Running, false),
+        ] {
+            let mut old = at(id, step);
+            assert_eq!((old.catch_up(&copy), old.pending.is_none()), (is_dropped, is_dropped));
+            assert_eq!(old.next_id("1".into()), "2x", "{id} {step:?}");
+        }
+    }
+}
+
 /// Proves HA-504.
 #[test]
 fn the_later_record_counts() {

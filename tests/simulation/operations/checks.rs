@@ -44,7 +44,7 @@ impl World {
         }
         // A member's copy may be several steps ahead of a damaged DCS. (HA-504)
         let is_allowed = if self.operations.is_store_damaged {
-            is_decided && from <= to
+            if self.operations.is_decided { is_decided && from <= to } else { to.is_none() }
         } else {
             is_legal(self.operations.is(OperationKind::Upgrade), from, to)
         };

@@ -46,6 +46,8 @@ pub enum Fault {
     StoreEmptied,
     StoreFromBeforeRequest,
     StoreFromBeforeDecision,
+    /// A backup of the DCS is made at the effect. It is put back after the operation has failed or was cancelled.
+    StoreFromBeforeUndo,
 }
 
 impl Fault {
@@ -78,6 +80,8 @@ enum Scenario {
     MemberAbsent,
     /// The operator cancels when the new data are in place. Only the effects after that count for the fault.
     CancelledLate,
+    /// The effect at which that operator would cancel fails.
+    FailsLate,
 }
 
 /// The number that stands for the moment at which the cluster is calm again. The effects count from 1.
@@ -182,11 +186,18 @@ impl World {
     fn reach_effect(&mut self, node: usize, what: &'static str, effect: Effect) -> Option<Fault> {
         let case = self.operations.case?;
         self.say(node, code_of(what), |_| format!("EFFECT {effect:?}: {what}"));
+        if let Some((Fault::StoreFromBeforeUndo, number)) = case.fault {
+            self.watch_undone_operation(node, what, effect, number);
+        }
+        let is_late = what == restore::RECOVERY || what == upgrade::START_STANDBY;
         if case.scenario == Scenario::CancelledLate && !self.operations.is_cancelled {
-            if what == restore::RECOVERY || what == upgrade::START_STANDBY {
+            if is_late {
                 self.cancel_operation();
             }
             return None;
+        }
+        if case.scenario == Scenario::FailsLate && is_late {
+            return Some(Fault::Fails);
         }
         let (fault, number) = case.fault?;
         let is_possible = match fault {
@@ -197,6 +208,7 @@ impl World {
             Fault::StoreEmptied
             | Fault::StoreFromBeforeRequest
             | Fault::StoreFromBeforeDecision => self.operations.is_decided,
+            Fault::StoreFromBeforeUndo => false,
         };
         self.operations.effects += usize::from(is_possible);
         if !is_possible || self.operations.effects != number {
@@ -204,6 +216,23 @@ impl World {
         }
         self.strike_operation(fault, node, what);
         Some(fault)
+    }
+
+    /// Makes the backup of the DCS at the effect with this number. HA-591: once the backup is put back, no member stops its
+    /// server or touches its data.
+    fn watch_undone_operation(&mut self, node: usize, what: &str, effect: Effect, number: usize) {
+        let place = format!("{}: {what}", self.nodes[node].name);
+        if self.operations.is_store_damaged && effect != Effect::Request {
+            self.violation("HA-591", format!("the operation begins again ({place})"));
+        } else if !self.operations.is_store_damaged
+            && self.operations.step == Some(OperationStep::Running)
+        {
+            self.operations.effects += 1;
+            if self.operations.effects == number {
+                self.operations.old_store = self.store.clone();
+                self.operations.struck = Some(place);
+            }
+        }
     }
 
     fn strike_operation(&mut self, fault: Fault, node: usize, what: &str) {
@@ -218,7 +247,8 @@ impl World {
             Fault::Cancelled => world.cancel_operation(),
             Fault::StoreEmptied
             | Fault::StoreFromBeforeRequest
-            | Fault::StoreFromBeforeDecision => {
+            | Fault::StoreFromBeforeDecision
+            | Fault::StoreFromBeforeUndo => {
                 world.damage_store();
             }
         });

@@ -90,7 +90,11 @@ impl Operator {
         self.wait("the end of the operation", 0, World::is_operation_settled)?;
         self.world().restore_running_config();
         self.wait("a calm cluster after it", CALM_US, World::is_operation_settled)?;
-        if let Some((fault, AFTER_THE_END)) = case.fault {
+        let has_backup = self.world().operations.struck.is_some();
+        let is_due = |&(fault, number): &(Fault, usize)| {
+            number == AFTER_THE_END || fault == Fault::StoreFromBeforeUndo && has_backup
+        };
+        if let Some((fault, _)) = case.fault.filter(is_due) {
             self.world().strike_operation(fault, leader, "after the end");
             self.wait("the repair of the DCS", CALM_US, World::is_operation_settled)?;
         }

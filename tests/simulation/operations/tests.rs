@@ -40,7 +40,7 @@ impl Report {
         let run = case.run(false);
         let has_struck = run.struck.is_some();
         // Neither a saved configuration nor an absent member may end an operation.
-        let should_decide = case.scenario != Scenario::CancelledLate;
+        let should_decide = !matches!(case.scenario, Scenario::CancelledLate | Scenario::FailsLate);
         let is_wrong = !has_struck && run.is_decided != should_decide;
         let wrong = is_wrong.then(|| ("HA-500".to_owned(), format!("decided: {}", run.is_decided)));
         if let Some((rule, what)) = run.failed.or(wrong) {
@@ -140,6 +140,24 @@ fn an_upgrade_outlasts_the_records_of_the_dcs() {
         sweep(Upgrade, Scenario::Plain, OF_THE_STORE).decided > 12,
         "the faults miss the upgrade"
     );
+}
+
+/// Proves HA-591.
+#[test]
+fn an_old_store_does_not_begin_an_undone_operation_again() {
+    for kind in [Restore, Upgrade] {
+        for (scenario, is_synchronous) in
+            [(Scenario::CancelledLate, false), (Scenario::FailsLate, true)]
+        {
+            let report = sweep(kind, scenario, &[(Fault::StoreFromBeforeUndo, is_synchronous, 3)]);
+            assert!(report.decided == 0 && report.undone >= 2, "the backups miss the operation");
+        }
+        set_mutation(Some(Mutation::IgnoresOperationCopy));
+        let (scenario, fault) = (Scenario::FailsLate, Some((Fault::StoreFromBeforeUndo, 1)));
+        let control = OperationCase { kind, scenario, is_synchronous: false, fault }.run(false);
+        set_mutation(None);
+        assert!(control.failed.is_some(), "{kind:?}: the control is not found");
+    }
 }
 
 /// The control: these runs must find a rule that is broken on purpose.
