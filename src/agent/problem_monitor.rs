@@ -77,9 +77,12 @@ pub async fn run(
         }
         problems.extend(crate::namesakes::problem(&latest, hathi_dcs::boottime()));
         problems.extend(latest.certificate_problem.clone());
-        problems.extend(latest.status.missing_slots.clone());
+        let mut missing_slots = latest.status.missing_slots.clone();
+        // Only a primary creates slots, and no other wait of a primary is overdue.
+        let creation = missing_slots.take_if(|problem| problem.kind == ProblemKind::SlotCreation);
+        problems.extend(missing_slots);
         problems.extend(ineligible_problem(&mut ineligible_since, &latest));
-        if let Some(mut wait) = latest.status.overdue.clone() {
+        if let Some(mut wait) = latest.status.overdue.clone().or(creation) {
             searched.take_if(|(kind, at, _)| *kind != wait.kind || at.elapsed() > REASON_INTERVAL);
             if searched.is_none() {
                 let reason = postgres.monitor.find_reason(wait.kind).await;

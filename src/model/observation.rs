@@ -310,6 +310,17 @@ pub struct ReplicationStatus {
     /// Rows of pg_stat_replication.
     pub senders: Vec<WalSender>,
     pub failover: FailoverSlots,
+    /// The consumers of all logical slots that have a position, by the name of the slot. (HA-590)
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub consumers: BTreeMap<String, ConsumerPosition>,
+}
+
+/// Where the consumer of a logical slot is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsumerPosition {
+    pub confirmed: Lsn,
+    /// The position in its command `START_REPLICATION`; `None`: it does not stream from this server.
+    pub requested: Option<Lsn>,
 }
 
 /// The failover slots of a server: logical slots that PostgreSQL 17 and later copy to the standbys

@@ -38,6 +38,8 @@ pub enum ProblemKind {
     SlotLost,
     /// A standby that may become the leader has long lacked a declared logical slot.
     SlotCopy,
+    /// The creation of a declared logical slot has long waited for a transaction.
+    SlotCreation,
     /// Two agents have one name.
     Namesake,
     /// This member cannot use the REST API of another one that has a record.
@@ -108,6 +110,7 @@ impl ProblemKind {
             Self::Slot => "slot",
             Self::SlotLost => "slot_lost",
             Self::SlotCopy => "slot_copy",
+            Self::SlotCreation => "slot_creation",
             Self::Namesake => "namesake",
             Self::Unreachable => "unreachable",
             Self::Certificate => "certificate",
@@ -165,6 +168,10 @@ impl ProblemKind {
             Self::SlotCopy => {
                 "the log of this agent shows why the copy fails, and a failover slot is copied only while its consumer \
                  reads; give a member that shall never lead the tag nofailover"
+            }
+            Self::SlotCreation => {
+                "let that transaction end; only its transaction manager knows whether a prepared one must be committed \
+                 or rolled back"
             }
             Self::Unresponsive => "look at its processes, its disk and its log",
             Self::Sessions => {

@@ -195,7 +195,7 @@ pub enum PermanentSlotKind {
     Logical {
         database: String,
         plugin: String,
-        /// PostgreSQL 17 copies it to the standbys, if `sync_replication_slots` is on. (PG-458)
+        /// It is created as a failover slot on PostgreSQL 17 and later. (PG-334)
         failover: bool,
     },
 }
@@ -233,9 +233,10 @@ impl PermanentSlot {
                 ));
             }
         };
-        let failover = match value.get("failover").filter(|value| is_truthy(value)) {
-            None => false,
+        let failover = match value.get("failover") {
+            None | Some(Value::Null) => true,
             Some(Value::Bool(failover)) => *failover,
+            Some(other) if !is_truthy(other) => false,
             Some(other) => {
                 return Err(format!("slots.{name}.failover: {other} is neither true nor false"));
             }

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// One replication slot of this server. Temporary slots are left out, and failover slots, which
-/// PostgreSQL itself synchronizes with a primary, except for [`Slot::unsynced`]. (PG-268)
+/// PostgreSQL itself synchronizes with a primary, except for [`Slot::unsynced`], [`Slot::waits_for_standbys`], and one
+/// that a primary still creates. (PG-268)
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slot {
     pub name: String,
@@ -28,6 +29,10 @@ pub struct Slot {
     /// A failover slot from this standby's time as a primary. PostgreSQL synchronizes no slot while
     /// it exists. (PG-395)
     pub unsynced: bool,
+    /// A declared failover slot that the agents copy, because `sync_replication_slots` is off. Its consumer waits for
+    /// `synchronized_standby_slots` all the same. (PG-334)
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub waits_for_standbys: bool,
 }
 
 /// The database and plugin of a logical slot, and the position that its reader confirmed.
@@ -35,7 +40,8 @@ pub struct Slot {
 pub struct LogicalSlot {
     pub database: String,
     pub plugin: String,
-    pub confirmed: Lsn,
+    /// `None`: its creation still waits for the transactions that were open at its beginning. (PG-335)
+    pub confirmed: Option<Lsn>,
     /// On a standby: the leader that is known to keep the rows of the system catalogs that this slot
     /// needs. (PG-274)
     pub safe_with: Option<MemberName>,
@@ -46,7 +52,7 @@ impl Slot {
     /// logical slot. (PG-276)
     pub fn position(&self) -> Option<Lsn> {
         match &self.logical {
-            Some(logical) => Some(logical.confirmed),
+            Some(logical) => logical.confirmed,
             None => self.restart_lsn,
         }
     }
@@ -123,7 +129,7 @@ impl SlotPlan {
 pub struct WantedLogicalSlot {
     pub database: String,
     pub plugin: String,
-    /// Created as a failover slot, if `sync_replication_slots` is on. (PG-458)
+    /// Created as a failover slot, if PostgreSQL has those. (PG-334)
     pub failover: bool,
     /// Only on a standby: the position that the leader's reader confirmed, but not beyond what is
     /// replayed here.

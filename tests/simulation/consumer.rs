@@ -1,11 +1,13 @@
 //! The consumer of logical replication: it reads, stops and comes back, and follows the leader. It must miss
-//! no row, and wait for no member that is gone. (INV-40)
+//! no row, and wait for no member that is gone. If it does get ahead of the next leader, the cluster must report
+//! that. (INV-40, INV-63)
 
 use crate::random::Random;
-use crate::slots::{CONSUMERS_SLOT, LogicalSlots};
+use crate::slots::CONSUMERS_SLOT;
 use crate::wal::Tip;
 use crate::world::{MS, SECOND, World};
 use hathi_dcs::Lsn;
+use hathi_model::slot_conditions::SlotCondition;
 use std::collections::BTreeSet;
 
 /// Bytes of WAL without rows that a shutdown or a promotion writes.
@@ -30,6 +32,12 @@ pub struct Consumer {
     /// Its last row, if the next leader need not have it: an operator's failover gave the leader lock to a member outside
     /// `/sync`, or strict mode kept only members in `/sync` that were gone.
     unprotected: Option<Tip>,
+    /// The position from which it has asked its present server to send.
+    requested: Lsn,
+    /// Its last row when the cluster last reported the slot as lost.
+    reported: Option<Tip>,
+    /// Since when it reads from a server that it was ahead of, without a report.
+    unreported_since: Option<u64>,
 }
 
 impl Default for Consumer {
@@ -44,6 +52,9 @@ impl Default for Consumer {
             accepted_gap_end: 0,
             missed: false,
             unprotected: None,
+            requested: Lsn(0),
+            reported: None,
+            unreported_since: None,
         }
     }
 }
@@ -51,6 +62,16 @@ impl Default for Consumer {
 impl Consumer {
     pub fn reads_from(&self, node: usize, slot: &str) -> bool {
         self.reads && self.at == Some(node) && slot == CONSUMERS_SLOT
+    }
+
+    /// The position in its `START_REPLICATION`, if it reads from this server.
+    pub fn request_at(&self, node: usize) -> Option<Lsn> {
+        self.reads_from(node, CONSUMERS_SLOT).then_some(self.requested)
+    }
+
+    /// Notes that the operator has learned that the slot is lost.
+    pub fn note_report(&mut self) {
+        (self.reported, self.unreported_since) = (self.received, None);
     }
 
     /// Notes that a primary created the slot at `begin`. If it never had a copy, the next copies begin as late.
@@ -127,16 +148,18 @@ impl World {
         };
         let is_new_server = self.slots.consumer.at.replace(node) != Some(node);
         if is_new_server {
+            let consumer = &mut self.slots.consumer;
+            consumer.requested = Lsn(consumer.received.map_or(0, |have| have.lsn));
+            consumer.unreported_since = None;
             self.say(node, 94, |_| format!("consumer reads, from {}", Lsn(begin)));
         }
         let have = match self.slots.consumer.received {
             None => self.wal.place(tip, begin),
             Some(have) => self.continue_from(node, tip, begin, have),
         };
-        let end = match self.slots.logical {
-            LogicalSlots::Synchronized => self.sent_to_consumers(node),
-            LogicalSlots::Copied => tip.lsn,
-        };
+        self.check_report(node);
+        let end =
+            if self.slots.has_failover_slots { self.sent_to_consumers(node) } else { tip.lsn };
         let received = self.wal.place(tip, end.max(have.lsn));
         let before = self.slots.consumer.received.replace(received);
         // A new slot begins at the end of the WAL, whatever the standbys have. No row up to there was sent.
@@ -178,6 +201,7 @@ impl World {
             // The server sends nothing that the consumer seems to have already.
             self.slots.consumer.missed = true;
             self.check_lead(node, have, shared);
+            self.expect_report(node, tip, have);
             // The consumer goes back, and the copies do not.
             self.slots.consumer.copies.clear();
             return self.wal.place(tip, tip.lsn);
@@ -200,7 +224,7 @@ impl World {
     /// The consumer has rows that the new leader lacks. With failover slots and synchronous replication that
     /// cannot happen. Otherwise the rows were lost, as every commit of the last moment may be.
     fn check_lead(&mut self, node: usize, have: Tip, shared: Tip) {
-        let listed = self.slots.logical == LogicalSlots::Synchronized && self.is_synchronous();
+        let listed = self.slots.has_failover_slots && self.is_synchronous();
         let is_unprotected = self.slots.consumer.unprotected == Some(have);
         if !listed || is_unprotected || self.rows_may_be_missed() {
             return self.count("consumers ahead of the next leader");
@@ -212,6 +236,32 @@ impl World {
             Lsn(shared.lsn)
         );
         self.violation("INV-40", what);
+    }
+
+    /// Notes that the cluster has to report this consumer, which is ahead. A position has no timeline, so it must lie after
+    /// the last promotion. An agent that has just started cannot know whether the consumer has read here before.
+    fn expect_report(&mut self, node: usize, tip: Tip, have: Tip) {
+        let is_visible = self.wal.fork_of(tip).is_some_and(|fork| have.lsn > fork.lsn)
+            && self.is_healthy(node, self.longest_wait_us());
+        let is_new = self.slots.consumer.reported != Some(have)
+            && self.slot_condition() == Some(SlotCondition::Kept);
+        if is_visible && is_new {
+            self.slots.consumer.unreported_since = Some(self.now_us);
+        }
+    }
+
+    /// INV-63: a healthy leader reports the slot of a consumer that was ahead of it as lost.
+    fn check_report(&mut self, node: usize) {
+        let Some(since) = self.slots.consumer.unreported_since else { return };
+        if !self.leader_acts(node) {
+            self.slots.consumer.unreported_since = None;
+        } else if since + self.longest_wait_us() < self.now_us {
+            let (name, from) = (&self.nodes[node].name, self.slots.consumer.requested);
+            let what = format!(
+                "the consumer continues on {name} from {from}, in lost WAL, and no loss is reported"
+            );
+            self.violation("INV-63", what);
+        }
     }
 
     fn check_gap(&mut self, node: usize, have: Tip, begin: u64) {
@@ -245,20 +295,27 @@ impl World {
         }
     }
 
-    /// INV-40: the consumer does not wait for long at a healthy leader.
-    fn consumer_waits(&mut self, node: usize, why: &str) {
-        let longest = (2 * self.base.timing.loop_wait_ms() + 20_000) * MS;
-        let now = self.now_us;
-        let machine = &self.nodes[node];
-        let store = &self.store;
-        let acts = self.is_healthy(node, longest)
+    /// The time in which a healthy leader does what the consumer needs.
+    fn longest_wait_us(&self) -> u64 {
+        (2 * self.base.timing.loop_wait_ms() + 20_000) * MS
+    }
+
+    /// True if this node leads, and nothing keeps its agent from acting.
+    fn leader_acts(&self, node: usize) -> bool {
+        let (machine, store) = (&self.nodes[node], &self.store);
+        self.is_healthy(node, self.longest_wait_us())
             && self.sees_store(node)
             && store.lose_requests + store.lose_answers + store.slow_ms == 0
             && store.leader.as_ref().is_some_and(|held| held.name == machine.name)
             && machine.slow == 1
             && machine.failing == 0
-            && !self.any_in_operators_hands();
-        if !acts {
+            && !self.any_in_operators_hands()
+    }
+
+    /// INV-40: the consumer does not wait for long at a healthy leader.
+    fn consumer_waits(&mut self, node: usize, why: &str) {
+        let (longest, now) = (self.longest_wait_us(), self.now_us);
+        if !self.leader_acts(node) {
             self.slots.consumer.waits_since = None;
             return;
         }

@@ -67,6 +67,8 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::SlotGoesWithTheRecord, true, 18),
     (Mutation::AbsentStandbyStaysListed, true, 30),
     (Mutation::SlotPassesItsConsumer, true, 23),
+    (Mutation::SlotSpeaksForConsumer, true, 1),
+    (Mutation::CopiedSlotsDoNotWait, true, 1),
     (Mutation::PositionIsReplayed, true, 28),
     (Mutation::GateIsOpen, true, 19),
     (Mutation::NameIsIdentity, true, 11),

@@ -152,7 +152,8 @@ impl AgentPorts {
         } else if matches!(seen, ServerStatus::Standby(_)) {
             let (failover, is_unproven) =
                 (world.failover_slots(node), world.has_unread_names(node));
-            ReplicationStatus { failover, is_unproven, ..Default::default() }
+            let consumers = world.observed_consumers(node);
+            ReplicationStatus { failover, is_unproven, consumers, ..Default::default() }
         } else {
             Default::default()
         };

@@ -8,7 +8,7 @@ use crate::wal::Tip;
 use crate::world::{MS, SECOND, World};
 use hathi_dcs::{Expect, Lsn, MemberName};
 use hathi_model::effects::PgError;
-use hathi_model::observation::FailoverSlots;
+use hathi_model::observation::{ConsumerPosition, FailoverSlots};
 use hathi_model::operation::Operations;
 use hathi_model::settings::{PermanentSlot, PermanentSlotKind};
 use hathi_model::slot_conditions::{self, SlotCondition};
@@ -125,6 +125,8 @@ pub struct SlotModel {
     /// and in standby clusters.
     pub on: bool,
     pub logical: LogicalSlots,
+    /// The slot is created as a failover slot, whichever component copies it. (PG-334)
+    pub has_failover_slots: bool,
     /// `max_slot_wal_keep_size` in bytes.
     pub limit: Option<u64>,
     pub consumer: crate::consumer::Consumer,
@@ -143,7 +145,9 @@ pub fn draw(world: &mut World, seed: u64) {
         return;
     }
     let logical = *random.pick(&[LogicalSlots::Copied, LogicalSlots::Synchronized]);
+    let is_recent = Random::new(seed ^ 0x0017_0017).percent(50);
     world.turn_slots_on(logical);
+    world.slots.has_failover_slots |= is_recent;
     if random.percent(15) {
         world.slots.limit = Some(random.between(150_000, 900_000));
     }
@@ -161,8 +165,8 @@ impl World {
         // The run must go on after WAL was removed for a good reason.
         self.base.reinitialize_without_wal = true;
         let (database, plugin) = (DATABASE.to_owned(), PLUGIN.to_owned());
-        let failover = logical == LogicalSlots::Synchronized;
-        let kind = PermanentSlotKind::Logical { database, plugin, failover };
+        self.slots.has_failover_slots = logical == LogicalSlots::Synchronized;
+        let kind = PermanentSlotKind::Logical { database, plugin, failover: true };
         let declared = PermanentSlot { kind, cluster_type: None };
         self.base.slots.insert(CONSUMERS_SLOT.to_owned(), declared);
         self.at(0, Self::slots_tick);
@@ -190,7 +194,7 @@ impl World {
     }
 
     /// The condition of the consumer's slot in the store. (HA-730)
-    fn slot_condition(&self) -> Option<SlotCondition> {
+    pub fn slot_condition(&self) -> Option<SlotCondition> {
         let (value, _) = self.store.operation.as_ref()?;
         slot_conditions::parse(value.get(slot_conditions::FIELD)).get(CONSUMERS_SLOT).copied()
     }
@@ -200,6 +204,7 @@ impl World {
         if !self.slot_condition().is_some_and(SlotCondition::is_lost) {
             return;
         }
+        self.slots.consumer.note_report();
         let mut all = Operations::of(&self.store.view());
         all.logical_slots.insert(CONSUMERS_SLOT.to_owned(), SlotCondition::Accepted);
         self.op_operation(all.into(), Expect::Anything).expect("a write without a condition");
@@ -347,7 +352,7 @@ impl World {
             let logical = slot.logical.map(|_| LogicalSlot {
                 database: DATABASE.to_owned(),
                 plugin: PLUGIN.to_owned(),
-                confirmed: Lsn(slot.restart),
+                confirmed: Some(Lsn(slot.restart)),
                 safe_with: slot.safe_with.clone(),
             });
             Slot {
@@ -358,10 +363,21 @@ impl World {
                 lost: slot.lost,
                 holds_rows: slot.holds_rows,
                 unsynced: slot.logical == Some(Decoding::Failover),
+                waits_for_standbys: self.slots.has_failover_slots
+                    && slot.logical == Some(Decoding::Plain),
                 ..Slot::default()
             }
         });
         observed.collect()
+    }
+
+    pub fn observed_consumers(&self, node: usize) -> BTreeMap<String, ConsumerPosition> {
+        let requested = self.slots.consumer.request_at(node);
+        let position = |at| ConsumerPosition { confirmed: Lsn(at), requested };
+        self.usable_slot(node)
+            .map(|at| (CONSUMERS_SLOT.to_owned(), position(at)))
+            .into_iter()
+            .collect()
     }
 
     pub fn failover_slots(&self, node: usize) -> FailoverSlots {
@@ -399,7 +415,8 @@ impl World {
             let names = names.iter().cloned().collect::<Vec<_>>().join(", ");
             self.say(node, 91, |_| format!("synchronized_standby_slots = '{names}'"));
         }
-        let mut is_new = false;
+        let (mut is_new, is_synchronized) =
+            (false, self.slots.logical == LogicalSlots::Synchronized);
         let Some(data) = &mut self.nodes[node].server.data else { return };
         let (end, directory) = (data.tip.lsn, &mut data.slots);
         for (name, position) in &plan.physical {
@@ -416,7 +433,7 @@ impl World {
                 (Some(slot), Some(to)) => slot.restart = slot.restart.max(to.0.min(end)),
                 (Some(slot), None) if !slot.lost => {}
                 (Some(_) | None, None) if !recovering => {
-                    let failover = wanted.failover;
+                    let failover = wanted.failover && is_synchronized;
                     let logical = Some(if failover { Decoding::Failover } else { Decoding::Plain });
                     let slot = DiskSlot { restart: end, logical, ..DiskSlot::default() };
                     directory.slots.insert(name.clone(), slot);

@@ -179,6 +179,7 @@ impl World {
             commit: SynchronousCommit::Flushed,
             senders,
             failover: self.failover_slots(node),
+            consumers: self.observed_consumers(node),
         }
     }
 

@@ -82,6 +82,11 @@ impl Wal {
         place
     }
 
+    /// The place at which the branch of `tip` leaves its parent.
+    pub fn fork_of(&self, tip: Tip) -> Option<Tip> {
+        self.branches[tip.branch].parent
+    }
+
     /// Returns the last place that both have.
     pub fn shared(&self, one: Tip, other: Tip) -> Tip {
         let common = self.way_back(one).find_map(|mine| {

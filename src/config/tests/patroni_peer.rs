@@ -258,7 +258,7 @@ fn slots(settings: &Settings) -> Value {
         PermanentSlotKind::Logical { database, plugin, .. } => (name, vec![database, plugin]),
     });
     let (database, plugin) = ("d".to_owned(), "x".to_owned());
-    let logical = LogicalSlot { database, plugin, confirmed: hathi_dcs::Lsn(0), safe_with: None };
+    let logical = LogicalSlot { database, plugin, confirmed: None, safe_with: None };
     let ignored = [("p", None), ("l", Some(logical))].into_iter().filter_map(|(name, logical)| {
         let slot = Slot { name: name.to_owned(), logical, ..Slot::default() };
         settings.ignore_slots.iter().any(|entry| entry.matches(&slot)).then_some(name)

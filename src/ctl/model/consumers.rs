@@ -3,7 +3,7 @@
 //! The tests in `tests/e2e/blackbox/consumers.rs` follow each piece of advice.
 
 use crate::model::dynamic_settings;
-use hathi_dcs::{ClusterView, Lsn, MemberName};
+use hathi_dcs::{ClusterView, MemberName};
 use hathi_model::operation::replication::{ReportedSlot, Reports, Subscription, WalReceiver};
 use hathi_model::slots::{LogicalSlot, Slot};
 use hathi_model::upgrade::Upgrade;
@@ -192,7 +192,7 @@ pub fn upgrade_obstacles(upgrade: &Upgrade, view: &ClusterView) -> Vec<String> {
 fn is_dropped_at_start(slot: &ReportedSlot, view: &ClusterView) -> bool {
     let Some(database) = slot.database.clone() else { return false };
     let plugin = slot.plugin.clone().unwrap_or_default();
-    let logical = LogicalSlot { database, plugin, confirmed: Lsn(0), safe_with: None };
+    let logical = LogicalSlot { database, plugin, confirmed: None, safe_with: None };
     let observed = Slot { name: slot.name.clone(), logical: Some(logical), ..Slot::default() };
     let settings = dynamic_settings::read(view);
     settings.unknown_slots_ttl == 0

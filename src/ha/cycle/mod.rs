@@ -353,6 +353,10 @@ impl Cycle<'_> {
             && outcome.start.is_none()
             && outcome.exit.is_none()
             && self.loop_state.name.is_held();
+        // A standby must also note the `/status` of the cycle that begins its promotion.
+        if idle || !self.pg.is_primary {
+            self.watch_consumers().await;
+        }
         // In an upgrade the positions in `/status` may be those of the other version.
         if !idle || !self.pg.alive || self.loop_state.upgrade_idle_since.is_some() {
             self.loop_state.slot_maintenance.announces_copy = false;

@@ -6,8 +6,9 @@ use crate::rules::failover_slots::{first_synchronized_slots, is_usable};
 use crate::rules::slot_copies::{self, CopyTurn};
 use crate::rules::{retained_rows, slot_loss, slots};
 use crate::switchover::failover_slots;
-use hathi_dcs::State;
+use hathi_dcs::{State, Timeline};
 use hathi_model::effects::PgError;
+use hathi_model::observation::ServerStatus;
 use hathi_model::operation::{Operations, UpdateError, legacy};
 use hathi_model::slots::{SlotPlan, UnprovenSlots, UnsyncedSlots};
 use hathi_model::task::Task;
@@ -105,13 +106,37 @@ impl Cycle<'_> {
         Some(Task::CopySlots { source, names: plan.to_copy })
     }
 
+    /// Compares the consumers of the declared logical slots with the history of this server. (HA-590)
+    pub(super) async fn watch_consumers(&mut self) {
+        let needs_history =
+            self.loop_state.slot_maintenance.consumers.needs_history(&self.settings);
+        let history = match self.pg.server {
+            ServerStatus::Primary { timeline: Timeline(1), .. } => Some(Vec::new()),
+            ServerStatus::Primary { timeline, .. } if needs_history => {
+                self.ports.postgres.local_history(timeline, self.deadline(1_000)).await
+            }
+            ServerStatus::Primary { .. }
+            | ServerStatus::Standby(_)
+            | ServerStatus::Down
+            | ServerStatus::Starting
+            | ServerStatus::Unresponsive(_) => None,
+        };
+        let switches: Option<Vec<_>> =
+            history.map(|ends| ends.iter().map(|end| end.switch_lsn).collect());
+        let watch = &mut self.loop_state.slot_maintenance.consumers;
+        for why in watch.update(&self.settings, &self.view, &self.pg, switches.as_deref()) {
+            self.add_warning("HA-590", why);
+        }
+    }
+
     /// Writes the conditions of the declared logical slots if they have changed. The next cycle repeats a failure. It is
     /// no part of `maintain_slots`, which also runs while the DCS does not answer. (HA-154, HA-730)
     pub(super) async fn record_slot_conditions(&mut self) {
         let (settings, view, pg) = (&self.settings, &self.view, &self.pg);
+        let consumers = &self.loop_state.slot_maintenance.consumers;
         if !self.holds_lock()
             || pg.state != State::Running
-            || slot_loss::judge(settings, view, pg) == slot_loss::recorded(view, pg)
+            || consumers.with_losses(slot_loss::judge(settings, view, pg)) == slot_loss::recorded(view, pg)
             || config_source::unknown_reason(self).is_some()
             // The key would part the other members from one that reads `/config`. (HA-505)
             || (!view.has_operation_key() && legacy::earlier_member(view).is_some())
@@ -120,6 +145,7 @@ impl Cycle<'_> {
         }
         let by = self.begin_write();
         let (settings, pg) = (&self.settings, &self.pg);
+        let consumers = &self.loop_state.slot_maintenance.consumers;
         let written = Operations::update(&*self.ports.dcs, by, |all, view| {
             if view.leader_name() != Some(&settings.me) {
                 return Err(UpdateError::Refused("the leader lock is gone".to_owned()));
@@ -127,7 +153,7 @@ impl Cycle<'_> {
             if let Some(copy) = pg.storage.operations.as_deref() {
                 operation::add_copy(all, copy, view);
             }
-            all.logical_slots = slot_loss::judge(settings, view, pg);
+            all.logical_slots = consumers.with_losses(slot_loss::judge(settings, view, pg));
             Ok(())
         });
         let why = match written.await {

@@ -1,5 +1,6 @@
 //! The parts of the loop state that are only a few plain fields.
 
+use crate::rules::slot_consumers::ConsumerWatch;
 use crate::rules::slot_copies::AwaitedMember;
 use crate::rules::slot_loss::MissingSlots;
 use hathi_dcs::Version;
@@ -38,6 +39,8 @@ pub struct SlotMaintenance {
     pub judged_postmaster: Option<String>,
     /// The declared logical slots that this server lacks. (HA-731, HA-734)
     pub missing: MissingSlots,
+    /// Whether the consumers of those that it has can continue here. (HA-590)
+    pub consumers: ConsumerWatch,
 }
 
 /// The part of this member in a restore of the cluster. (HA-395)

@@ -1,5 +1,5 @@
 //! Failover slots: logical slots that PostgreSQL 17 and later copy from the primary to the standbys
-//! themselves. (PG-570 … PG-572)
+//! themselves, or else the agents if they are declared. (PG-334, PG-570 … PG-572)
 //!
 //! After a failover a consumer continues from its own position. If it had received more than the
 //! new primary has, it would miss the changes that follow. So a primary sends changes only after
@@ -29,7 +29,7 @@ pub fn wanted_synchronized_slots(
     if !leads || failover.is_set_by_operator || !matches!(pg.server, ServerStatus::Primary { .. }) {
         return None;
     }
-    let wanted = if failover.ready.is_empty() {
+    let wanted = if !has_failover_slot(pg) {
         BTreeSet::new()
     } else {
         slots_of_successors(settings, view, pg).filter(|slot| is_usable(pg, slot)).collect()
@@ -49,9 +49,16 @@ pub fn first_synchronized_slots(
 ) -> Option<BTreeSet<String>> {
     let failover = &pg.replication.failover;
     // The slot of a former primary is no copy, and yet it serves its consumer after the promotion.
-    let has_slot = !failover.ready.is_empty() || pg.slots.iter().any(|it| it.unsynced && !it.lost);
+    let has_slot = has_failover_slot(pg) || pg.slots.iter().any(|it| it.unsynced && !it.lost);
     let is_needed = settings.use_slots && !failover.is_set_by_operator && has_slot;
     is_needed.then(|| slots_of_successors(settings, view, pg).collect())
+}
+
+/// True if a consumer would wait for `synchronized_standby_slots` on this server.
+fn has_failover_slot(pg: &Observation) -> bool {
+    let has_copied_one = pg.slots.iter().any(|slot| slot.waits_for_standbys && !slot.lost);
+    !pg.replication.failover.ready.is_empty()
+        || has_copied_one && !is_mutated(Mutation::CopiedSlotsDoNotWait)
 }
 
 /// True if this server has the slot, and PostgreSQL has not invalidated it.
@@ -89,7 +96,7 @@ fn slots_of_successors<'a>(
 pub fn unused_slots_of_users_list(pg: &Observation) -> Vec<&str> {
     let failover = &pg.replication.failover;
     let is_primary = matches!(pg.server, ServerStatus::Primary { .. });
-    if !is_primary || !failover.is_set_by_operator || failover.ready.is_empty() {
+    if !is_primary || !failover.is_set_by_operator || !has_failover_slot(pg) {
         return Vec::new();
     }
     let is_used = |name: &str| pg.slots.iter().any(|slot| slot.name == name && slot.active);

@@ -21,6 +21,7 @@ pub mod repeat_backoff;
 pub mod retained_rows;
 pub mod schedule;
 pub mod sites;
+pub mod slot_consumers;
 pub mod slot_copies;
 pub mod slot_loss;
 pub mod slots;

@@ -22,7 +22,7 @@ enum Found {
     /// A logical slot that is invalidated, or has another database or plugin.
     Unusable,
     Physical,
-    /// No slot, or one whose creation has not ended.
+    /// No slot, or one whose creation has not ended. (PG-335)
     Nothing,
 }
 
@@ -34,7 +34,7 @@ fn find(pg: &Observation, name: &str, declared: &PermanentSlot) -> Found {
         None => Found::Nothing,
         Some(Slot { logical: None, .. }) => Found::Physical,
         Some(slot) if slot.lost || !declared.is(slot) => Found::Unusable,
-        Some(slot) if slot.position() == Some(Lsn(0)) => Found::Nothing,
+        Some(slot) if slot.position().is_none() => Found::Nothing,
         Some(_) => Found::Usable,
     }
 }
@@ -50,8 +50,8 @@ pub fn usable_here(settings: &HaSettings, pg: &Observation) -> Vec<String> {
     usable.map(|(name, _)| name.clone()).collect()
 }
 
-/// True if `/status` has a position of this slot, and it is no member's.
-fn is_in_status(view: &ClusterView, name: &str) -> bool {
+/// True if `/status` has a position of this slot, and it is no member's. Earlier versions publish a slot without one as 0.
+pub fn is_in_status(view: &ClusterView, name: &str) -> bool {
     view.status.slots.get(name).is_some_and(|lsn| *lsn > Lsn(0))
         && !view.status.retain_slots.iter().any(|slot| slot == name)
 }
@@ -136,6 +136,8 @@ pub struct MissingSlots {
     awaited_since: BTreeMap<String, Millis>,
     /// On a standby: those that have not come in time.
     overdue: Vec<String>,
+    /// On a primary: those whose creation has not ended in time. (PG-335)
+    unfinished: Vec<String>,
 }
 
 impl MissingSlots {
@@ -171,8 +173,15 @@ impl MissingSlots {
             if is_primary && waited_ms < settings.timing.loop_wait_ms() {
                 let at = now.plus(waited_ms.max(FIRST_RECHECK_MS));
                 recheck_at = Some(recheck_at.map_or(at, |other| other.min(at)));
-            } else if !is_primary && waited_ms >= report_delay_ms(settings) {
-                self.overdue.push(name.clone());
+            } else if waited_ms >= report_delay_ms(settings) {
+                let is_begun = |it: &Slot| {
+                    it.name == *name && !it.lost && it.logical.is_some() && it.position().is_none()
+                };
+                if !is_primary {
+                    self.overdue.push(name.clone());
+                } else if pg.slots.iter().any(is_begun) {
+                    self.unfinished.push(name.clone());
+                }
             }
         }
         recheck_at
@@ -182,6 +191,13 @@ impl MissingSlots {
     pub fn problem(&self) -> Option<Problem> {
         if !self.lost.is_empty() {
             return Some(Problem::lost_slots(&self.lost));
+        }
+        if !self.unfinished.is_empty() {
+            let what = format!(
+                "the logical slots {} cannot be used, because their creation has not ended",
+                self.unfinished.join(", ")
+            );
+            return Some(Problem::new(ProblemKind::SlotCreation, &what));
         }
         (!self.overdue.is_empty()).then(|| {
             let what = format!(

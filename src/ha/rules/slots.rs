@@ -81,7 +81,7 @@ pub fn is_plan_done(plan: &SlotPlan, pg: &Observation) -> bool {
     });
     let logical_done = plan.logical.iter().all(|(name, wanted)| {
         slot(name).is_some_and(|slot| match (&slot.logical, wanted.position) {
-            (Some(has), Some(lsn)) => slot.active || has.confirmed >= lsn && !slot.expires,
+            (Some(has), Some(lsn)) => slot.active || has.confirmed >= Some(lsn) && !slot.expires,
             (Some(_), None) => slot.active || !slot.lost,
             (None, _) => false,
         })
@@ -214,8 +214,14 @@ pub fn plan(
     plan.slots.releases =
         retained_rows::rows_to_release(settings, pg, &state.last_wanted, now, &plan.slots);
     let wanted = |name: &String| plan.slots.physical.contains_key(name) || declared.contains(name);
-    let is_unwanted =
-        |slot: &&Slot| !slot.unsynced && !wanted(&slot.name) && !is_ignored(settings, slot);
+    // Without its declaration, the agent's copy of a failover slot looks like the slot of a former primary. (PG-334)
+    let was_declared =
+        |name: &String| state.managed.contains(name) && !settings.slots.contains_key(name);
+    let is_unwanted = |slot: &&Slot| {
+        (!slot.unsynced || was_declared(&slot.name))
+            && !wanted(&slot.name)
+            && !is_ignored(settings, slot)
+    };
     let unwanted = pg.slots.iter().filter(is_unwanted);
     // A slot that this agent kept and that is not wanted any more is dropped at once. (PG-267)
     let (known, unknown): (Vec<&Slot>, Vec<&Slot>) =
@@ -248,7 +254,8 @@ pub fn plan(
     managed.extend(plan.slots.physical.keys().cloned().chain(declared));
     plan.slots.unwanted.extend(unwanted);
     if let ServerStatus::Standby(_) = &pg.server {
-        let unsynced = pg.slots.iter().filter(|slot| slot.unsynced && !slot.active);
+        let stays = |slot: &Slot| !plan.slots.unwanted.contains(&slot.name);
+        let unsynced = pg.slots.iter().filter(|slot| slot.unsynced && !slot.active && stays(slot));
         plan.unsynced = unsynced.map(|slot| slot.name.clone()).collect();
     }
     plan.slots.synchronized = failover_slots::wanted_synchronized_slots(settings, view, pg);
@@ -354,7 +361,8 @@ fn plan_permanent_slots(
         if !matches_cluster_type(slot, settings) {
             continue;
         }
-        let published = view.status.slots.get(name).copied();
+        // Earlier versions publish a slot without a position as 0. (PG-335)
+        let published = view.status.slots.get(name).copied().filter(|lsn| *lsn > Lsn(0));
         let existing = pg.slots.iter().find(|slot| slot.name == *name && !slot.unsynced);
         let is_usable = existing.is_some_and(|it| it.logical.is_some() && slot.is(it) && !it.lost);
         // A tag keeps a standby from getting a logical slot, and takes none away: it may be the last one. (PG-940)
@@ -423,7 +431,8 @@ fn plan_permanent_slots(
                 let wanted = |position| WantedLogicalSlot {
                     database: database.clone(),
                     plugin: plugin.clone(),
-                    failover: *failover,
+                    // Patroni neither publishes nor copies a failover slot. (PG-334)
+                    failover: *failover && view.members.iter().all(|it| it.data.agent.is_some()),
                     position,
                 };
                 match (standby, published) {

@@ -9,6 +9,9 @@ pub const NO_TARGET: &str = "no recovery target specified";
 /// The cause of a promotion that may lose confirmed commits. Other members read it in `/history`. (HA-455)
 pub const BY_OPERATOR: &str = "failover by an operator";
 
+/// The cause of a planned promotion. Other members read it in `/history`. (HA-590)
+pub const SWITCHOVER: &str = "switchover";
+
 /// Returns why there was no leader, from the view in which this member acquired the lock. (HA-390)
 pub fn election_cause(view: &ClusterView) -> &'static str {
     let handovers = view.members.iter().filter_map(|member| member.data.handover.as_ref());
@@ -18,7 +21,7 @@ pub fn election_cause(view: &ClusterView) -> &'static str {
     match view.pending_failover().filter(|request| {
         request.value.scheduled_at.is_none() || announced.clone().next().is_some()
     }) {
-        Some(request) if request.value.leader.is_some() => "switchover",
+        Some(request) if request.value.leader.is_some() => SWITCHOVER,
         Some(_) => BY_OPERATOR,
         None if announced.any(|it| it.reason == "shutdown") => "the leader's agent was stopped",
         None => "failover after the loss of the leader",

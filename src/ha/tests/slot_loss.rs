@@ -3,7 +3,8 @@
 use crate::switchover::failover_slots::report_missing_slots;
 use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld};
-use hathi_dcs::{Failover, Lsn, Role, Stored, Version};
+use hathi_dcs::{Failover, Lsn, Role, Stored, Timeline, Version};
+use hathi_model::observation::{ConsumerPosition, ServerStatus};
 use hathi_model::operation::Operations;
 use hathi_model::problem::ProblemKind;
 use hathi_model::settings::{PermanentSlot, RemotePrimary};
@@ -16,7 +17,7 @@ fn cdc() -> Slot {
     let logical = LogicalSlot {
         database: "app".into(),
         plugin: "pgoutput".into(),
-        confirmed: Lsn(900),
+        confirmed: Some(Lsn(900)),
         safe_with: Some("b".into()),
     };
     let restart_lsn = Some(Lsn(900));
@@ -91,6 +92,75 @@ fn a_lost_slot_waits_for_the_operator() {
     let came = scene.cycle();
     assert!(came.did(like!(WriteOperation(json) if !json.contains("cdc"))), "{came:?}");
     assert_eq!(problem(&scene), None, "it is not declared any more");
+}
+
+/// Proves HA-590. The harness begins the timeline 2 at the position 100.
+#[test]
+fn a_consumer_that_is_ahead_loses_its_slot() {
+    let at = |requested: Option<u64>| {
+        move |script: &mut TestWorld| {
+            script.pg.server = ServerStatus::Primary { timeline: Timeline(2), lsn: Lsn(1000) };
+            let position = ConsumerPosition { confirmed: Lsn(90), requested: requested.map(Lsn) };
+            script.pg.replication.consumers = [("cdc".to_owned(), position)].into();
+        }
+    };
+    for (requested, is_lost) in [(100, false), (101, true)] {
+        let mut scene = declared(Scenario::leader(), Some("kept"), Some(cdc())).set(at(None));
+        assert!(!records(&scene.cycle(), "lost"));
+        let mut scene = scene.set(at(Some(requested)));
+        let came = scene.cycle();
+        assert_eq!([records(&came, "lost"), came.fired("HA-590")], [is_lost; 2], "{came:?}");
+        let mut scene = declared(scene, Some("accepted"), Some(cdc()));
+        assert!(records(&scene.cycle(), "kept"), "the operator's word ends the loss");
+        let came = declared(scene, Some("kept"), Some(cdc())).cycle();
+        assert!(!records(&came, "lost"), "{came:?}");
+    }
+}
+
+/// Proves PG-335.
+#[test]
+fn a_slot_without_a_position_is_neither_published_nor_copied() {
+    let logical = cdc().logical.map(|it| LogicalSlot { confirmed: None, ..it });
+    let begun = Slot { active: true, logical, ..cdc() };
+    let mut scene = declared(Scenario::leader(), None, Some(begun));
+    let came = scene.cycle();
+    assert!(!came.done.status_record().unwrap().contains("cdc"), "{came:?}");
+    assert!(!came.did(like!(WriteOperation(_))) && problem(&scene).is_none(), "{came:?}");
+    let mut scene = scene.later(60_000);
+    scene.hold_lease();
+    scene.cycle();
+    assert_eq!(problem(&scene), Some(ProblemKind::SlotCreation));
+
+    for (position, copies) in [(0, false), (900, true)] {
+        let scene = declared(Scenario::replica(), None, None).set(publish);
+        let mut scene = scene
+            .set(|script| script.view.status.slots = [("cdc".to_owned(), Lsn(position))].into());
+        scene.cycle();
+        assert_eq!(scene.loop_state.slot_maintenance.announces_copy, copies, "{position}");
+    }
+}
+
+/// Proves PG-334 (the copy goes with its declaration, and Patroni gets no failover slot).
+#[test]
+fn a_declared_slot_is_a_failover_slot() {
+    let copy = Slot { waits_for_standbys: true, ..cdc() };
+    let mut scene = declared(Scenario::replica(), Some("kept"), Some(copy)).set(publish);
+    assert!(!scene.cycle().did(DropSlot("cdc")));
+    let mut scene = scene.set(|script| {
+        script.settings.slots.clear();
+        script.pg.slots = vec![Slot { unsynced: true, ..cdc() }];
+    });
+    assert!(scene.cycle().did(DropSlot("cdc")));
+
+    let scene = declared(Scenario::leader(), None, None);
+    let ((settings, pg), mut view) = (scene.facts(), scene.view());
+    for has_patroni in [true, false] {
+        view.members.truncate(usize::from(has_patroni));
+        view.members.iter_mut().for_each(|member| member.data.agent = None);
+        let (state, now) = (&mut Default::default(), hathi_dcs::Millis(0));
+        let plan = crate::rules::slots::plan(&settings, &view, &pg, state, true, true, now);
+        assert_eq!(plan.slots.logical["cdc"].failover, !has_patroni);
+    }
 }
 
 /// Proves HA-735. The simulator found the case.

@@ -27,7 +27,7 @@ fn logical(name: &str, confirmed: u64) -> Slot {
     let logical = LogicalSlot {
         database: "app".into(),
         plugin: "pgoutput".into(),
-        confirmed: Lsn(confirmed),
+        confirmed: Some(Lsn(confirmed)),
         safe_with: Some("b".into()),
     };
     Slot { logical: Some(logical), ..physical(name, confirmed) }

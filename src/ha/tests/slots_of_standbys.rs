@@ -35,7 +35,7 @@ fn copied_from(leader: Option<&str>) -> Slot {
     let logical = LogicalSlot {
         database: "app".into(),
         plugin: "pgoutput".into(),
-        confirmed: Lsn(900),
+        confirmed: Some(Lsn(900)),
         safe_with: leader.map(Into::into),
     };
     Slot { logical: Some(logical), holds_rows: false, ..physical("cdc") }

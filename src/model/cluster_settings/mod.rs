@@ -318,7 +318,8 @@ settings! {
             "slots" | "permanent_slots" | "permanent_replication_slots" = Map::new() =>
                 "mapping by name | | at once | The [slots that survive a failover](../guarantees.md#permanent-slots). \
                  An entry has `type` (`physical`, `logical`), for a logical slot `database` and `plugin`, and \
-                 optionally `cluster_type` and `failover`. The other two names are older aliases. | no `failover`.";
+                 optionally `cluster_type` and `failover`. With `failover: false`, a new logical slot is no failover \
+                 slot, so its consumer does not wait for the standbys. The other two names are older aliases. | no `failover`.";
             "ignore_slots" = Vec::<Value>::new() =>
                 "list of mappings | | at once | The slots that the agent leaves alone, selected by `name`, `type`, \
                  `database` and `plugin`.";

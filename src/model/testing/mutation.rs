@@ -102,6 +102,10 @@ pub enum Mutation {
     AbsentStandbyStaysListed,
     /// A standby advances its logical slots past what their consumers confirmed. (PG-273, INV-40)
     SlotPassesItsConsumer,
+    /// A new primary takes the position of a slot for that of its consumer. (HA-590, INV-63)
+    SlotSpeaksForConsumer,
+    /// The consumers of slots that the agents copy wait for no standby. (PG-334, INV-40)
+    CopiedSlotsDoNotWait,
     /// A standby runs and votes with the position that it has replayed. (HA-370)
     PositionIsReplayed,
     /// A member that finds the leader lock in its name becomes the primary without any comparison. (HA-372)

@@ -72,6 +72,7 @@ impl PostgresSettings {
             role: None,
             config_base_name: own.config_base_name.clone(),
             use_slots: settings.cluster.use_slots,
+            logical_slots: logical_slots(settings).cloned().collect(),
             is_cascading: local.tags.replicatefrom.is_some(),
             watch_disk: settings.primary_disk_timeout_ms > 0,
             synchronous: settings.synchronous.mode != config::SynchronousMode::Off,
@@ -109,7 +110,7 @@ fn adapt_parameters(
     settings: &config::Settings,
     parameters: &mut BTreeMap<String, String>,
 ) {
-    if settings.standby_cluster.is_none() && has_logical_slots(settings) {
+    if settings.standby_cluster.is_none() && logical_slots(settings).next().is_some() {
         // On any member, vacuum must not remove rows that a logical slot still needs. (PG-199)
         parameters.insert("hot_standby_feedback".into(), "on".into());
     }
@@ -119,8 +120,11 @@ fn adapt_parameters(
     }
 }
 
-fn has_logical_slots(settings: &config::Settings) -> bool {
-    settings.slots.values().any(|slot| matches!(slot.kind, PermanentSlotKind::Logical { .. }))
+fn logical_slots(settings: &config::Settings) -> impl Iterator<Item = &String> {
+    let slots = settings.slots.iter();
+    slots
+        .filter(|(_, slot)| matches!(slot.kind, PermanentSlotKind::Logical { .. }))
+        .map(|(name, _)| name)
 }
 
 fn login(credentials: &config::Credentials) -> Login {

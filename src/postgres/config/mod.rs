@@ -63,6 +63,8 @@ pub struct PostgresSettings {
     /// `postgresql` unless configured. (PG-170)
     pub config_base_name: String,
     pub use_slots: bool,
+    /// The names of the declared logical slots.
+    pub logical_slots: Vec<String>,
     /// This member has the tag `replicatefrom`.
     pub is_cascading: bool,
     /// The health of the disk is monitored. (HA-314)
@@ -113,6 +115,14 @@ pub const FORCED_PARAMETERS: [&str; 13] = [
 ];
 
 impl PostgresSettings {
+    /// Returns the slots that the agent copies even if they are failover slots: the declared ones, unless PostgreSQL is
+    /// configured to do that. (PG-334)
+    pub(crate) fn copied_slots(&self) -> &[String] {
+        let value = self.parameters.get("sync_replication_slots").map(|text| text.as_str().into());
+        let synchronizes = value.as_ref().and_then(hathi_model::numbers::boolean) == Some(true);
+        if synchronizes { &[] } else { &self.logical_slots }
+    }
+
     /// Returns the default settings for a server in `data_dir`.
     pub fn new(name: &str, scope: &str, data_dir: impl Into<PathBuf>, port: u16) -> Self {
         let data_dir = data_dir.into();
@@ -159,6 +169,7 @@ impl PostgresSettings {
             waits_after_promotion: false,
             waits_after_start: false,
             bootstrap: BootstrapSection::default(),
+            logical_slots: Vec::new(),
             citus: None,
             server_output: None,
         }

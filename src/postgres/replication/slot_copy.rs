@@ -60,7 +60,7 @@ impl SlotCopier {
     ) -> Result<SlotFiles, String> {
         let by = Deadline::in_ms(QUERY_LIMIT_MS);
         let there = connect_to_member(&self.server, source, by).await?;
-        let rows = there.rows(&slot_files_query(names), by).await;
+        let rows = there.rows(&slot_files_query(&self.server, names), by).await;
         let rows = rows.map_err(|why| format!("{}: {why}", source.name))?;
         let here = self.supervisor.connect(0, by).await;
         let here = here.map_err(|why| why.to_string())?;

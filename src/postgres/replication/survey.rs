@@ -4,7 +4,7 @@
 use crate::replication::preserved_slots::is_physical;
 use crate::replication::slots::failover_slots::{SNAPSHOT_QUERY, synchronize};
 use crate::server::LocalPostgres;
-use crate::sql::monitoring::lost;
+use crate::sql::monitoring::{is_left_to_postgresql, lost};
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
 use hathi_model::operation::replication::{
@@ -15,15 +15,6 @@ use std::io;
 use std::path::Path;
 use tokio_postgres::SimpleQueryRow;
 
-/// `pg_conflict_detection` belongs to PostgreSQL 19 itself, and has no reader.
-const SLOTS_QUERY: &str = concat!(
-    "SELECT slot_name, s.database, j ->> 'failover' = 'true', ",
-    lost!(),
-    ", (SELECT concat_ws(' at ', nullif(application_name, ''), host(client_addr)) \
-     FROM pg_stat_replication WHERE pid = active_pid), plugin \
-     FROM pg_replication_slots s CROSS JOIN LATERAL to_jsonb(s) j \
-     WHERE NOT temporary AND slot_name <> 'pg_conflict_detection' ORDER BY 1"
-);
 /// The sender of a logical slot has a database.
 const RECEIVERS_QUERY: &str = "SELECT r.application_name, host(r.client_addr), \
      (SELECT min(slot_name::text) FROM pg_replication_slots WHERE active_pid = r.pid AND NOT temporary) \
@@ -61,7 +52,7 @@ impl LocalPostgres {
     ) -> ReplicationReport {
         let reported = async {
             let session = self.supervisor.connect(0, by).await?;
-            let report = read_report(&session, by).await?;
+            let report = read_report(&session, self.server.settings().copied_slots(), by).await?;
             if let Some(before) = awaited
                 && let Err(why) = hasten(&session, &report, before, by).await
             {
@@ -118,9 +109,27 @@ fn is_true(row: &SimpleQueryRow, index: usize) -> bool {
     text(row, index).as_deref() == Some("t")
 }
 
-async fn read_report(session: &Session, by: Deadline) -> Result<ReplicationReport, SqlError> {
+/// `pg_conflict_detection` belongs to PostgreSQL 19 itself, and has no reader. A logical slot without a position does not
+/// outlast a stop, so no command may wait for it. (PG-335)
+fn slots_query(copied: &[String]) -> String {
+    format!(
+        "SELECT slot_name, s.database, {}, {}, (SELECT concat_ws(' at ', nullif(application_name, ''), host(client_addr)) \
+         FROM pg_stat_replication WHERE pid = active_pid), plugin \
+         FROM pg_replication_slots s CROSS JOIN LATERAL to_jsonb(s) j \
+         WHERE NOT temporary AND slot_name <> 'pg_conflict_detection' \
+         AND (slot_type = 'physical' OR confirmed_flush_lsn IS NOT NULL) ORDER BY 1",
+        is_left_to_postgresql(copied),
+        lost!()
+    )
+}
+
+async fn read_report(
+    session: &Session,
+    copied: &[String],
+    by: Deadline,
+) -> Result<ReplicationReport, SqlError> {
     let mut report = ReplicationReport::default();
-    for row in session.rows(SLOTS_QUERY, by).await? {
+    for row in session.rows(&slots_query(copied), by).await? {
         report.slots.push(ReportedSlot {
             name: text(&row, 0).unwrap_or_default(),
             database: text(&row, 1),

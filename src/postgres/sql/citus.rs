@@ -112,7 +112,7 @@ pub(crate) fn is_shard_slot(slot: &Slot, database: &str) -> bool {
 mod tests {
     use super::*;
     use hathi_config::{Address, CitusSection};
-    use hathi_dcs::{CitusGroup, Lsn};
+    use hathi_dcs::CitusGroup;
     use hathi_model::slots::LogicalSlot;
 
     /// Proves PG-111 (the statements).
@@ -157,7 +157,7 @@ mod tests {
             let logical = LogicalSlot {
                 database: database.into(),
                 plugin: plugin.into(),
-                confirmed: Lsn(0),
+                confirmed: None,
                 safe_with: None,
             };
             let slot = Slot { name: name.into(), logical: Some(logical), ..Slot::default() };

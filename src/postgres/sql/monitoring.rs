@@ -2,10 +2,11 @@
 
 use crate::config::postgresql_conf::slot_names;
 use crate::replication::slots::conflict_slot;
+use crate::sql::remote::literal_list;
 use hathi_dcs::{Lsn, MemberName, Timeline};
 use hathi_model::observation::{
-    ALIAS_PREFIX, FailoverSlots, ReplicationStatus, ServerDetails, ServerStatus, StandbyStatus,
-    SynchronousCommit, WalSender,
+    ALIAS_PREFIX, ConsumerPosition, FailoverSlots, ReplicationStatus, ServerDetails, ServerStatus,
+    StandbyStatus, SynchronousCommit, WalSender,
 };
 use hathi_model::slots::{LogicalSlot, Slot};
 use hathi_pgclient::session::literal;
@@ -32,6 +33,16 @@ macro_rules! expires {
 }
 
 pub(crate) use {expires, lost};
+
+/// Returns an SQL condition for the same `s` and `j`: the slot is a failover slot, and not one of `copied`, which the
+/// agents copy while `sync_replication_slots` is off. It is never null. [`parse`] has the same rule. (PG-334)
+pub(crate) fn is_left_to_postgresql(copied: &[String]) -> String {
+    format!(
+        "coalesce(j ->> 'failover' = 'true' AND NOT (s.slot_name = ANY (ARRAY[{}]::name[]) \
+         AND j ->> 'synced' = 'false' AND current_setting('sync_replication_slots', true) = 'off'), false)",
+        literal_list(copied)
+    )
+}
 
 /// Reads everything about the running server in one row: one round trip, bounded work, and no privileges
 /// beyond the superuser's. Works on 13 … 19. The statement is prepared once in a session, because planning
@@ -63,6 +74,7 @@ PREPARE hathi_observe (text) AS SELECT pg_is_in_recovery() AS in_recovery,
  (SELECT json_agg(json_build_object('name', s.slot_name, 'active', s.active, 'pid', s.active_pid, 'restart_lsn', s.restart_lsn::text,
     'type', s.slot_type, 'plugin', s.plugin, 'database', (pg_identify_object_as_address('pg_database'::regclass, s.datoid, 0)).object_names[1],
     'confirmed', s.confirmed_flush_lsn::text,
+    'command', CASE WHEN s.slot_type = 'logical' AND s.active THEN (SELECT min(query) FROM pg_stat_get_activity(s.active_pid)) END,
     'holds_rows', s.xmin IS NOT NULL, 'holds_catalog', s.slot_type = 'physical' AND s.catalog_xmin IS NOT NULL,
     'failover', j ->> 'failover' = 'true', 'synced', j ->> 'synced' = 'true',
     'lost', ",
@@ -109,8 +121,13 @@ pub fn query(known: Option<&MonitoringRow>) -> String {
     format!("EXECUTE hathi_observe ({})", literal(loaded))
 }
 
-/// Parses a row of [`query`]; `None` if it is malformed. `known` provides the data that was left out.
-pub fn parse(row: &SimpleQueryRow, known: Option<&MonitoringRow>) -> Option<MonitoringRow> {
+/// Parses a row of [`query`]; `None` if it is malformed. `known` provides the data that was left out. `copied`: see
+/// [`is_left_to_postgresql`].
+pub(crate) fn parse(
+    row: &SimpleQueryRow,
+    known: Option<&MonitoringRow>,
+    copied: &[String],
+) -> Option<MonitoringRow> {
     let text = |name: &str| row.try_get(name).ok().flatten();
     let owned = |name: &str| text(name).unwrap_or_default().to_owned();
     let lsn = |name: &str| text(name).and_then(Lsn::parse);
@@ -148,20 +165,20 @@ pub fn parse(row: &SimpleQueryRow, known: Option<&MonitoringRow>) -> Option<Moni
         Some("remote_apply") => SynchronousCommit::Replayed,
         Some(_) | None => SynchronousCommit::Flushed,
     };
-    // PostgreSQL itself synchronizes these, except for those of a former primary. (PG-268, PG-395)
-    let (failover, slots): (Vec<Value>, Vec<Value>) = slots.into_iter().partition(|slot| {
-        let is_primary = matches!(server, ServerStatus::Primary { .. });
-        flag(slot, "failover") && (is_primary || flag(slot, "synced"))
-    });
-    let usable = failover.iter().filter(|slot| !flag(slot, "lost"));
+    let consumers = slots.iter().filter_map(parse_consumer).collect();
+    let is_primary = matches!(server, ServerStatus::Primary { .. });
+    let is_copying_off = text("syncs_slots") == Some("off");
+    let (mut slots, ready) =
+        sort_slots(&slots, is_primary, if is_copying_off { copied } else { &[] });
     let failover = FailoverSlots {
-        ready: usable.filter_map(|slot| Some(slot.get("name")?.as_str()?.to_owned())).collect(),
+        ready,
         waits_for: slot_names(&owned("synchronized_slots")),
         is_set_by_operator: false,
-        is_copying_off: text("syncs_slots") == Some("off"),
+        is_copying_off,
     };
     let names = owned("sync_names");
-    let synchronous = ReplicationStatus { names, is_unproven: false, commit, senders, failover };
+    let synchronous =
+        ReplicationStatus { names, is_unproven: false, commit, senders, failover, consumers };
     let details = ServerDetails {
         postmaster_start_time: trim_fraction(text("started_at")?),
         server_version: text("version")?.parse().ok()?,
@@ -169,8 +186,7 @@ pub fn parse(row: &SimpleQueryRow, known: Option<&MonitoringRow>) -> Option<Moni
         latest_end_lsn: lsn("latest_end").filter(|lsn| *lsn > Lsn(0)),
         replication,
     };
-    let mut slots: Vec<Slot> = slots.iter().filter_map(parse_slot).collect();
-    if matches!(server, ServerStatus::Primary { .. }) {
+    if is_primary {
         slots.retain(|slot| slot.name != conflict_slot::NAME); // PG-942
     }
     let loaded = owned("loaded");
@@ -227,6 +243,39 @@ fn flag(value: &Value, key: &str) -> bool {
     value.get(key).and_then(Value::as_bool).unwrap_or(false)
 }
 
+/// Returns the slots that the agent looks after, and the names of the usable ones that PostgreSQL synchronizes itself.
+/// (PG-268, PG-334, PG-395)
+fn sort_slots(rows: &[Value], is_primary: bool, copied: &[String]) -> (Vec<Slot>, Vec<String>) {
+    let (mut slots, mut ready) = (Vec::new(), Vec::new());
+    for (row, slot) in rows.iter().filter_map(|row| Some((row, parse_slot(row)?))) {
+        let is_synced = flag(row, "synced");
+        if !flag(row, "failover") {
+            slots.push(slot);
+        } else if !is_synced && copied.contains(&slot.name) {
+            slots.push(Slot { waits_for_standbys: true, ..slot });
+        } else if !is_synced && !is_primary {
+            slots.push(Slot { unsynced: true, ..slot });
+        } else if !slot.lost {
+            match slot.position() {
+                Some(_) => ready.push(slot.name),
+                None => slots.push(slot), // PG-335
+            }
+        }
+    }
+    (slots, ready)
+}
+
+/// Parses the consumer of a logical slot. A WAL sender shows `START_REPLICATION SLOT name LOGICAL 0/3000060 (options)`
+/// as its query for as long as it streams.
+fn parse_consumer(slot: &Value) -> Option<(String, ConsumerPosition)> {
+    let text = |key: &str| slot.get(key).and_then(Value::as_str);
+    let command = text("command").and_then(|it| it.trim_start().strip_prefix("START_REPLICATION"));
+    let words = command.unwrap_or_default().split(|c: char| c.is_whitespace() || "(;".contains(c));
+    let requested = words.skip_while(|word| *word != "LOGICAL").find_map(Lsn::parse);
+    let confirmed = text("confirmed").and_then(Lsn::parse)?;
+    Some((text("name")?.to_owned(), ConsumerPosition { confirmed, requested }))
+}
+
 /// Parses a slot. The query omits temporary slots.
 fn parse_slot(value: &Value) -> Option<Slot> {
     let flag = |key: &str| flag(value, key);
@@ -234,7 +283,7 @@ fn parse_slot(value: &Value) -> Option<Slot> {
     let logical = (text("type") == Some("logical")).then(|| LogicalSlot {
         database: text("database").unwrap_or_default().to_owned(),
         plugin: text("plugin").unwrap_or_default().to_owned(),
-        confirmed: text("confirmed").and_then(Lsn::parse).unwrap_or_default(),
+        confirmed: text("confirmed").and_then(Lsn::parse),
         safe_with: None,
     });
     Some(Slot {
@@ -246,7 +295,7 @@ fn parse_slot(value: &Value) -> Option<Slot> {
         holds_rows: flag("holds_rows"),
         holds_catalog: flag("holds_catalog"),
         expires: flag("expires"),
-        unsynced: flag("failover"),
+        ..Slot::default()
     })
 }
 
@@ -291,6 +340,43 @@ mod tests {
         }
     }
 
+    /// Proves PG-334 and PG-335 (which component looks after a failover slot).
+    #[test]
+    fn a_failover_slot_is_ready_only_with_a_position() {
+        // Whether it is ready, or else whether it waits for the standbys and is unsynced.
+        for (is_primary, is_copied, synced, confirmed, expected) in [
+            (true, false, false, Some("0/20"), None),
+            (true, false, false, None, Some((false, false))),
+            (true, true, false, Some("0/20"), Some((true, false))),
+            (true, true, true, Some("0/20"), None),
+            (false, true, false, Some("0/20"), Some((true, false))),
+            (false, false, false, Some("0/20"), Some((false, true))),
+            (false, false, true, Some("0/20"), None),
+        ] {
+            let row = serde_json::json!({"name": "cdc", "active": false, "type": "logical", "failover": true,
+                "synced": synced, "confirmed": confirmed});
+            let copied = Vec::from_iter(is_copied.then(|| "cdc".to_owned()));
+            let (slots, ready) = sort_slots(std::slice::from_ref(&row), is_primary, &copied);
+            let found = slots.first().map(|slot| (slot.waits_for_standbys, slot.unsynced));
+            assert_eq!((found, ready.is_empty()), (expected, expected.is_some()), "{row}");
+        }
+    }
+
+    /// Proves HA-590 (the position that a consumer asks for).
+    #[test]
+    fn the_command_of_a_consumer_shows_its_position() {
+        for (command, expected) in [
+            (Some(r#"START_REPLICATION SLOT "feed" LOGICAL 0/20 (proto_version '4')"#), Some(32)),
+            (Some("START_REPLICATION SLOT feed LOGICAL 00000000/00000020;"), Some(32)),
+            (Some("START_REPLICATION SLOT feed LOGICAL 0/0"), Some(0)),
+            (Some("SELECT pg_logical_slot_get_changes('feed', ' LOGICAL 0/20 ', NULL)"), None),
+            (None, None),
+        ] {
+            let row = serde_json::json!({"name": "feed", "confirmed": "0/10", "command": command});
+            assert_eq!(parse_consumer(&row).unwrap().1.requested, expected.map(Lsn), "{row}");
+        }
+    }
+
     #[test]
     fn slots_without_a_position_are_kept() {
         let json = serde_json::json!({"name": "beta", "active": false, "restart_lsn": null});
@@ -301,7 +387,7 @@ mod tests {
         let logical = LogicalSlot {
             database: "app".into(),
             plugin: "pgoutput".into(),
-            confirmed: Lsn(32),
+            confirmed: Some(Lsn(32)),
             safe_with: None,
         };
         let expected = Slot {
@@ -310,7 +396,6 @@ mod tests {
             restart_lsn: Some(Lsn(16)),
             logical: Some(logical),
             lost: true,
-            unsynced: true,
             ..Slot::default()
         };
         assert_eq!(parse_slot(&json), Some(expected));

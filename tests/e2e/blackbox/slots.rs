@@ -3,7 +3,8 @@
 
 use super::problems::reports;
 use super::{TTL, options};
-use hathi_test_support::{Cluster, Store, sql, wait};
+use hathi_test_support::process::{Process, signal_pid};
+use hathi_test_support::{Cluster, Store, sql, wait, yaml};
 use rustix::process::Signal;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -197,6 +198,92 @@ async fn a_slot_older_than_the_standbys_is_whole() {
     let mut rows = BTreeSet::new();
     read(&cluster, leader, &mut rows).await;
     assert_eq!(rows, (0..100).collect(), "{}", cluster.report());
+}
+
+/// Waits until the query has a row on this node, and returns its value.
+async fn value(cluster: &Cluster, i: usize, query: &str) -> String {
+    cluster.wait(query, || sql::value(cluster.nodes[i].pg(), query)).await
+}
+
+/// Proves PG-334 and PG-335 on real servers: the slot is copied once when its creation has ended, and on each leader its
+/// consumer waits for the standby.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_consumer_of_a_copied_slot_waits_for_the_standby() {
+    let mut options = options(Store::Etcd { members: 1 }).postgresql(17);
+    options.nodes = 2;
+    let parameters = json!({"wal_level": "logical", "max_prepared_transactions": 2});
+    options.dcs = json!({"postgresql": {"parameters": parameters}});
+    let cluster = Cluster::start(options).await;
+    let old = cluster.healthy().await;
+    let new = 1 - old;
+    run(&cluster, old, "CREATE TABLE told (n int)").await;
+    run(&cluster, old, "BEGIN; INSERT INTO told VALUES (0); PREPARE TRANSACTION 'forgotten'").await;
+    let postmaster = cluster.nodes[new].postmaster();
+    let slots = json!({"slots": {"cdc": {"database": "postgres", "plugin": "test_decoding"}}});
+    assert_eq!(cluster.send(old, "PATCH", "/config", slots).await.expect("an answer").status, 200);
+    reports(&cluster, old, "slot_creation", "the prepared transaction 'forgotten'").await;
+    assert_eq!(cluster.nodes[new].postmaster(), postmaster, "{}", cluster.report());
+    run(&cluster, old, "ROLLBACK PREPARED 'forgotten'").await;
+    value(&cluster, new, "SELECT 1 FROM pg_replication_slots WHERE slot_name = 'cdc' AND failover")
+        .await;
+    cluster.healthy().await;
+
+    let order = json!({"leader": cluster.nodes[old].name});
+    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
+    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    assert_eq!(cluster.healthy().await, new);
+    let listed = "SELECT active_pid FROM pg_replication_slots \
+                  WHERE active AND slot_name = current_setting('synchronized_standby_slots')";
+    let sender = value(&cluster, new, listed).await.parse().expect("a process");
+    signal_pid(sender, Signal::STOP);
+    run(&cluster, new, "INSERT INTO told VALUES (1)").await;
+    let peek = "SET statement_timeout = '1s'; SELECT 1 FROM pg_logical_slot_peek_changes('cdc', NULL, NULL)";
+    let early = sql::query(cluster.nodes[new].pg(), peek).await;
+    signal_pid(sender, Signal::CONT);
+    assert!(early.as_ref().is_err_and(|why| why.contains("statement timeout")), "{early:?}");
+    let mut rows = BTreeSet::new();
+    read(&cluster, new, &mut rows).await;
+    assert_eq!(rows, [1].into());
+
+    let confirmed = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = 'cdc'";
+    let confirmed_on_leader = value(&cluster, new, confirmed).await;
+    value(&cluster, old, &format!("{confirmed} AND confirmed_flush_lsn = '{confirmed_on_leader}'"))
+        .await;
+    let removal = cluster.send(new, "PATCH", "/config", json!({"slots": null})).await;
+    assert_eq!(removal.expect("an answer").status, 200);
+    for i in 0..2 {
+        has(&cluster, i, "").await;
+    }
+}
+
+/// Proves HA-590 on real servers: a consumer asks the new primary for a position in WAL that it has never had.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_consumer_that_is_ahead_is_reported() {
+    let mut options = options(Store::Etcd { members: 1 });
+    options.nodes = 2;
+    options.dcs = json!({
+        "postgresql": {"parameters": {"wal_level": "logical"}},
+        "slots": {"cdc": {"database": "postgres", "plugin": "test_decoding"}},
+    });
+    let mut cluster = Cluster::start(options).await;
+    let old = cluster.healthy().await;
+    has(&cluster, 1 - old, "cdc logical").await;
+    cluster.healthy().await;
+    cluster.kill_node(old);
+    let new = cluster.another_leader(old).await;
+    let after_switch = "SELECT pg_last_wal_replay_lsn() + 8 WHERE NOT pg_is_in_recovery()";
+    let position = value(&cluster, new, after_switch).await;
+    let (user, password, place) =
+        (sql::SUPERUSER, sql::SUPERUSER_PASSWORD, cluster.nodes[new].pg());
+    let mut consumer = std::process::Command::new(format!("{}/pg_recvlogical", yaml::bin_dir()));
+    consumer.args(["--start", "--slot=cdc", "--file=-", "--startpos", &position]);
+    consumer.arg(format!("--dbname=postgres://{user}:{password}@{place}/postgres"));
+    let _consumer = Process::start(consumer, &cluster.dir().join("consumer.log"));
+    reports(&cluster, new, "slot_lost", "slots cdc are lost").await;
+    cluster.logged(new, &format!("the consumer of the slot cdc has reached {position}")).await;
+    let (code, said) = cluster.run_ctl(new, "accept-loss --slot cdc").await;
+    assert_eq!(code, 0, "{said}\n{}", cluster.report());
+    cluster.logged(new, "problem (slot_lost) has ended").await;
 }
 
 /// No standby copies a slot in a pause, so a switchover would lose it. Then the slot is dropped by hand.

@@ -7,7 +7,7 @@
 //! these steps.
 
 use crate::replication::slots::SlotManager;
-use crate::sql::monitoring::lost;
+use crate::sql::monitoring::{is_left_to_postgresql, lost};
 use crate::sql::remote::{connect_to_member, literal_list};
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
@@ -27,16 +27,8 @@ const SNAPSHOT_LIMIT_MS: u64 = 500;
 /// temporary would not survive a promotion.
 const READY_SLOTS_QUERY: &str = concat!(
     "SELECT slot_name FROM pg_get_replication_slots() s CROSS JOIN LATERAL to_jsonb(s) j \
-     WHERE NOT temporary AND j ->> 'failover' = 'true' \
+     WHERE NOT temporary AND j ->> 'failover' = 'true' AND confirmed_flush_lsn IS NOT NULL \
      AND (NOT pg_is_in_recovery() OR j ->> 'synced' = 'true') AND ",
-    lost!(),
-    " IS NOT TRUE"
-);
-/// Selects these slots, and the usable logical slots that PostgreSQL does not copy. (PG-941)
-const READY_LOGICAL_SLOTS_QUERY: &str = concat!(
-    "SELECT slot_name FROM pg_get_replication_slots() s CROSS JOIN LATERAL to_jsonb(s) j \
-     WHERE NOT temporary AND slot_type = 'logical' \
-     AND (j ->> 'failover' IS DISTINCT FROM 'true' OR NOT pg_is_in_recovery() OR j ->> 'synced' = 'true') AND ",
     lost!(),
     " IS NOT TRUE"
 );
@@ -70,7 +62,8 @@ impl SlotManager {
         let there = connect_to_member(&self.server, member, by)
             .await
             .map_err(|why| PgError::failed(OPERATION, why))?;
-        let rows = there.rows(READY_LOGICAL_SLOTS_QUERY, by).await;
+        let query = ready_logical_slots_query(self.server.settings().copied_slots());
+        let rows = there.rows(&query, by).await;
         Ok(names(&rows.map_err(|why| PgError::failed(OPERATION, why))?))
     }
 
@@ -130,6 +123,17 @@ impl SlotManager {
         // Until the slots are copied, their consumers could not continue here.
         synchronize(&here, by).await.map_err(|why| format!("{OPERATION}: {why}"))
     }
+}
+
+/// Selects the slots of [`READY_SLOTS_QUERY`], and the usable logical slots that PostgreSQL does not copy. (PG-941)
+fn ready_logical_slots_query(copied: &[String]) -> String {
+    format!(
+        "SELECT slot_name FROM pg_get_replication_slots() s CROSS JOIN LATERAL to_jsonb(s) j \
+         WHERE NOT temporary AND confirmed_flush_lsn IS NOT NULL \
+         AND (NOT {} OR NOT pg_is_in_recovery() OR j ->> 'synced' = 'true') AND {} IS NOT TRUE",
+        is_left_to_postgresql(copied),
+        lost!()
+    )
 }
 
 /// Drops the slot if it is still idle and unsynchronized. Only a standby that streams has the leader's history

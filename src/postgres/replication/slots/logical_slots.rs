@@ -6,7 +6,7 @@
 
 use crate::replication::slots::SlotManager;
 use crate::replication::slots::slot_safety::ComparedSlot;
-use crate::sql::monitoring::lost;
+use crate::sql::monitoring::{is_left_to_postgresql, lost};
 use crate::sql::remote::{connect_to_member, decode_hex, literal_list};
 use crate::state::ServerState;
 use hathi_dcs::{Deadline, Millis, boottime};
@@ -28,8 +28,9 @@ const LONGEST_PAUSE_MS: u64 = 600_000;
 /// Time limit in milliseconds for a query to another member.
 pub(crate) const QUERY_LIMIT_MS: u64 = 10_000;
 
-/// Asks whether the standbys copy failover slots; null before PostgreSQL 17.
-const SYNCHRONIZES_QUERY: &str = "SELECT current_setting('sync_replication_slots', true)";
+/// Has a row if PostgreSQL has failover slots.
+const HAS_FAILOVER_QUERY: &str =
+    "SELECT 1 WHERE current_setting('server_version_num')::int >= 170000";
 
 /// State that is kept between the calls.
 #[derive(Debug, Default)]
@@ -139,10 +140,9 @@ impl SlotManager {
         let slot = literal(name);
         let Some(to) = wanted.position else {
             let plugin = literal(&wanted.plugin);
-            let row = session.row(SYNCHRONIZES_QUERY, by).await.map_err(why)?;
-            let synchronizes = row.try_get(0).ok().flatten() == Some("on");
-            // PostgreSQL then copies the slot to the standbys, and no agent has to restart one. (PG-458)
-            let failover = if wanted.failover && synchronizes { ", failover => true" } else { "" };
+            let has_failover = !session.rows(HAS_FAILOVER_QUERY, by).await.map_err(why)?.is_empty();
+            // Only the consumer of such a slot waits for the standbys. (PG-334)
+            let failover = if wanted.failover && has_failover { ", failover => true" } else { "" };
             let sql =
                 format!("SELECT pg_create_logical_replication_slot({slot}, {plugin}{failover})");
             return session.run(&sql, by).await.map_err(why);
@@ -173,7 +173,7 @@ pub(crate) async fn slot_files_after_rewind(
 ) -> Result<SlotFiles, String> {
     let by = Deadline::in_ms(QUERY_LIMIT_MS);
     let session = connect_to_member(server, source, by).await?;
-    let rows = session.rows(&slot_files_query(names), by).await;
+    let rows = session.rows(&slot_files_query(server, names), by).await;
     let mut files = SlotFiles::new();
     for row in rows.map_err(|why| format!("{}: {why}", source.name))? {
         let text = |name: &str| row.try_get(name).ok().flatten();
@@ -188,15 +188,16 @@ pub(crate) async fn slot_files_after_rewind(
 }
 
 /// Selects these logical slots with their files. The files are read from the source's disk, so they are never
-/// newer than what the consumers confirmed. PostgreSQL copies failover slots itself.
-pub(crate) fn slot_files_query(names: &[String]) -> String {
+/// newer than what the consumers confirmed. A slot without a position would be gone after the next start. (PG-335)
+pub(crate) fn slot_files_query(server: &ServerState, names: &[String]) -> String {
     format!(
         "SELECT slot_name, restart_lsn, {} AS lost, \
          encode(pg_read_binary_file('pg_replslot/' || slot_name || '/state'), 'hex') AS state \
          FROM pg_get_replication_slots() s CROSS JOIN LATERAL to_jsonb(s) j \
-         WHERE slot_type = 'logical' AND NOT temporary AND j ->> 'failover' IS DISTINCT FROM 'true' \
-         AND slot_name IN ({})",
+         WHERE slot_type = 'logical' AND NOT temporary AND confirmed_flush_lsn IS NOT NULL \
+         AND NOT {} AND slot_name IN ({})",
         lost!(),
+        is_left_to_postgresql(server.settings().copied_slots()),
         literal_list(names)
     )
 }

@@ -106,7 +106,8 @@ impl Monitor {
             };
             match answer {
                 Ok(row) => {
-                    return monitoring::parse(&row, known.as_ref())
+                    let settings = self.server.settings();
+                    return monitoring::parse(&row, known.as_ref(), settings.copied_slots())
                         .map(|row| self.without_shard_slots(row))
                         .ok_or_else(|| SqlError::Other("the row could not be read".into()));
                 }

@@ -1,4 +1,4 @@
-//! Finds PostgreSQL's own words for why it does not start, stream or end its recovery. (PG-655)
+//! Finds PostgreSQL's own words for why it does not start, stream, end its recovery or finish a slot. (PG-655)
 //!
 //! The agent does not get the output of the server, which must outlive it. So it reads the end of the log where that is a
 //! file, and otherwise repeats the step that fails.
@@ -21,6 +21,16 @@ pub(crate) const LIMIT_MS: u64 = 3_000;
 /// A log that has not been written for longer than this is not about the present failure.
 const LOG_AGE_LIMIT: Duration = Duration::from_secs(30);
 
+/// Names the transaction for which the creation of a logical slot waits. A prepared one has no session.
+const AWAITED_TRANSACTION_QUERY: &str = "\
+SELECT coalesce(
+ (SELECT format('the prepared transaction %L of the database %s', left(gid, 64), database)
+  FROM pg_prepared_xacts WHERE transaction = l.transactionid),
+ (SELECT format('the transaction %s of the session with the process ID %s', backend_xid, pid)
+  FROM pg_stat_activity WHERE backend_xid = l.transactionid LIMIT 1))
+FROM pg_replication_slots s JOIN pg_locks l ON l.pid = s.active_pid AND l.locktype = 'transactionid' AND NOT l.granted
+WHERE s.confirmed_flush_lsn IS NULL LIMIT 1";
+
 impl Monitor {
     /// Returns what PostgreSQL says about a wait of this kind; `None`: nothing was found within three seconds.
     pub async fn find_reason(&self, kind: ProblemKind) -> Option<String> {
@@ -31,6 +41,7 @@ impl Monitor {
                 ProblemKind::Replication if self.supervisor.postmaster().is_none() => return None,
                 ProblemKind::Replication => self.refusal_of_upstream(by).await,
                 ProblemKind::Promotion => None,
+                ProblemKind::SlotCreation => return self.awaited_transaction(by).await,
                 _ => return None,
             };
             let (settings, postmaster) =
@@ -48,6 +59,14 @@ impl Monitor {
             refusal.or(log_reason.await?)
         };
         tokio::time::timeout(by.left(), find).await.ok()?
+    }
+
+    /// Returns what holds up the creation of a logical slot. (PG-335)
+    async fn awaited_transaction(&self, by: Deadline) -> Option<String> {
+        let session = self.supervisor.connect(LIMIT_MS, by).await.ok()?;
+        let row = session.row(AWAITED_TRANSACTION_QUERY, by).await.ok()?;
+        // A client chooses the name of a prepared transaction.
+        Some(format!("it waits for {}", row.try_get(0).ok()??.replace(char::is_control, " ")))
     }
 
     /// Asks the upstream for WAL as the WAL receiver does, and returns the error.
