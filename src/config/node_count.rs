@@ -27,7 +27,8 @@ pub fn for_size(nodes: usize, voters: usize) -> u32 {
 /// failure never changes it. Only the embedded store knows of absent nodes; with another store the count falls
 /// only by [`lower_after_removal`].
 fn fitting(view: &ClusterView, current: u32) -> Option<u32> {
-    let is_running = |member: &&Member| member.data.state == Some(State::Running);
+    let is_running =
+        |member: &&Member| member.data.state == Some(State::Running) && !member.data.nosync();
     let seen = view.members.iter().filter(is_running).filter(|it| is_full_member(it)).count();
     let count = match &view.store {
         None => current.max(for_size(seen, seen)),
@@ -44,10 +45,10 @@ fn fitting(view: &ClusterView, current: u32) -> Option<u32> {
     (count != current).then_some(count)
 }
 
-/// False if its tags keep a member from confirming commits or from taking over.
+/// False if the operator's tags keep a member from confirming commits or from taking over.
 fn is_full_member(member: &Member) -> bool {
     let data = &member.data;
-    !(data.nosync()
+    !(data.is_tagged_nosync()
         || data.nofailover()
         || data.replicatefrom().is_some()
         || data.tag_is_truthy("nostream"))
@@ -109,7 +110,7 @@ mod tests {
     use serde_json::json;
 
     /// Makes a cluster of one node for each letter: it `r`uns, is `d`ead, `c`opies the data, has the tag `n`osync, is a
-    /// `l`earner, or is a `w`itness.
+    /// `l`earner, is a `w`itness, or is about to stop, under `h`athi or `P`atroni.
     fn cluster(nodes: &str, config: &Value) -> ClusterView {
         let mut builder = ViewBuilder::default();
         builder.put("config", &config.to_string(), Version(1));
@@ -117,8 +118,15 @@ mod tests {
         for (n, kind) in nodes.chars().enumerate() {
             let (name, is_voter, is_witness) = (format!("m{n}"), kind != 'l', kind == 'w');
             let state = if kind == 'c' { "creating replica" } else { "running" };
-            let record = json!({"state": state, "tags": {"nosync": kind == 'n'}});
-            if "rcn".contains(kind) {
+            let mut record = json!({"state": state, "tags": {"nosync": kind == 'n'}});
+            if "hP".contains(kind) {
+                record["tags"] = json!({"nosync": true, "sync_priority": 0});
+            }
+            if kind == 'h' {
+                record["agent"] = json!({"volume": "v", "mount": "m"});
+                record["withdraws_from_sync"] = true.into();
+            }
+            if "rcnhP".contains(kind) {
                 builder.put(&format!("members/{name}"), &record.to_string(), Version(1));
             }
             store.servers.push(StoreServer { name, is_voter, is_witness, ..Default::default() });
@@ -146,6 +154,7 @@ mod tests {
             ("rrrrrr", &two, &two),
             ("rrrrdd", &two, &two),
             ("rrrrrn", &two, &one),
+            ("rrrrrh", &two, &two),
             ("rrrrrr", &one, &one),
             ("rrrrr", &of_operator, &of_operator),
         ] {
@@ -172,6 +181,10 @@ mod tests {
             ("rrrdd", &one, None),
             ("rrrdd", &two, None),
             ("rrrnn", &two, Some(&one)),
+            ("rrrhw", &two, None),
+            ("rrrPw", &two, None),
+            ("rrrhh", &two, None),
+            ("rrrPw", &one, None),
             ("rrrr", &two, Some(&one)),
             ("r", &two, Some(&one)),
             // The operator has removed the count.

@@ -106,7 +106,7 @@ impl Expectation<'_> {
         let standbys = || view.members.iter().filter(|member| member.name != *leader);
         let may_vote = |member: &&Member| {
             let data = &member.data;
-            !data.nosync() && !data.nofailover() && data.replicatefrom().is_none()
+            !data.is_tagged_nosync() && !data.nofailover() && data.replicatefrom().is_none()
         };
         let former = self.before.voters.iter().filter(|voter| Some(*voter) != self.held_back);
         let needed = former.count().min(standbys().filter(may_vote).count());

@@ -11,8 +11,12 @@ use hathi_model::settings::HaSettings;
 /// The DCS is read again after this time, even without a change event.
 const DCS_POLL_INTERVAL_MS: u64 = 2_000;
 
-/// Adds the tags of a member that commits must not wait for.
+/// Marks a member that commits must not wait for. The tags are for a leader that runs Patroni.
 pub fn exclude_from_sync(mut data: MemberData) -> MemberData {
+    if data.nosync() {
+        return data;
+    }
+    data.withdraws_from_sync = true;
     data.tags.insert("nosync".into(), true.into());
     data.tags.insert("sync_priority".into(), 0.into());
     data
@@ -89,6 +93,23 @@ mod tests {
             view.members.retain(|member| member.name.as_str() != "c");
             view.members.push(member("c", other));
             assert_eq!(is_last_standby(&settings, &view), expected, "{strict} {other}");
+        }
+    }
+
+    /// Proves HA-197: Patroni's leaders see the tag, and it is not taken for the operator's.
+    #[test]
+    fn a_withdrawal_is_no_tag_of_the_operator() {
+        let agent = r#""agent":{"volume":"v","mount":"m"}"#;
+        for (tags, is_tagged) in [
+            ("{}", false),
+            (r#"{"nosync":false,"sync_priority":3}"#, false),
+            (r#"{"nosync":true}"#, true),
+            (r#"{"sync_priority":0}"#, true),
+            (r#"{"nosync":true,"sync_priority":0}"#, true),
+        ] {
+            let data = MemberData::parse(&format!(r#"{{"tags":{tags},{agent}}}"#));
+            let data = MemberData::parse(&exclude_from_sync(data).to_wire());
+            assert_eq!((data.nosync(), data.is_tagged_nosync()), (true, is_tagged), "{tags}");
         }
     }
 }

@@ -70,10 +70,13 @@ fn successor_in_sync<'a>(settings: &HaSettings, view: &'a ClusterView) -> Option
     }
     let leader = view.leader_name();
     let can_replace = |member: &&Member| {
-        member.name != settings.me && Some(&member.name) != leader && !member.data.nosync()
+        member.name != settings.me
+            && Some(&member.name) != leader
+            && !member.data.is_tagged_nosync()
     };
     let streams = |member: &Member| {
         member.data.state == Some(State::Running)
+            && !member.data.nosync()
             && member.data.replication_state.as_deref() == Some("streaming")
     };
     let mut others = view.members.iter().filter(can_replace);

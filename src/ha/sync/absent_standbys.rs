@@ -58,7 +58,7 @@ pub fn report_backlogs(cycle: &mut Cycle<'_>) {
         let (name, data) = (&member.name, &member.data);
         let Some(bytes) = recorded_backlog(data) else { continue };
         let streams = data.replication_state.as_deref() == Some("streaming");
-        if name != cycle.my_name() && !streams && !data.nosync() {
+        if name != cycle.my_name() && !streams && !data.is_tagged_nosync() {
             let size = size_text(bytes);
             let why = format!("{name} has {size} of WAL to replay before it can confirm commits");
             cycle.add_warning("HA-847", why);

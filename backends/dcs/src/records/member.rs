@@ -189,6 +189,14 @@ pub struct MemberData {
     /// Only hathi writes this: the replay of this standby is paused, so it connects to no other primary. (HA-849)
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replay_paused: bool,
+    /// Only hathi writes this: the `recovery_min_apply_delay` of a standby that does not stream, because it has yet to
+    /// replay the WAL that it has. (HA-612)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub awaited_delay: Option<String>,
+    /// Only hathi writes this: the tag `nosync` is the agent's, which is about to stop this standby, and not the
+    /// operator's. (HA-197)
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub withdraws_from_sync: bool,
     /// Only hathi writes this: the kind of the problem because of which no client can commit here. (HA-904)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refuses_writes: Option<String>,
@@ -289,6 +297,8 @@ impl MemberData {
             short_ttl: field(&map, "short_ttl").unwrap_or(false),
             refuses_sessions: field(&map, "refuses_sessions").unwrap_or(false),
             replay_paused: field(&map, "replay_paused").unwrap_or(false),
+            awaited_delay: field(&map, "awaited_delay"),
+            withdraws_from_sync: field(&map, "withdraws_from_sync").unwrap_or(false),
             refuses_writes: field(&map, "refuses_writes"),
             silent_members: field(&map, "silent_members").unwrap_or_default(),
             store_voters: field(&map, "store_voters").unwrap_or_default(),
@@ -347,10 +357,18 @@ impl MemberData {
         self.priority("failover_priority")
     }
 
-    /// True if this member must never be a synchronous standby. The boolean tag takes precedence
-    /// over the priority. (HA-097, CFG-152)
+    /// True if this member must not be a synchronous standby now, by the operator's tags or because it is about to stop.
+    /// The boolean tag takes precedence over the priority. (HA-097, HA-197, CFG-152)
     pub fn nosync(&self) -> bool {
         self.is_excluded("nosync", self.sync_priority())
+    }
+
+    /// True if the operator's tags keep this member from ever being a synchronous standby. Patroni does not mark its
+    /// withdrawal, so the two tags that it writes for one are taken for one. (HA-197)
+    pub fn is_tagged_nosync(&self) -> bool {
+        let is_patronis_withdrawal =
+            self.agent.is_none() && self.tag_is_truthy("nosync") && self.sync_priority() == 0;
+        self.nosync() && !self.withdraws_from_sync && !is_patronis_withdrawal
     }
 
     /// The `sync_priority` tag; 1 when unset or unreadable. It orders the members that may be
