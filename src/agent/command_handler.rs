@@ -8,6 +8,7 @@ use crate::secret_service::SecretService;
 use hathi_api::{AgentCommand, ConfigOutcome};
 use hathi_dcs::{ClusterView, DcsError, Deadline, Expect, Failover, Freshness, boottime};
 use hathi_ha::Events;
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::command::OperatorReply;
 use hathi_model::event::Event;
 use hathi_model::operation::legacy;
@@ -27,6 +28,8 @@ const OBSERVATION_LIMIT_MS: u64 = 500;
 const PARAMETER_CHECK_LIMIT_MS: u64 = 6_000;
 /// Time limit in milliseconds for the other members to check them.
 const MEMBERS_CHECK_LIMIT_MS: u64 = 7_000;
+/// Time limit in milliseconds for the source of a demotion to answer.
+const SOURCE_CHECK_LIMIT_MS: u64 = 4_000;
 /// Commands in progress at the same time; further ones wait in the API's own bounded queue.
 const MAX_CONCURRENT_COMMANDS: usize = 32;
 
@@ -84,10 +87,15 @@ impl CommandHandler {
             }
             AgentCommand::CheckConfig { document, reply } => {
                 let by = Deadline::in_ms(PARAMETER_CHECK_LIMIT_MS);
-                let issues = self.configuration.check_document(&document, by).await;
+                let danger = async {
+                    let view = self.ports.dcs.load(Freshness::Watched, Deadline::in_ms(1_000));
+                    self.find_danger(&view.await.ok()?, &document).await
+                };
+                let (issues, danger) =
+                    tokio::join!(self.configuration.check_document(&document, by), danger);
                 let refused = issues.by_postgres.iter().map(ToString::to_string).collect();
                 let paths = refused_paths(&issues.by_postgres).into_iter().collect();
-                let _ = reply.send(RefusedSettings { refused, paths });
+                let _ = reply.send(RefusedSettings { refused, paths, danger });
             }
             AgentCommand::ReadPageLsns { request, reply } => {
                 let _ = reply.send(self.postgres.page_lsns.serve_page_lsns(request.into()).await);
@@ -156,18 +164,53 @@ impl CommandHandler {
         Deadline(boottime().plus(timing.retry_timeout_ms()))
     }
 
+    /// Returns why it is dangerous to store this document: the end of the pause would make a second primary, or the
+    /// cluster would stop its writes to follow a source from which no WAL can come. (HA-610, REST-641)
+    async fn find_danger(&self, view: &ClusterView, after: &Map<String, Value>) -> Option<String> {
+        let settings = ClusterSettings::of(after);
+        if !settings.pause
+            && let Some(primary) = hathi_ha::probe_unmanaged_primary(&self.ports, view).await
+        {
+            return Some(primary.refusal());
+        }
+        let is_primary_cluster = ClusterSettings::stored(view).standby_cluster.is_none()
+            && self.configuration.settings().standby_cluster.is_none();
+        if !is_primary_cluster || self.configuration.is_forced() {
+            return None;
+        }
+        let (section, remote) =
+            (settings.standby_cluster.as_ref()?, self.configuration.remote_primary_of(after)?);
+        let why = if remote.conn_url.is_some() {
+            let by = Deadline::in_ms(SOURCE_CHECK_LIMIT_MS);
+            self.postgres.check_remote_source(&remote.remote(), &view.members, by).await.err()?
+        } else if section.restore_command.is_none() {
+            "it has neither a host nor a restore_command".to_owned()
+        } else {
+            return None;
+        };
+        Some(format!(
+            "writes would stop, and the source in standby_cluster cannot be followed: {why}"
+        ))
+    }
+
     /// Returns the objections to the new document that the old one did not cause. `view`: the cluster, whose
     /// members are asked if this one refuses the whole change; `None`: the change is stored in any case.
     /// (REST-465, REST-477)
     ///
     /// # Errors
-    /// The refusal: `restapi.strict_config` is on for this node, or no member can use any of the change.
+    /// The refusal: `restapi.strict_config` is on for this node, the change is dangerous, or no member can use any of it.
     async fn check_change(
         &self,
         how: &str,
         (before, after): (&Map<String, Value>, &Map<String, Value>),
         view: Option<&ClusterView>,
     ) -> Result<Vec<String>, ConfigOutcome> {
+        if let Some(view) = view
+            && let Some(why) = self.find_danger(view, after).await
+        {
+            tracing::warn!("{how} /config is refused: {why}");
+            return Err(ConfigOutcome::Dangerous(why));
+        }
         let by = Deadline::in_ms(PARAMETER_CHECK_LIMIT_MS);
         let known = self.configuration.check_document(before, by).await;
         let new = self.configuration.check_document(after, by).await.without(&known);

@@ -527,6 +527,7 @@ fn publish_status(
         .and_then(|view| timeline_origin::abandoned_timeline(&loop_state.origin, view, &postgres));
     ports.publish.publish(LoopStatus {
         view: loop_state.view.clone(),
+        hides_stream: loop_state.hides_stream(&postgres),
         postgres,
         observed_at,
         leader_until: lease.until(ports.clock.now()),

@@ -98,7 +98,7 @@ pub use events::Events;
 pub use ha_loop::run_loop;
 pub use heartbeat::{Heartbeats, run as run_heartbeats};
 pub use lease::{Lease, lease_duration_ms, run_keeper};
-pub use peers::PROBE_LIMIT_MS;
+pub use peers::{PROBE_LIMIT_MS, probe_unmanaged_primary};
 pub use promise::PromiseGuard;
 pub use switchover::request::{await_outcome as await_switchover, submit as submit_switchover};
 
@@ -115,6 +115,10 @@ pub use rules::sites::{SitePreference, StandbyPlace, place_standby};
 pub use rules::sync::is_lag_harmless;
 pub use rules::timeline_history::NO_TARGET;
 pub use rules::timeline_origin::shared_timeline;
+pub use rules::unmanaged_primary::{
+    UnmanagedPrimary, find as find_unmanaged_primary, recorded_primaries,
+};
+pub use switchover::completed::judge_change;
 pub use switchover::preparation::of_leader as preparation_of_leader;
 pub use switchover::request::{OTHER_SITE, is_in_site, longest_preparation_ms, overrule_gate};
 

@@ -6,6 +6,7 @@
 use crate::context::Cycle;
 use crate::failsafe;
 use crate::rules::sync;
+use crate::rules::unmanaged_primary::{self, UnmanagedPrimary};
 use futures::stream::{BoxStream, StreamExt};
 use hathi_dcs::{ClusterView, Deadline, MemberName};
 use hathi_model::peers::{PeerIdentity, Probe};
@@ -55,6 +56,31 @@ pub fn probe_members(
         }
     };
     ports.peers.probe(members.into_iter().collect(), by).map(check).boxed()
+}
+
+/// Returns a primary of a paused cluster that runs without its agent, by the records or by the answers of the members
+/// that these show as the primary. It takes up to two seconds. (HA-610)
+pub async fn probe_unmanaged_primary(
+    ports: &Ports,
+    view: &ClusterView,
+) -> Option<UnmanagedPrimary> {
+    let settings = ports.configuration.settings();
+    let by = Deadline(ports.clock.now().plus(PROBE_LIMIT_MS));
+    let others: Vec<_> =
+        unmanaged_primary::recorded_primaries(view).filter(|it| it.name != settings.me).collect();
+    for member in others {
+        let (Some(api), Some(server)) = (&member.data.api_url, &member.data.conn_url) else {
+            continue;
+        };
+        let mut answers = probe_members(ports, view, [(member.name.clone(), api.clone())], by);
+        let (answer, is_open) =
+            futures::future::join(answers.next(), ports.peers.accepts_connections(server, by))
+                .await;
+        if is_open && answer.is_none_or(|(_, probe)| probe.status().is_none()) {
+            return Some(UnmanagedPrimary { name: Some(member.name.clone()) });
+        }
+    }
+    unmanaged_primary::find(view)
 }
 
 /// Returns what shows that another server has answered than this member of this cluster.

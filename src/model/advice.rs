@@ -12,6 +12,13 @@ pub fn reword(text: &str) -> String {
     text.replace(RACE_REFUSED, "not running for leader because")
 }
 
+/// Returns what a standby does that waits for this `recovery_min_apply_delay`, as a predicate. (HA-612)
+pub fn describe_delay(setting: &str) -> String {
+    format!(
+        "waits for its recovery_min_apply_delay, and streams again at most {setting} after its last stream has ended"
+    )
+}
+
 /// Puts the real names into the commands in a problem of the member `me` of the cluster `scope`. `NAME` stays only if
 /// there is no view, or no member that could be promoted. (HA-801)
 pub fn complete(problem: &mut Problem, scope: &str, me: &MemberName, view: Option<&ClusterView>) {

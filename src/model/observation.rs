@@ -77,6 +77,18 @@ pub struct StandbyStatus {
     /// It does not stream, but has a restore command. (PG-310)
     pub from_archive: bool,
     pub replay_paused: bool,
+    /// `None`: `recovery_min_apply_delay` is 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub apply_delay: Option<ApplyDelay>,
+}
+
+/// The delay of a standby's replay. (HA-612)
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ApplyDelay {
+    /// `recovery_min_apply_delay`, as PostgreSQL shows it: `1h`.
+    pub setting: String,
+    /// The replay waits for the delay, or has done so a moment ago.
+    pub holds_replay: bool,
 }
 
 impl Default for StandbyStatus {
@@ -89,6 +101,7 @@ impl Default for StandbyStatus {
             streaming: false,
             from_archive: false,
             replay_paused: false,
+            apply_delay: None,
         }
     }
 }
@@ -275,6 +288,14 @@ impl Observation {
                 self.storage.wal_end
             }
         }
+    }
+
+    /// Returns the `recovery_min_apply_delay` that explains why this standby does not stream. After a start or a change
+    /// of the upstream, PostgreSQL asks for a stream only when it has replayed all of its WAL. (HA-612)
+    pub fn awaited_delay(&self) -> Option<&str> {
+        let ServerStatus::Standby(standby) = &self.server else { return None };
+        let delay = standby.apply_delay.as_ref().filter(|delay| delay.holds_replay)?;
+        (!standby.streaming).then_some(&delay.setting)
     }
 
     /// True if the server runs and lets no client in. One that is only full or busy does not count. (PG-875, PG-961)

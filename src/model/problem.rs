@@ -214,8 +214,8 @@ impl ProblemKind {
                  --candidate MEMBER` accepts the loss"
             }
             Self::Election => {
-                "start the member that has the newest data; `hathi ctl failover --candidate NAME` overrules the \
-                 election, and whether that loses commits cannot be known"
+                "start the member that has the newest data; if no PostgreSQL runs as a primary, `hathi ctl failover \
+                 --candidate NAME` overrules the election, and whether that loses commits cannot be known"
             }
             Self::Promotion => {
                 "remove the cause; after primary_start_timeout another member takes over, if one can"

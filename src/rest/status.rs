@@ -26,6 +26,8 @@ document! {
         timeline?: Option<Option<u32>>,
         #[cfg_attr(test, schemars(extend("enum" = ["streaming", "in archive recovery"])))]
         replication_state?: Option<String>,
+        /// The `recovery_min_apply_delay` of a standby that does not stream, because it has yet to replay its WAL.
+        awaited_delay?: Option<String>,
         /// The rows of `pg_stat_replication`.
         #[cfg_attr(test, schemars(extend("items" = {"type": "object"})))]
         replication?: Vec<Value>,

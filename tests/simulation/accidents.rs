@@ -198,6 +198,7 @@ impl World {
             }),
             streaming: server.streaming,
             from_archive: false,
+            apply_delay: None,
             replay_paused: false,
         }
     }

@@ -85,7 +85,7 @@ pub(super) fn url_in_force(local: &Local, database: &str, port: Option<u16>) -> 
     postgres_url(&config::Address { port, ..connect.clone() }, database)
 }
 
-fn remote_primary(remote: &config::StandbyCluster, database: &str) -> RemotePrimary {
+pub(super) fn remote_primary(remote: &config::StandbyCluster, database: &str) -> RemotePrimary {
     let port = remote.port.unwrap_or(5432);
     let conn_url = remote.host.as_ref().map(|hosts| {
         let each = hosts.split(',').map(str::trim).filter(|host| !host.is_empty());

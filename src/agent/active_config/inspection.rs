@@ -3,7 +3,7 @@
 use super::ActiveConfig;
 use hathi_config::{self as config, ConfigIssue};
 use hathi_dcs::Deadline;
-use hathi_model::settings::ConfigSource;
+use hathi_model::settings::{ConfigSource, RemotePrimary};
 use hathi_postgres::PostgresSettings;
 use serde_json::{Map, Value};
 
@@ -67,6 +67,14 @@ impl ActiveConfig {
         let values: Map<String, Value> =
             values.iter().map(|value| (value.path.clone(), value.to_json())).collect();
         serde_json::json!({ "values": values, "refused": self.consumers.postgres.parameter_checker.refused_settings() })
+    }
+
+    /// Returns the source that this member would follow under a dynamic document; `None`: it is that of a primary cluster.
+    pub fn remote_primary_of(&self, dynamic: &Map<String, Value>) -> Option<RemotePrimary> {
+        let local = self.state.lock().local.clone();
+        let (settings, _) = config::effective(&local, dynamic);
+        let section = settings.standby_cluster.as_ref()?;
+        Some(super::conversions::remote_primary(section, &settings.postgresql.database))
     }
 
     /// True if documents with objections are refused. (REST-465)

@@ -66,7 +66,8 @@ impl PostgresStatus {
                 }
                 pg_status.timeline = Some(standby.timeline);
                 pg_status.positions = positions_of(standby);
-                pg_status.replication_state = replication_state_of(standby);
+                pg_status.replication_state = replication_state_of(standby)
+                    .filter(|_| !(standby.streaming && snapshot.status.hides_stream));
             }
             ServerStatus::Primary { .. }
             | ServerStatus::Standby(_)
@@ -177,6 +178,7 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
         quorum_standby: pg_status.quorum_standby,
         timeline: has_positions.then_some(timeline.map(|timeline| timeline.0)),
         replication_state: pg_status.replication_state.map(str::to_owned),
+        awaited_delay: observation.awaited_delay().filter(|_| has_positions).map(str::to_owned),
         replication: details.map(|details| details.replication.clone()).unwrap_or_default(),
         pause: snapshot.shows_pause(now),
         cluster_unlocked: is_unlocked(snapshot, now),

@@ -98,6 +98,10 @@ async fn change_config(
                 reasons.join("; ")
             ),
         ),
+        Ok(ConfigOutcome::Dangerous(why)) => response::text(
+            StatusCode::UNPROCESSABLE_ENTITY,
+            format!("not stored (?force=true stores it): {why}"),
+        ),
         Ok(ConfigOutcome::Missing) => response::error_page(StatusCode::SERVICE_UNAVAILABLE),
         Ok(ConfigOutcome::Conflict) => response::error_page(StatusCode::CONFLICT),
         Ok(ConfigOutcome::Failed(why)) if merge => response::text(

@@ -138,6 +138,7 @@ fn observed(document: &Map<String, Value>) -> hathi_model::observation::Observat
             streaming: text("replication_state") == Some("streaming"),
             from_archive: text("replication_state") == Some("in archive recovery"),
             on_disk: None,
+            apply_delay: None,
             replay_paused: xlog.and_then(|xlog| xlog.get("paused")) == Some(&Value::Bool(true)),
         }),
         (None, None) => ServerStatus::Down,

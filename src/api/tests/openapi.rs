@@ -49,7 +49,11 @@ pub async fn obedient(config: RestConfig, snapshot: Snapshot) -> Served {
                     let _ = reply.send(());
                 }
                 AgentCommand::CheckConfig { reply, .. } => {
-                    let _ = reply.send(RefusedSettings { refused: Vec::new(), paths: Vec::new() });
+                    let _ = reply.send(RefusedSettings {
+                        refused: Vec::new(),
+                        paths: Vec::new(),
+                        danger: None,
+                    });
                 }
                 AgentCommand::ReadPageLsns { reply, .. } => {
                     let _ = reply.send(Ok(json!({"lsns": []})));

@@ -13,6 +13,7 @@ mod editor;
 mod programs;
 
 use crate::connection::{Cluster, Context};
+use crate::operations::dangers;
 use crate::outcome::{CtlError, Outcome};
 use check::ConfigCheck;
 use hathi_dcs::{ClusterView, DcsError, Expect, Stored};
@@ -52,8 +53,8 @@ pub async fn run(
 ) -> Result<Outcome, CtlError> {
     let cluster =
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
-    let mut stored =
-        stored_config(&cluster, cluster.load_view().await?, arguments.replace.is_some())?;
+    let view = cluster.load_view().await?;
+    let mut stored = stored_config(&cluster, view.clone(), arguments.replace.is_some())?;
     let mut before = legacy::settings(stored.value.clone());
     let check = ConfigCheck::new(context, &cluster);
     let edited = match changes::apply_arguments(arguments, &before).await? {
@@ -78,6 +79,8 @@ pub async fn run(
             }
             Err(error) => return Err(error),
         }
+        // Scripts need `--force` to avoid the question, so it does not overrule this.
+        dangers::check_config(context, &view, &after).await?;
         let mut outcome = write_config(&cluster, &stored, &after).await?;
         // On Kubernetes the version also changes with `/operation`, which a running backup writes every few seconds.
         if let WriteOutcome::Conflict(now) = &outcome

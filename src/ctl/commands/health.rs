@@ -2,7 +2,7 @@
 
 use crate::connection::Context;
 use crate::model::cluster_health::{
-    streaming_problems, synchronous_standbys, vanished_members, working_leader,
+    delayed_replicas, streaming_problems, synchronous_standbys, vanished_members, working_leader,
 };
 use crate::model::dynamic_settings::{is_paused, is_synchronous};
 use crate::model::groups::{Groups, label, line_about};
@@ -10,6 +10,7 @@ use crate::outcome::{CtlError, Outcome};
 use crate::reports::reported_problem;
 use futures::future::join_all;
 use hathi_dcs::ClusterView;
+use hathi_ha::find_unmanaged_primary;
 use hathi_rest::survival::SurvivalDocument;
 use serde_json::json;
 
@@ -27,7 +28,7 @@ pub(super) enum Health {
     Healthy,
     /// It accepts writes, but something that protects it is missing.
     Degraded,
-    /// No member has the leader lock.
+    /// No member has the leader lock, or the primary of a paused cluster runs without its agent.
     NoLeader,
     /// A member has the leader lock, and no write is possible. (CTL-788)
     NoWrites,
@@ -133,6 +134,9 @@ pub(super) fn assess_health(
 ) -> (Health, Vec<String>) {
     let risk = (survival.is_at_risk && !view.members.is_empty())
         .then(|| format!("{}; {}", survival.summary, survival.advice));
+    if find_unmanaged_primary(view).is_some() {
+        return (Health::NoLeader, vanished_members(view).into_iter().chain(risk).collect());
+    }
     if let Err(why) = working_leader(view) {
         let findings = std::iter::once(why).chain(vanished_members(view)).chain(risk).collect();
         let health = if view.is_unlocked() { Health::NoLeader } else { Health::NoWrites };
@@ -168,11 +172,13 @@ pub(super) fn survival_note(health: Health, survival: &SurvivalDocument) -> Opti
 /// Returns a sentence about a healthy cluster.
 pub(super) fn summary(view: &ClusterView) -> String {
     let leader = view.leader_name().map_or("", |name| name.as_str());
-    match view.members.len().saturating_sub(1) {
-        0 => format!("{leader} leads, without replicas"),
+    let delayed = delayed_replicas(view);
+    let first = match view.members.len().saturating_sub(1 + delayed.len()) {
+        0 if delayed.is_empty() => format!("{leader} leads, without replicas"),
         1 => format!("{leader} leads, 1 replica streams"),
         replicas => format!("{leader} leads, {replicas} replicas stream"),
-    }
+    };
+    [vec![first], delayed].concat().join("; ")
 }
 
 #[cfg(test)]
@@ -256,5 +262,17 @@ mod tests {
             assert_eq!((health, lines.len()), (expected, 1), "{lines:?}");
             assert!(lines[0].starts_with(start) && lines[0].contains(&survival.cause), "{lines:?}");
         }
+    }
+
+    /// Proves HA-610 (`health`).
+    #[test]
+    fn a_primary_without_its_agent_is_no_reason_to_resume() {
+        let paused = ("config", Some(json!({"pause": true})));
+        let view = complete_cluster(&[paused, ("leader", None), ("members/p1", None)]);
+        let (health, findings) = assess_health(&view, &SurvivalDocument::of(&view));
+        let text = findings.join("\n");
+        assert_eq!(health, Health::NoLeader);
+        assert!(text.contains("start the agent of p1"), "{text}");
+        assert!(!text.contains("accepts no writes") && !text.contains("ctl resume"), "{text}");
     }
 }

@@ -71,7 +71,7 @@ pub enum CtlCommand {
     /// Switch automatic failover off
     Pause(pause::PauseArguments),
     /// Switch automatic failover on again
-    Resume(pause::PauseArguments),
+    Resume(pause::ResumeArguments),
     /// Remove a cluster from the DCS
     Remove(remove::RemoveArguments),
     /// Take a backup now, or list the last ones
@@ -174,8 +174,10 @@ impl CtlCommand {
             Self::Reinit(arguments) => reinit::run(context, arguments).await,
             Self::Flush(arguments) => flush::run(context, arguments).await,
             Self::AcceptLoss(arguments) => accept_loss::run(context, arguments).await,
-            Self::Pause(arguments) => pause::run(context, arguments, true).await,
-            Self::Resume(arguments) => pause::run(context, arguments, false).await,
+            Self::Pause(arguments) => pause::run(context, arguments, true, false).await,
+            Self::Resume(arguments) => {
+                pause::run(context, &arguments.common, false, arguments.force).await
+            }
             Self::Remove(arguments) => remove::run(context, arguments).await,
             Self::Backup(arguments) => backup::run(context, arguments).await,
             Self::Restore(arguments) => restore::run(context, arguments).await,

@@ -1,18 +1,20 @@
 //! Pauses and resumes the management of a cluster. (CTL-200 … CTL-203, CTL-358)
 
-use crate::connection::{Cluster, Context, MemberError};
+use crate::connection::{Cluster, Context, FORCED_CONFIG, MemberError};
+use crate::model::cluster_health::vanished_names;
 use crate::model::dynamic_settings;
-use crate::operations::{replies, selection};
+use crate::operations::{dangers, replies, selection};
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::member_status::fetch_status;
 use futures::StreamExt;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Member, MemberName};
+use hathi_ha::recorded_primaries;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// `pause`, `resume`
+/// `pause`, and what `resume` shares with it
 #[derive(Clone, Debug, clap::Args)]
 pub struct PauseArguments {
     /// Name of the cluster [default: scope of the configuration]
@@ -22,11 +24,22 @@ pub struct PauseArguments {
     pub wait: bool,
 }
 
-/// Pauses the cluster, or resumes it. (CTL-200)
+/// `resume`
+#[derive(Clone, Debug, clap::Args)]
+pub struct ResumeArguments {
+    #[command(flatten)]
+    pub common: PauseArguments,
+    /// Resume also if a primary seems to run without its agent, or beside the leader
+    #[arg(long)]
+    pub force: bool,
+}
+
+/// Pauses the cluster, or resumes it. `force`: without the checks before the end of a pause. (CTL-200)
 pub async fn run(
     context: &Context<'_>,
     arguments: &PauseArguments,
     pause: bool,
+    force: bool,
 ) -> Result<Outcome, CtlError> {
     let cluster =
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
@@ -35,12 +48,16 @@ pub async fn run(
         let text = if pause { "Cluster is already paused" } else { "Cluster is not paused" };
         return Err(CtlError::refused(text));
     }
+    if !pause && !force {
+        check_resume(context, &view).await?;
+    }
+    let path = if force { FORCED_CONFIG } else { "config" };
     let document = json!({ "pause": if pause { Value::Bool(true) } else { Value::Null } });
     let mut may_have_acted = false;
     for member in selection::leader_first(&view) {
         // A frozen member would carry the change out when it wakes, perhaps after the opposite one. (CTL-407)
         let answer = match context.members.send(member, Method::GET, "config", None).await {
-            Ok(_) => context.members.send(member, Method::PATCH, "config", Some(&document)).await,
+            Ok(_) => context.members.send(member, Method::PATCH, path, Some(&document)).await,
             Err(error) => Err(MemberError { may_have_acted: false, ..error }),
         };
         match answer {
@@ -70,6 +87,27 @@ pub async fn run(
         return Ok(Outcome::Unknown);
     }
     Err(CtlError::refused("Can not find accessible cluster member"))
+}
+
+/// Checks that the end of the pause neither makes a second primary nor discards the commits of one. (HA-610)
+async fn check_resume(context: &Context<'_>, view: &ClusterView) -> Result<(), CtlError> {
+    dangers::check_no_unmanaged_primary(context, view, "; --force ends it all the same").await?;
+    let Some(leader) = view.leader_name() else {
+        let absent = vanished_names(view).join(", ");
+        if !absent.is_empty() {
+            context.console.print_notice(format!(
+                "Warning: a standby may be promoted now, and no agent stops a primary on {absent}; make sure that none runs there"
+            ));
+        }
+        return Ok(());
+    };
+    match recorded_primaries(view).find(|it| it.name != *leader && !view.is_gone(&it.name)) {
+        None => Ok(()),
+        Some(Member { name, .. }) => Err(CtlError::refused(format!(
+            "{name} runs as a primary beside the leader {leader}, and its commits may be removed when the pause ends; stop \
+             it and save its data first (runbook: docs/runbooks/two-timelines.md), or give --force"
+        ))),
+    }
 }
 
 fn action_name(pause: bool) -> &'static str {

@@ -6,6 +6,7 @@ use crate::operations::replies::{self, Replies};
 use crate::operations::selection;
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::Member;
+use http::StatusCode;
 use serde_json::json;
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ pub struct ReinitArguments {
     /// Give up waiting after so many seconds; the members go on
     #[arg(long, value_name = "SECONDS", requires = "wait")]
     timeout: Option<f64>,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation, not even if the member has data that the leader lacks
     #[arg(long)]
     force: bool,
 }
@@ -84,8 +85,8 @@ pub async fn run(context: &Context<'_>, arguments: &ReinitArguments) -> Result<O
     Ok(outcome.worst(new_copy::wait_for_copies(context, copies, limit).await))
 }
 
-/// Sends the request, and again with `force` if the operator wants to cancel what is in its way. Returns whether the
-/// member took it. (CTL-161)
+/// Sends the request, and again with `force` if the operator wants to cancel what is in its way, or accepts the loss
+/// that the member has named. Returns whether the member took it. (CTL-161, HA-611)
 async fn reinitialize(
     context: &Context<'_>,
     member: &Member,
@@ -110,12 +111,20 @@ async fn reinitialize(
         };
         if answer.status.as_u16() < 400 {
             replies.report_success(name, &format!("Success: reinitialize for member {name}"));
+            for loss in replies::reasons(&answer) {
+                context.console.print_notice(format!("Warning: {loss}"));
+            }
             return Ok(true);
         }
         replies.report_refusal("reinitialize", member, &answer);
-        let is_busy = replies::body(&answer).ends_with(" already in progress");
-        let question = "Do you want to cancel it and reinitialize anyway?";
-        if !is_busy || arguments.force || !context.console.confirm(question).await? {
+        let question = if answer.status == StatusCode::CONFLICT {
+            "Do you want to discard that and reinitialize anyway?"
+        } else if replies::body(&answer).ends_with(" already in progress") {
+            "Do you want to cancel it and reinitialize anyway?"
+        } else {
+            return Ok(false);
+        };
+        if force || !context.console.confirm(question).await? {
             return Ok(false);
         }
         replies.retract_last();

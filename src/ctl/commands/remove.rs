@@ -2,6 +2,7 @@
 
 use crate::connection::Context;
 use crate::console::Console;
+use crate::operations::dangers;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::Format;
 use crate::output::cluster_table;
@@ -39,6 +40,8 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
     let cluster = context.connect(name).await?;
     let view = cluster.load_view().await?;
     cluster_table::print(console, &cluster.with_view(&view), arguments.format);
+    // The pause is among the records.
+    dangers::check_no_unmanaged_primary(context, &view, "").await?;
     if arguments.force {
         if let Some(leader) = view.leader_name() {
             return Err(CtlError::refused(format!(

@@ -1,18 +1,23 @@
 //! Makes a cluster follow another one, and ends that. (CTL-230 … CTL-233, CTL-361)
 
-use crate::connection::{Cluster, Context};
+use crate::connection::{Cluster, Context, FORCED_CONFIG};
 use crate::console::Console;
+use crate::model::cluster_health::missing_source;
 use crate::operations::ongoing_operation::OngoingOperation;
-use crate::operations::replies;
+use crate::operations::{dangers, replies};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::cluster_table;
 use crate::plan::{self, PlannedOperation};
 use chrono::Local;
 use futures::StreamExt;
 use hathi_dcs::{ClusterView, Member, MemberName, Role, State};
+use hathi_rest::config_patch::apply_patch;
 use http::{Method, StatusCode};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use std::time::{Duration, Instant};
+
+/// Time that a new standby leader has to stream from its source. (HA-614)
+const STREAM_LIMIT: Duration = Duration::from_secs(30);
 
 /// `demote-cluster`
 #[derive(Clone, Debug, clap::Args)]
@@ -31,6 +36,9 @@ pub struct DemoteClusterArguments {
     /// Replication slot on the remote node
     #[arg(long, value_name = "SLOT")]
     primary_slot_name: Option<String>,
+    /// Stop writes also if the remote node cannot be followed now
+    #[arg(long)]
+    no_source_check: bool,
     /// Give up waiting after so many seconds; the change is stored and goes on
     #[arg(long, value_name = "SECONDS", default_value_t = 600.0)]
     timeout: f64,
@@ -66,6 +74,7 @@ struct RoleChange<'a> {
     cluster_name: Option<&'a str>,
     timeout: f64,
     force: bool,
+    is_checked: bool,
 }
 
 /// Makes the cluster a standby of another one. (CTL-230)
@@ -94,6 +103,7 @@ pub async fn demote(
         cluster_name: arguments.cluster_name.as_deref(),
         timeout: arguments.timeout,
         force: arguments.force,
+        is_checked: !arguments.no_source_check,
     };
     change_role(context, &change).await
 }
@@ -112,6 +122,7 @@ pub async fn promote(
         cluster_name: arguments.cluster_name.as_deref(),
         timeout: arguments.timeout,
         force: arguments.force,
+        is_checked: true,
     };
     change_role(context, &change).await
 }
@@ -130,13 +141,19 @@ async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<O
     if leader.data.role == Some(change.role) {
         return Err(CtlError::refused("Cluster is already in the required state"));
     }
+    let patch = Map::from_iter([("standby_cluster".to_owned(), change.standby_cluster.clone())]);
+    let after = view.config.as_ref().and_then(|config| apply_patch(&config.value, &patch));
+    if let Some(after) = after.filter(|_| change.is_checked) {
+        dangers::check_config(context, &view, &after).await?;
+    }
     console.print_line("Current cluster topology");
     cluster_table::print_pretty(console, &cluster.with_view(&view));
     plan::print_plan(context, &view, change.operation, change.force).await;
     let question = format!("Are you sure you want to {verb} {name} cluster?");
     console.require_consent(change.force, &question, &format!("Aborted cluster {noun}")).await?;
-    let document = json!({ "standby_cluster": change.standby_cluster });
-    let answer = context.members.send(leader, Method::PATCH, "config", Some(&document)).await;
+    let path = if change.is_checked { "config" } else { FORCED_CONFIG };
+    let answer =
+        context.members.send(leader, Method::PATCH, path, Some(&Value::Object(patch))).await;
     let refused =
         |why: String| CtlError::refused(format!("Failed to {verb} {name} cluster: {why}"));
     let answer = answer.map_err(|error| refused(error.to_string()))?;
@@ -167,14 +184,24 @@ async fn wait_for_role(
     let is_demotion = change.role == Role::StandbyLeader;
     let mut changes = cluster.dcs.watch();
     let mut last_printed_at: Option<Instant> = None;
+    let mut has_role_since: Option<Instant> = None;
     loop {
         let view = cluster.load_view().await?;
         let progress = Progress::of(&view, old_leader, is_demotion);
         let time = Local::now().format("%Y-%m-%d %H:%M:%S");
         if progress.is_done(change.role) {
-            console.print_line(format!("{time} cluster is successfully {}d", change.verb));
-            cluster_table::print_pretty(console, &cluster.with_view(&view));
-            return Ok(Outcome::Done);
+            let Some(why) = missing_source(&view) else {
+                console.print_line(format!("{time} cluster is successfully {}d", change.verb));
+                cluster_table::print_pretty(console, &cluster.with_view(&view));
+                return Ok(Outcome::Done);
+            };
+            // The operator may be waiting to promote the source, which may send WAL only then.
+            if has_role_since.get_or_insert_with(Instant::now).elapsed() >= STREAM_LIMIT {
+                console.print_notice(format!(
+                    "Error: writes have stopped, but {why}; `hathi ctl explain` shows why"
+                ));
+                return Ok(Outcome::Unknown);
+            }
         }
         if last_printed_at
             .is_none_or(|last_printed_at| last_printed_at.elapsed() >= Duration::from_secs(1))
@@ -236,6 +263,7 @@ impl Progress {
 mod tests {
     use super::*;
     use hathi_dcs::{Version, ViewBuilder};
+    use serde_json::json;
 
     /// Proves CTL-233 (the lines, and when it is done), as patronictl 4.1.5 told it of the same records.
     #[test]

@@ -2,7 +2,7 @@
 
 use crate::connection::Context;
 use crate::console::shell_word;
-use crate::model::cluster_health::{streaming_problems, working_leader};
+use crate::model::cluster_health::{delayed_replicas, streaming_problems, working_leader};
 use crate::model::consumers::{self, DataChange};
 use crate::model::dynamic_settings;
 use crate::operations::driver::{Driver, OperationRequest};
@@ -146,7 +146,9 @@ fn check_cluster(view: &ClusterView, held_back: Option<&MemberName>) -> Result<M
         let lag = end.0.saturating_sub(member.data.replay_lsn?.0);
         (lag > MAX_LAG_BYTES).then(|| format!("{} is {} MB behind", member.name, lag >> 20))
     });
-    if let Some(problem) = streaming_problems(view).into_iter().chain(behind).next() {
+    if let Some(problem) =
+        streaming_problems(view).into_iter().chain(delayed_replicas(view)).chain(behind).next()
+    {
         return Err(format!(
             "{problem}: let it catch up, or stop its agent and wait until it has left `hathi ctl list`; it is copied afterwards"
         ));

@@ -117,7 +117,9 @@ impl MemberClient {
     /// addresses may be out of reach. (CTL-406)
     fn url_of(&self, member: &Member, path: &str) -> Result<String, MemberError> {
         match &self.api_url {
-            Some(api_url) if ["config", "switchover", "failover"].contains(&path) => {
+            Some(api_url)
+                if ["config", FORCED_CONFIG, "switchover", "failover"].contains(&path) =>
+            {
                 Ok(format!("{api_url}/{path}"))
             }
             Some(_) | None => published_url(member, path),
@@ -137,6 +139,9 @@ impl MemberClient {
         self.http.send(method, url, body, deadline(self.limit)).await
     }
 }
+
+/// The path of a change of the configuration that the member stores without its checks. (REST-477)
+pub const FORCED_CONFIG: &str = "config?force=true";
 
 /// Returns the text of an answer, as `patronictl` shows it.
 pub fn body_text(answer: &HttpAnswer) -> String {

@@ -8,7 +8,7 @@ mod secret_channel;
 mod server_probe;
 
 pub use changes::ClusterChanges;
-pub use members::{MemberClient, MemberError};
+pub use members::{FORCED_CONFIG, MemberClient, MemberError};
 pub use secret_channel::ask_member;
 
 use crate::console::Console;

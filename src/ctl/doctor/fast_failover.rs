@@ -1,6 +1,7 @@
 //! Whether the cluster is armed for fast failover, as the records in the DCS tell. (CTL-601)
 
 use super::finding::{Check, Finding};
+use super::replication::pause_advice;
 use hathi_dcs::ClusterView;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{FastFailoverMode, Obstacle, check_armed};
@@ -16,17 +17,17 @@ pub fn check_cluster(view: &ClusterView) -> Option<Finding> {
         return Some(Finding::good(Check::Replication, "cluster", format!("{setting}, and armed")));
     };
     let what = format!("{setting}, but not armed now: {why}");
-    Some(match advice(why.obstacle) {
+    Some(match advice(why.obstacle, &pause_advice(view)) {
         Some(advice) => Finding::warning(Check::Replication, "cluster", what, advice),
         None => Finding::good(Check::Replication, "cluster", what),
     })
 }
 
 /// Returns what removes an obstacle. `None`: the obstacle passes by itself.
-fn advice(obstacle: Obstacle) -> Option<&'static str> {
+fn advice(obstacle: Obstacle, on_pause: &str) -> Option<&str> {
     match obstacle {
         Obstacle::RecentFailover | Obstacle::Switchover => None,
-        Obstacle::Pause => Some("hathi ctl resume"),
+        Obstacle::Pause => Some(on_pause),
         Obstacle::StandbyCluster => Some("set fast_failover to off until the cluster is promoted"),
         Obstacle::Asynchronous => {
             Some("set synchronous_mode to quorum, which makes each commit wait for a standby")

@@ -26,7 +26,7 @@ pub fn check_servers(cluster: &str, view: &ClusterView, members: &[MemberFacts])
         }
         let what = format!("its data belong to another cluster (system identifier {id})");
         let advice = format!(
-            "copy the data again: hathi ctl reinit {} {}",
+            "check postgresql.data_dir and its mount; only if those data are not needed: hathi ctl reinit {} {}",
             shell_word(cluster),
             shell_word(name)
         );

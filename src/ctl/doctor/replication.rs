@@ -3,14 +3,14 @@
 use super::finding::{Check, Finding};
 use crate::console::shell_word;
 use crate::model::cluster_health::{
-    streaming_problems_by_name, synchronous_standbys, vanished_members, vanished_names,
-    working_leader,
+    delayed_replicas, streaming_problems_by_name, synchronous_standbys, vanished_members,
+    vanished_names, working_leader,
 };
 use crate::model::dynamic_settings;
 use crate::plan;
 use hathi_config::size_text;
 use hathi_dcs::{ClusterView, Member};
-use hathi_ha::recorded_backlog;
+use hathi_ha::{find_unmanaged_primary, recorded_backlog};
 use hathi_model::problem::ProblemKind;
 use hathi_rest::survival::SurvivalDocument;
 
@@ -42,6 +42,8 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
                 findings.extend(missing.map(|what| warning(what, advice)));
                 findings.extend(check_node_count(view));
             }
+            let delayed = delayed_replicas(view).into_iter();
+            findings.extend(delayed.map(|it| Finding::good(Check::Replication, "cluster", it)));
             if findings.is_empty() {
                 let what = match view.members.len().saturating_sub(1) {
                     0 => format!("{} leads, without replicas", leader.name),
@@ -55,11 +57,16 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
     findings.extend(vanished_members(view).into_iter().map(|what| warning(what, &advice)));
     if dynamic_settings::is_paused(view) {
         let what = "it is paused: no replica takes over if the leader fails".to_owned();
-        findings.push(warning(what, "hathi ctl resume"));
+        findings.push(warning(what, &pause_advice(view)));
     }
     findings.extend(view.members.iter().filter_map(check_backlog));
     findings.extend(check_slots(view));
     findings
+}
+
+/// Returns what to do about a pause. (HA-610)
+pub(super) fn pause_advice(view: &ClusterView) -> String {
+    find_unmanaged_primary(view).map_or_else(|| "hathi ctl resume".to_owned(), |it| it.advice())
 }
 
 /// Tells the failures that the cluster survives. A cluster without members has its finding already. (CTL-786, CTL-789)
@@ -82,7 +89,7 @@ pub fn check_survival(view: &ClusterView, do_all_answer: bool) -> Option<Finding
 fn check_backlog(member: &Member) -> Option<Finding> {
     let streams = member.data.replication_state.as_deref() == Some("streaming");
     let bytes = recorded_backlog(&member.data)?;
-    if member.data.nosync() || (streams && bytes <= STREAMING_BACKLOG) {
+    if member.data.is_tagged_nosync() || (streams && bytes <= STREAMING_BACKLOG) {
         return None;
     }
     let what = format!(

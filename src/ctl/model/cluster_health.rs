@@ -6,6 +6,7 @@
 use crate::model::copy_progress;
 use crate::model::dynamic_settings::{self, is_standby_cluster, is_synchronous};
 use hathi_dcs::{ClusterView, Member, MemberName, Role, State, StoreRecord};
+use hathi_model::advice::describe_delay;
 use hathi_model::operation::OperationKind;
 use std::collections::BTreeSet;
 
@@ -47,7 +48,8 @@ pub fn working_leader(view: &ClusterView) -> Result<&Member, String> {
     }
 }
 
-/// Returns a sentence for each replica that does not stream on the leader's timeline.
+/// Returns a sentence for each replica that does not stream on the leader's timeline, unless its delay explains that, and
+/// for a standby leader that does not stream from its source. (HA-612, HA-614)
 pub fn streaming_problems(view: &ClusterView) -> Vec<String> {
     streaming_problems_by_name(view).into_iter().map(|(_, sentence)| sentence).collect()
 }
@@ -61,6 +63,9 @@ pub fn streaming_problems_by_name(view: &ClusterView) -> Vec<(&MemberName, Strin
         let data = &member.data;
         let name = &member.name;
         let is_silent = view.is_silent(name); // CTL-830
+        if awaited_delay(view, member).is_some() {
+            return None;
+        }
         if is_silent || data.replication_state.as_deref() != Some("streaming") {
             let state = data.state.map_or("unknown", State::as_str);
             let state = data.replication_state.as_deref().unwrap_or(state);
@@ -79,7 +84,35 @@ pub fn streaming_problems_by_name(view: &ClusterView) -> Vec<(&MemberName, Strin
             _ => None,
         }
     };
-    replicas.filter_map(|member| Some((&member.name, problem(member)?))).collect()
+    let of_source = leader.zip(missing_source(view));
+    let of_source = of_source.map(|(leader, sentence)| (&leader.name, sentence));
+    let of_replicas = replicas.filter_map(|member| Some((&member.name, problem(member)?)));
+    of_source.into_iter().chain(of_replicas).collect()
+}
+
+/// Returns a sentence if the standby leader should stream from a remote server, and does not. (HA-614)
+pub fn missing_source(view: &ClusterView) -> Option<String> {
+    let host = dynamic_settings::read(view).standby_cluster.as_ref()?.host.clone()?;
+    let Member { name, data } = view.leader_member()?;
+    let receives_wal = data.replication_state.as_deref() == Some("streaming")
+        || data.awaited_delay.is_some()
+        || data.tag_is_truthy("nostream");
+    (!receives_wal)
+        .then(|| format!("{name} does not stream from the source of the cluster, {host}"))
+}
+
+fn awaited_delay<'a>(view: &ClusterView, member: &'a Member) -> Option<&'a str> {
+    let is_explained = !view.is_gone(&member.name) && member.data.waits_for.is_none();
+    member.data.awaited_delay.as_deref().filter(|_| is_explained)
+}
+
+/// Returns a sentence for each replica that does not stream because of its delay, which is no fault. (HA-612)
+pub fn delayed_replicas(view: &ClusterView) -> Vec<String> {
+    let replicas = view.members.iter().filter(|member| Some(&member.name) != view.leader_name());
+    let sentence = |member: &Member| {
+        Some(format!("{} {}", member.name, describe_delay(awaited_delay(view, member)?)))
+    };
+    replicas.filter_map(sentence).collect()
 }
 
 /// Returns a sentence for each member with a parameter that waits for a restart.
@@ -347,5 +380,35 @@ pub(crate) mod tests {
         assert!(vanished_members(&cluster(&[])).is_empty());
         let actual = vanished_members(&cluster(&[("members/p3", None)]));
         assert!(actual.len() == 1 && actual[0].contains("slot p3"), "{actual:?}");
+    }
+
+    /// Proves HA-612 (the tools).
+    #[test]
+    fn a_delay_is_named_and_is_no_fault() {
+        let mut record = json!({"state": "running", "timeline": 1, "awaited_delay": "1h"});
+        let view = cluster(&[("members/p3", Some(record.clone()))]);
+        assert!(streaming_problems(&view).is_empty());
+        let lines = delayed_replicas(&view);
+        assert!(matches!(&lines[..], [it] if it.starts_with("p3 waits") && it.contains(" 1h ")));
+        record["waits_for"] = "WAL, which does not arrive".into();
+        let view = cluster(&[("members/p3", Some(record))]);
+        assert_eq!((streaming_problems(&view).len(), delayed_replicas(&view).len()), (1, 0));
+    }
+
+    /// Proves HA-614 (the tools).
+    #[test]
+    fn a_standby_leader_must_stream_from_its_source() {
+        for (section, state, count) in [
+            (json!({"host": "x"}), Some("streaming"), 0),
+            (json!({"host": "x"}), None, 1),
+            (json!({"host": "x", "restore_command": "c"}), Some("in archive recovery"), 1),
+            (json!({"restore_command": "c"}), Some("in archive recovery"), 0),
+        ] {
+            let record =
+                json!({"state": "running", "role": "standby_leader", "replication_state": state});
+            let config = json!({"standby_cluster": section});
+            let view = cluster(&[("members/p1", Some(record)), ("config", Some(config))]);
+            assert_eq!(streaming_problems(&view).len(), count, "{section} {state:?}");
+        }
     }
 }

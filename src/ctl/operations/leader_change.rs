@@ -75,6 +75,11 @@ async fn send_and_wait(
         Some(reply) => reply,
         None => write_to_dcs(context, cluster, request).await?,
     };
+    // Patroni answers with success for any new leader. (REST-640)
+    if reply.status == 200 && reply.times.is_none() && request.is_switchover() {
+        let verdict = judge_new_leader(cluster, view, request).await;
+        return Ok(verdict.filter(|it| it.status != 200).unwrap_or(reply));
+    }
     if !is_unknown(&reply) {
         return Ok(reply);
     }
@@ -83,6 +88,25 @@ async fn send_and_wait(
         request.action()
     ));
     Ok(wait_for_result(context, cluster, view, request).await.unwrap_or(reply))
+}
+
+/// Waits until the records show how the present leader got the lock. `None`: they show no other leader than `before`, or
+/// cannot be read. (REST-640)
+async fn judge_new_leader(
+    cluster: &Cluster,
+    before: &ClusterView,
+    request: &SwitchoverRequest,
+) -> Option<OperatorReply> {
+    let (began, old) = (Instant::now(), before.leader_name());
+    loop {
+        let now = cluster.load_view().await.ok()?;
+        now.leader_name().filter(|leader| Some(*leader) != old)?;
+        let waited_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        if let Some(reply) = hathi_ha::judge_change(&now, request, old, waited_ms) {
+            return Some(reply);
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// True if the end of the request is not known yet. (CTL-190)
@@ -220,7 +244,7 @@ async fn wait_for_result(
             refusal = shown.and_then(|it| it.refusal.clone());
             match now.leader_name() {
                 Some(leader) if Some(leader) != before.leader_name() => {
-                    return Some(OperatorReply::new(200, request.success(leader)));
+                    return judge_new_leader(cluster, before, request).await;
                 }
                 // A REST API shows scheduled requests only.
                 leader

@@ -1,6 +1,7 @@
 //! The steps that several commands share: selecting members, sending a request, and following it to its end.
 
 pub mod applied_config;
+pub mod dangers;
 pub mod driver;
 pub mod leader_change;
 pub mod new_copy;

@@ -34,7 +34,7 @@ pub async fn find(view: &ClusterView) -> Vec<MemberName> {
 }
 
 /// Tries the port of this URL. `None`: it names none.
-async fn is_open(url: Option<&str>) -> Option<bool> {
+pub async fn is_open(url: Option<&str>) -> Option<bool> {
     let (host, port) = url_host_port(url?)?;
     let port: u16 = port?.parse().ok()?;
     Some(

@@ -4,14 +4,52 @@ use crate::context::Cycle;
 use crate::decision::Decision;
 use crate::freshness;
 use crate::upstream::{clone_source, is_promotion_pending};
+use hathi_model::observation::{DataDirContent, ServerStatus, WalEnd};
 use hathi_model::task::{ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// The answer to the command.
 pub enum ReinitDecision {
-    Started(Decision),
+    /// With a sentence on what the copy discards, if the operator has accepted a loss.
+    Started(Decision, Option<String>),
     Refused(String),
+    /// The request lacks `force`, and the text says what the copy would discard. (HA-611)
+    NeedsConsent(String),
     AfterTask,
+}
+
+/// Returns what a new copy would discard that the leader cannot give back, as the object of a sentence. The advice of a
+/// problem and the command both ask here. (HA-611)
+pub fn find_loss(cycle: &Cycle<'_>) -> Option<&'static str> {
+    let (pg, state) = (&cycle.pg, &*cycle.loop_state);
+    if pg.data_dir != DataDirContent::Present || pg.is_unused_copy || pg.unfinished_rewind.is_some()
+    {
+        return None;
+    }
+    if pg.system_id.is_some() && cycle.view.system_id().is_some_and(|id| Some(id) != pg.system_id) {
+        return Some("the data of another cluster");
+    }
+    if state.gate.is_diverged()
+        || state.rewind.is_diverged()
+        || pg.alive && pg.may_become_primary()
+        || pg.wal_end().is_some_and(|end| is_beyond_history(cycle, end))
+    {
+        return Some("what may be the only copy of some commits");
+    }
+    let is_held_back = matches!(&pg.server, ServerStatus::Standby(standby)
+        if standby.apply_delay.is_some() || standby.replay_paused);
+    is_held_back.then_some("the earlier state of the data that a delayed or paused replay keeps")
+}
+
+/// True if the records show that the leader's history does not contain this end of WAL. In a pause the leader is not
+/// asked for a stopped server.
+fn is_beyond_history(cycle: &Cycle<'_>, end: WalEnd) -> bool {
+    let view = &cycle.view;
+    let leaders = view.leader_member().and_then(|leader| leader.data.timeline);
+    let mut rows = view.history.entries.iter();
+    cycle.settings.standby_cluster.is_none()
+        && (leaders.is_some_and(|timeline| end.timeline > timeline)
+            || rows.any(|row| row.timeline == end.timeline && row.switch_lsn < end.lsn))
 }
 
 /// Starts a new copy of the data directory: never on the leader, and only while there is a leader
@@ -31,6 +69,12 @@ pub async fn reinitialize(
     let mine = leader == *cycle.my_name() || cycle.lease.until(cycle.now()).is_some();
     if mine && !is_mutated(Mutation::LeaderReinitializes) {
         return ReinitDecision::Refused("I am the leader, can not reinitialize".into());
+    }
+    let loss = find_loss(cycle);
+    if let Some(loss) = loss.filter(|_| !force) {
+        return ReinitDecision::NeedsConsent(format!(
+            "a new copy would discard {loss}; save the data if you need them, and then reinitialize with force"
+        ));
     }
     if let Some(task) = cycle.loop_state.task {
         if !force {
@@ -62,5 +106,6 @@ pub async fn reinitialize(
         } else {
             Task::Reinitialize { source, follow, why }
         };
-    ReinitDecision::Started(Decision::task("reinitialize in progress", task))
+    let loss = loss.map(|loss| format!("the new copy of {} discards {loss}", cycle.my_name()));
+    ReinitDecision::Started(Decision::task("reinitialize in progress", task), loss)
 }

@@ -36,15 +36,17 @@ pub async fn decide_with_command(
         },
         Some(MemberCommand::Reinitialize { force, from_leader, full }) => {
             match reinitialize(cycle, *force, *from_leader, *full).await {
-                ReinitDecision::Started(decision) => {
+                ReinitDecision::Started(decision, loss) => {
                     let outcome = perform(cycle, decision).await;
                     if outcome.start.is_some() {
-                        let reply = reply_now(200, "reinitialize started");
+                        let reply = OperatorReply::new(200, "reinitialize started");
+                        let reply = Some(CommandReply::Now(reply.with_reasons(loss)));
                         return (first_situation(cycle, findings), outcome, reply);
                     }
                     reply_now(503, outcome.line)
                 }
                 ReinitDecision::Refused(why) => reply_now(503, why),
+                ReinitDecision::NeedsConsent(why) => reply_now(409, why),
                 ReinitDecision::AfterTask => Some(CommandReply::Again),
             }
         }

@@ -10,6 +10,7 @@ use crate::loop_state::rewind::RewindState;
 use crate::rules::target_timeline;
 use crate::upstream::choose_upstream;
 use hathi_dcs::{Deadline, MemberName, Role};
+use hathi_model::advice::describe_delay;
 use hathi_model::observation::ServerStatus;
 use hathi_model::task::{ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -73,6 +74,7 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
         let line = format!("postgres communication error; I am ({})", cycle.my_name());
         return Decision::line(line).again_at(again);
     }
+    cycle.loop_state.follower.has_other_upstream = plan.upstream.is_some();
     let is_other_role = cycle.pg.role != plan.role;
     // Only a new standby leader has something to report although its upstream stays.
     let is_idle = !(is_other_role && plan.role == Role::StandbyLeader);
@@ -110,6 +112,11 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
     let by = Deadline(cycle.now().plus(2_000));
     match cycle.ports.postgres.follow_change(Some(&upstream), by).await {
         FollowChange::Nothing => {
+            cycle.loop_state.follower.has_other_upstream = false;
+            let delay = cycle.pg.awaited_delay().map(describe_delay);
+            if let Some(delay) = &delay {
+                cycle.add_reason("HA-612", format!("{} {delay}", cycle.my_name()));
+            }
             let line = Decision::line(plan.line).idle(is_idle);
             match &cycle.pg.server {
                 ServerStatus::Standby(standby) if !standby.streaming && !standby.from_archive => {
@@ -118,6 +125,9 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
                         handle_missing_wal(cycle, &upstream, plan.leader.as_ref()).await
                     {
                         return decision;
+                    }
+                    if delay.is_some() {
+                        return line;
                     }
                     line.again_at(cycle.now().plus(streaming_poll_ms(&upstream)))
                 }

@@ -147,6 +147,7 @@ async fn run_with_view(
     observed_at: ObservedAt,
 ) -> CycleResult {
     loop_state.needs_latest_view = false;
+    loop_state.follower.has_other_upstream = false;
     loop_state.on_view(&view, ports.clock.now());
     let mut reasons = Vec::new();
     apply_configuration(ports, loop_state, &view, &mut reasons).await;
@@ -395,7 +396,11 @@ impl Cycle<'_> {
 
 /// Brings the watch over progress up to date. (HA-385)
 fn update_progress(cycle: &mut Cycle<'_>, outcome: &Outcome) {
+    let LoopState { follower, rewind, gate, .. } = &*cycle.loop_state;
     let end = progress::CycleEnd {
+        has_other_upstream: follower.has_other_upstream,
+        cannot_follow: follower.wal_is_gone || rewind.is_diverged() || gate.is_diverged(),
+        copy_loss: commands::reinitialize::find_loss(cycle),
         settings: &cycle.settings,
         pg: &cycle.pg,
         lock: &cycle.lock,

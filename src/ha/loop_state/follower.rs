@@ -13,6 +13,8 @@ pub const FOLLOW_CHECK_MS: u64 = 5_000;
 pub struct FollowerState {
     /// The upstream does not have all WAL any more that this standby needs. (HA-316)
     pub wal_is_gone: bool,
+    /// This cycle has named an upstream, and has not found PostgreSQL set to follow it. (HA-614)
+    pub has_other_upstream: bool,
     /// This is a standby cluster, or it was promoted and has had no primary yet. (HA-113)
     pub may_follow_remote: bool,
     /// The timeline of the leader that this member followed last; a higher one requests a divergence check. (HA-125)

@@ -35,9 +35,10 @@ use crate::rules::progress::ProgressMonitor;
 use crate::rules::slots::SlotState;
 use crate::rules::target_timeline::TargetTimeline;
 use crate::rules::timeline_origin::OriginState;
-use hathi_dcs::{ClusterView, MemberData, Millis};
+use hathi_dcs::{ClusterView, MemberData, Millis, Role};
 use hathi_model::command::{MemberCommand, ScheduledRestart};
 use hathi_model::effects::StartMode;
+use hathi_model::observation::Observation;
 use hathi_model::serde_help::StaticStr;
 use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome, TaskReport};
 use serde::{Deserialize, Serialize};
@@ -145,6 +146,13 @@ impl LoopState {
             upgrade_idle_since,
             ..Self::default()
         };
+    }
+
+    /// True if a stream of this standby is not to be shown, because it does not come from the intended upstream. Each
+    /// failover leaves the followers so for a moment, so theirs is hidden only when that has become a problem. (HA-614)
+    pub fn hides_stream(&self, pg: &Observation) -> bool {
+        self.follower.has_other_upstream
+            && (pg.role == Role::StandbyLeader || self.progress.lacks_wal())
     }
 
     /// Notes the task that runs from now on.

@@ -47,6 +47,14 @@ impl RewindState {
         }
     }
 
+    /// True if the data are known to have WAL that the leader lacks.
+    pub fn is_diverged(self) -> bool {
+        match self {
+            Self::Needed | Self::OtherHistory | Self::Failed => true,
+            Self::Unchecked | Self::Check | Self::NotNeeded | Self::Succeeded => false,
+        }
+    }
+
     /// True if pg_rewind ran, with whatever result.
     pub fn was_executed(self) -> bool {
         match self {

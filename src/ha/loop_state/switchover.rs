@@ -91,8 +91,9 @@ impl SwitchoverState {
     }
 
     /// Begins to measure the next leader's part of a handover; `None`: no promotion follows. Forgets the failbacks that this
-    /// member requested as an earlier leader.
+    /// member requested as an earlier leader, and its handover, which must not pass for the next one. (REST-640)
     pub fn on_lock_acquired(&mut self, start: Option<(Lsn, Millis)>) {
+        self.handover = None;
         self.takeover_start = start;
         self.failback = FailbackState::default();
     }

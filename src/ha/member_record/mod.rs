@@ -63,6 +63,7 @@ pub fn build_record(
             data.replay_lsn = standby.replayed;
             data.receive_lsn = standby.received;
             data.replay_paused = standby.replay_paused;
+            data.awaited_delay = pg.awaited_delay().map(str::to_owned);
             data.replication_state = if standby.streaming {
                 Some("streaming".to_owned())
             } else if standby.from_archive {
@@ -191,6 +192,9 @@ pub async fn publish(
     let mut data = build_record(settings, pg, pending, with_positions, scheduled);
     if pg.is_primary {
         data.namesakes.clone_from(&loop_state.sync.namesakes);
+    }
+    if loop_state.hides_stream(pg) {
+        data.replication_state.take_if(|state| state == "streaming");
     }
     data.unreachable_members.clone_from(&loop_state.detach.peer_findings.unreachable);
     data.round_trips.clone_from(&loop_state.detach.peer_findings.round_trips);

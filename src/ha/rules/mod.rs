@@ -31,3 +31,4 @@ pub mod target_timeline;
 pub mod timeline_history;
 pub mod timeline_origin;
 pub mod unknown_slots;
+pub mod unmanaged_primary;

@@ -48,6 +48,8 @@ pub struct ProgressMonitor {
     was_at_work: bool,
     /// The wait that has lasted too long, and the words for it.
     overdue: Option<(WaitTarget, String)>,
+    /// What to do about it, if that is not the usual advice of the problem.
+    advice: Option<String>,
 }
 
 impl ProgressMonitor {
@@ -91,7 +93,7 @@ impl ProgressMonitor {
             WaitTarget::Promotion => ProblemKind::Promotion,
             WaitTarget::Wal => ProblemKind::Replication,
         };
-        Some(Problem::new(kind, what))
+        Some(Problem::with_advice(kind, what, self.advice.as_deref().unwrap_or(kind.advice())))
     }
 
     /// Takes over the positions of an observation. True if one is further than any before.
@@ -121,6 +123,12 @@ pub struct CycleEnd<'a> {
     /// The kind of the running task, and its start.
     pub task: Option<(TaskKind, Millis)>,
     pub now: Millis,
+    /// PostgreSQL is not set to follow the intended upstream, so a stream comes from elsewhere. (HA-614)
+    pub has_other_upstream: bool,
+    /// The data have diverged, or the upstream has removed WAL that they need. No delay explains that.
+    pub cannot_follow: bool,
+    /// What a new copy of the data would discard. (HA-611)
+    pub copy_loss: Option<&'static str>,
 }
 
 /// The time after which a wait is reported, in milliseconds.
@@ -129,9 +137,11 @@ pub(super) fn report_delay_ms(settings: &HaSettings) -> u64 {
 }
 
 /// Returns what this member waits for; `None`: it does its work, or an operator has taken charge of it.
-fn wait_target(settings: &HaSettings, pg: &Observation, lock: &Lock) -> Option<WaitTarget> {
+fn wait_target(end: &CycleEnd<'_>) -> Option<WaitTarget> {
+    let CycleEnd { settings, pg, lock, .. } = *end;
+    let is_delayed = pg.awaited_delay().is_some() && !end.cannot_follow; // HA-612
     let holds_lock = matches!(lock, Lock::Mine { .. });
-    let receives_wal = matches!(&pg.server, ServerStatus::Standby(standby) if standby.streaming
+    let receives_wal = matches!(&pg.server, ServerStatus::Standby(standby) if (standby.streaming || is_delayed) && !end.has_other_upstream
         || settings.nostream
         || settings.standby_cluster.as_ref().is_some_and(|it| holds_lock && !it.remote().has_address()));
     let accepts_writes = pg.is_primary && pg.server != ServerStatus::Starting && pg.alive;
@@ -148,10 +158,8 @@ fn wait_target(settings: &HaSettings, pg: &Observation, lock: &Lock) -> Option<W
 /// Brings the watch up to date at the end of a cycle that has read the DCS.
 /// `line`: its status line, unless that says no more than that nothing was to be done.
 pub fn update(monitor: &mut ProgressMonitor, end: CycleEnd<'_>, line: Option<&str>) {
-    let CycleEnd { settings, pg, lock, optime, task, now } = end;
-    let Some(target) =
-        wait_target(settings, pg, lock).filter(|_| !is_mutated(Mutation::WaitsInSilence))
-    else {
+    let CycleEnd { settings, pg, lock, optime, task, now, .. } = end;
+    let Some(target) = wait_target(&end).filter(|_| !is_mutated(Mutation::WaitsInSilence)) else {
         // A WAL receiver shows as streaming for a moment even if its request is refused, so one look proves nothing.
         monitor.counted_until = None;
         if std::mem::replace(&mut monitor.was_at_work, true) || pg.is_primary {
@@ -195,4 +203,18 @@ pub fn update(monitor: &mut ProgressMonitor, end: CycleEnd<'_>, line: Option<&st
         }
         (target, text)
     });
+    monitor.advice = monitor.lacks_wal().then(|| advice_on_stream(lock, end.copy_loss)).flatten();
+}
+
+/// Returns the advice for a member that does not stream, if it must not be the usual one, which names a new copy. (HA-611)
+fn advice_on_stream(lock: &Lock, copy_loss: Option<&str>) -> Option<String> {
+    if matches!(lock, Lock::Mine { .. }) {
+        let advice = "correct standby_cluster, or remove the cause on the remote server; the agent tries again";
+        return Some(advice.to_owned());
+    }
+    let loss = copy_loss?;
+    Some(format!(
+        "remove the cause, the agent tries again; a new copy would discard {loss}, so save the data before you rebuild \
+         this member"
+    ))
 }

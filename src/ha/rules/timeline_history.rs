@@ -21,10 +21,13 @@ pub fn election_cause(view: &ClusterView) -> &'static str {
     match view.pending_failover().filter(|request| {
         request.value.scheduled_at.is_none() || announced.clone().next().is_some()
     }) {
-        Some(request) if request.value.leader.is_some() => SWITCHOVER,
-        Some(_) => BY_OPERATOR,
+        Some(request) if request.value.leader.is_none() => BY_OPERATOR,
+        // A leader without a record has died before it could hand over. (REST-640)
+        Some(request) if request.value.leader.iter().any(|it| view.member(it).is_some()) => {
+            SWITCHOVER
+        }
         None if announced.any(|it| it.reason == "shutdown") => "the leader's agent was stopped",
-        None => "failover after the loss of the leader",
+        Some(_) | None => "failover after the loss of the leader",
     }
 }
 

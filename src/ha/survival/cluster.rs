@@ -4,6 +4,7 @@ use crate::rules::election_votes;
 use crate::rules::eligibility::RaceCriteria;
 use crate::rules::sites::{StandbyPlace, place_standby};
 use crate::rules::sync::{self, is_same_name};
+use crate::rules::unmanaged_primary;
 use crate::survival::election;
 use crate::survival::outcome::{Cause, Forecast};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberData, MemberName, Role, State, Timeline, Voters};
@@ -212,6 +213,11 @@ impl<'a> Cluster<'a> {
     }
 
     fn fail_over(&self, lost: &[MemberName]) -> Result<Forecast, Cause> {
+        if lost.is_empty()
+            && let Some(primary) = unmanaged_primary::find(self.view)
+        {
+            return Err(Cause::UnmanagedPrimary(primary));
+        }
         let survivors = self.survivors(lost);
         if survivors.is_empty() {
             return Err(Cause::NoCandidate(Vec::new()));

@@ -1,5 +1,6 @@
 //! The results, and their words for the operator.
 
+use crate::rules::unmanaged_primary::UnmanagedPrimary;
 use hathi_dcs::{MemberName, Voters};
 use hathi_model::problem::ProblemKind;
 use std::fmt;
@@ -27,6 +28,8 @@ pub enum Cause {
     NoMajority { voters: Voters, gone: Vec<MemberName>, is_external: bool },
     /// No member is promoted in a pause.
     Paused,
+    /// The cluster is paused and has no leader, but its primary may well accept writes. (HA-610)
+    UnmanagedPrimary(UnmanagedPrimary),
     /// `/sync` vouches for no standby.
     NoVoters,
     /// Fewer than `needed` of the `voters` of `/sync` are left. `down`: those that do not run even now. (HA-460)
@@ -104,7 +107,11 @@ impl Cause {
                     format!("add nodes or witnesses until the store has {total} voters")
                 }
             }
-            Self::Paused => "end the pause with `hathi ctl resume`".to_owned(),
+            Self::Paused => {
+                "when no PostgreSQL runs without its agent, end the pause with `hathi ctl resume`"
+                    .to_owned()
+            }
+            Self::UnmanagedPrimary(primary) => primary.advice(),
             Self::NoVoters => {
                 "let a standby catch up that may be synchronous by its tags and its site".to_owned()
             }
@@ -158,6 +165,7 @@ impl Cause {
             Self::Paused => {
                 format!("the cluster is paused, so no member {} promoted", verb("is", "would be"))
             }
+            Self::UnmanagedPrimary(primary) => format!("it is paused, and {primary}"),
             Self::NoVoters => "no standby is known to have every confirmed commit".to_owned(),
             Self::TooFewVotes { voters, .. } if voters.len() == 1 => {
                 let voter = enumerate(voters, "and");
@@ -267,6 +275,9 @@ impl fmt::Display for Survival {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.failures {
             0 if !self.limit.lost.is_empty() => f.write_str("survives no failure"),
+            0 if matches!(self.limit.cause, Cause::UnmanagedPrimary(_)) => {
+                f.write_str("has no leader")
+            }
             0 if self.is_standby_cluster => f.write_str("has no working leader"),
             0 => f.write_str("accepts no writes"),
             1 => f.write_str("survives 1 failure"),

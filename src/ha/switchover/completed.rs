@@ -1,6 +1,9 @@
-//! Puts the two parts of a handover together, as the members of both leaders published them. (REST-504)
+//! Puts the two parts of a handover together, as the members of both leaders published them, and tells a handover from a
+//! failover. (REST-504, REST-640)
 
-use hathi_dcs::{ClusterView, HandoverPart, Member, MemberName, Role};
+use hathi_dcs::{ClusterView, HandoverPart, Member, MemberName, Role, State};
+use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use hathi_model::handover::{HandoverStep, HandoverTimes};
 
 /// A planned change of the leader that has come to its end.
@@ -71,4 +74,60 @@ pub fn reply_wait_limit_ms(view: &ClusterView, old_leader: &MemberName) -> u64 {
         Some(Role::Primary | Role::StandbyLeader) => 500,
         Some(Role::Replica | Role::Promoted | Role::Demoted | Role::Uninitialized) | None => 3_000,
     }
+}
+
+/// Time in milliseconds that the old leader has to show its handover, from the moment at which the next leader was seen.
+pub const HANDOVER_EVIDENCE_MS: u64 = 10_000;
+
+/// Returns the answer to a request after which another member than `old_leader` has had the lock for `waited_ms`. A
+/// switchover promises that no commit is lost, so it succeeds only if the old leader shows that it has handed over.
+/// `None`: that may still be shown. (REST-640)
+pub fn judge_change(
+    view: &ClusterView,
+    request: &SwitchoverRequest,
+    old_leader: Option<&MemberName>,
+    waited_ms: u64,
+) -> Option<OperatorReply> {
+    let leader = view.leader_name()?;
+    let success = OperatorReply::new(200, request.success(leader));
+    let Some(old) = old_leader.filter(|_| request.is_switchover()) else { return Some(success) };
+    let why = match view.member(old).map_or(Some(false), |old| has_handed_over(view, old)) {
+        Some(true) if !lacks_last_wal(view, old) => return Some(success),
+        Some(true) => format!("{leader} has not received the last WAL of {old}"),
+        None if waited_ms < HANDOVER_EVIDENCE_MS => return None,
+        Some(false) | None => format!("{old} has not shown an orderly handover"),
+    };
+    let text = format!(
+        "A failover to \"{leader}\" has taken place instead of the switchover: {why}, so commits may be lost"
+    );
+    Some(OperatorReply::new(503, text))
+}
+
+/// Tells whether the record of the old leader shows that it has stopped PostgreSQL in order, and released the lock.
+/// `None`: it shows neither that nor the opposite.
+fn has_handed_over(view: &ClusterView, old: &Member) -> Option<bool> {
+    let has_released =
+        |part: &&HandoverPart| part.steps_ms.contains_key(HandoverStep::LockReleased.as_str());
+    if let Some(part) = announced_part(old).filter(has_released) {
+        // Only a clean shutdown leaves a position. A standby leader has no WAL of its own.
+        let is_standby_cluster = ClusterSettings::stored(view).standby_cluster.is_some();
+        return Some(part.optime.is_some() || is_standby_cluster);
+    }
+    if old.data.state == Some(State::Crashed) || view.is_gone(&old.name) {
+        return Some(false);
+    }
+    // Patroni publishes no more than the role that it takes after the stop.
+    let has_stepped_down = matches!(old.data.role, Some(Role::Demoted | Role::Replica));
+    (old.data.agent.is_none() && has_stepped_down).then_some(true)
+}
+
+/// True if the timeline of the present leader begins before the position at which the old one has stopped.
+fn lacks_last_wal(view: &ClusterView, old: &MemberName) -> bool {
+    let end = view.member(old).and_then(announced_part).and_then(|part| part.optime);
+    let timeline = view.leader_member().and_then(|leader| leader.data.timeline);
+    view.history.entries.last().is_some_and(|row| {
+        row.new_leader.as_ref() == view.leader_name()
+            && view.history.cluster_timeline() == timeline
+            && Some(row.switch_lsn) < end
+    })
 }

@@ -350,6 +350,10 @@ pub async fn submit(
         let text = format!("{action} is not possible: can not find members in site {site}");
         return Err(OperatorReply::new(412, text));
     }
+    if let Some(primary) = peers::probe_unmanaged_primary(ports, &view).await {
+        let text = format!("{action} is not possible: {}", primary.refusal()); // HA-610
+        return Err(OperatorReply::new(412, text));
+    }
     if failover.scheduled_at.is_none() {
         if let Some(refusal) = synchronous_refusal(&settings, &view, request, leader.as_ref()) {
             return Err(refusal);
@@ -435,13 +439,18 @@ pub async fn await_outcome(
                 && Some(leader) != old_leader.as_ref()
             {
                 let now = ports.clock.now();
-                let waited_ms = now.since(*taken_at.get_or_insert(now));
-                let handover = end_of_handover(&view, old_leader.as_ref(), waited_ms);
-                if let HandoverEnd::Known(times) = handover {
+                let taken_at = *taken_at.get_or_insert(now);
+                let waited_ms = now.since(taken_at);
+                let evidence_by = taken_at.plus(completed::HANDOVER_EVIDENCE_MS + 1_000);
+                by = Deadline(by.0.max(evidence_by)).earlier(latest);
+                let old = old_leader.as_ref();
+                if let HandoverEnd::Known(times) = end_of_handover(&view, old, waited_ms)
+                    && let Some(reply) = completed::judge_change(&view, request, old, waited_ms)
+                {
                     let lost =
                         failover_slots::report_lost_slots(ports, &view, &slots, leader).await; // PG-572
-                    let reply = OperatorReply::new(200, request.success(leader)).with_reasons(lost);
-                    return OperatorReply { times, ..reply };
+                    let times = times.filter(|_| reply.status == 200);
+                    return OperatorReply { times, ..reply.with_reasons(lost) };
                 }
             } else {
                 taken_at = None;

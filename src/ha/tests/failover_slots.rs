@@ -271,6 +271,7 @@ fn a_switchover_prefers_the_member_with_the_slots() {
 fn the_operator_learns_which_slots_are_lost() {
     let scene = Scenario::replica().set(|script| {
         script.view.leader = Some(Leader { name: "c".into(), version: Version(2) });
+        script.view.members[1].data.role = Some(hathi_dcs::Role::Demoted);
         script.view.members[1].data.failover_slots = strings(&["audit", "cdc"]);
         script.failover_slots = [("c", strings(&["audit"]))].into();
     });

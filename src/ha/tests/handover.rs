@@ -356,3 +356,69 @@ fn the_answer_comes_when_writes_are_accepted() {
     };
     assert_eq!(answer(slow), (None, 3_000), "a script delays the promotion");
 }
+
+/// Proves REST-640: only the old leader's own record makes a new leader the success of a switchover.
+#[test]
+fn a_crash_during_a_switchover_is_a_failover() {
+    fn of_hathi(view: &mut ClusterView, part: Option<HandoverPart>) {
+        view.members[0] = member("a", r#"{"role":"replica","agent":{"volume":"v","mount":"m"}}"#);
+        view.members[0].data.handover = part;
+    }
+    fn promoted_at(view: &mut ClusterView, lsn: u64) {
+        of_hathi(view, Some(first_part()));
+        view.members[1] = member("b", r#"{"role":"primary","timeline":2}"#);
+        let rows = format!(r#"[[1,{lsn},"x","2027-01-01T00:00:00+00:00","b"]]"#);
+        view.history = hathi_dcs::History::parse(&rows);
+    }
+    type Change = fn(&mut ClusterView);
+    let cases: [(&str, Change, u16); 11] = [
+        ("released", |it| of_hathi(it, Some(first_part())), 200),
+        ("no record", |it| drop(it.members.remove(0)), 503),
+        ("no handover", |it| of_hathi(it, None), 503),
+        (
+            "no clean stop",
+            |it| of_hathi(it, Some(HandoverPart { optime: None, ..first_part() })),
+            503,
+        ),
+        (
+            "only announced",
+            |it| {
+                let announced = first_part().announced;
+                of_hathi(it, Some(HandoverPart { announced, ..HandoverPart::default() }));
+            },
+            503,
+        ),
+        ("an earlier takeover", |it| of_hathi(it, Some(second_part(7))), 503),
+        ("all WAL", |it| promoted_at(it, 7), 200),
+        ("not all WAL", |it| promoted_at(it, 6), 503),
+        ("Patroni stepped down", |it| it.members[0] = running("a", "demoted"), 200),
+        ("Patroni died", |it| it.members[0] = running("a", "primary"), 503),
+        (
+            "crashed",
+            |it| it.members[0] = member("a", r#"{"role":"demoted","state":"crashed"}"#),
+            503,
+        ),
+    ];
+    for (what, change, status) in cases {
+        for leader in [Some("a".into()), None] {
+            let scene = Scenario::replica().set(|script| {
+                handed_over(&mut script.view, None, None);
+                change(&mut script.view);
+                script.sleeps = Some(|_| {});
+            });
+            let switchover = leader.is_some();
+            let failover = Failover { leader, candidate: Some("b".into()), ..Failover::default() };
+            let asks = SwitchoverRequest { switchover, failover };
+            let (ports, by) = (scene.ports(), Deadline(scene.now().plus(1_000)));
+            let reply =
+                futures::executor::block_on(await_outcome(&ports, &asks, Some("a".into()), by));
+            let status = if switchover { status } else { 200 };
+            let is_failover = reply.text.starts_with("A failover to \"b\" has taken place");
+            assert_eq!((reply.status, is_failover), (status, status == 503), "{what}: {reply:?}");
+        }
+    }
+    // The handover of an earlier term is no evidence for the next one.
+    let mut scene =
+        Scenario::leaderless().remember(|state| state.switchover.handover = Some(first_part()));
+    assert!(scene.cycle().did(Acquire) && scene.loop_state.switchover.handover.is_none());
+}

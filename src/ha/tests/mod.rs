@@ -4,6 +4,7 @@
 //! (tests/simulation) tests what the decisions mean for a whole cluster.
 
 mod absent_standbys;
+mod advice;
 mod candidates;
 mod commands;
 mod config_source;

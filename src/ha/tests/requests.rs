@@ -141,7 +141,7 @@ fn the_outcome_is_reported() {
     ] {
         let scene = Scenario::replica().set(|script| {
             script.view.leader = Some(Leader { name: leader.into(), version: Version(2) });
-            script.view.members.push(running("d", "replica"));
+            script.view.members[1] = running("b", "demoted");
         });
         let asks = asked(switchover, None, candidate, false);
         let ports = scene.ports();
@@ -164,4 +164,22 @@ fn the_outcome_is_reported() {
     assert_eq!((late.status, late.text.as_str()), (503, "Switchover status unknown"));
     let why = "b cannot stop yet: it waits for the archiver: archiving 07 (pid 9)";
     assert_eq!(late.reasons.first().map(String::as_str), Some(why));
+}
+
+/// Proves HA-610 (a failover).
+#[test]
+fn no_member_is_promoted_beside_a_primary_without_its_agent() {
+    let asks = asked(false, None, Some("c"), false);
+    let scene = |state: Option<&str>| {
+        Scenario::replica().set(|script| {
+            let value = Map::from_iter([("pause".to_owned(), json!(true))]);
+            script.view.config = Some(Stored { value, version: Version(1) });
+            script.view.leader = None;
+            script.view.members.remove(1);
+            script.view.members[1].data.replication_state = state.map(str::to_owned);
+        })
+    };
+    let (status, text) = answered(&scene(Some("streaming")), &asks).expect_err("refused");
+    assert!(status == 412 && text.contains("a second primary"), "{status} {text}");
+    assert_eq!(answered(&scene(None), &asks), Ok(None));
 }

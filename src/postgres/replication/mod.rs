@@ -17,6 +17,7 @@ pub mod preserved_slots;
 pub mod prewarm;
 pub mod reconnect;
 pub mod recovery_log;
+mod remote_source;
 pub mod restore;
 pub mod restore_check;
 mod restored_version;

@@ -5,8 +5,8 @@ use crate::replication::slots::conflict_slot;
 use crate::sql::remote::literal_list;
 use hathi_dcs::{Lsn, MemberName, Timeline};
 use hathi_model::observation::{
-    ALIAS_PREFIX, ConsumerPosition, FailoverSlots, ReplicationStatus, ServerDetails, ServerStatus,
-    StandbyStatus, SynchronousCommit, WalSender,
+    ALIAS_PREFIX, ApplyDelay, ConsumerPosition, FailoverSlots, ReplicationStatus, ServerDetails,
+    ServerStatus, StandbyStatus, SynchronousCommit, WalSender,
 };
 use hathi_model::slots::{LogicalSlot, Slot};
 use hathi_pgclient::session::literal;
@@ -63,6 +63,10 @@ PREPARE hathi_observe (text) AS SELECT pg_is_in_recovery() AS in_recovery,
  c.timeline_id AS control_timeline,
  current_setting('restore_command', true) AS restore_command,
  current_setting('recovery_target_timeline') AS target_timeline,
+ current_setting('recovery_min_apply_delay') AS apply_delay,
+ CASE WHEN current_setting('recovery_min_apply_delay') = '0' THEN false ELSE
+  now() < pg_last_xact_replay_timestamp() + current_setting('recovery_min_apply_delay')::interval + interval '5 s'
+  OR EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event = 'RecoveryApplyDelay') END AS is_delayed,
  current_setting('primary_conninfo', true) AS primary_conninfo,
  current_setting('primary_slot_name', true) AS primary_slot_name,
  current_setting('server_version_num') AS version,
@@ -150,6 +154,10 @@ pub(crate) fn parse(
                 streaming,
                 from_archive: !streaming && !restore_command.is_empty(),
                 replay_paused: text("paused") == Some("t"),
+                apply_delay: text("apply_delay").filter(|it| *it != "0").map(|it| ApplyDelay {
+                    setting: it.to_owned(),
+                    holds_replay: text("is_delayed") == Some("t"),
+                }),
             })
         }
     };

@@ -168,3 +168,25 @@ async fn a_reader_does_not_keep_a_standby_from_the_new_leader() {
     assert!(reader.rows("SELECT 1", PATIENCE).await.is_err(), "the reader was not ended");
     assert_eq!(cluster.nodes[2].postmaster(), postmaster, "{}", cluster.report());
 }
+
+/// Proves HA-611 and HA-612 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delayed_standby_is_healthy_after_a_switchover() {
+    let mut cluster = prepare(3, json!({})).await;
+    cluster.change_file(2, |file| {
+        file["postgresql"]["recovery_conf"] = json!({"recovery_min_apply_delay": "1h"});
+        file["tags"] = json!({"nofailover": true, "nosync": true});
+    });
+    start(&mut cluster).await;
+    sql::query(cluster.nodes[0].pg(), "CREATE TABLE delayed ()").await.expect("a commit");
+    let (code, said) = cluster.run_ctl(0, "switchover --candidate node2 --force").await;
+    assert_eq!(code, 0, "{said}\n{}", cluster.report());
+    let names_delay = || async {
+        let (code, said) = cluster.run_ctl(0, "health").await;
+        let is_named = said.contains("node3 waits for its recovery_min_apply_delay");
+        if code == 0 && is_named { Ok(()) } else { Err(said) }
+    };
+    cluster.wait("a healthy cluster", names_delay).await;
+    let answer = cluster.send(2, "POST", "/reinitialize", json!({})).await.expect("an answer");
+    assert!(answer.status == 409 && answer.body.contains("delayed"), "{}", answer.body);
+}

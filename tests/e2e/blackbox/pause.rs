@@ -84,10 +84,35 @@ pub async fn killed_postgres_stays_down_in_pause(store: Store) {
     check::same_rows_everywhere(&cluster).await;
 }
 
+/// Tries each way to a promotion while the primary runs without its agent.
+async fn no_promotion_is_accepted(cluster: &Cluster, primary: usize) {
+    let other = (primary + 1) % cluster.nodes.len();
+    let candidate = &cluster.nodes[other].name;
+    let failover = format!("failover --candidate {candidate} --force");
+    // The embedded store may have to elect a leader first.
+    let reads = || async {
+        let (code, said) = cluster.run_ctl(other, "show-config").await;
+        if code == 0 { Ok(()) } else { Err(said) }
+    };
+    cluster.wait("the store", reads).await;
+    for words in ["resume", "edit-config --force -s pause=false", &failover] {
+        let (code, said) = cluster.run_ctl(other, words).await;
+        assert!(code == 1 && said.contains("a second primary"), "{words}: {said}");
+    }
+    for (method, path, body, status) in [
+        ("PATCH", "/config", json!({"pause": null}), 422),
+        ("POST", "/failover", json!({"candidate": candidate}), 412),
+    ] {
+        let answer = cluster.send(other, method, path, body).await.expect("an answer");
+        let is_refused = answer.status == status && answer.body.contains("a second primary");
+        assert!(is_refused, "{path}: {}\n{}", answer.body, cluster.report());
+    }
+}
+
 /// Every agent ends and comes back in pause. The primary's agent is killed and stays away for longer than the
 /// lease. No PostgreSQL is touched, not even by the guard.
 ///
-/// Proves HA-135, HA-131 and HA-004 on a real server.
+/// Proves HA-135, HA-131, HA-004 and HA-610 on a real server.
 pub async fn agents_come_and_go_in_pause(store: Store) {
     let mut cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
@@ -102,6 +127,7 @@ pub async fn agents_come_and_go_in_pause(store: Store) {
         cluster.healthy().await;
     }
     cluster.kill_agent(leader);
+    no_promotion_is_accepted(&cluster, leader).await;
     stays(&cluster, "the primary goes on", async || {
         match writers.accepts_within(Duration::from_secs(8)).await {
             Ok(accepted) if accepted.node == leader => Ok(()),
@@ -109,6 +135,7 @@ pub async fn agents_come_and_go_in_pause(store: Store) {
         }
     })
     .await;
+    no_promotion_is_accepted(&cluster, leader).await;
     cluster.start_agent(leader);
     assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
     set_pause(&cluster, leader, false).await;

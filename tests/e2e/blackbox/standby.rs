@@ -205,3 +205,42 @@ async fn standby_cluster_with_a_real_patroni() {
     assert_eq!(led(&cluster, None).await, second);
     no_node_is_writable(&cluster).await;
 }
+
+/// Proves REST-641 and HA-614 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_demotion_checks_its_source() {
+    let (mut two, stranger) = (options(Store::Raft), primary_cluster().await);
+    two.nodes = 2;
+    let cluster = Cluster::start(two).await;
+    let leader = cluster.healthy().await;
+    let (foreign, own) = (stranger.nodes[0].pg_port, cluster.nodes[1 - leader].pg_port);
+    for (host, port, why) in [
+        ("127.0.0.1", foreign, "its system identifier is"),
+        ("localhost", own, "a member of this cluster"),
+        ("127.0.0.1", 1, "cannot be followed"),
+    ] {
+        for words in [
+            format!("demote-cluster --host {host} --port {port} --force"),
+            format!(
+                "edit-config --force -s standby_cluster.host={host} -s standby_cluster.port={port}"
+            ),
+        ] {
+            let (code, said) = cluster.run_ctl(leader, &words).await;
+            assert!(code == 1 && said.contains(why), "{words}: {said}");
+        }
+        let change = json!({"standby_cluster": {"host": host, "port": port}});
+        let answer = cluster.send(leader, "PATCH", "/config", change).await.expect("an answer");
+        assert!(answer.status == 422 && answer.body.contains(why), "{}", answer.body);
+    }
+    run(&cluster, leader, "CREATE TABLE still_writable ()").await;
+
+    let words =
+        format!("demote-cluster --host 127.0.0.1 --port {foreign} --force --no-source-check");
+    let (code, said) = cluster.run_ctl(leader, &words).await;
+    assert!(code == 3 && said.contains("does not stream from the source"), "{said}");
+    let is_reported = || async {
+        let (code, said) = cluster.run_ctl(leader, "health").await;
+        if code == 1 && said.contains("correct standby_cluster") { Ok(()) } else { Err(said) }
+    };
+    cluster.wait("the problem of the standby leader", is_reported).await;
+}

@@ -128,14 +128,15 @@ async fn members_are_asked_at_the_same_time() {
 }
 
 /// Proves CTL-190, CTL-366: a request whose end no member tells is followed in the DCS. It is written there only after
-/// all members were asked.
+/// all members were asked. Proves REST-640 (the command).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_dcs_shows_how_a_switchover_ends() {
     let cluster = records::without_agents().await;
     tokio::join!(
         an_end_that_the_dcs_shows(&cluster),
         a_request_that_no_member_takes(&cluster),
-        an_end_that_stays_unknown(&cluster)
+        an_end_that_stays_unknown(&cluster),
+        a_failover_that_patroni_calls_a_success(&cluster)
     );
 }
 
@@ -156,6 +157,7 @@ async fn an_end_that_the_dcs_shows(cluster: &Cluster) {
                 }
             })
             .await;
+        records::write(cluster, "told/members/a", &json!({"role": "demoted"})).await;
         records::write(cluster, "told/leader", &json!("b")).await;
     };
     let switchover = ours(cluster, "switchover told --force --candidate b");
@@ -173,6 +175,7 @@ async fn a_request_that_no_member_takes(cluster: &Cluster) {
             })
             .await;
         assert_eq!(request, json!({"leader": "a", "member": "b"}));
+        records::write(cluster, "gone/members/a", &json!({"role": "demoted"})).await;
         records::write(cluster, "gone/leader", &json!("b")).await;
     };
     let switchover = ours(cluster, "switchover gone --force --candidate b");
@@ -186,6 +189,26 @@ async fn a_request_that_no_member_takes(cluster: &Cluster) {
         " Successfully switched over to \"b\"\n",
     ];
     assert!(contains(&output, &expected), "{output:?}");
+}
+
+async fn a_failover_that_patroni_calls_a_success(cluster: &Cluster) {
+    let members = ScriptedMembers::start(cluster, "crash").await;
+    members.reply(&[("a", "POST /switchover", 200, "Successfully switched over to \"b\"")]);
+    members.hold("POST", usize::MAX);
+    let crash = async {
+        let is_sent = || async {
+            let requests = members.take_requests();
+            let request = requests.iter().find(|request| request.line == "POST /switchover");
+            request.map(drop).ok_or_else(|| "nothing".to_owned())
+        };
+        cluster.wait("the request", is_sent).await;
+        records::delete(cluster, "crash/members/a").await;
+        records::write(cluster, "crash/leader", &json!("b")).await;
+        members.hold("POST", 0);
+    };
+    let (output, ()) = tokio::join!(ours(cluster, "switchover crash --force --candidate b"), crash);
+    assert_eq!(output.code, 1, "{output:?}");
+    assert!(contains(&output, &["A failover to \"b\" has taken place"]), "{output:?}");
 }
 
 async fn an_end_that_stays_unknown(cluster: &Cluster) {

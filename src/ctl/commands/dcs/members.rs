@@ -6,8 +6,11 @@ use crate::connection::{Cluster, Context};
 use crate::model::store_health::count_voters;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Format, cluster_table};
+use crate::reports::dead_members::is_open;
+use crate::reports::member_status::fetch_status;
 use hathi_config::{DcsSection, Local, RaftSection};
 use hathi_dcs::{ClusterView, DcsError, EmbeddedStore, MemberName, Scope, ServerStatus, Voters};
+use hathi_ha::find_unmanaged_primary;
 use std::sync::Arc;
 
 /// Time limit for the store to finish a change, in milliseconds. It may have to elect a leader twice.
@@ -157,6 +160,7 @@ pub async fn recover(
              node that has the database, with its file"
         )));
     }
+    check_no_other_primary(context, &copy, name).await?;
     status::table(cluster, &servers, true).print(console, Format::Pretty);
     console.print_line(format!("This is what {name} last knew of the cluster:"));
     cluster_table::print_pretty(console, &cluster.with_view(&copy));
@@ -185,6 +189,31 @@ pub async fn recover(
         "{name} is a store of one. Add nodes with: hathi init --join {address}"
     ));
     promotion::offer(context, cluster, name, consent).await
+}
+
+/// Checks that the last primary in the survivor's copy of the records does not run: a lost agent is no lost server.
+/// (HA-610)
+async fn check_no_other_primary(
+    context: &Context<'_>,
+    copy: &ClusterView,
+    survivor: &MemberName,
+) -> Result<(), CtlError> {
+    if let Some(leader) = copy.leader_member().filter(|leader| leader.name != *survivor)
+        && is_open(leader.data.conn_url.as_deref()).await == Some(true)
+    {
+        return Err(CtlError::refused(format!(
+            "the PostgreSQL of {}, the last leader, accepts connections; start its agent and run this command there, \
+             or stop that server first",
+            leader.name
+        )));
+    }
+    // The copy changes no more, so the survivor has to confirm the stream that it shows.
+    if let Some((primary, member)) = find_unmanaged_primary(copy).zip(copy.member(survivor))
+        && fetch_status(context, member).await.is_ok_and(|status| status.is_streaming())
+    {
+        return Err(CtlError::refused(primary.refusal()));
+    }
+    Ok(())
 }
 
 /// Returns the member at this address if it is the right one to go on alone.

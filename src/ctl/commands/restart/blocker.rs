@@ -42,7 +42,9 @@ pub fn check_cluster(
     {
         let name = &member.name;
         let status = status_of(answers, name)?;
-        let needs_no_stream = member.data.tag_is_truthy("nostream") && status.is_running();
+        let is_delayed = status.awaited_delay.is_some(); // HA-612
+        let needs_no_stream =
+            is_delayed || member.data.tag_is_truthy("nostream") && status.is_running();
         if !status.is_streaming() && !needs_no_stream {
             return Err(Blocker::Transient(format!(
                 "{name} does not stream (state: {})",
@@ -51,6 +53,7 @@ pub fn check_cluster(
         }
         if let (Some(own), Some(leaders)) = (status.timeline.flatten(), leading.timeline.flatten())
             && own != leaders
+            && !is_delayed
         {
             let text = format!("{name} is on timeline {own}, and the leader is on {leaders}");
             return Err(Blocker::Transient(text));
@@ -236,5 +239,16 @@ mod tests {
             });
             assert_eq!(actual.is_ok(), is_good, "{actual:?}");
         }
+    }
+
+    /// Proves HA-612 (a rolling restart).
+    #[test]
+    fn a_delayed_standby_blocks_no_restart() {
+        let [leader, _] = healthy();
+        let mut standby = json!({"state": "running", "role": "replica", "timeline": 1});
+        let check = |answers: &[MemberAnswer<'_>]| check_cluster(answers, &"a".into(), 0);
+        assert!(with([leader.clone(), standby.clone()], check).is_err());
+        standby["awaited_delay"] = "1h".into();
+        assert_eq!(with([leader, standby], check), Ok(()));
     }
 }

@@ -89,7 +89,7 @@ impl Operation {
             Self::Pause | Self::Resume => {
                 let cluster_name = Some(cluster.name.clone());
                 let arguments = PauseArguments { cluster_name, wait: false };
-                pause::run(context, &arguments, *self == Self::Pause).await.map(drop)
+                pause::run(context, &arguments, *self == Self::Pause, false).await.map(drop)
             }
         };
         let mut lines = console.take_lines();

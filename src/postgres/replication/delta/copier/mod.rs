@@ -303,7 +303,9 @@ impl DeltaCopier {
         self.copy_status
             .report_choice(CopyKind::Delta, "delta copy: continuing after an interruption".into());
         self.apply_stage(settings).await.inspect_err(|why| {
-            let line = format!("{why}; remove the cause, or make a full copy: `hathi ctl reinit --from-leader --force`");
+            let line = format!(
+                "{why}; remove the cause, or make a full copy: `hathi ctl reinit --from-leader`"
+            );
             tracing::warn!(target: "hathi::postgres", "{line}");
             self.copy_status.set_failure(Some(line));
         })?;
