@@ -508,7 +508,12 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
     tasks.spawn("archive", crate::archive::run(postgres.clone(), dcs.clone(), snapshot.clone()));
     tasks.spawn(
         "server checks",
-        crate::server_checks::run(postgres.clone(), publisher.clone(), snapshot.clone()),
+        crate::server_checks::run(
+            postgres.clone(),
+            publisher.clone(),
+            events.clone(),
+            snapshot.clone(),
+        ),
     );
     tasks.spawn(
         "health findings",

@@ -37,8 +37,12 @@ impl<T: Clone + Ord> Ages<T> {
     }
 }
 
-/// Returns the findings of a primary. Only that of the coordinator has a formation.
-pub(crate) fn find(facts: &ServerFacts, formation: Option<&Formation>) -> Vec<Finding> {
+/// Returns the findings of a primary. Only that of the coordinator has a formation. `do_commits_wait`: by its `/status`.
+pub(crate) fn find(
+    facts: &ServerFacts,
+    formation: Option<&Formation>,
+    do_commits_wait: bool,
+) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(name) = &facts.old_transaction {
         let what = format!("{name} has been prepared for over {OLD_TRANSACTION_SECONDS} seconds");
@@ -52,7 +56,7 @@ pub(crate) fn find(facts: &ServerFacts, formation: Option<&Formation>) -> Vec<Fi
         let what = format!("the metadata of group {} at {}", row.group, row.address);
         found.push((ProblemKind::CitusMetadata, format!("{what} are out of sync")));
     }
-    if !facts.waits_for_standby {
+    if !(facts.names_standby && do_commits_wait) {
         let what = "the coordinator commits without a synchronous standby, so its failover can leave a \
                     distributed transaction half committed";
         found.push((ProblemKind::CitusSynchronous, what.to_owned()));
@@ -106,23 +110,23 @@ mod tests {
             has_metadata: true,
             is_synced: true,
         };
-        let mut facts =
-            ServerFacts { rows: vec![row], old_transaction: None, waits_for_standby: true };
+        let mut facts = ServerFacts { rows: vec![row], old_transaction: None, names_standby: true };
         let formation = Formation::from([(group, vec![node("a", Wanted::Primary)])]);
-        assert!(find(&facts, Some(&formation)).is_empty());
+        assert!(find(&facts, Some(&formation), true).is_empty());
+        assert_eq!(find(&facts, Some(&formation), false)[0].0, ProblemKind::CitusSynchronous);
 
         facts.rows[0].is_synced = false;
         facts.old_transaction = Some("'citus_0_1'".to_owned());
-        facts.waits_for_standby = false;
+        facts.names_standby = false;
         let nodes = vec![node("b", Wanted::Primary), node("c", Wanted::Secondary)];
-        let found = find(&facts, Some(&Formation::from([(group, nodes)])));
+        let found = find(&facts, Some(&Formation::from([(group, nodes)])), true);
         let reported = problems(&found, Some("no answer"));
         assert_eq!(reported.iter().map(|it| it.kind).collect::<Vec<_>>(), PROBLEM_KINDS);
         assert_eq!(
             reported[0].what,
             "the primary of group 1 is b:1, but pg_dist_node has a:1 (and 1 more); the last error: no answer"
         );
-        let of_worker: Vec<_> = find(&facts, None).iter().map(|it| it.0).collect();
+        let of_worker: Vec<_> = find(&facts, None, false).iter().map(|it| it.0).collect();
         assert_eq!(of_worker, [ProblemKind::CitusPrepared]);
     }
 }

@@ -30,6 +30,8 @@ pub(crate) struct Monitor {
     announcements: Announcements,
     group: CitusGroup,
     is_primary: bool,
+    /// What the coordinator's `/status` said in the last round. (HA-963)
+    do_commits_wait: bool,
     /// It only reads.
     session: Option<Session>,
     routers: JoinSet<()>,
@@ -55,6 +57,7 @@ impl Monitor {
             announcements,
             group,
             is_primary,
+            do_commits_wait: false,
             session: None,
             routers: JoinSet::new(),
             call: JoinSet::new(),
@@ -107,7 +110,7 @@ impl Monitor {
         if let Some(formation) = &formation {
             self.start_work(&facts.rows, formation);
         }
-        Ok(findings::find(&facts, formation.as_ref()))
+        Ok(findings::find(&facts, formation.as_ref(), self.do_commits_wait))
     }
 
     async fn read_server(&mut self) -> Result<ServerFacts, String> {
@@ -126,6 +129,7 @@ impl Monitor {
         let views = self.context.dcs.load_groups(None, self.context.deadline()).await;
         let views = views.map_err(|error| format!("cannot read the groups: {error}"))?;
         self.context.host.show_groups(&views);
+        self.do_commits_wait = views.get(&self.group).is_some_and(|it| it.status.do_commits_wait());
         let mut formation = Formation::new();
         for (group, view) in &views {
             // The coordinator's leader is this member.

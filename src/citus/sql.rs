@@ -15,7 +15,8 @@ pub(crate) struct ServerFacts {
     pub rows: Vec<Row>,
     /// The name of the oldest prepared transaction, if that is old.
     pub old_transaction: Option<String>,
-    pub waits_for_standby: bool,
+    /// `synchronous_standby_names` is not empty. Only `/status` tells whether commits wait for those standbys.
+    pub names_standby: bool,
 }
 
 /// Returns the values of each row as text. Null is the empty text.
@@ -85,7 +86,7 @@ pub(crate) async fn read_facts(session: &Session, by: Deadline) -> Result<Server
     Ok(ServerFacts {
         rows,
         old_transaction: cells.get(1).filter(|name| !name.is_empty()).cloned(),
-        waits_for_standby: cells.first().is_some_and(|cell| cell == "t"),
+        names_standby: cells.first().is_some_and(|cell| cell == "t"),
     })
 }
 

@@ -112,7 +112,7 @@ pub use rules::backlog::recorded_backlog;
 pub use rules::cascade::upstream as cascade_upstream;
 pub use rules::eligibility::can_take_over;
 pub use rules::sites::{SitePreference, StandbyPlace, place_standby};
-pub use rules::sync::is_lag_harmless;
+pub use rules::sync::{is_lag_harmless, is_requested as is_synchronous_requested};
 pub use rules::timeline_history::NO_TARGET;
 pub use rules::timeline_origin::shared_timeline;
 pub use rules::unmanaged_primary::{

@@ -89,7 +89,7 @@ impl Obstacle {
         (
             Self::SynchronousCommit,
             "synchronous_commit",
-            "synchronous_commit is local or off on the primary",
+            "synchronous_commit is local or off on the primary, or for some of its writers",
         ),
         (Self::RaceBackoff, "race_backoff", "primary_race_backoff is set"),
         (

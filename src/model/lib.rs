@@ -25,6 +25,7 @@ pub mod namesake;
 pub mod numbers;
 pub mod observation;
 pub mod operation;
+pub mod opt_out;
 pub mod peers;
 pub mod ports;
 pub mod problem;

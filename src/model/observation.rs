@@ -327,7 +327,11 @@ pub struct ReplicationStatus {
     /// before the position in this observation. (PG-850)
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unproven: bool,
+    /// The server's value, whatever is set for the agent's role or database. (PG-496)
     pub commit: SynchronousCommit,
+    /// A stored setting opts out of synchronous commit; `None`: that has not been checked. (PG-497)
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub has_opt_outs: Option<bool>,
     /// Rows of pg_stat_replication.
     pub senders: Vec<WalSender>,
     pub failover: FailoverSlots,
@@ -342,6 +346,13 @@ pub struct ConsumerPosition {
     pub confirmed: Lsn,
     /// The position in its command `START_REPLICATION`; `None`: it does not stream from this server.
     pub requested: Option<Lsn>,
+}
+
+impl ReplicationStatus {
+    /// True if some writer is known to commit without waiting for a standby. (HA-570)
+    pub fn has_asynchronous_commits(&self) -> bool {
+        self.commit == SynchronousCommit::Local || self.has_opt_outs == Some(true)
+    }
 }
 
 /// The failover slots of a server: logical slots that PostgreSQL 17 and later copy to the standbys

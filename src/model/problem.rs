@@ -56,12 +56,16 @@ pub enum ProblemKind {
     Replication,
     /// Commits do not wait for the standbys that the agent has named, or may not.
     Synchronous,
+    /// A stored setting lets commits return before a standby has them.
+    AsynchronousCommit,
     /// A commit has waited long for a standby.
     CommitWait,
     /// This standby should get its WAL from an archive, and gets none.
     ArchiveRecovery,
     /// The primary's transaction IDs or multixact IDs are almost used up.
     Wraparound,
+    /// The wall clock was set back, which stops PostgreSQL's timers.
+    Clock,
     /// A background task of the agent has ended.
     AgentTask,
     /// The DCS does not answer, or refuses writes.
@@ -119,9 +123,11 @@ impl ProblemKind {
             Self::Promotion => "promotion",
             Self::Replication => "replication",
             Self::Synchronous => "synchronous",
+            Self::AsynchronousCommit => "asynchronous_commit",
             Self::CommitWait => "commit_wait",
             Self::ArchiveRecovery => "archive_recovery",
             Self::Wraparound => "wraparound",
+            Self::Clock => "clock",
             Self::AgentTask => "agent_task",
             Self::Dcs => "dcs",
             Self::DcsCredentials => "dcs_credentials",
@@ -226,6 +232,9 @@ impl ProblemKind {
             Self::Synchronous => {
                 "see whether a checkpoint is slow or the disk hangs, and remove a value that ALTER SYSTEM has set"
             }
+            Self::AsynchronousCommit => {
+                "sessions keep the value of a role or a database until they connect again"
+            }
             Self::CommitWait => {
                 "start the standby, or look at its disk and its network; a commit that is cancelled is not undone"
             }
@@ -235,6 +244,10 @@ impl ProblemKind {
             Self::Wraparound => {
                 "end the transaction, or advance or drop the slot, if one is named; then run VACUUM in that database; \
                  a failover does not help"
+            }
+            Self::Clock => {
+                "if the clock is wrong, correct it and run SELECT pg_reload_conf(); otherwise wait, or restart this \
+                 member"
             }
             Self::AgentTask => {
                 "restart the agent, and report this fault of hathi with the agent's log"
@@ -268,8 +281,8 @@ impl ProblemKind {
                  commit or roll back a transaction of Citus by hand"
             }
             Self::CitusSynchronous => {
-                "start a standby in group 0, and set synchronous_mode there; synchronous_mode_strict makes commits \
-                 wait while the standby is away"
+                "start a standby in group 0, set synchronous_mode there, and leave synchronous_commit on; \
+                 synchronous_mode_strict makes commits wait while the standby is away"
             }
             Self::Dcs => {
                 "repair the DCS, and restart no agent until then: a leader that cannot get a new lease stops PostgreSQL"

@@ -45,6 +45,7 @@ impl LocalPostgres {
         }
         problems.extend(self.observer.session_problem());
         problems.extend(self.callbacks.problem());
+        problems.extend(self.monitor.clock_problem().filter(|_| observation.alive));
         if matches!(observation.server, ServerStatus::Primary { .. }) {
             problems.extend(self.config_files.sync_names_problem(&observation.replication.names));
         }

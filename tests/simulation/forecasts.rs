@@ -2,6 +2,7 @@
 //!
 //! These runs build their own clusters, so they share no random stream with the other seeds.
 
+use crate::asynchronous_commits::OptOut;
 use crate::executor::Executor;
 use crate::random::Random;
 use crate::wal::Tip;
@@ -156,6 +157,11 @@ fn run_until(executor: &mut Executor, at: u64) -> Result<Moment, String> {
 fn run(shared: &Shared, seed: u64) -> Result<&'static str, String> {
     let mut random = Random::new(seed ^ 0xF0_4ECA);
     let store = draw_cluster(&mut shared.lock().unwrap(), &mut random);
+    let opt_outs = [None, None, None, None, Some(OptOut::Server(0)), Some(OptOut::Role)];
+    let opt_out = *Random::new(seed ^ 0x10CA1).pick(&opt_outs);
+    let opt_out_now =
+        move |world: &mut World| world.watched.confirmed.asynchronous.opt_out = opt_out;
+    shared.lock().unwrap().at(45 * SECOND, opt_out_now);
     let mut executor = Executor::new(shared.clone());
     let lost_at = random.between(70_000, 80_000) * MS;
     let before = run_until(&mut executor, lost_at)?;
@@ -206,7 +212,7 @@ fn run(shared: &Shared, seed: u64) -> Result<&'static str, String> {
     }
 }
 
-/// Proves INV-51, HA-760, HA-762, HA-763.
+/// Proves INV-51, HA-570, HA-760, HA-762, HA-763.
 #[test]
 fn each_forecast_comes_true() {
     let count = (crate::number("SIM_SEEDS", 2_000) / 5).clamp(100, 4_000);

@@ -331,7 +331,13 @@ impl World {
         let behind = self.store.status.optime.0.saturating_sub(tip.lsn);
         let most = agent.settings.maximum_lag_on_failover;
         // Under `/sync` no confirmed commit may be missing, which INV-6 and INV-7 check. (HA-461)
-        let is_bound = self.is_synchronous() && self.store.sync.is_some() && !self.is_patroni(node);
+        let is_bound = self.is_synchronous()
+            && self.store.sync.is_some()
+            && self.store.status.do_commits_wait()
+            && !self.is_patroni(node);
+        if !manual {
+            self.check_asynchronous_commits(node, tip, most);
+        }
         if behind > most && !manual && !is_bound {
             let what = format!(
                 "{} gets the key {behind} bytes behind the leader's last position; {most} are allowed",

@@ -51,7 +51,7 @@ pub enum Obstacle {
     LacksConfirmedCommits,
     /// It has every confirmed commit, but the WAL of the other members does not show that.
     CannotShowCommits,
-    /// It lacks more WAL than `maximum_lag_on_failover` allows, and no `/sync` binds the election.
+    /// It lacks more WAL than `maximum_lag_on_failover` allows, and no `/sync` binds the election or commits may not have waited.
     Lags,
     /// The rules of Patroni keep it waiting, or make it wait for a member that follows them. (HA-322)
     RulesOfPatroni,
@@ -132,6 +132,7 @@ impl World {
             && self.store.history.cluster_timeline().is_some_and(|cluster| timeline < cluster.0);
         let record = self.record().filter(|_| self.is_synchronous() && !is_standby_cluster);
         let is_unproved = record.is_some_and(|record| !self.can_show_commits(node, tip, record));
+        let do_votes_decide = record.is_some() && self.store.status.do_commits_wait();
         [
             (self.watchdog_failed(node), Obstacle::NoWatchdog),
             (self.is_outside_the_map(node), Obstacle::OutsideFailsafe),
@@ -143,7 +144,7 @@ impl World {
                 Obstacle::LacksConfirmedCommits,
             ),
             (is_unproved, Obstacle::CannotShowCommits),
-            (record.is_none() && self.lags(tip), Obstacle::Lags),
+            (!do_votes_decide && self.lags(tip), Obstacle::Lags),
             (self.is_held_by_patroni(node, tip), Obstacle::RulesOfPatroni),
         ]
         .into_iter()

@@ -19,6 +19,7 @@
 mod absent_standbys;
 mod accidents;
 mod agent;
+mod asynchronous_commits;
 mod branches;
 mod clocks;
 mod consumer;

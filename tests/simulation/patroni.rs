@@ -624,7 +624,12 @@ impl PatroniMember {
             }
         }
         if let ServerStatus::Primary { lsn, .. } = pg.server {
-            let status = Status { optime: lsn, reservation: None, ..view.status.clone() };
+            let status = Status {
+                optime: lsn,
+                reservation: None,
+                synchronous_commits: None,
+                ..view.status.clone()
+            };
             let _ = self.it.write_status(&status, Expect::Anything, self.by()).await;
         }
         self.write_map(view).await;
@@ -916,7 +921,8 @@ async fn hand_over(
 }
 
 async fn release(it: &AgentPorts, view: &ClusterView, optime: Option<Lsn>) -> bool {
-    let status = optime.map(|optime| Status { optime, ..view.status.clone() });
+    let status =
+        optime.map(|optime| Status { optime, synchronous_commits: None, ..view.status.clone() });
     let retry = Configuration::settings(it).timing.retry_timeout_ms();
     let by = Deadline(it.local_now().plus(retry));
     it.release_leader(status.as_ref(), by).await.is_ok()

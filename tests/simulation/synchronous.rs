@@ -2,6 +2,7 @@
 //! confirmed, and the rules that must hold. (INV-6, INV-7, INV-9 … INV-13)
 
 use crate::agent::AgentPorts;
+use crate::asynchronous_commits::{AsynchronousCommits, OptOut};
 use crate::random::Random;
 use crate::wal::Tip;
 use crate::world::{SECOND, World};
@@ -26,6 +27,7 @@ pub struct Confirmed {
     pub waited: u64,
     /// Draws the delays of checkpointers, in the runs that have them.
     pub checkpointer_delays: Option<Random>,
+    pub asynchronous: AsynchronousCommits,
 }
 
 /// Chooses the mode. It is off in most runs, so that the other rules are tested without it too.
@@ -173,10 +175,13 @@ impl World {
             }
         };
         let senders = rows.map(sender).collect();
+        let opt_out = self.watched.confirmed.asynchronous.opt_out;
+        let is_local = opt_out == Some(OptOut::Server(node));
         ReplicationStatus {
             names: server.names.clone(),
             is_unproven: self.has_unread_names(node),
-            commit: SynchronousCommit::Flushed,
+            commit: if is_local { SynchronousCommit::Local } else { SynchronousCommit::Flushed },
+            has_opt_outs: Some(is_local || opt_out == Some(OptOut::Role)),
             senders,
             failover: self.failover_slots(node),
             consumers: self.observed_consumers(node),
@@ -219,13 +224,17 @@ impl World {
     pub fn client_hears(&mut self, node: usize) {
         let server = &self.nodes[node].server;
         let Some(commit) = server.waiting.filter(|_| server.writable()) else { return };
-        if !self.confirms(node, commit) {
+        let opts_out = self.opts_out(node);
+        if !opts_out && !self.confirms(node, commit) {
             return;
         }
         self.nodes[node].server.waiting = None;
         self.watched.acknowledged(node, commit, self.now_us);
         if !self.is_synchronous() {
             return;
+        }
+        if opts_out {
+            return self.watched.confirmed.asynchronous.acknowledged.push(commit);
         }
         self.check_unread_names(node);
         self.check_commit_sites(node, commit);

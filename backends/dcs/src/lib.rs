@@ -80,7 +80,7 @@ pub use records::{
     AgentId, CopyProgress, CopyStep, ExternalVoter, Failover, Failsafe, FastFailoverRecord,
     HandoverAnnouncement, HandoverPart, History, HistoryEntry, MemberData, PendingChange,
     Preparation, Record, Removal, Reservation, Role, State, Status, StoreRecord, StoreServer,
-    SyncState, Voters,
+    SyncState, SynchronousCommits, Voters,
 };
 pub use secret::Secret;
 pub use store::{Change, Dcs, Expect, Freshness};

@@ -24,7 +24,7 @@ pub use member::{
 };
 pub use removal::Removal;
 pub use state::{Role, State};
-pub use status::{Reservation, Status};
+pub use status::{Reservation, Status, SynchronousCommits};
 pub use store::{StoreRecord, StoreServer, Voters};
 pub use sync::SyncState;
 

@@ -66,8 +66,18 @@ impl ClusterObject {
     }
 }
 
-const STATUS_ANNOTATIONS: &[&str] =
-    &["optime", "slots", "retain_slots", "current_site", "archived", "reservation"];
+/// Patroni changes `optime` and leaves unknown annotations alone. So this one has the form `VALUE@OPTIME`, and counts only
+/// beside that position. (HA-570)
+const COMMITS_ANNOTATION: &str = "synchronous_commits";
+const STATUS_ANNOTATIONS: &[&str] = &[
+    "optime",
+    "slots",
+    "retain_slots",
+    "current_site",
+    "archived",
+    "reservation",
+    COMMITS_ANNOTATION,
+];
 const FAILOVER_ANNOTATIONS: &[&str] = &["leader", "member", "scheduled_at", "site"];
 
 /// Converts the scope and its Citus group to the beginning of the objects' names.
@@ -156,6 +166,7 @@ pub(crate) fn status(status: &Status) -> Changes {
     // In the format of a Python list: with a space after each comma. [R]
     let names: Vec<String> = status.retain_slots.iter().map(json::compact).collect();
     let retained = (!names.is_empty()).then(|| format!("[{}]", names.join(", ")));
+    let commits = serde_json::json!(status.synchronous_commits);
     vec![
         ("optime", Some(status.optime.0.to_string())),
         ("slots", slots),
@@ -163,6 +174,7 @@ pub(crate) fn status(status: &Status) -> Changes {
         ("current_site", status.current_site.clone()),
         ("archived", text_of(status.archived.map(|lsn| lsn.0))),
         ("reservation", status.reservation.as_ref().map(json::compact)),
+        (COMMITS_ANNOTATION, commits.as_str().map(|value| format!("{value}@{}", status.optime.0))),
     ]
 }
 
@@ -177,7 +189,13 @@ pub(crate) fn read(record: &str, annotations: &Annotations) -> Option<String> {
     };
     match record {
         "status" => {
-            let map = pick(STATUS_ANNOTATIONS);
+            let mut map = pick(STATUS_ANNOTATIONS);
+            if let Some((value, at)) =
+                annotations.get(COMMITS_ANNOTATION).and_then(|text| text.split_once('@'))
+                && annotations.get("optime").is_some_and(|optime| optime == at)
+            {
+                map.insert(COMMITS_ANNOTATION.to_owned(), value.into());
+            }
             (!map.is_empty()).then(|| Status::parse(&json::compact(&map)).to_wire())
         }
         "sync" => {
@@ -332,6 +350,16 @@ mod tests {
         {
             assert_eq!(read(record, &empty), None, "{record}");
         }
+    }
+
+    /// Proves HA-570 (Kubernetes).
+    #[test]
+    fn patroni_inherits_no_promise_about_commits() {
+        let wire = r#"{"optime":7,"synchronous_commits":"all"}"#;
+        let mut annotations = stored(&changes_to_write("status", wire));
+        assert_eq!(read("status", &annotations).as_deref(), Some(wire));
+        annotations.insert("optime".to_owned(), "8".to_owned());
+        assert_eq!(read("status", &annotations).as_deref(), Some(r#"{"optime":8}"#));
     }
 
     /// Proves DCS-054, DCS-057 for annotations, and that an unreadable annotation does not affect the others.

@@ -32,7 +32,9 @@ fn advice(obstacle: Obstacle, on_pause: &str) -> Option<&str> {
         Obstacle::Asynchronous => {
             Some("set synchronous_mode to quorum, which makes each commit wait for a standby")
         }
-        Obstacle::SynchronousCommit => Some("set the parameter synchronous_commit to on"),
+        Obstacle::SynchronousCommit => Some(
+            "set synchronous_commit to on, also wherever the problem asynchronous_commit names it",
+        ),
         Obstacle::RaceBackoff => Some("remove primary_race_backoff, or set fast_failover to off"),
         Obstacle::Member => Some("run this version of hathi there, or read its agent's log"),
         Obstacle::NoHeartbeats => Some("restart the agent that reports the problem agent_task"),

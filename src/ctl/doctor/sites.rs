@@ -3,8 +3,9 @@
 //! `ha::survival` gives the result, as it does for `explain --if-lost`.
 
 use super::finding::{Check, Finding};
+use crate::model::cluster_health::explain_asynchronous_commits;
 use crate::model::dynamic_settings;
-use hathi_config::{CrossSiteMode, SynchronousMode};
+use hathi_config::CrossSiteMode;
 use hathi_dcs::{ClusterView, Member};
 use hathi_ha::survival::{Forecast, is_store_counted, machines, survival};
 use hathi_rest::survival::STORE_NOT_COUNTED;
@@ -50,9 +51,8 @@ fn check_loss(view: &ClusterView, site: &str, forecast: &Forecast) -> Finding {
     if !unplaced.is_empty() {
         what += &format!(" (taken to be elsewhere: {})", unplaced.join(", "));
     }
-    let is_synchronous = dynamic_settings::read(view).synchronous.mode != SynchronousMode::Off;
-    if is_synchronous && matches!(forecast, Forecast::Failover { may_lose_commits: true, .. }) {
-        let advice = "set synchronous_cross_site to remote_only or prefer_remote";
+    let may_lose_commits = matches!(forecast, Forecast::Failover { may_lose_commits: true, .. });
+    if let Some(advice) = explain_asynchronous_commits(view).filter(|_| may_lose_commits) {
         Finding::warning(Check::Site, subject, what, advice)
     } else {
         Finding::good(Check::Site, subject, what)
@@ -84,6 +84,7 @@ mod tests {
             ("members/p3", member(2)),
             ("config", Some(config)),
             ("sync", Some(sync)),
+            ("status", Some(json!({"optime": 5, "synchronous_commits": "all"}))),
         ]);
         check_sites(&view)
     }

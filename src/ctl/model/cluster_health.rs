@@ -5,7 +5,7 @@
 
 use crate::model::copy_progress;
 use crate::model::dynamic_settings::{self, is_standby_cluster, is_synchronous};
-use hathi_dcs::{ClusterView, Member, MemberName, Role, State, StoreRecord};
+use hathi_dcs::{ClusterView, Member, MemberName, Role, State, StoreRecord, SynchronousCommits};
 use hathi_model::advice::describe_delay;
 use hathi_model::operation::OperationKind;
 use std::collections::BTreeSet;
@@ -149,6 +149,26 @@ pub fn synchronous_standbys(view: &ClusterView) -> Result<Vec<&MemberName>, Stri
         Ok(standbys)
     } else {
         Err(format!("{} of {required} synchronous standbys are there", standbys.len()))
+    }
+}
+
+/// Returns why a failover may lose commits although the cluster is synchronous, and what to do. (CTL-783)
+pub fn explain_asynchronous_commits(view: &ClusterView) -> Option<&'static str> {
+    if !is_synchronous(view) {
+        return None;
+    }
+    match view.status.synchronous_commits {
+        Some(SynchronousCommits::All) => None,
+        Some(SynchronousCommits::Partial) => Some(
+            "some commits have not waited for a standby: follow the advice of the problem asynchronous_commit, or \
+             let the standbys catch up",
+        ),
+        Some(SynchronousCommits::Off) => {
+            Some("synchronous_commit is local or off on the primary: set it to on")
+        }
+        None => Some(
+            "the leader has not published whether its commits wait for a standby: only this version of hathi does",
+        ),
     }
 }
 

@@ -25,7 +25,7 @@ use hathi_dcs::{
 };
 use hathi_model::advice::RACE_REFUSED;
 use hathi_model::decision::Lock;
-use hathi_model::observation::{ServerStatus, SynchronousCommit};
+use hathi_model::observation::ServerStatus;
 use hathi_model::task::Task;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::BTreeSet;
@@ -548,8 +548,7 @@ async fn compare_with_peers(
         updated_members.clear();
     }
     let lag_limit = automatic.leader_lsn_and_lag.filter(|_| request.is_none());
-    let do_votes_decide = election_votes::do_votes_decide(&cycle.settings, &cycle.view)
-        && cycle.pg.replication.commit != SynchronousCommit::Local;
+    let do_votes_decide = election_votes::do_votes_decide(&cycle.settings, &cycle.view);
     // The better member may be cut off from the DCS, or may run Patroni and refuse. (HA-466)
     let is_overdue = do_votes_decide && is_leaderless_for_ttl(cycle);
     let yielded_races = std::mem::take(&mut cycle.loop_state.election.yielded_races);

@@ -145,6 +145,7 @@ pub async fn write_status(cycle: &mut Cycle<'_>) {
         status.current_site.clone_from(&cycle.settings.site);
         status.archived = hathi_model::archive::position_to_publish(&cycle.view.status, &cycle.pg);
         status.reservation = lineage::remaining_reservation(&cycle.view, &cycle.pg.server);
+        status.synchronous_commits = sync::commits::value_to_publish(cycle);
         let by = cycle.dcs_deadline();
         // The lock may have been revoked since the renewal, and a successor may have written. (INV-29)
         let expect = cycle.view.status_version.map_or(Expect::Absent, Expect::Version);

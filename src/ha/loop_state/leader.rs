@@ -1,6 +1,6 @@
 //! What the owner of the leader lock remembers.
 
-use hathi_dcs::Timeline;
+use hathi_dcs::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
 /// The state of the checkpoint after a promotion. Until it is done, no member may rewind to this one. (PG-065)
@@ -22,6 +22,9 @@ pub struct LeaderState {
     pub election_cause: Option<String>,
     /// The timeline for which it was checked whether this primary has made the checkpoint after its promotion.
     pub checked_timeline: Option<Timeline>,
+    /// The position of this primary since which all its commits wait for standbys. (HA-571)
+    #[serde(default)]
+    pub commits_wait_from: Option<(Timeline, Lsn)>,
     /// A cycle has begun to end the hung server, which still exists. (HA-470)
     #[serde(default)]
     pub is_killing_server: bool,

@@ -10,7 +10,7 @@ use hathi_dcs::{
 };
 use hathi_model::command::ScheduledRestart;
 use hathi_model::fast_failover::{FastFailoverMode, Obstacle};
-use hathi_model::observation::{Observation, ServerStatus, SynchronousCommit};
+use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::operation::OperationKind;
 use hathi_model::ports::Ports;
 use hathi_model::settings::{EMULATED_VERSION, HaSettings};
@@ -119,10 +119,7 @@ fn fast_failover_record(settings: &HaSettings, pg: &Observation) -> Option<FastF
         (settings.pause || settings.pause_is_unclear, Obstacle::Pause),
         (settings.standby_cluster.is_some(), Obstacle::StandbyCluster),
         (!sync::is_requested(settings), Obstacle::Asynchronous),
-        (
-            pg.is_primary && pg.replication.commit == SynchronousCommit::Local,
-            Obstacle::SynchronousCommit,
-        ),
+        (pg.is_primary && pg.replication.has_asynchronous_commits(), Obstacle::SynchronousCommit),
         (settings.primary_race_backoff > 0, Obstacle::RaceBackoff),
     ];
     let obstacle =

@@ -52,7 +52,7 @@ pub struct VoteCount {
 pub fn do_votes_decide(settings: &HaSettings, view: &ClusterView) -> bool {
     sync::active_record(settings, view).is_some()
         && settings.standby_cluster.is_none()
-        && sync::do_commits_wait(view)
+        && view.status.do_commits_wait()
 }
 
 impl SyncConstraint {

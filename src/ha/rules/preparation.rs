@@ -186,7 +186,7 @@ impl Backlogs {
         view: &ClusterView,
         left_ms: u64,
     ) -> Vec<Backlog> {
-        let record = active_record(settings, view).filter(|_| settings.do_commits_wait);
+        let record = active_record(settings, view).filter(|_| view.status.may_commits_wait());
         let count = if record.is_some() { settings.synchronous.node_count as usize } else { 0 };
         let standbys = self.all.iter().filter(|it| it.standby().is_some());
         let mut others: Vec<&Backlog> = standbys.filter(|it| it.standby() != successor).collect();

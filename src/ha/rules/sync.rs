@@ -37,17 +37,11 @@ pub fn needs_votes(settings: &HaSettings, record: &SyncState) -> bool {
     }
 }
 
-/// False if `/config` lets commits return before a standby has them. `/sync` then says nothing about what a failover loses.
-/// (HA-461)
-pub fn do_commits_wait(view: &ClusterView) -> bool {
-    ClusterSettings::stored(view).do_commits_wait
-}
-
 /// True if a change of the leader to this member loses no confirmed commit, however far it lags: it has them all, or it
 /// streams and gets them before the leader has stopped. (HA-461)
 pub fn is_lag_harmless(view: &ClusterView, record: &SyncState, name: &MemberName) -> bool {
     let state = view.member(name).and_then(|member| member.data.replication_state.as_deref());
-    do_commits_wait(view)
+    view.status.do_commits_wait()
         && record.voters.iter().any(|voter| is_same_name(voter, name))
         && (record.quorum == 0 || state == Some("streaming"))
 }

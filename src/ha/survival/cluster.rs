@@ -9,7 +9,7 @@ use crate::survival::election;
 use crate::survival::outcome::{Cause, Forecast};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberData, MemberName, Role, State, Timeline, Voters};
 use hathi_model::cluster_settings::ClusterSettings;
-use hathi_model::fast_failover::{FastFailoverMode, Obstacle, check_armed};
+use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_model::problem::ProblemKind;
 use hathi_model::settings::{CrossSiteMode, HaSettings, RemotePrimary, SynchronousMode};
@@ -115,10 +115,7 @@ impl<'a> Cluster<'a> {
         let is_there = |member: &&Member| !gone.contains(&member.name.as_str());
         let leader = view.leader_member().filter(is_there).filter(|it| !is_down(it.data.state));
         let criteria = RaceCriteria::of(&settings, view);
-        // Only this obstacle shows a `synchronous_commit` that is not set in `/config`.
-        let obstacle = leader.and_then(|it| it.data.fast_failover.as_ref()?.obstacle.as_deref());
-        let do_votes_decide = election_votes::do_votes_decide(&settings, view)
-            && obstacle != Some(Obstacle::SynchronousCommit.as_str());
+        let do_votes_decide = election_votes::do_votes_decide(&settings, view);
         let running: Vec<&Member> = view
             .members
             .iter()
@@ -201,7 +198,8 @@ impl<'a> Cluster<'a> {
             !survivors.iter().any(|it| it.follows && is_same_name(it.name, voter))
         };
         let constraint = self.criteria.constraint.as_ref();
-        let commits_wait = self.do_votes_decide
+        let commits_wait = self.view.status.may_commits_wait()
+            && !self.is_standby_cluster()
             && constraint.is_some_and(|it| it.record.is_blocking_set(is_missing));
         // A leader gives up a standby only after it has written `/sync`. (HA-762)
         let needs_no_store = self.settings.pause || self.is_accepted_by_all(leader, lost);
@@ -281,9 +279,7 @@ impl<'a> Cluster<'a> {
     }
 
     fn is_strict(&self) -> bool {
-        sync::is_requested(&self.settings)
-            && self.settings.synchronous.strict
-            && self.settings.do_commits_wait
+        sync::is_requested(&self.settings) && self.settings.synchronous.strict
     }
 
     /// Checks that a client could commit with this member as the leader. (HA-763)
@@ -305,7 +301,10 @@ impl<'a> Cluster<'a> {
                 !standby.data.replay_paused || self.leader.is_some_and(|it| it.name == *primary);
             place != StandbyPlace::Excluded && !standby.data.nosync() && !cascades && connects
         };
-        if self.is_strict() && !others().any(|standby| can_be_chosen(standby)) {
+        // `/status` says nothing about the values that a successor would have. (HA-570)
+        let may_wait = self.view.status.may_commits_wait()
+            || self.leader.is_none_or(|leader| leader.name != *primary);
+        if self.is_strict() && may_wait && !others().any(|standby| can_be_chosen(standby)) {
             return Err(Cause::NoSynchronousStandby(primary.clone()));
         }
         Ok(())

@@ -5,7 +5,8 @@ use crate::survival::{
 };
 use hathi_dcs::{
     ClusterView, ExternalVoter, Failsafe, FastFailoverRecord, Leader, Lsn, Member, MemberData,
-    MemberName, Role, State, StoreRecord, StoreServer, Stored, SyncState, Timeline, Version,
+    MemberName, Role, State, StoreRecord, StoreServer, Stored, SyncState, SynchronousCommits,
+    Timeline, Version,
 };
 use hathi_model::problem::{Problem, ProblemKind};
 use serde_json::{Value, json};
@@ -68,6 +69,11 @@ impl Case {
     fn sync(mut self, voters: &str, quorum: u64) -> Self {
         let value = SyncState { leader: Some("db1".into()), quorum, voters: names(voters) };
         self.0.sync = Some(Stored { value, version: Version(1) });
+        self.commits(Some(SynchronousCommits::All))
+    }
+
+    fn commits(mut self, published: Option<SynchronousCommits>) -> Self {
+        self.0.status.synchronous_commits = published;
         self
     }
 
@@ -189,9 +195,9 @@ fn assert_forecasts(table: &[(Case, &str, &str)]) {
 #[test]
 fn the_rules_of_the_election_say_who_would_lead() {
     let fast = || Case::quorum(3, 1).set("fast_failover", "on");
-    let local = || {
-        Case::quorum(3, 1).set("postgresql", json!({"parameters": {"synchronous_commit": "local"}}))
-    };
+    let local = || Case::quorum(3, 1).commits(Some(SynchronousCommits::Off));
+    let partial = || Case::quorum(3, 1).commits(Some(SynchronousCommits::Partial));
+    let configured = json!({"parameters": {"synchronous_commit": "local"}});
     assert_forecasts(&[
         (Case::asynchronous(3), "db1", "db2 db3 lossy"),
         (Case::asynchronous(3), "db2 db3 stranger", "stays"),
@@ -215,6 +221,14 @@ fn the_rules_of_the_election_say_who_would_lead() {
         (fast().edit("db3", |data| data.fast_failover = None), "db1", "db2 db3"),
         (fast().cannot_reach("db2", "db3"), "db1", "db3"),
         (local(), "db1", "db2 db3 lossy"),
+        (local(), "db2 db3", "stays"),
+        (local().set("synchronous_mode_strict", true), "db2 db3", "stays"),
+        (Case::priority(3).set("postgresql", configured), "db1", "db2"),
+        (partial(), "db1", "db2 db3 lossy"),
+        (partial(), "db2 db3", "waits"),
+        (partial().set("synchronous_mode_strict", true), "db2 db3", "NoSynchronousStandby"),
+        (Case::priority(3).commits(None), "db1", "db2 lossy"),
+        (Case::priority(3).commits(None).behind("db2", 300 * MB), "db1", "NoCandidate"),
         // If db2 is ahead, db3 waits for it indefinitely.
         (local().cannot_reach("db2", "db3"), "db1", "NoCandidate"),
     ]);
@@ -270,6 +284,7 @@ fn a_leader_counts_only_if_a_client_can_commit() {
     assert_forecasts(&[
         (strict(2), "db1", "NoSynchronousStandby"),
         (strict(2), "db2", "NoSynchronousStandby"),
+        (strict(2).commits(Some(SynchronousCommits::Off)), "db1", "NoSynchronousStandby"),
         (strict(3), "db1", "db2 db3"),
         (strict(3).edit("db3", |data| data.replay_paused = true), "db1", "NoSynchronousStandby"),
         (strict(3).edit("db3", |data| data.replay_paused = true), "db2", "stays"),

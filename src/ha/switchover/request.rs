@@ -227,7 +227,7 @@ pub fn candidate_criteria<'a>(
     let is_lag_harmless = settings.standby_cluster.is_none()
         && record.is_some_and(|record| match candidate {
             Some(candidate) => sync::is_lag_harmless(view, record, candidate),
-            None => sync::do_commits_wait(view),
+            None => view.status.do_commits_wait(),
         });
     CandidateCriteria {
         candidate,

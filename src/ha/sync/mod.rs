@@ -14,6 +14,7 @@
 //! priority, quorum  the next single change, for every state: pure functions
 //! standby_names     the text of synchronous_standby_names
 //! proof             what may be written while commits may not wait for the names
+//! commits           whether synchronous_commit lets all commits wait, for /status
 //! promotion         /sync, before a standby becomes a primary
 //! succession        members that may not lead send a candidate their WAL, or tell it where their WAL ends
 //! detachment        the standbys detach from a primary that may still run, before another member is promoted
@@ -22,6 +23,7 @@
 
 mod absent_standbys;
 pub(crate) mod candidates;
+pub mod commits;
 pub mod detachment;
 mod member_set;
 mod priority;

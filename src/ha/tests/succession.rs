@@ -4,9 +4,10 @@ use crate::switchover::request::candidate_criteria;
 use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, member, replica_at};
 use crate::tests::synchronous::{leader, recorded, records};
+use hathi_dcs::SynchronousCommits::{All, Off, Partial};
 use hathi_dcs::{Failover, Failsafe, Lsn, Stored, Timeline, Version};
 use hathi_model::heartbeat::{Detachment, Heartbeat};
-use hathi_model::observation::SynchronousCommit;
+use hathi_model::observation::{ServerStatus, SynchronousCommit};
 use hathi_model::peers::PeerStatus;
 use hathi_model::settings::SynchronousMode;
 use hathi_model::settings::SynchronousMode::{Priority, Quorum};
@@ -16,6 +17,7 @@ fn after_death(mode: SynchronousMode, voters: &[&str], quorum: u64, lsn: u64) ->
     Scenario::leaderless().set(|script| {
         script.settings.synchronous.mode = mode;
         script.view.sync = Some(recorded("b", voters, quorum, 7));
+        script.view.status.synchronous_commits = Some(All);
         script.probes.remove("b");
         script.probes.insert("c", replica_at(lsn));
         let detachment =
@@ -74,13 +76,64 @@ fn the_lag_binds_only_where_sync_proves_nothing() {
         let mut local = after_death(mode, voters, quorum, 900)
             .set(far)
             .set(|script| script.pg.replication.commit = SynchronousCommit::Local);
-        assert!(!race(&mut local).did(Acquire), "{mode:?}: commits did not wait");
+        assert!(race(&mut local).did(Acquire), "{mode:?}: its own value says nothing");
+        for published in [Some(Partial), Some(Off), None] {
+            let mut scene = after_death(mode, voters, quorum, 900)
+                .set(far)
+                .set(|script| script.view.status.synchronous_commits = published);
+            assert!(!race(&mut scene).did(Acquire), "{mode:?}: {published:?}");
+        }
     }
     let mut restored = after_death(Priority, &[], 0, 900)
         .set(far)
         .set(|script| script.view.sync = Some(recorded("a", &[], 0, 7)));
     let came = restored.cycle();
     assert!(came.fired("HA-095") && !came.did(Acquire), "it has lost its own WAL: {came:?}");
+}
+
+/// Proves HA-570. The leader is at 1000, and its only voter at `flushed`.
+#[test]
+fn the_leader_publishes_the_values_in_force() {
+    use SynchronousCommit::{Flushed, Local};
+    for (mode, commit, has_opt_outs, before, flushed, expected) in [
+        (SynchronousMode::Off, Flushed, None, Some(All), 1000, None),
+        (Priority, Flushed, Some(false), None, 1000, Some(All)),
+        (Priority, Local, Some(false), Some(All), 1000, Some(Off)),
+        (Quorum, Flushed, Some(true), Some(All), 1000, Some(Partial)),
+        (Quorum, Flushed, None, Some(All), 900, Some(All)),
+        (Quorum, Flushed, None, None, 1000, Some(Partial)),
+        (Priority, Flushed, Some(false), None, 900, Some(Partial)),
+    ] {
+        let mut scene = leader(mode, &[("b", flushed)]).set(|script| {
+            script.view.sync = Some(recorded("a", &["b"], 0, 7));
+            script.view.status.synchronous_commits = before;
+            script.pg.replication.commit = commit;
+            script.pg.replication.has_opt_outs = has_opt_outs;
+        });
+        let status = hathi_dcs::Status::parse(scene.cycle().done.status_record().unwrap());
+        assert_eq!(status.synchronous_commits, expected, "{commit:?} {has_opt_outs:?} {before:?}");
+    }
+}
+
+/// Proves HA-571. The primary goes on writing, so its standby never has all of its WAL.
+#[test]
+fn a_repair_counts_when_the_standby_has_the_earlier_commits() {
+    let mut scene = leader(Priority, &[("b", 0)]);
+    for (lsn, flushed, has_opt_outs, expected) in [
+        (1000, 900, false, Partial),
+        (2000, 900, true, Partial),
+        (3000, 2999, false, Partial),
+        (4000, 3000, false, All),
+    ] {
+        scene = scene.set(|script| {
+            script.view.sync = Some(recorded("a", &["b"], 0, 7));
+            script.pg.server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(lsn) };
+            script.pg.replication.senders[0].flushed = Lsn(flushed);
+            script.pg.replication.has_opt_outs = Some(has_opt_outs);
+        });
+        let status = hathi_dcs::Status::parse(scene.cycle().done.status_record().unwrap());
+        assert_eq!(status.synchronous_commits, Some(expected), "at {lsn}");
+    }
 }
 
 /// Proves HA-461 (a request).
@@ -95,10 +148,13 @@ fn a_switchover_to_a_voter_depends_on_votes_and_not_on_the_lag() {
         let scene = leader(Quorum, &[]);
         let (mut view, (settings, _)) = (scene.view(), scene.facts());
         view.sync = Some(recorded("a", &["b", "c"], quorum, 7));
+        view.status.synchronous_commits = Some(All);
         view.members = vec![member(name, &format!(r#"{{"replication_state":"{state}"}}"#))];
         let name = name.into();
         let limit = candidate_criteria(&settings, &view, Some(&name), Lsn(0)).maximum_lag;
         assert_eq!(limit < u64::MAX, is_bound, "{quorum} {name} {state}");
+        view.status.synchronous_commits = Some(Partial);
+        assert!(candidate_criteria(&settings, &view, Some(&name), Lsn(0)).maximum_lag < u64::MAX);
     }
     for (lsn, leads) in [(1000, true), (1001, false)] {
         let mut scene = after_death(Quorum, &["a", "c"], 1, lsn).set(|script| {

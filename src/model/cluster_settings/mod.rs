@@ -92,12 +92,11 @@ impl Default for ClusterSettings {
     }
 }
 
-/// Makes [`ClusterSettings`], its reader and [`KEYS`] from the table. The readers of `derived` get the whole document.
+/// Makes [`ClusterSettings`], its reader and [`KEYS`] from the table.
 macro_rules! settings {
     (@default) => { Value::Null };
     (@default $default:expr) => { Value::from($default) };
     (
-        derived { $($(#[$derived_doc:meta])* $derived:ident: $derived_type:ty = $derive:ident;)* }
         $($section:literal {$(
             $($(#[$doc:meta])* $field:ident: $type:ty),+ = $read:ident $(($limits:expr))? {$(
                 $($name:literal)|+ $(= $default:expr)? => $book:literal;
@@ -108,7 +107,6 @@ macro_rules! settings {
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
         pub struct ClusterSettings {
             $($($($(#[$doc])* pub $field: $type,)+)+)+
-            $($(#[$derived_doc])* pub $derived: $derived_type,)*
         }
 
         impl ClusterSettings {
@@ -119,7 +117,7 @@ macro_rules! settings {
                     $($limits,)?
                     $(&Setting::new(root, &[$($name),+], settings!(@default $($default)?)),)+
                 );)+)+
-                Self { $($($($field,)+)+)+ $($derived: readers::$derive(root),)* }
+                Self { $($($($field,)+)+)+ }
             }
         }
 
@@ -134,12 +132,6 @@ macro_rules! settings {
 }
 
 settings! {
-    derived {
-        /// False if `synchronous_commit` lets commits return before a standby has them. `/sync` then says nothing
-        /// about what a failover loses. (HA-461)
-        do_commits_wait: bool = do_commits_wait;
-    }
-
     "Timing" {
         /// The timing as the document has it, before any correction. (CFG-037, HA-324)
         requested_timing: Timing = timing {

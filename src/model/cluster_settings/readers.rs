@@ -183,13 +183,6 @@ fn synchronous_mode(entry: &Entry<'_>) -> Option<SynchronousMode> {
     })
 }
 
-/// False if the parameter `synchronous_commit` is `local` or off. (HA-461)
-pub(super) fn do_commits_wait(root: &Entry<'_>) -> bool {
-    let value = root.get("postgresql").get("parameters").get("synchronous_commit").raw();
-    let is_local = value.and_then(Value::as_str).is_some_and(|it| it.eq_ignore_ascii_case("local"));
-    !is_local && value.and_then(boolean) != Some(false)
-}
-
 /// Reads `use_slots`. Any value but true is off, and so is null. A member with Patroni reads it so, and all members must
 /// agree. (CFG-181, CFG-033, CFG-569)
 pub(super) fn use_slots(setting: &Setting<'_>) -> bool {

@@ -69,20 +69,6 @@ fn only_a_source_makes_a_standby_cluster() {
     }
 }
 
-/// Proves HA-461 (`synchronous_commit`).
-#[test]
-fn commits_wait_unless_they_are_local() {
-    for (spellings, expected) in [
-        (json!([null, true, "on", "remote_write"]), true),
-        (json!(["Local", "off", false, "no", 0]), false),
-    ] {
-        for value in spellings.as_array().unwrap() {
-            let document = json!({"postgresql": {"parameters": {"synchronous_commit": value}}});
-            assert_eq!(stored(&document).do_commits_wait, expected, "{value}");
-        }
-    }
-}
-
 #[test]
 fn a_document_is_parsed_once() {
     let first = stored(&json!({"ttl": 40}));

@@ -168,6 +168,10 @@ pub enum Mutation {
     FailoverWaitsForServer,
     /// Relies on names that the checkpointer may not have read. (HA-430, HA-431)
     NamesCountAtOnce,
+    /// Publishes that all commits wait, whatever is in force on the primary. (HA-570, INV-61)
+    CommitsAlwaysWait,
+    /// Publishes that all commits wait before the standbys have those that did not. (HA-571, INV-61)
+    RepairCountsAtOnce,
     /// Reports no wait, however long it lasts. (HA-385)
     WaitsInSilence,
     /// Takes the data from before a restore for the cluster's. (HA-399)

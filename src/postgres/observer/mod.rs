@@ -293,6 +293,7 @@ impl Observer {
             Some(row) => (Some(row.details), row.slots, row.replication),
             None => (None, Vec::new(), ReplicationStatus::default()),
         };
+        replication.has_opt_outs = last_known.has_opt_outs;
         self.slots.mark_safe_slots(&mut slots);
         let failover = &mut replication.failover;
         failover.is_set_by_operator =

@@ -49,6 +49,9 @@ pub(crate) fn is_left_to_postgresql(copied: &[String]) -> String {
 /// costs PostgreSQL three times as much as execution. It does not use the view `pg_stat_replication`, which
 /// reads every backend. The settings, hundreds of them, are read only after a reload. It reads no table and no
 /// view, so it waits for no lock. (PG-652)
+///
+/// A `synchronous_commit` of the agent's role or database hides the server's value, which then comes from the files that
+/// have just been loaded. (PG-496)
 pub const PREPARE: &str = concat!(
     "\
 PREPARE hathi_observe (text) AS SELECT pg_is_in_recovery() AS in_recovery,
@@ -72,7 +75,6 @@ PREPARE hathi_observe (text) AS SELECT pg_is_in_recovery() AS in_recovery,
  current_setting('server_version_num') AS version,
  current_setting('archive_mode') AS archive_mode,
  current_setting('synchronous_standby_names') AS sync_names,
- current_setting('synchronous_commit') AS sync_commit,
  current_setting('synchronized_standby_slots', true) AS synchronized_slots,
  current_setting('sync_replication_slots', true) AS syncs_slots,
  (SELECT json_agg(json_build_object('name', s.slot_name, 'active', s.active, 'pid', s.active_pid, 'restart_lsn', s.restart_lsn::text,
@@ -93,10 +95,18 @@ PREPARE hathi_observe (text) AS SELECT pg_is_in_recovery() AS in_recovery,
     'written', w.write_lsn::text, 'flushed', w.flush_lsn::text, 'replayed', w.replay_lsn::text))
     FROM pg_stat_get_wal_senders() w CROSS JOIN LATERAL pg_stat_get_activity(w.pid) a) AS replication,
  pg_conf_load_time()::text AS loaded,
- CASE WHEN pg_conf_load_time()::text = $1 THEN NULL ELSE
-  (SELECT json_object_agg(name, current_setting(name)) FROM pg_show_all_settings() WHERE pending_restart) END AS pending
-FROM pg_control_checkpoint() c LEFT JOIN pg_stat_get_wal_receiver() r ON true"
+ g.pending, g.sync_commit
+FROM pg_control_checkpoint() c LEFT JOIN pg_stat_get_wal_receiver() r ON true,
+ (SELECT json_object_agg(s.name, current_setting(s.name)) FILTER (WHERE s.pending_restart) AS pending,
+   min(CASE WHEN s.source IN ('default', 'configuration file', 'command line') THEN concat(s.setting, ' ', s.sourcefile)
+    ELSE coalesce((SELECT concat(lower(f.setting), ' ', f.sourcefile) FROM pg_show_all_file_settings() f
+     WHERE lower(f.name) = 'synchronous_commit' AND f.applied ORDER BY f.seqno DESC LIMIT 1), 'on ') END)
+    FILTER (WHERE s.name = 'synchronous_commit') AS sync_commit
+  FROM pg_show_all_settings() s WHERE pg_conf_load_time()::text <> $1) g"
 );
+
+/// The spellings of the values of `synchronous_commit` with which a commit waits for no standby, in lower case.
+pub(crate) const LOCAL_COMMIT_VALUES: [&str; 5] = ["local", "off", "false", "no", "0"];
 
 /// The parsed row of the monitoring query.
 #[derive(Clone, Debug, PartialEq)]
@@ -109,6 +119,8 @@ pub struct MonitoringRow {
     pub target_timeline: Option<Timeline>,
     pub slots: Vec<Slot>,
     pub replication: ReplicationStatus,
+    /// The server's `synchronous_commit` comes from `ALTER SYSTEM`.
+    pub is_commit_altered: bool,
     /// Parameters that wait for a restart, with their active values.
     pub pending: BTreeMap<String, String>,
     /// Time at which the server last read its configuration files, as this session sees it.
@@ -167,11 +179,9 @@ pub(crate) fn parse(
     };
     let (slots, mut replication) = (rows("slots"), rows("replication"));
     let senders = replication.iter_mut().filter_map(|row| parse_wal_sender(row, &slots)).collect();
-    let commit = match text("sync_commit") {
-        Some("local" | "off") => SynchronousCommit::Local,
-        Some("remote_write") => SynchronousCommit::Written,
-        Some("remote_apply") => SynchronousCommit::Replayed,
-        Some(_) | None => SynchronousCommit::Flushed,
+    let (commit, is_commit_altered) = match text("sync_commit") {
+        Some(text) => parse_commit(text)?,
+        None => known.map(|known| (known.replication.commit, known.is_commit_altered))?,
     };
     let consumers = slots.iter().filter_map(parse_consumer).collect();
     let is_primary = matches!(server, ServerStatus::Primary { .. });
@@ -186,7 +196,7 @@ pub(crate) fn parse(
     };
     let names = owned("sync_names");
     let synchronous =
-        ReplicationStatus { names, is_unproven: false, commit, senders, failover, consumers };
+        ReplicationStatus { names, commit, senders, failover, consumers, ..Default::default() };
     let details = ServerDetails {
         postmaster_start_time: trim_fraction(text("started_at")?),
         server_version: text("version")?.parse().ok()?,
@@ -210,6 +220,7 @@ pub(crate) fn parse(
         target_timeline: timeline("target_timeline"),
         slots,
         replication: synchronous,
+        is_commit_altered,
         pending,
         loaded,
         primary_conninfo: owned("primary_conninfo"),
@@ -217,6 +228,18 @@ pub(crate) fn parse(
         restore_command,
         archive_mode: owned("archive_mode"),
     })
+}
+
+/// Parses the server's `synchronous_commit`, which a space and the path of its file follow. True: `ALTER SYSTEM` has set it.
+fn parse_commit(text: &str) -> Option<(SynchronousCommit, bool)> {
+    let (value, file) = text.split_once(' ')?;
+    let commit = match value {
+        "remote_write" => SynchronousCommit::Written,
+        "remote_apply" => SynchronousCommit::Replayed,
+        _ if LOCAL_COMMIT_VALUES.contains(&value) => SynchronousCommit::Local,
+        _ => SynchronousCommit::Flushed,
+    };
+    Some((commit, file.ends_with("postgresql.auto.conf")))
 }
 
 /// Parses a WAL sender. Removes its pid and positions from the row, because REST answers show the rest.

@@ -7,6 +7,7 @@
 //! themselves are fair. (`guard_*` fail there, as they must.)
 
 mod archive_gap;
+mod asynchronous_commits;
 mod backup_tools;
 mod backups;
 mod bad_input;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// machines. The lease does not depend on wall clocks, so the leader stays and clients notice nothing. Then
 /// there is a takeover, while every machine has another wall clock.
 ///
-/// Proves DCS-T14, DCS-026 and DCS-310 with a whole cluster.
+/// Proves DCS-T14, DCS-026 and DCS-310 with a whole cluster, and PG-498 on real servers.
 pub async fn wall_clocks_jump(network: Arc<Network>, store: Store) {
     let mut options = options(&network, store);
     options.wall_clocks = true;
@@ -37,6 +37,7 @@ pub async fn wall_clocks_jump(network: Arc<Network>, store: Store) {
     }
     test.cluster.machine(old).set_wall_clock(-24 * hour);
     test.keeps_writing(old, TTL + Duration::from_secs(3), Duration::from_secs(8)).await;
+    test.cluster.logged(old, "problem (clock): the system clock was set back").await;
     assert_eq!(test.ready().await, old, "{}", test.cluster.report());
 
     let killed = Instant::now();

@@ -5,6 +5,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
+/// The commits of the primary that wait for its synchronous standbys, by the values in force there. (HA-570)
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SynchronousCommits {
+    /// No stored setting opts out, and the standbys have the commits from a time when one did.
+    All,
+    /// The server's `synchronous_commit` waits. A subscription, a role or a database opts out, or that is not ruled out.
+    Partial,
+    /// The server's `synchronous_commit` is `local` or `off`.
+    Off,
+}
+
 /// The value of `status`: the leader's WAL position and the positions of the slots. (DCS-057,
 /// HA-066)
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +37,9 @@ pub struct Status {
     /// Only hathi writes this, and only with archiving: each segment that ends before this position is archived. (HA-740)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archived: Option<Lsn>,
+    /// Only hathi writes this, and only with synchronous replication. It describes the commits up to `optime`. (HA-570)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub synchronous_commits: Option<SynchronousCommits>,
     /// Only hathi writes this, and only until `history` has reached that timeline. (HA-510)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reservation: Option<Reservation>,
@@ -47,6 +62,17 @@ pub struct Reservation {
 }
 
 impl Status {
+    /// True if the leader has said that all its commits wait. Otherwise `/sync` does not show what a failover loses.
+    /// (HA-461, HA-570)
+    pub fn do_commits_wait(&self) -> bool {
+        self.synchronous_commits == Some(SynchronousCommits::All)
+    }
+
+    /// False if the leader has said that a missing standby holds up none of its ordinary commits. (HA-570)
+    pub fn may_commits_wait(&self) -> bool {
+        self.synchronous_commits != Some(SynchronousCommits::Off)
+    }
+
     /// Parses an object, or the bare integer of old members. The inner maps may be JSON text
     /// themselves. (DCS-057)
     pub fn parse(text: &str) -> Self {
@@ -80,6 +106,8 @@ impl Status {
                 let current_site = map.get("current_site").and_then(Value::as_str);
                 let current_site = current_site.filter(|site| !site.is_empty()).map(str::to_owned);
                 let archived = unpack(map.get("archived")).and_then(|lsn| lsn.as_u64()).map(Lsn);
+                let synchronous_commits =
+                    map.get("synchronous_commits").and_then(|it| Deserialize::deserialize(it).ok());
                 let reservation =
                     unpack(map.get("reservation")).and_then(|it| serde_json::from_value(it).ok());
                 Self {
@@ -88,6 +116,7 @@ impl Status {
                     retain_slots,
                     current_site,
                     archived,
+                    synchronous_commits,
                     reservation,
                 }
             }
@@ -104,6 +133,22 @@ impl Status {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Proves HA-570 (what a missing or an unknown value means).
+    #[test]
+    fn only_a_known_value_says_whether_commits_wait() {
+        for (value, expected) in [
+            (r#""all""#, (true, true)),
+            (r#""partial""#, (false, true)),
+            (r#""off""#, (false, false)),
+            (r#""of a later version""#, (false, true)),
+            ("null", (false, true)),
+        ] {
+            let status = Status::parse(&format!(r#"{{"optime":7,"synchronous_commits":{value}}}"#));
+            assert_eq!((status.do_commits_wait(), status.may_commits_wait()), expected, "{value}");
+            assert_eq!((status.optime, Status::parse(&status.to_wire())), (Lsn(7), status));
+        }
+    }
 
     /// Proves DCS-057.
     #[test]

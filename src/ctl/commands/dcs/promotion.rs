@@ -22,8 +22,7 @@ pub enum Consent {
 
 /// True if this view shows that the member has every commit that was confirmed to a client. (CTL-801)
 pub fn has_every_commit(view: &ClusterView, name: &MemberName) -> bool {
-    let settings = dynamic_settings::read(view);
-    let binds = dynamic_settings::is_synchronous(view) && settings.do_commits_wait;
+    let binds = dynamic_settings::is_synchronous(view) && view.status.do_commits_wait();
     let is_synchronous = view.sync.as_ref().is_some_and(|sync| {
         // With a quorum, another voter may have confirmed the last commit alone.
         let is_voter = sync.value.quorum == 0 && sync.value.voters.contains(name);
@@ -132,7 +131,9 @@ mod tests {
             ("p4", quorum_mode, 0, false),
         ] {
             let sync = json!({"leader": "p1", "quorum": quorum, "sync_standby": "p2,p3"});
-            let view = cluster(&[("config", Some(config)), ("sync", Some(sync))]);
+            let mut view = cluster(&[("config", Some(config)), ("sync", Some(sync))]);
+            assert_eq!(has_every_commit(&view, &name.into()), name == "p1", "{name} {view:?}");
+            view.status.synchronous_commits = Some(hathi_dcs::SynchronousCommits::All);
             assert_eq!(has_every_commit(&view, &name.into()), has_all, "{name} {view:?}");
         }
     }

@@ -1,5 +1,6 @@
 //! Tells what would happen if members or sites were lost: `explain --if-lost`. Pure functions. (CTL-783)
 
+use crate::model::cluster_health::explain_asynchronous_commits;
 use crate::model::dynamic_settings;
 use hathi_dcs::{ClusterView, MemberName};
 use hathi_ha::survival::{Forecast, forecast, is_store_counted, machines};
@@ -14,6 +15,8 @@ pub struct Loss {
     forecast: Forecast,
     is_standby_cluster: bool,
     omits_store: bool,
+    /// Why synchronous replication does not protect every commit.
+    loss_reason: Option<&'static str>,
 }
 
 impl Loss {
@@ -42,6 +45,7 @@ impl Loss {
             lost,
             is_standby_cluster: dynamic_settings::is_standby_cluster(view),
             omits_store: !is_store_counted(view),
+            loss_reason: explain_asynchronous_commits(view),
         })
     }
 
@@ -50,6 +54,9 @@ impl Loss {
         let names: Vec<&str> = self.lost.iter().map(MemberName::as_str).collect();
         let result = self.forecast.describe(self.is_standby_cluster);
         let mut lines = vec![format!("Without {}: {result}", names.join(", "))];
+        if let Forecast::Failover { may_lose_commits: true, .. } = self.forecast {
+            lines.extend(self.loss_reason.map(|reason| format!("  {reason}")));
+        }
         if let Forecast::Outage(cause) = &self.forecast {
             lines.push(format!("  {}", cause.advice()));
         } else if self.omits_store {
@@ -105,6 +112,25 @@ mod tests {
         let loss = Loss::of(&view, &["p2".to_owned()]).unwrap();
         assert_eq!(loss.doubt(&["p2".to_owned()]), None);
         assert!(loss.doubt(&["p1".to_owned()]).unwrap().ends_with("no answer from p1"));
+    }
+
+    /// Proves CTL-783 (the reason for a loss).
+    #[test]
+    fn a_synchronous_cluster_says_why_it_may_lose_commits() {
+        for (commits, words) in [
+            (json!("all"), "without lost commits"),
+            (json!("partial"), "may be lost\n  some commits have not waited"),
+            (json!("off"), "may be lost\n  synchronous_commit is local or off"),
+            (json!(null), "may be lost\n  the leader has not published"),
+        ] {
+            let view = complete_cluster(&[
+                ("config", Some(json!({"synchronous_mode": true}))),
+                ("sync", Some(json!({"leader": "p1", "sync_standby": "p2"}))),
+                ("status", Some(json!({"optime": 5, "synchronous_commits": commits}))),
+            ]);
+            let text = Loss::of(&view, &["p1".to_owned()]).unwrap().lines().join("\n");
+            assert!(text.contains(words), "{text}");
+        }
     }
 
     fn loss(names: &[&str]) -> Result<Loss, String> {

@@ -1,8 +1,10 @@
 //! Queries for problems that the monitoring query does not show. They run seldom, and beside the cycles.
 
 use crate::sql::monitor::Monitor;
+use crate::sql::monitoring::LOCAL_COMMIT_VALUES;
 use hathi_dcs::{Deadline, Lsn};
-use hathi_model::observation::{ReplicationStatus, ServerStatus};
+use hathi_model::observation::{ReplicationStatus, ServerStatus, SynchronousCommit};
+use hathi_model::opt_out::OptOut;
 use hathi_model::wraparound::{Counter, CounterAge, OldestId};
 use hathi_pgclient::session::SqlError;
 use tokio_postgres::SimpleQueryRow;
@@ -40,6 +42,19 @@ SELECT 2, age(a.backend_xmin), NULL,
   ELSE format('the session with the process ID %s', a.pid) END
 FROM pg_stat_activity a WHERE a.backend_type <> 'autovacuum worker'";
 
+/// Lists the `synchronous_commit` of each subscription, role and database. All databases share these catalogs. The session
+/// is that of the cycles, so the query gives up at once if a catalog is locked. (PG-497, PG-652)
+const STORED_COMMIT_VALUES: &str = "\
+SET LOCAL lock_timeout = 20;
+SELECT quote_ident(subname) AS subscription, NULL AS role,
+ (SELECT quote_ident(datname) FROM pg_database WHERE oid = subdbid) AS database, lower(subsynccommit) AS value
+FROM pg_subscription
+UNION ALL
+SELECT NULL, CASE WHEN setrole <> 0 THEN quote_ident(pg_get_userbyid(setrole)) END,
+ (SELECT quote_ident(datname) FROM pg_database WHERE oid = setdatabase), lower(split_part(setting, '=', 2))
+FROM pg_db_role_setting, unnest(setconfig) setting WHERE lower(split_part(setting, '=', 1)) = 'synchronous_commit'
+ORDER BY 1, 2, 3";
+
 /// The commits of a primary that wait for a standby at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WaitingCommits {
@@ -66,6 +81,31 @@ impl Monitor {
         let row = self.query_row(Deadline::in_ms(QUERY_LIMIT_MS)).await.ok()?;
         let ServerStatus::Primary { lsn, .. } = row.server else { return None };
         Some(WaitingCommits { ids, flushed: lsn, replication: row.replication })
+    }
+
+    /// Returns the stored settings that opt out of synchronous commit; `None`: the server does not answer. A value in the
+    /// configuration is intended, and is not among them. (PG-497)
+    pub async fn find_opt_outs(&self) -> Option<Vec<OptOut>> {
+        let rows = self.query_open_session(STORED_COMMIT_VALUES).await?;
+        let is_altered = self.last_known.lock().row.as_ref().map(|row| {
+            row.is_commit_altered && row.replication.commit == SynchronousCommit::Local
+        })?;
+        let parse = |row: &SimpleQueryRow| {
+            text(row, "value").filter(|value| LOCAL_COMMIT_VALUES.contains(value))?;
+            let [subscription, role, database] =
+                ["subscription", "role", "database"].map(|it| text(row, it).map(str::to_owned));
+            Some(match subscription {
+                Some(name) => OptOut::Subscription { name, database: database? },
+                None => OptOut::Sessions { role, database },
+            })
+        };
+        let of_server = is_altered.then_some(OptOut::AlterSystem);
+        Some(of_server.into_iter().chain(rows.iter().filter_map(parse)).collect())
+    }
+
+    /// Gives the next observations the result of [`Self::find_opt_outs`]. Returns true if it has changed.
+    pub fn record_opt_outs(&self, has_opt_outs: Option<bool>) -> bool {
+        std::mem::replace(&mut self.last_known.lock().has_opt_outs, has_opt_outs) != has_opt_outs
     }
 
     /// Returns the ages of the IDs that were the oldest at the last checkpoint; `None`: the server does not answer.

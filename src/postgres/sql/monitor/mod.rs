@@ -1,6 +1,7 @@
 //! Queries the running server, and keeps its last answers. (PG-300 … PG-312)
 
 pub mod checks;
+mod clock_step;
 pub mod reasons;
 pub mod standby_status;
 
@@ -10,17 +11,19 @@ use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::inherited_wal::PrimaryWal;
 use crate::process::supervisor::Supervisor;
 use crate::sql::citus::is_shard_slot;
+use crate::sql::monitor::clock_step::ClockWatch;
 use crate::sql::monitoring::{self, MonitoringRow};
 use crate::sql::replication_protocol::ReplicationConnection;
 use crate::state::ServerState;
-use hathi_dcs::{Deadline, Lsn, PendingChange, Timeline};
+use hathi_dcs::{Deadline, Lsn, PendingChange, Timeline, boottime};
 use hathi_model::archive::ArchiveProgress;
 use hathi_model::observation::ServerStatus;
+use hathi_model::problem::Problem;
 use hathi_pgclient::session::{Session, SqlError};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio_postgres::error::SqlState;
 
 /// Time in milliseconds that an observation waits for the marks of the archiver.
@@ -51,6 +54,8 @@ pub(crate) struct LastKnown {
     pub pending_of: BTreeMap<String, String>,
     /// The WAL of this primary, and the position before which it needs no archiving. (HA-740)
     pub archived: Option<(PrimaryWal, Lsn)>,
+    /// A stored setting opts out of synchronous commit; `None`: that has not been checked. (PG-497)
+    pub has_opt_outs: Option<bool>,
 }
 
 /// Queries the running server, and keeps what is known of it between the queries.
@@ -59,6 +64,7 @@ pub struct Monitor {
     data_dir: Arc<DataDirectory>,
     supervisor: Arc<Supervisor>,
     last_known: Mutex<LastKnown>,
+    clock_watch: Mutex<ClockWatch>,
     /// Held while the marks of the archiver are read, so that a disk that hangs takes only one thread.
     marks_reader: Arc<tokio::sync::Mutex<()>>,
 }
@@ -74,6 +80,7 @@ impl Monitor {
             data_dir,
             supervisor,
             last_known: Mutex::default(),
+            clock_watch: Mutex::default(),
             marks_reader: Arc::default(),
         }
     }
@@ -205,7 +212,15 @@ impl Monitor {
         known.row = Some(row);
     }
 
+    /// Returns the problem of a step of the wall clock, while it stops the timers of the server. (PG-498)
+    pub(crate) fn clock_problem(&self) -> Option<Problem> {
+        self.clock_watch.lock().problem()
+    }
+
     pub(crate) fn record_row(&self, row: &MonitoringRow) {
+        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let started = &row.details.postmaster_start_time;
+        self.clock_watch.lock().observe(wall, boottime(), started, &row.loaded);
         let mut known = self.last_known.lock();
         known.row = Some(row.clone());
         known.row_at = Some(Instant::now());

@@ -41,6 +41,7 @@ const KILLED_SERVER: Effects = &[("start", Reach::Hit)];
 const CUT_LINK: Effects = &[("unreachable", Reach::Hit), ("dcs_voters", Reach::AboutHit)];
 /// The record of the former agent lasts for a ttl.
 const NEW_VOLUME: Effects = &[("namesake", Reach::All)];
+const STEPPED_CLOCK: Effects = &[("clock", Reach::Hit)];
 
 /// Returns the nodes that a fault hits, and what follows from it.
 fn consequences(fault: Fault, roles: Roles, nodes: usize) -> (Vec<usize>, Vec<Effects>) {
@@ -70,11 +71,11 @@ fn consequences(fault: Fault, roles: Roles, nodes: usize) -> (Vec<usize>, Vec<Ef
         }
         Fault::ReplicaReplaced => (vec![replica], vec![ABSENCE, NEW_VOLUME]),
         Fault::ReplicasApart => (vec![replica, other], vec![CUT_LINK]),
-        Fault::PrimaryGuardFrozen
-        | Fault::PrimaryGuardKilled
-        | Fault::PrimaryClockJumps
-        | Fault::ReplicaClockJumps
-        | Fault::Switchover => (Vec::new(), Vec::new()),
+        Fault::PrimaryClockJumps => (vec![primary], vec![STEPPED_CLOCK]),
+        Fault::ReplicaClockJumps => (vec![replica], vec![STEPPED_CLOCK]),
+        Fault::PrimaryGuardFrozen | Fault::PrimaryGuardKilled | Fault::Switchover => {
+            (Vec::new(), Vec::new())
+        }
     }
 }
 
@@ -138,9 +139,10 @@ impl Excuses {
         self.open.retain(|excuse| excuse.until.is_none_or(|until| now < until));
     }
 
-    /// Forgets all faults, because the cluster is whole.
+    /// Forgets all faults, because the cluster is whole. It never ceased to be so for a step of a clock, which only the
+    /// next cycle finds.
     pub fn clear(&mut self) {
-        self.open.clear();
+        self.open.retain(|excuse| excuse.effects.iter().any(|(kind, _)| *kind == "clock"));
     }
 
     pub fn cover(&self, problem: &RaisedProblem) -> bool {
@@ -178,6 +180,8 @@ mod tests {
             (Fault::PrimaryKilled, "n3", "election", "", true),
             (Fault::TwoCuts, "n3", "dcs", "", true),
             (Fault::AllKilled, "n1", "dcs_outdated", "", false),
+            (Fault::ReplicaClockJumps, "n2", "clock", "", true),
+            (Fault::ReplicaClockJumps, "n1", "clock", "", false),
             (Fault::Switchover, "n1", "replication", "", false),
         ] {
             excuses.begin(fault, roles);
