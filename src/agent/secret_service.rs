@@ -57,7 +57,13 @@ impl SecretService {
     /// Reads the file, and accepts its secrets from now on.
     async fn read_file(&self) -> Result<NodeFile, SecretError> {
         let path = self.path.clone().unwrap_or_default();
-        let file = on_disk(move || NodeFile::read(&path)).await?;
+        let file = on_disk(move || {
+            for line in hathi_secret::undo_unfinished_changes(&path) {
+                tracing::warn!("{line}");
+            }
+            NodeFile::read(&path)
+        });
+        let file = file.await?;
         self.keyring.use_file(Some(&file));
         Ok(file)
     }

@@ -20,6 +20,7 @@ pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
         // SAFETY: this is still the only thread.
         unsafe { std::env::remove_var(name) };
     }
+    path.into_iter().for_each(super::undo_unfinished_changes);
     let loaded = config::load(path, &environment, hathi_stores::COMPILED_STORES);
     let (local, warnings) = loaded.inspect_err(|error| checks::print_warnings(&error.warnings))?;
     let (settings, _) = config::effective(&local, &local.first_dynamic());

@@ -132,6 +132,13 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
+/// Repairs the node's files before they are read. A crash may have interrupted a change of them. (PKG-144)
+fn undo_unfinished_changes(file: &std::path::Path) {
+    for line in hathi_secret::undo_unfinished_changes(file) {
+        eprintln!("warning: {line}");
+    }
+}
+
 /// Returns the current environment. Names and values that are not UTF-8 are left out.
 fn environment() -> hathi_config::Environment {
     std::env::vars_os()

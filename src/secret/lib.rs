@@ -22,7 +22,7 @@ mod secret;
 pub use authority::{Authority, DEFAULT_DAYS};
 pub use keyring::{Caller, Keyring};
 pub use node_file::NodeFile;
-pub use replacement::Replacement;
+pub use replacement::{Replacement, undo_unfinished_changes};
 pub use rotation::{Rotation, RotationKind, RotationStep};
 pub use secret::{ClusterSecret, credential_name, generate_token};
 

@@ -111,8 +111,8 @@ struct Login {
 }
 
 impl NodeFile {
-    /// Takes a step on the disk. Returns whether the agent has to reload. Blocks on the files. After a crash of the
-    /// agent at any moment the files are usable, and the step can be taken again.
+    /// Takes a step on the disk. Returns whether the agent has to reload. Blocks on the files. After a crash at any
+    /// moment and [`crate::undo_unfinished_changes`], the files are usable, and the step can be taken again.
     ///
     /// # Errors
     /// The step is out of order, or a file cannot be read or replaced.
@@ -257,6 +257,11 @@ impl NodeFile {
     fn files(&self, keys: &[&str]) -> BTreeSet<&Path> {
         let named = keys.iter().filter_map(|key| self.document.pointer(key)?.as_str());
         named.map(Path::new).filter(|file| file.is_absolute()).collect()
+    }
+
+    /// Returns the files, apart from this one, that a rotation may change.
+    pub(crate) fn certificate_files(&self) -> BTreeSet<&Path> {
+        &self.files(&CERTIFICATE_KEYS) | &self.files(&AUTHORITY_KEYS)
     }
 
     /// Returns a certificate from the new authority for each one from the old authority.

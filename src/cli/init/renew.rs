@@ -41,6 +41,7 @@ fn parse_host(text: &str) -> Result<String, &'static str> {
 /// One line for the operator. The old certificate is as it was.
 pub fn run(args: &RenewArgs) -> anyhow::Result<()> {
     let shown = args.config.display();
+    crate::cli::undo_unfinished_changes(&args.config);
     let (local, _) =
         hathi_config::load(Some(&args.config), &environment(), hathi_stores::COMPILED_STORES)?;
     let node = NodeFile::read(&args.config).map_err(|why| {

@@ -130,6 +130,7 @@ fn run_step(step: &str, file: &Path, address: Option<IpAddr>) -> anyhow::Result<
 
 fn perform(step: Step, file: &Path, address: Option<IpAddr>) -> anyhow::Result<()> {
     let shown = || file.display().to_string();
+    crate::cli::undo_unfinished_changes(file);
     let (local, _) = hathi_config::load(Some(file), &environment(), hathi_stores::COMPILED_STORES)?;
     let text = owner::read_to_string(file).with_context(shown)?;
     let document = take_over::parse(&text)?;
