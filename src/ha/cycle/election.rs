@@ -289,11 +289,6 @@ async fn check_eligibility(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
     }
     match cycle.view.pending_failover().map(|stored| stored.value.clone()) {
         Some(request) => check_manual_race(cycle, &request).await,
-        None if cycle.settings.pause_is_unclear => {
-            let why =
-                "pause in /config is neither on nor off: without an operator no member is promoted";
-            Err(("CFG-495", why.into()))
-        }
         None => compare_with_peers(cycle, None).await,
     }
 }
@@ -529,6 +524,12 @@ async fn compare_with_peers(
     cycle: &mut Cycle<'_>,
     request: Option<&Failover>,
 ) -> Result<(), RaceRefusal> {
+    // Every automatic election comes here, also one beside a request that is not due or has failed.
+    if request.is_none() && cycle.settings.pause_is_unclear {
+        let why =
+            "pause in /config is neither on nor off: without an operator no member is promoted";
+        return Err(("CFG-495", why.into()));
+    }
     let automatic = RaceCriteria::of(&cycle.settings, &cycle.view);
     let constraint = automatic.constraint.clone();
     let mut me = local_candidate(cycle)?;

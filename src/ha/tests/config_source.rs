@@ -109,6 +109,12 @@ fn a_pause_that_is_neither_on_nor_off() {
         .set(|script| script.view.failover = Some(Stored { value: asked, version: Version(3) }))
         .cycle();
     assert!(came.did(Acquire), "{came:?}");
+    for at in ["2131-01-01T12:00:00+00:00", "2001-01-01T12:00:00+00:00", "unreadable"] {
+        let request = json!({"leader": "b", "member": "a", "scheduled_at": at}).to_string();
+        let stored = Stored { value: Failover::parse(&request), version: Version(3) };
+        let came = unclear().set(|script| script.view.failover = Some(stored)).cycle();
+        assert!(came.fired("CFG-495") && !came.did(Acquire), "it is not due, {at}: {came:?}");
+    }
     let crashed =
         Scenario::crashed_leader().set(|script| script.settings.pause_is_unclear = true).cycle();
     assert!(matches!(crashed.task, Some(Task::StartAsPrimary { .. })), "{crashed:?}");
