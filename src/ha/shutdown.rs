@@ -3,6 +3,7 @@
 //! The keeper continues to renew the lease while PostgreSQL shuts down, so a slow shutdown does not
 //! lose the lock. The lock is released only when nothing can be written here any more.
 
+use crate::context::bounded_deadline;
 use crate::cycle::hang;
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
@@ -18,7 +19,8 @@ use crate::task::stop::{disarm_watchdog, fast_stop_without_successor, stop_limit
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::stream::StreamExt;
-use hathi_dcs::Deadline;
+use hathi_dcs::{Deadline, Freshness};
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::effects::StopProgress;
 use hathi_model::event::LoopExit;
 use hathi_model::ports::Ports;
@@ -27,6 +29,8 @@ use std::sync::Arc;
 
 /// The time that a cancelled task has to end. (PG-091)
 const CANCEL_LIMIT_MS: u64 = 12_000;
+/// Time limit in milliseconds for the last read of the DCS.
+const READ_LIMIT_MS: u64 = 2_000;
 
 /// The orderly end after SIGTERM.
 pub async fn stop(
@@ -47,7 +51,7 @@ pub async fn stop(
         // The task stays cancelled. A restart whose stop took longer than the wait above would
         // otherwise start a primary again after the lock was released. (INV-2)
     }
-    if ports.configuration.settings().pause {
+    if is_paused(ports, lease).await {
         ports.fence.disarm();
         ports.watchdog.disable();
         lease.close();
@@ -59,6 +63,16 @@ pub async fn stop(
     };
     lease.close();
     exit
+}
+
+/// True if the cluster is paused. An operator may have begun or ended the pause since the last cycle, so the DCS decides
+/// if it answers. A primary that is left running after the end of a pause would not be fenced. (HA-140)
+async fn is_paused(ports: &Ports, lease: &Lease) -> bool {
+    let settings = ports.configuration.settings();
+    let by = bounded_deadline(lease, &settings, ports.clock.now(), READ_LIMIT_MS);
+    let config = ports.dcs.load(Freshness::Latest, by).await.ok().and_then(|view| view.config);
+    let stored = config.filter(|config| !config.value.is_empty());
+    stored.map_or(settings.pause, |config| ClusterSettings::of(&config.value).pause)
 }
 
 /// The end after an error that an operator must resolve.

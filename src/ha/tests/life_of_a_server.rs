@@ -147,6 +147,32 @@ fn the_end_of_the_agent() {
     assert!(scene.done().has_in_order(&[like!(Cancel), like!(Stop(Fast, _)), like!(Release)]));
 }
 
+/// Proves HA-140 (a pause that has begun or ended since the last cycle).
+#[test]
+fn the_end_of_the_agent_follows_the_stored_pause() {
+    for (is_applied, stored, is_readable, stops) in [
+        (false, r#"{"pause":true}"#, true, false),
+        (true, r#"{"ttl":30}"#, true, true),
+        (true, "{}", true, false),
+        (true, r#"{"ttl":30}"#, false, false),
+        (false, r#"{"pause":true}"#, false, true),
+    ] {
+        let scene = Scenario::leader().set(|script| {
+            script.settings.pause = is_applied;
+            let value = serde_json::from_str(stored).unwrap();
+            script.view.config = Some(hathi_dcs::Stored { value, version: Version(2) });
+            if !is_readable {
+                script.load = Err(crate::tests::harness::unreachable());
+            }
+        });
+        let (ports, lease) = (scene.ports(), scene.shared_lease());
+        let mut loop_state = LoopState::default();
+        futures::executor::block_on(shutdown::stop(&ports, &lease, &mut loop_state, None));
+        let done = scene.done();
+        assert_eq!(done.has(like!(Stop(..))), stops, "{is_applied} {stored} {is_readable}");
+    }
+}
+
 /// Proves PG-065: a new primary makes a checkpoint unless its control file is on the new timeline already, and
 /// says so until that is done.
 #[test]
