@@ -66,7 +66,7 @@ pub(super) struct BackgroundWork {
     /// operator asked for (HA-316). Either may turn out to be useless, so repetitions are delayed.
     restarts: RepeatBackoff,
     copies: RepeatBackoff,
-    /// The client that waits for the result of the running task.
+    /// The client of the restart that waits or runs.
     waiting_client: Option<oneshot::Sender<OperatorReply>>,
     /// A command that is repeated when the running task has ended.
     postponed: Option<PendingCommand>,
@@ -145,6 +145,7 @@ pub async fn run_loop(
                 &mut outcome,
             );
         }
+        background.refuse_abandoned_restart(&loop_state, &mut outcome);
         if loop_state.leader.checkpoint == PromotionCheckpoint::Running
             && background.checkpoint.is_none()
         {
@@ -294,6 +295,16 @@ impl BackgroundWork {
             }
             CommandReply::WhenDone => self.waiting_client = Some(command.reply),
             CommandReply::Again => self.postponed = Some(command),
+        }
+    }
+
+    /// Answers the client of a restart that neither waits nor runs any more, before another task can end. (HA-828)
+    fn refuse_abandoned_restart(&mut self, loop_state: &LoopState, outcome: &mut Outcome) {
+        let goes_on = loop_state.restart_wait.is_some()
+            || loop_state.task.is_some_and(|task| matches!(task.kind, TaskKind::Restart { .. }));
+        if let Some(client) = self.waiting_client.take_if(|_| !goes_on) {
+            let refusal = outcome.restart_refusal.take();
+            let _ = client.send(refusal.unwrap_or_else(|| restart::failure_reply(&outcome.line)));
         }
     }
 
@@ -531,7 +542,7 @@ fn publish_status(
         postgres,
         observed_at,
         leader_until: lease.until(ports.clock.now()),
-        task: loop_state.task.map(|task| task.name),
+        task: loop_state.work_in_progress(),
         line: outcome.line.clone(),
         reasons,
         demoting,
@@ -689,5 +700,26 @@ mod tests {
         let answer = OperatorReply::new(404, "no restarts are scheduled");
         let _ = command.reply.send(answer.clone());
         assert_eq!(answers[0].try_recv(), Ok(Some(answer)));
+    }
+
+    /// Proves HA-828: the end of another task is not reported as that of the restart.
+    #[test]
+    fn the_client_of_an_abandoned_restart_is_refused() {
+        use crate::loop_state::small_parts::RestartWait;
+        use hathi_model::effects::StartMode;
+        let (client, mut answer) = oneshot::channel();
+        let mut background = BackgroundWork { waiting_client: Some(client), ..Default::default() };
+        let mut status_after = |loop_state: &LoopState| {
+            background.refuse_abandoned_restart(loop_state, &mut Outcome::default());
+            answer.try_recv().unwrap().map(|reply| reply.status)
+        };
+        let restart_wait = Some(RestartWait::new(Default::default(), Millis(0)));
+        assert_eq!(status_after(&LoopState { restart_wait, ..LoopState::default() }), None);
+        let mut loop_state = LoopState::default();
+        let restart = Task::Restart { how: StartMode::AsPrimary, timeout_ms: 1 };
+        loop_state.on_task_started(&restart, Millis(0));
+        assert_eq!(status_after(&loop_state), None);
+        loop_state.on_task_started(&Task::Demote(hathi_model::task::Demotion::Graceful), Millis(0));
+        assert_eq!(status_after(&loop_state), Some(503));
     }
 }

@@ -35,7 +35,8 @@
 //! heartbeat   recording    shutdown
 //! cycle
 //! task
-//! commands    switchover   sync
+//! commands
+//! switchover  sync
 //! peers
 //! failsafe    freshness    upstream
 //! context     member_record

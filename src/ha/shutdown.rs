@@ -103,7 +103,7 @@ async fn stop_postgres(
     let now = ports.clock.now();
     let pg = ports.postgres.observe(Deadline(now.plus(2_000))).await;
     let owner = lease.until(now).is_some();
-    loop_state.switchover.wait = None;
+    (loop_state.switchover.wait, loop_state.restart_wait) = (None, None);
     if pg.alive && owner {
         let view = loop_state.view.as_ref().map(|(view, _)| view.clone()).unwrap_or_default();
         let handover = HandoverProgress::default();

@@ -76,7 +76,7 @@ pub struct PendingCommand {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandReply {
     Now(OperatorReply),
-    /// The command is the task that this cycle asks for; the result of the task is the answer.
+    /// The command is a restart that begins or waits; its result is the answer.
     WhenDone,
     /// The running task was cancelled; the command is repeated when it has ended.
     Again,

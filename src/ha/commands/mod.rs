@@ -18,8 +18,16 @@ pub fn reply_now(status: u16, text: impl Into<String>) -> Option<CommandReply> {
     Some(CommandReply::Now(OperatorReply::new(status, text)))
 }
 
-/// Refuses a command during a DCS outage, because its conditions cannot be checked.
+/// Ends the wait of a restart. The HA loop answers its client. (HA-828)
+fn give_up_restart(cycle: &mut Cycle<'_>, why: &str) {
+    if cycle.loop_state.restart_wait.take().is_some() {
+        cycle.add_warning("HA-828", format!("the restart is given up: {why}"));
+    }
+}
+
+/// Refuses a command, and a restart that waits, during a DCS outage, because their conditions cannot be checked.
 pub fn refuse_without_dcs(cycle: &mut Cycle<'_>) -> Option<CommandReply> {
+    give_up_restart(cycle, "the DCS does not answer");
     cycle.loop_state.command.take()?;
     match cycle.loop_state.task {
         Some(task) => reply_now(503, format!("{} already in progress", task.name)),
@@ -35,8 +43,9 @@ pub fn refuse_during(cycle: &mut Cycle<'_>, work: &str) -> Option<CommandReply> 
     )
 }
 
-/// Refuses the command of this cycle, if there is one.
+/// Refuses the command of this cycle, if there is one, and a restart that waits.
 pub fn refuse(cycle: &mut Cycle<'_>, why: &str) -> Option<CommandReply> {
+    give_up_restart(cycle, why);
     cycle.loop_state.command.take()?;
     reply_now(503, why.to_owned())
 }

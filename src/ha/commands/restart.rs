@@ -4,7 +4,10 @@
 use crate::context::Cycle;
 use crate::decision::{Action, Decision};
 use crate::freshness;
+use crate::loop_state::small_parts::RestartWait;
+use crate::rules::preparation::{self, Occasion};
 use crate::rules::schedule::ScheduleState;
+use crate::switchover::preparation::{QUERY_LIMIT_MS, update_backlogs};
 use crate::upstream::{choose_upstream, remote_primary};
 use hathi_dcs::Deadline;
 use hathi_model::command::{OperatorReply, RestartConditions};
@@ -36,30 +39,31 @@ fn unsatisfied_condition(
 }
 
 /// Asks for a restart now. `next_task`: the name of the task that this cycle has started, which goes first.
+/// `None`: the restart waits, and the next cycle asks again.
 ///
 /// # Errors
 /// The refusal for the operator.
 pub async fn start_now(
     cycle: &mut Cycle<'_>,
-    conditions: &RestartConditions,
+    restart: RestartWait,
     next_task: Option<&'static str>,
-) -> Result<Decision, OperatorReply> {
-    if let Some(why) = unsatisfied_condition(cycle, conditions) {
+) -> Result<Option<Decision>, OperatorReply> {
+    if let Some(why) = unsatisfied_condition(cycle, &restart.conditions) {
         cycle.add_reason("REST-220", why);
         let refusal = OperatorReply::new(503, "restart conditions are not satisfied");
         return Err(refusal.with_reasons([why.to_owned()]));
     }
-    if let Some(name) = next_task.or(cycle.loop_state.task.map(|task| task.name)) {
+    if let Some(name) = next_task.or(cycle.loop_state.work_in_progress()) {
         return Err(OperatorReply::new(503, format!("{name} already in progress")));
     }
-    let task = prepare_task(cycle, conditions).await.map_err(failure_reply)?;
-    Ok(Decision::task("restart in progress", task))
+    let task = prepare_task(cycle, restart).await.map_err(failure_reply)?;
+    Ok(task.map(|task| Decision::task("restart in progress", task)))
 }
 
 /// Starts a scheduled restart that is due. It needs a cluster with a leader, and a cycle without
 /// another task. (HA-078)
 pub async fn start_if_due(cycle: &mut Cycle<'_>, decision: Decision) -> Decision {
-    if !matches!(decision.action, Action::Wait) {
+    if !matches!(decision.action, Action::Wait) || cycle.loop_state.restart_wait.is_some() {
         return decision;
     }
     let Some(scheduled) = cycle.loop_state.scheduled_restart.clone() else { return decision };
@@ -99,8 +103,10 @@ pub async fn start_if_due(cycle: &mut Cycle<'_>, decision: Decision) -> Decision
         cycle.add_reason("HA-078", why);
         return decision;
     }
-    match prepare_task(cycle, &scheduled.conditions).await {
-        Ok(task) => {
+    let restart = RestartWait::new(scheduled.conditions, cycle.now());
+    match prepare_task(cycle, restart).await {
+        Ok(None) => decision,
+        Ok(Some(task)) => {
             cycle.add_reason("HA-078", "the scheduled restart is due");
             Decision::task("restart initiated", task)
         }
@@ -111,11 +117,39 @@ pub async fn start_if_due(cycle: &mut Cycle<'_>, decision: Decision) -> Decision
     }
 }
 
-/// Decides whether PostgreSQL may be restarted, and in which role. (HA-058)
+/// True if something is behind this primary that would prolong its restart. The wait takes place in the cycles, which go on
+/// replacing synchronous standbys. (HA-828)
+///
+/// # Errors
+/// What is still behind at the limit.
+async fn has_to_wait(cycle: &mut Cycle<'_>, restart: &mut RestartWait) -> Result<bool, String> {
+    let (settings, view) = (cycle.settings.clone(), cycle.view.clone());
+    if settings.catch_up_timeout_ms == 0 || !cycle.pg.is_primary {
+        return Ok(false);
+    }
+    let by = cycle.deadline(QUERY_LIMIT_MS);
+    update_backlogs(cycle.ports, &mut restart.backlogs, &view, &cycle.pg, by).await;
+    let now = cycle.now();
+    let waited_ms = now.since(restart.since);
+    let left_ms = settings.catch_up_timeout_ms.saturating_sub(waited_ms);
+    let awaited = restart.backlogs.awaited(Occasion::Restart, None, &settings, &view, left_ms);
+    if awaited.is_empty() {
+        return Ok(false);
+    }
+    if left_ms == 0 {
+        return Err(preparation::describe_refusal(&awaited));
+    }
+    restart.shown = preparation::describe_wait(&awaited);
+    cycle.add_reason("HA-828", format!("the restart waits: {}", restart.shown.behind.join("; ")));
+    cycle.wake_at(now.plus(preparation::recheck_interval_ms(waited_ms).min(left_ms)));
+    Ok(true)
+}
+
+/// Decides whether PostgreSQL may be restarted, and in which role. `None`: the restart waits in the loop state. (HA-058)
 async fn prepare_task(
     cycle: &mut Cycle<'_>,
-    conditions: &RestartConditions,
-) -> Result<Task, String> {
+    mut restart: RestartWait,
+) -> Result<Option<Task>, String> {
     if let (Some(mine), Some(theirs)) = (&cycle.pg.system_id, cycle.view.system_id())
         && *mine != theirs
     {
@@ -125,9 +159,13 @@ async fn prepare_task(
              cluster's is {theirs}"
         ));
     }
+    if has_to_wait(cycle, &mut restart).await? {
+        cycle.loop_state.restart_wait = Some(restart);
+        return Ok(None);
+    }
     let how = choose_start_mode(cycle).await?;
-    let timeout = conditions.timeout.unwrap_or(cycle.settings.primary_start_timeout);
-    Ok(Task::Restart { how, timeout_ms: u64::from(timeout) * 1000 })
+    let timeout = restart.conditions.timeout.unwrap_or(cycle.settings.primary_start_timeout);
+    Ok(Some(Task::Restart { how, timeout_ms: u64::from(timeout) * 1000 }))
 }
 
 async fn choose_start_mode(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {

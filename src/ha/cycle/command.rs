@@ -7,7 +7,8 @@ use crate::cycle::decide::{Findings, decide, first_situation};
 use crate::cycle::operation::Part;
 use crate::cycle::perform::{Outcome, perform};
 use crate::cycle::situation::Situation;
-use hathi_model::command::{CommandReply, MemberCommand, OperatorReply, RestartConditions};
+use crate::loop_state::small_parts::RestartWait;
+use hathi_model::command::{CommandReply, MemberCommand, OperatorReply};
 use hathi_model::task::Task;
 
 /// Decides, and carries out the operator's command if there is one.
@@ -51,30 +52,38 @@ pub async fn decide_with_command(
             }
         }
     };
+    let was_waiting = cycle.loop_state.restart_wait.is_some();
     let (situation, mut outcome) = decide(cycle, findings).await;
-    if let Some(MemberCommand::Restart(conditions)) = &command {
-        reply = Some(match restart_after(cycle, conditions, &outcome).await {
-            Ok(restart) => {
-                outcome = restart;
-                CommandReply::WhenDone
-            }
-            Err(refusal) => CommandReply::Now(refusal),
-        });
+    if let Some(MemberCommand::Restart(conditions)) = command {
+        let restart = RestartWait::new(conditions, cycle.now());
+        let refusal = restart_after(cycle, restart, &mut outcome).await.err();
+        reply = Some(refusal.map_or(CommandReply::WhenDone, CommandReply::Now));
+    }
+    if let Some(restart) = cycle.loop_state.restart_wait.take_if(|_| was_waiting)
+        && let Err(refusal) = restart_after(cycle, restart, &mut outcome).await
+    {
+        let why = refusal.reasons.first().unwrap_or(&refusal.text);
+        cycle.add_warning("HA-828", format!("the restart is given up: {why}"));
+        outcome.restart_refusal = Some(refusal);
     }
     (situation, outcome, reply)
 }
 
-/// Starts a restart, unless the cycle's own outcome goes first.
+/// Starts a restart or lets it wait, unless the cycle's own outcome goes first.
 async fn restart_after(
     cycle: &mut Cycle<'_>,
-    conditions: &RestartConditions,
-    first: &Outcome,
-) -> Result<Outcome, OperatorReply> {
-    if first.exit.is_some() {
+    restart: RestartWait,
+    outcome: &mut Outcome,
+) -> Result<(), OperatorReply> {
+    if outcome.exit.is_some() {
         return Err(restart::failure_reply("the agent ends"));
     }
-    let decision = restart::start_now(cycle, conditions, first.start.as_ref().map(Task::name));
-    let decision = decision.await?;
-    let outcome = perform(cycle, decision).await;
-    if outcome.start.is_some() { Ok(outcome) } else { Err(restart::failure_reply(outcome.line)) }
+    let decision = restart::start_now(cycle, restart, outcome.start.as_ref().map(Task::name));
+    let Some(decision) = decision.await? else { return Ok(()) };
+    let started = perform(cycle, decision).await;
+    if started.start.is_none() {
+        return Err(restart::failure_reply(started.line));
+    }
+    *outcome = started;
+    Ok(())
 }

@@ -13,6 +13,7 @@ use crate::freshness;
 use crate::loop_state::leader::PromotionCheckpoint;
 use crate::loop_state::rewind::RewindState;
 use hathi_dcs::{Millis, Role};
+use hathi_model::command::OperatorReply;
 use hathi_model::event::LoopExit;
 use hathi_model::task::{Demotion, ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -30,6 +31,8 @@ pub struct Outcome {
     pub exit: Option<LoopExit>,
     /// Start of the next cycle, if `loop_wait` would start it later.
     pub again_at: Option<Millis>,
+    /// The answer for the client of a restart that has waited in vain. (HA-828)
+    pub restart_refusal: Option<OperatorReply>,
 }
 
 /// The observation that an action needs. (HA-325)

@@ -28,7 +28,9 @@ use crate::loop_state::name::NameState;
 use crate::loop_state::records::RecordsState;
 use crate::loop_state::recovery::RecoveryState;
 use crate::loop_state::rewind::{RewindAttempts, RewindState};
-use crate::loop_state::small_parts::{LastSeen, PauseState, RestoreState, SlotMaintenance};
+use crate::loop_state::small_parts::{
+    LastSeen, PauseState, RestartWait, RestoreState, SlotMaintenance,
+};
 use crate::loop_state::switchover::SwitchoverState;
 use crate::loop_state::sync::SyncTracking;
 use crate::rules::progress::ProgressMonitor;
@@ -78,6 +80,8 @@ pub struct LoopState {
     pub command: Option<MemberCommand>,
     /// A restart that an operator scheduled. (HA-078)
     pub scheduled_restart: Option<ScheduledRestart>,
+    /// A restart of this primary that waits for backlogs. (HA-828)
+    pub restart_wait: Option<RestartWait>,
     /// The member record that was written last, and when.
     pub published_record: Option<(MemberData, Millis)>,
     /// This standby is stopping or restarting: commits must not wait for it. (HA-197)
@@ -153,6 +157,11 @@ impl LoopState {
     pub fn hides_stream(&self, pg: &Observation) -> bool {
         self.follower.has_other_upstream
             && (pg.role == Role::StandbyLeader || self.progress.lacks_wal())
+    }
+
+    /// Returns the name of the running task. For operators a restart is in progress while it waits, too.
+    pub fn work_in_progress(&self) -> Option<&'static str> {
+        self.task.map(|task| task.name).or(self.restart_wait.as_ref().map(|_| "restart"))
     }
 
     /// Notes the task that runs from now on.

@@ -1,9 +1,11 @@
 //! The parts of the loop state that are only a few plain fields.
 
+use crate::rules::preparation::Backlogs;
 use crate::rules::slot_consumers::ConsumerWatch;
 use crate::rules::slot_copies::AwaitedMember;
 use crate::rules::slot_loss::MissingSlots;
-use hathi_dcs::Version;
+use hathi_dcs::{Millis, Preparation, Version};
+use hathi_model::command::RestartConditions;
 use serde::{Deserialize, Serialize};
 
 /// The values that a cycle acts on, or reports, only when they change.
@@ -26,6 +28,22 @@ pub struct PauseState {
     pub was_paused: bool,
     /// A failover requested in a pause stopped this primary; it is started again as a replica. (HA-040)
     pub owes_restart: bool,
+}
+
+/// A restart that is due, and has not begun. (HA-828)
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RestartWait {
+    pub conditions: RestartConditions,
+    pub since: Millis,
+    pub backlogs: Backlogs,
+    /// What the member record shows.
+    pub shown: Preparation,
+}
+
+impl RestartWait {
+    pub fn new(conditions: RestartConditions, since: Millis) -> Self {
+        Self { conditions, since, backlogs: Backlogs::default(), shown: Preparation::default() }
+    }
 }
 
 /// The state of the last step of a cycle, which brings the replication slots up to date.
@@ -60,5 +78,5 @@ pub struct UndoState {
     /// This member has taken the leader lock back.
     pub has_had_lock: bool,
     /// Time at which this member first postponed an election for the former leader.
-    pub waits_since: Option<hathi_dcs::Millis>,
+    pub waits_since: Option<Millis>,
 }

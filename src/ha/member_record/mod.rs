@@ -224,7 +224,8 @@ pub async fn publish(
     }
     data.outdated_records = loop_state.records.has_own_evidence();
     data.handover.clone_from(&loop_state.switchover.handover);
-    data.preparation = loop_state.switchover.preparation(now);
+    let of_restart = || Some(loop_state.restart_wait.as_ref()?.shown.clone());
+    data.preparation = loop_state.switchover.preparation(now).or_else(of_restart);
     if loop_state.is_withdrawn_from_sync && sync::is_requested(settings) {
         data = withdraw::exclude_from_sync(data);
     }

@@ -40,7 +40,8 @@ pub fn find_withdrawal(cycle: &Cycle<'_>, request: &Failover) -> Option<String> 
 }
 
 fn find_obstacle(cycle: &Cycle<'_>) -> Option<&'static str> {
-    let has_scheduled_restart = cycle.loop_state.scheduled_restart.is_some();
+    let state = &cycle.loop_state;
+    let has_scheduled_restart = state.scheduled_restart.is_some() || state.restart_wait.is_some();
     failback::find_obstacle(&cycle.settings, &cycle.view, has_scheduled_restart)
 }
 

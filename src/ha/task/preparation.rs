@@ -1,6 +1,6 @@
 //! The preparation of a stop within a task, while PostgreSQL still serves. (HA-827 … HA-829)
 //!
-//! A switchover has waited in the cycles before (`switchover::preparation`). The rule is the same.
+//! A switchover has waited in the cycles before (`switchover::preparation`), and a restart waits only there. The rule is the same.
 
 use crate::member_record;
 use crate::rules::preparation::{self, Backlogs, Occasion, SMALL_BYTES};
@@ -70,23 +70,15 @@ pub async fn show_during(ports: &Ports, what: &str, work: impl Future<Output = (
 pub async fn wait_for_backlogs(context: &TaskContext, occasion: Occasion) -> Result<(), String> {
     let ports = &context.ports;
     let settings = ports.configuration.settings();
-    let configured_ms = settings.catch_up_timeout_ms;
     // A switchover has waited before, and its checkpoint gets old. The standbys of an agent that ends may be stopping too.
-    let (limit_ms, is_hurried) = match occasion {
-        Occasion::Switchover => (configured_ms.min(AFTER_CHECKPOINT_LIMIT_MS), true),
-        Occasion::Shutdown => (configured_ms.min(SHUTDOWN_LIMIT_MS), true),
-        Occasion::Restart => (configured_ms, false),
-    };
+    let longest_ms =
+        if occasion == Occasion::Shutdown { SHUTDOWN_LIMIT_MS } else { AFTER_CHECKPOINT_LIMIT_MS };
+    let limit_ms = settings.catch_up_timeout_ms.min(longest_ms);
     if limit_ms == 0 {
         return Ok(());
     }
-    let successors = match occasion {
-        Occasion::Switchover | Occasion::Shutdown => {
-            request::possible_successors(&settings, &context.view)
-        }
-        Occasion::Restart => Vec::new(),
-    };
-    let (mut view, mut backlogs) = (context.view.clone(), Backlogs::new(is_hurried));
+    let successors = request::possible_successors(&settings, &context.view);
+    let (mut view, mut backlogs) = (context.view.clone(), Backlogs::new(true));
     let (since, mut is_shown) = (ports.clock.now(), false);
     let result = loop {
         let pg = ports.postgres.observe(query_deadline(ports)).await;

@@ -1,10 +1,9 @@
 //! Restarts PostgreSQL for an operator. (PG-060)
 
 use crate::member_record;
-use crate::rules::preparation::Occasion;
 use crate::task::announcement::wait_for_coordinator;
 use crate::task::context::TaskContext;
-use crate::task::preparation::{shorten_recovery, wait_for_backlogs};
+use crate::task::preparation::shorten_recovery;
 use crate::task::stop::{fast_stop_without_successor, stop_server};
 use hathi_dcs::{Deadline, State};
 use hathi_model::effects::{StartMode, StartOutcome, StopRequest};
@@ -30,9 +29,6 @@ pub async fn run(context: &TaskContext, how: StartMode, timeout_ms: u64) -> Task
     let by = Deadline(ports.clock.now().plus(CHECKPOINT_LIMIT_MS));
     // If the checkpoint fails, PostgreSQL is restarted all the same. (PG-466)
     let _ = ports.postgres.checkpoint(by).await;
-    if primary && let Err(why) = wait_for_backlogs(context, Occasion::Restart).await {
-        return TaskOutcome::Failed(why); // HA-828
-    }
     if primary {
         wait_for_coordinator(context).await;
     }

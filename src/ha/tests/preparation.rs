@@ -5,14 +5,17 @@ use crate::rules::preparation::{Backlogs, Occasion, describe_wait};
 use crate::shutdown;
 use crate::switchover::request::await_outcome;
 use crate::tests::effect::*;
-use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, WALL, standby};
+use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, WALL, standby, unreachable};
 use crate::tests::synchronous::{leader, recorded};
 use futures::executor::block_on;
 use hathi_dcs::{
     Deadline, Failover, Lsn, MemberName, Millis, Preparation, Stored, Timeline, Version,
 };
 use hathi_model::archive::ArchiveProgress;
-use hathi_model::command::SwitchoverRequest;
+use hathi_model::command::{
+    CommandReply, MemberCommand, OperatorReply, RestartConditions, ScheduledRestart,
+    SwitchoverRequest,
+};
 use hathi_model::effects::StartMode;
 use hathi_model::observation::{ServerStatus, WalSender};
 use hathi_model::settings::SynchronousMode;
@@ -234,22 +237,78 @@ fn a_backlog_from_the_time_of_the_checkpoint_is_waited_for() {
     assert!(outcome == TaskOutcome::Done && !done.publishes("the archiver"), "{done:?}");
 }
 
-/// Proves HA-828: a restart is refused, and the agent ends all the same.
-#[test]
-fn a_restart_and_the_end_of_the_agent_wait_too() {
-    let scene = || {
-        with_backlogs(40 * MB, 40 * MB).set(|script| {
-            script.settings.synchronous.mode = SynchronousMode::Quorum;
-            script.settings.synchronous.strict = true;
-            script.view.sync = Some(recorded("a", &["b", "c"], 1, 1));
-            script.sleeps = Some(|_| {});
-        })
-    };
-    let restart = Task::Restart { how: StartMode::AsPrimary, timeout_ms: 1_000 };
-    let (outcome, done) = scene().perform(restart);
-    assert!(outcome.failure().is_some() && !done.has(like!(SetState(_) | Stop(..))), "{done:?}");
+/// A leader in strict mode, both of whose voters have a backlog.
+fn with_late_voters() -> Scenario {
+    with_backlogs(40 * MB, 40 * MB).set(|script| {
+        script.settings.synchronous.mode = SynchronousMode::Quorum;
+        script.settings.synchronous.strict = true;
+        script.view.sync = Some(recorded("a", &["b", "c"], 1, 1));
+    })
+}
 
-    let scene = scene();
+const RESTART: MemberCommand = MemberCommand::Restart(RestartConditions {
+    role: None,
+    older_than: None,
+    pending: false,
+    timeout: Some(7),
+});
+
+/// Returns that leader after it has accepted a restart.
+fn with_waiting_restart() -> Scenario {
+    let mut scene = with_late_voters();
+    let (came, reply) = scene.asked(Some(&RESTART));
+    assert_eq!((&came.task, reply), (&None, Some(CommandReply::WhenDone)), "{came:?}");
+    assert!(came.done.publishes("has 40 MB of WAL to replay"), "{came:?}");
+    scene
+}
+
+/// Proves HA-828: a restart waits in the cycles, and they give up a synchronous standby that dies meanwhile.
+#[test]
+fn a_restart_waits_in_the_cycles() {
+    let mut scene = with_waiting_restart();
+    let refusal = OperatorReply::new(503, "restart already in progress");
+    assert_eq!(scene.asked(Some(&RESTART)).1, Some(CommandReply::Now(refusal)));
+    let scene = scene.set(|script| drop(script.pg.replication.senders.remove(0)));
+    let (scene, came) = cycle_after(scene, 500);
+    let gives_up_b = came.did(like!(WriteSync(record, _) if record.contains(r#"standby":"c""#)));
+    assert!(came.task.is_none() && came.fired("HA-828") && gives_up_b, "{came:?}");
+    let (scene, came) = cycle_after(scene.set(catch_up), 500);
+    assert_eq!(came.task, Some(Task::Restart { how: StartMode::AsPrimary, timeout_ms: 7_000 }));
+    assert_eq!(scene.loop_state.restart_wait, None);
+
+    let mut scheduled = with_late_voters().remember(|loop_state| {
+        loop_state.scheduled_restart = Some(ScheduledRestart {
+            at: chrono::DateTime::from_timestamp_millis(WALL).unwrap().fixed_offset(),
+            conditions: RestartConditions::default(),
+            request: Default::default(),
+            postmaster_start_time: None,
+        });
+    });
+    assert_eq!(scheduled.cycle().task, None);
+    let (_, came) = cycle_after(scheduled.set(catch_up), 500);
+    assert!(matches!(came.task, Some(Task::Restart { .. })), "{came:?}");
+}
+
+/// Proves HA-828: what ends the wait of a restart.
+#[test]
+fn a_restart_that_waits_is_given_up() {
+    let (scene, _) = cycle_after(with_waiting_restart(), 25_000);
+    let (scene, came) = cycle_after(scene, 20_000);
+    assert!(came.reasons.iter().any(|why| why.contains("did not catch up in time")), "{came:?}");
+    assert!(came.task.is_none() && scene.loop_state.restart_wait.is_none(), "{came:?}");
+
+    let (scene, came) = cycle_after(asked(with_waiting_restart(), r#"{"member":"b"}"#), 500);
+    assert_eq!((came.task, scene.loop_state.restart_wait), (Some(GRACEFUL), None));
+
+    let outage = with_waiting_restart().set(|script| script.load = Err(unreachable()));
+    let (scene, came) = cycle_after(outage, 500);
+    assert_eq!((came.task, scene.loop_state.restart_wait), (None, None));
+}
+
+/// Proves HA-828: the agent waits, and ends all the same.
+#[test]
+fn the_end_of_the_agent_waits_too() {
+    let scene = with_late_voters().set(|script| script.sleeps = Some(|_| {}));
     let (ports, lease, began) = (scene.ports(), scene.shared_lease(), scene.now());
     let view = Some((Arc::new(scene.view()), began));
     let mut loop_state = LoopState { view, ..LoopState::default() };
