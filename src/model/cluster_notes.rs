@@ -22,7 +22,7 @@ pub struct RecordsNote {
     pub led_timeline: Option<Timeline>,
     /// The last promotion in `/history`.
     pub beginning: Option<HistoryEntry>,
-    /// The position in `/status` when `history` or `sync` last changed. Writes alone do not change the note.
+    /// The position in `/status` when `history` or `sync` last changed. Writes change the note only while a member misses them.
     pub optime: Lsn,
     pub sync: Option<(SyncState, Version)>,
     pub members: BTreeSet<MemberName>,

@@ -5,7 +5,7 @@
 
 use crate::rules::timeline_history;
 use hathi_dcs::{
-    ClusterView, HistoryEntry, Lsn, MemberName, SyncState, Timeline, Version, timestamp,
+    ClusterView, HistoryEntry, Lsn, Member, MemberName, SyncState, Timeline, Version, timestamp,
 };
 use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::peers::{PeerStatus, Probe};
@@ -98,6 +98,13 @@ pub fn learn(
     // simulator, seed 1000001364)
     let has_lost_member =
         leader_timeline.is_some() && note.members.iter().any(|name| view.member(name).is_none());
+    // Its record may also stay, as on Kubernetes.
+    let is_left_behind = |member: &Member| {
+        sync.as_ref().is_some_and(|(record, _)| !record.names(&member.name))
+            && member.data.replication_state.as_deref() != Some("streaming")
+    };
+    let has_lost_member =
+        has_lost_member || leader_timeline.is_some() && view.members.iter().any(is_left_behind);
     if (history, &sync) != (note.history, &note.sync) || note.optime == Lsn(0) || has_lost_member {
         (note.history, note.sync, note.optime) = (history, sync, view.status.optime);
     }
@@ -292,6 +299,28 @@ mod tests {
         learn(&mut note, &view("c", 3, 800, ("c", "", 8)), &me, Some(Timeline(5)));
         let learned = (note.history, note.timeline, note.optime, note.was_leader);
         assert_eq!(learned, (Some(Timeline(3)), Some(Timeline(5)), Lsn(800), false));
+    }
+
+    /// Proves HA-450, HA-455: b has left `/sync` at 500, its record stays, and an old store elects it later.
+    #[test]
+    fn the_note_follows_the_writes_that_a_former_voter_misses() {
+        let elected = hathi_dcs::History::parse(r#"[[1,10,"why"],[2,600,"why","at","b"]]"#);
+        let elected = ClusterView { history: elected, ..ClusterView::default() };
+        for (name, record, is_fork) in [
+            ("b", r#"{"state":"stopped"}"#, true),
+            ("b", r#"{"replication_state":"streaming"}"#, false),
+            ("c", r#"{"state":"stopped"}"#, false),
+        ] {
+            let members =
+                vec![Member { name: name.into(), data: hathi_dcs::MemberData::parse(record) }];
+            let at = |optime| ClusterView {
+                members: members.clone(),
+                ..view("a", 2, optime, ("a", "c", 7))
+            };
+            let mut note = note_of(&at(500));
+            learn(&mut note, &at(900), &"a".into(), Some(Timeline(2)));
+            assert_eq!(has_forked(&note, &elected), is_fork, "{name} {record}");
+        }
     }
 
     /// Proves HA-454.
