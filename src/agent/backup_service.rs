@@ -172,7 +172,8 @@ impl BackupService {
         let result = BackupResult { run, seconds: Some(seconds), failure, output };
         let end = |record: &mut Backups, view: &ClusterView| {
             let result = if is_of_primary { result.of_primary(view) } else { result.clone() };
-            (record.running.as_ref() == Some(&result.run)).then(|| record.end(result))
+            let is_own = record.running.as_ref().is_some_and(|claim| claim.is_same(&result.run));
+            is_own.then(|| record.end(result))
         };
         // A DCS that does not answer is a problem of its own, and no backup can begin until it does.
         while let Err(UpdateError::Dcs(_)) =
@@ -190,7 +191,7 @@ impl BackupService {
         claimed_at: Millis,
     ) -> String {
         let renew = |record: &mut Backups, _: &ClusterView| {
-            let is_own = record.running.as_ref() == Some(run);
+            let is_own = record.running.as_ref().is_some_and(|claim| claim.is_same(run));
             is_own.then(|| record.renewals = record.renewals.wrapping_add(1))
         };
         let mut renewed_at = claimed_at;

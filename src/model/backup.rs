@@ -20,6 +20,7 @@ use crate::restore::Restore;
 use crate::upgrade::Upgrade;
 use chrono::{DateTime, Utc};
 use hathi_dcs::{ClusterView, MemberName, State};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -53,6 +54,9 @@ pub enum BackupReason {
     /// The last backup failed.
     Retry,
     Schedule,
+    /// A later version of hathi has written the reason.
+    #[serde(other)]
+    Unknown,
 }
 
 impl BackupReason {
@@ -65,6 +69,7 @@ impl BackupReason {
             Self::ArchiveGap => "gap in the archive",
             Self::Retry => "retry",
             Self::Schedule => "schedule",
+            Self::Unknown => "unknown",
         }
     }
 }
@@ -84,6 +89,25 @@ pub struct BackupRun {
     /// `found_at` of the gap in the archive that this run ends if it succeeds. (HA-743)
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gap: Option<DateTime<Utc>>,
+}
+
+impl BackupRun {
+    /// True for the same run, also after a member of an earlier version has written it without what it does not know.
+    pub fn is_same(&self, other: &Self) -> bool {
+        (&self.member, self.started) == (&other.member, other.started)
+    }
+
+    /// Stands in for a claim that cannot be read. Its command may run, so the claim lasts as long as it is renewed.
+    fn unreadable() -> Self {
+        Self {
+            member: "an unknown member".into(),
+            reason: BackupReason::Unknown,
+            started: DateTime::UNIX_EPOCH,
+            data: String::new(),
+            request: None,
+            gap: None,
+        }
+    }
 }
 
 /// A run that has ended.
@@ -138,13 +162,25 @@ pub struct Backups {
 impl Backups {
     pub const KEY: &str = "backups";
 
-    /// Reads the record of the cluster; an empty one if it is absent or damaged.
+    /// Reads the record of the cluster. A field or a result that cannot be read costs only itself. (DCS-740)
     pub fn of(view: &ClusterView) -> Self {
         Self::parse(view.operation_value(Self::KEY))
     }
 
     pub(crate) fn parse(value: Option<&Value>) -> Self {
-        value.and_then(|value| Self::deserialize(value).ok()).unwrap_or_default()
+        fn read<T: DeserializeOwned>(value: &Value) -> Option<T> {
+            T::deserialize(value).ok()
+        }
+        let record = value.unwrap_or(&Value::Null);
+        let claim = Some(&record["running"]).filter(|claim| !claim.is_null());
+        Self {
+            requested: read(&record["requested"]),
+            running: claim.map(|claim| read(claim).unwrap_or_else(BackupRun::unreadable)),
+            renewals: read(&record["renewals"]).unwrap_or(0),
+            results: record["results"].as_array().into_iter().flatten().filter_map(read).collect(),
+            last_good: read(&record["last_good"]),
+            ended_gap: read(&record["ended_gap"]),
+        }
     }
 
     /// Claims the next backup for this member, and takes over the request if there is one.

@@ -30,7 +30,7 @@ pub struct Restore {
     #[serde(flatten)]
     pub target: RestoreTarget,
     /// The results of the members' checks.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "crate::serde_help::readable_entries")]
     pub checks: BTreeMap<MemberName, RestoreCheck>,
     /// The slots, subscriptions and protections of the cluster, before and afterwards.
     #[serde(default, skip_serializing_if = "ReplicationSurvey::is_empty")]

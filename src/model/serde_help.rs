@@ -1,8 +1,11 @@
-//! Helpers for serializing the model in recordings.
+//! Helpers for serializing the model, in recordings and in the key `operation`.
 
+use hathi_dcs::MemberName;
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
-use std::collections::BTreeSet;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A name from the source code. An alias, because serde would borrow a plain reference.
 pub type StaticStr = &'static str;
@@ -18,4 +21,13 @@ pub fn word<'de, D: Deserializer<'de>>(deserializer: D) -> Result<StaticStr, D::
     let word: &'static str = Box::leak(text.into_boxed_str());
     known.insert(word);
     Ok(word)
+}
+
+/// Reads what each member has added to a record. An entry that cannot be read counts as not written yet, and does not hide
+/// the operation. (HA-640)
+pub fn readable_entries<'de, D: Deserializer<'de>, T: DeserializeOwned>(
+    deserializer: D,
+) -> Result<BTreeMap<MemberName, T>, D::Error> {
+    let entries = BTreeMap::<MemberName, Value>::deserialize(deserializer)?.into_iter();
+    Ok(entries.filter_map(|(name, entry)| Some((name, T::deserialize(entry).ok()?))).collect())
 }

@@ -161,7 +161,7 @@ pub(crate) fn leads_beside_primary(node: &RaftNode) -> bool {
     let Some((_, me)) = node.own_leader_key.lock().clone() else { return false };
     let key = format!("{}members/{me}", node.cluster);
     let record = node.state.copy().machine.keys.get(&key).map(|entry| entry.value.clone());
-    let role = record.and_then(|record| serde_json::from_str::<MemberData>(&record).ok()?.role);
+    let role = record.and_then(|record| MemberData::parse(&record).role);
     matches!(role, None | Some(Role::Primary | Role::StandbyLeader))
 }
 

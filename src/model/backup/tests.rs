@@ -300,3 +300,30 @@ fn the_backup_of_a_replaced_primary_is_no_good_one() {
         assert_eq!(record.last_good.is_some(), is_good, "{leader:?}");
     }
 }
+
+/// Proves DCS-740: no other member begins a backup beside a claim, whatever else it cannot read.
+#[test]
+fn an_unknown_value_costs_only_itself() {
+    let mut whole = record(&[("a", true), ("b", true)]);
+    let run = whole.begin("b".into(), Retry, hour(101), &plain_view());
+    whole.requested = Some(hour(102));
+    for (pointer, results, has_last_good, is_same_claim) in [
+        ("/running/reason", 2, true, true),
+        ("/running/started", 2, true, false),
+        ("/results/0/reason", 2, true, true),
+        ("/results/1/seconds", 1, true, true),
+        ("/last_good/reason", 2, true, true),
+        ("/last_good", 2, false, true),
+        ("/requested", 2, true, true),
+        ("/renewals", 2, true, true),
+    ] {
+        let mut value = json!(whole);
+        *value.pointer_mut(pointer).unwrap() = json!("of_a_later_version");
+        let record = Backups::parse(Some(&value));
+        let is_same = record.running.as_ref().unwrap().is_same(&run);
+        let found = (record.results.len(), record.last_good.is_some(), is_same);
+        assert_eq!(found, (results, has_last_good, is_same_claim), "{pointer}");
+        let situation = BackupSituation { record, outdated: Some(Schedule), obstacle: None };
+        assert_eq!(first_step(&situation, LEADER, false), Some((60, EndClaim)), "{pointer}");
+    }
+}

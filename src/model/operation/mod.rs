@@ -418,6 +418,20 @@ impl Operations {
         }
     }
 
+    /// Returns the next value of the key. A field that is as `before` keeps its stored form, with all that this version
+    /// cannot read. Only a new pending operation replaces an unreadable one. (HA-640)
+    fn into_stored(self, before: Self, view: &ClusterView) -> Map<String, Value> {
+        let is_new = self.pending.is_some() && self.pending != before.pending;
+        let (before, mut after) = (Map::from(before), Map::from(self));
+        for (field, stored) in view.operation.iter().flat_map(|stored| &stored.value) {
+            let is_replaced = is_new && OperationKind::ALL.iter().any(|kind| kind.name() == field);
+            if before.get(field) == after.get(field) && !is_replaced {
+                after.insert(field.clone(), stored.clone());
+            }
+        }
+        after
+    }
+
     /// Changes the key by a compare-and-set, and returns the result of `change`. That gets the present records and
     /// view, and may be called several times. The first write imports the records of `/config`. (HA-502, HA-505)
     ///
@@ -433,8 +447,9 @@ impl Operations {
             attempts += 1;
             let view = dcs.load(Freshness::Latest, by).await?;
             let mut operations = Self::of(&view);
+            let before = operations.clone();
             let result = change(&mut operations, &view)?;
-            let value: Map<String, Value> = operations.into();
+            let value = operations.into_stored(before, &view);
             let expect = match &view.operation {
                 Some(stored) if stored.value == value => return Ok(result),
                 Some(stored) => Expect::Version(stored.version),

@@ -117,9 +117,11 @@ pub enum Archiving {
     Off,
     /// Its last attempt has failed.
     Failing,
-    /// The last file that it has archived, if any, is no segment of the present timeline.
-    Unproven,
     Working,
+    /// The last file that it has archived, if any, is no segment of the present timeline. A value of a later version of
+    /// hathi proves nothing either. (HA-640)
+    #[serde(other)]
+    Unproven,
 }
 
 impl ReplicationSurvey {

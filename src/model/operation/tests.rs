@@ -251,3 +251,36 @@ fn discarded_wal_outdates_the_logical_slots() {
         assert_eq!(conditions(all), expected, "a rollback from {step:?}");
     }
 }
+
+/// Proves HA-640: what a member has added does not hide the operation.
+#[test]
+fn an_unknown_value_of_one_member_costs_only_itself() {
+    let mut value = record("1", Starting);
+    value["progress"] = json!({"a": "upgraded", "b": "of_a_later_version"});
+    value["replication"] = json!({"reports": {"a": {"archiving": "of_a_later_version"}}});
+    let upgrade = Upgrade::parse(&value).unwrap();
+    assert_eq!(upgrade.progress.len(), 1);
+    let report = upgrade.replication.reports.values().next().unwrap();
+    assert_eq!(report.archiving, Some(replication::Archiving::Unproven));
+    value["checks"] = json!({"a": {"refused": "why"}, "b": {"of_a_later_version": 1}});
+    assert_eq!(Restore::parse(&value).unwrap().checks.len(), 1);
+}
+
+/// Proves HA-640: a write does not erase what it has not changed.
+#[test]
+fn a_write_keeps_what_this_version_cannot_read() {
+    let (mut unreadable, mut extended) = (record("2", Running), record("1", Done));
+    (unreadable["step"], extended["later"]) = (json!("of_a_later_version"), json!(1));
+    let stored =
+        json!({"upgrade": unreadable, "restored": extended, "removed_members": {}, "later": [1]});
+    let view = view(&[("operation", &stored)]);
+    let (before, mut expected) = (Operations::of(&view), map(&stored));
+    let mut after = before.clone();
+    after.removed.insert("b".into(), json!({"at": ""}));
+    expected["removed_members"] = json!({"b": {"at": ""}});
+    assert_eq!(after.clone().into_stored(before.clone(), &view), expected);
+
+    after.begin(Restore::parse(&record("3", Checking)).unwrap()).unwrap();
+    let written = after.into_stored(before, &view);
+    assert!(written.contains_key("restore") && !written.contains_key("upgrade"), "{written:?}");
+}

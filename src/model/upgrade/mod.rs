@@ -43,7 +43,7 @@ pub struct Upgrade {
     pub checkpoint: Option<Checkpoint>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bundle: Option<Bundle>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "crate::serde_help::readable_entries")]
     pub progress: BTreeMap<MemberName, MemberProgress>,
     /// The cluster has returned to the data of the member that was held back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
