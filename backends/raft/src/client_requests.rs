@@ -21,7 +21,7 @@ use crate::state_machine::{Command, Reply, StateOperation};
 use crate::state_storage::StateCopy;
 use crate::wire::{Conn, WireError, within};
 use crate::{membership, recovery, witness_passwords};
-use hathi_dcs::{Secret, StoreRecord, StoreServer};
+use hathi_dcs::{Secret, StoreRecord, StoreServer, Voters};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -35,6 +35,8 @@ pub(crate) const MAX_CLIENTS: usize = 16;
 const FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for a member to apply what the leader has applied.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which a voter counts as lost for a recovery. It leaves room within [`FRAME_TIMEOUT`].
+const VOTER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Number of bytes of keys and values after which a frame is full.
 const FULL_FRAME_BYTES: usize = 1 << 20;
 /// Largest value that a client may write, in bytes. The log entry must fit into a frame between members,
@@ -194,8 +196,10 @@ async fn respond(node: &RaftNode, request: ClientRequest) -> ClientResponse {
         ClientRequest::Recover if node.is_leader() && node.other_voters().is_empty() => {
             Ok(ClientResponse::Accepted)
         }
-        ClientRequest::Recover if catch_up(node).await.is_ok() => Ok(ClientResponse::Never(
-            "the store has a majority; `hathi ctl dcs remove` removes a member".to_owned(),
+        ClientRequest::Recover if has_majority(node).await => Ok(ClientResponse::Never(
+            "the store has a majority that runs, although it may be slow or refuse this node; see the logs of the other \
+             nodes, and remove a lost member with `hathi ctl dcs remove`"
+                .to_owned(),
         )),
         ClientRequest::Recover => recovery::request(node).map(|()| ClientResponse::Accepted),
         ClientRequest::SetPasswords(passwords) => {
@@ -222,6 +226,29 @@ fn report(node: &RaftNode) -> MemberReport {
             .then(|| node.obstacle.lock().clone().unwrap_or_else(|| "it is starting".to_owned())),
         store: recovery::state_with_whole_log(&node.state, &node.log).store_record(),
     }
+}
+
+/// True if a majority of the voters is known to run. A read that fails does not show the opposite, because a slow disk, an
+/// election or a changed password also make it fail. So each voter is asked, with a request that needs no disk. (DCS-345)
+async fn has_majority(node: &RaftNode) -> bool {
+    let voters = node.other_voters();
+    let links = node.other_members().into_iter().filter(|(id, _)| voters.contains(id));
+    let answers = links.map(|(id, link)| async move {
+        match link.send(PeerRequest::Who, VOTER_TIMEOUT).await {
+            Ok(PeerResponse::Who { history, settled, listing, .. }) => {
+                history && settled && listing.author == id
+            }
+            Err(WireError::Credentials(_)) => true,
+            Ok(_) | Err(_) => false,
+        }
+    });
+    let read = node.send_to_leader(PeerRequest::ReadIndex);
+    let (answers, read) = futures::future::join(futures::future::join_all(answers), read).await;
+    let has_own_vote = *node.phase.lock() == VotingPhase::Member
+        && node.membership().voter_ids().any(|id| id == node.id);
+    let count = Voters::count(answers.into_iter().chain([has_own_vote]));
+    matches!(read, Ok(PeerResponse::ReadIndex(_)))
+        || !voters.is_empty() && count.failures_survived().is_some()
 }
 
 /// Returns once this member's state has everything that the leader had acknowledged.

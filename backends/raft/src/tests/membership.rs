@@ -445,6 +445,29 @@ async fn a_survivor_becomes_a_store_of_one() {
     group.write(1, 8).await;
 }
 
+/// Proves DCS-345: two of three run, and the leader's answers come later than a read waits for them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_majority_is_not_lost() {
+    let group = Group::named(3).await;
+    group.hold_elections();
+    let leader = group.leader().await;
+    let (asked, lost) = ((leader + 1) % 3, (leader + 2) % 3);
+    group.kill(lost).await;
+    group.node(asked).network.late_from(&group.addrs[leader], 1_500);
+    assert!(refusal(group.admin(asked).recover(soon()).await).contains("has a majority"));
+}
+
+/// Proves DCS-345: the others run, and refuse this member's password.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_is_locked_out_does_not_recover() {
+    let mut group = Group::named(3).await;
+    group.kill(0).await;
+    group.start_member(0, |config| config.credentials = passwords(&["other"]));
+    let config = ClientConfig { credentials: passwords(&["other"]), ..group.client_config(0) };
+    let admin = crate::administer(config, scope()).expect("an address");
+    assert!(refusal(admin.recover(soon()).await).contains("has a majority"));
+}
+
 /// Proves DCS-345: a recovery that a crash has interrupted is done again, and old members that are a majority stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_members_form_no_second_store() {

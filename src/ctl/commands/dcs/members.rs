@@ -177,7 +177,8 @@ pub async fn recover(
          If the other machines still run where {name} cannot reach them, there will be two primaries. Switch them off first."
     ));
     confirm(context, arguments.force, &format!("Make {name} a store of one?")).await?;
-    admin.recover(cluster.deadline()).await.map_err(admin_error)?;
+    // The member first waits for the lost ones, which may take longer than `retry_timeout`.
+    admin.recover(hathi_dcs::Deadline::in_ms(CHANGE_LIMIT_MS)).await.map_err(admin_error)?;
     let works = |view: &ClusterView| view.store.as_ref().is_some_and(|it| it.problem().is_none());
     if wait_for_view(cluster, works).await.is_none() {
         console.print_notice(format!(
