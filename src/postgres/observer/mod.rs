@@ -507,4 +507,26 @@ mod tests {
         std::fs::remove_file(program).unwrap();
         assert!(!can(&settings, Some((true, true))), "no program");
     }
+
+    /// Proves PG-030 (a stale report): an observation has found the server down, and a start has begun or ended since.
+    #[tokio::test]
+    async fn a_start_since_the_observation_is_no_crash() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = Arc::new(PostgresSettings::new("a", "demo", dir.path(), 1));
+        let observer = LocalPostgres::new(settings, PostmasterHooks::default()).observer.clone();
+        let after_report = |state| {
+            observer.server.set_state(state);
+            observer.record_unexpected_exit();
+            observer.server.state()
+        };
+        let after_reports = || [State::Starting, State::Running].map(after_report);
+        assert_eq!(after_reports(), [State::StartFailed, State::Crashed]);
+        let start = observer.server.mark_busy();
+        assert_eq!(after_reports(), [State::Starting, State::Running]);
+        drop(start);
+        // This process stands in for the new postmaster.
+        let id = hathi_process::ProcessId::of(std::process::id().cast_signed()).unwrap();
+        observer.supervisor.track_postmaster(id).unwrap();
+        assert_eq!(after_reports(), [State::Starting, State::Running]);
+    }
 }

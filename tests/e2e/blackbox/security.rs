@@ -72,7 +72,7 @@ async fn a_flood_moves_no_leader() {
     assert!(log.matches("refused").count() < 20, "{log}");
 }
 
-/// Proves PG-661 with real programs: a secret of the environment reaches no callback, and outlives a replacement;
+/// Proves CFG-004, PG-661 with real programs: a secret of the environment reaches no callback, and outlives a replacement;
 /// pg_basebackup opens its key without the password in its arguments. Proves REST-552 (a refusal).
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn secrets_stay_with_the_agent() {

@@ -153,7 +153,7 @@ pub async fn a_crashed_primary_costs_no_row_by_quorum(store: Store) {
 
 /// A switchover goes only to the synchronous standby, and the roles change accordingly.
 ///
-/// Proves HA-076, HA-197 and REST-146 on real servers.
+/// Proves HA-076, HA-197 and REST-190 (a candidate outside `/sync`) on real servers.
 pub async fn switchover_goes_to_the_synchronous_standby(store: Store) {
     let cluster = cluster_with(store, json!({"synchronous_mode": true})).await;
     let (leader, standbys) = synchronous(&cluster, Kind::Priority, 1).await;
