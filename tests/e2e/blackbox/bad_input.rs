@@ -219,3 +219,36 @@ async fn the_data_directory_of_another_cluster() {
     assert_eq!(holder(&ours), Some(name));
     writers.accepts_after(Instant::now()).await.expect("ours serves on");
 }
+
+/// Proves PKG-144: the power has failed when the beginning of the node's file was overwritten.
+/// Proves HA-475: in a Pod the agent outlasts its REST API, which it closes after the stop of PostgreSQL.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pod_starts_from_a_torn_file_and_ends_late() {
+    let cluster = node(json!({})).await;
+    let file = cluster.nodes[0].yaml();
+    let old = std::fs::read(&file).expect("the node's file");
+    let new = vec![b'['; old.len()];
+    let [of_old, of_new] = [&old, &new].map(|content| openssl::base64::encode_block(content));
+    let record = format!("\n# unfinished change by hathi: {of_old} {of_new} end\n");
+    std::fs::write(&file, [&new[..40], &old[40..], record.as_bytes()].concat()).expect("a file");
+    let mut command = cluster.agent_command(0);
+    command.env("KUBERNETES_SERVICE_HOST", "127.0.0.1");
+    let mut agent = Process::start(command, &cluster.nodes[0].log());
+    cluster.logged(0, "a change was interrupted, and is undone").await;
+    assert_eq!(std::fs::read(&file).expect("the node's file"), old);
+    cluster.wait("a leader", || cluster.leader()).await;
+
+    // Each look that finds the port open has begun before it was closed, so a slow machine only lengthens the time.
+    let began = Instant::now();
+    let mut open_at = began;
+    agent.signal(rustix::process::Signal::TERM);
+    while agent.running() {
+        let now = Instant::now();
+        assert!(now < began + PATIENCE, "it does not end: {}", cluster.report());
+        if std::net::TcpStream::connect(cluster.nodes[0].rest()).is_ok() {
+            open_at = now;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert!(open_at.elapsed() >= Duration::from_secs(2), "{}", cluster.report());
+}
