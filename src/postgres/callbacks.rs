@@ -417,7 +417,7 @@ mod tests {
         assert!(queue.lock().push(CallbackAction::Stop, tells("later")), "it begins again");
     }
 
-    /// Proves PG-083 (the arguments, and that the agent does not wait) and PG-085: a new callback ends the running
+    /// Proves HA-122, PG-083 (the arguments, and that the agent does not wait) and PG-085: a new callback ends the running
     /// script with its child processes, but `on_reload` does not.
     #[tokio::test]
     async fn a_new_callback_ends_the_running_one() {

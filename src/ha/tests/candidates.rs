@@ -59,7 +59,7 @@ impl Case {
     }
 }
 
-/// Proves PG-283: a candidate is a running member that streams, in whatever spelling of its name. It accepts
+/// Proves HA-097, PG-283: a candidate is a running member that streams, in whatever spelling of its name. It accepts
 /// the role, is not this primary, and is not meant to stream from another standby.
 #[test]
 fn candidates_are_running_members_that_stream() {

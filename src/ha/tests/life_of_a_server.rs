@@ -191,7 +191,7 @@ fn a_promotion_ends_with_a_checkpoint() {
     }
 }
 
-/// Proves PG-112: what a new cluster needs, with the leader lock last, and nothing of it without a required
+/// Proves HA-031, PG-112: what a new cluster needs, with the leader lock last, and nothing of it without a required
 /// watchdog.
 #[test]
 fn a_new_cluster_is_written_to_the_dcs() {

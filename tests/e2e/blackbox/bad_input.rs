@@ -2,6 +2,8 @@
 //! and nothing is changed.
 
 use super::options;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use hathi_test_support::process::{Process, none_belongs_to};
 use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::yaml::SCOPE;
@@ -228,7 +230,7 @@ async fn a_pod_starts_from_a_torn_file_and_ends_late() {
     let file = cluster.nodes[0].yaml();
     let old = std::fs::read(&file).expect("the node's file");
     let new = vec![b'['; old.len()];
-    let [of_old, of_new] = [&old, &new].map(|content| openssl::base64::encode_block(content));
+    let [of_old, of_new] = [&old, &new].map(|content| STANDARD.encode(content));
     let record = format!("\n# unfinished change by hathi: {of_old} {of_new} end\n");
     std::fs::write(&file, [&new[..40], &old[40..], record.as_bytes()].concat()).expect("a file");
     let mut command = cluster.agent_command(0);
