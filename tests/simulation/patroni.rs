@@ -733,7 +733,17 @@ impl PatroniMember {
                 if hathi_ha::is_history_stale(&view.history, timeline) {
                     let by = Deadline(self.now().plus(1_000));
                     let local = self.it.local_history(timeline, by).await.unwrap_or_default();
-                    let new = hathi_ha::merge_history(&view.history, &local, &self.name(), None, 0);
+                    let name = &self.name();
+                    let source = hathi_ha::HistorySource {
+                        name,
+                        timeline,
+                        ends: &local,
+                        cause: None,
+                        is_trusted: false,
+                    };
+                    let mut new = hathi_ha::merge_history(&view.history, source, 0);
+                    // Patroni writes no row for skipped numbers. (HA-511)
+                    new.entries.truncate(new.promotions().len());
                     let _ = self.it.write_history(&new, self.by()).await;
                 }
             }
