@@ -54,12 +54,16 @@ pub(crate) fn is_tls(name: &str) -> bool {
     name.starts_with("ssl")
 }
 
+pub(crate) fn is_protection(name: &str) -> bool {
+    is_tls(name) || NAMES.contains(&name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
 /// `is_start_only`: no reload can have put the value in force. `has_served_tls`: this member has offered TLS before.
 pub(crate) fn fallback_for(name: &str, is_start_only: bool, has_served_tls: bool) -> Fallback {
     let is_harmless = if is_tls(name) {
         // With its earlier certificate the server still has TLS.
         !has_served_tls || ["ssl_cert_file", "ssl_key_file"].contains(&name)
-    } else if NAMES.contains(&name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+    } else if is_protection(name) {
         is_start_only
     } else {
         return Fallback::Allowed;

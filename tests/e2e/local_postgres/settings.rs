@@ -285,9 +285,10 @@ async fn a_fallback_keeps_tls_and_all_that_is_not_the_cause() {
     };
     set("ssl", "on");
     node.pg.config_files.apply_configuration().await.unwrap();
-    // No server starts with so many reserved connections.
-    set("superuser_reserved_connections", "9000");
-    set("shared_buffers", "5MB");
+    // The first is refused before it is written, and the second only by a start.
+    set("ssl", "onn");
+    set("shared_buffers", "7TB");
+    set("track_activity_query_size", "2kB");
     for change in
         ["wal_buffers = '1MB'", "max_files_per_process = 500", "shared_memory_type = mmap"]
     {
@@ -295,8 +296,10 @@ async fn a_fallback_keeps_tls_and_all_that_is_not_the_cause() {
     }
     stop(&node, StopMode::Fast, false, None).await;
     let started = node.pg.start(StartMode::AsPrimary, soon()).await;
-    assert_eq!(started, Ok(StartOutcome::FellBack("superuser_reserved_connections".into())));
-    for (name, value) in [("ssl", "on"), ("shared_buffers", "5MB"), ("wal_buffers", "1MB")] {
+    assert_eq!(started, Ok(StartOutcome::FellBack("shared_buffers".into())));
+    for (name, value) in
+        [("ssl", "on"), ("track_activity_query_size", "2kB"), ("wal_buffers", "1MB")]
+    {
         assert_eq!(node.sql(&format!("SHOW {name}")).await, value);
     }
 

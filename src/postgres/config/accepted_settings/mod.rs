@@ -6,6 +6,7 @@ use crate::blocking::run_blocking;
 use crate::config::file_operations::ensure_base;
 use crate::config::parameter_check::{AcceptedParameters, TrialCache, TrialKey};
 use crate::config::postgresql_conf::{HEADER, is_generated, written_value};
+use crate::config::protections::is_protection;
 use crate::config::{PostgresSettings, auto_conf};
 use crate::data_dir::atomic_files::{mode_for, replace_if_changed};
 use crate::process::supervisor::{PostmasterHooks, Supervisor};
@@ -82,6 +83,7 @@ impl ParameterChecker {
         remarks.extend(accepted.remarks.iter().map(ToString::to_string));
         self.report_remarks(&remarks);
         let mut adapted = apply_accepted(&settings, &accepted);
+        keep_protections(&mut adapted, &settings, &written);
         if accepted.major >= delta::FIRST_MAJOR
             && settings.tries_delta_copy(accepted.major)
             && !adapted.parameters.contains_key("summarize_wal")
@@ -254,6 +256,21 @@ fn with_written_values(settings: &PostgresSettings, written: &str) -> PostgresSe
         .parameters
         .extend(written_value(written, "summarize_wal").map(|it| ("summarize_wal".into(), it)));
     settings
+}
+
+/// Gives each protection that was left out the value of this postgresql.conf, so that a typing error does not turn it off. A
+/// missing library would keep every session out. (PG-422)
+fn keep_protections(adapted: &mut PostgresSettings, configured: &PostgresSettings, written: &str) {
+    for (name, refused) in &configured.parameters {
+        if is_protection(name)
+            && !name.ends_with("_libraries")
+            && !adapted.parameters.contains_key(name)
+            && is_generated(written)
+            && let Some(earlier) = written_value(written, name).filter(|it| it != refused)
+        {
+            adapted.parameters.insert(name.clone(), earlier);
+        }
+    }
 }
 
 fn apply_accepted(settings: &PostgresSettings, accepted: &AcceptedParameters) -> PostgresSettings {
