@@ -30,7 +30,7 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::StalePrimaryRaces, false, 1743),
     (Mutation::SkipRewind, true, 1),
     (Mutation::StartsHalfWritten, true, 29),
-    (Mutation::HalfCopyCounts, true, 1),
+    (Mutation::HalfCopyCounts, true, 32),
     (Mutation::KeepAfterLoss, false, 12),
     (Mutation::UnreachableIsLost, true, 2),
     (Mutation::NofailoverRaces, true, 3),
