@@ -332,6 +332,9 @@ pub struct ReplicationStatus {
     /// A stored setting opts out of synchronous commit; `None`: that has not been checked. (PG-497)
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_opt_outs: Option<bool>,
+    /// One of those settings is for the sessions of clients, and not for a subscription.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub do_clients_opt_out: bool,
     /// Rows of pg_stat_replication.
     pub senders: Vec<WalSender>,
     pub failover: FailoverSlots,
@@ -349,9 +352,11 @@ pub struct ConsumerPosition {
 }
 
 impl ReplicationStatus {
-    /// True if some writer is known to commit without waiting for a standby. (HA-570)
-    pub fn has_asynchronous_commits(&self) -> bool {
-        self.commit == SynchronousCommit::Local || self.has_opt_outs == Some(true)
+    /// True if some clients are known to commit without a standby, which they could do on a replaced primary too. A
+    /// subscription does not count: its slot serves one server at a time, and it loses less the sooner that server stops.
+    /// (HA-570)
+    pub fn has_asynchronous_clients(&self) -> bool {
+        self.commit == SynchronousCommit::Local || self.do_clients_opt_out
     }
 }
 

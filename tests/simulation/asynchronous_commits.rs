@@ -14,7 +14,7 @@ use hathi_model::testing::mutation::{Mutation, set_mutation};
 pub enum OptOut {
     /// `ALTER SYSTEM` on this node: no commit waits there.
     Server(usize),
-    /// A role or a subscription, which all nodes have. It writes all commits but one in a hundred.
+    /// A role, which all nodes have. It writes all commits but one in a hundred.
     Role,
 }
 

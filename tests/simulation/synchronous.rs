@@ -182,6 +182,7 @@ impl World {
             is_unproven: self.has_unread_names(node),
             commit: if is_local { SynchronousCommit::Local } else { SynchronousCommit::Flushed },
             has_opt_outs: Some(is_local || opt_out == Some(OptOut::Role)),
+            do_clients_opt_out: opt_out == Some(OptOut::Role),
             senders,
             failover: self.failover_slots(node),
             consumers: self.observed_consumers(node),

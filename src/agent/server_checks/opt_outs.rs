@@ -27,7 +27,7 @@ pub(super) async fn run(
     loop {
         let snapshot = snapshots.borrow_and_update().clone();
         let (pg, settings) = (&snapshot.postgres, &snapshot.settings);
-        // Heartbeats keep such an agent awake anyway, and a finding disarms the cluster, so it does not wait for a cycle.
+        // Heartbeats keep such an agent awake anyway, and a finding may disarm the cluster, so it does not wait for a cycle.
         let polls = settings.fast_failover != FastFailoverMode::Off;
         if !pg.is_primary || !hathi_ha::is_synchronous_requested(settings) {
             checked = None;
@@ -44,7 +44,7 @@ pub(super) async fn run(
             }
             if let Some(found) = postgres.monitor.find_opt_outs().await {
                 checked = Some((lsn, pg.replication.commit));
-                if postgres.monitor.record_opt_outs(Some(!found.is_empty())) {
+                if postgres.monitor.record_opt_outs(Some(&found)) {
                     events.post(Event::Poke("a check of synchronous_commit"));
                 }
                 publisher

@@ -119,7 +119,7 @@ fn fast_failover_record(settings: &HaSettings, pg: &Observation) -> Option<FastF
         (settings.pause || settings.pause_is_unclear, Obstacle::Pause),
         (settings.standby_cluster.is_some(), Obstacle::StandbyCluster),
         (!sync::is_requested(settings), Obstacle::Asynchronous),
-        (pg.is_primary && pg.replication.has_asynchronous_commits(), Obstacle::SynchronousCommit),
+        (pg.is_primary && pg.replication.has_asynchronous_clients(), Obstacle::SynchronousCommit),
         (settings.primary_race_backoff > 0, Obstacle::RaceBackoff),
     ];
     let obstacle =

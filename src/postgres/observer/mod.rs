@@ -294,6 +294,7 @@ impl Observer {
             None => (None, Vec::new(), ReplicationStatus::default()),
         };
         replication.has_opt_outs = last_known.has_opt_outs;
+        replication.do_clients_opt_out = last_known.do_clients_opt_out;
         self.slots.mark_safe_slots(&mut slots);
         let failover = &mut replication.failover;
         failover.is_set_by_operator =

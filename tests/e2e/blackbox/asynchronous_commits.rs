@@ -1,6 +1,6 @@
 //! Stored settings with which the commits of a synchronous cluster do not wait.
 
-use super::faults::{all_are_synchronous, execute, has_no_problem, key_has, prepare, start};
+use super::faults::{all_are_synchronous, execute, has_no_problem, key, key_has, prepare, start};
 use super::problems::reports;
 use hathi_test_support::Cluster;
 use serde_json::json;
@@ -26,10 +26,20 @@ async fn follow_advice(cluster: &Cluster) {
 /// Proves PG-496, PG-497 and HA-570 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_opt_out_is_named_with_its_repair() {
-    let mut cluster = prepare(2, json!({"synchronous_mode": true})).await;
+    let mut cluster =
+        prepare(2, json!({"synchronous_mode": true, "fast_failover": "observe"})).await;
     start(&mut cluster).await;
     all_are_synchronous(&cluster).await;
     assert_forecast(&cluster, "all", "without lost commits").await;
+
+    let subscribe = "CREATE SUBSCRIPTION feed CONNECTION 'host=publisher' PUBLICATION shop WITH (connect = false)";
+    execute(&cluster, 0, subscribe).await;
+    reports(&cluster, 0, "asynchronous_commit", "the subscription feed of the database postgres")
+        .await;
+    assert_forecast(&cluster, "partial", "commits may be lost").await;
+    let record = format!("members/{}", cluster.nodes[0].name);
+    let obstacle = r#""obstacle":"synchronous_commit""#;
+    assert!(!key(&cluster, &record).expect("its record").contains(obstacle));
 
     for statement in [
         "CREATE ROLE \"Bulk Loader\" LOGIN",
@@ -38,12 +48,11 @@ async fn each_opt_out_is_named_with_its_repair() {
         "ALTER DATABASE postgres SET synchronous_commit = local",
         "ALTER DATABASE template1 SET synchronous_commit = remote_write",
         "ALTER ROLE ALL SET synchronous_commit = off",
-        "CREATE SUBSCRIPTION feed CONNECTION 'host=publisher' PUBLICATION shop WITH (connect = false)",
     ] {
         execute(&cluster, 0, statement).await;
     }
-    reports(&cluster, 0, "asynchronous_commit", "the subscription feed of the database postgres")
-        .await;
+    reports(&cluster, 0, "asynchronous_commit", "all roles").await;
+    key_has(&cluster, &record, obstacle).await;
     // The new session of the agent keeps the value of its database, even after the repair.
     let end_session =
         "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'hathi'";

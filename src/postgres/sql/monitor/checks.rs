@@ -104,8 +104,14 @@ impl Monitor {
     }
 
     /// Gives the next observations the result of [`Self::find_opt_outs`]. Returns true if it has changed.
-    pub fn record_opt_outs(&self, has_opt_outs: Option<bool>) -> bool {
-        std::mem::replace(&mut self.last_known.lock().has_opt_outs, has_opt_outs) != has_opt_outs
+    pub fn record_opt_outs(&self, found: Option<&[OptOut]>) -> bool {
+        let is_of_clients = |it: &OptOut| !matches!(it, OptOut::Subscription { .. });
+        let new =
+            (found.map(|it| !it.is_empty()), found.unwrap_or_default().iter().any(is_of_clients));
+        let mut known = self.last_known.lock();
+        let old = (known.has_opt_outs, known.do_clients_opt_out);
+        (known.has_opt_outs, known.do_clients_opt_out) = new;
+        old != new
     }
 
     /// Returns the ages of the IDs that were the oldest at the last checkpoint; `None`: the server does not answer.

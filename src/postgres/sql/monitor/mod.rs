@@ -56,6 +56,8 @@ pub(crate) struct LastKnown {
     pub archived: Option<(PrimaryWal, Lsn)>,
     /// A stored setting opts out of synchronous commit; `None`: that has not been checked. (PG-497)
     pub has_opt_outs: Option<bool>,
+    /// One of those settings is for the sessions of clients.
+    pub do_clients_opt_out: bool,
 }
 
 /// Queries the running server, and keeps what is known of it between the queries.
