@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// would have to get its lock back and lose it again, without writing `/status` in between.
 /// `CutPrimaryGoesOnAlone` and `NeverRewritesLock` need the dead WAL senders of absent_standbys.rs, which looks for them.
 /// former_primary.rs does the same for the two mutations of Citus.
+/// `SlotSpeaksForConsumer` needs a calm cluster after the failover, so transcript.rs looks for it.
 const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::PromoteWithoutLock, true, 1),
     (Mutation::IgnoreLeaseDeadline, true, 3),
@@ -67,8 +68,7 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::SlotGoesWithTheRecord, true, 18),
     (Mutation::AbsentStandbyStaysListed, true, 30),
     (Mutation::SlotPassesItsConsumer, true, 23),
-    (Mutation::SlotSpeaksForConsumer, true, 1),
-    (Mutation::CopiedSlotsDoNotWait, true, 1),
+    (Mutation::CopiedSlotsDoNotWait, true, 65),
     (Mutation::PositionIsReplayed, true, 28),
     (Mutation::GateIsOpen, true, 19),
     (Mutation::NameIsIdentity, true, 11),

@@ -6,6 +6,7 @@ use crate::slots::LogicalSlots;
 use crate::world::{MS, SECOND, Shared, World};
 use hathi_dcs::{Failover, MemberName, Timing};
 use hathi_model::settings::SynchronousMode;
+use hathi_model::testing::mutation::{Mutation, set_mutation};
 
 /// Runs the commands and returns what happened, one line for each event.
 fn play(commands: &str) -> Result<String, String> {
@@ -204,6 +205,16 @@ fn summary(world: &World) -> String {
     lines
         .push(format!("  acknowledged and lost: {lost} bytes; writers at once: never more than 1"));
     lines.join("\n")
+}
+
+/// The control of INV-63.
+#[test]
+fn a_consumer_that_is_ahead_and_not_reported_is_found() {
+    let text = include_str!("transcripts/a_consumer_gets_ahead.txt");
+    set_mutation(Some(Mutation::SlotSpeaksForConsumer));
+    let played = play(text.split_once("----\n").map_or(text, |(commands, _)| commands));
+    set_mutation(None);
+    assert!(played.as_ref().is_err_and(|why| why.starts_with("INV-63")), "{played:?}");
 }
 
 #[test]

@@ -127,6 +127,11 @@ impl Cycle<'_> {
         for why in watch.update(&self.settings, &self.view, &self.pg, switches.as_deref()) {
             self.add_warning("HA-590", why);
         }
+        let now = self.now();
+        if let Some(at) = self.loop_state.slot_maintenance.consumers.next_look(&self.settings, now)
+        {
+            self.wake_at(at);
+        }
     }
 
     /// Writes the conditions of the declared logical slots if they have changed. The next cycle repeats a failure. It is

@@ -6,13 +6,16 @@
 
 use crate::rules::slot_loss::{self, is_in_status};
 use crate::rules::timeline_history::SWITCHOVER;
-use hathi_dcs::{ClusterView, Lsn};
+use hathi_dcs::{ClusterView, Lsn, Millis};
 use hathi_model::observation::{ConsumerPosition, Observation, ServerStatus};
 use hathi_model::settings::HaSettings;
 use hathi_model::slot_conditions::{SlotCondition, SlotConditions};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+
+/// Shortest time in milliseconds between two looks for a consumer after a promotion.
+const FIRST_RECHECK_MS: u64 = 200;
 
 /// What is known of the consumer of one slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,15 +30,20 @@ enum Consumer {
     Judged,
 }
 
-/// The consumers of the declared logical slots, by the name of the slot.
+/// The consumers of the declared logical slots.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct ConsumerWatch(BTreeMap<String, Consumer>);
+pub struct ConsumerWatch {
+    by_slot: BTreeMap<String, Consumer>,
+    /// The time of the last observation of this server as a standby.
+    standby_at: Option<Millis>,
+}
 
 impl ConsumerWatch {
     /// True if [`Self::update`] needs the history of this primary, which it does once after a promotion.
     pub fn needs_history(&self, settings: &HaSettings) -> bool {
-        slot_loss::declared(settings)
-            .any(|(name, _)| matches!(self.0.get(name), None | Some(Consumer::Elsewhere { .. })))
+        slot_loss::declared(settings).any(|(name, _)| {
+            matches!(self.by_slot.get(name), None | Some(Consumer::Elsewhere { .. }))
+        })
     }
 
     /// Notes the positions, and returns a warning for each consumer that is now found to be ahead. `switches`: the
@@ -47,7 +55,7 @@ impl ConsumerWatch {
         pg: &Observation,
         switches: Option<&[Lsn]>,
     ) -> Vec<String> {
-        let mut before = std::mem::take(&mut self.0);
+        let mut before = std::mem::take(&mut self.by_slot);
         let mut warnings = Vec::new();
         for (name, _) in slot_loss::declared(settings) {
             let (known, seen) = (before.remove(name), pg.replication.consumers.get(name).copied());
@@ -77,15 +85,26 @@ impl ConsumerWatch {
                     ));
                 }
             }
-            self.0.extend(next.map(|consumer| (name.clone(), consumer)));
+            self.by_slot.extend(next.map(|consumer| (name.clone(), consumer)));
         }
         warnings
+    }
+
+    /// Returns when a new primary should look again. Most consumers return within seconds, and only the connection of one
+    /// shows its position, so the intervals begin short and grow to `loop_wait`.
+    pub fn next_look(&mut self, settings: &HaSettings, now: Millis) -> Option<Millis> {
+        if self.by_slot.values().any(|it| matches!(it, Consumer::Elsewhere { .. })) {
+            self.standby_at = Some(now);
+        }
+        let is_expected = self.by_slot.values().any(|it| matches!(it, Consumer::Expected { .. }));
+        let interval_ms = (now.since(self.standby_at?) / 8).max(FIRST_RECHECK_MS);
+        (is_expected && interval_ms < settings.timing.loop_wait_ms()).then(|| now.plus(interval_ms))
     }
 
     /// Returns these conditions, with the slot of each consumer that is ahead as lost.
     pub fn with_losses(&self, mut conditions: SlotConditions) -> SlotConditions {
         for (name, condition) in &mut conditions {
-            let is_ahead = matches!(self.0.get(name), Some(Consumer::Ahead { .. }));
+            let is_ahead = matches!(self.by_slot.get(name), Some(Consumer::Ahead { .. }));
             if is_ahead && *condition == SlotCondition::Kept {
                 *condition = SlotCondition::Lost;
             }
@@ -139,6 +158,25 @@ fn judge(
 mod tests {
     use super::*;
     use hathi_dcs::History;
+
+    /// Proves HA-590 (the intervals).
+    #[test]
+    fn a_new_primary_looks_often_only_while_a_consumer_is_expected() {
+        let (settings, _) = crate::tests::harness::Scenario::leader().facts();
+        let mut watch = ConsumerWatch::default();
+        let expected = Consumer::Expected { switch: Lsn(1) };
+        for (consumer, now, next) in [
+            (expected, 0, None),
+            (Consumer::Elsewhere { copy: None, published: None }, 1_000, None),
+            (expected, 1_100, Some(1_300)),
+            (expected, 9_000, Some(10_000)),
+            (Consumer::Judged, 10_000, None),
+            (expected, 1_000_000, None),
+        ] {
+            watch.by_slot.insert("cdc".to_owned(), consumer);
+            assert_eq!(watch.next_look(&settings, Millis(now)), next.map(Millis), "{now}");
+        }
+    }
 
     /// Proves HA-590: which positions count as ahead. The timelines begin at 100 by a failover, at 200 by a switchover,
     /// and at 300.
