@@ -8,7 +8,7 @@ use crate::failsafe;
 use crate::rules::sync;
 use crate::rules::unmanaged_primary::{self, UnmanagedPrimary};
 use futures::stream::{BoxStream, StreamExt};
-use hathi_dcs::{ClusterView, Deadline, MemberName};
+use hathi_dcs::{ClusterView, Deadline, Member, MemberName};
 use hathi_model::peers::{PeerIdentity, Probe};
 use hathi_model::ports::Ports;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -66,21 +66,26 @@ pub async fn probe_unmanaged_primary(
 ) -> Option<UnmanagedPrimary> {
     let settings = ports.configuration.settings();
     let by = Deadline(ports.clock.now().plus(PROBE_LIMIT_MS));
-    let others: Vec<_> =
-        unmanaged_primary::recorded_primaries(view).filter(|it| it.name != settings.me).collect();
-    for member in others {
-        let (Some(api), Some(server)) = (&member.data.api_url, &member.data.conn_url) else {
+    let primaries: Vec<_> = unmanaged_primary::recorded_primaries(view).collect();
+    // The embedded store lists an agent that has just returned as gone for a moment.
+    let mut has_agent = view.leader_name() == Some(&settings.me)
+        || primaries.iter().any(|member| member.name == settings.me);
+    for Member { name, data } in primaries {
+        let (Some(api), Some(server), false) =
+            (&data.api_url, &data.conn_url, *name == settings.me)
+        else {
             continue;
         };
-        let mut answers = probe_members(ports, view, [(member.name.clone(), api.clone())], by);
-        let (answer, is_open) =
-            futures::future::join(answers.next(), ports.peers.accepts_connections(server, by))
-                .await;
-        if is_open && answer.is_none_or(|(_, probe)| probe.status().is_none()) {
-            return Some(UnmanagedPrimary { name: Some(member.name.clone()) });
+        let mut answers = probe_members(ports, view, [(name.clone(), api.clone())], by);
+        let is_open = ports.peers.accepts_connections(server, by);
+        let (answer, is_open) = futures::future::join(answers.next(), is_open).await;
+        if answer.is_some_and(|(_, probe)| probe.status().is_some()) {
+            has_agent = true;
+        } else if is_open {
+            return Some(UnmanagedPrimary { name: Some(name.clone()) });
         }
     }
-    unmanaged_primary::find(view)
+    unmanaged_primary::find(view).filter(|_| !has_agent)
 }
 
 /// Returns what shows that another server has answered than this member of this cluster.

@@ -141,16 +141,16 @@ async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<O
     if leader.data.role == Some(change.role) {
         return Err(CtlError::refused("Cluster is already in the required state"));
     }
-    let patch = Map::from_iter([("standby_cluster".to_owned(), change.standby_cluster.clone())]);
-    let after = view.config.as_ref().and_then(|config| apply_patch(&config.value, &patch));
-    if let Some(after) = after.filter(|_| change.is_checked) {
-        dangers::check_config(context, &view, &after).await?;
-    }
     console.print_line("Current cluster topology");
     cluster_table::print_pretty(console, &cluster.with_view(&view));
     plan::print_plan(context, &view, change.operation, change.force).await;
     let question = format!("Are you sure you want to {verb} {name} cluster?");
     console.require_consent(change.force, &question, &format!("Aborted cluster {noun}")).await?;
+    let patch = Map::from_iter([("standby_cluster".to_owned(), change.standby_cluster.clone())]);
+    let after = view.config.as_ref().and_then(|config| apply_patch(&config.value, &patch));
+    if let Some(after) = after.filter(|_| change.is_checked) {
+        dangers::check_config(context, &view, &after).await?;
+    }
     let path = if change.is_checked { "config" } else { FORCED_CONFIG };
     let answer =
         context.members.send(leader, Method::PATCH, path, Some(&Value::Object(patch))).await;

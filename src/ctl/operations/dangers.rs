@@ -6,6 +6,7 @@ use crate::connection::Context;
 use crate::operations::selection;
 use crate::outcome::CtlError;
 use crate::reports::dead_members::is_open;
+use crate::reports::member_status::fetch_status;
 use hathi_dcs::ClusterView;
 use hathi_ha::{UnmanagedPrimary, find_unmanaged_primary, recorded_primaries};
 use hathi_model::cluster_settings::ClusterSettings;
@@ -23,8 +24,17 @@ pub async fn check_no_unmanaged_primary(
     way_out: &str,
 ) -> Result<(), CtlError> {
     let mut found = find_unmanaged_primary(view);
-    // With `--api-url` the addresses of the members may be out of reach.
-    for member in recorded_primaries(view).filter(|_| context.api_url.is_none()) {
+    // The embedded store lists an agent that has just returned as gone for a moment.
+    for member in recorded_primaries(view) {
+        if found.is_some() && fetch_status(context, member).await.is_ok() {
+            found = None;
+        }
+    }
+    // With `--api-url` the addresses of the members may be out of reach. As in `dead_members`, no port of a cluster of
+    // Patroni alone is tried.
+    let tries_ports =
+        context.api_url.is_none() && view.members.iter().any(|it| it.data.agent.is_some());
+    for member in recorded_primaries(view).filter(|_| tries_ports) {
         if is_open(member.data.api_url.as_deref()).await == Some(false)
             && is_open(member.data.conn_url.as_deref()).await == Some(true)
         {

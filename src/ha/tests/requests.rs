@@ -183,3 +183,21 @@ fn no_member_is_promoted_beside_a_primary_without_its_agent() {
     assert!(status == 412 && text.contains("a second primary"), "{status} {text}");
     assert_eq!(answered(&scene(None), &asks), Ok(None));
 }
+
+/// Proves HA-610: the answer of an agent counts for more than the store's opinion that it is gone.
+#[test]
+fn an_agent_that_has_returned_manages_its_primary() {
+    for answers in [true, false] {
+        let scene = Scenario::replica().set(|script| {
+            let value = Map::from_iter([("pause".to_owned(), json!(true))]);
+            script.view.config = Some(Stored { value, version: Version(1) });
+            script.view.store =
+                hathi_dcs::StoreRecord::parse(r#"{"servers":[{"name":"b","gone_since":1}]}"#);
+            script.view.members[2].data.replication_state = Some("streaming".into());
+            script.probes.retain(|name, _| answers || *name != "b");
+        });
+        let (ports, view) = (scene.ports(), scene.view());
+        let found = futures::executor::block_on(crate::probe_unmanaged_primary(&ports, &view));
+        assert_eq!(found.is_none(), answers);
+    }
+}
