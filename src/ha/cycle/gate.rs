@@ -19,7 +19,9 @@ use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, MemberName, Role, Timeline};
 use hathi_model::decision::Lock;
 use hathi_model::observation::{ControlData, DataDirContent, DivergedData, ServerStatus, WalEnd};
+use hathi_model::operation::OperationStep;
 use hathi_model::peers::Probe;
+use hathi_model::restore::Restore;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Time until a member that the gate keeps down looks again.
@@ -127,7 +129,9 @@ pub async fn check_lineage(cycle: &mut Cycle<'_>) -> Option<String> {
     }
     let timeline = cycle.pg.wal_end()?.timeline;
     let led = cycle.loop_state.records.note.as_ref()?.led_timeline;
-    if lineage::is_led(timeline, led) {
+    // The operator has chosen the result of a restore, whatever the records say of the old data.
+    let is_restored = |it: Restore| it.step == OperationStep::Starting && it.member == *cycle.my_name();
+    if lineage::is_led(timeline, led) || Restore::last(&cycle.view).is_some_and(is_restored) {
         return None;
     }
     let ends = cycle.ports.postgres.local_history(timeline, cycle.deadline(1_000)).await;

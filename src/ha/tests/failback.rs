@@ -62,7 +62,7 @@ fn until_request(mut scene: Scenario) -> (Scenario, Option<u64>) {
 fn history(times: &[u64]) -> History {
     let row = |(second, timeline): (&u64, u32)| HistoryEntry {
         timeline: Timeline(timeline),
-        switch_lsn: Lsn(1),
+        switch_lsn: Lsn(timeline.into()),
         reason: String::new(),
         at: DateTime::from_timestamp(WALL / 1000 + *second as i64, 0).map(|at| at.to_rfc3339()),
         new_leader: Some("a".into()),

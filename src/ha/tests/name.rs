@@ -235,7 +235,13 @@ fn a_leader_whose_files_went_back_does_not_start_in_place() {
         ("the control file alone", 2, 1, 0, false),
     ] {
         let mut scene = Scenario::crashed_leader().set(wal_ends(wal, 5000)).set(|script| {
-            script.view.history = History::parse(r#"[[1,500,"why","when","a"]]"#);
+            script.view.history = History::parse(r#"[[1,100,"why","when","a"]]"#);
+            script.view.status.reservation = (wal == 3).then(|| hathi_dcs::Reservation {
+                timeline: Timeline(3),
+                parent: Timeline(2),
+                leader: Some(ME.into()),
+                from: Some(Lsn(0)),
+            });
             let control = script.control.as_mut().unwrap();
             control.checkpoint_timeline = Timeline(checkpoint);
             control.min_recovery_timeline = Timeline::from_wire(promoted_to);
