@@ -164,15 +164,10 @@ impl CommandHandler {
         Deadline(boottime().plus(timing.retry_timeout_ms()))
     }
 
-    /// Returns why it is dangerous to store this document: the end of the pause would make a second primary, or the
-    /// cluster would stop its writes to follow a source from which no WAL can come. (HA-610, REST-641)
+    /// Returns why it is dangerous to store this document: the cluster would stop its writes to follow a source from which
+    /// no WAL can come. (REST-641)
     async fn find_danger(&self, view: &ClusterView, after: &Map<String, Value>) -> Option<String> {
         let settings = ClusterSettings::of(after);
-        if !settings.pause
-            && let Some(primary) = hathi_ha::probe_unmanaged_primary(&self.ports, view).await
-        {
-            return Some(primary.refusal());
-        }
         let is_primary_cluster = ClusterSettings::stored(view).standby_cluster.is_none()
             && self.configuration.settings().standby_cluster.is_none();
         if !is_primary_cluster || self.configuration.is_forced() {

@@ -77,7 +77,7 @@ pub enum ConfigOutcome {
     /// Not stored: every member's PostgreSQL refuses each value that the change sets, for these reasons.
     /// (REST-477)
     RefusedByAll(Vec<String>),
-    /// Not stored: it would make a second primary, or stop writes in vain, as the text explains. (HA-610, REST-641)
+    /// Not stored: it would stop writes in vain, as the text explains. (REST-641)
     Dangerous(String),
     /// PATCH: there is no valid configuration to merge into.
     Missing,

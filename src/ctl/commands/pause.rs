@@ -1,6 +1,6 @@
 //! Pauses and resumes the management of a cluster. (CTL-200 … CTL-203, CTL-358)
 
-use crate::connection::{Cluster, Context, FORCED_CONFIG, MemberError};
+use crate::connection::{Cluster, Context, MemberError};
 use crate::model::cluster_health::vanished_names;
 use crate::model::dynamic_settings;
 use crate::operations::{dangers, replies, selection};
@@ -51,13 +51,12 @@ pub async fn run(
     if !pause && !force {
         check_resume(context, &view).await?;
     }
-    let path = if force { FORCED_CONFIG } else { "config" };
     let document = json!({ "pause": if pause { Value::Bool(true) } else { Value::Null } });
     let mut may_have_acted = false;
     for member in selection::leader_first(&view) {
         // A frozen member would carry the change out when it wakes, perhaps after the opposite one. (CTL-407)
         let answer = match context.members.send(member, Method::GET, "config", None).await {
-            Ok(_) => context.members.send(member, Method::PATCH, path, Some(&document)).await,
+            Ok(_) => context.members.send(member, Method::PATCH, "config", Some(&document)).await,
             Err(error) => Err(MemberError { may_have_acted: false, ..error }),
         };
         match answer {

@@ -130,7 +130,8 @@ pub async fn check_lineage(cycle: &mut Cycle<'_>) -> Option<String> {
     let timeline = cycle.pg.wal_end()?.timeline;
     let led = cycle.loop_state.records.note.as_ref()?.led_timeline;
     // The operator has chosen the result of a restore, whatever the records say of the old data.
-    let is_restored = |it: Restore| it.step == OperationStep::Starting && it.member == *cycle.my_name();
+    let is_restored =
+        |it: Restore| it.step == OperationStep::Starting && it.member == *cycle.my_name();
     if lineage::is_led(timeline, led) || Restore::last(&cycle.view).is_some_and(is_restored) {
         return None;
     }
