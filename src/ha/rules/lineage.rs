@@ -125,7 +125,13 @@ pub fn check_timeline(
             // Data that have followed a leader have its history.
             || end.timeline < led.unwrap_or(Timeline(1))
     };
-    let has_number = from.is_some() || Some(timeline) <= view.history.cluster_timeline();
+    // Patroni and earlier versions write no row for numbers that were passed over (HA-511), so there the last promotion has
+    // to be enough. Patroni gives that row no time, and an earlier version has left no `led`.
+    let last = rows.last().zip(ends.and_then(<[_]>::last));
+    let is_last_promotion =
+        last.is_some_and(|(row, end)| is_row_of(row, end) && (row.at.is_none() || led.is_none()));
+    let has_number =
+        from.is_some() || is_last_promotion || Some(timeline) <= view.history.cluster_timeline();
     if has_number && ends.unwrap_or_default().iter().all(is_known) {
         return Ok(());
     }
@@ -209,6 +215,8 @@ mod tests {
             ("the cluster's", view(LED, SECOND, ""), 0, 2, &[(1, 500)], true),
             ("the same number", view(LED, SECOND, ""), 1, 2, &[(1, 400)], false),
             ("the same position", view(LED, SECOND, ""), 1, 3, &[(1, 500)], false),
+            ("skipped by an earlier version", view(LED, SECOND, ""), 0, 3, &[(1, 500)], true),
+            ("skipped by Patroni", view(LED, r#"[[1,500,"r"]]"#, ""), 1, 3, &[(1, 500)], true),
             ("a later copy", view(LED, SECOND, ""), 2, 3, &[(1, 500), (2, 600)], false),
             (
                 "a lower number",
