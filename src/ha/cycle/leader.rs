@@ -302,6 +302,10 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
         let line = "released leader key: the synchronous members changed";
         return Decision::release(line, ReleaseCause::VotersChanged);
     }
+    if cycle.settings.pause {
+        // No election has checked this, and the reservation must not vouch for a copy that an operator has named. (HA-510)
+        gate::check_lineage(cycle).await;
+    }
     // Both at once, because no member accepts writes meanwhile.
     let reserving = reserve_timeline(cycle);
     let (reserved, is_prepared) = futures::join!(reserving, sync::promotion::prepare(cycle));

@@ -305,6 +305,27 @@ fn an_unfinished_promotion_goes_on_in_pause() {
     assert!(came.task.is_some_and(|task| task.kind() == TaskKind::Promote));
 }
 
+/// Proves HA-510: with `from`, the members would be rewound to the copy after the pause.
+#[test]
+fn a_copy_that_is_named_in_a_pause_is_not_vouched_for() {
+    for (timeline, has_from) in [(1, true), (2, false)] {
+        let mut scene = paused(Scenario::leader()).set(|script| {
+            script.pg.server = crate::tests::harness::standby(1000);
+            if let ServerStatus::Standby(standby) = &mut script.pg.server {
+                standby.timeline = Timeline(timeline);
+            }
+            script.pg.is_primary = false;
+            script.pg.role = Role::Replica;
+            script.view.failover = Some(asks(None, Some("a")));
+        });
+        let came = scene.cycle();
+        assert!(came.did(like!(WriteStatus(json) if json.contains("reservation"))), "{came:?}");
+        let vouches = came.did(like!(WriteStatus(json) if json.contains(r#""from":"#)));
+        assert_eq!(vouches, has_from, "{came:?}");
+        assert!(came.task.is_some_and(|task| task.kind() == TaskKind::Promote));
+    }
+}
+
 /// Proves HA-134: another upstream by a reload, the role of a parallel primary kept.
 #[test]
 fn following_in_pause() {
