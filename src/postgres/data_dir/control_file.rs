@@ -115,6 +115,12 @@ pub fn parse(bytes: &[u8]) -> Result<ControlFile, ControlFileError> {
     })
 }
 
+/// Returns the Unix time at which a standby was stopped in order. `None`: the file shows another state, or cannot be parsed.
+pub fn standby_stop_time(bytes: &[u8]) -> Option<i64> {
+    let time = i64::from_ne_bytes(bytes.get(24..32)?.try_into().ok()?);
+    (parse(bytes).ok()?.state == ControlState::ShutDownInRecovery).then_some(time)
+}
+
 /// Raises the position before which a recovery accepts neither readers nor a promotion, as pg_rewind does.
 ///
 /// # Errors
@@ -216,6 +222,18 @@ mod tests {
             assert_eq!(control.limits[0], ("max_connections", 40));
             assert_eq!(control.limits[4], ("max_locks_per_transaction", 64));
         }
+    }
+
+    /// Proves PG-601 (a standby that was stopped before its first restartpoint).
+    #[test]
+    fn only_a_stopped_standby_has_a_stop_time() {
+        let (mut bytes, crc_at) = (image(1300), layout(1300).unwrap().crc);
+        assert_eq!(standby_stop_time(&bytes), None);
+        bytes[16..20].copy_from_slice(&2_u32.to_ne_bytes());
+        bytes[24..32].copy_from_slice(&1_800_000_000_i64.to_ne_bytes());
+        let crc = crc32c(&bytes[..crc_at]);
+        bytes[crc_at..crc_at + 4].copy_from_slice(&crc.to_ne_bytes());
+        assert_eq!(standby_stop_time(&bytes), Some(1_800_000_000));
     }
 
     #[test]

@@ -74,8 +74,11 @@ fn last_start(data_dir: &Path) -> Option<u64> {
     if let Some(file) = PidFile::read(data_dir) {
         return Some(file.started.min(written.try_into().ok()?));
     }
-    let control = control_file::parse(&fs::read(data_dir.join("global/pg_control")).ok()?).ok()?;
-    written.try_into().ok().filter(|_| control.checkpoint_time > Some(written))
+    let control = fs::read(data_dir.join("global/pg_control")).ok()?;
+    // A standby has only the checkpoints of its primary, which may all be older than its start.
+    let checkpoint_time = control_file::parse(&control).ok()?.checkpoint_time;
+    let last_write = checkpoint_time.max(control_file::standby_stop_time(&control));
+    written.try_into().ok().filter(|_| last_write > Some(written))
 }
 
 /// True if the last copy into this data directory has not succeeded, and no operator has taken the data over.
