@@ -175,7 +175,9 @@ impl CommandHandler {
         }
         let (section, remote) =
             (settings.standby_cluster.as_ref()?, self.configuration.remote_primary_of(after)?);
-        let why = if remote.conn_url.is_some() {
+        let why = if let Some(url) = &remote.conn_url {
+            // `POST /settings` leads here too, and has no line in the audit log.
+            tracing::info!("logging in to {url:?} to check it as the source of a demotion");
             let by = Deadline::in_ms(SOURCE_CHECK_LIMIT_MS);
             self.postgres.check_remote_source(&remote.remote(), &view.members, by).await.err()?
         } else if section.restore_command.is_none() {
