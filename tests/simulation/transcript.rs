@@ -207,7 +207,7 @@ fn summary(world: &World) -> String {
     lines.join("\n")
 }
 
-/// The control of INV-63.
+/// Proves INV-63: its transcript keeps the invariant, and breaks it with the mutation.
 #[test]
 fn a_consumer_that_is_ahead_and_not_reported_is_found() {
     let text = include_str!("transcripts/a_consumer_gets_ahead.txt");
