@@ -317,7 +317,10 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
             return Decision::line(line).again_at(cycle.now().plus(100));
         }
     };
-    // The task reads it from this view.
+    // The task reads it from this view, and an agent that ends before its next read writes `/status` from the last one.
+    if let Some((last, _)) = &mut cycle.loop_state.view {
+        std::sync::Arc::make_mut(last).status.reservation.clone_from(&reserved);
+    }
     std::sync::Arc::make_mut(&mut cycle.view).status.reservation = reserved;
     if !is_prepared {
         let line = "postponing promotion because synchronous replication is not prepared";

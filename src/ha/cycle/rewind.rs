@@ -335,7 +335,12 @@ fn judge_leader(
         }
         Divergence::Diverged(_) | Divergence::OtherHistory(_) => {
             let leader = source.name.clone();
-            match lineage::judge_source(&cycle.view.history, own_ends, &history.ends) {
+            match lineage::judge_source(
+                &cycle.view.history,
+                own_ends,
+                history.timeline,
+                &history.ends,
+            ) {
                 SourceLineage::Known => {}
                 SourceLineage::Unrecorded => {
                     cycle.add_failure("HA-513", format!("{leader} has not written /history yet"));

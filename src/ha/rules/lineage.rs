@@ -150,12 +150,13 @@ pub enum SourceLineage<'a> {
     Foreign(&'a TimelineEnd),
 }
 
-/// Judges the leader, whose history is `theirs`, as the source of a rewind or a new copy for data with the history `own`. Its
+/// Judges the leader, which is on `timeline` with the history `theirs`, as the source of a rewind or a new copy for data with the history `own`. Its
 /// last promotion is its own. The earlier ones may be foreign if an operator has chosen it, if it runs Patroni, or if it has
 /// found an empty DCS. (HA-513)
 pub fn judge_source<'a>(
     history: &History,
     own: &[TimelineEnd],
+    timeline: Timeline,
     theirs: &'a [TimelineEnd],
 ) -> SourceLineage<'a> {
     let place = |end: &TimelineEnd| (end.timeline, end.switch_lsn);
@@ -164,9 +165,8 @@ pub fn judge_source<'a>(
         return SourceLineage::Known;
     };
     let row = |end| history.entries.iter().find(|row| is_row_of(row, end));
-    // With `max_timelines_history: 1` the row of the promotion may be dropped already.
-    let is_written = row(last).is_some()
-        || history.entries.last().is_some_and(|it| it.switch_lsn == last.switch_lsn);
+    // Patroni leaves a `/history` alone that has reached its number, whatever the rows say. (The simulator, seed 937)
+    let is_written = row(last).is_some() || history.cluster_timeline() == Some(timeline);
     let foreign = earlier.iter().find(|end| row(end).is_some_and(|row| row.at.is_none()));
     match foreign.filter(|_| !is_mutated(Mutation::RewindsToAnyTimeline)) {
         Some(end) => SourceLineage::Foreign(end),
@@ -308,11 +308,17 @@ mod tests {
             ("a copy with my number", undated, &[(1, 500)], SourceLineage::Foreign(&theirs[0])),
             ("before my own history", undated, &[(1, 400)], SourceLineage::Known),
             ("only its own row is missing", r#"[[1,400,"r","t","b"]]"#, &[], SourceLineage::Known),
+            (
+                "rows that stay",
+                r#"[[1,9,"r","t","a"],[2,9,"r","t","a"]]"#,
+                &[],
+                SourceLineage::Known,
+            ),
             ("both rows are missing", "[]", &[], SourceLineage::Unrecorded),
             ("a dropped row", r#"[[2,700,"r","t","c"]]"#, &[], SourceLineage::Known),
         ] {
             assert_eq!(
-                judge_source(&History::parse(rows), &ends(own), &theirs),
+                judge_source(&History::parse(rows), &ends(own), Timeline(3), &theirs),
                 expected,
                 "{case}"
             );

@@ -322,6 +322,8 @@ fn a_copy_that_is_named_in_a_pause_is_not_vouched_for() {
         assert!(came.did(like!(WriteStatus(json) if json.contains("reservation"))), "{came:?}");
         let vouches = came.did(like!(WriteStatus(json) if json.contains(r#""from":"#)));
         assert_eq!(vouches, has_from, "{came:?}");
+        let (last, _) = scene.loop_state.view.as_ref().unwrap();
+        assert!(last.status.reservation.is_some(), "a release of the lock would remove it");
         assert!(came.task.is_some_and(|task| task.kind() == TaskKind::Promote));
     }
 }
