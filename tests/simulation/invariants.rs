@@ -662,6 +662,7 @@ impl World {
 
     /// Checks that an agent gives up only because of data that is not of this cluster.
     pub fn check_exit(&mut self, node: usize, exit: &LoopExit) {
+        self.note_end_in_pause(node);
         let bootstrapped =
             self.store.initialize.as_ref().is_some_and(|(value, _)| !value.is_empty());
         let unfinished = self.nodes[node]

@@ -88,6 +88,20 @@ impl World {
         self.nodes[node].agent.as_ref().is_some_and(|agent| agent.settings.pause)
     }
 
+    fn is_paused_in_store(&self) -> bool {
+        self.store
+            .config
+            .as_ref()
+            .is_some_and(|(config, _)| config.get("pause") == Some(&true.into()))
+    }
+
+    /// Notes that an agent has ended and left its server to the operator, for a pause that no cycle has seen. (HA-140)
+    pub fn note_end_in_pause(&mut self, node: usize) {
+        if self.is_paused_in_store() && self.nodes[node].server.alive() {
+            self.nodes[node].hands_until = u64::MAX;
+        }
+    }
+
     /// True if an operator changed this server by hand, or may have done so.
     pub fn in_hands(&self, node: usize) -> bool {
         self.nodes[node].hands_until > self.now_us
@@ -279,8 +293,10 @@ impl World {
 
     /// INV-27: nothing is stopped without a task either.
     pub fn check_paused_stop(&mut self, node: usize) {
-        let idle = self.nodes[node].agent.as_ref().is_some_and(|agent| agent.tasks.is_empty());
-        if idle && self.is_paused(node) {
+        let Some(agent) = &self.nodes[node].agent else { return };
+        // An agent that ends asks the DCS, where the pause may be over. (HA-140)
+        let is_resumed = agent.shutting_down && !self.is_paused_in_store();
+        if agent.tasks.is_empty() && self.is_paused(node) && !is_resumed {
             let what = format!("{} stops its PostgreSQL in pause", self.nodes[node].name);
             self.violation("INV-27", what);
         }
