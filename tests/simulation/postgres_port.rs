@@ -738,8 +738,11 @@ impl Postgres for AgentPorts {
                         server.promoting = false;
                         return;
                     }
-                    world.pg_promoted(node, skipped);
-                    world.on_agents_promotion(node);
+                    // An earlier request may have ended the recovery meanwhile.
+                    if server.recovering {
+                        world.pg_promoted(node, skipped);
+                        world.on_agents_promotion(node);
+                    }
                     let _ = done.send(());
                 });
             });
