@@ -317,6 +317,13 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
             return Decision::line(line).again_at(cycle.now().plus(100));
         }
     };
+    // The DCS may lose the reservation, and the machine its power before the next cycle. (HA-512)
+    if let Some(timeline) = reserved.as_ref().filter(|it| it.from.is_some()).map(|it| it.timeline)
+        && let Some(note) = &mut cycle.loop_state.records.note
+    {
+        note.led_timeline = Some(timeline);
+        cycle.ports.postgres.note_records(note);
+    }
     // The task reads it from this view, and an agent that ends before its next read writes `/status` from the last one.
     if let Some((last, _)) = &mut cycle.loop_state.view {
         std::sync::Arc::make_mut(last).status.reservation.clone_from(&reserved);
