@@ -97,7 +97,7 @@ impl BackupRun {
         (&self.member, self.started) == (&other.member, other.started)
     }
 
-    /// Stands in for a claim that cannot be read. Its command may run, so the claim lasts as long as it is renewed.
+    /// Replaces a claim that cannot be read. Its command may run, so the claim lasts as long as it is renewed.
     fn unreadable() -> Self {
         Self {
             member: "an unknown member".into(),

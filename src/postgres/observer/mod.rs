@@ -525,7 +525,7 @@ mod tests {
         let start = observer.server.mark_busy();
         assert_eq!(after_reports(), [State::Starting, State::Running]);
         drop(start);
-        // This process stands in for the new postmaster.
+        // The test uses its own process as the new postmaster.
         let id = hathi_process::ProcessId::of(std::process::id().cast_signed()).unwrap();
         observer.supervisor.track_postmaster(id).unwrap();
         assert_eq!(after_reports(), [State::Starting, State::Running]);
