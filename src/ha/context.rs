@@ -99,6 +99,11 @@ impl Cycle<'_> {
         bounded_deadline(self.lease, &self.settings, self.now(), limit_ms)
     }
 
+    /// Returns such a deadline for the answers of other members.
+    pub fn probe_deadline(&self) -> Deadline {
+        self.deadline(crate::peers::PROBE_LIMIT_MS)
+    }
+
     pub fn holds_lock(&self) -> bool {
         match &self.lock {
             Lock::Mine { .. } => true,

@@ -17,6 +17,11 @@ use std::collections::BTreeMap;
 /// The time in which a member has to answer, in milliseconds. (HA-026)
 pub const PROBE_LIMIT_MS: u64 = 2_000;
 
+/// Returns the deadline for a probe outside a cycle. A cycle has one of its own, which respects the lease.
+pub fn probe_deadline(ports: &Ports) -> Deadline {
+    Deadline(ports.clock.now().plus(PROBE_LIMIT_MS))
+}
+
 /// Returns the REST addresses of all other members that this one knows of.
 pub fn known_members(cycle: &Cycle<'_>) -> BTreeMap<MemberName, String> {
     let mut members = failsafe::failsafe_members(cycle);
@@ -65,7 +70,7 @@ pub async fn probe_unmanaged_primary(
     view: &ClusterView,
 ) -> Option<UnmanagedPrimary> {
     let settings = ports.configuration.settings();
-    let by = Deadline(ports.clock.now().plus(PROBE_LIMIT_MS));
+    let by = probe_deadline(ports);
     let primaries: Vec<_> = unmanaged_primary::recorded_primaries(view).collect();
     // The embedded store lists an agent that has just returned as gone for a moment.
     let mut has_agent = view.leader_name() == Some(&settings.me)

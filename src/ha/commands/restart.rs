@@ -9,7 +9,6 @@ use crate::rules::preparation::{self, Occasion};
 use crate::rules::schedule::ScheduleState;
 use crate::switchover::preparation::{QUERY_LIMIT_MS, update_backlogs};
 use crate::upstream::{choose_upstream, remote_primary};
-use hathi_dcs::Deadline;
 use hathi_model::command::{OperatorReply, RestartConditions};
 use hathi_model::decision::Lock;
 use hathi_model::effects::StartMode;
@@ -216,7 +215,7 @@ async fn start_in_pause(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
         let why = format!("a rewind to {} did not finish here: end the pause", rewind.source);
         return Err(why); // HA-350
     }
-    let by = Deadline(cycle.now().plus(2_000));
+    let by = cycle.deadline(2_000);
     let Some(control) = cycle.ports.postgres.control(by).await else {
         return Err("pg_control cannot be read".into());
     };

@@ -6,7 +6,6 @@ use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary,
 use crate::cycle::{config_source, gate, restore_undo, standby_cluster};
 use crate::decision::{Decision, DemotionCause};
 use crate::freshness;
-use crate::peers::PROBE_LIMIT_MS;
 use crate::rules::election_votes::{self, Proof, SyncConstraint, VoteCount};
 use crate::rules::eligibility::{Ineligible, LocalCandidate, RaceCriteria};
 use crate::rules::leader_trace::{LeaderTrace, find_leader_trace};
@@ -20,9 +19,7 @@ use crate::{failsafe, peers};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
-use hathi_dcs::{
-    ClusterView, DcsError, Deadline, Expect, Failover, Lsn, MemberName, Millis, Timeline,
-};
+use hathi_dcs::{ClusterView, DcsError, Expect, Failover, Lsn, MemberName, Millis, Timeline};
 use hathi_model::advice::RACE_REFUSED;
 use hathi_model::decision::Lock;
 use hathi_model::observation::ServerStatus;
@@ -372,7 +369,10 @@ pub async fn check_manual_race(
             || sync_constraint(cycle).is_none_or(|constraint| constraint.record.names(candidate));
         let view = failsafe::eligible_members(cycle);
         if may_race
-            && request::find_candidate(cycle.ports, &view, None, criteria).await.candidate.is_some()
+            && request::find_candidate(cycle.ports, &view, None, criteria, cycle.probe_deadline())
+                .await
+                .candidate
+                .is_some()
         {
             if !is_leaderless_for_ttl(cycle) {
                 return Err(("HA-075", format!("{candidate} was asked to lead and is healthy")));
@@ -394,7 +394,14 @@ pub async fn check_manual_race(
             ..request::candidate_criteria(&cycle.settings, &cycle.view, None, Lsn(0))
         };
         let view = failsafe::eligible_members(cycle);
-        let search = request::find_candidate(cycle.ports, &view, Some(&me), criteria).await;
+        let search = request::find_candidate(
+            cycle.ports,
+            &view,
+            Some(&me),
+            criteria,
+            cycle.probe_deadline(),
+        )
+        .await;
         if search.candidate.is_some() {
             return Err(("HA-075", "another member can lead, and I was asked to stop".into()));
         }
@@ -446,7 +453,7 @@ async fn check_last_leader_demoted(cycle: &mut Cycle<'_>) -> Result<(), RaceRefu
         let member = cycle.view.member(name).or_else(|| view.member(name));
         Some((name.clone(), member?.data.api_url.clone()?))
     });
-    let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
+    let by = cycle.probe_deadline();
     let mut answers = peers::probe_members(cycle.ports, &cycle.view, url, by);
     while let Some((peer, probe)) = answers.next().await {
         eligibility::check_not_primary(&peer, &probe)
@@ -463,7 +470,7 @@ async fn check_failsafe_primaries(cycle: &mut Cycle<'_>) -> Result<(), RaceRefus
     if !failsafe::may_have_promised(cycle) {
         return Ok(());
     }
-    let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
+    let by = cycle.probe_deadline();
     let mut answers =
         peers::probe_members(cycle.ports, &cycle.view, failsafe::failsafe_members(cycle), by);
     while let Some((peer, probe)) = answers.next().await {
@@ -603,7 +610,7 @@ async fn compare_with_peers(
             .zip(count)
             .is_some_and(|(it, count)| it.verdict(count) == Ok(Proof::Voters))
     };
-    let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
+    let by = cycle.probe_deadline();
     let mut answers = peers::probe_members(cycle.ports, &cycle.view, members, by);
     let mut count = constraint.as_ref().map(|it| it.count(cycle.my_name(), &me, &cycle.view));
     let mut passed_over = None;
@@ -732,7 +739,7 @@ async fn check_switchover_votes(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal
         return Ok(());
     }
     let named = peers::known_members(cycle).into_iter().filter(|it| constraint.record.names(&it.0));
-    let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
+    let by = cycle.probe_deadline();
     let mut answers = peers::probe_members(cycle.ports, &cycle.view, named, by);
     while let Some((peer, probe)) = answers.next().await {
         constraint.add(&mut count, &me, &peer, &probe);

@@ -9,7 +9,7 @@ use crate::loop_state::follower::FOLLOW_CHECK_MS;
 use crate::loop_state::rewind::RewindState;
 use crate::rules::target_timeline;
 use crate::upstream::choose_upstream;
-use hathi_dcs::{Deadline, MemberName, Role};
+use hathi_dcs::{MemberName, Role};
 use hathi_model::advice::describe_delay;
 use hathi_model::observation::ServerStatus;
 use hathi_model::task::{ReinitReason, Task};
@@ -109,7 +109,7 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
             Decision::line(plan.line).idle(is_idle)
         };
     };
-    let by = Deadline(cycle.now().plus(2_000));
+    let by = cycle.deadline(2_000);
     match cycle.ports.postgres.follow_change(Some(&upstream), by).await {
         FollowChange::Nothing => {
             cycle.loop_state.follower.has_other_upstream = false;
@@ -165,7 +165,7 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
                 // After a wait for the promotion, the next one follows without a gap. (HA-880)
                 return Decision::line(line).again_at(began.plus(500).max(cycle.now()));
             }
-            let by = Deadline(cycle.now().plus(2_000));
+            let by = cycle.deadline(2_000);
             let upstream_name =
                 plan.leader.as_ref().map_or("the remote member", MemberName::as_str);
             match cycle.ports.postgres.follow_by_reload(Some(&upstream), by).await {
@@ -224,7 +224,7 @@ pub async fn stop_streaming(
     (rule, why): (&'static str, &'static str),
     line: Decision,
 ) -> Decision {
-    let by = Deadline(cycle.now().plus(2_000));
+    let by = cycle.deadline(2_000);
     match cycle.ports.postgres.follow_change(None, by).await {
         FollowChange::Nothing => line,
         FollowChange::Reload => {

@@ -12,7 +12,7 @@ use crate::context::Cycle;
 use crate::cycle::leader;
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::loop_state::gate::WalLoss;
-use crate::peers::{self, PROBE_LIMIT_MS};
+use crate::peers;
 use crate::rules::{eligibility, lineage, sync};
 use crate::switchover::request::is_manual_failover;
 use futures::stream::StreamExt;
@@ -221,7 +221,7 @@ struct PeerEvidence {
 }
 
 async fn probe_members(cycle: &mut Cycle<'_>) -> PeerEvidence {
-    let by = cycle.deadline(PROBE_LIMIT_MS);
+    let by = cycle.probe_deadline();
     let answers: Vec<(MemberName, Probe)> =
         peers::probe_members(cycle.ports, &cycle.view, peers::known_members(cycle), by)
             .collect()

@@ -18,7 +18,7 @@ use crate::sync;
 use crate::task::stop::{fast_stop_within_lease, immediate_stop};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use hathi_dcs::{DcsError, Deadline, Expect, MemberName, Reservation, Role, Status, Timeline};
+use hathi_dcs::{DcsError, Expect, MemberName, Reservation, Role, Status, Timeline};
 use hathi_model::decision::Lock;
 use hathi_model::effects::StopRequest;
 use hathi_model::observation::ServerStatus;
@@ -493,7 +493,7 @@ async fn write_history(cycle: &mut Cycle<'_>, timeline: Timeline) {
     let local = if timeline == Timeline(1) {
         Vec::new()
     } else {
-        let by = Deadline(cycle.now().plus(1_000));
+        let by = cycle.deadline(1_000);
         match cycle.ports.postgres.local_history(timeline, by).await {
             Some(ends) => ends,
             None => return,

@@ -15,7 +15,7 @@ use crate::decision::{Decision, DemotionCause};
 use crate::lease::LockStatus;
 use crate::loop_state::name::{NameClaim, Sighting};
 use crate::member_record::{Writer, record_writer};
-use crate::peers::{self, PROBE_LIMIT_MS};
+use crate::peers;
 use crate::rules::sync;
 use futures::stream::StreamExt;
 use hathi_dcs::{AgentId, MemberData, Role, State};
@@ -92,7 +92,7 @@ async fn contest_record(cycle: &mut Cycle<'_>, record: &MemberData) -> NameClaim
 async fn is_answering(cycle: &mut Cycle<'_>, record: &MemberData) -> bool {
     let other = record.api_url.clone().filter(|url| *url != cycle.settings.api_url);
     let other = other.map(|url| (cycle.my_name().clone(), url));
-    let by = cycle.deadline(PROBE_LIMIT_MS);
+    let by = cycle.probe_deadline();
     let answer = peers::probe_members(cycle.ports, &cycle.view, other, by).next().await;
     answer.is_some_and(|(_, probe)| probe.status().is_some())
 }

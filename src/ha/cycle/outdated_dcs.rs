@@ -14,7 +14,7 @@ use crate::cycle::gate;
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::loop_state::records::Outdated;
 use crate::loop_state::rewind::RewindState;
-use crate::peers::{self, PROBE_LIMIT_MS};
+use crate::peers;
 use crate::rules::divergence::Divergence;
 use crate::rules::outdated_records::{self, Candidate, sync_record};
 use crate::rules::{lineage, sync};
@@ -294,7 +294,7 @@ pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRef
         // Also for the last leader that the note knows, which may have had a successor. (The simulator, seed 1000001170)
         is_early: cycle.now().since(outdated.since) <= cycle.settings.timing.ttl_ms(),
     };
-    let (addresses, by) = (peers::known_members(cycle), cycle.deadline(PROBE_LIMIT_MS));
+    let (addresses, by) = (peers::known_members(cycle), cycle.probe_deadline());
     let without_address =
         |name: &&MemberName| *name != cycle.my_name() && !addresses.contains_key(*name);
     let mut answers: Vec<(MemberName, Probe)> = (note.members.iter().filter(without_address))

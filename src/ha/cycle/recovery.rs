@@ -7,7 +7,7 @@ use crate::decision::{Action, Decision, ReleaseCause};
 use crate::loop_state::rewind::RewindState;
 use crate::rules::timeline_origin;
 use crate::switchover::on_leader;
-use hathi_dcs::{Deadline, Role, State, Timeline};
+use hathi_dcs::{Role, State, Timeline};
 use hathi_model::decision::Lock;
 use hathi_model::delta_copy::PendingStep;
 use hathi_model::observation::{ControlData, ControlState};
@@ -67,7 +67,7 @@ async fn recover_server(cycle: &mut Cycle<'_>) -> Decision {
         return Decision::release("stopped the crash recovery to fail over", ReleaseCause::Crashed); // HA-160
     }
     cycle.loop_state.recovery.must_release_lock = false;
-    let by = Deadline(cycle.now().plus(2_000));
+    let by = cycle.deadline(2_000);
     let control = cycle.ports.postgres.control(by).await;
     if let Some(control) = &control {
         record_origin(cycle, control).await;
@@ -293,7 +293,7 @@ async fn record_origin(cycle: &mut Cycle<'_>, control: &ControlData) {
     else {
         return;
     };
-    let by = Deadline(cycle.now().plus(1_000));
+    let by = cycle.deadline(1_000);
     if cycle.ports.postgres.local_history(Timeline(timeline.0 + 1), by).await.is_none() {
         cycle.loop_state.origin.set_own(timeline, &cycle.settings.me);
     }

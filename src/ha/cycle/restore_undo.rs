@@ -13,7 +13,6 @@ use crate::cycle::{config_source, gate};
 use crate::decision::Decision;
 use crate::freshness;
 use crate::loop_state::small_parts::UndoState;
-use crate::peers::PROBE_LIMIT_MS;
 use crate::rules::sync;
 use futures::StreamExt;
 use hathi_dcs::{Role, State};
@@ -114,7 +113,7 @@ pub async fn postpone_election(cycle: &mut Cycle<'_>) -> Option<Decision> {
     } else if waited_ms < u64::from(cycle.settings.primary_start_timeout) * 1000 {
         // The record of a dead agent has expired by now, but not on Kubernetes.
         let asked = announced.into_iter().filter_map(|(name, url)| Some((name, url?))).collect();
-        let answers = cycle.ports.peers.heartbeats(asked, None, cycle.deadline(PROBE_LIMIT_MS));
+        let answers = cycle.ports.peers.heartbeats(asked, None, cycle.probe_deadline());
         answers.collect::<Vec<_>>().await.iter().any(|(_, answer)| answer.is_some())
     } else {
         false

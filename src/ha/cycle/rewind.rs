@@ -221,7 +221,7 @@ async fn check_divergence(
     source: &Upstream,
     awaits_promotion: bool,
 ) -> bool {
-    let by = Deadline(cycle.now().plus(3_000));
+    let by = cycle.deadline(3_000);
     let Some(mut local) = cycle.ports.postgres.local_end(by).await else {
         cycle.add_reason("PG-144", "the end of this data directory is not known now");
         return true;
@@ -243,7 +243,7 @@ async fn check_divergence(
     // The replay may have passed the switch of the timelines during the wait. (HA-880)
     if awaits_promotion && local.timeline < history.timeline && !is_replay_at_rest(&cycle.pg.server)
     {
-        let later = cycle.ports.postgres.local_end(Deadline(cycle.now().plus(3_000))).await;
+        let later = cycle.ports.postgres.local_end(cycle.deadline(3_000)).await;
         local = later.filter(|later| later.timeline == local.timeline).unwrap_or(local);
     }
     // The control file is behind the WAL. That of rewound data names a position that the source may not have flushed yet.
@@ -363,7 +363,7 @@ fn judge_leader(
 
 /// Reads the history file of the local timeline. `None`: it cannot be read.
 async fn read_history(cycle: &Cycle<'_>, local: &LocalEnd) -> Option<Vec<TimelineEnd>> {
-    cycle.ports.postgres.local_history(local.timeline, Deadline(cycle.now().plus(1_000))).await
+    cycle.ports.postgres.local_history(local.timeline, cycle.deadline(1_000)).await
 }
 
 /// True if the earlier timelines ended at other positions in the source's history. Then two members

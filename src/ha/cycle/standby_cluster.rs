@@ -7,7 +7,7 @@ use crate::cycle::follower::FollowPlan;
 use crate::decision::{Decision, DemotionCause};
 use crate::rules::timeline_history::{self, HistorySource};
 use crate::upstream::remote_primary;
-use hathi_dcs::{Deadline, Expect, MemberName, Role, Timeline};
+use hathi_dcs::{Expect, MemberName, Role, Timeline};
 use hathi_model::decision::Lock;
 use hathi_model::observation::ServerStatus;
 use hathi_model::upstream::{FollowChange, Upstream};
@@ -103,7 +103,7 @@ async fn clear_primary_records(cycle: &mut Cycle<'_>) {
     if !is_history_outdated {
         return;
     }
-    let by = Deadline(cycle.now().plus(1_000));
+    let by = cycle.deadline(1_000);
     let Some(local) = cycle.ports.postgres.local_history(timeline, by).await else { return };
     let max = cycle.settings.max_timelines_history;
     let name = &cycle.settings.me;
@@ -169,7 +169,7 @@ pub async fn request_rewind_after_remote_promotion(cycle: &mut Cycle<'_>) {
         return;
     }
     let next = Timeline(standby.timeline.0 + 1);
-    let by = Deadline(cycle.now().plus(1_000));
+    let by = cycle.deadline(1_000);
     if cycle.ports.postgres.local_history(next, by).await.is_some() {
         cycle.add_reason("HA-114", format!("the remote member is on timeline {next} or later"));
         cycle.loop_state.rewind.request_check();

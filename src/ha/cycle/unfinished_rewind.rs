@@ -8,7 +8,7 @@ use crate::cycle::{rewind, standby_cluster};
 use crate::decision::{Decision, ReleaseCause};
 use crate::loop_state::rewind::RewindState;
 use crate::upstream::{clone_source, is_promotion_pending, remote_primary};
-use hathi_dcs::{Deadline, State};
+use hathi_dcs::State;
 use hathi_model::decision::Lock;
 use hathi_model::observation::UnfinishedRewind;
 use hathi_model::task::{ReinitReason, Task};
@@ -88,7 +88,7 @@ pub async fn repair(cycle: &mut Cycle<'_>) -> Option<Decision> {
     else {
         return Some(Decision::line("waiting for a leader: pg_rewind did not finish here"));
     };
-    let by = Deadline(cycle.now().plus(3_000));
+    let by = cycle.deadline(3_000);
     let history = cycle.ports.postgres.source_history(&source, by).await.ok();
     let facts = RepairFacts {
         unfinished: &unfinished,

@@ -85,7 +85,8 @@ pub async fn find_requested_candidate(
     let criteria =
         request::requested_criteria(&cycle.settings, &cycle.view, request, cycle.my_lsn());
     let me = cycle.my_name().clone();
-    request::find_candidate(cycle.ports, &cycle.view, Some(&me), criteria).await
+    request::find_candidate(cycle.ports, &cycle.view, Some(&me), criteria, cycle.probe_deadline())
+        .await
 }
 
 /// Deletes the request, and lets the cycle go on.
@@ -109,7 +110,14 @@ pub async fn can_any_member_take_over(cycle: &mut Cycle<'_>) -> bool {
     let me = cycle.my_name().clone();
     let criteria = request::candidate_criteria(&cycle.settings, &cycle.view, None, cycle.my_lsn());
     let criteria = request::CandidateCriteria { accepts_unnamed: true, ..criteria };
-    let search = request::find_candidate(cycle.ports, &cycle.view, Some(&me), criteria).await;
+    let search = request::find_candidate(
+        cycle.ports,
+        &cycle.view,
+        Some(&me),
+        criteria,
+        cycle.probe_deadline(),
+    )
+    .await;
     if search.candidate.is_none() {
         cycle.add_reason("HA-076", format!("no member can take over ({})", search.reasons()));
     }

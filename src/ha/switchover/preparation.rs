@@ -222,7 +222,14 @@ async fn find_candidates(
         }
         let criteria =
             request::candidate_criteria(&cycle.settings, &cycle.view, Some(name), cycle.my_lsn());
-        let search = request::find_candidate(cycle.ports, &cycle.view, Some(me), criteria).await;
+        let search = request::find_candidate(
+            cycle.ports,
+            &cycle.view,
+            Some(me),
+            criteria,
+            cycle.probe_deadline(),
+        )
+        .await;
         candidates.extend(search.candidate);
     }
     candidates

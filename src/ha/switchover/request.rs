@@ -1,7 +1,7 @@
 //! The operator's request for another leader: the checks before it is written, the choice of a
 //! candidate, and the reply. (REST-190, HA-070, HA-076)
 
-use crate::peers::{self, PROBE_LIMIT_MS};
+use crate::peers;
 use crate::promise::describe_promise;
 use crate::rules::eligibility;
 use crate::rules::sync;
@@ -62,13 +62,14 @@ impl CandidateSearch {
     }
 }
 
-/// Asks the members that may take over from `from`, all at once. Ends with the first one that can.
-/// (HA-076)
+/// Asks the members that may take over from `from`, all at once. Ends with the first one that can, or at `by`, which on a
+/// leader must come before its demotion is due. (HA-076, HA-304)
 pub async fn find_candidate(
     ports: &Ports,
     view: &ClusterView,
     from: Option<&MemberName>,
     criteria: CandidateCriteria<'_>,
+    by: Deadline,
 ) -> CandidateSearch {
     let mut search = CandidateSearch::default();
     let mut members = Vec::new();
@@ -89,7 +90,6 @@ pub async fn find_candidate(
             None => search.refused.push((member.name.clone(), "has no REST address".into())),
         }
     }
-    let by = Deadline(ports.clock.now().plus(PROBE_LIMIT_MS));
     let mut answers = peers::probe_members(ports, view, members, by);
     let judge = |probe: &Probe| {
         eligibility::can_take_over(probe, criteria.lsn, criteria.maximum_lag, criteria.timeline)
@@ -210,7 +210,10 @@ pub async fn has_caught_up_member(ports: &Ports, view: &ClusterView, lsn: Lsn) -
         Some(request) if is_manual_failover(&request.value) => criteria.for_manual_failover(),
         Some(_) | None => criteria,
     };
-    find_candidate(ports, view, Some(&settings.me), criteria).await.candidate.is_some()
+    find_candidate(ports, view, Some(&settings.me), criteria, peers::probe_deadline(ports))
+        .await
+        .candidate
+        .is_some()
 }
 
 /// Returns the requirements for the successor in a planned change of the leader. (HA-076)
@@ -385,7 +388,8 @@ pub async fn submit(
         // If the candidate is the leader itself, it is asked as well, and its HA loop deletes the
         // request. (REST-193)
         let from = leader.as_ref().filter(|_| failover.candidate.is_none());
-        let search = find_candidate(ports, &view, from, criteria).await;
+        let search =
+            find_candidate(ports, &view, from, criteria, peers::probe_deadline(ports)).await;
         if search.candidate.is_none() {
             let text = format!("{action} is not possible: no good candidates have been found");
             return Err(OperatorReply::new(412, text).with_reasons(search.refusal_lines()));
@@ -524,7 +528,9 @@ fn end_of_handover(
 async fn failure_reasons(ports: &Ports, view: &ClusterView, request: &Failover) -> Vec<String> {
     let settings = ports.configuration.settings();
     let criteria = requested_criteria(&settings, view, request, view.status.optime);
-    let search = find_candidate(ports, view, view.leader_name(), criteria).await;
+    let search =
+        find_candidate(ports, view, view.leader_name(), criteria, peers::probe_deadline(ports))
+            .await;
     let shown = view.leader_member().and_then(|leader| leader.data.preparation.as_ref());
     let refusal = shown.and_then(|it| it.refusal.clone()); // REST-795
     let mut lines: Vec<String> = refusal.into_iter().chain(search.refusal_lines()).collect();

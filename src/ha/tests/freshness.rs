@@ -110,6 +110,16 @@ fn has_data(script: &mut TestWorld) {
     script.pg.data_dir = DataDirContent::Present;
 }
 
+/// Proves HA-304: the question to the candidates of a switchover ends when the demotion is due. (the simulator, seed 1243)
+#[test]
+fn a_silent_candidate_does_not_use_up_the_lease() {
+    let scene = asked_to_switch().set(|script| script.probes.clear());
+    let mut scene = scene.takes(like!(WriteStatus(_)), 22_500).takes(like!(ProbePeers), 2_000);
+    assert!(scene.cycle().fired("HA-070"));
+    // With a ttl of 30 s the demotion begins 5 s before the end of the lease.
+    assert_eq!(scene.lease_left(), Some(5_000));
+}
+
 /// Proves HA-325: each of these steps waits for something before it. If the observation is still young, the
 /// step is taken at once. If it is old, the state is observed again, and a changed state is left to the next
 /// cycle.

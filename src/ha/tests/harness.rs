@@ -804,9 +804,12 @@ impl Peers for TestPorts {
     fn probe(
         &self,
         members: Vec<(MemberName, String)>,
-        _: Deadline,
+        by: Deadline,
     ) -> BoxStream<'static, (MemberName, Probe)> {
+        // A slow probe ends at its deadline.
+        let limit = by.0.max(self.with(|script| script.now));
         self.pass(Effect::ProbePeers);
+        self.with(|script| script.now = script.now.min(limit));
         let silent = self.with(|script| script.silent.clone());
         let (later, now): (Vec<_>, Vec<_>) =
             members.into_iter().partition(|(name, _)| silent.contains(&name.as_str()));
