@@ -9,7 +9,7 @@
 use crate::context::Cycle;
 use crate::decision::Decision;
 use crate::rules::leader_trace::{LeaderTrace, find_leader_trace};
-use hathi_dcs::{ClusterView, Millis, Timeline, Timing};
+use hathi_dcs::{ClusterView, Timeline, Timing};
 use hathi_model::backup::Backups;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -17,6 +17,11 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 /// The greatest age of an observation, in milliseconds.
 pub fn max_age_ms(timing: Timing) -> u64 {
     timing.loop_wait_ms().min(timing.ttl_ms() / 6)
+}
+
+/// True if the observation of PostgreSQL is too old for a step that cannot be undone.
+pub fn is_server_observation_old(cycle: &Cycle<'_>) -> bool {
+    cycle.now().since(cycle.observed_at.postgres) > max_age_ms(cycle.settings.timing)
 }
 
 /// Repeats observations that are too old. `Some`: the situation changed or could not be observed,
@@ -36,17 +41,15 @@ async fn refresh_if_stale(cycle: &mut Cycle<'_>) -> Result<(), &'static str> {
     if is_mutated(Mutation::ActsOnOldObservations) {
         return Ok(());
     }
-    let limit_ms = max_age_ms(cycle.settings.timing);
-    let is_old = |at: Millis, now: Millis| now.since(at) > limit_ms;
     // The DCS first: however long it takes, the observation of PostgreSQL is then recent.
-    if is_old(cycle.observed_at.dcs_answered, cycle.now()) {
+    if cycle.now().since(cycle.observed_at.dcs_answered) > max_age_ms(cycle.settings.timing) {
         let before = cycle.view.clone();
         if !cycle.reload_view().await {
             return Err("the DCS cannot be read now");
         }
         check_same_cluster(&before, &cycle.view)?;
     }
-    if is_old(cycle.observed_at.postgres, cycle.now()) {
+    if is_server_observation_old(cycle) {
         let before = cycle.pg.clone();
         cycle.observe_again().await;
         check_same_server(&before, &cycle.pg)?;

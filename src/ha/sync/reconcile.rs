@@ -3,6 +3,7 @@
 //! HA-201 … HA-214)
 
 use crate::context::Cycle;
+use crate::freshness;
 use crate::loop_state::sync::SyncTracking;
 use crate::rules::sync::{is_configured, is_excluded_by_site, is_requested, is_same_name};
 use crate::sync::quorum::QuorumState;
@@ -25,6 +26,14 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
         return disable_synchronous_mode(cycle).await;
     }
     cycle.loop_state.sync.is_user_value_restored = false;
+    // A standby may have connected while this cycle waited for the DCS. (HA-325; the simulator, seed 2139)
+    if freshness::is_server_observation_old(cycle)
+        && candidates::choose(&cycle.settings, &cycle.view, &cycle.pg, &[]).is_empty()
+        && !proof::stands_alone(&cycle.view, cycle.my_name())
+        && freshness::ensure_fresh(cycle).await.is_some()
+    {
+        return Some(cycle.now());
+    }
     unknown_standbys::report_namesakes(cycle);
     // In a long outage of the DCS the records of the standbys have expired with that of this member. (HA-464)
     let has_senders = cycle.pg.replication.senders.iter().any(|sender| sender.streaming);

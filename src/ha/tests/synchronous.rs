@@ -56,6 +56,23 @@ pub(super) fn records(scene: &Scenario) -> (Option<SyncState>, String) {
     (scene.view().sync.map(|stored| stored.value), pg.replication.names)
 }
 
+/// Proves HA-325 and INV-49: the last voter is not given up by an old observation. (the simulator, seed 2139)
+#[test]
+fn a_standby_that_connects_during_a_slow_cycle_stays_a_voter() {
+    let slow = || {
+        let scene = leader(Priority, &[]).set(|script| {
+            script.view.sync = Some(recorded("a", &["b"], 0, 7));
+            script.pg.replication.names = "b".into();
+        });
+        scene.takes(like!(WriteStatus(_)), 6_000)
+    };
+    assert_ne!(written(&slow().cycle()), []);
+    let mut connects = slow().meanwhile(like!(WriteStatus(_)), |script| {
+        script.pg.replication.senders = streaming(&[("b", 1000)]);
+    });
+    assert_eq!(written(&connects.cycle()), []);
+}
+
 /// Proves HA-093: a new primary continues with its passes. In the `loop_wait` after its promotion it removes
 /// members that are gone and adds members that connect, each within a cycle.
 #[test]
