@@ -6,7 +6,7 @@ use crate::random::Random;
 use crate::slots::CONSUMERS_SLOT;
 use crate::wal::Tip;
 use crate::world::{MS, SECOND, World};
-use hathi_dcs::Lsn;
+use hathi_dcs::{Lsn, MemberName};
 use hathi_model::slot_conditions::SlotCondition;
 use std::collections::BTreeSet;
 
@@ -30,7 +30,7 @@ pub struct Consumer {
     /// It missed a row, for whatever reason.
     missed: bool,
     /// Its last row, if the next leader need not have it: an operator's failover gave the leader lock to a member outside
-    /// `/sync`, or strict mode kept only members in `/sync` that were gone.
+    /// `/sync`, or a member of `/sync` had lost its slot.
     unprotected: Option<Tip>,
     /// The position from which it has asked its present server to send.
     requested: Lsn,
@@ -164,19 +164,28 @@ impl World {
         let before = self.slots.consumer.received.replace(received);
         // A new slot begins at the end of the WAL, whatever the standbys have. No row up to there was sent.
         let is_begin_of_slot = have.lsn > end && before.is_none_or(|before| before.lsn < have.lsn);
-        if is_begin_of_slot || (received.lsn > have.lsn && self.keeps_only_gone_voters()) {
+        if is_begin_of_slot || (received.lsn > have.lsn && self.lacks_slot_of_voter(node)) {
             self.slots.consumer.unprotected = Some(received);
         }
         self.slots.consumer.copies.insert(node);
         self.confirm(node, received);
-        if tip.lsn > received.lsn + USUAL_LAG {
+        if tip.lsn > received.lsn + USUAL_LAG && !self.keeps_only_gone_voters() {
             self.consumer_waits(node, "not all listed standbys have the WAL");
         } else {
             self.slots.consumer.waits_since = None;
         }
     }
 
-    /// True if commits wait for members that are gone. Consumers do not wait for those. (PG-570)
+    /// True if `/sync` names a member that has been gone for so long that its slot was dropped. (PG-570)
+    fn lacks_slot_of_voter(&self, node: usize) -> bool {
+        let Some(data) = &self.nodes[node].server.data else { return false };
+        let has_lost_slot = |voter: &MemberName| {
+            !self.store.members.contains_key(voter) && !data.slots.has(&voter.slot_name())
+        };
+        self.record().is_some_and(|record| record.voters.iter().any(has_lost_slot))
+    }
+
+    /// True if commits wait for members that are gone. So do consumers. (PG-570)
     fn keeps_only_gone_voters(&self) -> bool {
         let is_gone = |voter| !self.store.members.contains_key(voter);
         self.base.synchronous.strict

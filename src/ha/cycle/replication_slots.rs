@@ -57,7 +57,12 @@ impl Cycle<'_> {
             plan.slots.unwanted.clear(); // HA-137
         }
         // The old view may show a loss as accepted, although the slot has been created and lost again since. (HA-735)
-        if !has_dcs && self.pg.is_primary {
+        let is_acceptance_old = !has_dcs && self.pg.is_primary;
+        // A stream from another server does not show that the leader's positions lie in this WAL. (PG-273; the simulator,
+        // seed 4267)
+        let has_other_stream = self.loop_state.follower.has_other_upstream
+            && matches!(&self.pg.server, ServerStatus::Standby(standby) if standby.streaming);
+        if is_acceptance_old || has_other_stream {
             plan.slots.logical.clear();
         }
         if !self.settings.pause

@@ -7,7 +7,7 @@
 //! holds up every consumer.
 
 use crate::rules::sync;
-use hathi_dcs::{ClusterView, Member};
+use hathi_dcs::{ClusterView, Member, MemberName};
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -17,12 +17,13 @@ use std::collections::BTreeSet;
 /// the agent's. (PG-570)
 ///
 /// It lists the slots of the members that may take over: with synchronous replication those that
-/// `/sync` names, otherwise those that stream. Without failover slots the list is empty. A standby
-/// needs none: its configuration is written without the parameter.
+/// `/sync` names, otherwise those that stream. It leaves out the `unwanted` slots, which are about to be dropped. Without
+/// failover slots the list is empty. A standby needs none: its configuration is written without the parameter.
 pub fn wanted_synchronized_slots(
     settings: &HaSettings,
     view: &ClusterView,
     pg: &Observation,
+    unwanted: &[String],
 ) -> Option<BTreeSet<String>> {
     let failover = &pg.replication.failover;
     let leads = view.leader_name() == Some(&settings.me);
@@ -32,7 +33,8 @@ pub fn wanted_synchronized_slots(
     let wanted = if !has_failover_slot(pg) {
         BTreeSet::new()
     } else {
-        slots_of_successors(settings, view, pg).filter(|slot| is_usable(pg, slot)).collect()
+        let stays = |slot: &String| is_usable(pg, slot) && !unwanted.contains(slot);
+        slots_of_successors(settings, view, pg).into_iter().filter(stays).collect()
     };
     let in_force: BTreeSet<String> = failover.waits_for.iter().cloned().collect();
     let wanted =
@@ -51,7 +53,7 @@ pub fn first_synchronized_slots(
     // The slot of a former primary is no copy, and yet it serves its consumer after the promotion.
     let has_slot = has_failover_slot(pg) || pg.slots.iter().any(|it| it.unsynced && !it.lost);
     let is_needed = settings.use_slots && !failover.is_set_by_operator && has_slot;
-    is_needed.then(|| slots_of_successors(settings, view, pg).collect())
+    is_needed.then(|| slots_of_successors(settings, view, pg))
 }
 
 /// True if a consumer would wait for `synchronized_standby_slots` on this server.
@@ -66,29 +68,29 @@ pub fn is_usable(pg: &Observation, slot: &str) -> bool {
     pg.slots.iter().any(|existing| existing.name == slot && !existing.lost)
 }
 
-fn slots_of_successors<'a>(
-    settings: &'a HaSettings,
-    view: &'a ClusterView,
-    pg: &'a Observation,
-) -> impl Iterator<Item = String> + 'a {
-    let record = sync::active_record(settings, view).map(|sync| &sync.value);
-    let may_take_over = move |member: &&Member| {
+fn slots_of_successors(
+    settings: &HaSettings,
+    view: &ClusterView,
+    pg: &Observation,
+) -> BTreeSet<String> {
+    let streams = |member: &&Member| {
         let slot = member.name.slot_name();
-        let streams = || {
-            // A copy reads the slot of its member, too, and confirms only whole segments. (PG-638)
-            let mut senders =
-                pg.replication.senders.iter().filter(|it| it.name.as_str() != "pg_basebackup");
-            senders.any(|sender| sender.streaming && sender.slot.as_ref() == Some(&slot))
-        };
-        // A member that `/sync` names may lead even if it does not stream at this moment. If it has the tag `nofailover`,
-        // another member may lead with no more than its WAL. (HA-460)
-        let is_successor = match record {
-            Some(record) => record.names(&member.name),
-            None => !member.data.nofailover() && streams(),
-        };
-        member.name != settings.me && is_successor
+        // A copy reads the slot of its member, too, and confirms only whole segments. (PG-638)
+        let mut senders =
+            pg.replication.senders.iter().filter(|it| it.name.as_str() != "pg_basebackup");
+        senders.any(|sender| sender.streaming && sender.slot.as_ref() == Some(&slot))
     };
-    view.members.iter().filter(may_take_over).map(|member| member.name.slot_name())
+    let successors: Vec<&MemberName> = match sync::active_record(settings, view) {
+        // A member that `/sync` names may lead even if it has neither a stream nor a record at this moment. If it has the
+        // tag `nofailover`, another member may lead with no more than its WAL. (HA-460; the simulator, seeds 2388, 3549)
+        Some(record) => record.value.voters.iter().chain(&record.value.leader).collect(),
+        None => {
+            let candidates = view.members.iter().filter(|member| !member.data.nofailover());
+            candidates.filter(streams).map(|member| &member.name).collect()
+        }
+    };
+    let others = successors.into_iter().filter(|name| !sync::is_same_name(name, &settings.me));
+    others.map(MemberName::slot_name).collect()
 }
 
 /// Returns the slots in an operator's own `synchronized_standby_slots` that no standby uses now.

@@ -258,7 +258,8 @@ pub fn plan(
         let unsynced = pg.slots.iter().filter(|slot| slot.unsynced && !slot.active && stays(slot));
         plan.unsynced = unsynced.map(|slot| slot.name.clone()).collect();
     }
-    plan.slots.synchronized = failover_slots::wanted_synchronized_slots(settings, view, pg);
+    plan.slots.synchronized =
+        failover_slots::wanted_synchronized_slots(settings, view, pg, &plan.slots.unwanted);
     for name in failover_slots::unused_slots_of_users_list(pg) {
         let why = format!(
             "consumers of failover slots wait for {name}, a slot that no standby uses: the configured \

@@ -42,18 +42,17 @@ fn strings(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-/// Proves PG-570: consumers wait for the members that may take over. A member that is gone holds up no
-/// consumer.
+/// Proves PG-570: consumers wait for the members that may take over, and for no others.
 #[test]
 fn consumers_wait_for_possible_successors() {
     type Change = fn(&mut TestWorld);
     let listed = |change: Change| {
         let scene = with_consumer(Scenario::leader()).set(change);
         let (settings, pg) = scene.facts();
-        let list = wanted_synchronized_slots(&settings, &scene.view(), &pg);
+        let list = wanted_synchronized_slots(&settings, &scene.view(), &pg, &[]);
         list.map(|slots| slots.into_iter().collect::<Vec<_>>().join(","))
     };
-    let table: [(&str, Change, Option<&str>); 10] = [
+    let table: [(&str, Change, Option<&str>); 11] = [
         ("both stream", |_| {}, Some("b,c")),
         (
             "it is so already",
@@ -91,6 +90,17 @@ fn consumers_wait_for_possible_successors() {
             Some("c"),
         ),
         (
+            "only c may take over, although its record has expired",
+            |script| {
+                script.settings.synchronous.mode = SynchronousMode::Priority;
+                let (leader, voters) = (Some("a".into()), vec!["c".into()]);
+                let value = SyncState { leader, quorum: 0, voters };
+                script.view.sync = Some(Stored { value, version: Version(1) });
+                script.view.members.truncate(2);
+            },
+            Some("c"),
+        ),
+        (
             "c never leads, but b may take over with the WAL of c",
             |script| {
                 script.settings.synchronous.mode = SynchronousMode::Priority;
@@ -111,6 +121,10 @@ fn consumers_wait_for_possible_successors() {
     for (why, change, expected) in table {
         assert_eq!(listed(change).as_deref(), expected, "{why}");
     }
+    let scene = with_consumer(Scenario::leader());
+    let (settings, pg) = scene.facts();
+    let list = wanted_synchronized_slots(&settings, &scene.view(), &pg, &strings(&["c"]));
+    assert_eq!(list, Some(["b".to_owned()].into()), "the slot of c is about to be dropped");
     let came = with_consumer(Scenario::leader()).cycle();
     assert!(came.did(ConsumersWaitFor(&["b", "c"])) && came.fired("PG-570"), "{came:?}");
     let came = with_consumer(Scenario::replica()).cycle();

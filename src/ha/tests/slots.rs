@@ -7,6 +7,7 @@ use hathi_dcs::{Lsn, Timeline};
 use hathi_model::settings::{IgnoredSlot, PermanentSlot};
 use hathi_model::slots::{LogicalSlot, Slot};
 use hathi_model::task::Task;
+use hathi_model::upstream::FollowChange;
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -621,7 +622,7 @@ fn failover_slots_of_a_former_primary() {
 }
 
 /// Proves PG-273 and INV-40: a logical slot does not follow a position that may lie on another timeline. (the
-/// simulator, seed 8379)
+/// simulator, seeds 4267, 8379)
 #[test]
 fn a_logical_slot_advances_only_in_shared_wal() {
     let target = |change: fn(&mut TestWorld)| {
@@ -632,9 +633,11 @@ fn a_logical_slot_advances_only_in_shared_wal() {
         let came = scene.set(change).cycle();
         let position =
             |it: &Effect| if let KeepLogical("cdc", "app", at) = *it { Some(at) } else { None };
-        came.done.iter().find_map(position).unwrap()
+        came.done.iter().find_map(position).flatten()
     };
     assert_eq!(target(|_| {}), Some(Lsn(950)));
+    let streams_elsewhere = target(|script| script.follow = FollowChange::Reload);
+    assert_eq!(streams_elsewhere, None);
     let without_leader = target(|script| {
         script.view.leader = None;
         script.view.status.optime = Lsn(1 << 40);
