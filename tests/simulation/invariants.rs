@@ -185,11 +185,13 @@ impl World {
         let now = self.now_us;
         let since = *self.watched.without_lock_since.entry(node).or_insert(now);
         let alone = now - since;
+        // A request that the last fault has swallowed is awaited for `retry_timeout`. (Seed 2602)
+        let calm_us = (self.base.timing.retry_timeout_ms() * MS + 2 * SECOND).max(12 * SECOND);
         let may_know = !self.is_patroni(node)
             && self.is_healthy(node, 12 * SECOND)
             && self.sees_store(node)
             && self.store.lose_requests + self.store.lose_answers + self.store.slow_ms == 0
-            && self.last_fault_at + 12 * SECOND < now;
+            && self.last_fault_at + calm_us < now;
         let guarded = !self.watched.fence_broken;
         if (guarded && alone > self.ttl_us(node) + 3 * SECOND) || (may_know && alone > 12 * SECOND)
         {

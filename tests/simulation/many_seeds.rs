@@ -4,7 +4,7 @@ use crate::judge::{
     CHOSEN_LEADER, KEPT_DATA, NO_LEADER, PATRONI_BROKE, SEEDS_WITHOUT_LEADER, TWINS,
 };
 use crate::plan::Case;
-use crate::{Run, number, run_seed, shrink};
+use crate::{Run, number, old_store, run_seed, shrink, single_faults, timelines};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -96,7 +96,7 @@ pub fn run_all(from: u64, count: u64) {
         }
     });
     // These kinds of runs are judged by tests of their own, and reach branches that no other run does.
-    for first in [crate::old_store::FIRST_SEED, crate::single_faults::FIRST_SEED] {
+    for first in [old_store::FIRST_SEED, single_faults::FIRST_SEED, timelines::FIRST_SEED] {
         (first..first + count / 20).for_each(|seed| drop(run_seed(seed, false)));
     }
     crate::branches::hand_in();
