@@ -113,7 +113,10 @@ fn has_data(script: &mut TestWorld) {
 /// Proves HA-304: the question to the candidates of a switchover ends when the demotion is due. (the simulator, seed 1243)
 #[test]
 fn a_silent_candidate_does_not_use_up_the_lease() {
-    let scene = asked_to_switch().set(|script| script.probes.clear());
+    let scene = asked_to_switch().set(|script| {
+        script.probes.clear();
+        script.settings.failsafe_mode = false;
+    });
     let mut scene = scene.takes(like!(WriteStatus(_)), 22_500).takes(like!(ProbePeers), 2_000);
     assert!(scene.cycle().fired("HA-070"));
     // With a ttl of 30 s the demotion begins 5 s before the end of the lease.
