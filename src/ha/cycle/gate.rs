@@ -13,7 +13,7 @@ use crate::cycle::leader;
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::loop_state::gate::WalLoss;
 use crate::peers;
-use crate::rules::{eligibility, lineage, sync};
+use crate::rules::{eligibility, lineage, sync, timeline_origin};
 use crate::switchover::request::is_manual_failover;
 use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, MemberName, Role, Timeline};
@@ -136,7 +136,17 @@ pub async fn check_lineage(cycle: &mut Cycle<'_>) -> Option<String> {
         return None;
     }
     let ends = cycle.ports.postgres.local_history(timeline, cycle.deadline(1_000)).await;
-    let why = lineage::check_timeline(&cycle.view, led, timeline, ends.as_deref()).err()?;
+    // Standbys that have all WAL of a dead primary end at one position, so two promotions may leave equal files.
+    let is_twin = led.is_some()
+        && timeline_origin::is_own_twin(
+            &cycle.loop_state.origin,
+            &cycle.view,
+            cycle.my_name(),
+            timeline,
+        );
+    let why = lineage::check_timeline(&cycle.view, led, timeline, ends.as_deref())
+        .err()
+        .or_else(|| is_twin.then(|| lineage::describe_foreign(timeline)))?;
     let data = DivergedData { leader: cycle.my_name().clone(), why: why.clone(), is_kept: true };
     cycle.loop_state.gate.keep(data);
     Some(why)

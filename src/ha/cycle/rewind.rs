@@ -330,7 +330,8 @@ fn judge_leader(
     match divergence {
         Divergence::None => {
             if let Some(note) = &mut cycle.loop_state.records.note {
-                note.led_timeline = Some(history.timeline);
+                // Not the leader's: a copy of a delayed standby could take that number by a promotion of its own.
+                note.led_timeline = Some(local.timeline);
             }
         }
         Divergence::Diverged(_) | Divergence::OtherHistory(_) => {
@@ -349,7 +350,7 @@ fn judge_leader(
                 }
                 SourceLineage::Foreign(end) => {
                     let why = format!(
-                        "the history of the leader {leader} leaves timeline {} at {}, where no leader of this cluster was promoted",
+                        "the history of the leader {leader} leaves timeline {} at {}, where no leader is known to have been promoted",
                         end.timeline, end.switch_lsn
                     );
                     cycle.loop_state.gate.keep(DivergedData { leader, why, is_kept: true });

@@ -118,8 +118,11 @@ pub fn check_timeline(
     }
     let (rows, from) = (&view.history.entries, open_reservation(view).and_then(|it| it.from));
     let is_known = |end: &TimelineEnd| {
-        // `max_timelines_history` drops the oldest rows.
-        rows.first().is_some_and(|first| end.timeline < first.timeline)
+        // `max_timelines_history` drops the oldest rows. The last promotion must have left one, if only that of HA-511.
+        let is_last = ends.and_then(<[_]>::last) == Some(end);
+        rows.first().is_some_and(|first| {
+            end.timeline < first.timeline && (!is_last || end.switch_lsn == first.switch_lsn)
+        })
             || rows.iter().any(|row| is_row_of(row, end))
             || from.is_some_and(|from| from <= end.switch_lsn)
             // Data that have followed a leader have its history.
@@ -135,9 +138,14 @@ pub fn check_timeline(
     if has_number && ends.unwrap_or_default().iter().all(is_known) {
         return Ok(());
     }
-    Err(format!(
+    Err(describe_foreign(timeline))
+}
+
+/// Says that no leader has begun this timeline, for the operator.
+pub fn describe_foreign(timeline: Timeline) -> String {
+    format!(
         "no leader of this cluster has begun my timeline {timeline}, so these data may be a copy that was promoted by hand"
-    ))
+    )
 }
 
 /// What `/history` says of the way on which the leader has left the history of a member.
@@ -227,6 +235,8 @@ mod tests {
                 false,
             ),
             ("dropped rows", view(LED, cut, ""), 0, 5, &[(1, 500), (4, 700)], true),
+            ("a copy from before the rows", view(LED, cut, ""), 1, 2, &[(1, 400)], false),
+            ("only the row of a skipped number", view(LED, cut, ""), 1, 5, &[(1, 700)], true),
             ("reserved", view(RESERVED, "", ""), 1, 3, &[(1, 800)], true),
             (
                 "reserved, and the archive knew more",

@@ -174,6 +174,18 @@ pub fn abandoned_timeline(
     (*timeline == standby.timeline && *originator != history_origin).then_some(*timeline)
 }
 
+/// True if this server began `timeline` by a promotion of its own, while `/history` names another member for that
+/// number. (HA-512)
+pub fn is_own_twin(
+    origin: &OriginState,
+    view: &ClusterView,
+    me: &MemberName,
+    timeline: Timeline,
+) -> bool {
+    origin.current.as_ref().is_some_and(|(of, originator)| *of == timeline && originator == me)
+        && origin_in_history(&view.history, timeline).is_some_and(|named| named != *me)
+}
+
 /// The last timeline that a server on `timeline` shares with the cluster. On an abandoned timeline
 /// its position proves nothing about the cluster's data, and must neither win an election nor exclude
 /// another member.

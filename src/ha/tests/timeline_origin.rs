@@ -285,3 +285,46 @@ fn a_standby_knows_that_the_cluster_went_on_without_it() {
         );
     }
 }
+
+/// Proves HA-512: a standby that was promoted by hand at the position of the cluster's promotion has the same history file.
+#[test]
+fn a_twin_that_was_promoted_by_hand_does_not_lead() {
+    for (from, began, is_kept) in [("a", "d", true), ("a", "a", false), ("d", "d", false)] {
+        // The note of the data shows timeline 1.
+        let mut scene =
+            Scenario::replica().set(|it| it.view.members[1].data.timeline = Some(Timeline(1)));
+        scene.cycle();
+        let mut scene = scene
+            .remember(|loop_state| {
+                loop_state.set("origin/current", of(2, from));
+                loop_state.set("origin/is_looked_up", true);
+            })
+            .set(|script| {
+                script.view.leader = None;
+                script.view.history = History::parse(&format!("[{}]", ROW_2.replace("WHO", began)));
+                script.pg.server =
+                    ServerStatus::Standby(StandbyStatus { streaming: false, ..at(2) });
+            });
+        let came = scene.cycle();
+        assert_eq!(scene.loop_state.gate.is_diverged(), is_kept, "{from}, {began}: {came:?}");
+    }
+}
+
+/// Proves HA-512: the note does not vouch for a timeline that the data have not reached, as those of a delayed standby.
+#[test]
+fn the_note_has_the_timeline_of_the_data() {
+    let mut scene = Scenario::replica()
+        .remember(|loop_state| loop_state.rewind = RewindState::Check)
+        .set(|script| {
+            script.pg.server = ServerStatus::Standby(StandbyStatus { streaming: false, ..at(1) });
+            script.view.members[1].data.timeline = Some(Timeline(2));
+            let (timeline, lsn) = (Timeline(1), Lsn(50));
+            script.local_end =
+                Some(LocalEnd { timeline, lsn, was_primary: false, checkpoint_end: None });
+            let source = script.source.as_mut().unwrap();
+            (source.timeline, source.ends) = (Timeline(2), ends(2));
+        });
+    let came = scene.cycle();
+    assert_eq!(scene.loop_state.rewind, RewindState::NotNeeded, "{came:?}");
+    assert_eq!(scene.loop_state.records.note.unwrap().led_timeline, Some(Timeline(1)));
+}

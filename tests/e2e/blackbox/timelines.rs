@@ -1,7 +1,7 @@
 //! The timeline of the cluster is the leader's, whatever an archive holds, and a standby's position counts beside it.
 
 use super::faults::{
-    LONG_TTL, Snapshot, execute, forbid_failover, has_marks, has_no_problem, key_has,
+    LONG_TTL, Snapshot, execute, forbid_failover, has_marks, has_no_problem, key, key_has,
     kill_postgres, leads, leave_canary, lose, make_directory, mark, pause_agent, power_off,
     prepare, start,
 };
@@ -161,7 +161,7 @@ async fn a_copy_that_was_promoted_by_hand_leads_only_if_it_is_named() {
     has_marks(&cluster, 1, "first test").await;
     let canary = leave_canary(&cluster, 0);
     cluster.start_agent(0);
-    reports(&cluster, 0, "ineligible", "where no leader of this cluster was promoted").await;
+    reports(&cluster, 0, "ineligible", "where no leader is known to have been promoted").await;
     assert!(canary.exists(), "its data were replaced\n{}", cluster.report());
 }
 
@@ -225,9 +225,15 @@ async fn a_running_standby_finds_that_its_leader_went_back() {
     pause_agent(&cluster, 1);
     kill_postgres(&cluster, 0).await;
     snapshot.restore();
+    let old_status = key(&cluster, "status");
     cluster.signal_agent(0, Signal::CONT);
     has_marks(&cluster, 0, "first").await;
     shows(&cluster, 1, "SELECT status FROM pg_stat_wal_receiver", "streaming").await;
+    // The leader writes it after its gate, which an answer of the standby's agent would close.
+    let is_admitted = || async {
+        if key(&cluster, "status") == old_status { Err("unchanged".to_owned()) } else { Ok(()) }
+    };
+    cluster.wait("a new /status", is_admitted).await;
 
     cluster.signal_agent(1, Signal::CONT);
     reports(&cluster, 1, "ineligible", "the leader node1 had it only up to").await;
