@@ -127,7 +127,8 @@ fn omit_short_silence(problems: &mut Vec<Problem>, since: &mut Option<Millis>, l
 fn ineligible_problem(since: &mut Option<Millis>, latest: &Snapshot) -> Option<Problem> {
     let status = &latest.status;
     *since = status.ineligible.is_some().then_some(since.unwrap_or(status.observed_at));
-    let why = status.ineligible.as_ref()?;
+    // The advice to save the data would come too late.
+    let why = status.ineligible.as_ref().filter(|_| !status.is_rewinding)?;
     let lacks_tablespace = latest.postgres.storage.missing_tablespace.is_some();
     let is_certain = lacks_tablespace || status.is_diverged || *since != Some(status.observed_at);
     is_certain.then(|| Problem::ineligible(why, lacks_tablespace, status.is_diverged))
@@ -178,6 +179,8 @@ mod tests {
             status.ineligible = is_ineligible.then(|| "why".to_owned());
             assert_eq!(ineligible_problem(&mut since, &latest).is_some(), is_reported, "{at}");
         }
+        Arc::make_mut(&mut latest.status).is_rewinding = true;
+        assert_eq!(ineligible_problem(&mut since, &latest), None);
     }
 
     /// Proves PG-994.

@@ -562,6 +562,7 @@ fn publish_status(
         ineligible: loop_state.gate.ineligible.clone(),
         // The timeline of old data says nothing about the restored cluster. (HA-399)
         is_diverged: loop_state.gate.is_diverged() || loop_state.restore.has_part,
+        is_rewinding: loop_state.task.is_some_and(|task| task.kind == TaskKind::Rewind),
         namesake: loop_state.name.namesake(),
         overdue: (loop_state.records.problem())
             .or_else(|| loop_state.progress.problem())

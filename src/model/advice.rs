@@ -1,7 +1,7 @@
 //! Turns the general words of a problem into advice that an operator can follow as it is written. (HA-801, CTL-803)
 
 use crate::problem::{Problem, ProblemKind};
-use hathi_dcs::{ClusterView, MemberName};
+use hathi_dcs::{ClusterView, MemberData, MemberName};
 
 /// The beginning of the status line of a standby that may not lead. Tools search the log for these words of Patroni,
 /// although there is no leader to follow.
@@ -41,12 +41,14 @@ pub fn complete(problem: &mut Problem, scope: &str, me: &MemberName, view: Optio
     }
 }
 
-/// Returns the member whose promotion by an operator loses the least. The record of a dead member may outlast it.
+/// Returns the member whose promotion by an operator loses the least. The record of a dead member may outlast it. A member
+/// that waits for something comes last, because a copy that was promoted by hand does, and has the highest timeline.
 pub fn best_candidate(view: &ClusterView) -> Option<&MemberName> {
     let members = view.members.iter().filter(|member| {
         !member.data.nofailover() && member.data.lsn().is_some() && !view.is_gone(&member.name)
     });
-    members.max_by_key(|member| (member.data.timeline, member.data.lsn())).map(|it| &it.name)
+    let rank = |data: &MemberData| (data.waits_for.is_none(), data.timeline, data.lsn());
+    members.max_by_key(|member| rank(&member.data)).map(|it| &it.name)
 }
 
 #[cfg(test)]
@@ -63,6 +65,7 @@ mod tests {
             ("members/b", r#"{"timeline":2,"xlog_location":50}"#),
             ("members/c", r#"{"timeline":2,"xlog_location":60,"tags":{"nofailover":true}}"#),
             ("members/d", r#"{"timeline":2,"xlog_location":70}"#),
+            ("members/e", r#"{"timeline":3,"xlog_location":99,"waits_for":"WAL"}"#),
             ("store", r#"{"servers":[{"name":"d","gone_since":1}]}"#),
         ] {
             view.put(key, value, Version(1));

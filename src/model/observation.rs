@@ -169,6 +169,9 @@ pub struct StorageStatus {
     pub target_timeline: Option<Timeline>,
     /// A `restore_command` is configured.
     pub has_archive: bool,
+    /// A `recovery_min_apply_delay` is configured. That is known also while the server is down. (HA-611)
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_apply_delay: bool,
     /// How far this primary has archived its WAL. (HA-740)
     #[serde(default)]
     pub archive: ArchiveProgress,

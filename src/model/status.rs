@@ -53,6 +53,8 @@ pub struct LoopStatus {
     pub ineligible: Option<String>,
     /// The leader lacks WAL of this member, and is on no later timeline. (HA-382)
     pub is_diverged: bool,
+    /// pg_rewind is replacing the WAL that the leader lacks.
+    pub is_rewinding: bool,
     /// The stream of this standby does not come from its upstream, and is not shown as one. (HA-614)
     pub hides_stream: bool,
     /// Another agent that uses the name of this member. (HA-441)

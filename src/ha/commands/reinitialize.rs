@@ -36,8 +36,10 @@ pub fn find_loss(cycle: &Cycle<'_>) -> Option<&'static str> {
     {
         return Some("what may be the only copy of some commits");
     }
-    let is_held_back = matches!(&pg.server, ServerStatus::Standby(standby)
-        if standby.apply_delay.is_some() || standby.replay_paused);
+    // An operator who needs that state after an accident stops the server first.
+    let is_held_back = pg.storage.has_apply_delay
+        || matches!(&pg.server, ServerStatus::Standby(standby)
+            if standby.apply_delay.is_some() || standby.replay_paused);
     is_held_back.then_some("the earlier state of the data that a delayed or paused replay keeps")
 }
 

@@ -2,7 +2,7 @@
 
 use crate::loop_state::rewind::RewindState;
 use crate::tests::effect::Effects;
-use crate::tests::harness::{Scenario, TestWorld, running};
+use crate::tests::harness::{Scenario, TestWorld, down, running};
 use crate::tests::rules::at;
 use hathi_dcs::{History, Leader, Role, SystemId, Timeline, Version};
 use hathi_model::command::{CommandReply, MemberCommand};
@@ -45,6 +45,13 @@ fn a_new_copy_needs_consent_if_it_discards_something() {
             (
                 with(|it| it.pg.system_id = SystemId::parse("7277694203142172922")),
                 Some("another cluster"),
+            ),
+            (
+                with(|it| {
+                    down(&mut it.pg);
+                    (it.pg.storage.has_apply_delay, it.settings.pause) = (true, true);
+                }),
+                Some("the earlier state"),
             ),
             (with(|it| it.pg.is_primary = true), Some("the only copy")),
             (

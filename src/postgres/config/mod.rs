@@ -115,6 +115,12 @@ pub const FORCED_PARAMETERS: [&str; 13] = [
 ];
 
 impl PostgresSettings {
+    /// True if `recovery_min_apply_delay` is above zero, in whatever unit.
+    pub(crate) fn has_apply_delay(&self) -> bool {
+        let delay = self.recovery_conf.get("recovery_min_apply_delay");
+        delay.is_some_and(|delay| delay.contains(|it| ('1'..='9').contains(&it)))
+    }
+
     /// Returns the slots that the agent copies even if they are failover slots: the declared ones, unless PostgreSQL is
     /// configured to do that. (PG-334)
     pub(crate) fn copied_slots(&self) -> &[String] {

@@ -36,9 +36,8 @@ pub(crate) enum WithheldUntil {
 
 /// True if the standby has WAL that it would replay at once.
 fn has_backlog(standby: &StandbyStatus, settings: &PostgresSettings) -> bool {
-    let delay = settings.recovery_conf.get("recovery_min_apply_delay");
     let bytes = standby.replayed.map_or(0, |replayed| standby.lsn().0.saturating_sub(replayed.0));
-    bytes >= MIN_BACKLOG_BYTES && !standby.replay_paused && delay.is_none_or(|delay| delay == "0")
+    bytes >= MIN_BACKLOG_BYTES && !standby.replay_paused && !settings.has_apply_delay()
 }
 
 impl ConfigFiles {

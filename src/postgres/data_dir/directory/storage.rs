@@ -72,6 +72,7 @@ impl DataDirectory {
             operations: disk.operations.as_ref().and_then(|note| note.of_member(settings)),
             target_timeline,
             has_archive: settings.recovery_conf.contains_key(RESTORE_COMMAND),
+            has_apply_delay: settings.has_apply_delay(),
             ..disk.notes.clone()
         };
         match (server, &disk.control) {
