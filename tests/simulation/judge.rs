@@ -16,7 +16,6 @@ use hathi_model::settings::SynchronousMode;
 /// The seeds that may end without a leader, each with the reason.
 pub const SEEDS_WITHOUT_LEADER: &[(u64, &str)] = &[
     (1602, MISSED_THE_DEMOTION),
-    (3650, LOST_THE_TIMELINE),
     (4309, LEFT_THE_REMOTE),
     (6085, LEFT_THE_REMOTE),
     (6297, LOST_THE_TIMELINE),

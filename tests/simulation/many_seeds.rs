@@ -4,15 +4,16 @@ use crate::judge::{
     CHOSEN_LEADER, KEPT_DATA, NO_LEADER, PATRONI_BROKE, SEEDS_WITHOUT_LEADER, TWINS,
 };
 use crate::plan::Case;
-use crate::{Run, number, old_store, run_seed, shrink, single_faults, timelines};
+use crate::{Run, number, old_store, operations, run_seed, shrink, single_faults};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Events that the model justifies one by one, and after which a cluster still has to get a leader. If they become more frequent,
-/// the agents lead the cluster there. The number is the usual count in 10,000 runs.
+/// the agents lead the cluster there. The number is the usual count in 10,000 runs. Half of the kept data are those of servers
+/// that were promoted by hand, or of members whose leader has promotions without a time in `/history`. (HA-512, HA-513)
 const RARE_EVENTS: [(&str, u64); 4] =
-    [(CHOSEN_LEADER, 25), (KEPT_DATA, 30), (TWINS, 25), (PATRONI_BROKE, 40)];
+    [(CHOSEN_LEADER, 25), (KEPT_DATA, 90), (TWINS, 25), (PATRONI_BROKE, 40)];
 
 const STALE_PIN: &str = "it has a leader now, so remove it from SEEDS_WITHOUT_LEADER";
 
@@ -96,9 +97,10 @@ pub fn run_all(from: u64, count: u64) {
         }
     });
     // These kinds of runs are judged by tests of their own, and reach branches that no other run does.
-    for first in [old_store::FIRST_SEED, single_faults::FIRST_SEED, timelines::FIRST_SEED] {
+    for first in [old_store::FIRST_SEED, single_faults::FIRST_SEED] {
         (first..first + count / 20).for_each(|seed| drop(run_seed(seed, false)));
     }
+    operations::run_without_faults();
     crate::branches::hand_in();
     let seconds = began.elapsed().as_secs_f64();
     println!("{count} seeds from {from} in {seconds:.1} s, {:.0} a second", count as f64 / seconds);

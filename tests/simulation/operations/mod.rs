@@ -18,6 +18,8 @@ mod steps;
 mod tests;
 mod upgrade;
 
+pub use tests::run_without_faults;
+
 use crate::server::Data;
 use crate::store::Store;
 use crate::wal::Tip;

@@ -84,6 +84,11 @@ fn sweep(kind: OperationKind, scenario: Scenario, sweeps: &[Sweep]) -> Report {
 /// Proves HA-395, HA-397, HA-399, HA-500, PG-832 and PG-835: also while an operator puts saved configurations back.
 #[test]
 fn operations_without_a_fault() {
+    run_without_faults();
+}
+
+/// Runs each kind of operation to its end, and panics if one breaks a rule.
+pub fn run_without_faults() {
     let mut report = Report::default();
     for (kind, scenario) in [
         (Restore, Scenario::Plain),
