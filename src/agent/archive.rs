@@ -41,7 +41,7 @@ pub async fn run(postgres: LocalPostgres, dcs: Arc<dyn Dcs>, mut snapshots: Snap
         } else if let Some(leader) = view.leader_member()
             && leader.name != snapshot.settings.me
         {
-            unpublished = (!leader.data.reads_operation).then_some(Predecessor::Silent);
+            unpublished = leader.data.agent.is_none().then_some(Predecessor::Silent);
             last_leader = Some(leader.name.clone());
         }
         let Some(timeline) = serving_timeline(&snapshot) else { continue };

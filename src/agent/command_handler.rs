@@ -11,7 +11,6 @@ use hathi_ha::Events;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::command::OperatorReply;
 use hathi_model::event::Event;
-use hathi_model::operation::legacy;
 use hathi_model::ports::{Configuration, Ports};
 use hathi_postgres::LocalPostgres;
 use hathi_rest::config_patch::apply_patch;
@@ -253,7 +252,7 @@ impl CommandHandler {
             Err(error) => return ConfigOutcome::Failed(error.to_string()),
         };
         let Some(current) = view.config.clone() else { return ConfigOutcome::Missing };
-        let Some(new) = apply_patch(&current.value, &legacy::settings(patch.clone())) else {
+        let Some(new) = apply_patch(&current.value, patch) else {
             return ConfigOutcome::Stored { document: current.value, objections: Vec::new() };
         };
         let cluster = (!force).then_some(&view);
@@ -299,7 +298,6 @@ impl CommandHandler {
             Err(error) => return ConfigOutcome::Failed(error.to_string()),
         };
         let current = view.config.clone().map(|stored| stored.value).unwrap_or_default();
-        let document = legacy::to_store(document, &current);
         if current == document {
             return ConfigOutcome::Stored { document, objections: Vec::new() };
         }
@@ -308,15 +306,11 @@ impl CommandHandler {
             Ok(objections) => objections,
             Err(refused) => return refused,
         };
-        // A member of the earlier version may have changed its records in `/config` meanwhile. (HA-506)
-        let stored = view.config.as_ref().filter(|_| legacy::earlier_member(&view).is_some());
-        let expect = stored.map_or(Expect::Anything, |stored| Expect::Version(stored.version));
-        match self.ports.dcs.write_config(&document, expect, self.deadline()).await {
+        match self.ports.dcs.write_config(&document, Expect::Anything, self.deadline()).await {
             Ok(_) => {
                 self.events.post(Event::Poke("PUT /config"));
                 ConfigOutcome::Stored { document, objections }
             }
-            Err(DcsError::Conflict { .. }) if expect != Expect::Anything => ConfigOutcome::Conflict,
             Err(error) => self.verify_write(document, objections, &error).await,
         }
     }

@@ -6,7 +6,6 @@ use super::postgresql::{local_or_dynamic, read_merged_section, replica_methods};
 use super::reader::{IssueCollector, Reader};
 use super::{ConfigIssue, Local, Origin, Settings, citus, keys};
 use hathi_model::cluster_settings::ClusterSettings;
-use hathi_model::operation::legacy;
 use serde_json::{Map, Value};
 
 /// Returns the settings in force for this dynamic document. (CFG-030 … CFG-039)
@@ -47,7 +46,7 @@ pub(super) fn apply(
     let findings = IssueCollector::forgiving(origins);
     let document = Value::Object(dynamic.clone());
     let settings = settings(&Reader::at(&findings, base, &document), section);
-    keys::dynamic().check(&findings, base, &legacy::settings(dynamic.clone()));
+    keys::dynamic().check(&findings, base, dynamic);
     (settings, findings.into_issues())
 }
 

@@ -68,8 +68,7 @@ impl Local {
     /// The dynamic document until the DCS has one: that of `bootstrap.dcs`, or an empty one.
     /// (CFG-008)
     pub fn first_dynamic(&self) -> Map<String, Value> {
-        let document = self.bootstrap.as_ref().map(|b| b.dcs.clone()).unwrap_or_default();
-        hathi_model::operation::legacy::settings(document) // HA-506
+        self.bootstrap.as_ref().map(|b| b.dcs.clone()).unwrap_or_default()
     }
 
     /// The URL that the member record has as `api_url`: `http://host:port/patroni`, or `https`.

@@ -14,7 +14,7 @@ mod tests;
 use crate::archive::archive_gap_since;
 use crate::cluster_settings::ClusterSettings;
 use crate::observation::{Observation, ServerStatus};
-use crate::operation::{OperationStep, Operations, legacy};
+use crate::operation::{OperationStep, Operations};
 use crate::problem::{Problem, ProblemKind};
 use crate::restore::Restore;
 use crate::upgrade::Upgrade;
@@ -257,9 +257,6 @@ pub fn obstacle(view: &ClusterView, is_requested: bool) -> Option<&'static str> 
     } else if view.is_unlocked() || view.system_id().is_none() || view.config.is_none() {
         // In a new store the leader takes its lock before it writes `/config`, which may have a pause.
         Some("the cluster has no leader")
-    } else if !view.has_operation_key() && legacy::earlier_member(view).is_some() {
-        // The first write would create the key, and part that member from the others. (HA-505)
-        Some("a member runs an earlier version of hathi")
     } else {
         // During `dcs move`, which pauses the cluster, each of the two stores would grant a claim.
         (ClusterSettings::stored(view).pause && !is_requested).then_some("the cluster is paused")

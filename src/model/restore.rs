@@ -2,7 +2,7 @@
 
 use crate::cluster_history::ClusterHistory;
 use crate::operation::replication::ReplicationSurvey;
-use crate::operation::{self, Operation, OperationKind, OperationRecord, OperationStep};
+use crate::operation::{Operation, OperationKind, OperationRecord, OperationStep};
 use chrono::{DateTime, Utc};
 use hathi_dcs::{ClusterView, Lsn, MemberName, Timeline};
 use serde::{Deserialize, Serialize};
@@ -122,7 +122,7 @@ pub fn is_plain_word(text: &str) -> bool {
 impl Restore {
     /// The restore that has not replaced the cluster's data.
     pub fn pending(view: &ClusterView) -> Option<Self> {
-        Self::parse(operation::pending_value(view, Self::KIND)?).filter(|it| !it.step.is_decided())
+        Self::parse(view.operation_value(Self::KIND.name())?).filter(|it| !it.step.is_decided())
     }
 
     /// The last restore that has replaced the cluster's data.

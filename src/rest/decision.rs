@@ -63,27 +63,7 @@ document! {
 
 /// Reads the answer to `GET /decisions`. `None`: it is another document, as Patroni's members send one.
 pub fn parse_log(body: &[u8]) -> Option<Vec<DecisionDocument>> {
-    let mut log: Vec<DecisionDocument> = serde_json::from_slice(body).ok()?;
-    log.iter_mut().filter(|entry| entry.lock_state.is_none()).for_each(complete_0_1_0);
-    Some(log)
-}
-
-/// Adds the fields that hathi 0.1.0 does not send. The words are those of that release, so they cannot change.
-fn complete_0_1_0(entry: &mut DecisionDocument) {
-    let (lock, ended) = (entry.lock.as_str(), entry.ended.as_deref().unwrap_or_default());
-    let (held, lost) = (lock.strip_prefix("held by "), lock.strip_prefix("lost to "));
-    entry.lock_state = Some(match lock {
-        "free" => LockState::Free,
-        "mine" => LockState::Mine,
-        "unseen, the lease lives" => LockState::Unconfirmed,
-        _ if held.is_some() => LockState::Other,
-        _ if lost.is_some() || lock == "lost" => LockState::Lost,
-        _ => LockState::Unseen,
-    });
-    entry.lock_holder = held.or(lost).map(str::to_owned);
-    entry.is_task_done = ended.ends_with(": done");
-    entry.copy_failure = ended.strip_prefix("Clone: failed: ").map(str::to_owned);
-    entry.data_kept = ended.strip_prefix("Clone: data kept: ").map(str::to_owned);
+    serde_json::from_slice(body).ok()
 }
 
 impl DecisionDocument {
@@ -138,9 +118,9 @@ mod tests {
     use hathi_model::task::TaskReport;
     use serde_json::json;
 
-    /// Proves REST-471 (the fields for programs): they are sent, and an entry of 0.1.0 gives the same.
+    /// Proves REST-471 (the fields for programs).
     #[test]
-    fn an_entry_of_the_first_release_is_completed() {
+    fn programs_need_not_read_the_words() {
         use TaskOutcome::{DataKept, Done, Failed, StillStarting};
         let (copy, rewind, why) = (TaskKind::Clone, TaskKind::Rewind, || "no".to_owned());
         for (lock, holder, kind, outcome, lock_words, end_words) in [
@@ -178,19 +158,13 @@ mod tests {
                 exit: None,
                 recording: None,
             });
-            let old = json!({"lock": lock_words, "ended": end_words});
-            let log = parse_log(json!([sent, old]).to_string().as_bytes()).unwrap();
-            let fields = |it: &DecisionDocument| {
-                json!([
-                    it.lock_state,
-                    it.lock_holder,
-                    it.is_task_done,
-                    it.copy_failure,
-                    it.data_kept
-                ])
-            };
-            assert_eq!(log[0], sent);
-            assert_eq!(fields(&log[1]), fields(&sent), "{lock_words}");
+            let log = parse_log(json!([sent]).to_string().as_bytes()).unwrap();
+            assert_eq!(log, std::slice::from_ref(&sent));
+            assert_eq!((sent.lock.as_str(), sent.ended.as_deref()), (lock_words, Some(end_words)));
+            assert_eq!((sent.lock_state, sent.lock_holder.as_deref()), (Some(lock), holder));
+            assert_eq!(sent.is_task_done, end_words.ends_with("done"));
+            assert_eq!(sent.copy_failure.as_deref(), end_words.strip_prefix("Clone: failed: "));
+            assert_eq!(sent.data_kept.as_deref(), end_words.strip_prefix("Clone: data kept: "));
         }
     }
 }

@@ -128,10 +128,9 @@ impl ClusterView {
         self.operation.as_ref().is_some_and(|stored| !stored.value.is_empty())
     }
 
-    /// A field of the key `operation`. Without that key it is the one in `/config`, where version 0.1.0 keeps it. (HA-505)
+    /// A field of the key `operation`.
     pub fn operation_value(&self, field: &str) -> Option<&Value> {
-        let stored = if self.has_operation_key() { &self.operation } else { &self.config };
-        stored.as_ref()?.value.get(field)
+        self.operation.as_ref()?.value.get(field)
     }
 
     /// The member of this name, if it has a record.

@@ -138,7 +138,6 @@ pub(crate) fn describe_cluster(node: &RaftNode, addr: &str) -> PeerResponse {
         history,
         settled: phase == VotingPhase::Member,
         term: node.log.vote().map_or(0, |vote| vote.leader_id.term),
-        voter: false,
         listing: Listing::of(node),
     }
 }
@@ -299,7 +298,7 @@ async fn ask_contacts(node: &RaftNode) -> Round {
                 sightings.without_data.insert(addr.clone());
                 round.unsettled.push(addr.clone());
             }
-            Ok(PeerResponse::Who { history: true, settled, term, voter: _, listing }) => {
+            Ok(PeerResponse::Who { history: true, settled, term, listing }) => {
                 round.has_history = true;
                 let listed = listing.members.values().map(|(addr, _)| addr.clone());
                 sightings.contacts.extend(listed.filter(|addr| *addr != node.config.self_addr));

@@ -91,9 +91,6 @@ pub(crate) enum PeerResponse {
         settled: bool,
         /// The highest term that the answering member knows.
         term: u64,
-        /// No version reads this, but 0.1.0 refuses an answer without it. (DCS-333)
-        #[serde(default)]
-        voter: bool,
         listing: Listing,
     },
     LastLogId(Option<LogId>),

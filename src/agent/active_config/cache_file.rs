@@ -2,7 +2,6 @@
 
 use super::{ActiveConfig, ActiveState};
 use hathi_config::Local;
-use hathi_model::operation::legacy;
 use hathi_model::settings::ConfigSource;
 use hathi_postgres::data_dir::atomic_files::replace;
 use hathi_postgres::is_being_copied;
@@ -58,7 +57,7 @@ impl ActiveConfig {
         let _writer = self.cache_writer.lock();
         let data_dir = self.state.lock().local.postgresql.data_dir.clone();
         while data_dir.join("global/pg_control").exists() && !is_being_copied(&data_dir) {
-            let mut document = {
+            let document = {
                 let mut state = self.state.lock();
                 if !state.is_cache_outdated() {
                     return;
@@ -66,8 +65,6 @@ impl ActiveConfig {
                 state.cached = Some(state.dynamic.clone());
                 state.dynamic.clone()
             };
-            // An empty DCS gets this copy, perhaps from data that were set aside. (HA-398)
-            document.retain(|key, _| !legacy::PENDING_KEYS.contains(&key.as_str()));
             let path = data_dir.join(DYNAMIC_CONFIG_FILE);
             if let Err(why) = replace(&path, Value::Object(document).to_string().as_bytes(), 0o600)
             {

@@ -8,7 +8,6 @@ use crate::routes::cluster::NO_VIEW_MESSAGE;
 use crate::routes::read_request::{Query, get};
 use crate::routes::write_request::{BodyPolicy, route, send_command};
 use hathi_dcs::boottime;
-use hathi_model::operation::legacy;
 use http::{Method, StatusCode};
 use serde_json::Value;
 use tokio::sync::oneshot;
@@ -65,7 +64,7 @@ fn read_config(context: &ApiContext) -> Response {
     match context.responses.at(now).snapshot.valid_view(now) {
         None => response::text(StatusCode::SERVICE_UNAVAILABLE, NO_VIEW_MESSAGE),
         Some(view) => match &view.config {
-            Some(config) => response::json(StatusCode::OK, &legacy::settings(config.value.clone())),
+            Some(config) => response::json(StatusCode::OK, &config.value),
             None => response::error_page(StatusCode::BAD_GATEWAY),
         },
     }
@@ -83,7 +82,7 @@ async fn change_config(
     match send_command(context, timeout_ms, make_command).await {
         Err(busy) => busy,
         Ok(ConfigOutcome::Stored { document, objections }) => {
-            let mut response = response::json(StatusCode::OK, &legacy::settings(document));
+            let mut response = response::json(StatusCode::OK, &document);
             response::add_warnings(&mut response, &objections);
             response
         }

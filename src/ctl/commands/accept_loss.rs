@@ -6,7 +6,7 @@ use crate::model::dynamic_settings;
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::ClusterView;
 use hathi_model::archive::{ArchiveGap, end_gap};
-use hathi_model::operation::{Operations, UpdateError, legacy};
+use hathi_model::operation::{Operations, UpdateError};
 use hathi_model::settings::PermanentSlot;
 use hathi_model::slot_conditions::{self, SlotCondition};
 
@@ -110,5 +110,5 @@ fn check_slot(view: &ClusterView, name: &str) -> Result<(), String> {
                 .to_owned(),
         );
     }
-    legacy::check_members(view)
+    Ok(())
 }

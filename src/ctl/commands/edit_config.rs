@@ -17,7 +17,6 @@ use crate::operations::dangers;
 use crate::outcome::{CtlError, Outcome};
 use check::ConfigCheck;
 use hathi_dcs::{ClusterView, DcsError, Expect, Stored};
-use hathi_model::operation::legacy;
 use hathi_rest::config_patch::apply_patch;
 use serde_json::{Map, Value};
 
@@ -55,16 +54,15 @@ pub async fn run(
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
     let view = cluster.load_view().await?;
     let mut stored = stored_config(&cluster, view.clone(), arguments.replace.is_some())?;
-    let mut before = legacy::settings(stored.value.clone());
+    let mut before = stored.value.clone();
     let check = ConfigCheck::new(context, &cluster);
-    let edited = match changes::apply_arguments(arguments, &before).await? {
+    let mut after = match changes::apply_arguments(arguments, &before).await? {
         Some(after) => after,
         None => {
             let check = (!arguments.force).then_some(&check);
             editor::edit(context.console, &cluster.name, &before, check).await?
         }
     };
-    let mut after = legacy::settings(edited);
     let mut is_merged = false;
     loop {
         match confirm_change(context, arguments, &check, &before, &after).await {
@@ -102,7 +100,7 @@ pub async fn run(
                 return Ok(Outcome::Unknown);
             }
             WriteOutcome::Conflict(now) => {
-                let other = legacy::settings(now.value.clone());
+                let other = now.value.clone();
                 after =
                     merge_concurrent_change(context, arguments, &before, &after, &other).await?;
                 (stored, before) = (now, other);
@@ -188,16 +186,15 @@ async fn write_config(
     before: &Stored<Map<String, Value>>,
     after: &Map<String, Value>,
 ) -> Result<WriteOutcome, CtlError> {
-    let (expect, after) =
-        (Expect::Version(before.version), legacy::to_store(after.clone(), &before.value));
-    let error = match cluster.dcs.write_config(&after, expect, cluster.deadline()).await {
+    let expect = Expect::Version(before.version);
+    let error = match cluster.dcs.write_config(after, expect, cluster.deadline()).await {
         Ok(_) => return Ok(WriteOutcome::Stored),
         Err(error @ (DcsError::Conflict { .. } | DcsError::Unreachable { .. })) => error,
         Err(error) => return Err(error.into()),
     };
     let Ok(view) = cluster.load_view().await else { return Ok(WriteOutcome::Unknown(error)) };
     let now = stored_config(cluster, view, false)?;
-    if now.value == after {
+    if now.value == *after {
         // The write took effect without an answer, or another client made the same change.
         return Ok(WriteOutcome::Stored);
     }

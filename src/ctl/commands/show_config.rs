@@ -3,7 +3,6 @@
 use crate::connection::Context;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::to_sorted_yaml;
-use hathi_model::operation::legacy;
 use serde_json::Value;
 
 /// `show-config`
@@ -27,7 +26,7 @@ pub async fn run(
             cluster.name
         )));
     }
-    let config = view.config.map(|stored| Value::Object(legacy::settings(stored.value)));
+    let config = view.config.map(|stored| Value::Object(stored.value));
     if let Some(config) = config.as_ref().filter(|_| !context.console.is_json()) {
         context.console.print_line(to_sorted_yaml(config));
     }

@@ -175,7 +175,7 @@ fn view_of(
         builder.put("operation", &json!(operation).to_string(), Version(0));
     }
     builder.put("history", &history.to_string(), Version(0));
-    // Patroni and version 0.1.0 send no records, so the rest of this function infers them. (CTL-785)
+    // Patroni sends no records, so the rest of this function infers them. (CTL-785)
     if !cluster.records.is_empty() {
         for (key, value) in &cluster.records {
             builder.put(key, value, Version(0));

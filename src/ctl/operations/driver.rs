@@ -9,7 +9,7 @@ use crate::outcome::CtlError;
 use chrono::Utc;
 use hathi_dcs::{ClusterView, DcsError};
 use hathi_model::operation::{
-    self, OperationKind, OperationRecord, OperationStep, Operations, UpdateError, legacy,
+    self, OperationKind, OperationRecord, OperationStep, Operations, UpdateError,
 };
 use std::time::Duration;
 use tokio::time::Instant;
@@ -80,7 +80,6 @@ impl<'a> Driver<'a> {
             Operations::update(&*self.cluster.dcs, self.cluster.deadline(), |all, view| {
                 let id = all.next_id(time.clone());
                 let record = request.new_record(id.clone(), view).map_err(UpdateError::Refused)?;
-                legacy::check_members(view).map_err(UpdateError::Refused)?;
                 all.begin(record).map(|()| id)
             });
         let id = requested.await.map_err(|error| self.to_error(error))?;
@@ -129,16 +128,13 @@ impl<'a> Driver<'a> {
         self.console.require_consent(self.is_forced, question, &refusal).await
     }
 
-    /// Changes the record, unless a member would not notice it. (HA-507)
+    /// Changes the record with this id.
     pub async fn update<R: OperationRecord>(
         &self,
         id: &str,
         change: impl Fn(&mut R, &ClusterView) -> Result<(), String> + Send + Sync,
     ) -> Result<(), CtlError> {
-        let checked = |record: &mut R, view: &ClusterView| {
-            legacy::check_members(view).and_then(|()| change(record, view))
-        };
-        let updated = operation::update(&*self.cluster.dcs, id, self.cluster.deadline(), checked);
+        let updated = operation::update(&*self.cluster.dcs, id, self.cluster.deadline(), change);
         updated.await.map(drop).map_err(|error| self.to_error(error))
     }
 

@@ -1,5 +1,5 @@
 //! What a restore and an upgrade have in common in a cycle: this member's part, and the key `operation`, which is kept up
-//! to date with this member's copy of it. (HA-503 … HA-505, HA-508)
+//! to date with this member's copy of it. (HA-503, HA-504)
 //!
 //! A DCS that has forgotten a restore or an upgrade would let old data run, and would take the new data for old ones. So
 //! the later record counts, wherever it is. That comes before every situation, because no member may be able to lead
@@ -9,10 +9,10 @@ use crate::context::Cycle;
 use crate::cycle::{restore, restore_undo, upgrade};
 use crate::decision::Decision;
 use crate::freshness;
-use hathi_dcs::{ClusterView, Expect, Stored, Version};
+use hathi_dcs::{ClusterView, Stored, Version};
 use hathi_model::decision::Lock;
 use hathi_model::observation::DataDirContent;
-use hathi_model::operation::{Operations, legacy};
+use hathi_model::operation::Operations;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upgrade::UpgradeWork;
 use std::sync::Arc;
@@ -72,12 +72,7 @@ async fn reconcile(cycle: &mut Cycle<'_>) {
     let must_write = match cycle.lock {
         // A new cluster must not inherit the records of data that a member has kept.
         _ if cycle.view.is_bootstrapping() => false,
-        // While members of the earlier version read `/config`, the key would only part the others from them.
-        Lock::Mine { .. } if !has_key && !is_behind => {
-            known != none
-                && (!own.removed.is_empty() || legacy::earlier_member(&cycle.view).is_none())
-        }
-        Lock::Mine { .. } => is_behind,
+        Lock::Mine { .. } => is_behind || !has_key && known != none,
         // The demotion of a primary must not wait for a write.
         Lock::Free | Lock::Other { .. } => is_behind && !cycle.pg.is_primary,
         Lock::Lost { .. } | Lock::Unseen { .. } => false,
@@ -88,25 +83,13 @@ async fn reconcile(cycle: &mut Cycle<'_>) {
         let by = cycle.begin_write();
         // The next cycle repeats it.
         let _ = Operations::update(&*ports.dcs, by, |all, view| Ok(add_copy(all, own, view))).await;
-    } else if has_key
-        && cycle.holds_lock()
-        && let Some(version) = cycle.view.config.as_ref().map(|config| config.version)
-        && let Some(config) = legacy::corrected_config(&cycle.view, &known)
-    {
-        cycle.add_reason("HA-508", "the records in /config are not those of /operation");
-        let by = cycle.begin_write();
-        let _ = ports.dcs.write_config(&config, Expect::Version(version), by).await;
     }
     if is_behind {
         let view = Arc::make_mut(&mut cycle.view);
         let version = view.operation.as_ref().map_or(Version(0), |stored| stored.version);
         view.operation = Some(Stored { value: known.clone().into(), version });
     }
-    let mut note = known.without_pending();
-    if !has_key {
-        // A member of the earlier version may still undo a removal in `/config`, unseen.
-        note.removed.clone_from(&own.removed);
-    }
+    let note = known.without_pending();
     // Data that have strayed into this cluster must not carry its records back to their own.
     let is_foreign = ids.is_some_and(|(_, own_id)| !note.has_system_id(own_id.as_str()));
     let is_new = !is_foreign && note != *copy.as_deref().unwrap_or(&none);

@@ -9,7 +9,7 @@ use crate::switchover::failover_slots;
 use hathi_dcs::{State, Timeline};
 use hathi_model::effects::PgError;
 use hathi_model::observation::ServerStatus;
-use hathi_model::operation::{Operations, UpdateError, legacy};
+use hathi_model::operation::{Operations, UpdateError};
 use hathi_model::slots::{SlotPlan, UnprovenSlots, UnsyncedSlots};
 use hathi_model::task::Task;
 
@@ -146,10 +146,9 @@ impl Cycle<'_> {
         let consumers = &self.loop_state.slot_maintenance.consumers;
         if !self.holds_lock()
             || pg.state != State::Running
-            || consumers.with_losses(slot_loss::judge(settings, view, pg)) == slot_loss::recorded(view, pg)
+            || consumers.with_losses(slot_loss::judge(settings, view, pg))
+                == slot_loss::recorded(view, pg)
             || config_source::unknown_reason(self).is_some()
-            // The key would part the other members from one that reads `/config`. (HA-505)
-            || (!view.has_operation_key() && legacy::earlier_member(view).is_some())
         {
             return;
         }

@@ -47,7 +47,6 @@ pub fn build_record(
         failover_slots: pg.replication.failover.ready.clone(),
         copy_progress: pg.copy_progress,
         agent: settings.agent.clone(),
-        reads_operation: settings.agent.is_some(),
         ..MemberData::default()
     };
     if !(with_positions && pg.state.can_report_lsn()) {

@@ -208,64 +208,11 @@ fn a_restore_knows_the_last_upgrade() {
     assert!(matches!(came.task, Some(Task::Upgrade { .. })), "{came:?}");
 }
 
-/// Moves the records to `/config`, as version 0.1.0 or a saved document has them.
-fn move_to_config(world: &mut TestWorld) {
-    world.view.config = world.view.operation.take();
-}
-
 /// Makes the data those of the restore `y`, which has followed `x`.
 fn restore_again(world: &mut TestWorld) {
     record(world, "done", "a");
     world.view.operation.as_mut().unwrap().value["restored"]["id"] = json!("y");
     world.pg.storage.restore.origin = Some("y".into());
-}
-
-/// Proves HA-505: old data stop also before the import, and only the leader imports.
-#[test]
-fn the_records_in_config_are_imported() {
-    let earlier = |world: &mut TestWorld| {
-        record(world, "done", "b");
-        move_to_config(world);
-    };
-    let came = Scenario::replica().set(earlier).cycle();
-    assert!(
-        came.task == Some(Task::StopForRestore) && !came.did(like!(WriteOperation(_))),
-        "{came:?}"
-    );
-    let restored = |world: &mut TestWorld| world.pg.storage.restore.origin = Some("x".into());
-    let came = Scenario::leader().set(earlier).set(restored).cycle();
-    assert!(
-        came.task.is_none()
-            && came.did(like!(WriteOperation(json) if json.contains(r#""id":"x""#))),
-        "{came:?}"
-    );
-    assert!(
-        !Scenario::leader().cycle().did(like!(WriteOperation(_))),
-        "there is nothing to import"
-    );
-    let of_earlier_version = member("z", r#"{"agent":{"volume":"v","mount":"m"}}"#);
-    let mut mixed = Scenario::leader()
-        .set(earlier)
-        .set(restored)
-        .set(|world| world.view.members.push(of_earlier_version));
-    assert!(!mixed.cycle().did(like!(WriteOperation(_))), "all members read the same records");
-}
-
-/// Proves HA-505 and HA-508: a `/config` with the record of an earlier restore stops no member (a01), and is corrected.
-#[test]
-fn a_saved_configuration_stops_nothing() {
-    let saved = |world: &mut TestWorld| {
-        record(world, "done", "a");
-        move_to_config(world);
-        restore_again(world);
-    };
-    let came = Scenario::leader().set(saved).cycle();
-    assert!(
-        came.task.is_none() && came.did(WriteConfig) && !came.did(like!(WriteOperation(_))),
-        "{came:?}"
-    );
-    let came = Scenario::replica().set(saved).cycle();
-    assert!(came.task != Some(Task::StopForRestore) && !came.did(WriteConfig), "{came:?}");
 }
 
 /// Proves HA-503 and HA-504: the copy on the disk corrects a DCS that is empty or has gone back, for new and old data.

@@ -9,7 +9,6 @@
 //! The last decided operation of each kind stays, because a member that was down may return with its old data at any
 //! time. `is_legal_move` lists the moves, and [`Operations::update`] is the only function that writes them.
 
-pub mod legacy;
 mod lineage;
 pub mod replication;
 #[cfg(test)]
@@ -217,25 +216,15 @@ pub struct Operations {
     pub backups: Backups,
 }
 
-/// Returns the unread record of the pending operation of this kind. A check that an earlier version has requested in
-/// `/config` gets no answer, so that its command refuses the operation. (HA-505)
-pub(crate) fn pending_value(view: &ClusterView, kind: OperationKind) -> Option<&Value> {
-    let value = view.operation_value(kind.name());
-    value.filter(|value| view.has_operation_key() || legacy::is_running(value))
-}
-
 impl Operations {
-    /// Reads the records of the cluster: those of the key, and without the key those in `/config`. (HA-505)
+    /// Reads the records of the cluster.
     pub fn of(view: &ClusterView) -> Self {
-        Self::read(|kind| pending_value(view, kind), |field| view.operation_value(field))
+        Self::read(|field| view.operation_value(field))
     }
 
-    fn read<'a>(
-        pending: impl Fn(OperationKind) -> Option<&'a Value>,
-        field: impl Fn(&str) -> Option<&'a Value>,
-    ) -> Self {
+    fn read<'a>(field: impl Fn(&str) -> Option<&'a Value>) -> Self {
         let kinds = OperationKind::ALL.into_iter();
-        let pending = kinds.clone().find_map(|kind| Operation::parse(kind, pending(kind)?));
+        let pending = kinds.clone().find_map(|kind| Operation::parse(kind, field(kind.name())?));
         let decided = kinds.filter_map(|kind| Operation::parse(kind, field(kind.decided_field())?));
         Self {
             pending: pending.filter(|it| !it.step().is_decided()),
@@ -433,7 +422,7 @@ impl Operations {
     }
 
     /// Changes the key by a compare-and-set, and returns the result of `change`. That gets the present records and
-    /// view, and may be called several times. The first write imports the records of `/config`. (HA-502, HA-505)
+    /// view, and may be called several times. (HA-502)
     ///
     /// # Errors
     /// Those of `change`, after which nothing is written, and those of the DCS.
@@ -479,7 +468,7 @@ pub async fn update<R: OperationRecord>(
 
 impl From<Map<String, Value>> for Operations {
     fn from(value: Map<String, Value>) -> Self {
-        Self::read(|kind| value.get(kind.name()), |field| value.get(field))
+        Self::read(|field| value.get(field))
     }
 }
 

@@ -25,7 +25,7 @@ pub struct ReplicationSurvey {
     pub asked: BTreeSet<MemberName>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub reports: Reports,
-    /// `None`: the operation has not begun, or an earlier version of hathi has begun it.
+    /// `None`: the operation has not begun.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub before: Option<Baseline>,
     /// A command has seen the cluster as safe as before. Later faults are not those of the operation.
@@ -131,7 +131,7 @@ impl ReplicationSurvey {
 
     /// Asks every member that can answer for a new report.
     pub fn ask(&mut self, view: &ClusterView) {
-        let able = view.members.iter().filter(|member| member.data.reads_operation);
+        let able = view.members.iter().filter(|member| member.data.agent.is_some());
         self.asked = able.map(|member| member.name.clone()).collect();
         self.reports.retain(|name, _| self.asked.contains(name));
     }
@@ -193,7 +193,7 @@ mod tests {
         let mut builder = ViewBuilder::default();
         builder.put("status", r#"{"optime":1,"retain_slots":["gone"]}"#, Version(1));
         for key in ["members/a", "members/b", "members/c"] {
-            builder.put(key, r#"{"reads_operation":true}"#, Version(1));
+            builder.put(key, r#"{"agent":{"volume":"v","mount":"m"}}"#, Version(1));
         }
         builder.put("members/d", r#"{"tags":{"nostream":true}}"#, Version(1));
         builder.build()

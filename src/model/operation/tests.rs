@@ -165,59 +165,19 @@ fn the_later_record_counts() {
     assert_eq!([copy.next_id("3".into()), copy.next_id("1".into())], ["3", "2x"]);
 }
 
-/// Proves HA-505 and CFG-546. A configuration that was saved before the last restore stopped every member (a01).
+/// Proves HA-500 and CFG-546. A configuration that was saved before the last restore stopped every member (a01).
 #[test]
-fn the_records_in_config_count_until_the_key_exists() {
+fn only_the_key_has_records() {
     let config = json!({"restored": record("1", Done), "removed_members": {"b": {"at": ""}}});
     for key in [None, Some(json!("damaged"))] {
         let keys = [("config", &config)].into_iter().chain(key.iter().map(|it| ("operation", it)));
-        assert_eq!(Operations::of(&view(&keys.collect::<Vec<_>>())), operations(&config));
+        assert_eq!(Operations::of(&view(&keys.collect::<Vec<_>>())), Operations::default());
     }
-    let none = json!(Operations::default());
-    for key in [none, json!({"restored": record("2", Done)})] {
-        let view = view(&[("config", &config), ("operation", &key)]);
-        assert_eq!(Operations::of(&view), operations(&key));
-        assert_eq!(Restore::last(&view).as_ref(), operations(&key).last::<Restore>());
-        assert!(view.removed_members().is_empty());
-    }
-    for (step, counts) in [(Checking, false), (Running, true), (Failed, false)] {
-        let view = view(&[("config", &json!({"upgrade": record("1", step)}))]);
-        assert_eq!(Upgrade::pending(&view).is_some(), counts, "{step:?}");
-    }
-}
-
-/// Proves HA-506: neither a saved record (a01) nor a document without any (a02) changes what is stored.
-#[test]
-fn a_document_of_an_operator_changes_only_settings() {
-    let stored = map(&json!({"ttl": 1, "restored": 2, "upgrade": 2}));
-    for document in [json!({"ttl": 3}), json!({"ttl": 3, "restored": 1, "restore": 1})] {
-        let new = legacy::to_store(map(&document), &stored);
-        assert_eq!(new, map(&json!({"ttl": 3, "restored": 2, "upgrade": 2})));
-        assert_eq!(legacy::settings(new), map(&json!({"ttl": 3})));
-    }
-}
-
-/// Proves HA-507 and HA-508.
-#[test]
-fn a_member_of_the_earlier_version_finds_the_last_records() {
-    let current = operations(&json!({"restored": record("2", Done)}));
-    let last = json!(current.last::<Restore>());
-    let agent = json!({"volume": "v", "mount": "m"});
-    let (earlier, later) =
-        (json!({"agent": agent}), json!({"agent": agent, "reads_operation": true}));
-    for (member, config, expected) in [
-        (&later, json!({"ttl": 1}), None),
-        (&json!({}), json!({"ttl": 1}), None),
-        (&earlier, json!({"ttl": 1}), Some(json!({"ttl": 1, "restored": last}))),
-        (&earlier, json!({"restored": record("2", Done)}), None),
-        (&later, json!({"restored": record("1", Done)}), Some(json!({"restored": last}))),
-        (&later, json!({"ttl": 1, "restore": record("2", Running)}), Some(json!({"ttl": 1}))),
-        (&later, json!({"removed_members": {"c": {}}}), Some(json!({"removed_members": {}}))),
-    ] {
-        let view = view(&[("config", &config), ("members/b", member)]);
-        assert_eq!(legacy::corrected_config(&view, &current), expected.as_ref().map(map));
-        assert_eq!(legacy::check_members(&view).is_err(), *member == earlier);
-    }
+    let key = json!({"restored": record("2", Done)});
+    let view = view(&[("config", &config), ("operation", &key)]);
+    assert_eq!(Operations::of(&view), operations(&key));
+    assert_eq!(Restore::last(&view).as_ref(), operations(&key).last::<Restore>());
+    assert!(view.removed_members().is_empty());
 }
 
 /// Proves HA-732 (which moves outdate a slot).

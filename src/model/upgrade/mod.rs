@@ -8,7 +8,7 @@ pub use port::{NoUpgrader, UpgradeHost, Upgrader, WallTime};
 pub use work::{MemberFacts, UpgradeWork, next_work};
 
 use crate::operation::replication::ReplicationSurvey;
-use crate::operation::{self, Operation, OperationKind, OperationRecord, OperationStep};
+use crate::operation::{Operation, OperationKind, OperationRecord, OperationStep};
 use crate::restore::{AbandonedTimeline, Restore, is_plain_word};
 use hathi_dcs::{ClusterView, Lsn, MemberName, Role, State, Timeline};
 use serde::{Deserialize, Serialize};
@@ -170,7 +170,7 @@ impl Upgrade {
 
     /// The upgrade that is not decided.
     pub fn pending(view: &ClusterView) -> Option<Self> {
-        Self::parse(operation::pending_value(view, Self::KIND)?).filter(|it| !it.is_decided())
+        Self::parse(view.operation_value(Self::KIND.name())?).filter(|it| !it.is_decided())
     }
 
     /// The last upgrade that was decided.

@@ -57,11 +57,11 @@ pub(crate) fn read_note<T: DeserializeOwned>(data_dir: &Path, file: &str) -> Opt
     serde_json::from_slice(&std::fs::read(data_dir.join(file)).ok()?).ok()
 }
 
-/// Returns the operations that these data have seen, on whichever member. Version 0.1.0 has left them in its copy of
-/// `/config`.
+/// Returns the operations that these data have seen, on whichever member.
 pub(crate) fn first_operations(data_dir: &Path) -> Arc<Operations> {
-    let noted = read_note(data_dir, OPERATIONS_FILE).map(|note: OperationsNote| note.operations);
-    noted.or_else(|| read_note(data_dir, "patroni.dynamic.json")).unwrap_or_default()
+    read_note(data_dir, OPERATIONS_FILE)
+        .map(|note: OperationsNote| note.operations)
+        .unwrap_or_default()
 }
 
 /// Writes a note durably, but not into a directory that has been emptied since the cycle.
@@ -158,16 +158,11 @@ mod tests {
         assert!(root.path().join("data_cluster.seen").exists() && !data.exists());
     }
 
-    /// Proves HA-503 (the file), HA-505 (the copy of version 0.1.0).
+    /// Proves HA-503 (the file).
     #[test]
-    fn the_note_of_the_operations_replaces_the_copy_of_config() {
+    fn the_operations_are_noted_with_the_data() {
         let data = tempfile::tempdir().unwrap();
-        let record =
-            r#"{"ttl":30,"restored":{"id":"1","step":"done","member":"a","system_id":"7"}}"#;
-        std::fs::write(data.path().join("patroni.dynamic.json"), record).unwrap();
-        let old = first_operations(data.path());
-        let mut new = (*old).clone();
-        assert_ne!(new, Operations::default());
+        let mut new = Operations::default();
         new.removed.insert("b".to_owned(), true.into());
         let settings = PostgresSettings::new("a", "s", data.path(), 1);
         let write = |operations: &Operations| {
@@ -176,7 +171,7 @@ mod tests {
                 .unwrap();
             first_operations(data.path())
         };
-        assert_eq!(write(&new), old, "a directory without data gets no note");
+        assert_eq!(*write(&new), Operations::default(), "a directory without data gets no note");
         std::fs::create_dir_all(data.path().join("global/pg_control")).unwrap();
         assert_eq!(*write(&new), new);
         write(&Operations::default());

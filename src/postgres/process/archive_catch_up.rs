@@ -48,7 +48,7 @@ const FETCHED_FILE: &str = "xlogtemp.hathi";
 pub enum Predecessor {
     /// `archived` of `/status`; `None`: nothing was archived, or the data are new.
     Published(Option<Lsn>),
-    /// Patroni or hathi 0.1.0, which publish nothing.
+    /// Patroni, which publishes nothing.
     Silent,
     /// The primary of another cluster, which may have an archive of its own.
     Remote,

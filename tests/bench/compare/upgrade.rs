@@ -50,11 +50,7 @@ pub async fn compare(baseline: Option<&str>) {
             let written = writers.stop().await;
             let gap = check::longest_gap(&written.accepted, began, written.until).as_secs_f64();
             let read = async |path| cluster.get(leader, path).await.expect("an answer").json();
-            let mut record = read("/cluster?slots=true").await["operation"]["upgraded"].take();
-            if record.is_null() {
-                // A baseline of version 0.1.0 keeps it there.
-                record = read("/config").await["upgraded"].take();
-            }
+            let record = read("/cluster?slots=true").await["operation"]["upgraded"].take();
             let number = |value: &serde_json::Value| value.as_f64().expect("a number");
             let predicted =
                 number(&record["checks"][&cluster.nodes[leader].name]["predicted_ms"]) / 1e3;

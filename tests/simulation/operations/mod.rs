@@ -1,4 +1,4 @@
-//! A restore and a major upgrade of the whole cluster, in the real HA loop. (HA-395 … HA-399, HA-500 … HA-508,
+//! A restore and a major upgrade of the whole cluster, in the real HA loop. (HA-395 … HA-399, HA-500 … HA-504,
 //! PG-830 … PG-835)
 //!
 //! ```text

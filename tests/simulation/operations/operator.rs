@@ -1,5 +1,5 @@
 //! The two operators of a run. One drives the operation as `hathi ctl` does. The other saves `/config`, and puts saved copies
-//! back as `patronictl` does, with the records that version 0.1.0 would have had there.
+//! back as `patronictl` does, with copies of the records, which must have no effect there.
 
 use super::{AFTER_THE_END, AWAY_US, Fault, OperationCase, Scenario};
 use crate::agent::dynamic_of;

@@ -251,9 +251,6 @@ pub struct MemberData {
     /// Only hathi writes this: the agent that has written the record. (HA-440)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent: Option<AgentId>,
-    /// Only hathi writes this, after version 0.1.0: the member reads the key `operation`. (HA-507)
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub reads_operation: bool,
     /// Only hathi writes this, on Kubernetes: the revision of the StatefulSet from which the Pod was made. (HA-474)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<String>,
@@ -315,7 +312,6 @@ impl MemberData {
             preparation: field(&map, "preparation"),
             fast_failover: field(&map, "fast_failover"),
             agent: field(&map, "agent"),
-            reads_operation: field(&map, "reads_operation").unwrap_or(false),
             revision: field(&map, "revision"),
             tags: match map.remove("tags") {
                 Some(Value::Object(tags)) => tags,

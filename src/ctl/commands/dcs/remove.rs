@@ -9,7 +9,7 @@ use crate::model::dynamic_settings;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::{DcsSection, node_count};
 use hathi_dcs::{ClusterView, Member, MemberName, Removal, Role, State, timestamp};
-use hathi_model::operation::{Operations, UpdateError, legacy};
+use hathi_model::operation::{Operations, UpdateError};
 use http::Method;
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ async fn change_removals(
     change: impl Fn(&mut Operations, &ClusterView) -> Result<(), String> + Send + Sync,
 ) -> Result<(), CtlError> {
     let changed = Operations::update(&*cluster.dcs, cluster.deadline(), |all, view| {
-        change(all, view).and_then(|()| legacy::check_members(view)).map_err(UpdateError::Refused)
+        change(all, view).map_err(UpdateError::Refused)
     });
     changed.await.map_err(|error| match error {
         UpdateError::Dcs(error) => error.into(),

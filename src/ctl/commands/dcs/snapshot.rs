@@ -5,7 +5,7 @@ use crate::connection::{Cluster, Context};
 use crate::console::shell_word;
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{ClusterView, DcsError, Expect, History, timestamp};
-use hathi_model::operation::{Operations, legacy};
+use hathi_model::operation::Operations;
 use hathi_process::owner;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,7 @@ pub(super) struct Snapshot {
     saved_at: String,
     pub initialize: String,
     pub config: Map<String, Value>,
-    /// `None`: the DCS had no such record, or an earlier version wrote the file.
+    /// `None`: the DCS had no such record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<Map<String, Value>>,
     /// As the DCS has it.
@@ -168,7 +168,7 @@ pub async fn restore(
     let view = cluster.load_view().await?;
     snapshot.check_fits(cluster, &view)?;
     let present = view.config.map(|config| config.value).unwrap_or_default();
-    keep_momentary_keys(&mut snapshot.config, &present);
+    keep_pause(&mut snapshot.config, &present);
     // Work that was under way must not begin again, and a removed name may belong to a new member by now. (CFG-740)
     snapshot.operation = snapshot.operation.take().map(|saved| {
         let mut saved = Operations::from(saved).without_pending();
@@ -177,8 +177,8 @@ pub async fn restore(
     });
     crate::commands::edit_config::difference::print_difference(
         context.console,
-        &legacy::settings(present),
-        &legacy::settings(snapshot.config.clone()),
+        &present,
+        &snapshot.config,
     )
     .await;
     confirm(
@@ -189,7 +189,7 @@ pub async fn restore(
     .await?;
     // The answer took time.
     let view = cluster.load_view().await?;
-    keep_momentary_keys(
+    keep_pause(
         &mut snapshot.config,
         &view.config.clone().map(|config| config.value).unwrap_or_default(),
     );
@@ -198,38 +198,25 @@ pub async fn restore(
     Ok(Outcome::Done)
 }
 
-/// Keeps the keys that tell the state of the cluster, and are no settings. The `restored` of a file from version
-/// 0.1.0 serves if the DCS has none. (HA-399, HA-505)
-fn keep_momentary_keys(saved: &mut Map<String, Value>, present: &Map<String, Value>) {
-    saved.retain(|key, _| {
-        // A removed name may belong to a new member by now. (CFG-740)
-        key != "pause"
-            && key != hathi_dcs::Removal::KEY
-            && !legacy::PENDING_KEYS.contains(&key.as_str())
-    });
-    let keys = ["pause"].into_iter().chain(legacy::ALL_KEYS);
-    let state = keys.filter_map(|key| present.get_key_value(key));
-    saved.extend(state.map(|(key, value)| (key.clone(), value.clone())));
+/// Gives a saved configuration the present `pause`, which is a state of the cluster and no setting.
+fn keep_pause(saved: &mut Map<String, Value>, present: &Map<String, Value>) {
+    saved.shift_remove("pause");
+    saved.extend(present.get("pause").map(|value| ("pause".to_owned(), value.clone())));
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
 
-    /// Proves CTL-575, CFG-740 (a saved copy).
+    /// Proves CTL-575 (the pause).
     #[test]
-    fn an_old_state_does_not_come_back() {
-        let saved =
-            json!({"ttl": 1, "pause": true, "restore": 1, "restored": 1, "removed_members": 1});
-        for (present, expected) in [
-            (json!({"ttl": 2}), json!({"ttl": 1, "restored": 1})),
-            (
-                json!({"pause": true, "restored": 2}),
-                json!({"ttl": 1, "pause": true, "restored": 2}),
-            ),
+    fn an_old_pause_does_not_come_back() {
+        for (saved, present, expected) in [
+            (json!({"ttl": 1, "pause": true}), json!({"ttl": 2}), json!({"ttl": 1})),
+            (json!({"ttl": 1}), json!({"pause": true}), json!({"ttl": 1, "pause": true})),
         ] {
             let mut document = saved.as_object().cloned().unwrap();
-            super::keep_momentary_keys(&mut document, present.as_object().unwrap());
+            super::keep_pause(&mut document, present.as_object().unwrap());
             assert_eq!(Value::Object(document), expected);
         }
     }

@@ -2,7 +2,6 @@
 
 use crate::model::dynamic_settings::is_paused;
 use hathi_dcs::{ClusterView, Member, State};
-use hathi_model::operation::legacy::ALL_KEYS;
 use hathi_model::upgrade::Upgrade;
 use std::collections::BTreeMap;
 
@@ -57,10 +56,10 @@ fn state(member: &Member) -> &str {
     member.data.replication_state.as_deref().unwrap_or(state)
 }
 
-/// Returns the dynamic configuration without the pause and the records, which are no settings.
+/// Returns the dynamic configuration without the pause, which is no setting.
 fn settings(view: &ClusterView) -> BTreeMap<&String, &serde_json::Value> {
     let config = view.config.iter().flat_map(|stored| &stored.value);
-    config.filter(|(key, _)| *key != "pause" && !ALL_KEYS.contains(&key.as_str())).collect()
+    config.filter(|(key, _)| *key != "pause").collect()
 }
 
 #[cfg(test)]
