@@ -101,7 +101,7 @@ impl Cycle<'_> {
 
     /// Returns such a deadline for the answers of other members.
     pub fn probe_deadline(&self) -> Deadline {
-        self.deadline(crate::peers::PROBE_LIMIT_MS)
+        self.deadline(PROBE_LIMIT_MS)
     }
 
     pub fn holds_lock(&self) -> bool {
@@ -440,6 +440,9 @@ pub fn bounded_deadline(
         None => by,
     }
 }
+
+/// The time in which a member has to answer, in milliseconds. (HA-026)
+pub const PROBE_LIMIT_MS: u64 = 2_000;
 
 /// Limit for one observation of PostgreSQL, which runs beside the read of the DCS.
 pub const OBSERVATION_LIMIT_MS: u64 = 2_000;

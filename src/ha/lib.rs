@@ -95,11 +95,12 @@ mod task;
 mod upstream;
 
 // Runs a member.
+pub use context::PROBE_LIMIT_MS;
 pub use events::Events;
 pub use ha_loop::run_loop;
 pub use heartbeat::{Heartbeats, run as run_heartbeats};
 pub use lease::{Lease, lease_duration_ms, run_keeper};
-pub use peers::{PROBE_LIMIT_MS, probe_unmanaged_primary};
+pub use peers::probe_unmanaged_primary;
 pub use promise::PromiseGuard;
 pub use switchover::request::{await_outcome as await_switchover, submit as submit_switchover};
 

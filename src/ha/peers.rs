@@ -3,7 +3,7 @@
 //! Addresses outlive their members: that of a pod or of a DHCP lease goes to the next machine, which may run the primary
 //! of another cluster.
 
-use crate::context::Cycle;
+use crate::context::{Cycle, PROBE_LIMIT_MS};
 use crate::failsafe;
 use crate::rules::sync;
 use crate::rules::unmanaged_primary::{self, UnmanagedPrimary};
@@ -13,9 +13,6 @@ use hathi_model::peers::{PeerIdentity, Probe};
 use hathi_model::ports::Ports;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::BTreeMap;
-
-/// The time in which a member has to answer, in milliseconds. (HA-026)
-pub const PROBE_LIMIT_MS: u64 = 2_000;
 
 /// Returns the deadline for a probe outside a cycle. A cycle has one of its own, which respects the lease.
 pub fn probe_deadline(ports: &Ports) -> Deadline {

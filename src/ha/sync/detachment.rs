@@ -6,7 +6,7 @@
 //! A free lock does not prove that the primary has stopped: an operator or a standby may have deleted it. No clock is part
 //! of these steps, except for the ttl after which the primary's own fencing has acted.
 
-use crate::context::Cycle;
+use crate::context::{Cycle, PROBE_LIMIT_MS};
 use crate::decision::Decision;
 use crate::peers;
 use crate::rules::sync::{active_record, is_same_name};
@@ -52,7 +52,7 @@ fn ask(
     let members = members.filter(|(name, _)| is_selected(name) && Some(name) != silent);
     // A new connection needs up to four round trips. (HA-860)
     let distance_ms = longest_round_trip_ms(&cycle.view, None).saturating_mul(4);
-    let limit_ms = limit_ms + distance_ms.min(peers::PROBE_LIMIT_MS);
+    let limit_ms = limit_ms + distance_ms.min(PROBE_LIMIT_MS);
     cycle.ports.peers.heartbeats(members.collect(), None, cycle.deadline(limit_ms))
 }
 

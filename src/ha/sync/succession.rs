@@ -1,7 +1,7 @@
 //! Help for a successor from members of `/sync` that do not lead themselves. (HA-462, HA-465)
 
-use crate::context::Cycle;
-use crate::peers::{self, PROBE_LIMIT_MS};
+use crate::context::{Cycle, PROBE_LIMIT_MS};
+use crate::peers;
 use crate::rules::eligibility;
 use crate::rules::sync::{active_record, is_same_name};
 use futures::stream::StreamExt;
