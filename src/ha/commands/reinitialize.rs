@@ -40,7 +40,21 @@ pub fn find_loss(cycle: &Cycle<'_>) -> Option<&'static str> {
     let is_held_back = pg.storage.has_apply_delay
         || matches!(&pg.server, ServerStatus::Standby(standby)
             if standby.apply_delay.is_some() || standby.replay_paused);
-    is_held_back.then_some("the earlier state of the data that a delayed or paused replay keeps")
+    if is_held_back {
+        return Some("the earlier state of the data that a delayed or paused replay keeps");
+    }
+    has_rejected_stream(cycle).then_some(
+        "what may be the only copy of some commits, because the WAL that was received last does not replay here",
+    )
+}
+
+/// True if this standby has long been unable to replay WAL that it has received. That is the only sign of a leader that has
+/// written other WAL on the same timeline, as a copy does that was started without a promotion.
+fn has_rejected_stream(cycle: &Cycle<'_>) -> bool {
+    let state = &*cycle.loop_state;
+    state.progress.lacks_wal()
+        && !state.follower.wal_is_gone
+        && matches!(&cycle.pg.server, ServerStatus::Standby(it) if it.received > it.replayed)
 }
 
 /// True if the records show that the leader's history does not contain this end of WAL. In a pause the leader is not

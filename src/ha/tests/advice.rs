@@ -105,6 +105,24 @@ fn a_delay_is_no_fault_and_no_reason_for_a_new_copy() {
     }
 }
 
+/// Proves HA-611 (WAL that does not replay).
+#[test]
+fn a_stream_that_does_not_replay_is_no_reason_for_a_new_copy() {
+    for (received, oldest, is_advised) in
+        [(1_000, 0, true), (1_500, 0, false), (1_500, 2_000, true)]
+    {
+        let scene = Scenario::replica().set(|it| {
+            let received = Some(hathi_dcs::Lsn(received));
+            it.pg.server =
+                ServerStatus::Standby(StandbyStatus { streaming: false, received, ..at(1_000) });
+            it.source.as_mut().unwrap().oldest = Some(hathi_dcs::Lsn(oldest));
+            it.source.as_mut().unwrap().position = Some(hathi_dcs::Lsn(3_000));
+        });
+        let advice = problem_of(scene).expect("it does not stream").advice;
+        assert_eq!(advice.contains("reinit"), is_advised, "{received} {oldest}: {advice}");
+    }
+}
+
 /// Proves HA-614: a member that waits for its new upstream goes on streaming from the old one.
 #[test]
 fn only_a_stream_from_the_intended_upstream_counts() {

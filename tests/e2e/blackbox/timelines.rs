@@ -211,6 +211,33 @@ async fn a_standby_ahead_of_its_leader_keeps_its_data() {
     has_marks(&cluster, 1, "first unique").await;
 }
 
+/// The leader has passed the standby's position with other WAL before the two meet, so no position shows the loss.
+///
+/// Proves HA-611 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_cannot_replay_its_leader_is_not_replaced_unasked() {
+    let mut cluster = prepare(2, json!({})).await;
+    start(&mut cluster).await;
+    let snapshot = Snapshot::with_paused_agent(&cluster, 0);
+    execute(&cluster, 0, "CREATE TABLE filler AS SELECT generate_series(1, 999)").await;
+    mark(&cluster, 0, "unique").await;
+    has_marks(&cluster, 1, "first unique").await;
+    lose(&mut cluster, &[1]).await;
+    kill_postgres(&cluster, 0).await;
+    snapshot.restore();
+    cluster.signal_agent(0, Signal::CONT);
+    has_marks(&cluster, 0, "first").await;
+    leads(&cluster, 0).await;
+    execute(&cluster, 0, "CREATE TABLE more AS SELECT repeat('x', 99), generate_series(1, 5000)")
+        .await;
+
+    cluster.start_agent(1);
+    reports(&cluster, 1, "replication", "does not replay here").await;
+    let answer = cluster.send(1, "POST", "/reinitialize", json!({})).await.expect("an answer");
+    assert_eq!(answer.status, 409, "{}", answer.body);
+    has_marks(&cluster, 1, "first unique").await;
+}
+
 /// The standby runs all the time, and its receiver streams from the restored leader without an error.
 ///
 /// Proves HA-382 on real servers.
