@@ -2,8 +2,8 @@
 //!
 //! Reading never fails: other programs write to the DCS too, and garbage in one key must not hide
 //! the rest of the cluster (DCS-051 … DCS-058). Writing gives Patroni's bytes (section 3 of
-//! docs/spec/dcs.md). `derive(Deserialize)` reads only what `derive(Serialize)` wrote, which is in
-//! the recordings of cycles, never in a DCS.
+//! docs/spec/dcs.md). `derive(Deserialize)` alone is strict, and serves the recordings of cycles. A value from a DCS goes
+//! through `parse`.
 
 mod failover;
 mod failsafe;

@@ -258,7 +258,7 @@ pub async fn garbage_does_not_prevent_a_view(harness: &dyn Harness) -> Outcome {
     }
     for (key, value) in [
         ("leader", "ghost"),
-        ("members/old", "postgres://h:1/p?application_name=http://h:2/patroni"),
+        ("members/odd", r#"{"api_url":"http://h:2/patroni","state":7}"#),
         ("members/deep/er", "{}"),
         ("optime/leader", "77"),
         ("unknown", "x"),
@@ -275,7 +275,7 @@ pub async fn garbage_does_not_prevent_a_view(harness: &dyn Harness) -> Outcome {
         assert_eq!(view.history, History::default());
         assert_eq!(view.failsafe, None);
         let names: Vec<_> = view.members.iter().map(|m| m.name.as_str()).collect();
-        assert_eq!(names, ["bad", "old"]);
+        assert_eq!(names, ["bad", "odd"]);
         assert_eq!(view.members[0].data, MemberData::default());
         assert_eq!(view.members[1].data.api_url.as_deref(), Some("http://h:2/patroni"));
     };

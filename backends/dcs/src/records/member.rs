@@ -256,79 +256,20 @@ pub struct MemberData {
     pub revision: Option<String>,
 }
 
-/// Reads one field of a record; `None` if it is absent or of another type.
-fn field<'a, T: Deserialize<'a>>(record: &'a Map<String, Value>, name: &str) -> Option<T> {
-    T::deserialize(record.get(name)?).ok()
-}
-
 impl MemberData {
     /// Parses the value of the key; a field of the wrong type counts as absent. (DCS-051)
     pub fn parse(text: &str) -> Self {
-        if text.starts_with("postgres") {
-            return Self::parse_legacy(text);
-        }
         let Ok(Value::Object(mut map)) = serde_json::from_str(text) else { return Self::default() };
-        Self {
-            conn_url: field(&map, "conn_url"),
-            api_url: field(&map, "api_url"),
-            state: map.get("state").and_then(Value::as_str).and_then(State::from_wire),
-            role: map.get("role").and_then(Value::as_str).and_then(Role::from_wire),
-            version: field(&map, "version"),
-            site: field::<String>(&map, "site").filter(|site| !site.is_empty()),
-            proxy_url: field(&map, "proxy_url"),
-            checkpoint_after_promote: field(&map, "checkpoint_after_promote"),
-            pending_restart: field(&map, "pending_restart").unwrap_or(false),
-            outdated_records: field(&map, "outdated_records").unwrap_or(false),
-            pending_restart_reason: field(&map, "pending_restart_reason").unwrap_or_default(),
-            xlog_location: field(&map, "xlog_location"),
-            replay_lsn: field(&map, "replay_lsn"),
-            receive_lsn: field(&map, "receive_lsn"),
-            replication_state: field(&map, "replication_state"),
-            timeline: map
-                .get("timeline")
-                .and_then(Value::as_u64)
-                .and_then(|n| u32::try_from(n).ok())
-                .map(Timeline),
-            scheduled_restart: map.remove("scheduled_restart").filter(Value::is_object),
-            pause: field(&map, "pause").unwrap_or(false),
-            short_ttl: field(&map, "short_ttl").unwrap_or(false),
-            refuses_sessions: field(&map, "refuses_sessions").unwrap_or(false),
-            replay_paused: field(&map, "replay_paused").unwrap_or(false),
-            awaited_delay: field(&map, "awaited_delay"),
-            withdraws_from_sync: field(&map, "withdraws_from_sync").unwrap_or(false),
-            refuses_writes: field(&map, "refuses_writes"),
-            silent_members: field(&map, "silent_members").unwrap_or_default(),
-            store_voters: field(&map, "store_voters").unwrap_or_default(),
-            floating_address: field(&map, "floating_address"),
-            holds_floating_address: field(&map, "holds_floating_address").unwrap_or(false),
-            namesakes: field(&map, "namesakes").unwrap_or_default(),
-            unreachable_members: field(&map, "unreachable_members").unwrap_or_default(),
-            round_trips: field(&map, "round_trips").unwrap_or_default(),
-            waits_for: field(&map, "waits_for"),
-            failover_slots: field(&map, "failover_slots").unwrap_or_default(),
-            copies_slots: field(&map, "copies_slots").unwrap_or(false),
-            copy_progress: field(&map, "copy_progress"),
-            handover: field(&map, "handover"),
-            preparation: field(&map, "preparation"),
-            fast_failover: field(&map, "fast_failover"),
-            agent: field(&map, "agent"),
-            revision: field(&map, "revision"),
-            tags: match map.remove("tags") {
-                Some(Value::Object(tags)) => tags,
-                _ => Map::new(),
-            },
-        }
-    }
-
-    /// Parses the format before Patroni 1.0: a URL whose `application_name` parameter is the REST
-    /// address.
-    fn parse_legacy(text: &str) -> Self {
-        let (conn_url, query) = text.split_once('?').unwrap_or((text, ""));
-        let api_url = query
-            .split('&')
-            .find_map(|pair| pair.strip_prefix("application_name="))
-            .map(str::to_owned);
-        Self { conn_url: Some(conn_url.to_owned()), api_url, ..Self::default() }
+        let role = map.get("role").and_then(Value::as_str).and_then(Role::from_wire);
+        let mut data = Self::deserialize(&map).unwrap_or_else(|_| {
+            map.retain(|key, value| {
+                Self::deserialize(&Map::from_iter([(key.clone(), value.clone())])).is_ok()
+            });
+            Self::deserialize(&map).unwrap_or_default()
+        });
+        data.site.take_if(|site| site.is_empty());
+        data.scheduled_restart.take_if(|restart| !restart.is_object());
+        Self { role, ..data }
     }
 
     /// The value as it is written to the DCS.
@@ -433,9 +374,9 @@ mod tests {
         let odd = r#"{"state":7,"xlog_location":"x","role":"master","tags":[],"copy_progress":{},"handover":7}"#;
         let odd = MemberData::parse(odd);
         assert_eq!(odd, MemberData { role: Some(Role::Primary), ..MemberData::default() });
-        let old = MemberData::parse("postgres://h:1/postgres?application_name=http://h:2/patroni");
-        assert_eq!(old.conn_url.as_deref(), Some("postgres://h:1/postgres"));
-        assert_eq!(old.api_url.as_deref(), Some("http://h:2/patroni"));
+        let odd =
+            MemberData::parse(r#"{"timeline":-1,"site":"","scheduled_restart":1,"pause":true}"#);
+        assert_eq!(odd, MemberData { pause: true, ..MemberData::default() });
     }
 
     /// Proves DCS-785.
