@@ -3,7 +3,7 @@
 use crate::active_config::ActiveConfig;
 use crate::publisher::Publisher;
 use hathi_api::Snapshot;
-use hathi_config::{CertificateFile, EXPIRY_WARNING_DAYS};
+use hathi_config::{CertificateFile, is_expiring, is_short_lived};
 use hathi_dcs::{Millis, boottime, timestamp};
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_model::settings::HaSettings;
@@ -11,9 +11,6 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-const DAY_SECONDS: u64 = 86_400;
-/// A certificate with at most this life, in seconds, is renewed by a program. It would be a problem all the time.
-const SHORT_LIFE_SECONDS: u64 = 7 * DAY_SECONDS;
 /// Time in milliseconds between two reads of the files. A file with all authorities of a system is slow to parse.
 const READ_INTERVAL_MS: u64 = 3_600_000;
 /// The same time while a certificate is due for its renewal.
@@ -62,7 +59,7 @@ pub async fn run(
 /// True if this certificate is in use even after its file was replaced. The program that renews a short-lived one is
 /// expected to reload PostgreSQL itself, which the agent does not see.
 fn stays_until_reload((file, validity): &Certificate) -> bool {
-    file.needs_reload && validity.end().saturating_sub(*validity.start()) > SHORT_LIFE_SECONDS
+    file.needs_reload && !is_short_lived(validity)
 }
 
 /// Blocks on the files, except for those of `kept`. One that cannot be read is left out, because the part that uses it
@@ -76,16 +73,6 @@ fn read(files: Vec<CertificateFile>, kept: &[Certificate]) -> Vec<Certificate> {
         Some((file, validity))
     };
     files.into_iter().filter_map(with_validity).collect()
-}
-
-fn is_expiring(validity: &RangeInclusive<u64>, now: u64) -> bool {
-    let life = validity.end().saturating_sub(*validity.start());
-    let notice = if life <= SHORT_LIFE_SECONDS {
-        life / 10
-    } else {
-        u64::from(EXPIRY_WARNING_DAYS) * DAY_SECONDS
-    };
-    now.saturating_add(notice) > *validity.end()
 }
 
 fn find_problem(certificates: &[Certificate], now: u64) -> Option<Problem> {
@@ -102,6 +89,8 @@ fn find_problem(certificates: &[Certificate], now: u64) -> Option<Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const DAY_SECONDS: u64 = 86_400;
     use hathi_test_support::certs::Certs;
 
     /// Proves CFG-760 (the time).

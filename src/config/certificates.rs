@@ -2,10 +2,22 @@
 
 use super::{Ctl, DcsSection, Local, Parameters, RestConfig, boolean};
 use serde_json::Value;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-/// Number of days before its expiry from which a certificate is reported.
-pub const EXPIRY_WARNING_DAYS: u32 = 30;
+const DAY_SECONDS: u64 = 86_400;
+
+/// True for a certificate that lives a week at most, which a program renews. `validity`: its first and its last second.
+pub fn is_short_lived(validity: &RangeInclusive<u64>) -> bool {
+    validity.end().saturating_sub(*validity.start()) <= 7 * DAY_SECONDS
+}
+
+/// True from 30 days before the end of a certificate, or in the last tenth of a short life. The times are seconds since 1970.
+pub fn is_expiring(validity: &RangeInclusive<u64>, now: u64) -> bool {
+    let life = validity.end().saturating_sub(*validity.start());
+    let notice = if is_short_lived(validity) { life / 10 } else { 30 * DAY_SECONDS };
+    now.saturating_add(notice) > *validity.end()
+}
 
 /// A file with certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -65,7 +65,7 @@ mod yaml_traps;
 
 pub use backup::{BackupSection, Schedule};
 pub use certificates::{
-    CertificateFile, EXPIRY_WARNING_DAYS, certificate_files, node_certificate_files,
+    CertificateFile, certificate_files, is_expiring, is_short_lived, node_certificate_files,
 };
 pub use citus::CitusSection;
 pub use ctl::{CtlConfig, load_ctl};

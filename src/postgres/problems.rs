@@ -1,16 +1,12 @@
 //! Finds the problems of the local server that need an operator. (PG-620)
 
-use crate::data_dir::disk_space::{self, DiskSpace};
-use crate::data_dir::{archive_backlog, wal_link};
+use crate::data_dir::{archive_backlog, disk_space, wal_link};
 use crate::server::LocalPostgres;
 use hathi_dcs::{State, Timeline};
 use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
 use hathi_model::problem::{Problem, ProblemKind};
 use std::io;
-use std::time::{Duration, SystemTime};
-
-/// Time for which WAL may wait for the archive. PostgreSQL tries a failed command again after a minute.
-const ARCHIVE_DELAY_LIMIT: Duration = Duration::from_secs(120);
+use std::time::SystemTime;
 
 impl LocalPostgres {
     /// Returns the problems that are known without an access to the disk. `observation`: the last observation.
@@ -76,8 +72,7 @@ impl LocalPostgres {
         let backlog =
             self.monitor.is_primary().then(|| archive_backlog::read(data_dir, SystemTime::now()));
         let what = backlog.and_then(|backlog| match backlog {
-            Ok(backlog) => (backlog.longest > ARCHIVE_DELAY_LIMIT)
-                .then(|| format!("the archive lags: {backlog}")),
+            Ok(backlog) => backlog.is_late().then(|| format!("the archive lags: {backlog}")),
             Err(why) => describe_unchecked("pg_wal/archive_status", &why),
         });
         let archive = what.map(|what| Problem::new(ProblemKind::Archive, &what));
@@ -98,8 +93,7 @@ impl LocalPostgres {
         disk_space::read(&self.server.settings().data_dir).into_iter().find_map(|(path, space)| {
             let disk = format!("the disk of {}", path.display());
             let what = match space {
-                Ok(space) => is_almost_full(&space)
-                    .then(|| format!("{disk} has {} MB left", space.free >> 20)),
+                Ok(space) => space.describe_shortage().map(|left| format!("{disk} has {left}")),
                 Err(why) => describe_unchecked(&disk, &why),
             }?;
             Some(Problem::new(ProblemKind::DiskSpace, &what))
@@ -110,32 +104,4 @@ impl LocalPostgres {
 /// Describes a read that failed. `None`: the path does not exist, as before the first copy. (PG-882)
 fn describe_unchecked(what: &str, why: &io::Error) -> Option<String> {
     (why.kind() != io::ErrorKind::NotFound).then(|| format!("{what} cannot be checked: {why}"))
-}
-
-/// True below 3 % of the disk, but never above PostgreSQL's default `max_wal_size`, and always below two WAL segments.
-fn is_almost_full(space: &DiskSpace) -> bool {
-    // Some network file systems report no size.
-    space.total > 0 && space.free < (space.total / 100 * 3).clamp(32 << 20, 1 << 30)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Proves PG-620 (the limit of the free space).
-    #[test]
-    fn the_limit_follows_the_size_of_the_disk() {
-        for (free_mb, total_mb, expected) in [
-            (31, 200, true),
-            (33, 200, false),
-            (299, 10_000, true),
-            (301, 10_000, false),
-            (1_023, 4_000_000, true),
-            (1_025, 4_000_000, false),
-            (0, 0, false),
-        ] {
-            let space = DiskSpace { free: free_mb << 20, total: total_mb << 20 };
-            assert_eq!(is_almost_full(&space), expected, "{free_mb} of {total_mb} MB");
-        }
-    }
 }

@@ -4,17 +4,21 @@
 
 use super::finding::{Check, Finding};
 use hathi_model::problem::ProblemKind;
-use hathi_postgres::data_dir::archive_backlog::{self, ArchiveBacklog};
+use hathi_postgres::data_dir::archive_backlog;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
-
-/// How long a file may wait.
-const MAX_WAIT: Duration = Duration::from_secs(300);
+use std::time::SystemTime;
 
 /// Checks the marks. Blocks on the disk.
 pub fn check(data_dir: &Path, now: SystemTime) -> Option<Finding> {
     match archive_backlog::read(data_dir, now) {
-        Ok(backlog) => check_backlog(backlog),
+        Ok(backlog) => backlog.is_late().then(|| {
+            Finding::error(
+                Check::Archive,
+                "archive",
+                backlog.to_string(),
+                ProblemKind::Archive.advice(),
+            )
+        }),
         Err(why) => {
             let what = format!("what waits for the archive is unknown: {why}");
             Some(Finding::skipped(Check::Archive, data_dir.display(), what))
@@ -22,16 +26,11 @@ pub fn check(data_dir: &Path, now: SystemTime) -> Option<Finding> {
     }
 }
 
-fn check_backlog(backlog: ArchiveBacklog) -> Option<Finding> {
-    let advice = ProblemKind::Archive.advice();
-    (backlog.longest > MAX_WAIT)
-        .then(|| Finding::error(Check::Archive, "archive", backlog.to_string(), advice))
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::finding::Severity;
     use super::*;
+    use std::time::Duration;
 
     /// Proves CTL-387 (archive).
     #[test]
@@ -47,10 +46,10 @@ mod tests {
         }
         let later = |seconds| SystemTime::now() + Duration::from_secs(seconds);
         assert_eq!(check(dir.path(), later(60)), None);
-        let actual = check(dir.path(), later(605)).unwrap();
+        let actual = check(dir.path(), later(125)).unwrap();
         assert_eq!(actual.severity, Severity::Error);
         assert!(
-            actual.to_string().contains("2 files of WAL wait, the oldest for 10 min"),
+            actual.to_string().contains("2 files of WAL wait, the oldest for 2 min"),
             "{actual}"
         );
     }

@@ -1,8 +1,8 @@
 //! Certificates in the files that the configuration names, and when they end. (CTL-387)
 
 use super::finding::{Check, Finding};
-use chrono::{DateTime, TimeDelta, Utc};
-use hathi_config::{CertificateFile, CtlConfig, EXPIRY_WARNING_DAYS, Local, certificate_files};
+use chrono::{DateTime, Utc};
+use hathi_config::{CertificateFile, CtlConfig, Local, certificate_files, is_expiring};
 use hathi_tls::file_validity;
 use std::io::ErrorKind;
 use std::ops::RangeInclusive;
@@ -56,7 +56,7 @@ fn check_validity(
     if now > end {
         return error(format!("ended on {day}"), &format!("connections fail: {RENEWAL}"));
     }
-    if end - now < TimeDelta::days(EXPIRY_WARNING_DAYS.into()) {
+    if is_expiring(&time, u64::try_from(now.timestamp()).unwrap_or(0)) {
         let what = format!("expires on {day}, in {} days", (end - now).num_days());
         return Finding::warning(Check::Certificate, subject, what, RENEWAL);
     }
@@ -76,6 +76,7 @@ mod tests {
         for (time, severity, words) in [
             (Ok(day(-9)..=day(31)), Severity::Good, "is valid until 2027-02-15"),
             (Ok(day(-9)..=day(29)), Severity::Warning, "in 29 days"),
+            (Ok(day(-1)..=day(2)), Severity::Good, "is valid until"),
             (Ok(day(-9)..=day(-1)), Severity::Error, "ended on"),
             (Ok(day(1)..=day(9)), Severity::Error, "is not valid before"),
             (Ok(0..=u64::MAX), Severity::Good, "is valid until"),

@@ -12,6 +12,13 @@ pub struct ArchiveBacklog {
     pub longest: Duration,
 }
 
+impl ArchiveBacklog {
+    /// True after two minutes. PostgreSQL tries a failed command again after one. (PG-620)
+    pub fn is_late(&self) -> bool {
+        self.longest > Duration::from_secs(120)
+    }
+}
+
 impl fmt::Display for ArchiveBacklog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(

@@ -10,6 +10,27 @@ use std::path::{Path, PathBuf};
 pub struct DiskSpace {
     pub free: u64,
     pub total: u64,
+    /// The number of files that can still be created, and that of all. Both are 0 where inodes are not limited.
+    pub free_inodes: u64,
+    pub total_inodes: u64,
+}
+
+impl DiskSpace {
+    /// Returns what is left, such as `7 MB left`, if the file system is almost full. (PG-620)
+    ///
+    /// The limit is 3 %. For bytes it lies between two WAL segments and PostgreSQL's default `max_wal_size`, and for inodes
+    /// between the files of a few tables and those of thirty new databases.
+    pub fn describe_shortage(&self) -> Option<String> {
+        // Some file systems report no size.
+        let is_short = |free: u64, total: u64, least: u64, most: u64| {
+            total > 0 && free < (total / 100 * 3).clamp(least, most)
+        };
+        if is_short(self.free, self.total, 32 << 20, 1 << 30) {
+            return Some(format!("{} MB left", self.free >> 20));
+        }
+        is_short(self.free_inodes, self.total_inodes, 100, 10_000)
+            .then(|| format!("{} inodes left", self.free_inodes))
+    }
 }
 
 /// Measures the file system of the data directory, and that of `pg_wal` if it is another one. Blocks on the disk.
@@ -41,5 +62,37 @@ pub fn measure(path: &Path) -> io::Result<DiskSpace> {
     let space = statvfs(path)?;
     let used = space.f_blocks.saturating_sub(space.f_bfree);
     let bytes = |blocks: u64| blocks.saturating_mul(space.f_frsize);
-    Ok(DiskSpace { free: bytes(space.f_bavail), total: bytes(used.saturating_add(space.f_bavail)) })
+    Ok(DiskSpace {
+        free: bytes(space.f_bavail),
+        total: bytes(used.saturating_add(space.f_bavail)),
+        free_inodes: space.f_favail,
+        total_inodes: space.f_files,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves PG-620 (the limits of the free space).
+    #[test]
+    fn the_limit_follows_the_size_of_the_disk() {
+        for (free_mb, total_mb, free_inodes, total_inodes, expected) in [
+            (31, 200, 0, 0, Some("31 MB left")),
+            (33, 200, 0, 0, None),
+            (299, 10_000, 0, 0, Some("299 MB left")),
+            (301, 10_000, 0, 0, None),
+            (1_023, 4_000_000, 0, 0, Some("1023 MB left")),
+            (1_025, 4_000_000, 0, 0, None),
+            (0, 0, 0, 0, None),
+            (99, 200, 99, 2_000, Some("99 inodes left")),
+            (99, 200, 2_999, 100_000, Some("2999 inodes left")),
+            (99, 200, 3_000, 100_000, None),
+            (99, 200, 10_000, 90_000_000, None),
+        ] {
+            let space =
+                DiskSpace { free: free_mb << 20, total: total_mb << 20, free_inodes, total_inodes };
+            assert_eq!(space.describe_shortage().as_deref(), expected, "{space:?}");
+        }
+    }
 }
