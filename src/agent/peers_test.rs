@@ -1,5 +1,5 @@
 use super::*;
-use hathi_dcs::Timeline;
+use hathi_dcs::{Fitness, Timeline, Unfit};
 use hathi_model::peers::{PeerIdentity, PeerStatus};
 use hathi_rest::client::BODY_LIMIT;
 use hathi_rest::client::{ClientSettings, HttpError};
@@ -61,7 +61,7 @@ fn a_heartbeat_names_the_citus_group() {
 /// Proves REST-346 (what is read).
 #[test]
 fn a_status_document_is_read() {
-    let replica = r#"{"state": "running", "role": "replica", "xlog": {"received_location": 7, "replayed_location": 9, "paused": false}, "timeline": 3, "tags": {"nofailover": true, "failover_priority": 2}, "watchdog_failed": true}"#;
+    let replica = r#"{"state": "running", "role": "replica", "xlog": {"received_location": 7, "replayed_location": 9, "paused": false}, "timeline": 3, "tags": {"nofailover": true, "failover_priority": 2}, "watchdog_failed": true, "unfit": ["guard", "later"]}"#;
     assert_eq!(
         parse_probe(replica.as_bytes()),
         Probe::Answered(PeerStatus {
@@ -69,9 +69,8 @@ fn a_status_document_is_read() {
             lsn: Lsn(9),
             replayed: Some(Lsn(9)),
             timeline: Some(Timeline(3)),
-            nofailover: true,
+            fitness: Fitness::default().with([Unfit::Nofailover, Unfit::Watchdog, Unfit::Guard]),
             failover_priority: 2,
-            watchdog_failed: true,
             ..PeerStatus::default()
         })
     );

@@ -8,7 +8,7 @@ use crate::dcs_failures::DcsFailures;
 use crate::gone_members::GoneMembers;
 use crate::publisher::Publisher;
 use hathi_api::Snapshot;
-use hathi_dcs::{Dcs, Millis};
+use hathi_dcs::{Dcs, Millis, Unfit};
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_postgres::LocalPostgres;
 use hathi_stores::StoreCredentials;
@@ -21,8 +21,20 @@ use tokio::task::JoinSet;
 const DISK_INTERVAL: Duration = Duration::from_secs(3);
 /// Shortest time between two searches for PostgreSQL's reason for a wait. A search may log in to the upstream.
 const REASON_INTERVAL: Duration = Duration::from_secs(10);
-/// Time in milliseconds for which observations must have failed before that is a problem.
-const SILENCE_GRACE_MS: u64 = 3_000;
+/// Time in milliseconds for which a fault that may end by itself must have lasted before it is a problem.
+const REPORT_DELAY_MS: u64 = 3_000;
+
+/// The time of the first of the observations in a row that have shown a fault.
+#[derive(Default)]
+struct Delay(Option<Millis>);
+
+impl Delay {
+    /// Takes over the observation that began `at`. True if the fault has lasted long enough.
+    fn has_passed(&mut self, has_fault: bool, at: Millis) -> bool {
+        self.0 = has_fault.then_some(self.0.unwrap_or(at));
+        self.0.is_some_and(|since| at.since(since) >= REPORT_DELAY_MS)
+    }
+}
 
 /// Runs until the task is aborted.
 pub async fn run(
@@ -40,7 +52,7 @@ pub async fn run(
     // The last search for a reason: the kind of the wait, when the search ended, and its result.
     let mut searched: Option<(ProblemKind, Instant, Option<String>)> = None;
     let mut gone_members = GoneMembers::default();
-    let (mut silent_since, mut ineligible_since) = (None, None);
+    let (mut silence, mut exclusion) = (Delay::default(), Delay::default());
     loop {
         if reading.is_empty() && Instant::now() >= next_read {
             let postgres = postgres.clone();
@@ -59,7 +71,7 @@ pub async fn run(
         }
         let latest = snapshots.borrow_and_update().clone();
         let mut problems = postgres.known_problems(&latest.postgres);
-        omit_short_silence(&mut problems, &mut silent_since, &latest);
+        omit_short_silence(&mut problems, &mut silence, &latest);
         problems.extend_from_slice(&of_disk);
         crate::archive::add_problem(&mut problems, &latest);
         problems.extend(tasks.problem());
@@ -81,7 +93,7 @@ pub async fn run(
         // Only a primary creates slots, and no other wait of a primary is overdue.
         let creation = missing_slots.take_if(|problem| problem.kind == ProblemKind::SlotCreation);
         problems.extend(missing_slots);
-        problems.extend(ineligible_problem(&mut ineligible_since, &latest));
+        problems.extend(fitness_problems(&mut exclusion, &latest));
         if let Some(mut wait) = latest.status.overdue.clone().or(creation) {
             searched.take_if(|(kind, at, _)| *kind != wait.kind || at.elapsed() > REASON_INTERVAL);
             if searched.is_none() {
@@ -111,27 +123,29 @@ pub async fn run(
 }
 
 /// Removes the problem `unresponsive` until a later observation confirms it. A busy server misses one deadline now and
-/// then, above all the short one of a request. `since`: the start of the first observation that failed. (PG-994)
-fn omit_short_silence(problems: &mut Vec<Problem>, since: &mut Option<Millis>, latest: &Snapshot) {
+/// then, above all the short one of a request. (PG-994)
+fn omit_short_silence(problems: &mut Vec<Problem>, delay: &mut Delay, latest: &Snapshot) {
     let is_silence = |problem: &Problem| problem.kind == ProblemKind::Unresponsive;
-    *since = problems.iter().any(is_silence).then_some(since.unwrap_or(latest.observed_at));
-    let is_short = since.is_some_and(|since| latest.observed_at.since(since) < SILENCE_GRACE_MS);
-    if is_short && !latest.postgres.hang.ignores_logins {
+    let is_long = delay.has_passed(problems.iter().any(is_silence), latest.observed_at);
+    if !is_long && !latest.postgres.hang.ignores_logins {
         problems.retain(|problem| !is_silence(problem));
     }
 }
 
-/// Returns the problem `ineligible`. A standby that begins to stream during a cycle can seem to have lost WAL, because the
-/// view is younger than its position, so a later cycle must confirm a loss. `since`: the observation of the first cycle
-/// that found the member ineligible. (HA-803)
-fn ineligible_problem(since: &mut Option<Millis>, latest: &Snapshot) -> Option<Problem> {
+/// Returns the problems `cannot_lead` and `ineligible`. The first has a delay, because the agent replaces a guard that has
+/// died. (HA-803, HA-971)
+fn fitness_problems(delay: &mut Delay, latest: &Snapshot) -> Vec<Problem> {
     let status = &latest.status;
-    *since = status.ineligible.is_some().then_some(since.unwrap_or(status.observed_at));
-    // The advice to save the data would come too late.
-    let why = status.ineligible.as_ref().filter(|_| !status.is_rewinding)?;
-    let lacks_tablespace = latest.postgres.storage.missing_tablespace.is_some();
-    let is_certain = lacks_tablespace || status.is_diverged || *since != Some(status.observed_at);
-    is_certain.then(|| Problem::ineligible(why, lacks_tablespace, status.is_diverged))
+    let is_lasting = delay.has_passed(status.cannot_lead.is_some(), status.observed_at);
+    let mut problems = Vec::from_iter(status.cannot_lead.clone().filter(|_| is_lasting));
+    // During a rewind the advice to save the data would come too late.
+    if let Some(why) = status.ineligible.as_ref().filter(|_| !status.is_rewinding)
+        && status.fitness.has(Unfit::Ineligible)
+    {
+        let lacks_tablespace = latest.postgres.storage.missing_tablespace.is_some();
+        problems.push(Problem::ineligible(why, lacks_tablespace, status.is_diverged));
+    }
+    problems
 }
 
 /// Shows a problem without the monitor, which may be the task that has ended.
@@ -147,7 +161,7 @@ pub fn show(publisher: &Publisher, problem: Problem) {
 fn log_changes(before: &[Problem], now: &[Problem]) {
     let lacks =
         |list: &[Problem], problem: &Problem| list.iter().all(|other| other.kind != problem.kind);
-    for Problem { kind, what, advice } in now.iter().filter(|problem| lacks(before, problem)) {
+    for Problem { kind, what, advice, .. } in now.iter().filter(|problem| lacks(before, problem)) {
         tracing::warn!(target: "hathi::postgres", "problem ({}): {what}; {advice}", kind.as_str());
     }
     for problem in before.iter().filter(|problem| lacks(now, problem)) {
@@ -160,34 +174,42 @@ mod tests {
     use super::*;
     use hathi_model::observation::Observation;
 
-    /// Proves HA-803.
+    /// Proves HA-803 (the problem).
     #[test]
-    fn a_second_cycle_must_confirm_a_loss_of_wal() {
+    fn data_are_a_problem_once_the_fitness_says_so() {
         let mut latest = Snapshot::new("a".into(), "demo", Observation::default());
-        let mut since = None;
-        for (at, is_ineligible, is_diverged, is_reported) in [
-            (1, true, false, false),
-            (1, true, false, false),
-            (2, false, false, false),
-            (3, true, false, false),
-            (4, true, false, true),
-            (5, false, false, false),
-            (6, true, true, true),
+        for (reason, is_rewinding, count) in [
+            (Unfit::DiskSpace, false, 0),
+            (Unfit::Ineligible, false, 1),
+            (Unfit::Ineligible, true, 0),
         ] {
             let status = Arc::make_mut(&mut latest.status);
-            (status.observed_at, status.is_diverged) = (Millis(at), is_diverged);
-            status.ineligible = is_ineligible.then(|| "why".to_owned());
-            assert_eq!(ineligible_problem(&mut since, &latest).is_some(), is_reported, "{at}");
+            status.ineligible = Some("why".to_owned());
+            (status.fitness, status.is_rewinding) = (reason.into(), is_rewinding);
+            assert_eq!(fitness_problems(&mut Delay::default(), &latest).len(), count, "{reason}");
         }
-        Arc::make_mut(&mut latest.status).is_rewinding = true;
-        assert_eq!(ineligible_problem(&mut since, &latest), None);
+    }
+
+    /// Proves HA-971 (the delay).
+    #[test]
+    fn a_guard_that_is_replaced_is_no_problem() {
+        let mut latest = Snapshot::new("a".into(), "demo", Observation::default());
+        let mut delay = Delay::default();
+        for (at, has_fault, count) in
+            [(0, true, 0), (1_000, false, 0), (4_000, true, 0), (7_000, true, 1)]
+        {
+            let status = Arc::make_mut(&mut latest.status);
+            status.observed_at = Millis(at);
+            status.cannot_lead = has_fault.then(|| Problem::new(ProblemKind::CannotLead, "why"));
+            assert_eq!(fitness_problems(&mut delay, &latest).len(), count, "{at}");
+        }
     }
 
     /// Proves PG-994.
     #[test]
     fn one_late_answer_is_no_problem() {
         let mut latest = Snapshot::new("a".into(), "demo", Observation::default());
-        let mut since = None;
+        let mut delay = Delay::default();
         for (at, is_silent, ignores_logins, is_reported) in [
             (0, true, false, false),
             (1_000, false, false, false),
@@ -200,7 +222,7 @@ mod tests {
                 (Millis(at), ignores_logins);
             let silence = is_silent.then(|| Problem::new(ProblemKind::Unresponsive, "late"));
             let mut problems = Vec::from_iter(silence);
-            omit_short_silence(&mut problems, &mut since, &latest);
+            omit_short_silence(&mut problems, &mut delay, &latest);
             assert_eq!(problems.len(), usize::from(is_reported), "{at}");
         }
     }

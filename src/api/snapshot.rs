@@ -9,7 +9,8 @@ use crate::known_members::KnownMembers;
 use crate::metrics::agent_metrics::AgentMetrics;
 use crate::pausing_routers::PausingRouters;
 use hathi_dcs::{
-    CitusGroup, ClusterView, Failsafe, Lsn, MemberName, Millis, Role, Timing, boottime,
+    CitusGroup, ClusterView, Failsafe, Fitness, Lsn, MemberName, Millis, Role, Timing, Unfit,
+    boottime,
 };
 use hathi_ha::{CompletedHandover, DecisionLog, Heartbeats, PromiseGuard, find_completed};
 use hathi_model::backup::BackupStatus;
@@ -147,6 +148,14 @@ impl Snapshot {
             decision_log: Arc::default(),
             agent_metrics: Arc::default(),
         }
+    }
+
+    /// Returns what this member is fit for, without the reasons of its tags. The last observation and the problems may be
+    /// newer than the last cycle. (HA-970)
+    pub fn fitness(&self) -> Fitness {
+        (self.status.fitness.without(Unfit::Sessions))
+            .with(self.postgres.admits_no_session().then_some(Unfit::Sessions))
+            .with(self.problems.iter().filter_map(|problem| problem.unfit))
     }
 
     /// Takes over the settings in force.

@@ -106,7 +106,7 @@ pub(crate) fn decide(pause: &mut Option<Pause>, facts: &Facts<'_>) -> Step {
 
 /// True if the group has no leader, and no member but the former one could become it.
 fn is_stopped(view: &ClusterView, former: &MemberName) -> bool {
-    let can_lead = |it: &Member| members::is_running(it) && !it.data.nofailover();
+    let can_lead = |it: &Member| members::is_running(it) && it.data.fitness().to_lead().is_ok();
     view.is_unlocked() && !view.members.iter().any(|it| it.name != *former && can_lead(it))
 }
 

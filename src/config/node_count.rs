@@ -3,7 +3,7 @@
 //! A successor has to show that it has every confirmed commit. If the primary fails together with `n - 1` standbys, that
 //! is possible only if each commit has waited for `n` standbys.
 
-use hathi_dcs::{ClusterView, Member, MemberName, State, StoreServer};
+use hathi_dcs::{ClusterView, Member, MemberName, State, StoreServer, Unfit};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::settings::CrossSiteMode;
 use serde_json::{Map, Value};
@@ -27,8 +27,9 @@ pub fn for_size(nodes: usize, voters: usize) -> u32 {
 /// failure never changes it. Only the embedded store knows of absent nodes; with another store the count falls
 /// only by [`lower_after_removal`].
 fn fitting(view: &ClusterView, current: u32) -> Option<u32> {
-    let is_running =
-        |member: &&Member| member.data.state == Some(State::Running) && !member.data.nosync();
+    let is_running = |member: &&Member| {
+        member.data.state == Some(State::Running) && member.data.fitness().to_confirm().is_ok()
+    };
     let seen = view.members.iter().filter(is_running).filter(|it| is_full_member(it)).count();
     let count = match &view.store {
         None => current.max(for_size(seen, seen)),
@@ -48,7 +49,7 @@ fn fitting(view: &ClusterView, current: u32) -> Option<u32> {
 /// False if the operator's tags keep a member from confirming commits or from taking over.
 fn is_full_member(member: &Member) -> bool {
     let data = &member.data;
-    !(data.is_tagged_nosync()
+    !(data.fitness().has(Unfit::Nosync)
         || data.nofailover()
         || data.replicatefrom().is_some()
         || data.tag_is_truthy("nostream"))
@@ -124,7 +125,7 @@ mod tests {
             }
             if kind == 'h' {
                 record["agent"] = json!({"volume": "v", "mount": "m"});
-                record["withdraws_from_sync"] = true.into();
+                record["unfit"] = json!(["stopping"]);
             }
             if "rcnhP".contains(kind) {
                 builder.put(&format!("members/{name}"), &record.to_string(), Version(1));

@@ -2,6 +2,7 @@
 //!
 //! The steps are in the modules above this one. None of them is called from here.
 
+use crate::fitness;
 use crate::lease::{Lease, LockStatus, min_step_ms};
 use crate::loop_state::LoopState;
 use crate::promise;
@@ -41,6 +42,11 @@ pub struct Cycle<'a> {
 }
 
 impl Cycle<'_> {
+    /// Returns what this member is fit for now. (HA-970)
+    pub fn assess_fitness(&self) -> fitness::Assessment {
+        fitness::assess(self.ports, self.loop_state, &self.settings, &self.pg)
+    }
+
     /// Records a rule that contributed to the decision.
     #[cfg_attr(feature = "mutations", track_caller)]
     pub fn add_reason(&mut self, rule: &'static str, why: impl Into<String>) {

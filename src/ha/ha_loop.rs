@@ -536,6 +536,8 @@ fn publish_status(
     let view = loop_state.view.as_ref().map(|(view, _)| view);
     let abandoned_timeline = view
         .and_then(|view| timeline_origin::abandoned_timeline(&loop_state.origin, view, &postgres));
+    let assessment =
+        crate::fitness::assess(ports, loop_state, &ports.configuration.settings(), &postgres);
     ports.publish.publish(LoopStatus {
         view: loop_state.view.clone(),
         hides_stream: loop_state.hides_stream(&postgres),
@@ -551,7 +553,8 @@ fn publish_status(
         next_cycle,
         failsafe_until: lease.failsafe_until(ports.clock.now()),
         decision: entry,
-        watchdog_failed: ports.watchdog.failure_reason().is_some(),
+        fitness: assessment.published,
+        cannot_lead: assessment.problem(),
         scheduled_restart: loop_state
             .scheduled_restart
             .as_ref()

@@ -25,7 +25,6 @@
 //!  gate             the checks before a member becomes a primary
 //!  creation         a member that knows of data creates no cluster unasked
 //!  standby_cluster  the cluster follows another one
-//!  config_source    a member that does not know the configuration must not lead
 //! ```
 //!
 //! A module uses only the rows below its own. `tests/e2e/layers.rs` holds the sources to this drawing.
@@ -40,6 +39,7 @@
 //! peers
 //! failsafe    freshness    upstream
 //! context     member_record
+//! fitness
 //! lease       loop_state   promise    survival
 //! decision    events       rules
 //! ```
@@ -60,6 +60,7 @@
 //! | `upstream` | the server from which this member streams or copies |
 //! | `context` | `Cycle`: what one cycle has observed, with the ports and the loop state |
 //! | `member_record` | what this member publishes about itself |
+//! | `fitness` | what this member is fit for, as the election, the record and the REST API read it |
 //! | `lease` | the lease of the leader lock, and the keeper that renews it |
 //! | `loop_state` | what one cycle leaves to the next, in one part for each situation |
 //! | `survival` | the rules of the election, run on the records: what a loss of machines would lead to |
@@ -77,6 +78,7 @@ mod cycle;
 mod decision;
 mod events;
 mod failsafe;
+mod fitness;
 mod freshness;
 mod ha_loop;
 mod heartbeat;

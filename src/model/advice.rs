@@ -1,7 +1,7 @@
 //! Turns the general words of a problem into advice that an operator can follow as it is written. (HA-801, CTL-803)
 
 use crate::problem::{Problem, ProblemKind};
-use hathi_dcs::{ClusterView, MemberData, MemberName};
+use hathi_dcs::{ClusterView, MemberData, MemberName, Unfit};
 
 /// The beginning of the status line of a standby that may not lead. Tools search the log for these words of Patroni,
 /// although there is no leader to follow.
@@ -45,7 +45,10 @@ pub fn complete(problem: &mut Problem, scope: &str, me: &MemberName, view: Optio
 /// that waits for something comes last, because a copy that was promoted by hand does, and has the highest timeline.
 pub fn best_candidate(view: &ClusterView) -> Option<&MemberName> {
     let members = view.members.iter().filter(|member| {
-        !member.data.nofailover() && member.data.lsn().is_some() && !view.is_gone(&member.name)
+        // A failover overrules only the gate.
+        member.data.fitness().without(Unfit::Ineligible).to_lead().is_ok()
+            && member.data.lsn().is_some()
+            && !view.is_gone(&member.name)
     });
     let rank = |data: &MemberData| (data.waits_for.is_none(), data.timeline, data.lsn());
     members.max_by_key(|member| rank(&member.data)).map(|it| &it.name)
@@ -66,6 +69,7 @@ mod tests {
             ("members/c", r#"{"timeline":2,"xlog_location":60,"tags":{"nofailover":true}}"#),
             ("members/d", r#"{"timeline":2,"xlog_location":70}"#),
             ("members/e", r#"{"timeline":3,"xlog_location":99,"waits_for":"WAL"}"#),
+            ("members/f", r#"{"timeline":2,"xlog_location":80,"unfit":["watchdog"]}"#),
             ("store", r#"{"servers":[{"name":"d","gone_since":1}]}"#),
         ] {
             view.put(key, value, Version(1));

@@ -280,8 +280,7 @@ impl BackupSource {
     pub fn of(view: &ClusterView, me: &MemberName, postgres: &Observation) -> Self {
         let leads = view.leader_name() == Some(me);
         let mut others = view.members.iter().filter(|member| member.name != *me);
-        let has_standbys =
-            others.any(|member| member.data.replication_state.as_deref() == Some("streaming"));
+        let has_standbys = others.any(|member| member.data.is_streaming());
         let timeline = view.leader_member().and_then(|leader| leader.data.timeline);
         // The leader writes lost records back only while the key is absent, so no claim may create it first. (HA-504)
         let awaits_key = !view.has_operation_key()

@@ -1,6 +1,6 @@
 //! Answers of other members, and the requests and replies of failsafe mode.
 
-use hathi_dcs::{Lsn, MemberName, Millis, Timeline};
+use hathi_dcs::{Fitness, Lsn, MemberName, Millis, Timeline};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -16,11 +16,11 @@ pub struct PeerStatus {
     /// The position of the replay on a running standby. (HA-846, HA-848)
     pub replayed: Option<Lsn>,
     pub timeline: Option<Timeline>,
-    pub nofailover: bool,
+    /// With the reasons of its tags. (HA-970)
+    pub fitness: Fitness,
     pub failover_priority: i64,
     pub site: Option<String>,
-    pub watchdog_failed: bool,
-    /// Why its own data keep it from leading. (HA-371)
+    /// Why its own data keep it from leading. `fitness` may follow a cycle later. (HA-371, HA-803)
     pub ineligible: Option<String>,
     /// The leader has gone on without its WAL, so its timeline says nothing about the cluster's. (HA-374, HA-382)
     pub is_diverged: bool,
@@ -28,9 +28,9 @@ pub struct PeerStatus {
 }
 
 impl PeerStatus {
-    /// True if it takes part in no election, neither as a candidate nor with a vote.
+    /// True if it is a candidate in no election.
     pub fn abstains(&self) -> bool {
-        self.nofailover || self.watchdog_failed || self.ineligible.is_some()
+        self.fitness.to_lead().is_err() || self.ineligible.is_some()
     }
 }
 

@@ -1,5 +1,7 @@
-//! Problems of a member that last until an operator removes their cause. The HA loop decides nothing by them. (PG-620)
+//! Problems of a member that last until an operator removes their cause. The HA loop learns only their effect on the
+//! fitness of the member. (PG-620)
 
+use hathi_dcs::Unfit;
 use serde::Serialize;
 
 /// Declares the kinds of problem. A row has the variant, its name and its usual advice.
@@ -89,6 +91,8 @@ problem_kinds! {
     Certificate = "certificate" =>
         "replace it and reload the agent; `hathi renew-certificate` with the file of this node does both for a \
          certificate of `hathi init`",
+    /// A fault of this machine or of this agent keeps the member from leading.
+    CannotLead = "cannot_lead" => "remove the cause before a failover needs this member",
     /// The data here lack something that a leader must have.
     Ineligible = "ineligible" =>
         "start a member that has the missing WAL, so that it can lead; if there is none, `hathi ctl failover \
@@ -180,6 +184,9 @@ pub struct Problem {
     pub what: String,
     /// What the operator should do, and the page of the book that says more.
     pub advice: String,
+    /// Its effect on the fitness of the member, unless the HA loop finds that itself. (HA-904)
+    #[serde(skip)]
+    pub unfit: Option<Unfit>,
 }
 
 impl Problem {
@@ -195,6 +202,7 @@ impl Problem {
             kind,
             what,
             advice: format!("{advice} (runbook: docs/problems.md#{})", kind.as_str()),
+            unfit: None,
         }
     }
 

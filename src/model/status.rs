@@ -4,7 +4,7 @@ use crate::decision::DecisionEntry;
 use crate::observation::Observation;
 use crate::problem::Problem;
 use crate::serde_help::StaticStr;
-use hathi_dcs::{ClusterView, Millis, Timeline};
+use hathi_dcs::{ClusterView, Fitness, Millis, Timeline};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::sync::Arc;
@@ -38,8 +38,10 @@ pub struct LoopStatus {
     pub failsafe_until: Option<Millis>,
     /// The entry for the decision log, if [`Publish::keeps_decisions`](crate::ports::Publish::keeps_decisions). (HA-320)
     pub decision: Option<DecisionEntry>,
-    /// The watchdog is required and does not work. (REST-100)
-    pub watchdog_failed: bool,
+    /// What this member is fit for, without the reasons of its tags. (HA-970)
+    pub fitness: Fitness,
+    /// What keeps this member from leading, other than its tags and its data. (HA-971)
+    pub cannot_lead: Option<Problem>,
     /// As the member record shows it. (REST-099)
     pub scheduled_restart: Option<Value>,
     /// The slots that belong to no member and are not declared. (PG-456)

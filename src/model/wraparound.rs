@@ -1,6 +1,7 @@
 //! The distance of a primary from the wraparound of its transaction IDs and multixact IDs. (PG-990 … PG-992)
 
 use crate::problem::{Problem, ProblemKind};
+use hathi_dcs::Unfit;
 
 /// The age at which a counter would wrap around.
 const WRAP_AGE: u32 = i32::MAX.cast_unsigned();
@@ -70,7 +71,8 @@ impl CounterAge {
             Counter::Xid => ("transaction IDs", "all writes"),
             Counter::Multixact => ("multixact IDs", "shared row locks"),
         };
-        let state = match self.counter.stop_age(server_version).saturating_sub(age) {
+        let left = self.counter.stop_age(server_version).saturating_sub(age);
+        let state = match left {
             0 => format!("PostgreSQL refuses {refused}, to avoid a wraparound of its {ids}"),
             left => format!("{left} {ids} are left until PostgreSQL refuses {refused}"),
         };
@@ -86,20 +88,16 @@ impl CounterAge {
         };
         // Clients choose some of these names.
         let what = format!("{state}; {cause}").replace(char::is_control, " ");
-        Some(Problem::new(ProblemKind::Wraparound, &what))
+        let unfit = (left == 0 && self.counter == Counter::Xid).then_some(Unfit::Wraparound);
+        Some(Problem { unfit, ..Problem::new(ProblemKind::Wraparound, &what) })
     }
-}
-
-/// True if the text of a member's problem `wraparound` says that its PostgreSQL refuses all writes already. (CTL-788)
-pub fn are_writes_refused(what: &str) -> bool {
-    what.starts_with("PostgreSQL refuses all writes")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Proves CTL-788 (the text of the problem).
+    /// Proves CTL-788 (the effect of the problem).
     #[test]
     fn only_the_end_of_the_transaction_ids_stops_writes() {
         for (counter, age, expected) in [
@@ -108,8 +106,8 @@ mod tests {
             (Counter::Multixact, WRAP_AGE, false),
         ] {
             let ids = CounterAge { counter, age, freeze_max_age: 200_000_000 };
-            let what = ids.problem(None, 170_000).unwrap().what;
-            assert_eq!(are_writes_refused(&what), expected, "{what}");
+            let problem = ids.problem(None, 170_000).unwrap();
+            assert_eq!(problem.unfit.is_some(), expected, "{problem:?}");
         }
     }
 

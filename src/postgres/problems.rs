@@ -2,7 +2,7 @@
 
 use crate::data_dir::{archive_backlog, disk_space, wal_link};
 use crate::server::LocalPostgres;
-use hathi_dcs::{State, Timeline};
+use hathi_dcs::{State, Timeline, Unfit};
 use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
 use hathi_model::problem::{Problem, ProblemKind};
 use std::io;
@@ -85,18 +85,20 @@ impl LocalPostgres {
     fn read_only_disk_problem(&self) -> Option<Problem> {
         let name = disk_space::find_read_only(self.supervisor.postmaster()?.id.pid)?;
         let what = format!("the file system of {name} is read-only");
-        Some(Problem::new(ProblemKind::ReadOnlyDisk, &what))
+        let unfit = Some(Unfit::ReadOnlyDisk);
+        Some(Problem { unfit, ..Problem::new(ProblemKind::ReadOnlyDisk, &what) })
     }
 
     /// Returns the problem of a disk that is almost full. Blocks on the disk.
     fn space_problem(&self) -> Option<Problem> {
         disk_space::read(&self.server.settings().data_dir).into_iter().find_map(|(path, space)| {
             let disk = format!("the disk of {}", path.display());
+            let unfit = space.is_ok().then_some(Unfit::DiskSpace);
             let what = match space {
                 Ok(space) => space.describe_shortage().map(|left| format!("{disk} has {left}")),
                 Err(why) => describe_unchecked(&disk, &why),
             }?;
-            Some(Problem::new(ProblemKind::DiskSpace, &what))
+            Some(Problem { unfit, ..Problem::new(ProblemKind::DiskSpace, &what) })
         })
     }
 }

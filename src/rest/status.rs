@@ -1,7 +1,7 @@
 //! The status document of a member: the body of `GET /patroni` and of the health checks. (REST-082 … REST-100)
 
 use crate::document::document;
-use hathi_dcs::{CopyProgress, Lsn, MemberData, PendingChange, Timeline};
+use hathi_dcs::{CopyProgress, Fitness, Lsn, MemberData, PendingChange, Timeline, Unfit};
 use hathi_model::peers::{PeerIdentity, PeerStatus, Probe};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -54,6 +54,9 @@ document! {
         site?: Option<String>,
         #[cfg_attr(test, schemars(extend("type" = "object", "required" = ["schedule"])))]
         scheduled_restart?: Option<Value>,
+        /// The reasons, other than its tags, why this member is not fit to lead or to serve. (HA-970)
+        #[cfg_attr(test, schemars(with = "Vec<String>"))]
+        unfit?: Fitness,
         watchdog_failed?: bool,
         /// The end of the WAL on the disk, while PostgreSQL does not run. (REST-540)
         wal_end?: Option<WalEnd>,
@@ -195,17 +198,19 @@ pub fn parse_probe(body: &[u8]) -> Probe {
             return Probe::Unreachable(format!("its PostgreSQL has no position (state: {state})"));
         }
     };
-    let tags = MemberData { tags: document.tags, ..MemberData::default() };
+    // A member with an unknown reason may still lead, and to pass over it could lose commits.
+    let unfit = (document.unfit.without(Unfit::Unknown))
+        .with(document.watchdog_failed.then_some(Unfit::Watchdog));
+    let record = MemberData { tags: document.tags, unfit, ..MemberData::default() };
     let AgentIdentity { scope, name, .. } = document.patroni.unwrap_or_default();
     let status = PeerStatus {
         in_recovery,
         lsn: Lsn(lsn),
         replayed: wal.as_ref().and_then(|wal| wal.replayed_location).map(Lsn),
         timeline: Timeline::from_wire(timeline),
-        nofailover: tags.nofailover(),
-        failover_priority: tags.failover_priority(),
+        fitness: record.fitness(),
+        failover_priority: record.failover_priority(),
         site: document.site,
-        watchdog_failed: document.watchdog_failed,
         ineligible: document.ineligible.map(|why| format!("{why:.300}")),
         is_diverged: document.diverged,
         identity: PeerIdentity { scope, name, system_id: document.database_system_identifier },

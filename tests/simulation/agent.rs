@@ -10,7 +10,7 @@ use futures::channel::mpsc;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
-use hathi_dcs::{Deadline, Lsn, MemberName, Millis, Role, State, Timeline, Timing};
+use hathi_dcs::{Deadline, Fitness, Lsn, MemberName, Millis, Role, State, Timeline, Timing, Unfit};
 use hathi_ha::{Events, Heartbeats, Lease, PromiseGuard};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::event::Event;
@@ -188,6 +188,7 @@ impl World {
             seen_as_primary: role == Role::Primary,
             abandoned_timeline: None,
             ineligible: None,
+            fitness: Fitness::default(),
             is_diverged: false,
             has_problem: false,
             target_timeline: None,
@@ -297,10 +298,12 @@ impl World {
         let agent = machine.agent.as_ref();
         let status = PeerStatus {
             in_recovery: server.data.as_ref().is_some_and(|data| data.standby_signal),
-            nofailover: machine.nofailover,
+            // The model of Patroni publishes no status.
+            fitness: (agent.map(|agent| agent.fitness).unwrap_or_default())
+                .with(machine.nofailover.then_some(Unfit::Nofailover))
+                .with(self.watchdog_failed(node).then_some(Unfit::Watchdog)),
             failover_priority: machine.priority,
             site: machine.site.clone(),
-            watchdog_failed: self.watchdog_failed(node),
             ineligible: agent.and_then(|agent| agent.ineligible.clone()),
             is_diverged: agent.is_some_and(|agent| agent.is_diverged),
             identity: PeerIdentity {
@@ -506,6 +509,7 @@ impl Publish for AgentPorts {
         agent.seen_as_primary = seen.postgres.is_primary;
         agent.abandoned_timeline = seen.abandoned_timeline;
         agent.ineligible.clone_from(&seen.ineligible);
+        agent.fitness = seen.fitness;
         agent.is_diverged = seen.is_diverged;
         agent.has_problem =
             seen.overdue.is_some() || seen.namesake.is_some() || seen.ineligible.is_some();
@@ -557,7 +561,7 @@ impl Fence for AgentPorts {
     }
 
     fn failure_reason(&self) -> Option<String> {
-        None
+        self.world().nodes[self.process.node].lacks_guard.then(|| "no guard".to_owned())
     }
 }
 

@@ -51,7 +51,7 @@ impl World {
             && self.standby_place(primary, standby) != StandbyPlace::Excluded
             && self.member_record(standby).is_some_and(|record| {
                 record.state == Some(State::Running)
-                    && !record.nosync()
+                    && record.fitness().to_confirm().is_ok()
                     && record.replicatefrom().is_none()
             })
             && has_caught_up()

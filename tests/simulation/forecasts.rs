@@ -7,10 +7,11 @@ use crate::executor::Executor;
 use crate::random::Random;
 use crate::wal::Tip;
 use crate::world::{MS, SECOND, Shared, World};
-use hathi_dcs::{ClusterView, MemberName, StoreRecord, StoreServer, Timing};
+use hathi_dcs::{ClusterView, MemberName, StoreRecord, StoreServer, Timing, Unfit};
 use hathi_ha::survival::{Cause, Forecast, forecast, machines, survival};
 use hathi_model::fast_failover::FastFailoverMode;
 use hathi_model::settings::{CrossSiteMode, SynchronousMode};
+use hathi_watchdog::WatchdogMode;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -62,6 +63,36 @@ fn draw_cluster(world: &mut World, random: &mut Random) -> Option<StoreRecord> {
         |name: &str| StoreServer { name: name.into(), is_voter: true, ..StoreServer::default() };
     let servers = names.map(voter).collect();
     random.percent(40).then_some(StoreRecord { servers, removed: Vec::new() })
+}
+
+/// Gives some standbys a fault that does no harm until the leader is lost. A new reason has to say here how it comes about.
+fn draw_defects(world: &mut World, random: &mut Random) {
+    for node in 1..world.members() {
+        match *random.pick(Unfit::ALL) {
+            Unfit::Guard => world.nodes[node].lacks_guard = true,
+            Unfit::Watchdog => {
+                world.watchdogs.mode = Some(WatchdogMode::Required);
+                world.watchdogs.devices[node].missing = true;
+            }
+            // The agent's checks are outside the simulator, so their result is handed in.
+            reason @ (Unfit::DiskSpace | Unfit::ReadOnlyDisk) => {
+                world.at(40 * SECOND, move |world| {
+                    let agent = world.nodes[node].agent.as_ref().expect("a calm cluster");
+                    agent.heartbeats.change_health(&agent.events, |it| it.fitness = reason.into());
+                })
+            }
+            // `draw_cluster` has the tags.
+            Unfit::Nofailover | Unfit::Nosync => {}
+            // No standby of a calm cluster of the model has these; src/ha/tests/fitness.rs has tables.
+            Unfit::DiskTimeout
+            | Unfit::Configuration
+            | Unfit::Ineligible
+            | Unfit::Unknown
+            | Unfit::Stopping
+            | Unfit::Wraparound
+            | Unfit::Sessions => {}
+        }
+    }
 }
 
 /// Returns the view with what the model keeps outside its DCS: some of the settings, and the members of the store.
@@ -124,6 +155,8 @@ impl World {
             self.crash_agent_silently(node, FOR_EVER);
             self.pg_die(node, "power");
             self.nodes[node].fence = None;
+            // Its watchdog would start the machine again.
+            self.watchdogs.devices[node] = Default::default();
         }
         // Each machine is a voter.
         if store.is_some_and(|store| 2 * lost.len() >= store.servers.len()) {
@@ -157,6 +190,7 @@ fn run_until(executor: &mut Executor, at: u64) -> Result<Moment, String> {
 fn run(shared: &Shared, seed: u64) -> Result<&'static str, String> {
     let mut random = Random::new(seed ^ 0xF0_4ECA);
     let store = draw_cluster(&mut shared.lock().unwrap(), &mut random);
+    draw_defects(&mut shared.lock().unwrap(), &mut Random::new(seed ^ 0xDEFEC7));
     let opt_outs = [None, None, None, None, Some(OptOut::Server(0)), Some(OptOut::Role)];
     let opt_out = *Random::new(seed ^ 0x10CA1).pick(&opt_outs);
     let opt_out_now =
@@ -204,6 +238,11 @@ fn run(shared: &Shared, seed: u64) -> Result<&'static str, String> {
         }
         Forecast::Outage(cause) => {
             require(!is_within_figure, "that contradicts the figure")?;
+            // A server of the model works in spite of such a fault.
+            if matches!(cause, Cause::Unfit(..)) {
+                require(writer.is_some(), "not even an unfit member leads")?;
+                return Ok("an unfit candidate");
+            }
             // This cause is about one of the candidates, and another one may have won.
             let is_lucky = matches!(cause, Cause::NoSynchronousStandby(it) if writer != Some(it));
             require(!does_commit || is_lucky, "commits are confirmed")?;
@@ -212,7 +251,7 @@ fn run(shared: &Shared, seed: u64) -> Result<&'static str, String> {
     }
 }
 
-/// Proves INV-51, HA-570, HA-760, HA-762, HA-763.
+/// Proves INV-51, HA-570, HA-760, HA-762, HA-763, HA-970, HA-972.
 #[test]
 fn each_forecast_comes_true() {
     let count = (crate::number("SIM_SEEDS", 2_000) / 5).clamp(100, 4_000);
@@ -232,5 +271,5 @@ fn each_forecast_comes_true() {
         let trace = shared.lock().unwrap().trace.join("\n");
         panic!("the trace of seed {seed}:\n{trace}\nthe seeds that fail: {failures:#?}");
     }
-    assert_eq!(kinds.len(), 4, "a kind of forecast was never made");
+    assert_eq!(kinds.len(), 5, "a kind of forecast was never made");
 }

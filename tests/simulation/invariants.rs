@@ -360,6 +360,7 @@ impl World {
                 || !member
                 || other.foreign
                 || self.watchdog_failed(peer)
+                || other.lacks_guard
                 || !self.connected(node, peer)
                 || !self.is_healthy(peer, old)
                 || !self.is_healthy(node, old)

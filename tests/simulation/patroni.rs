@@ -13,7 +13,7 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use hathi_dcs::{
     Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Freshness, Lsn, MemberData,
-    MemberName, Millis, Role, State, Status,
+    MemberName, Millis, Role, State, Status, Unfit,
 };
 use hathi_model::effects::CloneMethod;
 use hathi_model::effects::StartMode;
@@ -542,7 +542,7 @@ impl PatroniMember {
         let mut answers = self.it.probe(members.into_iter().collect(), by);
         while let Some((peer, probe)) = answers.next().await {
             let Probe::Answered(answer) = probe else { continue };
-            if answer.nofailover || answer.watchdog_failed {
+            if answer.fitness.has(Unfit::Nofailover) || answer.fitness.has(Unfit::Watchdog) {
                 continue;
             }
             if !answer.in_recovery || answer.lsn > mine {
@@ -579,7 +579,11 @@ impl PatroniMember {
             let lsn = if answer.in_recovery { answer.lsn } else { Lsn(0) };
             let old = settings.check_timeline && answer.timeline < cluster;
             let lags = at.0.saturating_sub(lsn.0) > most;
-            if !answer.nofailover && !answer.watchdog_failed && !old && !lags {
+            if !answer.fitness.has(Unfit::Nofailover)
+                && !answer.fitness.has(Unfit::Watchdog)
+                && !old
+                && !lags
+            {
                 return true;
             }
         }
@@ -589,7 +593,7 @@ impl PatroniMember {
     /// HA-075 row 4: neither the candidate's position nor its timeline is checked.
     async fn is_fit(&self, view: &ClusterView, candidate: &MemberName) -> bool {
         let mut answers = self.ask(view.member(candidate).into_iter());
-        let fit = |probe: &Probe| matches!(probe, Probe::Answered(answer) if !answer.nofailover && !answer.watchdog_failed);
+        let fit = |probe: &Probe| matches!(probe, Probe::Answered(answer) if !answer.fitness.has(Unfit::Nofailover) && !answer.fitness.has(Unfit::Watchdog));
         answers.next().await.is_some_and(|(_, probe)| fit(&probe))
     }
 
@@ -917,7 +921,7 @@ async fn hand_over(
         let mut answers = it.probe(members, by);
         let mut found = false;
         while let Some((_, probe)) = answers.next().await {
-            found |= matches!(probe, Probe::Answered(answer) if answer.lsn >= checkpoint && !answer.nofailover);
+            found |= matches!(probe, Probe::Answered(answer) if answer.lsn >= checkpoint && !answer.fitness.has(Unfit::Nofailover));
         }
         if found {
             it.set_role(Role::Demoted);

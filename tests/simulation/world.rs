@@ -12,7 +12,7 @@ use crate::store::Store;
 use crate::wal::Wal;
 use futures::channel::{mpsc, oneshot};
 use futures::future::BoxFuture;
-use hathi_dcs::{Change, ClusterView, MemberName, Millis, Role, State, Timeline};
+use hathi_dcs::{Change, ClusterView, Fitness, MemberName, Millis, Role, State, Timeline};
 use hathi_ha::{Events, Lease, PromiseGuard};
 use hathi_model::event::Event;
 use hathi_model::settings::HaSettings;
@@ -105,6 +105,7 @@ pub struct Agent {
     pub abandoned_timeline: Option<Timeline>,
     /// What its last cycle published of its own data, and whether it reports a problem.
     pub ineligible: Option<String>,
+    pub fitness: Fitness,
     pub is_diverged: bool,
     pub has_problem: bool,
     /// `recovery_target_timeline` of the next start.
@@ -124,6 +125,8 @@ pub struct Node {
     /// The node runs the model of a Patroni member. (patroni.rs)
     pub patroni: bool,
     pub nofailover: bool,
+    /// The agent cannot start a guard.
+    pub lacks_guard: bool,
     pub nosync: bool,
     /// The mark beside the data directory: the cluster has had data.
     pub has_seen_data: bool,
@@ -267,6 +270,7 @@ impl World {
             drift,
             patroni: false,
             nofailover: false,
+            lacks_guard: false,
             nosync: false,
             has_seen_data: false,
             site: None,

@@ -7,6 +7,7 @@
 
 mod failover;
 mod failsafe;
+mod fitness;
 mod history;
 mod member;
 mod removal;
@@ -17,6 +18,7 @@ mod sync;
 
 pub use failover::Failover;
 pub use failsafe::Failsafe;
+pub use fitness::{Fitness, Unfit};
 pub use history::{History, HistoryEntry};
 pub use member::{
     AgentId, CopyProgress, CopyStep, ExternalVoter, FastFailoverRecord, HandoverAnnouncement,

@@ -1,5 +1,5 @@
 //! Finds what the records would not show otherwise, and the forecasts need: a member that has died, the voters of an
-//! external store, and a server that refuses writes. (HA-900, HA-902, HA-904)
+//! external store, and the effects of this member's problems. (HA-900, HA-902, HA-904)
 //!
 //! The task wakes with the snapshots, and needs no timer in an idle agent. Its results go into the member record.
 
@@ -8,9 +8,8 @@ mod store_voters;
 
 use crate::peers::HttpPeers;
 use hathi_api::Snapshot;
-use hathi_dcs::{Dcs, boottime};
+use hathi_dcs::{Dcs, Fitness, boottime};
 use hathi_ha::Events;
-use hathi_model::health::stops_writes;
 use hathi_postgres::LocalPostgres;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,9 +34,8 @@ pub async fn run(
 async fn follow_problems(events: &Events, mut snapshots: Snapshots) {
     while snapshots.changed().await.is_ok() {
         let snapshot = snapshots.borrow_and_update().clone();
-        let problem = snapshot.problems.iter().find(|it| stops_writes(it.kind.as_str(), &it.what));
-        let kind = problem.map(|it| it.kind.as_str().to_owned());
-        snapshot.heartbeats.change_health(events, |health| health.refuses_writes = kind);
+        let fitness = Fitness::default().with(snapshot.problems.iter().filter_map(|it| it.unfit));
+        snapshot.heartbeats.change_health(events, |health| health.fitness = fitness);
     }
 }
 

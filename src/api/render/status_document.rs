@@ -2,7 +2,7 @@
 //! docs/spec/rest-api.md)
 
 use crate::snapshot::Snapshot;
-use hathi_dcs::{Lsn, Millis, Role, State, Timeline, timestamp};
+use hathi_dcs::{Lsn, Millis, Role, State, Timeline, Unfit, timestamp};
 use hathi_model::observation::{ServerStatus, StandbyStatus};
 use hathi_model::settings::{EMULATED_VERSION, SynchronousMode};
 use hathi_rest::status::{
@@ -198,7 +198,8 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
         }),
         site: snapshot.settings.site.clone(),
         scheduled_restart: snapshot.status.scheduled_restart.clone().map(without_start_time),
-        watchdog_failed: snapshot.status.watchdog_failed,
+        unfit: snapshot.fitness(),
+        watchdog_failed: snapshot.fitness().has(Unfit::Watchdog),
         wal_end: wal_end.map(|end| WalEnd { timeline: end.timeline.0, location: end.lsn.0 }),
         ineligible: snapshot.status.ineligible.clone(),
         diverged: snapshot.status.is_diverged,

@@ -8,9 +8,8 @@ use crate::render::status_document::{Positions, PostgresStatus};
 use crate::routes::read_request::{Query, ReadRequest, readable};
 use crate::snapshot::Snapshot;
 use hathi_config::parse_size;
-use hathi_dcs::{Millis, Role, State, boottime, is_truthy};
+use hathi_dcs::{Millis, Role, State, Unfit, boottime, is_truthy};
 use hathi_model::observation::ServerStatus;
-use hathi_model::problem::ProblemKind;
 use http::{Method, StatusCode};
 use serde_json::Value;
 use warp::Filter;
@@ -140,9 +139,9 @@ impl NodeRoles {
 /// True if PostgreSQL runs, but has a fault from which only a restart or another member frees its clients: it lets no
 /// session in, or it is a primary on a read-only disk. (REST-585, REST-775)
 pub fn is_out_of_service(snapshot: &Snapshot) -> bool {
-    let has_read_only_disk =
-        snapshot.problems.iter().any(|problem| problem.kind == ProblemKind::ReadOnlyDisk);
-    snapshot.postgres.admits_no_session() || (snapshot.postgres.is_primary && has_read_only_disk)
+    let fitness = snapshot.fitness();
+    fitness.has(Unfit::Sessions)
+        || (snapshot.postgres.is_primary && fitness.has(Unfit::ReadOnlyDisk))
 }
 
 /// True if PostgreSQL would accept writes. The lease alone is not enough: PostgreSQL must run as a

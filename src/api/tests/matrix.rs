@@ -6,7 +6,7 @@ use crate::render::status_document::{Positions, PostgresStatus};
 use crate::routes::health::{HealthCheck, HealthInput, check};
 use crate::routes::probes::is_ready;
 use crate::routes::read_request::Query;
-use hathi_dcs::{Lsn, Role, State, Timeline, boottime};
+use hathi_dcs::{Lsn, Role, State, Timeline, Unfit, boottime};
 use hathi_model::observation::{ServerStatus, StandbyStatus};
 use hathi_model::problem::{Problem, ProblemKind};
 use serde_json::{Value, json};
@@ -367,15 +367,21 @@ fn a_server_leaves_the_service_only_where_that_helps() {
         snapshot.postgres.refuses_sessions = true;
         codes(&snapshot)
     };
-    let reporting = |mut snapshot: Snapshot, kind| {
-        snapshot.problems.push(Problem::new(kind, ""));
+    let reporting = |mut snapshot: Snapshot, (kind, unfit)| {
+        snapshot.problems.push(Problem { unfit, ..Problem::new(kind, "") });
         codes(&snapshot)
     };
     assert_eq!(refusing(primary()), [503, 503, 503, 503, 200, 200]);
     assert_eq!(refusing(replica()), [503, 503, 503, 503, 503, 200]);
-    assert_eq!(reporting(primary(), ProblemKind::ReadOnlyDisk), refusing(primary()));
-    assert_eq!(reporting(replica(), ProblemKind::ReadOnlyDisk), codes(&replica()));
-    for kind in [ProblemKind::Sessions, ProblemKind::ReadOnly, ProblemKind::DiskSpace] {
+    let read_only_disk = (ProblemKind::ReadOnlyDisk, Some(Unfit::ReadOnlyDisk));
+    assert_eq!(reporting(primary(), read_only_disk), refusing(primary()));
+    assert_eq!(reporting(replica(), read_only_disk), codes(&replica()));
+    for kind in [
+        (ProblemKind::Sessions, None),
+        (ProblemKind::ReadOnly, None),
+        (ProblemKind::DiskSpace, Some(Unfit::DiskSpace)),
+        (ProblemKind::Wraparound, Some(Unfit::Wraparound)),
+    ] {
         assert_eq!(reporting(primary(), kind), [200, 503, 200, 200, 200, 200], "{kind:?}");
     }
 }

@@ -203,9 +203,12 @@ async fn an_abandoned_timeline_is_not_shown() {
 async fn a_failed_watchdog_is_shown() {
     let fine = Served::new(primary()).await.get("/patroni").await.json();
     assert!(fine.get("watchdog_failed").is_none());
-    let served = Served::new(primary().with_status(|it| it.watchdog_failed = true)).await;
+    let served =
+        Served::new(primary().with_status(|it| it.fitness = hathi_dcs::Unfit::Watchdog.into()))
+            .await;
     let document = served.get("/patroni").await.json();
     assert_eq!(document["watchdog_failed"], true);
+    assert_eq!(document["unfit"][0], "watchdog");
     let last = document.as_object().and_then(|map| map.keys().next_back().cloned());
     assert_eq!(last.as_deref(), Some("watchdog_failed"), "after everything else");
     assert!(document.get("logger_queue_size").is_none());

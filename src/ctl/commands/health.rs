@@ -221,7 +221,7 @@ mod tests {
             {"name": "p3", "is_voter": true},
         ]);
         let stopped_writes =
-            json!({"state": "running", "role": "primary", "refuses_writes": "wraparound"});
+            json!({"state": "running", "role": "primary", "unfit": ["wraparound"]});
         for changes in [
             vec![("config", Some(strict)), ("members/p2", None), ("members/p3", None)],
             vec![("store", Some(json!({"servers": servers})))],

@@ -9,7 +9,7 @@ use crate::model::cluster_health::{
 use crate::model::dynamic_settings;
 use crate::plan;
 use hathi_config::size_text;
-use hathi_dcs::{ClusterView, Member};
+use hathi_dcs::{ClusterView, Member, Unfit};
 use hathi_ha::{find_unmanaged_primary, recorded_backlog};
 use hathi_model::problem::ProblemKind;
 use hathi_rest::survival::SurvivalDocument;
@@ -87,9 +87,9 @@ pub fn check_survival(view: &ClusterView, do_all_answer: bool) -> Option<Finding
 
 /// Warns of WAL that a standby has received and not replayed. A delayed standby has the tag `nosync`. (HA-847)
 fn check_backlog(member: &Member) -> Option<Finding> {
-    let streams = member.data.replication_state.as_deref() == Some("streaming");
+    let streams = member.data.is_streaming();
     let bytes = recorded_backlog(&member.data)?;
-    if member.data.is_tagged_nosync() || (streams && bytes <= STREAMING_BACKLOG) {
+    if member.data.fitness().has(Unfit::Nosync) || (streams && bytes <= STREAMING_BACKLOG) {
         return None;
     }
     let what = format!(

@@ -5,7 +5,9 @@
 
 use crate::model::copy_progress;
 use crate::model::dynamic_settings::{self, is_standby_cluster, is_synchronous};
-use hathi_dcs::{ClusterView, Member, MemberName, Role, State, StoreRecord, SynchronousCommits};
+use hathi_dcs::{
+    ClusterView, Member, MemberName, Role, State, StoreRecord, SynchronousCommits, Unfit,
+};
 use hathi_model::advice::describe_delay;
 use hathi_model::operation::OperationKind;
 use std::collections::BTreeSet;
@@ -31,7 +33,7 @@ pub fn working_leader(view: &ClusterView) -> Result<&Member, String> {
         return Err(format!("{name} has the leader lock, but no record: its agent does not run"));
     };
     match (leader.data.state, leader.data.role) {
-        (Some(State::Running), _) if leader.data.refuses_sessions => {
+        (Some(State::Running), _) if leader.data.fitness().has(Unfit::Sessions) => {
             Err(format!("{name} has the leader lock, but its PostgreSQL lets no new session in"))
         }
         (Some(State::Running), Some(Role::Primary)) => Ok(leader),
@@ -66,7 +68,7 @@ pub fn streaming_problems_by_name(view: &ClusterView) -> Vec<(&MemberName, Strin
         if awaited_delay(view, member).is_some() {
             return None;
         }
-        if is_silent || data.replication_state.as_deref() != Some("streaming") {
+        if is_silent || !data.is_streaming() {
             let state = data.state.map_or("unknown", State::as_str);
             let state = data.replication_state.as_deref().unwrap_or(state);
             let state = if view.is_gone(name) { "gone" } else { state };
@@ -94,9 +96,8 @@ pub fn streaming_problems_by_name(view: &ClusterView) -> Vec<(&MemberName, Strin
 pub fn missing_source(view: &ClusterView) -> Option<String> {
     let host = dynamic_settings::read(view).standby_cluster.as_ref()?.host.clone()?;
     let Member { name, data } = view.leader_member()?;
-    let receives_wal = data.replication_state.as_deref() == Some("streaming")
-        || data.awaited_delay.is_some()
-        || data.tag_is_truthy("nostream");
+    let receives_wal =
+        data.is_streaming() || data.awaited_delay.is_some() || data.tag_is_truthy("nostream");
     (!receives_wal)
         .then(|| format!("{name} does not stream from the source of the cluster, {host}"))
 }
@@ -141,7 +142,7 @@ pub fn synchronous_standbys(view: &ClusterView) -> Result<Vec<&MemberName>, Stri
     let is_standby = |member: &&Member| {
         Some(&member.name) != view.leader_name()
             && record.is_some_and(|record| record.names(&member.name))
-            && member.data.replication_state.as_deref() == Some("streaming")
+            && member.data.is_streaming()
     };
     let standbys: Vec<&MemberName> =
         view.members.iter().filter(is_standby).map(|member| &member.name).collect();
@@ -322,7 +323,7 @@ pub(crate) mod tests {
     /// Proves HA-790 (the tools).
     #[test]
     fn a_leader_that_lets_no_session_in_does_not_work() {
-        let record = json!({"state": "running", "role": "primary", "refuses_sessions": true});
+        let record = json!({"state": "running", "role": "primary", "unfit": ["sessions"]});
         assert!(leader(&[("members/p1", Some(record))]).ends_with("lets no new session in"));
     }
 

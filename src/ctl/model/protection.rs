@@ -3,7 +3,7 @@
 use crate::model::cluster_health::{streaming_problems, working_leader};
 use crate::model::consumers::{DataChange, is_declared};
 use crate::model::dynamic_settings;
-use hathi_dcs::{ClusterView, CopyProgress, Member, MemberName, State};
+use hathi_dcs::{ClusterView, CopyProgress, Member, MemberName, State, Unfit};
 use hathi_model::operation::replication::{Archiving, Baseline, ReplicationReport, Reports};
 use std::collections::BTreeMap;
 
@@ -106,7 +106,9 @@ impl Expectation<'_> {
         let standbys = || view.members.iter().filter(|member| member.name != *leader);
         let may_vote = |member: &&Member| {
             let data = &member.data;
-            !data.is_tagged_nosync() && !data.nofailover() && data.replicatefrom().is_none()
+            !data.fitness().has(Unfit::Nosync)
+                && !data.nofailover()
+                && data.replicatefrom().is_none()
         };
         let former = self.before.voters.iter().filter(|voter| Some(*voter) != self.held_back);
         let needed = former.count().min(standbys().filter(may_vote).count());

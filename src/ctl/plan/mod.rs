@@ -481,7 +481,6 @@ mod tests {
                 in_recovery: name != "a",
                 lsn: Lsn(lsn),
                 timeline: Some(hathi_dcs::Timeline(1)),
-                nofailover: false,
                 failover_priority: 1,
                 ..PeerStatus::default()
             }),

@@ -171,7 +171,8 @@ fn refuse_switchover(
             leader.name
         ));
     }
-    let may_lead = |member: &Member| member.name != leader.name && !member.data.nofailover();
+    let may_lead =
+        |member: &Member| member.name != leader.name && member.data.fitness().to_lead().is_ok();
     if view.members.iter().any(may_lead) {
         return Ok(());
     }

@@ -3,9 +3,8 @@
 use crate::connection::Context;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Member};
-use hathi_model::health::stops_writes;
 use hathi_model::problem::ProblemKind;
-use hathi_rest::status::{ProblemDocument, StatusDocument};
+use hathi_rest::status::StatusDocument;
 use http::Method;
 use std::time::Duration;
 
@@ -46,7 +45,7 @@ async fn fetch_problems(
     view: &ClusterView,
     member: &Member,
     limit: Duration,
-) -> Result<Vec<ProblemDocument>, String> {
+) -> Result<StatusDocument, String> {
     let request = context.members.send(member, Method::GET, "health", None);
     let answer = tokio::time::timeout(limit, request).await;
     let answer = answer.map_err(|_| "no answer in time".to_owned())?.map_err(|error| error.why)?;
@@ -56,20 +55,18 @@ async fn fetch_problems(
     let is_own = |reported: Option<String>, expected: Option<&str>| {
         reported.zip(expected).is_none_or(|(reported, expected)| reported == expected)
     };
-    let is_member = is_own(status.patroni.unwrap_or_default().name, Some(member.name.as_str()))
-        && is_own(status.database_system_identifier, view.initialize.as_deref());
+    let is_member =
+        is_own(status.patroni.clone().unwrap_or_default().name, Some(member.name.as_str()))
+            && is_own(status.database_system_identifier.clone(), view.initialize.as_deref());
     if is_member {
-        Ok(status.problems)
+        Ok(status)
     } else {
         Err("the server at its address has another name or system identifier".to_owned())
     }
 }
 
 /// Makes the lines. The answers are in the order of the members.
-fn describe(
-    view: &ClusterView,
-    answers: Vec<Result<Vec<ProblemDocument>, String>>,
-) -> ReportedProblems {
+fn describe(view: &ClusterView, answers: Vec<Result<StatusDocument, String>>) -> ReportedProblems {
     let mut reported = ReportedProblems::default();
     // Every member reports the problems of the cluster.
     let mut kinds = std::collections::HashSet::new();
@@ -82,9 +79,10 @@ fn describe(
             let is_in_doubt = !view.is_gone(&member.name) || view.found_dead.contains(&member.name);
             reported.silent.extend(is_in_doubt.then(|| name.to_owned()));
         }
-        for it in answer.unwrap_or_default() {
-            reported.stops_writes |=
-                stops_writes(&it.kind, &it.what) && view.leader_name() == Some(&member.name);
+        let status = answer.unwrap_or_default();
+        reported.stops_writes |=
+            status.unfit.to_serve().is_err() && view.leader_name() == Some(&member.name);
+        for it in status.problems {
             let is_of_cluster = ProblemKind::is_of_cluster(&it.kind);
             let subject = if is_of_cluster { "the cluster" } else { name };
             let line = format!("{subject} has a problem ({}): {}; {}", it.kind, it.what, it.advice);
@@ -101,11 +99,13 @@ fn describe(
 mod tests {
     use super::*;
     use crate::model::cluster_health::tests::cluster;
+    use hathi_dcs::Unfit;
 
     /// Proves CTL-630 (`health`).
     #[test]
     fn a_silent_member_has_unknown_problems() {
-        let answers = vec![Ok(Vec::new()), Err("refused".to_owned()), Ok(Vec::new())];
+        let answers =
+            vec![Ok(Default::default()), Err("refused".to_owned()), Ok(Default::default())];
         let reported = describe(&cluster(&[]), answers);
         assert!(reported.known.is_empty(), "{reported:?}");
         assert_eq!(reported.unknown, ["p2 does not answer, so its problems are unknown: refused"]);
@@ -115,17 +115,15 @@ mod tests {
     /// Proves CTL-788 (problems).
     #[test]
     fn a_problem_of_the_leader_may_stop_writes() {
-        for (member, kind, what, expected) in [
-            (0, "read_only_disk", "x", true),
-            (1, "read_only_disk", "x", false),
-            (0, "wraparound", "PostgreSQL refuses all writes, to avoid a wraparound", true),
-            (0, "wraparound", "7 transaction IDs are left until PostgreSQL refuses", false),
+        for (member, reason, expected) in [
+            (0, Unfit::ReadOnlyDisk, true),
+            (1, Unfit::ReadOnlyDisk, false),
+            (0, Unfit::Wraparound, true),
+            (0, Unfit::DiskSpace, false),
         ] {
-            let problem =
-                ProblemDocument { kind: kind.into(), what: what.into(), advice: String::new() };
-            let mut answers = vec![Ok(Vec::new()); 3];
-            answers[member] = Ok(vec![problem]);
-            assert_eq!(describe(&cluster(&[]), answers).stops_writes, expected, "{kind}: {what}");
+            let mut answers = vec![Ok(Default::default()); 3];
+            answers[member] = Ok(StatusDocument { unfit: reason.into(), ..Default::default() });
+            assert_eq!(describe(&cluster(&[]), answers).stops_writes, expected, "{reason}");
         }
     }
 }

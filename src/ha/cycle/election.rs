@@ -2,24 +2,26 @@
 //! (section 8 of docs/spec/ha-loop.md)
 
 use crate::context::Cycle;
-use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary, is_disk_dead};
-use crate::cycle::{config_source, gate, restore_undo, standby_cluster};
+use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary};
+use crate::cycle::{gate, restore_undo, standby_cluster};
 use crate::decision::{Decision, DemotionCause};
 use crate::freshness;
-use crate::rules::election_votes::{self, Proof, SyncConstraint, VoteCount};
+use crate::rules::election_votes::{Proof, SyncConstraint, VoteCount};
 use crate::rules::eligibility::{Ineligible, LocalCandidate, RaceCriteria};
 use crate::rules::leader_trace::{LeaderTrace, find_leader_trace};
 use crate::rules::schedule::ScheduleState;
 use crate::rules::sites::SitePreference;
 use crate::rules::sync::active_record;
-use crate::rules::{backlog, eligibility, race_backoff, timeline_origin};
+use crate::rules::{backlog, config_source, eligibility, race_backoff, timeline_origin};
 use crate::switchover::request;
 use crate::sync::{detachment, succession};
 use crate::{failsafe, peers};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
-use hathi_dcs::{ClusterView, DcsError, Expect, Failover, Lsn, MemberName, Millis, Timeline};
+use hathi_dcs::{
+    ClusterView, DcsError, Expect, Failover, Lsn, MemberName, Millis, Timeline, Unfit,
+};
 use hathi_model::advice::RACE_REFUSED;
 use hathi_model::decision::Lock;
 use hathi_model::observation::ServerStatus;
@@ -222,21 +224,11 @@ async fn check_eligibility(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
     if cycle.loop_state.election.is_abstaining(now, ttl) {
         return Err(("HA-083", "I released the leader lock a moment ago".into()));
     }
-    if let Some(why) = cycle.ports.fence.failure_reason() {
-        withdraw_candidacy(cycle).await;
-        return Err(("HA-091", format!("PostgreSQL could not be fenced here: {why}")));
-    }
-    if let Some(why) = cycle.ports.watchdog.failure_reason()
-        && !is_mutated(Mutation::UnwatchedRaces)
-    {
-        withdraw_candidacy(cycle).await;
-        return Err(("HA-091", format!("the watchdog is required and does not work: {why}")));
-    }
-    let stalls_ms = cycle.pg.disk_stalls_ms;
-    if is_disk_dead(&cycle.settings, stalls_ms) {
-        withdraw_candidacy(cycle).await;
-        return Err(("HA-314", format!("a write to my disk has not ended for {stalls_ms} ms")));
-    }
+    // Only a fault of its machine keeps a running primary from the lock.
+    let is_standby = matches!(cycle.pg.server, ServerStatus::Standby(_));
+    let is_of_machine = |it| matches!(it, Unfit::Guard | Unfit::Watchdog | Unfit::DiskTimeout);
+    check_fitness(cycle, |it| is_of_machine(it) || is_standby && it == Unfit::Configuration)
+        .await?;
     let cluster_timeline = cycle.view.history.cluster_timeline();
     match &cycle.pg.server {
         ServerStatus::Primary { .. } if !is_named_in_sync(cycle) => {
@@ -263,20 +255,9 @@ async fn check_eligibility(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
             return Err(("HA-085", "PostgreSQL does not answer here".into()));
         }
     }
-    if let Some(why) = config_source::unknown_reason(cycle) {
-        return Err(("CFG-494", why.into()));
-    }
     gate::check_lineage(cycle).await;
-    if let Some(why) =
-        cycle.loop_state.gate.ineligible.clone().filter(|_| !gate::is_overruled(cycle))
-    {
-        withdraw_candidacy(cycle).await;
-        return Err(("HA-371", why));
-    }
-    if cycle.settings.nofailover && !is_mutated(Mutation::NofailoverRaces) {
-        withdraw_candidacy(cycle).await;
-        return Err(("HA-089", "I am tagged nofailover".into()));
-    }
+    let is_overruled = gate::is_overruled(cycle);
+    check_fitness(cycle, |it| it != Unfit::Ineligible || !is_overruled).await?;
     if failsafe::is_self_outside_map(cycle) {
         withdraw_candidacy(cycle).await;
         return Err(("HA-092", "I am not in /failsafe".into()));
@@ -290,9 +271,20 @@ async fn check_eligibility(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
     }
 }
 
+/// Checks this member's own reasons against leading, as far as they count. (HA-970)
+async fn check_fitness(
+    cycle: &mut Cycle<'_>,
+    counts: impl Fn(Unfit) -> bool,
+) -> Result<(), RaceRefusal> {
+    let mut exclusions = cycle.assess_fitness().exclusions.into_iter();
+    let Some(exclusion) = exclusions.find(|it| counts(it.reason)) else { return Ok(()) };
+    withdraw_candidacy(cycle).await;
+    Err((exclusion.rule, exclusion.evidence))
+}
+
 /// True if `/sync` names this member, or there is no `/sync` that binds this election.
 fn is_named_in_sync(cycle: &Cycle<'_>) -> bool {
-    let record = match config_source::unknown_reason(cycle) {
+    let record = match config_source::unknown_reason(&cycle.settings, &cycle.view) {
         // Without the configuration only `/sync` shows whether the cluster is synchronous.
         // (CFG-494)
         Some(_) => cycle.view.sync.as_ref().filter(|sync| sync.value.leader.is_some()),
@@ -524,6 +516,8 @@ const UPDATED_FIRST_MS: u64 = 900;
 /// Time in milliseconds for which a member that has replayed more goes first. It may need that long to detach, and it may be
 /// unable to lead for a reason that its answer does not show. (HA-848)
 const REPLAYED_FIRST_MS: u64 = 3_000;
+/// Time in milliseconds for which a member that is fit to take over goes first. It may have to fetch WAL from this one. (HA-972)
+const FIT_FIRST_MS: u64 = 10_000;
 
 /// Compares this member with all others, which are asked at the same time. The first answer that
 /// forbids this member to lead decides. (section 8.3; HA-095, HA-311)
@@ -544,6 +538,7 @@ async fn compare_with_peers(
     if has_backlog && is_leaderless_for(cycle, REPLAYED_FIRST_MS) {
         me.replayed = None;
     }
+    me.comes_last = me.comes_last && !is_leaderless_for(cycle, FIT_FIRST_MS);
     let mut sites = SitePreference::of(&cycle.view, request);
     // A member of the preferred site may answer, and yet be cut off from the DCS. (HA-404)
     if sites != SitePreference::default() && is_leaderless_for_ttl(cycle) {
@@ -556,7 +551,7 @@ async fn compare_with_peers(
         updated_members.clear();
     }
     let lag_limit = automatic.leader_lsn_and_lag.filter(|_| request.is_none());
-    let do_votes_decide = election_votes::do_votes_decide(&cycle.settings, &cycle.view);
+    let do_votes_decide = automatic.do_votes_decide;
     // The better member may be cut off from the DCS, or may run Patroni and refuse. (HA-466)
     let is_overdue = do_votes_decide && is_leaderless_for_ttl(cycle);
     let yielded_races = std::mem::take(&mut cycle.loop_state.election.yielded_races);
@@ -695,6 +690,7 @@ fn local_candidate(cycle: &Cycle<'_>) -> Result<LocalCandidate, RaceRefusal> {
         timeline: timeline_origin::shared_timeline(standby.timeline, abandoned),
         failover_priority: cycle.settings.failover_priority,
         site: cycle.settings.site.clone(),
+        comes_last: cycle.assess_fitness().published.to_take_over().is_err(),
     })
 }
 

@@ -42,6 +42,7 @@ pub fn judge_own_data(cycle: &mut Cycle<'_>) {
     let end = cycle.pg.wal_end();
     let is_leader = cycle.holds_lock() && matches!(cycle.pg.server, ServerStatus::Primary { .. });
     let gate = &mut cycle.loop_state.gate;
+    gate.was_ineligible = gate.ineligible.is_some();
     let is_other =
         |checked_end: WalEnd| Some(checked_end) != end && !cycle.pg.storage.has_timed_out;
     gate.lost_wal.take_if(|loss| cycle.pg.alive || is_other(loss.end));

@@ -2,11 +2,13 @@
 //! docs/spec/ha-loop.md)
 
 use crate::context::Cycle;
-use crate::cycle::{config_source, gate, hang, standby_cluster};
+use crate::cycle::{gate, hang, standby_cluster};
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::failsafe;
+use crate::fitness::is_disk_dead;
 use crate::loop_state::RunningTask;
 use crate::loop_state::leader::PromotionCheckpoint;
+use crate::rules::config_source;
 use crate::rules::fencing::DemotionMargins;
 use crate::rules::leader_trace::find_leader_trace;
 use crate::rules::timeline_history::HistorySource;
@@ -22,7 +24,6 @@ use hathi_dcs::{DcsError, Expect, MemberName, Reservation, Role, Status, Timelin
 use hathi_model::decision::Lock;
 use hathi_model::effects::StopRequest;
 use hathi_model::observation::ServerStatus;
-use hathi_model::settings::HaSettings;
 use hathi_model::task::{Task, TaskKind};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -98,11 +99,6 @@ async fn demote_on_dead_disk(cycle: &mut Cycle<'_>) -> Option<Decision> {
     Some(Decision::demote(line, DemotionCause::DiskUnresponsive))
 }
 
-/// True if a write to the data directory has taken longer than the operator allows. (HA-314)
-pub fn is_disk_dead(settings: &HaSettings, stalls_ms: u64) -> bool {
-    settings.primary_disk_timeout_ms > 0 && stalls_ms >= settings.primary_disk_timeout_ms
-}
-
 /// Warns if a recent fast stop took longer than the lease leaves for one. (HA-321)
 fn warn_of_slow_stop(cycle: &mut Cycle<'_>) {
     let Some(stop_ms) = cycle.pg.fast_stop_ms else { return };
@@ -171,7 +167,10 @@ pub async fn write_missing_records(cycle: &mut Cycle<'_>) {
     }
     let absent = cycle.view.config.as_ref().is_none_or(|config| config.value.is_empty());
     let dynamic = cycle.ports.configuration.dynamic();
-    if absent && !dynamic.is_empty() && config_source::unknown_reason(cycle).is_none() {
+    if absent
+        && !dynamic.is_empty()
+        && config_source::unknown_reason(&cycle.settings, &cycle.view).is_none()
+    {
         cycle.add_reason("HA-008", "/config is absent, empty, or cannot be read");
         let by = cycle.begin_write();
         let _ = cycle.ports.dcs.write_config(&dynamic, Expect::Anything, by).await;
@@ -221,15 +220,17 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
         ServerStatus::Down | ServerStatus::Starting => {
             Decision::line(format!("I am ({me}), the leader, and PostgreSQL is starting"))
         }
-        ServerStatus::Standby(_) => match config_source::unknown_reason(cycle) {
-            // The lock dates from before a restart of this agent. (CFG-494)
-            Some(why) => {
-                cycle.add_reason("CFG-494", why);
-                let line = "released leader key: the configuration of the cluster is not known";
-                Decision::release(line, ReleaseCause::UnknownConfiguration)
+        ServerStatus::Standby(_) => {
+            match config_source::unknown_reason(&cycle.settings, &cycle.view) {
+                // The lock dates from before a restart of this agent. (CFG-494)
+                Some(why) => {
+                    cycle.add_reason("CFG-494", why);
+                    let line = "released leader key: the configuration of the cluster is not known";
+                    Decision::release(line, ReleaseCause::UnknownConfiguration)
+                }
+                None => promote(cycle).await,
             }
-            None => promote(cycle).await,
-        },
+        }
     }
 }
 

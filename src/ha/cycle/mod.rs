@@ -5,7 +5,6 @@
 //! the cycles.
 
 mod command;
-mod config_source;
 mod creation;
 mod dcs_outage;
 mod decide;

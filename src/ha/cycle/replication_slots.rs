@@ -1,7 +1,8 @@
 //! The end of a cycle: the replication slots of this server. (HA-016)
 
 use crate::context::Cycle;
-use crate::cycle::{config_source, operation};
+use crate::cycle::operation;
+use crate::rules::config_source;
 use crate::rules::failover_slots::{first_synchronized_slots, is_usable};
 use crate::rules::slot_copies::{self, CopyTurn};
 use crate::rules::{retained_rows, slot_loss, slots};
@@ -148,7 +149,7 @@ impl Cycle<'_> {
             || pg.state != State::Running
             || consumers.with_losses(slot_loss::judge(settings, view, pg))
                 == slot_loss::recorded(view, pg)
-            || config_source::unknown_reason(self).is_some()
+            || config_source::unknown_reason(&self.settings, &self.view).is_some()
         {
             return;
         }

@@ -8,14 +8,14 @@
 //! forgotten the restore holds an ordinary election, and the lock and the gate decide between the two ways.
 
 use crate::context::Cycle;
+use crate::cycle::gate;
 use crate::cycle::restore::Part;
-use crate::cycle::{config_source, gate};
 use crate::decision::Decision;
 use crate::freshness;
 use crate::loop_state::small_parts::UndoState;
 use crate::rules::sync;
 use futures::StreamExt;
-use hathi_dcs::{Role, State};
+use hathi_dcs::{Role, State, Unfit};
 use hathi_model::decision::Lock;
 use hathi_model::observation::{ControlData, ControlState};
 use hathi_model::operation::{OperationKind, OperationStep};
@@ -65,9 +65,8 @@ pub fn may_resume(cycle: &Cycle<'_>, control: Option<&ControlData>) -> bool {
         && leader_of_sync.is_none_or(|leader| sync::is_same_name(leader, cycle.my_name()))
         && cycle.settings.standby_cluster.is_none()
         && !cycle.loop_state.records.is_outdated()
-        && config_source::unknown_reason(cycle).is_none()
-        && cycle.ports.fence.failure_reason().is_none()
-        && cycle.ports.watchdog.failure_reason().is_none()
+        // A former leader may have the tag nofailover, and its data go through the gate at the start.
+        && cycle.assess_fitness().published.without(Unfit::Ineligible).to_lead().is_ok()
 }
 
 /// Acquires the leader lock for such a member. `None`: it has the lock, and this cycle has read the DCS since.

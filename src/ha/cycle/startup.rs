@@ -2,9 +2,10 @@
 //! this cluster. (sections 4 and 6 of docs/spec/ha-loop.md)
 
 use crate::context::Cycle;
-use crate::cycle::{config_source, creation, hang};
+use crate::cycle::{creation, hang};
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
 use crate::freshness;
+use crate::rules::config_source;
 use crate::switchover::on_leader;
 use crate::upstream::{clone_source, is_promotion_pending, remote_primary};
 use hathi_dcs::{DcsError, Expect, Millis, Role, State, Version};
@@ -161,7 +162,7 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
         let again = cycle.now().plus(PERMIT_POLL_MS);
         return Decision::line(format!("not creating a cluster: {why}")).again_at(again);
     }
-    if let Some(why) = config_source::unknown_reason(cycle) {
+    if let Some(why) = config_source::unknown_reason(&cycle.settings, &cycle.view) {
         cycle.add_reason("CFG-494", why);
         return Decision::line(format!("not creating a cluster: {why}"));
     }

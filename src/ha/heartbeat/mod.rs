@@ -306,7 +306,7 @@ mod tests {
         for is_change in [true, false] {
             heartbeats.change_health(&events, |health| {
                 health.silent_members = vec!["dead".into()];
-                health.refuses_writes = Some("wraparound".to_owned());
+                health.fitness = hathi_dcs::Unfit::Wraparound.into();
             });
             assert_eq!(queue.try_recv().is_ok(), is_change);
         }

@@ -23,6 +23,8 @@ pub struct GateState {
     pub is_admitted: bool,
     /// Why the data here keep this member from leading, as of the last cycle.
     pub ineligible: Option<String>,
+    /// The cycle before has found such a reason too. (HA-803)
+    pub was_ineligible: bool,
     /// Kept between cycles, because the member whose answer showed the loss may go away.
     pub lost_wal: Option<WalLoss>,
     /// The end of the WAL of a server whose directory was hidden or moved, until the data here have as much. (HA-446)

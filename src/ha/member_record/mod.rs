@@ -2,11 +2,13 @@
 
 mod withdraw;
 
+use crate::fitness;
 use crate::loop_state::LoopState;
 use crate::loop_state::leader::PromotionCheckpoint;
 use crate::rules::sync;
 use hathi_dcs::{
     ClusterView, Deadline, FastFailoverRecord, Freshness, MemberData, Millis, Preparation, Role,
+    Unfit,
 };
 use hathi_model::command::ScheduledRestart;
 use hathi_model::fast_failover::{FastFailoverMode, Obstacle};
@@ -42,7 +44,6 @@ pub fn build_record(
         scheduled_restart: scheduled_restart.map(ScheduledRestart::to_wire),
         pause: settings.pause,
         short_ttl: settings.short_ttl,
-        refuses_sessions: pg.admits_no_session(), // HA-790
         fast_failover: fast_failover_record(settings, pg),
         failover_slots: pg.replication.failover.ready.clone(),
         copy_progress: pg.copy_progress,
@@ -195,7 +196,7 @@ pub async fn publish(
     data.unreachable_members.clone_from(&loop_state.detach.peer_findings.unreachable);
     data.round_trips.clone_from(&loop_state.detach.peer_findings.round_trips);
     let health = &loop_state.detach.health;
-    data.refuses_writes.clone_from(&health.refuses_writes);
+    data.unfit = fitness::assess(ports, loop_state, settings, pg).published;
     data.silent_members.clone_from(&health.silent_members);
     data.store_voters.clone_from(&health.store_voters);
     data.holds_floating_address = health.holds_floating_address && data.floating_address.is_some();
@@ -251,7 +252,7 @@ pub async fn publish_now(ports: &Ports) {
     let data = build_record(&settings, &pg, false, false, None);
     let by = Deadline(now.plus(settings.timing.retry_timeout_ms() / 2));
     // The next cycle publishes again; here it only has to be early.
-    write_beside_cycles(ports, &settings, &data, by).await;
+    write_beside_cycles(ports, &settings, data, by).await;
 }
 
 /// Changes `preparation` in the record that `view` shows, for a task. The next record of a cycle takes it out again, so
@@ -275,12 +276,16 @@ pub async fn publish_preparation(
 async fn write_beside_cycles(
     ports: &Ports,
     settings: &HaSettings,
-    data: &MemberData,
+    mut data: MemberData,
     by: Deadline,
 ) -> bool {
     let Ok(view) = ports.dcs.load(Freshness::Watched, by).await else { return false };
+    // Only the cycles assess the member.
+    if let Some(last) = view.member(&settings.me) {
+        data.unfit = last.data.unfit.without(Unfit::Stopping).with(data.unfit.reasons());
+    }
     !matches!(record_writer(&view, settings, false), Writer::Other(_))
-        && ports.dcs.write_member(data, by).await.is_ok()
+        && ports.dcs.write_member(&data, by).await.is_ok()
 }
 
 /// Publishes that commits must not wait for this standby, and waits until they do not. (HA-197)
@@ -306,7 +311,7 @@ async fn publish_withdrawal(ports: &Ports, complete: fn(MemberData) -> MemberDat
     let data = withdraw::exclude_from_sync(build_record(&settings, &pg, false, true, None));
     let data = complete(data);
     let by = Deadline(now.plus(settings.timing.retry_timeout_ms() / 2));
-    if write_beside_cycles(ports, &settings, &data, by).await {
+    if write_beside_cycles(ports, &settings, data, by).await {
         withdraw::wait_until_unlisted(ports).await;
     }
 }
@@ -317,21 +322,6 @@ mod tests {
     use crate::tests::effect::Effects;
     use crate::tests::harness::Scenario;
     use hathi_dcs::{CopyProgress, Lsn};
-
-    /// Proves HA-790 (the record).
-    #[test]
-    fn the_record_tells_that_no_session_gets_in() {
-        let settings = HaSettings::new("a".into(), "demo".to_owned());
-        let is_told = |pg: &Observation| {
-            let text = serde_json::to_string(&build_record(&settings, pg, false, true, None));
-            MemberData::parse(&text.unwrap()).refuses_sessions
-        };
-        let mut pg = Observation::default();
-        assert!(!is_told(&pg));
-        assert!(is_told(&Observation { refuses_sessions: true, ..pg.clone() }));
-        pg.hang.ignores_logins = true;
-        assert!(is_told(&pg));
-    }
 
     /// Proves HA-930 (the record), HA-931.
     #[test]

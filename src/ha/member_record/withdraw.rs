@@ -4,7 +4,7 @@
 use crate::rules::sync::{active_record, is_excluded_by_site};
 use futures::FutureExt;
 use futures::stream::StreamExt;
-use hathi_dcs::{Change, ClusterView, Deadline, Freshness, Member, MemberData, State};
+use hathi_dcs::{Change, ClusterView, Deadline, Freshness, Member, MemberData, State, Unfit};
 use hathi_model::ports::Ports;
 use hathi_model::settings::HaSettings;
 
@@ -13,10 +13,10 @@ const DCS_POLL_INTERVAL_MS: u64 = 2_000;
 
 /// Marks a member that commits must not wait for. The tags are for a leader that runs Patroni.
 pub fn exclude_from_sync(mut data: MemberData) -> MemberData {
-    if data.nosync() {
+    if data.fitness().to_confirm().is_err() {
         return data;
     }
-    data.withdraws_from_sync = true;
+    data.unfit = data.unfit.with([Unfit::Stopping]);
     data.tags.insert("nosync".into(), true.into());
     data.tags.insert("sync_priority".into(), 0.into());
     data
@@ -29,7 +29,7 @@ fn is_last_standby(settings: &HaSettings, view: &ClusterView) -> bool {
         member.name != settings.me
             && Some(&member.name) != view.leader_name()
             && member.data.state == Some(State::Running)
-            && !member.data.nosync()
+            && member.data.fitness().to_confirm().is_ok()
             && !is_excluded_by_site(settings, view, primary, &member.name)
     };
     settings.synchronous.strict && !view.members.iter().any(may_replace)
@@ -109,7 +109,11 @@ mod tests {
         ] {
             let data = MemberData::parse(&format!(r#"{{"tags":{tags},{agent}}}"#));
             let data = MemberData::parse(&exclude_from_sync(data).to_wire());
-            assert_eq!((data.nosync(), data.is_tagged_nosync()), (true, is_tagged), "{tags}");
+            assert_eq!(
+                (data.fitness().to_confirm().is_err(), data.fitness().has(Unfit::Nosync)),
+                (true, is_tagged),
+                "{tags}"
+            );
         }
     }
 }

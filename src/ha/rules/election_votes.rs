@@ -180,6 +180,7 @@ mod tests {
         };
         let timeline = Timeline(mine);
         let me = LocalCandidate {
+            comes_last: false,
             lsn: Lsn(100),
             replayed: None,
             timeline,
@@ -221,6 +222,7 @@ mod tests {
         let record = SyncState { leader: Some("a".into()), quorum: 1, voters };
         let constraint = SyncConstraint { record, needs_votes: true };
         let me = LocalCandidate {
+            comes_last: false,
             lsn: Lsn(100),
             replayed: None,
             timeline: Timeline(1),
@@ -243,7 +245,10 @@ mod tests {
     fn any_member_with_the_wal_of_enough_voters_has_a_proof() {
         let runs = |lsn| Probe::Answered(at(2, lsn));
         let stopped = |lsn| Probe::Stopped(at(2, lsn));
-        let tagged = Probe::Answered(PeerStatus { nofailover: true, ..at(2, 100) });
+        let tagged = Probe::Answered(PeerStatus {
+            fitness: hathi_dcs::Unfit::Nofailover.into(),
+            ..at(2, 100)
+        });
         let damaged = Probe::Answered(PeerStatus { ineligible: Some("lost".into()), ..at(2, 90) });
         let (voters, leader) = (Some(Proof::Voters), Some(Proof::Leader));
         for (what, quorum, name, answers, expected) in [

@@ -2,9 +2,9 @@
 //! (section 8 of ha-loop.md)
 
 use crate::rules::backlog;
-use crate::rules::election_votes::SyncConstraint;
+use crate::rules::election_votes::{SyncConstraint, do_votes_decide};
 use crate::rules::sites::SitePreference;
-use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Timeline};
+use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Timeline, Unfit};
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -18,6 +18,8 @@ pub struct LocalCandidate {
     pub timeline: Timeline,
     pub failover_priority: i64,
     pub site: Option<String>,
+    /// It is not fit to take over, and gives way to a member that is. (HA-972)
+    pub comes_last: bool,
 }
 
 /// The requirements for a new leader.
@@ -32,6 +34,8 @@ pub struct RaceCriteria {
     pub former_leader: Option<MemberName>,
     /// The record of synchronous members, if it binds. (HA-095 e, f, g)
     pub constraint: Option<SyncConstraint>,
+    /// The votes prove that the winner has every confirmed commit, wherever it stood at first. (HA-461)
+    pub do_votes_decide: bool,
     /// Decides before the priority does. (HA-404)
     pub sites: SitePreference,
     /// The members that go first if all else is equal, because a rolling update has yet to stop this one. (HA-474)
@@ -47,6 +51,7 @@ impl RaceCriteria {
             cluster_timeline: required_timeline(settings, view),
             former_leader: constraint.as_ref().and_then(|it| it.record.leader.clone()),
             constraint,
+            do_votes_decide: do_votes_decide(settings, view),
             sites: SitePreference::of(view, None),
             updated_members: Vec::new(),
         }
@@ -66,6 +71,8 @@ pub enum Ineligible {
     Behind { peer: MemberName, lsn: Lsn },
     /// Another member is on a newer timeline. (HA-322)
     NewerTimeline { peer: MemberName, mine: Timeline, theirs: Timeline },
+    /// Another member is fit to take over, and this one is not. (HA-972)
+    LessFit(MemberName),
     /// Another member has the same position and a higher priority. (HA-095 f)
     LowerPriority(MemberName),
     /// Another member has the same position, and its site goes first. (HA-404)
@@ -83,6 +90,7 @@ impl Ineligible {
     pub fn is_preference(&self) -> bool {
         match self {
             Self::Behind { .. }
+            | Self::LessFit(_)
             | Self::LowerPriority(_)
             | Self::OtherSite { .. }
             | Self::LessReplayed { .. }
@@ -99,6 +107,7 @@ impl Ineligible {
     pub fn rule(&self) -> &'static str {
         match self {
             Self::NewerTimeline { .. } => "HA-322",
+            Self::LessFit(_) => "HA-972",
             Self::OtherSite { .. } => "HA-404",
             Self::LessReplayed { .. } => "HA-848",
             Self::NotUpdated(_) => "HA-474",
@@ -126,6 +135,7 @@ impl std::fmt::Display for Ineligible {
                 write!(f, "{peer} is on timeline {theirs}, I am on {mine}")
             }
             Self::Behind { peer, lsn } => write!(f, "{peer} is ahead of me at {lsn}"),
+            Self::LessFit(peer) => write!(f, "{peer} is fit to take over, and I am not"),
             Self::OtherSite { peer, site } => {
                 write!(f, "{peer} has the same position, and its site {site:.64} goes first")
             }
@@ -213,14 +223,32 @@ pub fn check_peer(
     if criteria.constraint.as_ref().is_some_and(|constraint| constraint.is_leader(peer)) {
         return Ok(());
     }
-    if answer.lsn > me.lsn {
-        return Err(Ineligible::Behind { peer: peer.clone(), lsn: answer.lsn });
-    }
+    check_preference(me, criteria, peer, answer)
+}
+
+/// Checks that a member which can win, on the timeline of this one, is not the better choice.
+fn check_preference(
+    me: &LocalCandidate,
+    criteria: &RaceCriteria,
+    peer: &MemberName,
+    answer: &PeerStatus,
+) -> Result<(), Ineligible> {
     let former_leader = criteria.former_leader.as_ref() == Some(peer)
         || criteria
             .constraint
             .as_ref()
             .is_some_and(|constraint| constraint.needs_votes && !constraint.is_voter(peer));
+    // Fitness must cost no commit. Where the votes decide, the fit member fetches the WAL that it lacks. (HA-462, HA-972)
+    if !former_leader && (answer.lsn == me.lsn || criteria.do_votes_decide) {
+        match (me.comes_last, answer.fitness.to_take_over().is_err()) {
+            (true, false) => return Err(Ineligible::LessFit(peer.clone())),
+            (false, true) => return Ok(()),
+            (true, true) | (false, false) => {}
+        }
+    }
+    if answer.lsn > me.lsn {
+        return Err(Ineligible::Behind { peer: peer.clone(), lsn: answer.lsn });
+    }
     if answer.lsn < me.lsn || former_leader {
         return Ok(());
     }
@@ -255,7 +283,7 @@ pub fn check_last_resort(
 ) -> Result<(), Ineligible> {
     let gives_way = criteria.constraint.as_ref().is_some_and(|it| it.is_last_resort(me))
         && can_take_over(probe, Lsn(0), u64::MAX, criteria.cluster_timeline).is_ok()
-        && !view.member(peer).is_some_and(|member| member.data.nosync());
+        && view.member(peer).is_none_or(|member| member.data.fitness().to_confirm().is_ok());
     if gives_way { Err(Ineligible::NotSynchronous(peer.clone())) } else { Ok(()) }
 }
 
@@ -299,16 +327,22 @@ pub fn can_take_over(
             Err(format!("it says: {why}"))
         }
         Probe::Stopped(_) => Err("not reachable: its PostgreSQL does not run".into()),
-        Probe::Answered(answer) if answer.nofailover => Err("not allowed to promote".into()),
-        Probe::Answered(answer) if answer.watchdog_failed => Err("watchdog failed".into()),
-        Probe::Answered(answer) if my_lsn.0.saturating_sub(answer.lsn.0) > maximum_lag => {
-            Err(format!("lags {} bytes", my_lsn.0.saturating_sub(answer.lsn.0)))
+        Probe::Answered(answer) => {
+            answer.fitness.to_lead().map_err(|reason| match reason {
+                // Patroni's words. (REST-463)
+                Unfit::Nofailover => "not allowed to promote".to_owned(),
+                reason => format!("it {}", reason.describe()),
+            })?;
+            let lag = my_lsn.0.saturating_sub(answer.lsn.0);
+            if lag > maximum_lag {
+                return Err(format!("lags {lag} bytes"));
+            }
+            if answer.timeline < cluster_timeline {
+                let [theirs, cluster] = [answer.timeline, cluster_timeline].map(Timeline::to_wire);
+                return Err(format!("timeline {theirs} is behind {cluster}"));
+            }
+            Ok(())
         }
-        Probe::Answered(answer) if answer.timeline < cluster_timeline => {
-            let [theirs, cluster] = [answer.timeline, cluster_timeline].map(Timeline::to_wire);
-            Err(format!("timeline {theirs} is behind {cluster}"))
-        }
-        Probe::Answered(_) => Ok(()),
     }
 }
 
@@ -328,7 +362,6 @@ mod tests {
             in_recovery: true,
             lsn: Lsn(lsn),
             timeline: Some(Timeline(1)),
-            nofailover: false,
             failover_priority: 1,
             ..PeerStatus::default()
         }
@@ -341,6 +374,7 @@ mod tests {
             timeline: Timeline(1),
             failover_priority: 1,
             site: None,
+            comes_last: false,
         }
     }
 
@@ -350,8 +384,32 @@ mod tests {
             cluster_timeline: None,
             former_leader: Some("old".into()),
             constraint: None,
+            do_votes_decide: false,
             sites: SitePreference::default(),
             updated_members: Vec::new(),
+        }
+    }
+
+    /// Proves HA-972 (the election).
+    #[test]
+    fn a_member_that_is_not_fit_comes_last_where_that_costs_no_commit() {
+        // The peer has the higher priority.
+        for (comes_last, is_peer_fit, lsn, do_votes_decide, wins) in [
+            (false, false, 100, false, true),
+            (false, false, 101, false, false),
+            (false, false, 101, true, true),
+            (true, true, 99, false, true),
+            (true, true, 99, true, false),
+            (true, false, 99, true, true),
+            (true, false, 100, true, false),
+        ] {
+            let fitness = if is_peer_fit { Default::default() } else { Unfit::DiskSpace.into() };
+            let probe =
+                Probe::Answered(PeerStatus { fitness, failover_priority: 2, ..answer(lsn) });
+            let criteria = RaceCriteria { do_votes_decide, ..default_criteria() };
+            let me = LocalCandidate { comes_last, ..me(100) };
+            let checked = check_peer(&me, &criteria, &"p".into(), &probe);
+            assert_eq!(checked.is_ok(), wins, "{me:?} {probe:?} {do_votes_decide}");
         }
     }
 
@@ -389,7 +447,7 @@ mod tests {
             (
                 "ahead but never promoted",
                 &peer,
-                Probe::Answered(PeerStatus { nofailover: true, ..answer(101) }),
+                Probe::Answered(PeerStatus { fitness: Unfit::Nofailover.into(), ..answer(101) }),
                 Ok(()),
             ),
             (
@@ -401,7 +459,11 @@ mod tests {
             (
                 "primary that may not be promoted",
                 &peer,
-                Probe::Answered(PeerStatus { in_recovery: false, nofailover: true, ..answer(1) }),
+                Probe::Answered(PeerStatus {
+                    in_recovery: false,
+                    fitness: Unfit::Nofailover.into(),
+                    ..answer(1)
+                }),
                 Err(Ineligible::PrimaryAlive(peer.clone())),
             ),
             (
@@ -450,7 +512,11 @@ mod tests {
                 Ok(()),
             ),
             ("newer and shorter", on(3, 1), Err(newer.clone())),
-            ("newer, and never promoted", PeerStatus { nofailover: true, ..on(3, 1) }, Err(newer)),
+            (
+                "newer, and never promoted",
+                PeerStatus { fitness: Unfit::Nofailover.into(), ..on(3, 1) },
+                Err(newer),
+            ),
             ("newer, but diverged", PeerStatus { is_diverged: true, ..on(3, 1) }, Ok(())),
             ("unknown and longer", on(0, 900), Err(behind.clone())),
             ("the same and longer", on(2, 900), Err(behind)),
@@ -536,7 +602,10 @@ mod tests {
             timeline: Some(Timeline(2)),
             ..good.clone()
         })));
-        assert!(!judge(Probe::Answered(PeerStatus { nofailover: true, ..good.clone() })));
-        assert!(!judge(Probe::Answered(PeerStatus { watchdog_failed: true, ..good })));
+        assert!(!judge(Probe::Answered(PeerStatus {
+            fitness: Unfit::Nofailover.into(),
+            ..good.clone()
+        })));
+        assert!(!judge(Probe::Answered(PeerStatus { fitness: Unfit::Watchdog.into(), ..good })));
     }
 }

@@ -142,8 +142,8 @@ pub fn find_defect(
     };
     if data.state != Some(State::Running) {
         Some("is not running")
-    } else if data.refuses_sessions || data.refuses_writes.is_some() {
-        Some("has a problem that would keep clients from writing")
+    } else if let Err(reason) = data.fitness().to_take_over() {
+        Some(reason.describe())
     } else if data.replay_paused
         || backlog > settings.maximum_lag_on_failover.max(TOLERATED_BACKLOG_BYTES)
     {

@@ -101,7 +101,7 @@ pub fn learn(
     // Its record may also stay, as on Kubernetes.
     let is_left_behind = |member: &Member| {
         sync.as_ref().is_some_and(|(record, _)| !record.names(&member.name))
-            && member.data.replication_state.as_deref() != Some("streaming")
+            && !member.data.is_streaming()
     };
     let has_lost_member =
         has_lost_member || leader_timeline.is_some() && view.members.iter().any(is_left_behind);
@@ -349,7 +349,12 @@ mod tests {
         let lax = Candidate { is_strict: false, ..me };
         let on = |timeline| Candidate { timeline: Timeline(timeline), ..me };
         let primary = Probe::Answered(PeerStatus { in_recovery: false, ..status(1, 1) });
-        let barred = || Probe::Answered(PeerStatus { nofailover: true, ..status(2, 101) });
+        let barred = || {
+            Probe::Answered(PeerStatus {
+                fitness: hathi_dcs::Unfit::Nofailover.into(),
+                ..status(2, 101)
+            })
+        };
         let stray = Probe::Answered(PeerStatus { is_diverged: true, ..status(3, 1) });
         let lost = Probe::Answered(PeerStatus { ineligible: Some("why".into()), ..status(2, 1) });
         let first = Probe::Answered(PeerStatus { failover_priority: 1, ..status(2, 100) });

@@ -9,7 +9,7 @@
 //! least one sees the other.
 
 use crate::rules::sync;
-use hathi_dcs::{ClusterView, Member, MemberName, Millis, State};
+use hathi_dcs::{ClusterView, Member, MemberName, Millis, State, Unfit};
 use hathi_model::settings::HaSettings;
 
 /// Longest time in milliseconds for which a standby waits for one other member. That member may have
@@ -72,12 +72,12 @@ fn successor_in_sync<'a>(settings: &HaSettings, view: &'a ClusterView) -> Option
     let can_replace = |member: &&Member| {
         member.name != settings.me
             && Some(&member.name) != leader
-            && !member.data.is_tagged_nosync()
+            && !member.data.fitness().has(Unfit::Nosync)
     };
     let streams = |member: &Member| {
         member.data.state == Some(State::Running)
-            && !member.data.nosync()
-            && member.data.replication_state.as_deref() == Some("streaming")
+            && member.data.fitness().to_confirm().is_ok()
+            && member.data.is_streaming()
     };
     let mut others = view.members.iter().filter(can_replace);
     if others.clone().any(streams) { None } else { others.next().map(|member| &member.name) }

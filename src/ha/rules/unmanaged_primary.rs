@@ -62,7 +62,7 @@ pub fn find(view: &ClusterView) -> Option<UnmanagedPrimary> {
         return None;
     }
     let streams_from_primary = |Member { name, data }: &Member| {
-        data.replication_state.as_deref() == Some("streaming")
+        data.is_streaming()
             && !view.is_gone(name)
             && cascade::upstream(view, name, data.replicatefrom().as_ref()).is_none()
     };

@@ -41,14 +41,14 @@ fn describe_loss(view: &ClusterView, name: &MemberName) -> Option<String> {
 /// Counts the votes for a standby at this position, whatever else keeps it from being elected. (HA-460)
 fn has_every_commit(cluster: &Cluster<'_>, standby: &Standby<'_>, lsn: Lsn) -> bool {
     let Some(constraint) = &cluster.criteria.constraint else { return false };
-    if !cluster.do_votes_decide || standby.status.ineligible.is_some() {
+    if !cluster.criteria.do_votes_decide || standby.status.ineligible.is_some() {
         return false;
     }
     let me = as_candidate(cluster, standby, lsn);
     let mut count = constraint.count(standby.name, &me, cluster.view);
     for peer in cluster.standbys.iter().filter(|it| it.name != standby.name) {
         // A record that shows a stream may be older than the last commit.
-        if peer.data.replication_state.as_deref() != Some("streaming") {
+        if !peer.data.is_streaming() {
             constraint.add(&mut count, &me, peer.name, &peer.probe);
         }
     }

@@ -1,17 +1,17 @@
 //! The cluster as its records show it, and the forecast for one loss.
 
-use crate::rules::election_votes;
 use crate::rules::eligibility::RaceCriteria;
 use crate::rules::sites::{StandbyPlace, place_standby};
 use crate::rules::sync::{self, is_same_name};
 use crate::rules::unmanaged_primary;
 use crate::survival::election;
 use crate::survival::outcome::{Cause, Forecast};
-use hathi_dcs::{ClusterView, Lsn, Member, MemberData, MemberName, Role, State, Timeline, Voters};
+use hathi_dcs::{
+    ClusterView, Fitness, Lsn, Member, MemberData, MemberName, Role, State, Timeline, Unfit, Voters,
+};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use hathi_model::peers::{PeerStatus, Probe};
-use hathi_model::problem::ProblemKind;
 use hathi_model::settings::{CrossSiteMode, HaSettings, RemotePrimary, SynchronousMode};
 use std::collections::BTreeSet;
 
@@ -37,6 +37,11 @@ pub struct Standby<'a> {
 }
 
 impl Standby<'_> {
+    /// Checks that this standby would become a working primary if it were elected. (HA-763)
+    pub fn check_fitness(&self) -> Result<(), Cause> {
+        self.status.fitness.to_take_over().map_err(|why| Cause::Unfit(self.name.clone(), why))
+    }
+
     /// True if this standby would get an answer from the other one.
     pub fn reaches(&self, other: &Standby<'_>) -> bool {
         !self.data.unreachable_members.contains(other.name)
@@ -70,7 +75,6 @@ pub struct Cluster<'a> {
     pub standbys: Vec<Standby<'a>>,
     /// With the limit of the lag, even if the votes decide.
     pub criteria: RaceCriteria,
-    pub do_votes_decide: bool,
     /// The position of the standbys of which any one may be ahead of the others. (HA-761)
     pub level: Lsn,
     settings: HaSettings,
@@ -93,12 +97,10 @@ struct Traits<'a> {
 #[derive(PartialEq)]
 struct StandbyTraits<'a> {
     position: (Option<Timeline>, Lsn),
-    abstains: bool,
+    fitness: Fitness,
     can_vote: bool,
     follows: bool,
-    nosync: bool,
     replay_paused: bool,
-    confirms_no_commit: bool,
     replicatefrom: Option<MemberName>,
     unreachable_members: &'a [MemberName],
     /// Set only if the site decides whether commits are confirmed.
@@ -115,7 +117,6 @@ impl<'a> Cluster<'a> {
         let is_there = |member: &&Member| !gone.contains(&member.name.as_str());
         let leader = view.leader_member().filter(is_there).filter(|it| !is_down(it.data.state));
         let criteria = RaceCriteria::of(&settings, view);
-        let do_votes_decide = election_votes::do_votes_decide(&settings, view);
         let running: Vec<&Member> = view
             .members
             .iter()
@@ -130,21 +131,24 @@ impl<'a> Cluster<'a> {
         let level = Lsn(furthest.0.saturating_add(u64::from(leader.is_some())));
         let as_standby = |member: &'a Member| {
             let (name, data) = (&member.name, &member.data);
-            let is_streaming = data.replication_state.as_deref() == Some("streaming");
+            let is_streaming = data.is_streaming();
             let lsn = if is_streaming {
                 lagging_position(&settings, view, member).unwrap_or(level)
             } else {
                 data.lsn()?
             };
+            let fitness = data.fitness();
+            let fails_gate =
+                fitness.has(Unfit::Ineligible).then(|| Unfit::Ineligible.describe().to_owned());
             let status = PeerStatus {
                 in_recovery: true,
                 lsn,
                 timeline: data.timeline,
-                nofailover: data.nofailover(),
+                fitness,
                 failover_priority: data.failover_priority(),
                 site: data.site.clone(),
                 // The record does not tell WAL that is missing from WAL that has diverged.
-                ineligible: data.waits_for.clone(),
+                ineligible: data.waits_for.clone().or(fails_gate),
                 is_diverged: data.waits_for.is_some(),
                 ..PeerStatus::default()
             };
@@ -163,7 +167,7 @@ impl<'a> Cluster<'a> {
         };
         let standbys = running.into_iter().filter_map(as_standby).collect();
         let voters = store_voters(view);
-        Self { view, leader, standbys, criteria, do_votes_decide, level, settings, gone, voters }
+        Self { view, leader, standbys, criteria, level, settings, gone, voters }
     }
 
     pub fn is_standby_cluster(&self) -> bool {
@@ -206,6 +210,7 @@ impl<'a> Cluster<'a> {
         if commits_wait || !needs_no_store {
             self.check_majority(lost)?;
         }
+        leader.data.fitness().to_serve().map_err(|why| Cause::Unfit(leader.name.clone(), why))?;
         self.check_commits(&leader.name, &leader.data, &survivors)?;
         Ok(Forecast::LeaderStays { leader: leader.name.clone(), commits_wait })
     }
@@ -222,12 +227,12 @@ impl<'a> Cluster<'a> {
         }
         self.check_election_is_held(lost)?;
         // The standbys have the same transaction IDs. (HA-904)
-        let wraparound = Some(ProblemKind::Wraparound.as_str());
-        if let Some(it) = self.leader.filter(|it| it.data.refuses_writes.as_deref() == wraparound) {
-            check_server(&it.name, &it.data)?;
+        if let Some(leader) = self.leader.filter(|it| it.data.fitness().has(Unfit::Wraparound)) {
+            return Err(Cause::Unfit(leader.name.clone(), Unfit::Wraparound));
         }
         let candidates = election::find_candidates(self, &survivors)?;
         for candidate in &candidates {
+            candidate.check_fitness()?;
             self.check_commits(candidate.name, candidate.data, &survivors)?;
         }
         let at_once = self.leader.is_some()
@@ -237,7 +242,7 @@ impl<'a> Cluster<'a> {
         Ok(Forecast::Failover {
             candidates: candidates.iter().map(|it| it.name.clone()).collect(),
             // A standby cluster confirms no commits.
-            may_lose_commits: !self.do_votes_decide && !self.is_standby_cluster(),
+            may_lose_commits: !self.criteria.do_votes_decide && !self.is_standby_cluster(),
             at_once,
         })
     }
@@ -282,14 +287,13 @@ impl<'a> Cluster<'a> {
         sync::is_requested(&self.settings) && self.settings.synchronous.strict
     }
 
-    /// Checks that a client could commit with this member as the leader. (HA-763)
+    /// Checks that a standby would confirm the commits that need one, with this member as the leader. (HA-763)
     fn check_commits(
         &self,
         primary: &MemberName,
         data: &MemberData,
         survivors: &[&Standby<'_>],
     ) -> Result<(), Cause> {
-        check_server(primary, data)?;
         let others = || survivors.iter().filter(|it| it.follows && it.name != primary);
         let can_be_chosen = |standby: &Standby<'_>| {
             let mode = self.settings.synchronous.cross_site;
@@ -299,7 +303,10 @@ impl<'a> Cluster<'a> {
             // A paused replay ends no stream, and begins none. (HA-849)
             let connects =
                 !standby.data.replay_paused || self.leader.is_some_and(|it| it.name == *primary);
-            place != StandbyPlace::Excluded && !standby.data.nosync() && !cascades && connects
+            place != StandbyPlace::Excluded
+                && standby.data.fitness().to_confirm().is_ok()
+                && !cascades
+                && connects
         };
         // `/status` says nothing about the values that a successor would have. (HA-570)
         let may_wait = self.view.status.may_commits_wait()
@@ -342,12 +349,10 @@ impl<'a> Cluster<'a> {
             let data: &'a MemberData = standby.data;
             StandbyTraits {
                 position: (standby.status.timeline, standby.status.lsn),
-                abstains: standby.status.abstains(),
+                fitness: standby.status.fitness,
                 can_vote: standby.status.ineligible.is_none(),
                 follows: standby.follows,
-                nosync: data.nosync(),
                 replay_paused: data.replay_paused,
-                confirms_no_commit: check_server(name, data).is_err(),
                 replicatefrom: data.replicatefrom(),
                 unreachable_members: &data.unreachable_members,
                 site: data.site.as_deref().filter(|_| do_sites_count),
@@ -370,14 +375,6 @@ pub fn nodes(view: &ClusterView) -> BTreeSet<MemberName> {
     let mut names: BTreeSet<MemberName> = servers.map(|it| it.name.as_str().into()).collect();
     names.extend(view.members.iter().map(|member| member.name.clone()));
     names
-}
-
-/// Checks that this member's own PostgreSQL would let a client in, and let it commit. (HA-763, HA-904)
-pub fn check_server(name: &MemberName, data: &MemberData) -> Result<(), Cause> {
-    if let Some(problem) = &data.refuses_writes {
-        return Err(Cause::RefusesWrites { member: name.clone(), problem: problem.clone() });
-    }
-    if data.refuses_sessions { Err(Cause::RefusesSessions(name.clone())) } else { Ok(()) }
 }
 
 /// Returns the settings of a member that has applied `/config`, as far as the rules of an election read them.

@@ -9,7 +9,7 @@ use crate::rules::eligibility::{self, Ineligible, LocalCandidate, RaceCriteria};
 use crate::rules::sync::is_same_name;
 use crate::survival::cluster::{Cluster, Standby};
 use crate::survival::outcome::{Cause, enumerate};
-use hathi_dcs::{Lsn, MemberName, Timeline};
+use hathi_dcs::{Lsn, MemberName, Timeline, Unfit};
 
 /// Returns the standbys of which one is elected; never none.
 pub fn find_candidates<'s, 'a>(
@@ -43,9 +43,7 @@ pub fn judge(
     standby: &Standby<'_>,
     survivors: &[&Standby<'_>],
 ) -> Result<(), String> {
-    if standby.status.nofailover {
-        return Err("it is tagged nofailover".to_owned());
-    }
+    standby.status.fitness.to_lead().map_err(|why| format!("it {}", why.describe()))?;
     if let Some(what) = &standby.status.ineligible {
         return Err(format!("it waits for {what:.100}"));
     }
@@ -56,7 +54,7 @@ pub fn judge(
     let me = as_candidate(cluster, standby, Lsn(standby.status.lsn.0.saturating_add(lead)));
     let (name, view) = (standby.name, cluster.view);
     let leader_lsn_and_lag =
-        cluster.criteria.leader_lsn_and_lag.filter(|_| !cluster.do_votes_decide);
+        cluster.criteria.leader_lsn_and_lag.filter(|_| !cluster.criteria.do_votes_decide);
     let criteria = RaceCriteria { leader_lsn_and_lag, ..cluster.criteria.clone() };
     eligibility::check_self(&me, &criteria).map_err(describe)?;
     let peers = || survivors.iter().filter(|peer| peer.name != name);
@@ -98,6 +96,7 @@ fn may_win(standby: &Standby<'_>) -> bool {
 
 pub fn as_candidate(cluster: &Cluster<'_>, standby: &Standby<'_>, lsn: Lsn) -> LocalCandidate {
     let timeline = standby.status.timeline.or(cluster.view.history.cluster_timeline());
+    let fitness = standby.status.fitness;
     LocalCandidate {
         lsn,
         // Any standby may have a backlog by then, and none gives way for long because of it. (HA-848)
@@ -105,6 +104,8 @@ pub fn as_candidate(cluster: &Cluster<'_>, standby: &Standby<'_>, lsn: Lsn) -> L
         timeline: timeline.unwrap_or(Timeline(1)),
         failover_priority: standby.status.failover_priority,
         site: standby.status.site.clone(),
+        // A standby that lets no session in may not send its WAL to another one either, and then wins in the end.
+        comes_last: fitness.to_take_over().is_err() && !fitness.has(Unfit::Sessions),
     }
 }
 
@@ -116,7 +117,8 @@ fn check_none_obstructs(
     refused: &Standby<'_>,
     why: &str,
 ) -> Result<(), Cause> {
-    if cluster.do_votes_decide || !may_win(refused) || refused.status.lsn != cluster.level {
+    if cluster.criteria.do_votes_decide || !may_win(refused) || refused.status.lsn != cluster.level
+    {
         return Ok(());
     }
     let behind = Lsn(cluster.level.0.saturating_sub(1));
@@ -161,6 +163,7 @@ fn describe(why: Ineligible) -> String {
         Ineligible::OldTimeline { mine, cluster } => {
             format!("its timeline {mine} is behind the cluster's {cluster}")
         }
+        Ineligible::LessFit(peer) => format!("it gives way to {peer}, which is fit to take over"),
         Ineligible::Behind { peer, .. } => format!("{peer} is ahead of it"),
         Ineligible::NewerTimeline { peer, mine, theirs } => {
             format!("it is on timeline {mine}, and {peer} on {theirs}")

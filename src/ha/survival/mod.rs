@@ -17,7 +17,7 @@ mod tests;
 pub use advice::state_loss;
 pub use outcome::{Cause, Forecast, Limit, Survival};
 
-use cluster::{Cluster, check_server, nodes, store_voters};
+use cluster::{Cluster, nodes, store_voters};
 use hathi_dcs::{ClusterView, MemberName};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -66,8 +66,7 @@ pub fn survival(view: &ClusterView) -> Survival {
 
 /// Checks whether this member could be elected if the leader alone were lost, or now if there is no leader. (HA-760)
 ///
-/// A standby that refuses sessions or writes fails this check. An election does not exclude it, but no client could use it.
-/// (HA-763)
+/// A standby that is not fit to take over fails this check, although it is elected if no other one can be. (HA-972)
 ///
 /// # Errors
 /// A clause that says why not.
@@ -86,7 +85,7 @@ pub fn can_take_over(view: &ClusterView, member: &MemberName) -> Result<(), Stri
     let lost = Vec::from_iter(cluster.leader.map(|leader| leader.name.clone()));
     let describe = |cause: Cause| cause.describe(!lost.is_empty());
     cluster.check_election_is_held(&lost).map_err(describe)?;
-    check_server(member, standby.data).map_err(describe)?;
+    standby.status.fitness.to_take_over().map_err(|why| format!("it {}", why.describe()))?;
     election::judge(&cluster, standby, &cluster.survivors(&lost))
 }
 

@@ -1,8 +1,7 @@
 //! The results, and their words for the operator.
 
 use crate::rules::unmanaged_primary::UnmanagedPrimary;
-use hathi_dcs::{MemberName, Voters};
-use hathi_model::problem::ProblemKind;
+use hathi_dcs::{MemberName, Unfit, Voters};
 use std::fmt;
 
 /// The number of names, and of reasons, that one line spells out.
@@ -38,10 +37,8 @@ pub enum Cause {
     NoCandidate(Vec<(MemberName, String)>),
     /// In strict mode this leader or candidate has no standby that it can choose. (HA-763)
     NoSynchronousStandby(MemberName),
-    /// This leader or candidate lets no new session in. (HA-763)
-    RefusesSessions(MemberName),
-    /// This leader or candidate has a problem of this kind, which stops all writes. (HA-904)
-    RefusesWrites { member: MemberName, problem: String },
+    /// This leader is not fit to serve, or this candidate is not fit to take over. (HA-763)
+    Unfit(MemberName, Unfit),
     /// The search has ended before this case, so the cluster may survive more. It is the cause of no forecast. (HA-764)
     NotExamined,
 }
@@ -133,12 +130,7 @@ impl Cause {
             Self::NoSynchronousStandby(primary) => format!(
                 "add a standby that may be synchronous for {primary}, or turn synchronous_mode_strict off"
             ),
-            Self::RefusesSessions(member) => {
-                format!("look for the reason in the log of PostgreSQL on {member}")
-            }
-            Self::RefusesWrites { member, problem } => {
-                format!("follow the advice of the problem {problem:.40} on {member}")
-            }
+            Self::Unfit(member, _) => format!("follow the advice of the problems of {member}"),
             Self::NotExamined => {
                 "ask for a single case with `hathi ctl explain --if-lost`".to_owned()
             }
@@ -193,14 +185,7 @@ impl Cause {
                     "commits on {primary} {wait} in strict mode, and no standby {can} confirm them"
                 )
             }
-            Self::RefusesSessions(member) => format!("{member} lets no new session in"),
-            Self::RefusesWrites { member, problem } => {
-                if problem == ProblemKind::ReadOnlyDisk.as_str() {
-                    format!("the file system of {member} is read-only")
-                } else {
-                    format!("{member} refuses writes because of the problem {problem:.40}")
-                }
-            }
+            Self::Unfit(member, why) => format!("{member} {}", why.describe()),
             Self::NotExamined => "there are too many such cases to examine them all".to_owned(),
         }
     }

@@ -6,7 +6,7 @@ use crate::survival::{
 use hathi_dcs::{
     ClusterView, ExternalVoter, Failsafe, FastFailoverRecord, Leader, Lsn, Member, MemberData,
     MemberName, Role, State, StoreRecord, StoreServer, Stored, SyncState, SynchronousCommits,
-    Timeline, Version,
+    Timeline, Unfit, Version,
 };
 use hathi_model::problem::{Problem, ProblemKind};
 use serde_json::{Value, json};
@@ -116,8 +116,8 @@ impl Case {
         self.edit("db1", |data| data.silent_members = names(members))
     }
 
-    fn refusing_writes(self, members: &str, problem: &str) -> Self {
-        self.edit(members, |data| data.refuses_writes = Some(problem.to_owned()))
+    fn unfit(self, members: &str, reason: Unfit) -> Self {
+        self.edit(members, |data| data.unfit = reason.into())
     }
 
     fn failsafe(mut self, members: &str) -> Self {
@@ -276,7 +276,7 @@ fn the_majority_of_the_store_counts() {
 #[test]
 fn a_leader_counts_only_if_a_client_can_commit() {
     let strict = |size: usize| Case::quorum(size, 1).set("synchronous_mode_strict", true);
-    let refusing = |name: &str| Case::quorum(3, 1).edit(name, |data| data.refuses_sessions = true);
+    let refusing = |name: &str| Case::quorum(3, 1).unfit(name, Unfit::Sessions);
     let remote = || {
         let case = strict(3).set("synchronous_cross_site", "remote_only").sync("db3", 0);
         case.site("db1 db2", "east").site("db3", "west")
@@ -291,9 +291,9 @@ fn a_leader_counts_only_if_a_client_can_commit() {
         (strict(3).sync("db2", 0).tag("db3", "nosync"), "db2", "NoSynchronousStandby"),
         (remote(), "db2", "stays"),
         (remote(), "db3", "NoSynchronousStandby"),
-        (refusing("db1"), "", "RefusesSessions"),
+        (refusing("db1"), "", "Unfit"),
         (refusing("db2"), "", "stays"),
-        (refusing("db2"), "db1", "RefusesSessions"),
+        (refusing("db2"), "db1", "Unfit"),
     ]);
 }
 
@@ -319,9 +319,9 @@ fn the_findings_of_the_agents_lower_the_figure() {
             true,
         ),
         (Case::asynchronous(1).external("e1 e2 e3", ""), "survives no failure", "db1", false),
-        (three().refusing_writes("db1", "read_only_disk"), "accepts no writes", "", true),
-        (three().refusing_writes("db1", "wraparound"), "accepts no writes", "", true),
-        (three().refusing_writes("db2", "read_only_disk"), "survives no failure", "db1", true),
+        (three().unfit("db1", Unfit::ReadOnlyDisk), "accepts no writes", "", true),
+        (three().unfit("db1", Unfit::Wraparound), "accepts no writes", "", true),
+        (three().unfit("db2", Unfit::ReadOnlyDisk), "survives no failure", "db1", true),
     ] {
         let found = survival(&case.0);
         assert_eq!(found.to_string(), figure, "{found:?}");
@@ -330,14 +330,32 @@ fn the_findings_of_the_agents_lower_the_figure() {
     assert_forecasts(&[
         (three().silent("db3"), "db1", "db2 lossy"),
         (three().external("e1", "").failsafe("db1 db2 db3"), "e1", "stays"),
-        (three().refusing_writes("db1", "read_only_disk"), "db1", "db2 db3 lossy"),
-        (three().refusing_writes("db1", "wraparound"), "db1", "RefusesWrites"),
+        (three().unfit("db1", Unfit::ReadOnlyDisk), "db1", "db2 db3 lossy"),
+        (three().unfit("db1", Unfit::Wraparound), "db1", "Unfit"),
     ]);
     let cases = [three(), three().embedded(""), three().external("e1", "")];
     assert_eq!(cases.map(|case| is_store_counted(&case.0)), [false, true, true]);
     let cause = survival(&three().external("db1 db2 db3", "db3").0).limit.cause;
     assert!(cause.to_string().ends_with("(it is down on db3 already)"), "{cause}");
     assert!(cause.advice().starts_with("repair the store on db3"), "{cause}");
+}
+
+/// Proves HA-970 and HA-972 (the forecast).
+#[test]
+fn no_standby_is_counted_on_that_could_not_take_over() {
+    for &reason in Unfit::ALL {
+        let is_fit = [Unfit::Nosync, Unfit::Stopping].contains(&reason);
+        let found = survival(&Case::asynchronous(3).unfit("db2 db3", reason).0);
+        assert_eq!(found.failures > 0, is_fit, "{reason}");
+        assert!(is_fit || found.limit.cause.to_string().contains(reason.describe()), "{found:?}");
+    }
+    assert_forecasts(&[
+        (Case::quorum(3, 1).unfit("db2", Unfit::Watchdog), "db1", "db3"),
+        (Case::quorum(3, 1).unfit("db2", Unfit::Ineligible), "db1", "NoCandidate"),
+        (Case::quorum(3, 1).unfit("db2", Unfit::DiskSpace), "db1", "db3"),
+        (Case::asynchronous(3).unfit("db2", Unfit::DiskSpace), "db1", "Unfit"),
+        (Case::asynchronous(3).unfit("db1", Unfit::DiskSpace), "", "stays"),
+    ]);
 }
 
 /// Proves HA-907.
@@ -377,7 +395,7 @@ fn a_standby_cluster_needs_only_a_leader() {
 /// Proves HA-764.
 #[test]
 fn the_figure_ends_at_the_first_loss_that_is_not_survived() {
-    let refusing = Case::quorum(3, 1).edit("db1", |data| data.refuses_sessions = true);
+    let refusing = Case::quorum(3, 1).unfit("db1", Unfit::Sessions);
     for (case, figure, lost, may_lose_commits) in [
         (Case::asynchronous(0), "accepts no writes", "", false),
         (refusing, "accepts no writes", "", false),

@@ -134,7 +134,10 @@ pub async fn report_missing_slots(
     for member in &view.members {
         let name = &member.name;
         let is_requested = request.candidate.as_ref().is_none_or(|candidate| candidate == name);
-        if is_requested && Some(name) != view.leader_name() && !member.data.nofailover() {
+        if is_requested
+            && Some(name) != view.leader_name()
+            && member.data.fitness().to_lead().is_ok()
+        {
             questions.push(async move { (name, ask_for_slots(ports, view, name).await) });
         }
     }

@@ -9,8 +9,8 @@ use crate::switchover::{completed, failover_slots, preparation};
 use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{
-    Change, ClusterView, DcsError, Deadline, Expect, Failover, Freshness, Lsn, Member, MemberName,
-    SyncState, Timeline,
+    Change, ClusterView, DcsError, Deadline, Expect, Failover, Fitness, Freshness, Lsn, Member,
+    MemberName, SyncState, Timeline, Unfit,
 };
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
@@ -99,11 +99,7 @@ pub async fn find_candidate(
         let probe = if criteria.overrules_gate { overrule_gate(probe, view) } else { probe };
         // A member that may not lead still votes. (HA-460)
         let as_voter = probe.running().ok().map(|answer| {
-            Probe::Answered(PeerStatus {
-                nofailover: false,
-                watchdog_failed: false,
-                ..answer.clone()
-            })
+            Probe::Answered(PeerStatus { fitness: Fitness::default(), ..answer.clone() })
         });
         let is_named = criteria.record.is_none_or(|record| record.names(&name));
         votes += u64::from(is_named && as_voter.is_some_and(|probe| judge(&probe).is_ok()));
@@ -142,7 +138,8 @@ pub fn overrule_gate(probe: Probe, view: &ClusterView) -> Probe {
             Probe::Stopped(status)
         }
         Probe::Answered(status) | Probe::Stopped(status) => {
-            Probe::Answered(PeerStatus { ineligible: None, ..status })
+            let fitness = status.fitness.without(Unfit::Ineligible);
+            Probe::Answered(PeerStatus { ineligible: None, fitness, ..status })
         }
         unreachable @ Probe::Unreachable(_) => unreachable,
     }
@@ -170,7 +167,7 @@ pub fn successors(settings: &HaSettings, view: &ClusterView) -> WalReceivers {
     WalReceivers::Successors(possible_successors(settings, view))
 }
 
-/// Returns the members that the request, their tags and `/sync` allow to take over from this leader.
+/// Returns the members that the request, their fitness and `/sync` allow to take over from this leader.
 pub fn possible_successors(settings: &HaSettings, view: &ClusterView) -> Vec<MemberName> {
     let (candidate, site) = named_successor(settings, view);
     if let Some(candidate) = candidate {
@@ -179,7 +176,7 @@ pub fn possible_successors(settings: &HaSettings, view: &ClusterView) -> Vec<Mem
     let record = sync::active_record(settings, view).map(|sync| &sync.value);
     let may_lead = |member: &&Member| {
         member.name != settings.me
-            && !member.data.nofailover()
+            && member.data.fitness().to_lead().is_ok()
             && is_in_site(member, site)
             && record.is_none_or(|record| record.names(&member.name))
     };

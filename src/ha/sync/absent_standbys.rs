@@ -9,7 +9,7 @@ use crate::rules::backlog::{self, ReplaySample, SAMPLE_INTERVAL_MS, recorded_bac
 use crate::rules::stall::{self, SenderFacts};
 use crate::rules::sync::is_same_name;
 use futures::stream::StreamExt;
-use hathi_dcs::MemberName;
+use hathi_dcs::{MemberName, Unfit};
 use hathi_model::fast_failover::{ROUNDS, longest_round_trip_ms, round_length_ms};
 use hathi_model::numbers::size_text;
 use hathi_model::observation::ServerStatus;
@@ -57,8 +57,8 @@ pub fn report_backlogs(cycle: &mut Cycle<'_>) {
     for member in &view.members {
         let (name, data) = (&member.name, &member.data);
         let Some(bytes) = recorded_backlog(data) else { continue };
-        let streams = data.replication_state.as_deref() == Some("streaming");
-        if name != cycle.my_name() && !streams && !data.is_tagged_nosync() {
+        let streams = data.is_streaming();
+        if name != cycle.my_name() && !streams && !data.fitness().has(Unfit::Nosync) {
             let size = size_text(bytes);
             let why = format!("{name} has {size} of WAL to replay before it can confirm commits");
             cycle.add_warning("HA-847", why);

@@ -66,7 +66,7 @@ fn choose_without(
         if is_same_name(&member.name, &settings.me)
             || !running
             || left_out.contains(&member.name)
-            || member.data.nosync()
+            || member.data.fitness().to_confirm().is_err()
             || is_left_over(view, member, sender)
             || cascades(member, &pg.replication.senders)
             || !unknown_standbys::foreign_senders(pg, &member.name).is_empty()
@@ -78,7 +78,11 @@ fn choose_without(
         candidates.push(Candidate { member, lsn, rank: (priority, &sender.sync_state, lsn) });
     }
     candidates.sort_by(|one, other| other.rank.cmp(&one.rank));
-    candidates.sort_by_key(|candidate| candidate.member.data.nofailover());
+    // HA-972
+    candidates.sort_by_key(|candidate| {
+        let fitness = candidate.member.data.fitness();
+        (fitness.to_lead().is_err(), fitness.to_take_over().is_err())
+    });
     drop_laggards(settings, pg, &mut candidates);
     let wanted = usize::try_from(wanted_count(settings)).unwrap_or(usize::MAX);
     let with_sites = candidates.iter().map(|it| (it.member, it.member.data.site.as_deref()));
@@ -143,7 +147,7 @@ pub fn unfit_members(
 fn is_left_over(view: &ClusterView, member: &Member, sender: &WalSender) -> bool {
     // Older versions of Patroni publish neither of the two.
     member.data.replay_lsn.is_some()
-        && member.data.replication_state.as_deref() != Some("streaming")
+        && !member.data.is_streaming()
         && sender.flushed < view.status.optime
         && !view.sync.as_ref().is_some_and(|record| record.value.names(&member.name))
 }

@@ -170,7 +170,7 @@ fn expected_standbys(cycle: &Cycle<'_>, snapshot: &SyncSnapshot) -> Vec<MemberNa
     }
     for Member { name, data } in &view.members {
         let may_be_chosen = *name != settings.me
-            && !data.nosync()
+            && data.fitness().to_confirm().is_ok()
             && !is_excluded_by_site(settings, view, settings.site.as_deref(), name);
         if may_be_chosen && !has(&expected, name) {
             expected.push(name.clone());

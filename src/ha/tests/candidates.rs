@@ -2,7 +2,7 @@
 
 use crate::sync::candidates::{choose, confirmed_standbys};
 use crate::tests::harness::{Scenario, member};
-use hathi_dcs::{ClusterView, Lsn, Timeline};
+use hathi_dcs::{ClusterView, Lsn, Timeline, Unfit};
 use hathi_model::observation::{Observation, ServerStatus, SynchronousCommit, WalSender};
 use hathi_model::settings::{HaSettings, SynchronousMode};
 use hathi_model::slots::Slot;
@@ -190,4 +190,19 @@ fn the_best_candidates_come_first() {
         alone.settings.synchronous.maximum_lag = most;
         assert_eq!(alone.chosen(), left);
     }
+}
+
+/// Proves HA-972 (`/sync`).
+#[test]
+fn a_standby_that_could_take_over_goes_first() {
+    let first = r#"{"sync_priority":5}"#;
+    let mut case =
+        Case::new(&[("b", first, Some(900)), ("c", first, Some(890)), ("d", "{}", Some(880))]);
+    case.view.members[0].data.unfit = Unfit::Watchdog.into();
+    case.view.members[1].data.unfit = Unfit::DiskSpace.into();
+    assert_eq!(case.chosen(), "d c b");
+    case.settings.synchronous.node_count = 1;
+    assert_eq!(case.chosen(), "d");
+    case.settings.synchronous.mode = SynchronousMode::Quorum;
+    assert_eq!(case.chosen(), "d c b", "a quorum loses no voter");
 }

@@ -5,7 +5,7 @@ use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, WALL, WorldChange, unreachable};
 use crate::tests::synchronous::{leader, recorded};
 use chrono::DateTime;
-use hathi_dcs::{Failover, History, HistoryEntry, Lsn, State, Stored, Timeline, Version};
+use hathi_dcs::{Failover, History, HistoryEntry, Lsn, State, Stored, Timeline, Unfit, Version};
 use hathi_model::observation::ServerStatus;
 use hathi_model::settings::SynchronousMode;
 use hathi_model::task::{Demotion, Task};
@@ -106,14 +106,16 @@ fn what_prevents_a_failback() {
         }),
         (Some("HA-921"), |it| it.pg.replication.senders[0].streaming = false),
         (Some("HA-921"), |it| it.view.members[1].data.state = Some(State::Crashed)),
-        (Some("HA-921"), |it| it.view.members[1].data.refuses_sessions = true),
+        (Some("HA-921"), |it| it.view.members[1].data.unfit = Unfit::Sessions.into()),
         (Some("HA-921"), |it| it.view.members[1].data.replay_paused = true),
         (Some("HA-921"), |it| {
             it.pg.server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(1 << 30) };
             it.probes.values_mut().for_each(|probe| probe.lsn = Lsn(1 << 30));
         }),
         (Some("HA-921"), |it| it.probes.clear()),
-        (Some("HA-921"), |it| it.probes.values_mut().for_each(|b| b.watchdog_failed = true)),
+        (Some("HA-921"), |it| {
+            it.probes.values_mut().for_each(|b| b.fitness = Unfit::Watchdog.into())
+        }),
         (Some("HA-921"), |it| it.pg.replication.failover.ready = vec!["cdc".into()]),
         (Some("HA-921"), |it| {
             it.settings.synchronous.mode = SynchronousMode::Priority;

@@ -72,7 +72,11 @@ fn a_lock_that_was_found_needs_the_word_of_the_members() {
     assert_eq!(found(replica_at(1)).task, None);
     for status in [
         PeerStatus { in_recovery: false, ..replica_at(1) },
-        PeerStatus { timeline: Some(Timeline(2)), nofailover: true, ..replica_at(1) },
+        PeerStatus {
+            timeline: Some(Timeline(2)),
+            fitness: hathi_dcs::Unfit::Nofailover.into(),
+            ..replica_at(1)
+        },
         replica_at(1 << 40),
     ] {
         let came = found(status.clone());

@@ -15,6 +15,7 @@ pub mod effect;
 mod failback;
 mod failover_slots;
 mod failsafe;
+mod fitness;
 mod freshness;
 mod gate;
 mod ha_loop;

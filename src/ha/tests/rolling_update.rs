@@ -28,7 +28,11 @@ fn among_equals_an_updated_member_leads() {
     for (revisions, c, wins) in [
         ("112", replica_at(1000), false),
         ("112", replica_at(999), true),
-        ("112", PeerStatus { nofailover: true, ..replica_at(1000) }, true),
+        (
+            "112",
+            PeerStatus { fitness: hathi_dcs::Unfit::Nofailover.into(), ..replica_at(1000) },
+            true,
+        ),
         ("211", replica_at(1000), true),
         ("211", PeerStatus { failover_priority: 5, ..replica_at(1000) }, false),
         ("212", replica_at(1000), true),

@@ -46,7 +46,7 @@ fn race(sites: &'static str, c: PeerStatus) -> Scenario {
 #[test]
 fn among_equals_the_current_site_leads() {
     let preferred = PeerStatus { failover_priority: 5, ..replica_at(1000) };
-    let excluded = PeerStatus { nofailover: true, ..replica_at(1000) };
+    let excluded = PeerStatus { fitness: hathi_dcs::Unfit::Nofailover.into(), ..replica_at(1000) };
     for (sites, c, wins) in [
         ("yxx", replica_at(1000), false),
         ("-xx", replica_at(1000), false),

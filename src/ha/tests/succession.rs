@@ -28,7 +28,9 @@ fn after_death(mode: SynchronousMode, voters: &[&str], quorum: u64, lsn: u64) ->
 
 fn forbid_c(script: &mut TestWorld) {
     let status = script.probes["c"].clone();
-    script.probes.insert("c", PeerStatus { nofailover: true, ..status });
+    script
+        .probes
+        .insert("c", PeerStatus { fitness: hathi_dcs::Unfit::Nofailover.into(), ..status });
 }
 
 /// Runs the cycle in which a detaches, and returns the next one.

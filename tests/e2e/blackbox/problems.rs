@@ -1,7 +1,7 @@
 //! Faults around PostgreSQL that only an operator can mend. The member reports each one, its agent goes on, and the work
 //! continues when the cause is gone.
 
-use super::options;
+use super::{faults, options};
 use hathi_test_support::process::{alive, belonging_to, pause_pid, signal_pid};
 use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Cluster, Store, osuser, rest, sql};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 /// Two nodes on etcd, of which none runs yet.
@@ -169,6 +169,44 @@ async fn the_disk_of_the_primary_is_full() {
     disk.free();
     recovers(&cluster).await;
     shows(&cluster, 0, "SHOW work_mem", "7MB").await;
+}
+
+/// The preferred standby has a full disk, and the other one lacks its watchdog at first.
+///
+/// Proves HA-970, HA-971 and HA-972 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_with_a_full_disk_comes_last() {
+    let mut cluster = faults::prepare(3, json!({"synchronous_mode": "quorum"})).await;
+    let disk = SmallDisk::under(&cluster, 1);
+    let watchdog = json!({"mode": "required", "device": "/dev/no-such-watchdog"});
+    cluster.change_file(1, |file| file["tags"] = json!({"failover_priority": 5}));
+    cluster.change_file(2, |file| file["watchdog"] = watchdog);
+    faults::start(&mut cluster).await;
+    faults::all_are_synchronous(&cluster).await;
+    reports(&cluster, 2, "cannot_lead", "no-such-watchdog").await;
+    disk.fill();
+    let forecast = ["explain", "--if-lost", "node1"];
+    prints(&cluster, &forecast, "node2 has a disk that is almost full").await;
+    let switchover = ["switchover", "--leader", "node1", "--candidate", "node2"];
+    prints(&cluster, &switchover, "fix that first, or use --force").await;
+
+    cluster.change_file(2, |file| file["watchdog"] = json!({"mode": "off"}));
+    prints(&cluster, &forecast, "node3 would lead").await;
+    faults::lose(&mut cluster, &[0]).await;
+    faults::leads(&cluster, 2).await;
+    faults::mark(&cluster, 2, "later").await;
+    faults::has_marks(&cluster, 2, "first later").await;
+}
+
+/// Repeats a command of `hathi ctl` until it prints these words.
+async fn prints(cluster: &Cluster, arguments: &[&str], words: &str) {
+    let probe = || async {
+        let mut ctl = tokio::process::Command::new(cluster.hathi());
+        ctl.args(["ctl", "-c"]).arg(cluster.nodes[0].yaml()).args(arguments);
+        let output = format!("{:?}", ctl.stdin(Stdio::null()).output().await.expect("hathi ctl"));
+        if output.contains(words) { Ok(()) } else { Err(output) }
+    };
+    cluster.wait(words, probe).await;
 }
 
 /// Proves DCS-328: the embedded store shares the full disk, and the leader keeps its lease.

@@ -1,6 +1,6 @@
 //! The record `members/<name>`: what a member publishes about itself.
 
-use crate::{Lsn, MemberName, Role, State, Timeline, is_truthy, json};
+use crate::{Fitness, Lsn, MemberName, Role, State, Timeline, Unfit, is_truthy, json};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -182,10 +182,10 @@ pub struct MemberData {
     /// dynamic configuration asks for such a `ttl`. (HA-324)
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub short_ttl: bool,
-    /// Only hathi writes this: the member's PostgreSQL runs and lets no new session in. A server that is only full or
-    /// busy does not count. (HA-790)
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub refuses_sessions: bool,
+    /// Only hathi writes this: what the agent has found against this member. Readers use [`Self::fitness`], which adds the
+    /// tags. (HA-970)
+    #[serde(skip_serializing_if = "Fitness::is_fit")]
+    pub unfit: Fitness,
     /// Only hathi writes this: the replay of this standby is paused, so it connects to no other primary. (HA-849)
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replay_paused: bool,
@@ -193,13 +193,6 @@ pub struct MemberData {
     /// replay the WAL that it has. (HA-612)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub awaited_delay: Option<String>,
-    /// Only hathi writes this: the tag `nosync` is the agent's, which is about to stop this standby, and not the
-    /// operator's. (HA-197)
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub withdraws_from_sync: bool,
-    /// Only hathi writes this: the kind of the problem because of which no client can commit here. (HA-904)
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub refuses_writes: Option<String>,
     /// Only hathi writes this: the members that should stream from this one, and neither do nor answer. (HA-900)
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub silent_members: Vec<MemberName>,
@@ -283,8 +276,24 @@ impl MemberData {
         self.tags.get(name).is_some_and(is_truthy)
     }
 
-    /// True if this member must never become leader. The boolean tag takes precedence over the
-    /// priority. (HA-089, CFG-150)
+    /// Returns what this member is fit for, by its agent's word and by the operator's tags. (HA-970)
+    pub fn fitness(&self) -> Fitness {
+        // Patroni does not mark its withdrawal, so the two tags that it writes for one are taken for one. (HA-197)
+        let is_stopping = self.unfit.has(Unfit::Stopping)
+            || self.agent.is_none() && self.tag_is_truthy("nosync") && self.sync_priority() == 0;
+        let nosync = if is_stopping { Unfit::Stopping } else { Unfit::Nosync };
+        self.unfit
+            .with(self.nofailover().then_some(Unfit::Nofailover))
+            .with(self.is_excluded("nosync", self.sync_priority()).then_some(nosync))
+    }
+
+    /// True if this standby receives WAL from its upstream.
+    pub fn is_streaming(&self) -> bool {
+        self.replication_state.as_deref() == Some("streaming")
+    }
+
+    /// True if the operator does not want this member to lead. [`Self::fitness`] tells whether it can. The boolean tag takes
+    /// precedence over the priority. (HA-089, CFG-150)
     pub fn nofailover(&self) -> bool {
         self.is_excluded("nofailover", self.failover_priority())
     }
@@ -292,20 +301,6 @@ impl MemberData {
     /// The `failover_priority` tag; 1 when unset or unreadable. (CFG-151)
     pub fn failover_priority(&self) -> i64 {
         self.priority("failover_priority")
-    }
-
-    /// True if this member must not be a synchronous standby now, by the operator's tags or because it is about to stop.
-    /// The boolean tag takes precedence over the priority. (HA-097, HA-197, CFG-152)
-    pub fn nosync(&self) -> bool {
-        self.is_excluded("nosync", self.sync_priority())
-    }
-
-    /// True if the operator's tags keep this member from ever being a synchronous standby. Patroni does not mark its
-    /// withdrawal, so the two tags that it writes for one are taken for one. (HA-197)
-    pub fn is_tagged_nosync(&self) -> bool {
-        let is_patronis_withdrawal =
-            self.agent.is_none() && self.tag_is_truthy("nosync") && self.sync_priority() == 0;
-        self.nosync() && !self.withdraws_from_sync && !is_patronis_withdrawal
     }
 
     /// The `sync_priority` tag; 1 when unset or unreadable. It orders the members that may be
@@ -383,7 +378,7 @@ mod tests {
     #[test]
     fn the_findings_of_the_leader_are_read_as_they_are_written() {
         let text = concat!(
-            r#"{"refuses_writes":"wraparound","silent_members":["b"],"#,
+            r#"{"unfit":["wraparound"],"silent_members":["b"],"#,
             r#""store_voters":[{"machine":"a"},{"machine":"b","is_down":true}]}"#,
         );
         assert_eq!(MemberData::parse(text).to_wire(), text);
@@ -406,7 +401,7 @@ mod tests {
             assert_eq!(data.nofailover(), nofailover, "{tags}");
             let tags = tags.replace("nofailover", "nosync").replace("failover_", "sync_");
             let data = MemberData::parse(&format!(r#"{{"tags":{tags}}}"#));
-            assert_eq!(data.nosync(), nofailover, "{tags}");
+            assert_eq!(data.fitness().to_confirm().is_err(), nofailover, "{tags}");
         }
     }
 }

@@ -41,6 +41,7 @@ macro_rules! wire_names {
         }
     };
 }
+pub(super) use wire_names;
 
 wire_names! {
     /// The state of one PostgreSQL, in the order of its metric index. (PG-001, REST-121)

@@ -204,8 +204,8 @@ fn check_removal<'a>(
 pub(super) fn check_commits(view: &ClusterView, name: &MemberName) -> Result<(), String> {
     let may_confirm = |member: &&Member| {
         Some(&member.name) != view.leader_name()
-            && member.data.replication_state.as_deref() == Some("streaming")
-            && !member.data.nosync()
+            && member.data.is_streaming()
+            && member.data.fitness().to_confirm().is_ok()
     };
     let is_only = view.members.iter().filter(may_confirm).map(|member| &member.name).eq([name]);
     let is_strict =

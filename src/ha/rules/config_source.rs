@@ -2,17 +2,17 @@
 //! whether the cluster follows another one, is paused, or is synchronous must not become its
 //! primary. (CFG-494)
 
-use crate::context::Cycle;
-use hathi_model::settings::ConfigSource;
+use hathi_dcs::ClusterView;
+use hathi_model::settings::{ConfigSource, HaSettings};
 
 /// The reason why the configuration of the cluster is unknown here; `None`: it is known.
 ///
 /// `bootstrap.dcs` describes a new cluster only. It proves nothing about a cluster whose `/config`
 /// exists and cannot be read.
-pub fn unknown_reason(cycle: &Cycle<'_>) -> Option<&'static str> {
-    match cycle.settings.config_source {
+pub fn unknown_reason(settings: &HaSettings, view: &ClusterView) -> Option<&'static str> {
+    match settings.config_source {
         ConfigSource::Read => None,
-        ConfigSource::Assumed => cycle.view.unreadable_config.map(|_| {
+        ConfigSource::Assumed => view.unreadable_config.map(|_| {
             "/config cannot be read, and this member never read one before; correct it \
              (PUT /config)"
         }),

@@ -1,0 +1,75 @@
+//! What a member finds against itself, and what the others make of it. (HA-970, HA-972)
+
+use crate::tests::effect::*;
+use crate::tests::harness::{Scenario, TestWorld, replica_at};
+use hathi_dcs::{Fitness, History, Unfit};
+use hathi_model::observation::ServerStatus;
+use hathi_model::peers::PeerStatus;
+use hathi_model::settings::ConfigSource;
+
+fn published(scene: &Scenario) -> Fitness {
+    scene.loop_state.published_record.as_ref().expect("a record").0.unfit
+}
+
+/// The leader b is gone, and this member is at 1000.
+fn race_with(c: PeerStatus) -> Scenario {
+    Scenario::leaderless().set(|world| {
+        world.probes.remove("b");
+        world.probes.insert("c", c);
+    })
+}
+
+/// Proves HA-970, HA-790 (the record).
+#[test]
+fn the_others_wait_for_a_member_only_if_it_would_lead() {
+    type Fault = fn(&mut TestWorld);
+    let faults: [(Unfit, Fault); 7] = [
+        (Unfit::Guard, |it| it.broken_fence = Some("gone".into())),
+        (Unfit::Watchdog, |it| it.bad_watchdog = Some("no device".into())),
+        (Unfit::DiskTimeout, |it| {
+            (it.settings.primary_disk_timeout_ms, it.pg.disk_stalls_ms) = (5_000, 6_000);
+        }),
+        (Unfit::Configuration, |it| {
+            (it.settings.config_source, it.view.config) = (ConfigSource::CopyUnreadable, None);
+        }),
+        (Unfit::Ineligible, |it| it.pg.storage.missing_tablespace = Some("/space".into())),
+        (Unfit::Sessions, |it| it.pg.refuses_sessions = true),
+        (Unfit::Sessions, |it| it.pg.hang.ignores_logins = true),
+    ];
+    for (reason, fault) in faults {
+        let mut standby = Scenario::replica().set(fault);
+        standby.cycle();
+        let fitness = published(&standby);
+        assert_eq!(fitness, reason.into());
+        let leads = race_with(replica_at(999)).set(fault).cycle().did(Acquire);
+        assert_eq!(leads, reason == Unfit::Sessions, "{reason}");
+        let other = race_with(PeerStatus { fitness, ..replica_at(1001) }).cycle();
+        assert_eq!(other.did(Acquire), !leads, "{reason}: {other:?}");
+    }
+}
+
+/// Proves HA-972 (the time limit).
+#[test]
+fn an_unfit_member_is_better_than_none() {
+    let mut scene = race_with(replica_at(1000))
+        .set(|it| it.settings.failover_priority = 5)
+        .remember(|it| it.detach.health.fitness = Unfit::DiskSpace.into());
+    assert!(scene.cycle().fired("HA-972"));
+    let came = scene.later(10_001).cycle();
+    assert!(came.did(Acquire), "c had its time: {came:?}");
+}
+
+/// Proves HA-803.
+#[test]
+fn a_second_cycle_must_confirm_a_loss_of_wal() {
+    let mut scene = Scenario::leaderless().set(|it| {
+        it.view.history = History::parse(r#"[[1,2000,"r","t","a"]]"#);
+        let ServerStatus::Standby(standby) = &mut it.pg.server else { panic!("no standby") };
+        standby.streaming = false;
+    });
+    for is_published in [false, true] {
+        let came = scene.cycle();
+        assert!(came.fired("HA-371"), "{came:?}");
+        assert_eq!(published(&scene).has(Unfit::Ineligible), is_published);
+    }
+}
