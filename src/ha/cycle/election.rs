@@ -25,9 +25,10 @@ use hathi_dcs::{
 use hathi_model::advice::RACE_REFUSED;
 use hathi_model::decision::Lock;
 use hathi_model::observation::ServerStatus;
+use hathi_model::peers::Probe;
 use hathi_model::task::Task;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Acquires the leader lock if this member is the healthiest. PostgreSQL runs here, and no member
@@ -531,74 +532,25 @@ async fn compare_with_peers(
             "pause in /config is neither on nor off: without an operator no member is promoted";
         return Err(("CFG-495", why.into()));
     }
-    let automatic = RaceCriteria::of(&cycle.settings, &cycle.view);
-    let constraint = automatic.constraint.clone();
+    let mut criteria = RaceCriteria::of(&cycle.settings, &cycle.view);
+    let lag_limit = criteria.leader_lsn_and_lag.filter(|_| request.is_none());
+    criteria.leader_lsn_and_lag = lag_limit.filter(|_| !criteria.do_votes_decide);
+    let constraint = criteria.constraint.clone();
     let mut me = local_candidate(cycle)?;
-    let has_backlog = backlog::behind(me.replayed, Some(me.lsn)).is_some();
-    if has_backlog && is_leaderless_for(cycle, REPLAYED_FIRST_MS) {
-        me.replayed = None;
-    }
-    me.comes_last = me.comes_last && !is_leaderless_for(cycle, FIT_FIRST_MS);
-    let mut sites = SitePreference::of(&cycle.view, request);
-    // A member of the preferred site may answer, and yet be cut off from the DCS. (HA-404)
-    if sites != SitePreference::default() && is_leaderless_for_ttl(cycle) {
-        sites = SitePreference::default();
-    }
-    let old_view = cycle.loop_state.last_leader_view.clone();
-    let find_updated = |led| eligibility::find_updated_members(cycle.my_name(), led, &cycle.view);
-    let mut updated_members = old_view.as_deref().map(find_updated).unwrap_or_default();
-    if !updated_members.is_empty() && is_leaderless_for(cycle, UPDATED_FIRST_MS) {
-        updated_members.clear();
-    }
-    let lag_limit = automatic.leader_lsn_and_lag.filter(|_| request.is_none());
-    let do_votes_decide = automatic.do_votes_decide;
+    set_preferences(cycle, request, &mut me, &mut criteria);
     // The better member may be cut off from the DCS, or may run Patroni and refuse. (HA-466)
-    let is_overdue = do_votes_decide && is_leaderless_for_ttl(cycle);
+    let is_overdue = criteria.do_votes_decide && is_leaderless_for_ttl(cycle);
     let yielded_races = std::mem::take(&mut cycle.loop_state.election.yielded_races);
-    let last_leader = old_view.as_ref().and_then(|view| view.leader_name().cloned());
-    let criteria = RaceCriteria {
-        leader_lsn_and_lag: lag_limit.filter(|_| !do_votes_decide),
-        former_leader: automatic.former_leader.clone().or(last_leader),
-        sites,
-        updated_members,
-        ..automatic
-    };
     let refusal = |ineligible: Ineligible| (ineligible.rule(), ineligible.to_string());
     eligibility::check_self(&me, &criteria).map_err(refusal)?;
     if is_mutated(Mutation::RaceAsksNoMember) {
         return Ok(());
     }
-    let outgoing_leader = request.and_then(|request| request.leader.as_ref());
     let failsafe_map = failsafe::failsafe_members(cycle);
     let may_have_promised = failsafe::may_have_promised(cycle);
-    let mut members = peers::known_members(cycle);
-    // A silent primary would only be waited for. The detachment of its standbys makes its answer needless. (HA-424)
-    if let Some(silent) = &cycle.loop_state.detach.silent_primary
-        && constraint.as_ref().is_some_and(|constraint| constraint.is_leader(silent))
-        && !(may_have_promised && failsafe_map.contains_key(silent))
-    {
-        members.remove(silent);
-    }
-    // The members whose position counts. Three kinds do not count: a leader that is to be replaced,
-    // members outside `/sync` (8.2), and members outside `/failsafe`, which may not win and for
-    // which the others do not wait (HA-092). All are asked for their role and timeline (HA-374): the DCS may have
-    // taken the lock from a leader before it began to stop.
-    let has_record = |name: &MemberName| {
-        old_view.iter().chain([&cycle.view]).any(|view| view.member(name).is_some())
-    };
-    let may_win = members.keys().filter(|name| {
-        has_record(name)
-            && constraint.as_ref().is_none_or(|constraint| constraint.record.names(name))
-            && !failsafe::is_outside_map(cycle, name)
-            && outgoing_leader != Some(*name)
-    });
-    let compared: BTreeSet<MemberName> = may_win.cloned().collect();
-    // A member that has fallen silent with the primary is asked, but waited for only if votes are missing. (HA-862)
-    let is_awaited = |name: &&MemberName| {
-        !cycle.loop_state.detach.silent_members.contains(*name)
-            || (may_have_promised && failsafe_map.contains_key(*name))
-    };
-    let mut awaited: BTreeSet<MemberName> = members.keys().filter(is_awaited).cloned().collect();
+    let must_answer = |name: &MemberName| may_have_promised && failsafe_map.contains_key(name);
+    let AskedPeers { members, compared, mut awaited } =
+        choose_peers(cycle, request, constraint.as_ref(), must_answer);
     let has_votes = |count: Option<&VoteCount>| {
         constraint
             .as_ref()
@@ -614,27 +566,7 @@ async fn compare_with_peers(
     {
         awaited.remove(&peer);
         if compared.contains(&peer) {
-            let checked = match eligibility::check_peer(&me, &criteria, &peer, &probe) {
-                Err(Ineligible::Behind { lsn, .. }) if constraint.is_none() => {
-                    let me = refresh_own_position(cycle, &me, lsn).await;
-                    eligibility::check_peer(&me, &criteria, &peer, &probe)
-                }
-                Err(Ineligible::LessReplayed { .. }) => {
-                    let me = refresh_own_position(cycle, &me, me.lsn).await;
-                    eligibility::check_peer(&me, &criteria, &peer, &probe)
-                }
-                checked => checked,
-            };
-            let checked = checked.and_then(|()| {
-                eligibility::check_last_resort(
-                    cycle.my_name(),
-                    &cycle.view,
-                    &criteria,
-                    &peer,
-                    &probe,
-                )
-            });
-            match checked {
+            match check_rival(cycle, &me, &criteria, &peer, &probe).await {
                 Err(why) if is_overdue && why.is_preference() => passed_over = Some(why),
                 checked => checked.map_err(refusal)?,
             }
@@ -648,8 +580,7 @@ async fn compare_with_peers(
             constraint.add(count, &me, &peer, &probe);
         }
         if let Err(why) = probe.running()
-            && may_have_promised
-            && failsafe_map.contains_key(&peer)
+            && must_answer(&peer)
         {
             return Err(unreachable_failsafe_member(&peer, why));
         }
@@ -675,6 +606,104 @@ async fn compare_with_peers(
     }
     cycle.add_reason("HA-095", format!("I am the healthiest at {}", me.lsn));
     Ok(())
+}
+
+/// Sets who goes first among the members that may lead. No commit depends on that, and each preference here ends after a
+/// while, because the preferred member may never take the lock.
+fn set_preferences(
+    cycle: &mut Cycle<'_>,
+    request: Option<&Failover>,
+    me: &mut LocalCandidate,
+    criteria: &mut RaceCriteria,
+) {
+    let has_backlog = backlog::behind(me.replayed, Some(me.lsn)).is_some();
+    if has_backlog && is_leaderless_for(cycle, REPLAYED_FIRST_MS) {
+        me.replayed = None;
+    }
+    me.comes_last = me.comes_last && !is_leaderless_for(cycle, FIT_FIRST_MS);
+    criteria.sites = SitePreference::of(&cycle.view, request);
+    // A member of the preferred site may answer, and yet be cut off from the DCS. (HA-404)
+    if criteria.sites != SitePreference::default() && is_leaderless_for_ttl(cycle) {
+        criteria.sites = SitePreference::default();
+    }
+    let Some(led) = cycle.loop_state.last_leader_view.clone() else { return };
+    criteria.former_leader = criteria.former_leader.take().or_else(|| led.leader_name().cloned());
+    let updated = eligibility::find_updated_members(cycle.my_name(), &led, &cycle.view);
+    if !updated.is_empty() && !is_leaderless_for(cycle, UPDATED_FIRST_MS) {
+        criteria.updated_members = updated;
+    }
+}
+
+/// The members that an election asks.
+struct AskedPeers {
+    /// All of them, with the addresses of their REST API.
+    members: BTreeMap<MemberName, String>,
+    /// Those that may win.
+    compared: BTreeSet<MemberName>,
+    /// Those that are waited for even if the votes are complete.
+    awaited: BTreeSet<MemberName>,
+}
+
+/// Chooses the members to ask. `must_answer`: that member may still be a primary by a promise of this one. (HA-323)
+fn choose_peers(
+    cycle: &Cycle<'_>,
+    request: Option<&Failover>,
+    constraint: Option<&SyncConstraint>,
+    must_answer: impl Fn(&MemberName) -> bool,
+) -> AskedPeers {
+    let outgoing_leader = request.and_then(|request| request.leader.as_ref());
+    let old_view = &cycle.loop_state.last_leader_view;
+    let mut members = peers::known_members(cycle);
+    // A silent primary would only be waited for. The detachment of its standbys makes its answer needless. (HA-424)
+    if let Some(silent) = &cycle.loop_state.detach.silent_primary
+        && constraint.is_some_and(|constraint| constraint.is_leader(silent))
+        && !must_answer(silent)
+    {
+        members.remove(silent);
+    }
+    // The members whose position counts. Three kinds do not count: a leader that is to be replaced,
+    // members outside `/sync` (8.2), and members outside `/failsafe`, which may not win and for
+    // which the others do not wait (HA-092). All are asked for their role and timeline (HA-374): the DCS may have
+    // taken the lock from a leader before it began to stop.
+    let has_record = |name: &MemberName| {
+        old_view.iter().chain([&cycle.view]).any(|view| view.member(name).is_some())
+    };
+    let may_win = members.keys().filter(|name| {
+        has_record(name)
+            && constraint.is_none_or(|constraint| constraint.record.names(name))
+            && !failsafe::is_outside_map(cycle, name)
+            && outgoing_leader != Some(*name)
+    });
+    let compared: BTreeSet<MemberName> = may_win.cloned().collect();
+    // A member that has fallen silent with the primary is asked, but waited for only if votes are missing. (HA-862)
+    let is_awaited = |name: &&MemberName| {
+        !cycle.loop_state.detach.silent_members.contains(*name) || must_answer(name)
+    };
+    let awaited: BTreeSet<MemberName> = members.keys().filter(is_awaited).cloned().collect();
+    AskedPeers { members, compared, awaited }
+}
+
+/// Checks whether the answer of a member that may win excludes this one.
+async fn check_rival(
+    cycle: &mut Cycle<'_>,
+    me: &LocalCandidate,
+    criteria: &RaceCriteria,
+    peer: &MemberName,
+    probe: &Probe,
+) -> Result<(), Ineligible> {
+    let checked = match eligibility::check_peer(me, criteria, peer, probe) {
+        Err(Ineligible::Behind { lsn, .. }) if criteria.constraint.is_none() => {
+            let me = refresh_own_position(cycle, me, lsn).await;
+            eligibility::check_peer(&me, criteria, peer, probe)
+        }
+        Err(Ineligible::LessReplayed { .. }) => {
+            let me = refresh_own_position(cycle, me, me.lsn).await;
+            eligibility::check_peer(&me, criteria, peer, probe)
+        }
+        checked => checked,
+    };
+    checked?;
+    eligibility::check_last_resort(cycle.my_name(), &cycle.view, criteria, peer, probe)
 }
 
 /// Returns this standby as a candidate.

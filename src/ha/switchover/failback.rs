@@ -54,16 +54,7 @@ async fn find_refusal(cycle: &mut Cycle<'_>, member: &Member) -> Option<(&'stati
     if let Some(why) = failback::find_defect(&cycle.settings, member, senders, end) {
         return Some(("HA-921", format!("not while it {why}")));
     }
-    let criteria = request::candidate_criteria(&cycle.settings, &cycle.view, Some(name), end);
-    let me = cycle.my_name();
-    let search = request::find_candidate(
-        cycle.ports,
-        &cycle.view,
-        Some(me),
-        criteria,
-        cycle.probe_deadline(),
-    )
-    .await;
+    let search = request::check_candidate(cycle, name).await;
     if search.candidate.is_none() {
         return Some(("HA-921", format!("not while it cannot take over ({})", search.reasons())));
     }

@@ -220,17 +220,7 @@ async fn find_candidates(
         {
             continue;
         }
-        let criteria =
-            request::candidate_criteria(&cycle.settings, &cycle.view, Some(name), cycle.my_lsn());
-        let search = request::find_candidate(
-            cycle.ports,
-            &cycle.view,
-            Some(me),
-            criteria,
-            cycle.probe_deadline(),
-        )
-        .await;
-        candidates.extend(search.candidate);
+        candidates.extend(request::check_candidate(cycle, name).await.candidate);
     }
     candidates
 }

@@ -1,6 +1,7 @@
 //! The operator's request for another leader: the checks before it is written, the choice of a
 //! candidate, and the reply. (REST-190, HA-070, HA-076)
 
+use crate::context::Cycle;
 use crate::peers;
 use crate::promise::describe_promise;
 use crate::rules::eligibility;
@@ -120,6 +121,13 @@ pub async fn find_candidate(
     let why = "too few synchronous members can show that it has every commit";
     search.refused.extend(found.map(|name| (name, why.to_owned())));
     search
+}
+
+/// Asks one member whether it can take over from this leader in a switchover that names it. (HA-076)
+pub async fn check_candidate(cycle: &Cycle<'_>, name: &MemberName) -> CandidateSearch {
+    let criteria = candidate_criteria(&cycle.settings, &cycle.view, Some(name), cycle.my_lsn());
+    let (me, by) = (cycle.my_name(), cycle.probe_deadline());
+    find_candidate(cycle.ports, &cycle.view, Some(me), criteria, by).await
 }
 
 /// Why a member does not take over in a switchover to a site.
