@@ -5,16 +5,20 @@
 //!  interfaces ─────────────────────► is it held? ──► member record
 //!  router's socket, snapshot, view ──────┴─────────► problem `floating_address`
 //! ```
-//! The agent never changes an address, and decides nothing by what it finds here.
+//! The agent never changes an address. A standby that could not hold it comes last as a successor, so a false report of the
+//! router can change who is elected, but not whether a member is. (HA-972)
 
 use crate::publisher::Publisher;
 use hathi_api::Snapshot;
 use hathi_api::routes::health::serves_writes;
-use hathi_dcs::{Millis, boottime};
+use hathi_dcs::{Millis, Unfit, boottime};
 use hathi_ha::Events;
 use hathi_model::problem::{Problem, ProblemKind};
+use hathi_pgclient::ping::probe_port;
 use hathi_process::interfaces;
+use hathi_rest::cluster::host_and_port;
 use hathi_rest::floating_address::{RouterStatus, socket_name};
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,6 +34,8 @@ const KIND: ProblemKind = ProblemKind::FloatingAddress;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time in milliseconds for which a fault must last. A start, a restart of the router and a switchover take less.
 const GRACE_MS: u64 = 10_000;
+/// Time in milliseconds for which a connection through the address counts. PostgreSQL starts a process for each one.
+const RECONNECT_MS: u64 = 300_000;
 /// Limits for the other end of the socket, which can be any local process: the bytes of a line, and the time between two.
 const LINE_LIMIT: u64 = 1_024;
 const LINE_INTERVAL: Duration = Duration::from_millis(20);
@@ -76,6 +82,7 @@ async fn watch_address(
             _ if !is_configured => (false, None),
             Ok(addresses) => {
                 let is_held = addresses.iter().any(|it| it.address == check.address);
+                check.check_connection(&snapshot, is_held, boottime()).await;
                 (is_held, check.find_problem(&snapshot, status.as_ref(), is_held, boottime()))
             }
             Err(why) => {
@@ -130,6 +137,8 @@ struct AddressCheck {
     misplaced_since: Option<Millis>,
     /// Time since which [`Self::find_fault`] has found something.
     fault_since: Option<Millis>,
+    /// The last connection to PostgreSQL through the address, and when it was tried.
+    connection: Option<(Millis, Result<(), ErrorKind>)>,
 }
 
 impl AddressCheck {
@@ -137,7 +146,23 @@ impl AddressCheck {
         let name = file.and_then(Path::file_stem).and_then(|it| it.to_str()).unwrap_or("NAME");
         let unit = format!("hathi-route@{name}");
         let file = file.and_then(Path::to_str).unwrap_or("FILE").to_owned();
-        Self { address, file, unit, misplaced_since: None, fault_since: None }
+        Self { address, file, unit, misplaced_since: None, fault_since: None, connection: None }
+    }
+
+    /// Connects to the primary that holds the address as a client would, unless that has succeeded lately. (HA-935)
+    async fn check_connection(&mut self, snapshot: &Snapshot, is_held: bool, now: Millis) {
+        let server = host_and_port(&snapshot.settings.conn_url)
+            .filter(|_| is_held && serves_writes(snapshot));
+        let Some((_, port)) = server else {
+            self.connection = None;
+            return;
+        };
+        let is_recent =
+            |at: Millis| at >= snapshot.postgres.state_since && now.since(at) < RECONNECT_MS;
+        if !self.connection.is_some_and(|(at, outcome)| outcome.is_ok() && is_recent(at)) {
+            let outcome = probe_port((self.address, port), INTERVAL).await;
+            self.connection = Some((now, outcome.map_err(|why| why.kind())));
+        }
     }
 
     /// Returns the problem. Two machines with one address come first, because clients may reach the wrong one.
@@ -195,7 +220,10 @@ impl AddressCheck {
             } else {
                 format!("the floating address {address} is at risk: {cause}")
             };
-            Some(Problem::with_advice(KIND, &what, advice))
+            // No member of a standby cluster holds the address.
+            let unfit =
+                snapshot.settings.standby_cluster.is_none().then_some(Unfit::FloatingAddress);
+            Some(Problem { unfit, ..Problem::with_advice(KIND, &what, advice) })
         };
         let see_log = format!("`journalctl -u {unit}` shows the router's log");
         let Some(router) = router else {
@@ -214,6 +242,10 @@ impl AddressCheck {
             };
             return fault(cause, &format!("run `systemctl restart {unit}`; {see_log}"));
         }
+        if let Some((_, Err(why))) = &self.connection {
+            let advice = "restart PostgreSQL if that is pending; otherwise check postgresql.listen and the firewall";
+            return fault(&format!("PostgreSQL accepts no connection there ({why})"), advice);
+        }
         // The record of Patroni tells nothing of the router beside it, and the own record may be older than a reload.
         let leader = snapshot.valid_view(now)?.leader_member()?;
         if leader.data.agent.is_none() || leader.name == snapshot.settings.me {
@@ -227,7 +259,10 @@ impl AddressCheck {
         let advice = format!(
             "give all nodes the same one with `hathi set-floating-address {file} ADDRESS`, or `none`"
         );
-        fault(&cause, &advice)
+        let mut problem = fault(&cause, &advice)?;
+        // No client uses an address that the leader has yet to get.
+        problem.unfit = leader.data.floating_address.and(problem.unfit);
+        Some(problem)
     }
 }
 
@@ -327,6 +362,40 @@ mod tests {
             if let (Some((_, text)), Some((_, part))) = (first, expected) {
                 assert!(text.contains(part), "{case}");
             }
+        }
+    }
+
+    /// Proves HA-935 (the fitness).
+    #[test]
+    fn a_standby_that_clients_would_not_find_comes_last() {
+        let idle = RouterStatus::default();
+        for (situation, router, comes_last) in [
+            ("standby", None, true),
+            ("below another", Some(&idle), true),
+            ("below none", Some(&idle), false),
+            ("standby leader", None, false),
+        ] {
+            let problem =
+                check().find_fault(&snapshot(situation, Millis(0)), router, false, Millis(0));
+            assert_eq!(problem.unwrap().unfit.is_some(), comes_last, "{situation}");
+        }
+    }
+
+    /// Proves HA-935 (the connection).
+    #[tokio::test]
+    async fn an_address_counts_only_if_the_server_listens_there() {
+        let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut primary = snapshot("primary", Millis(0));
+        Arc::make_mut(&mut primary.settings).conn_url =
+            format!("postgres://{}/postgres", server.local_addr().unwrap());
+        let router = RouterStatus { is_held: true, ..RouterStatus::default() };
+        for (address, is_held, is_fault) in
+            [("127.0.0.1", true, false), ("127.99.0.9", true, true), ("127.99.0.9", false, false)]
+        {
+            let mut check = AddressCheck::new(address.parse().unwrap(), None);
+            check.check_connection(&primary, is_held, Millis(0)).await;
+            let problem = check.find_fault(&primary, Some(&router), false, Millis(0));
+            assert_eq!(problem.is_some(), is_fault, "{address}: {problem:?}");
         }
     }
 

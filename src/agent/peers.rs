@@ -8,6 +8,7 @@ use hathi_model::heartbeat::{Heartbeat, Ping};
 use hathi_model::namesake::NamesakeNotice;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Probe};
 use hathi_model::ports::Peers;
+use hathi_pgclient::ping::probe_port;
 use hathi_postgres::PageLsnClient;
 use hathi_rest::citus::CitusEvent;
 use hathi_rest::client::{HttpAnswer, HttpClient, HttpError, endpoint};
@@ -332,10 +333,7 @@ impl Peers for HttpPeers {
         Box::pin(async move {
             // What cannot be asked is not known to be dead.
             let Some(address) = address else { return true };
-            // PostgreSQL logs nothing for a connection that ends without a byte.
-            tokio::time::timeout(by.left(), tokio::net::TcpStream::connect(address))
-                .await
-                .is_ok_and(|it| it.is_ok())
+            probe_port(address, by.left()).await.is_ok()
         })
     }
 

@@ -7,10 +7,18 @@ use postgres_protocol::message::frontend;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::{TcpStream, ToSocketAddrs, UnixStream};
 
 /// Pause before another connection, while the server's queue of connections is full.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Opens a TCP connection, and closes it without a byte, for which PostgreSQL logs no error.
+///
+/// # Errors
+/// That of the connection, or [`ErrorKind::TimedOut`] after `limit`.
+pub async fn probe_port(address: impl ToSocketAddrs, limit: Duration) -> io::Result<()> {
+    tokio::time::timeout(limit, TcpStream::connect(address)).await?.map(drop)
+}
 
 /// Asks for a replication connection, and ends with the first reaction: a request for a password, an error, a refused or a
 /// closed connection. It sends no password. The caller limits the time.

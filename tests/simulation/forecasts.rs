@@ -75,7 +75,7 @@ fn draw_defects(world: &mut World, random: &mut Random) {
                 world.watchdogs.devices[node].missing = true;
             }
             // The agent's checks are outside the simulator, so their result is handed in.
-            reason @ (Unfit::DiskSpace | Unfit::ReadOnlyDisk) => {
+            reason @ (Unfit::DiskSpace | Unfit::ReadOnlyDisk | Unfit::FloatingAddress) => {
                 world.at(40 * SECOND, move |world| {
                     let agent = world.nodes[node].agent.as_ref().expect("a calm cluster");
                     agent.heartbeats.change_health(&agent.events, |it| it.fitness = reason.into());

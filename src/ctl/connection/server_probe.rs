@@ -6,9 +6,10 @@
 use futures::future::join_all;
 use hathi_config::{Address, DcsSection};
 use hathi_dcs::{DcsError, ServerStatus, StoreServer, boottime};
+use hathi_pgclient::ping::probe_port;
+use std::io::ErrorKind;
 use std::time::Duration;
-use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// Time that a request has before the servers are probed. Usually it has been answered by then.
 const PROBE_DELAY: Duration = Duration::from_millis(300);
@@ -38,13 +39,8 @@ pub async fn wait_until_all_refuse(section: &DcsSection) -> DcsError {
 /// Tries each server of the configuration once.
 pub async fn describe_servers(section: &DcsSection) -> Vec<ServerStatus> {
     let describe = async |address: Address| {
-        let connection =
-            timeout(CONNECT_TIMEOUT, TcpStream::connect((address.host.as_str(), address.port)))
-                .await;
-        let error = connection
-            .unwrap_or_else(|elapsed| Err(elapsed.into()))
-            .err()
-            .map(|why| why.to_string());
+        let outcome = probe_port((address.host.as_str(), address.port), CONNECT_TIMEOUT).await;
+        let error = outcome.err().map(|why| why.to_string());
         let server = StoreServer {
             address: address.to_string(),
             name: address.host,
@@ -63,11 +59,8 @@ async fn probe_servers(servers: &[Address]) -> Option<String> {
 }
 
 async fn probe_server(server: &Address) -> Option<String> {
-    let connection = TcpStream::connect((server.host.as_str(), server.port));
-    match timeout(CONNECT_TIMEOUT, connection).await {
-        Ok(Err(why)) => Some(format!("{server}: {why}")),
-        Ok(Ok(_)) | Err(_) => None,
-    }
+    let why = probe_port((server.host.as_str(), server.port), CONNECT_TIMEOUT).await.err()?;
+    (why.kind() != ErrorKind::TimedOut).then(|| format!("{server}: {why}"))
 }
 
 #[cfg(test)]
@@ -75,6 +68,7 @@ mod tests {
     use super::*;
     use hathi_config::{DcsUrl, Environment, load_ctl};
     use hathi_test_support::ports::free_port;
+    use tokio::time::timeout;
 
     fn store(ports: [u16; 2]) -> DcsSection {
         let url = format!("raft://127.0.0.1:{},127.0.0.1:{}", ports[0], ports[1]);

@@ -4,12 +4,12 @@
 use super::finding::{Check, Finding};
 use crate::output::cluster_document::api_document;
 use hathi_dcs::ClusterView;
+use hathi_pgclient::ping::probe_port;
 use hathi_process::interfaces::{self, InterfaceAddress};
 use hathi_rest::cluster::MemberDocument;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::time::Duration;
-use tokio::net::TcpStream;
 
 const CHECK: Check = Check::FloatingAddress;
 const USE_BALANCER: &str = "where an address cannot float, use a balancer (docs/balancers.md)";
@@ -61,8 +61,7 @@ fn check_members(view: &ClusterView) -> Option<Finding> {
 }
 
 async fn connect(host: &str, port: u16) -> Result<(), ErrorKind> {
-    let outcome = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await;
-    outcome.map_err(|_| ErrorKind::TimedOut)?.map(drop).map_err(|error| error.kind())
+    probe_port((host, port), CONNECT_TIMEOUT).await.map_err(|error| error.kind())
 }
 
 /// Judges a connection to the address. `reaches_holder`: one to the holder's own address has succeeded.

@@ -4,9 +4,8 @@
 
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Member, MemberName, State, url_host_port};
+use hathi_pgclient::ping::probe_port;
 use std::time::Duration;
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 /// Time in which a port has to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,9 +36,7 @@ pub async fn find(view: &ClusterView) -> Vec<MemberName> {
 pub async fn is_open(url: Option<&str>) -> Option<bool> {
     let (host, port) = url_host_port(url?)?;
     let port: u16 = port?.parse().ok()?;
-    Some(
-        timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await.is_ok_and(|it| it.is_ok()),
-    )
+    Some(probe_port((host, port), CONNECT_TIMEOUT).await.is_ok())
 }
 
 #[cfg(test)]

@@ -9,12 +9,12 @@ use super::{MAX_NAME_BYTES, RESPONSE_TIMEOUT_MS, find_database};
 use crate::settings::AdminConsole;
 use futures::future::join_all;
 use hathi_dcs::Deadline;
+use hathi_pgclient::ping::probe_port;
 use hathi_pgclient::session::{SqlError, identifier};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::net::TcpStream;
 
 /// Time in which a running machine accepts or refuses a connection. The kernel repeats a lost request after a second.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -69,12 +69,9 @@ fn former_servers(servers: &[Row], databases: &[Row]) -> BTreeMap<SocketAddr, Ve
 
 /// A machine that refuses the connection is running, and closes its other connections itself.
 async fn is_unreachable(address: SocketAddr) -> bool {
-    match tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await {
-        Ok(connected) => connected.is_err_and(|why| {
-            matches!(why.kind(), ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)
-        }),
-        Err(_) => true,
-    }
+    use ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
+    let outcome = probe_port(address, PROBE_TIMEOUT).await;
+    outcome.is_err_and(|why| matches!(why.kind(), HostUnreachable | NetworkUnreachable | TimedOut))
 }
 
 #[cfg(test)]

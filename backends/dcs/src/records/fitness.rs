@@ -37,6 +37,8 @@ wire_names! {
         Sessions = "sessions",
         /// A file system is almost full, and a promotion needs new files. (PG-620)
         DiskSpace = "disk_space",
+        /// Clients would not find this member at the floating address. (HA-935)
+        FloatingAddress = "floating_address",
     }
 }
 
@@ -46,12 +48,12 @@ enum Effect {
     CannotLead,
     CannotConfirm,
     CannotServe,
-    PromotionMayFail,
+    ComesLast,
 }
 
 impl Unfit {
     fn row(self) -> (Effect, &'static str) {
-        use Effect::{CannotConfirm, CannotLead, CannotServe, PromotionMayFail};
+        use Effect::{CannotConfirm, CannotLead, CannotServe, ComesLast};
         match self {
             Self::Nofailover => (CannotLead, "is tagged nofailover"),
             Self::Guard => (CannotLead, "has no working guard"),
@@ -65,7 +67,8 @@ impl Unfit {
             Self::Wraparound => (CannotServe, "refuses writes to avoid a wraparound"),
             Self::ReadOnlyDisk => (CannotServe, "has a read-only file system"),
             Self::Sessions => (CannotServe, "lets no new session in"),
-            Self::DiskSpace => (PromotionMayFail, "has a disk that is almost full"),
+            Self::DiskSpace => (ComesLast, "has a disk that is almost full"),
+            Self::FloatingAddress => (ComesLast, "cannot hold the floating address"),
         }
     }
 
@@ -99,7 +102,7 @@ impl Fitness {
 
     /// Checks that this standby would become a working primary. One that fails this check, but may lead, comes last. (HA-972)
     pub fn to_take_over(self) -> Result<(), Unfit> {
-        self.check(&[Effect::CannotLead, Effect::CannotServe, Effect::PromotionMayFail])
+        self.check(&[Effect::CannotLead, Effect::CannotServe, Effect::ComesLast])
     }
 
     fn check(self, effects: &[Effect]) -> Result<(), Unfit> {
