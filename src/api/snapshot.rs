@@ -153,7 +153,10 @@ impl Snapshot {
     /// Returns what this member is fit for, without the reasons of its tags. The last observation and the problems may be
     /// newer than the last cycle. (HA-970)
     pub fn fitness(&self) -> Fitness {
-        (self.status.fitness.without(Unfit::Sessions))
+        let has_stalled =
+            self.status.fitness.has(Unfit::DiskTimeout) && self.postgres.disk_stalls_ms > 0;
+        (self.status.fitness.without(Unfit::Sessions).without(Unfit::DiskTimeout))
+            .with(has_stalled.then_some(Unfit::DiskTimeout))
             .with(self.postgres.admits_no_session().then_some(Unfit::Sessions))
             .with(self.problems.iter().filter_map(|problem| problem.unfit))
     }

@@ -239,7 +239,7 @@ fn run(shared: &Shared, seed: u64) -> Result<&'static str, String> {
         Forecast::Outage(cause) => {
             require(!is_within_figure, "that contradicts the figure")?;
             // A server of the model works in spite of such a fault.
-            if matches!(cause, Cause::Unfit(..)) {
+            if matches!(cause, Cause::UnfitCandidate(..)) {
                 require(writer.is_some(), "not even an unfit member leads")?;
                 return Ok("an unfit candidate");
             }

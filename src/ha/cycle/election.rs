@@ -517,8 +517,9 @@ const UPDATED_FIRST_MS: u64 = 900;
 /// Time in milliseconds for which a member that has replayed more goes first. It may need that long to detach, and it may be
 /// unable to lead for a reason that its answer does not show. (HA-848)
 const REPLAYED_FIRST_MS: u64 = 3_000;
-/// Time in milliseconds for which a member that is fit to take over goes first. It may have to fetch WAL from this one. (HA-972)
-const FIT_FIRST_MS: u64 = 10_000;
+/// Time in milliseconds for which a member that is fit to take over goes first. It may run Patroni, and wait for this one
+/// because of a priority. (HA-972)
+const FIT_FIRST_MS: u64 = 5_000;
 
 /// Compares this member with all others, which are asked at the same time. The first answer that
 /// forbids this member to lead decides. (section 8.3; HA-095, HA-311)
@@ -620,7 +621,8 @@ fn set_preferences(
     if has_backlog && is_leaderless_for(cycle, REPLAYED_FIRST_MS) {
         me.replayed = None;
     }
-    me.comes_last = me.comes_last && !is_leaderless_for(cycle, FIT_FIRST_MS);
+    let backoff_ms = u64::from(cycle.settings.primary_race_backoff) * 1000;
+    me.comes_last = me.comes_last && !is_leaderless_for(cycle, backoff_ms + FIT_FIRST_MS);
     criteria.sites = SitePreference::of(&cycle.view, request);
     // A member of the preferred site may answer, and yet be cut off from the DCS. (HA-404)
     if criteria.sites != SitePreference::default() && is_leaderless_for_ttl(cycle) {

@@ -34,7 +34,7 @@ pub struct RaceCriteria {
     pub former_leader: Option<MemberName>,
     /// The record of synchronous members, if it binds. (HA-095 e, f, g)
     pub constraint: Option<SyncConstraint>,
-    /// The votes prove that the winner has every confirmed commit, wherever it stood at first. (HA-461)
+    /// The votes prove that the winner has every confirmed commit, so its lag does not count. (HA-461)
     pub do_votes_decide: bool,
     /// Decides before the priority does. (HA-404)
     pub sites: SitePreference,
@@ -71,7 +71,7 @@ pub enum Ineligible {
     Behind { peer: MemberName, lsn: Lsn },
     /// Another member is on a newer timeline. (HA-322)
     NewerTimeline { peer: MemberName, mine: Timeline, theirs: Timeline },
-    /// Another member is fit to take over, and this one is not. (HA-972)
+    /// Another member has the same position and is fit to take over, and this one is not. (HA-972)
     LessFit(MemberName),
     /// Another member has the same position and a higher priority. (HA-095 f)
     LowerPriority(MemberName),
@@ -135,7 +135,9 @@ impl std::fmt::Display for Ineligible {
                 write!(f, "{peer} is on timeline {theirs}, I am on {mine}")
             }
             Self::Behind { peer, lsn } => write!(f, "{peer} is ahead of me at {lsn}"),
-            Self::LessFit(peer) => write!(f, "{peer} is fit to take over, and I am not"),
+            Self::LessFit(peer) => {
+                write!(f, "{peer} has the same position and is fit to take over, and I am not")
+            }
             Self::OtherSite { peer, site } => {
                 write!(f, "{peer} has the same position, and its site {site:.64} goes first")
             }
@@ -223,10 +225,13 @@ pub fn check_peer(
     if criteria.constraint.as_ref().is_some_and(|constraint| constraint.is_leader(peer)) {
         return Ok(());
     }
+    if answer.lsn > me.lsn {
+        return Err(Ineligible::Behind { peer: peer.clone(), lsn: answer.lsn });
+    }
     check_preference(me, criteria, peer, answer)
 }
 
-/// Checks that a member which can win, on the timeline of this one, is not the better choice.
+/// Checks that a member which can win, and is not ahead of this one, is not the better choice. No commit depends on that.
 fn check_preference(
     me: &LocalCandidate,
     criteria: &RaceCriteria,
@@ -238,22 +243,19 @@ fn check_preference(
             .constraint
             .as_ref()
             .is_some_and(|constraint| constraint.needs_votes && !constraint.is_voter(peer));
-    // Fitness must cost no commit. Where the votes decide, the fit member fetches the WAL that it lacks. (HA-462, HA-972)
-    if !former_leader && (answer.lsn == me.lsn || criteria.do_votes_decide) {
+    if answer.lsn < me.lsn || former_leader {
+        return Ok(());
+    }
+    let (mine, theirs) =
+        (criteria.sites.rank(me.site.as_deref()), criteria.sites.rank(answer.site.as_deref()));
+    // Only a site that an operator has asked for counts more. (HA-972)
+    if theirs == mine || !criteria.sites.is_requested() {
         match (me.comes_last, answer.fitness.to_take_over().is_err()) {
             (true, false) => return Err(Ineligible::LessFit(peer.clone())),
             (false, true) => return Ok(()),
             (true, true) | (false, false) => {}
         }
     }
-    if answer.lsn > me.lsn {
-        return Err(Ineligible::Behind { peer: peer.clone(), lsn: answer.lsn });
-    }
-    if answer.lsn < me.lsn || former_leader {
-        return Ok(());
-    }
-    let (mine, theirs) =
-        (criteria.sites.rank(me.site.as_deref()), criteria.sites.rank(answer.site.as_deref()));
     if theirs > mine {
         let site = answer.site.clone().unwrap_or_default();
         return Err(Ineligible::OtherSite { peer: peer.clone(), site });
@@ -392,24 +394,27 @@ mod tests {
 
     /// Proves HA-972 (the election).
     #[test]
-    fn a_member_that_is_not_fit_comes_last_where_that_costs_no_commit() {
-        // The peer has the higher priority.
-        for (comes_last, is_peer_fit, lsn, do_votes_decide, wins) in [
-            (false, false, 100, false, true),
-            (false, false, 101, false, false),
-            (false, false, 101, true, true),
-            (true, true, 99, false, true),
-            (true, true, 99, true, false),
-            (true, false, 99, true, true),
-            (true, false, 100, true, false),
+    fn fitness_decides_only_among_members_with_the_same_wal() {
+        // The peer has the higher priority, and is in the site x.
+        for (comes_last, is_peer_fit, lsn, request, wins) in [
+            (false, false, 100, "{}", true),
+            (false, false, 101, "{}", false),
+            (false, false, 100, r#"{"leader":"old","site":"x"}"#, false),
+            (true, true, 99, "{}", true),
+            (true, false, 100, "{}", false),
         ] {
             let fitness = if is_peer_fit { Default::default() } else { Unfit::DiskSpace.into() };
+            let site = Some("x".to_owned());
             let probe =
-                Probe::Answered(PeerStatus { fitness, failover_priority: 2, ..answer(lsn) });
-            let criteria = RaceCriteria { do_votes_decide, ..default_criteria() };
+                Probe::Answered(PeerStatus { fitness, failover_priority: 2, site, ..answer(lsn) });
+            let sites = SitePreference::of(
+                &ClusterView::default(),
+                Some(&hathi_dcs::Failover::parse(request)),
+            );
+            let criteria = RaceCriteria { do_votes_decide: true, sites, ..default_criteria() };
             let me = LocalCandidate { comes_last, ..me(100) };
             let checked = check_peer(&me, &criteria, &"p".into(), &probe);
-            assert_eq!(checked.is_ok(), wins, "{me:?} {probe:?} {do_votes_decide}");
+            assert_eq!(checked.is_ok(), wins, "{me:?} {probe:?} {request}");
         }
     }
 

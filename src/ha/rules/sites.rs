@@ -20,6 +20,11 @@ impl SitePreference {
         Self { current: view.status.current_site.clone(), requested }
     }
 
+    /// True if an operator has asked for a site.
+    pub fn is_requested(&self) -> bool {
+        self.requested.is_some()
+    }
+
     /// Returns the rank of a member in this site; the highest goes first. (HA-404, HA-405)
     ///
     /// A member without a site is never above another one. It may run Patroni 4.1, which compares only priorities, and

@@ -37,11 +37,6 @@ pub struct Standby<'a> {
 }
 
 impl Standby<'_> {
-    /// Checks that this standby would become a working primary if it were elected. (HA-763)
-    pub fn check_fitness(&self) -> Result<(), Cause> {
-        self.status.fitness.to_take_over().map_err(|why| Cause::Unfit(self.name.clone(), why))
-    }
-
     /// True if this standby would get an answer from the other one.
     pub fn reaches(&self, other: &Standby<'_>) -> bool {
         !self.data.unreachable_members.contains(other.name)
@@ -210,7 +205,11 @@ impl<'a> Cluster<'a> {
         if commits_wait || !needs_no_store {
             self.check_majority(lost)?;
         }
-        leader.data.fitness().to_serve().map_err(|why| Cause::Unfit(leader.name.clone(), why))?;
+        leader
+            .data
+            .fitness()
+            .to_serve()
+            .map_err(|why| Cause::UnfitLeader(leader.name.clone(), why))?;
         self.check_commits(&leader.name, &leader.data, &survivors)?;
         Ok(Forecast::LeaderStays { leader: leader.name.clone(), commits_wait })
     }
@@ -228,11 +227,12 @@ impl<'a> Cluster<'a> {
         self.check_election_is_held(lost)?;
         // The standbys have the same transaction IDs. (HA-904)
         if let Some(leader) = self.leader.filter(|it| it.data.fitness().has(Unfit::Wraparound)) {
-            return Err(Cause::Unfit(leader.name.clone(), Unfit::Wraparound));
+            return Err(Cause::UnfitLeader(leader.name.clone(), Unfit::Wraparound));
         }
         let candidates = election::find_candidates(self, &survivors)?;
         for candidate in &candidates {
-            candidate.check_fitness()?;
+            let unfit = |why| Cause::UnfitCandidate(candidate.name.clone(), why);
+            candidate.status.fitness.to_take_over().map_err(unfit)?;
             self.check_commits(candidate.name, candidate.data, &survivors)?;
         }
         let at_once = self.leader.is_some()

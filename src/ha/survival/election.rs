@@ -9,7 +9,7 @@ use crate::rules::eligibility::{self, Ineligible, LocalCandidate, RaceCriteria};
 use crate::rules::sync::is_same_name;
 use crate::survival::cluster::{Cluster, Standby};
 use crate::survival::outcome::{Cause, enumerate};
-use hathi_dcs::{Lsn, MemberName, Timeline, Unfit};
+use hathi_dcs::{Lsn, MemberName, Timeline};
 
 /// Returns the standbys of which one is elected; never none.
 pub fn find_candidates<'s, 'a>(
@@ -96,7 +96,6 @@ fn may_win(standby: &Standby<'_>) -> bool {
 
 pub fn as_candidate(cluster: &Cluster<'_>, standby: &Standby<'_>, lsn: Lsn) -> LocalCandidate {
     let timeline = standby.status.timeline.or(cluster.view.history.cluster_timeline());
-    let fitness = standby.status.fitness;
     LocalCandidate {
         lsn,
         // Any standby may have a backlog by then, and none gives way for long because of it. (HA-848)
@@ -104,8 +103,8 @@ pub fn as_candidate(cluster: &Cluster<'_>, standby: &Standby<'_>, lsn: Lsn) -> L
         timeline: timeline.unwrap_or(Timeline(1)),
         failover_priority: standby.status.failover_priority,
         site: standby.status.site.clone(),
-        // A standby that lets no session in may not send its WAL to another one either, and then wins in the end.
-        comes_last: fitness.to_take_over().is_err() && !fitness.has(Unfit::Sessions),
+        // It gives way only for a while, so no forecast counts on that. (HA-972)
+        comes_last: false,
     }
 }
 
@@ -163,7 +162,6 @@ fn describe(why: Ineligible) -> String {
         Ineligible::OldTimeline { mine, cluster } => {
             format!("its timeline {mine} is behind the cluster's {cluster}")
         }
-        Ineligible::LessFit(peer) => format!("it gives way to {peer}, which is fit to take over"),
         Ineligible::Behind { peer, .. } => format!("{peer} is ahead of it"),
         Ineligible::NewerTimeline { peer, mine, theirs } => {
             format!("it is on timeline {mine}, and {peer} on {theirs}")
@@ -172,6 +170,7 @@ fn describe(why: Ineligible) -> String {
             format!("it is not among the synchronous members, and {peer} is")
         }
         Ineligible::PrimaryAlive(_)
+        | Ineligible::LessFit(_)
         | Ineligible::LowerPriority(_)
         | Ineligible::OtherSite { .. }
         | Ineligible::LessReplayed { .. }

@@ -37,8 +37,10 @@ pub enum Cause {
     NoCandidate(Vec<(MemberName, String)>),
     /// In strict mode this leader or candidate has no standby that it can choose. (HA-763)
     NoSynchronousStandby(MemberName),
-    /// This leader is not fit to serve, or this candidate is not fit to take over. (HA-763)
-    Unfit(MemberName, Unfit),
+    /// This leader is not fit to serve. (HA-763)
+    UnfitLeader(MemberName, Unfit),
+    /// This standby could be elected, and is not fit to take over. (HA-763)
+    UnfitCandidate(MemberName, Unfit),
     /// The search has ended before this case, so the cluster may survive more. It is the cause of no forecast. (HA-764)
     NotExamined,
 }
@@ -130,7 +132,9 @@ impl Cause {
             Self::NoSynchronousStandby(primary) => format!(
                 "add a standby that may be synchronous for {primary}, or turn synchronous_mode_strict off"
             ),
-            Self::Unfit(member, _) => format!("follow the advice of the problems of {member}"),
+            Self::UnfitLeader(member, _) | Self::UnfitCandidate(member, _) => {
+                format!("follow the advice of the problems of {member}")
+            }
             Self::NotExamined => {
                 "ask for a single case with `hathi ctl explain --if-lost`".to_owned()
             }
@@ -185,7 +189,10 @@ impl Cause {
                     "commits on {primary} {wait} in strict mode, and no standby {can} confirm them"
                 )
             }
-            Self::Unfit(member, why) => format!("{member} {}", why.describe()),
+            Self::UnfitCandidate(member, why) => {
+                format!("{member} {}, and could be elected", why.describe())
+            }
+            Self::UnfitLeader(member, why) => format!("{member} {}", why.describe()),
             Self::NotExamined => "there are too many such cases to examine them all".to_owned(),
         }
     }

@@ -291,9 +291,9 @@ fn a_leader_counts_only_if_a_client_can_commit() {
         (strict(3).sync("db2", 0).tag("db3", "nosync"), "db2", "NoSynchronousStandby"),
         (remote(), "db2", "stays"),
         (remote(), "db3", "NoSynchronousStandby"),
-        (refusing("db1"), "", "Unfit"),
+        (refusing("db1"), "", "UnfitLeader"),
         (refusing("db2"), "", "stays"),
-        (refusing("db2"), "db1", "Unfit"),
+        (refusing("db2"), "db1", "UnfitCandidate"),
     ]);
 }
 
@@ -331,7 +331,7 @@ fn the_findings_of_the_agents_lower_the_figure() {
         (three().silent("db3"), "db1", "db2 lossy"),
         (three().external("e1", "").failsafe("db1 db2 db3"), "e1", "stays"),
         (three().unfit("db1", Unfit::ReadOnlyDisk), "db1", "db2 db3 lossy"),
-        (three().unfit("db1", Unfit::Wraparound), "db1", "Unfit"),
+        (three().unfit("db1", Unfit::Wraparound), "db1", "UnfitLeader"),
     ]);
     let cases = [three(), three().embedded(""), three().external("e1", "")];
     assert_eq!(cases.map(|case| is_store_counted(&case.0)), [false, true, true]);
@@ -352,8 +352,8 @@ fn no_standby_is_counted_on_that_could_not_take_over() {
     assert_forecasts(&[
         (Case::quorum(3, 1).unfit("db2", Unfit::Watchdog), "db1", "db3"),
         (Case::quorum(3, 1).unfit("db2", Unfit::Ineligible), "db1", "NoCandidate"),
-        (Case::quorum(3, 1).unfit("db2", Unfit::DiskSpace), "db1", "db3"),
-        (Case::asynchronous(3).unfit("db2", Unfit::DiskSpace), "db1", "Unfit"),
+        (Case::priority(3).unfit("db3", Unfit::DiskSpace), "db1", "db2"),
+        (Case::asynchronous(3).unfit("db2", Unfit::DiskSpace), "db1", "UnfitCandidate"),
         (Case::asynchronous(3).unfit("db1", Unfit::DiskSpace), "", "stays"),
     ]);
 }

@@ -46,6 +46,8 @@ struct Successor {
     lacks: Vec<String>,
     /// Those of `lacks` that are declared.
     lacks_declared: Vec<String>,
+    /// It is not fit to take over. (HA-972)
+    comes_last: bool,
     /// The bytes by which its replay is behind.
     backlog: u64,
     /// Orders equal successors as an election would: it is in another site, and its priority.
@@ -54,8 +56,8 @@ struct Successor {
 
 impl Successor {
     /// Orders the successors: the best one comes first.
-    fn rank(&self) -> (usize, usize, bool) {
-        (self.lacks_declared.len(), self.lacks.len(), self.backlog > 0)
+    fn rank(&self) -> (usize, bool, usize, bool) {
+        (self.lacks_declared.len(), self.comes_last, self.lacks.len(), self.backlog > 0)
     }
 }
 
@@ -237,7 +239,9 @@ async fn examine(
         (member.data.site != cycle.settings.site, Reverse(member.data.failover_priority()))
     });
     let backlog = backlogs.bytes_behind(&Work::Replay(name.clone()));
-    Successor { name, lacks, lacks_declared, backlog, preference }
+    let comes_last =
+        cycle.view.member(&name).is_some_and(|it| it.data.fitness().to_take_over().is_err());
+    Successor { name, lacks, lacks_declared, comes_last, backlog, preference }
 }
 
 /// Schedules a request that waits for a time after the end of the wait. (HA-826)

@@ -55,7 +55,7 @@ fn an_unfit_member_is_better_than_none() {
         .set(|it| it.settings.failover_priority = 5)
         .remember(|it| it.detach.health.fitness = Unfit::DiskSpace.into());
     assert!(scene.cycle().fired("HA-972"));
-    let came = scene.later(10_001).cycle();
+    let came = scene.later(5_001).cycle();
     assert!(came.did(Acquire), "c had its time: {came:?}");
 }
 

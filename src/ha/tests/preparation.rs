@@ -344,3 +344,18 @@ fn the_last_standby_asks_for_a_checkpoint() {
         assert_eq!(scene.cycle().fired("HA-829"), expected, "{position}");
     }
 }
+
+/// Proves HA-972 (a switchover without a candidate).
+#[test]
+fn a_backlog_does_not_hand_the_switchover_to_an_unfit_standby() {
+    for is_fit in [true, false] {
+        let scene = with_backlogs(90 * MB, 0).set(|script| {
+            let c = script.view.members.iter_mut().find(|it| it.name.as_str() == "c").unwrap();
+            c.data.unfit = c.data.unfit.with((!is_fit).then_some(hathi_dcs::Unfit::DiskSpace));
+        });
+        let (scene, _) = cycle_after(asked(scene, r#"{"leader":"a"}"#), 0);
+        let (scene, came) = cycle_after(scene, 3_000);
+        let candidate = scene.view().failover.unwrap().value.candidate;
+        assert_eq!(candidate == Some("c".into()), is_fit, "{came:?}");
+    }
+}

@@ -176,13 +176,13 @@ async fn the_disk_of_the_primary_is_full() {
 /// Proves HA-970, HA-971 and HA-972 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_with_a_full_disk_comes_last() {
-    let mut cluster = faults::prepare(3, json!({"synchronous_mode": "quorum"})).await;
+    let mut cluster = faults::prepare(3, json!({"synchronous_mode": true})).await;
     let disk = SmallDisk::under(&cluster, 1);
     let watchdog = json!({"mode": "required", "device": "/dev/no-such-watchdog"});
-    cluster.change_file(1, |file| file["tags"] = json!({"failover_priority": 5}));
+    cluster.change_file(1, |file| file["tags"] = json!({"sync_priority": 5}));
     cluster.change_file(2, |file| file["watchdog"] = watchdog);
     faults::start(&mut cluster).await;
-    faults::all_are_synchronous(&cluster).await;
+    faults::key_has(&cluster, "sync", "node2").await;
     reports(&cluster, 2, "cannot_lead", "no-such-watchdog").await;
     disk.fill();
     let forecast = ["explain", "--if-lost", "node1"];
