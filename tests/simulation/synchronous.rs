@@ -359,7 +359,8 @@ impl World {
         // A request can be removed between the member's read of it and its write of the leader lock.
         let recent = self.watched.request_at.is_some_and(|at| at + 5 * SECOND > self.now_us)
             || self.watched.request_removed_at.is_some_and(|at| at + SECOND / 10 > self.now_us);
-        self.watched.confirmed.manual = asked || recent || self.any_in_operators_hands();
+        self.watched.confirmed.manual =
+            asked || recent || self.any_in_operators_hands() || self.has_accepted_copy(node);
         if (asked || recent) && !self.may_be_elected(node) {
             self.slots.consumer.note_forced_failover();
         }

@@ -83,12 +83,10 @@ fn make_copy(world: &mut World, primary: usize, mut random: Random) {
         match random.below(4) {
             0 if is_first_timeline => {
                 world.watched.timelines.may_copy_lead = !has_note;
-                world.watched.confirmed.manual |= !has_note;
                 world.restore_store(Store::default());
             }
             1 => {
                 world.watched.timelines.may_copy_lead = true;
-                world.watched.confirmed.manual = true;
                 let candidate = Some(world.nodes[copy].name.clone());
                 let request = Failover { candidate, ..Failover::default() };
                 let _ = world.op_failover(request, Expect::Anything);
@@ -102,6 +100,11 @@ impl World {
     fn has_foreign_wal(&self, node: usize) -> bool {
         let foreign = self.watched.timelines.foreign.map(|branch| Tip { branch, lsn: 0 });
         self.tip(node).zip(foreign).is_some_and(|(tip, foreign)| self.wal.holds(tip, foreign))
+    }
+
+    /// True if this node has the copy, and may lead with it. The other members then keep the commits that it lacks (INV-55).
+    pub fn has_accepted_copy(&self, node: usize) -> bool {
+        self.watched.timelines.may_copy_lead && self.has_foreign_wal(node)
     }
 
     /// INV-55: only an operator gives the leader lock to a timeline that no leader has begun.
