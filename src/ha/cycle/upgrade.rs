@@ -4,13 +4,22 @@
 
 use crate::context::Cycle;
 use crate::decision::Decision;
-use hathi_dcs::Role;
+use hathi_dcs::{ClusterView, Role};
 use hathi_model::cluster_notes::RecordsNote;
+use hathi_model::operation::Operations;
 use hathi_model::task::{Task, TaskKind};
 use hathi_model::upgrade::{MemberFacts, UpgradeWork, next_work};
 
 /// Time in milliseconds until a leader that waits looks at its time limit again.
 const WAIT_POLL_MS: u64 = 1_000;
+/// Time in milliseconds that the other members have to write a lost record back.
+const LOST_RECORD_MS: u64 = 10_000;
+
+/// True if the DCS shows no end of this upgrade, and so would give out its id again. It may have lost a decision that only
+/// another member has read, and an undo would then run old data beside new ones. (HA-504)
+fn is_lost(view: &ClusterView, id: &str) -> bool {
+    Operations::of(view).next_id(id.to_owned()) == id
+}
 
 /// Returns this member's next work in an upgrade, and cancels work that has become useless. `None`: it has no part.
 pub fn find_work(cycle: &mut Cycle<'_>) -> Option<UpgradeWork> {
@@ -26,7 +35,14 @@ pub fn find_work(cycle: &mut Cycle<'_>) -> Option<UpgradeWork> {
         holds_lock: cycle.holds_lock(),
         idle_ms: idle_since.map_or(0, |since| now.since(since)),
     };
-    let work = next_work(&cycle.view, &facts);
+    let work = next_work(&cycle.view, &facts).map(|work| match work {
+        UpgradeWork::Undo(id) if facts.idle_ms < LOST_RECORD_MS && is_lost(&cycle.view, &id) => {
+            UpgradeWork::Wait(
+                "waiting for the record of the upgrade, which the DCS has lost".into(),
+            )
+        }
+        work => work,
+    });
     if work.is_none() && !is_working {
         cycle.loop_state.upgrade_idle_since = None;
         return None;
