@@ -203,9 +203,19 @@ fn a_restore_knows_the_last_upgrade() {
     let line = lacking.cycle().line;
     assert!(line.contains("PostgreSQL 15, whose programs are not found on b"), "{line}");
 
-    let upgrading = |world: &mut TestWorld| world.pg.storage.begun_upgrade = Some("u".into());
-    let came = stopped("running", "a").set(upgrading).cycle();
-    assert!(matches!(came.task, Some(Task::Upgrade { .. })), "{came:?}");
+    // The undo of an upgrade comes first. It waits if the DCS does not show the end of that upgrade. (HA-504)
+    for (undone, waits) in [("u", false), ("t", true)] {
+        let mut scene = stopped("running", "a").set(|world| {
+            world.pg.storage.begun_upgrade = Some("u".into());
+            world.view.operation.as_mut().unwrap().value.insert("undone".into(), undone.into());
+        });
+        if waits {
+            assert_eq!(scene.cycle().task, None);
+            scene = scene.later(10_000);
+        }
+        let came = scene.cycle();
+        assert!(matches!(came.task, Some(Task::Upgrade { .. })), "{came:?}");
+    }
 }
 
 /// Makes the data those of the restore `y`, which has followed `x`.
