@@ -9,7 +9,6 @@ use hathi_dcs::{Dcs, Deadline, Freshness, Member, Millis, State, Timeline, boott
 use hathi_model::archive::{ArchiveGap, ArchiveProgress, end_gap};
 use hathi_model::effects::PgError;
 use hathi_model::observation::ServerStatus;
-use hathi_model::problem::{Problem, ProblemKind};
 use hathi_model::upstream::Upstream;
 use hathi_postgres::LocalPostgres;
 use hathi_postgres::process::archive_catch_up::{ArchiveCatchUp, Predecessor};
@@ -164,19 +163,4 @@ async fn wait_for_missing_files(
             return;
         }
     }
-}
-
-/// Adds the open gap to the problems of the leader, and joins the problems of the archive into one.
-pub fn add_problem(problems: &mut Vec<Problem>, snapshot: &Snapshot) {
-    let view = snapshot.last_view.as_ref();
-    let of_leader = view.filter(|view| view.leader_name() == Some(&snapshot.settings.me));
-    problems.extend(of_leader.and_then(|view| ArchiveGap::open(view)).map(|gap| gap.problem()));
-    let (of_archive, others): (Vec<Problem>, Vec<Problem>) =
-        problems.drain(..).partition(|problem| problem.kind == ProblemKind::Archive);
-    *problems = others;
-    let join = |first: Problem, next: Problem| Problem {
-        what: format!("{}; {}", first.what, next.what),
-        ..first
-    };
-    problems.extend(of_archive.into_iter().reduce(join));
 }

@@ -64,7 +64,7 @@ impl BackgroundTasks {
     }
 
     /// Returns the problem, if a task has ended.
-    pub fn problem(&self) -> Option<Problem> {
+    fn problem(&self) -> Option<Problem> {
         let ended = self.ended.lock();
         (!ended.is_empty()).then(|| Problem::new(ProblemKind::AgentTask, &ended.join("; ")))
     }

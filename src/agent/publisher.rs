@@ -11,7 +11,6 @@ use hathi_model::event::Event;
 use hathi_model::heartbeat::HeartbeatEvent;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::ports::Publish;
-use hathi_model::problem::{Problem, ProblemKind};
 use hathi_model::status::{LoopStatus, Reason};
 use hathi_model::wraparound::CounterAge;
 use hathi_rest::config_hash;
@@ -202,19 +201,6 @@ impl Publisher {
             let is_new = *snapshot.citus_api_urls != urls;
             if is_new {
                 Arc::make_mut(snapshot).citus_api_urls = Arc::new(urls);
-            }
-            is_new
-        });
-    }
-
-    /// Records the result of the check for a problem of this kind; `None` ends the problem.
-    pub fn set_checked_problem(&self, kind: ProblemKind, problem: Option<Problem>) {
-        self.snapshot.send_if_modified(|snapshot| {
-            let is_new = snapshot.checked_problems.get(&kind) != problem.as_ref();
-            if is_new {
-                let problems = &mut Arc::make_mut(snapshot).checked_problems;
-                problems.remove(&kind);
-                problems.extend(problem.map(|problem| (kind, problem)));
             }
             is_new
         });

@@ -17,7 +17,7 @@ use crate::publisher::Publisher;
 use crate::replacement::{self, Replacement};
 use crate::routers::FollowingRouters;
 use crate::secret_service::SecretService;
-use crate::{citus, namesakes, problem_monitor, removal, startup_checks, systemd_watchdog};
+use crate::{checks, citus, namesakes, removal, startup_checks, systemd_watchdog};
 use hathi_api::{self as api, Snapshot};
 use hathi_config::{self as config, GuardMode, Local, LogControl};
 use hathi_dcs::{Deadline, Scope, Timing};
@@ -166,8 +166,7 @@ struct Agent {
     lease: Arc<Lease>,
     heartbeats: Arc<Heartbeats>,
     systemd_fence: Option<Arc<systemd_watchdog::SystemdFence>>,
-    store_credentials: Arc<hathi_stores::StoreCredentials>,
-    dcs_failures: Arc<DcsFailures>,
+    checks: Arc<checks::Parts>,
     keyring: Arc<Keyring>,
     tasks: Arc<BackgroundTasks>,
 }
@@ -286,8 +285,22 @@ async fn assemble(
         publish: publisher.clone(),
         spawn: Arc::new(TaskSpawner(Handle::current())),
     };
-    let of_tasks = publisher.clone();
-    let tasks = BackgroundTasks::new(move |problem| problem_monitor::show(&of_tasks, problem));
+    let findings =
+        Arc::new(checks::Findings::new(publisher.clone(), events.clone(), snapshot.clone()));
+    let checks = Arc::new(checks::Parts {
+        postgres: postgres.clone(),
+        peers: peers.clone(),
+        dcs,
+        dcs_failures,
+        credentials: store_credentials,
+        configuration: active_config.clone(),
+        file: file.clone(),
+        publisher: publisher.clone(),
+        events: events.clone(),
+        snapshots: snapshot.clone(),
+        findings: findings.clone(),
+    });
+    let tasks = BackgroundTasks::new(move |problem| findings.report("tasks", vec![problem]));
     let agent = Agent {
         local,
         file,
@@ -305,8 +318,7 @@ async fn assemble(
         lease,
         heartbeats,
         systemd_fence,
-        store_credentials,
-        dcs_failures,
+        checks,
         keyring,
         tasks,
     };
@@ -322,19 +334,8 @@ fn start_services(
     is_replacement: bool,
 ) -> (oneshot::Sender<()>, JoinHandle<()>) {
     let Agent { active_config, ports, postgres, publisher, snapshot, events, tasks, .. } = agent;
-    tasks.spawn("store credentials", agent.store_credentials.clone().follow_files());
-    tasks.spawn(
-        "problem monitor",
-        problem_monitor::run(
-            postgres.clone(),
-            agent.dcs_failures.clone(),
-            ports.dcs.clone(),
-            agent.store_credentials.clone(),
-            tasks.clone(),
-            snapshot.clone(),
-            publisher.clone(),
-        ),
-    );
+    tasks.spawn("store credentials", agent.checks.credentials.clone().follow_files());
+    checks::start_local(&agent.checks, tasks);
 
     let (command, commands) = mpsc::channel(64);
     let (end_api, api_ends) = oneshot::channel::<()>();
@@ -346,7 +347,11 @@ fn start_services(
         server.run(snapshots, command, async move { api_ends.await.unwrap_or_default() }).await;
     }));
     let announcements = agent.local.scope.group().map(|group| {
-        let host = citus::AgentHost { postgres: postgres.clone(), publisher: publisher.clone() };
+        let host = citus::AgentHost {
+            postgres: postgres.clone(),
+            publisher: publisher.clone(),
+            findings: agent.checks.findings.clone(),
+        };
         citus::start(group, host, ports.dcs.clone(), snapshot.clone(), tasks)
     });
     let handler = CommandHandler {
@@ -497,43 +502,8 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
         "namesakes",
         namesakes::run(peers.clone(), namesake_notice(local), snapshot.clone()),
     );
-    tasks.spawn(
-        "member checks",
-        crate::peer_checks::run(peers.clone(), publisher.clone(), events.clone(), snapshot.clone()),
-    );
-    tasks.spawn(
-        "certificates",
-        crate::certificate_expiry::run(active_config.clone(), publisher.clone(), snapshot.clone()),
-    );
     tasks.spawn("archive", crate::archive::run(postgres.clone(), dcs.clone(), snapshot.clone()));
-    tasks.spawn(
-        "server checks",
-        crate::server_checks::run(
-            postgres.clone(),
-            publisher.clone(),
-            events.clone(),
-            snapshot.clone(),
-        ),
-    );
-    tasks.spawn(
-        "health findings",
-        crate::health_findings::run(
-            peers.clone(),
-            postgres.clone(),
-            dcs.clone(),
-            events.clone(),
-            snapshot.clone(),
-        ),
-    );
-    tasks.spawn(
-        "floating address",
-        crate::floating_address::run(
-            agent.file.clone(),
-            publisher.clone(),
-            events.clone(),
-            snapshot.clone(),
-        ),
-    );
+    checks::start_of_member(&agent.checks, tasks);
     if let Some(announcer) = agent.announcer.clone() {
         tasks.spawn("Citus announcements", announcer.run());
     }

@@ -17,12 +17,12 @@ use hathi_model::backup::BackupStatus;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::handover::AnnouncedHandover;
 use hathi_model::observation::Observation;
-use hathi_model::problem::{Problem, ProblemKind};
+use hathi_model::problem::Problem;
 use hathi_model::settings::HaSettings;
 use hathi_model::status::LoopStatus;
 use hathi_model::wraparound::CounterAge;
 use hathi_rest::cluster::ClusterDocument;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Everything that the REST API may answer. Times are on the clock of [`hathi_dcs::boottime`]
@@ -79,16 +79,10 @@ pub struct Snapshot {
     pub refused_settings: Vec<String>,
     /// What needs an operator on this member. (REST-521)
     pub problems: Vec<Problem>,
-    /// The members whose REST API this member cannot use. (HA-781)
-    pub unreachable_problem: Option<Problem>,
-    /// The certificates that expire soon. (CFG-760)
-    pub certificate_problem: Option<Problem>,
     /// Each setting that names a certificate, and the time at which that expires, in seconds since 1970. (REST-770)
     pub certificate_expiries: Vec<(String, u64)>,
     /// The cluster's backups; empty without the section `backup`. (REST-750)
     pub backup: BackupStatus,
-    /// What the checks of the server have found. The problem monitor adds it to `problems`. (PG-985, PG-986, PG-990)
-    pub checked_problems: BTreeMap<ProblemKind, Problem>,
     /// The distance of this primary from a wraparound; `None` on a standby. (REST-790)
     pub counter_ages: Option<[CounterAge; 2]>,
     /// Identifies the `/config` whose effect the member record shows. (REST-522)
@@ -134,11 +128,8 @@ impl Snapshot {
             awaited_passwords: Vec::new(),
             refused_settings: Vec::new(),
             problems: Vec::new(),
-            unreachable_problem: None,
-            certificate_problem: None,
             certificate_expiries: Vec::new(),
             backup: BackupStatus::default(),
-            checked_problems: BTreeMap::new(),
             counter_ages: None,
             config_hash: 0,
             last_view: None,

@@ -29,7 +29,7 @@ pub trait CitusHost: Send + Sync {
     /// Takes the result of each successful read of all groups.
     fn show_groups(&self, groups: &GroupViews);
 
-    /// Takes all present problems of the kinds in [`crate::PROBLEM_KINDS`].
+    /// Takes all present problems of Citus.
     fn show_problems(&self, problems: Vec<Problem>);
 }
 

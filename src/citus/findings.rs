@@ -7,7 +7,7 @@ use hathi_model::problem::{Problem, ProblemKind};
 use std::collections::BTreeMap;
 
 /// The kinds of the problems that this crate reports.
-pub const PROBLEM_KINDS: &[ProblemKind] = &[
+const PROBLEM_KINDS: &[ProblemKind] = &[
     ProblemKind::CitusNodes,
     ProblemKind::CitusMetadata,
     ProblemKind::CitusPrepared,

@@ -28,7 +28,6 @@ mod sql;
 
 pub use announcements::Announcements;
 pub use context::{CitusHost, LocalState};
-pub use findings::PROBLEM_KINDS;
 
 use context::Context;
 use hathi_dcs::{CitusGroup, Dcs};

@@ -120,7 +120,6 @@ pub async fn run_loop(
         loop_state.sync.missed_rounds = heartbeats.suspected_standbys();
         loop_state.detach.has_no_heartbeats = heartbeats.has_ended();
         loop_state.detach.is_ping_refused = heartbeats.is_ping_refused();
-        loop_state.detach.peer_findings = heartbeats.peer_findings();
         loop_state.detach.health = heartbeats.health();
         let urgent = std::mem::replace(&mut why.urgency, Urgency::None) == Urgency::Now;
         let urgent = urgent || command.is_some();

@@ -1,12 +1,14 @@
 //! What an agent adds to its member record, so that the failures that the cluster survives follow from the view alone.
 //! (HA-900 … HA-904)
 
+use crate::peers::PeerFindings;
 use hathi_dcs::{ExternalVoter, Fitness, MemberName};
 use serde::{Deserialize, Serialize};
 
 /// The results of the agent's checks. The HA loop publishes them, and decides only by `fitness`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthFindings {
+    pub peers: PeerFindings,
     /// The members that should stream from this one, and neither do nor answer. (HA-900)
     pub silent_members: Vec<MemberName>,
     /// On the leader: the voters of an external store. (HA-902)

@@ -8,10 +8,11 @@
 pub mod announcer;
 
 use crate::background_tasks::BackgroundTasks;
+use crate::checks::Findings;
 use crate::publisher::Publisher;
 use async_trait::async_trait;
 use hathi_api::Snapshot;
-use hathi_citus::{Announcements, CitusHost, LocalState, PROBLEM_KINDS};
+use hathi_citus::{Announcements, CitusHost, LocalState};
 use hathi_dcs::{CitusGroup, Dcs, Deadline, GroupViews, Millis, Role, State, boottime};
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::problem::Problem;
@@ -25,6 +26,7 @@ use tokio::sync::watch;
 pub struct AgentHost {
     pub postgres: LocalPostgres,
     pub publisher: Arc<Publisher>,
+    pub findings: Arc<Findings>,
 }
 
 #[async_trait]
@@ -40,14 +42,7 @@ impl CitusHost for AgentHost {
     }
 
     fn show_problems(&self, problems: Vec<Problem>) {
-        for kind in PROBLEM_KINDS {
-            let of_kind = problems.iter().filter(|problem| problem.kind == *kind).cloned();
-            let joined = of_kind.reduce(|first, next| Problem {
-                what: format!("{}; {}", first.what, next.what),
-                ..first
-            });
-            self.publisher.set_checked_problem(*kind, joined);
-        }
+        self.findings.report("citus", problems);
     }
 }
 

@@ -3,6 +3,7 @@
 
 use crate::metrics::http_metrics::seconds;
 use crate::metrics::page::MetricsPage;
+use hathi_dcs::{Millis, boottime};
 use hathi_model::handover::{HandoverStep, HandoverTimes};
 use hathi_model::heartbeat::HeartbeatEvent;
 use parking_lot::Mutex;
@@ -30,6 +31,13 @@ impl RequestTimes {
     }
 }
 
+/// The last result of a check, and the beginning of its first run after that.
+#[derive(Debug, Default)]
+struct CheckTimes {
+    result_at: Option<Millis>,
+    pending_since: Option<Millis>,
+}
+
 /// The agent's metrics; shared by all snapshots.
 #[derive(Debug, Default)]
 pub struct AgentMetrics {
@@ -44,9 +52,42 @@ pub struct AgentMetrics {
     handovers: Mutex<[RequestTimes; HandoverStep::ALL.len()]>,
     /// By the names of `HEARTBEAT_EVENTS`.
     heartbeat_events: Mutex<BTreeMap<&'static str, u64>>,
+    /// By the name of the check.
+    checks: Mutex<BTreeMap<&'static str, CheckTimes>>,
 }
 
 impl AgentMetrics {
+    /// Records that a check begins, or that it has a result. (HA-973)
+    pub fn record_check(&self, name: &'static str, has_result: bool) {
+        let mut checks = self.checks.lock();
+        let times = checks.entry(name).or_default();
+        if has_result {
+            *times = CheckTimes { result_at: Some(boottime()), pending_since: None };
+        } else {
+            times.pending_since.get_or_insert_with(boottime);
+        }
+    }
+
+    /// Records that a check does not apply to this member any more.
+    pub fn forget_check(&self, name: &str) {
+        self.checks.lock().remove(name);
+    }
+
+    fn render_checks(&self, page: &mut MetricsPage) {
+        let mut render = |name, help, time: fn(&CheckTimes) -> Option<Millis>| {
+            page.header("gauge", name, help);
+            for (check, times) in self.checks.lock().iter() {
+                if let Some(at) = time(times) {
+                    page.series(name, &format!(",check=\"{check}\""), boottime().since(at) / 1000);
+                }
+            }
+        };
+        let help = "Time since the last result of this check.";
+        render("hathi_check_age_seconds", help, |it| it.result_at);
+        let help = "Time for which this check has run or failed without a result.";
+        render("hathi_check_pending_seconds", help, |it| it.pending_since.or(Some(boottime())));
+    }
+
     /// Records one cycle of the HA loop.
     pub fn record_cycle(&self, took: Duration) {
         self.cycles.lock().add(took);
@@ -107,6 +148,7 @@ impl AgentMetrics {
         let name = "hathi_ha_cycle_seconds_longest";
         page.gauge(name, "Longest cycle since the agent started.", seconds(cycles.longest));
         drop(cycles);
+        self.render_checks(page);
 
         let store = self.store.lock();
         let name = "hathi_dcs_request_seconds";

@@ -13,6 +13,9 @@ use hathi_rest::status::StatusDocument;
 use http::{Method, StatusCode};
 use std::time::Duration;
 
+/// Time for which a check of an agent may be without a result.
+const LATE_CHECK_SECONDS: f64 = 60.0;
+
 /// What one member answered.
 #[derive(Clone, Debug)]
 pub struct MemberFacts {
@@ -59,7 +62,24 @@ pub fn check_agents(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding>
         let what = format!("the REST APIs of all {} members answer", members.len());
         findings.push(Finding::good(Check::Member, "members", what));
     }
+    findings.extend(members.iter().filter_map(describe_checks));
     findings
+}
+
+/// Tells when each check of an agent had its last result. One that hangs would otherwise seem to have found nothing. (HA-973)
+fn describe_checks(member: &MemberFacts) -> Option<Finding> {
+    let metrics = member.metrics.as_ref().ok()?;
+    let list = |metric, least: f64| {
+        let samples = metrics.samples(metric).filter(|(_, seconds)| *seconds >= least);
+        samples.map(|(check, seconds)| format!("{check} {seconds} s")).reduce(|a, b| a + ", " + &b)
+    };
+    if let Some(late) = list("hathi_check_pending_seconds", LATE_CHECK_SECONDS) {
+        let what = format!("these checks have had no result for long: {late}");
+        let advice = "see whether its disks, its PostgreSQL and the leader answer";
+        return Some(Finding::warning(Check::Member, &member.name, what, advice));
+    }
+    let what = format!("time since each check: {}", list("hathi_check_age_seconds", 0.0)?);
+    Some(Finding::good(Check::Member, &member.name, what))
 }
 
 fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
@@ -161,6 +181,21 @@ pub(super) mod tests {
         let member = MemberFacts { is_alive: None, metrics: Err("refused".into()), ..good };
         let expected = [(Severity::Skipped, "/liveness"), (Severity::Skipped, "checked: refused")];
         assert_findings(&check_agents(&cluster(&[]), &[member]), &expected);
+    }
+
+    /// Proves HA-973 (`doctor`).
+    #[test]
+    fn a_check_that_hangs_is_a_warning() {
+        for (pending, expected) in
+            [(2, (Severity::Good, "disk 75 s")), (70, (Severity::Warning, "disk 70 s"))]
+        {
+            let labels = r#"{name="p1",check="disk"}"#;
+            let page = format!(
+                "hathi_check_age_seconds{labels} 75\nhathi_check_pending_seconds{labels} {pending}"
+            );
+            let member = MemberFacts { metrics: Ok(Metrics(page)), ..answered("p1", json!({})) };
+            assert_findings(&Vec::from_iter(describe_checks(&member)), &[expected]);
+        }
     }
 
     /// Proves CTL-384.

@@ -25,9 +25,14 @@ impl Metrics {
 
     /// Returns the sum of all samples of a metric; `None` if the member has no such metric.
     pub fn sum(&self, name: &str) -> Option<f64> {
-        let samples = self.0.lines().filter_map(|line| {
-            line.strip_prefix(name)?.strip_prefix('{')?.rsplit_once(' ')?.1.parse::<f64>().ok()
-        });
-        samples.reduce(|sum, value| sum + value)
+        self.samples(name).map(|(_, value)| value).reduce(|sum, value| sum + value)
+    }
+
+    /// Returns the samples of a metric, each with the value of its last label.
+    pub fn samples(&self, name: &str) -> impl Iterator<Item = (&str, f64)> {
+        self.0.lines().filter_map(move |line| {
+            let (labels, value) = line.strip_prefix(name)?.strip_prefix('{')?.rsplit_once(' ')?;
+            Some((labels.rsplit('"').nth(1).unwrap_or_default(), value.parse().ok()?))
+        })
     }
 }

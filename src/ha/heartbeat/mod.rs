@@ -34,7 +34,6 @@ use hathi_model::fast_failover::{
 use hathi_model::health::HealthFindings;
 use hathi_model::heartbeat::{Detachment, Heartbeat, Ping};
 use hathi_model::observation::Observation;
-use hathi_model::peers::PeerFindings;
 use hathi_model::ports::Ports;
 use hathi_model::settings::HaSettings;
 use parking_lot::Mutex;
@@ -77,8 +76,6 @@ struct SharedState {
     last_ping_at: Option<Millis>,
     /// The last answer of the primary said that the ping of this standby does not count. (HA-700)
     is_ping_refused: bool,
-    /// The last result of the agent's checks of the other members. (HA-780)
-    peer_findings: PeerFindings,
     /// The last result of the agent's checks for the forecasts. (HA-900, HA-902, HA-904)
     health: HealthFindings,
     /// [`run`] has ended, as by a panic.
@@ -181,19 +178,6 @@ impl Heartbeats {
         }
     }
 
-    /// Notes what the checks of the other members have found, and starts the cycle that publishes a change.
-    /// (HA-781, HA-783)
-    pub fn set_peer_findings(&self, findings: &PeerFindings, events: &Events) {
-        let before = std::mem::replace(&mut self.state.lock().peer_findings, findings.clone());
-        if before != *findings {
-            events.post(Event::Poke("a check of the other members"));
-        }
-    }
-
-    pub(crate) fn peer_findings(&self) -> PeerFindings {
-        self.state.lock().peer_findings.clone()
-    }
-
     /// Changes what the agent has found for the forecasts, and starts the cycle that publishes a change.
     pub fn change_health(&self, events: &Events, change: impl FnOnce(&mut HealthFindings)) {
         let mut state = self.state.lock();
@@ -279,6 +263,7 @@ mod tests {
     use crate::tests::effect::Effects;
     use crate::tests::harness::Scenario;
     use futures::FutureExt;
+    use hathi_model::peers::PeerFindings;
 
     /// Proves HA-433: the end of the heartbeats starts a cycle, which shows it in the member's record.
     #[test]
@@ -328,10 +313,10 @@ mod tests {
         for (findings, is_change) in
             [(&none, false), (&found, true), (&found, false), (&none, true)]
         {
-            heartbeats.set_peer_findings(findings, &events);
+            heartbeats.change_health(&events, |health| health.peers = findings.clone());
             assert_eq!(queue.try_recv().is_ok(), is_change);
-            let mut scene = Scenario::replica()
-                .remember(|state| state.detach.peer_findings = heartbeats.peer_findings());
+            let mut scene =
+                Scenario::replica().remember(|state| state.detach.health = heartbeats.health());
             let came = scene.cycle();
             for name in ["\"cut\"", "\"far\""] {
                 assert_eq!(came.done.publishes(name), *findings == found, "{came:?}");

@@ -3,7 +3,6 @@
 use hathi_dcs::{MemberName, Millis, Version};
 use hathi_model::health::HealthFindings;
 use hathi_model::heartbeat::Detachment;
-use hathi_model::peers::PeerFindings;
 use serde::{Deserialize, Serialize};
 
 /// Number of detachments in a series from which fast failover rests, and the number of ttls without one that ends a
@@ -32,10 +31,7 @@ pub struct DetachState {
     /// The primary does not count the pings of this member, so the cluster is not armed. (HA-700)
     #[serde(default)]
     pub is_ping_refused: bool,
-    /// What the checks of the other members had found when the cycle began. It is only published. (HA-781, HA-783)
-    #[serde(default)]
-    pub peer_findings: PeerFindings,
-    /// The same for the checks that the forecasts need. (HA-900, HA-902, HA-904)
+    /// What the agent's checks had found when the cycle began. (HA-973)
     #[serde(default)]
     pub health: HealthFindings,
     /// The version of `/sync` under which the last election needed no detachment.

@@ -193,9 +193,9 @@ pub async fn publish(
     if loop_state.hides_stream(pg) {
         data.replication_state.take_if(|state| state == "streaming");
     }
-    data.unreachable_members.clone_from(&loop_state.detach.peer_findings.unreachable);
-    data.round_trips.clone_from(&loop_state.detach.peer_findings.round_trips);
     let health = &loop_state.detach.health;
+    data.unreachable_members.clone_from(&health.peers.unreachable);
+    data.round_trips.clone_from(&health.peers.round_trips);
     data.unfit = fitness::assess(ports, loop_state, settings, pg).published;
     data.silent_members.clone_from(&health.silent_members);
     data.store_voters.clone_from(&health.store_voters);

@@ -2,40 +2,43 @@
 //!
 //! Some commit of a busy primary is always waiting, so only one and the same commit in several samples counts.
 
-use super::Snapshots;
-use crate::publisher::Publisher;
+use super::{Check, Outcome, Parts, Schedule};
+use hathi_api::Snapshot;
 use hathi_dcs::{Lsn, MemberName, Millis, State, boottime};
 use hathi_ha::StandbyNames;
 use hathi_model::observation::{
     ALIAS_PREFIX, Observation, ReplicationStatus, ServerStatus, SynchronousCommit, WalSender,
 };
 use hathi_model::problem::{Problem, ProblemKind};
-use hathi_postgres::{LocalPostgres, WaitingCommits};
+use hathi_postgres::WaitingCommits;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-/// Shortest time between two samples.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// Shortest time in milliseconds between two samples.
+const SAMPLE_INTERVAL_MS: u64 = 2_000;
 /// Time in milliseconds for which a commit may wait.
 const REPORT_DELAY_MS: u64 = 5_000;
 
-pub(super) async fn run(postgres: &LocalPostgres, publisher: &Publisher, mut snapshots: Snapshots) {
-    let mut waits = Waits::default();
-    loop {
-        let snapshot = snapshots.borrow_and_update().clone();
+impl Check for Waits {
+    const NAME: &'static str = "commit_wait";
+
+    fn schedule(&mut self, _: &Parts, snapshot: &Snapshot) -> Schedule {
         let pg = &snapshot.postgres;
         // A promotion, a demotion and a restart interrupt the commits anyway.
-        let is_serving =
-            pg.is_primary && pg.state == State::Running && snapshot.status.task.is_none();
-        let is_due = is_serving && (!waits.0.is_empty() || may_wait(pg));
-        let sample = if is_due { postgres.monitor.waiting_commits().await } else { None };
-        publisher.set_checked_problem(ProblemKind::CommitWait, waits.update(sample, boottime()));
-        if is_due {
-            tokio::time::sleep(SAMPLE_INTERVAL).await;
+        if !pg.is_primary || pg.state != State::Running || snapshot.status.task.is_some() {
+            self.0.clear();
+            Schedule::Off
+        } else if !self.0.is_empty() {
+            Schedule::Timer(SAMPLE_INTERVAL_MS)
+        } else if may_wait(pg) {
+            Schedule::After(SAMPLE_INTERVAL_MS)
+        } else {
+            Schedule::Hold
         }
-        if waits.0.is_empty() && snapshots.changed().await.is_err() {
-            return;
-        }
+    }
+
+    async fn run(&mut self, parts: &Parts, _: &Snapshot) -> Outcome {
+        let sample = parts.postgres.monitor.waiting_commits().await;
+        Some(Vec::from_iter(self.update(sample, boottime())))
     }
 }
 
@@ -73,7 +76,7 @@ fn awaited_standbys(
 
 /// The commits of the last sample, each with the time and the end of the WAL at which it was first seen.
 #[derive(Default)]
-struct Waits(BTreeMap<String, (Millis, Lsn)>);
+pub(super) struct Waits(BTreeMap<String, (Millis, Lsn)>);
 
 impl Waits {
     /// Takes over a sample, and returns the problem if a commit has waited too long.

@@ -1,15 +1,13 @@
 //! Reports the certificates of this member before they expire. (CFG-760, REST-770)
 
-use crate::active_config::ActiveConfig;
-use crate::publisher::Publisher;
+use super::{Check, Outcome, Parts, Schedule};
 use hathi_api::Snapshot;
 use hathi_config::{CertificateFile, is_expiring, is_short_lived};
-use hathi_dcs::{Millis, boottime, timestamp};
+use hathi_dcs::timestamp;
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_model::settings::HaSettings;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use tokio::sync::watch;
 
 /// Time in milliseconds between two reads of the files. A file with all authorities of a system is slow to parse.
 const READ_INTERVAL_MS: u64 = 3_600_000;
@@ -19,40 +17,41 @@ const DUE_READ_INTERVAL_MS: u64 = 5_000;
 /// A file, with the first and the last second in which it is of use, counted from 1970.
 type Certificate = (CertificateFile, RangeInclusive<u64>);
 
-/// Runs until the agent ends. It wakes with the snapshots, and needs no timer.
-pub async fn run(
-    configuration: Arc<ActiveConfig>,
-    publisher: Arc<Publisher>,
-    mut snapshots: watch::Receiver<Arc<Snapshot>>,
-) {
-    let mut certificates: Vec<Certificate> = Vec::new();
-    let mut last_read: Option<(Arc<HaSettings>, Millis)> = None;
-    while snapshots.changed().await.is_ok() {
-        let snapshot = snapshots.borrow_and_update().clone();
-        let now = u64::try_from(chrono::Utc::now().timestamp()).unwrap_or(0);
-        let is_due = snapshot.certificate_problem.is_some()
-            || certificates.iter().any(|(_, validity)| is_expiring(validity, now));
-        let interval_ms = if is_due { DUE_READ_INTERVAL_MS } else { READ_INTERVAL_MS };
-        // Each reload makes new settings.
-        last_read.take_if(|(settings, _)| !Arc::ptr_eq(settings, &snapshot.settings));
-        match &last_read {
-            Some((_, at)) if boottime().since(*at) < interval_ms => continue,
-            Some(_) => certificates.retain(stays_until_reload),
-            None => certificates.clear(),
+#[derive(Default)]
+pub(super) struct Certificates {
+    known: Vec<Certificate>,
+    /// The settings at the last read. Each reload makes new ones.
+    settings: Option<Arc<HaSettings>>,
+}
+
+fn unix_time() -> u64 {
+    u64::try_from(chrono::Utc::now().timestamp()).unwrap_or(0)
+}
+
+impl Check for Certificates {
+    const NAME: &'static str = "certificate";
+
+    fn schedule(&mut self, _: &Parts, snapshot: &Snapshot) -> Schedule {
+        if !self.settings.as_ref().is_some_and(|it| Arc::ptr_eq(it, &snapshot.settings)) {
+            self.known.clear();
+            return Schedule::After(0);
         }
-        let files = configuration.certificate_files();
-        // There is no time limit, so that a disk that hangs holds only one thread. Nothing waits for this task.
-        let reading = tokio::task::spawn_blocking(move || read(files, &certificates));
-        certificates = reading.await.unwrap_or_default();
-        last_read = Some((snapshot.settings.clone(), boottime()));
-        let problem = find_problem(&certificates, now);
+        let is_due = snapshot.problems.iter().any(|it| it.kind == ProblemKind::Certificate)
+            || self.known.iter().any(|(_, validity)| is_expiring(validity, unix_time()));
+        Schedule::After(if is_due { DUE_READ_INTERVAL_MS } else { READ_INTERVAL_MS })
+    }
+
+    async fn run(&mut self, parts: &Parts, snapshot: &Snapshot) -> Outcome {
+        self.settings = Some(snapshot.settings.clone());
+        self.known.retain(stays_until_reload);
+        let (files, kept) = (parts.configuration.certificate_files(), self.known.clone());
+        self.known = tokio::task::spawn_blocking(move || read(files, &kept)).await.ok()?;
         let expiries: Vec<_> =
-            certificates.iter().map(|(file, time)| (file.setting.clone(), *time.end())).collect();
-        if problem != snapshot.certificate_problem || expiries != snapshot.certificate_expiries {
-            publisher.change(|snapshot| {
-                (snapshot.certificate_problem, snapshot.certificate_expiries) = (problem, expiries);
-            });
+            self.known.iter().map(|(file, time)| (file.setting.clone(), *time.end())).collect();
+        if expiries != snapshot.certificate_expiries {
+            parts.publisher.change(|snapshot| snapshot.certificate_expiries = expiries);
         }
+        Some(Vec::from_iter(find_problem(&self.known, unix_time())))
     }
 }
 

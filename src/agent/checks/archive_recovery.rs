@@ -2,13 +2,11 @@
 //!
 //! An idle source sends nothing either, so a replay that stands still is no fault. It is the reason to test the command.
 
-use super::Snapshots;
-use crate::publisher::Publisher;
+use super::{Check, Outcome, Parts, Schedule, Snapshots};
 use hathi_api::Snapshot;
 use hathi_dcs::{Lsn, Millis, State, boottime};
 use hathi_model::observation::{ServerStatus, StandbyStatus};
 use hathi_model::problem::{Problem, ProblemKind};
-use hathi_postgres::LocalPostgres;
 
 /// Time in milliseconds without progress before the command is tested.
 const STALL_MS: u64 = 20_000;
@@ -18,23 +16,26 @@ const RETRY_INTERVAL_MS: u64 = 4_000;
 /// Failures in a row that are a problem.
 const REPORTED_FAILURES: u32 = 3;
 
-pub(super) async fn run(postgres: &LocalPostgres, publisher: &Publisher, mut snapshots: Snapshots) {
-    let mut stall = Stall::default();
-    while snapshots.changed().await.is_ok() {
-        let snapshot = snapshots.borrow_and_update().clone();
-        let Some(standby) = fed_by_archive(&snapshot) else {
-            stall = Stall::default();
-            publisher.set_checked_problem(ProblemKind::ArchiveRecovery, None);
-            continue;
-        };
-        if stall.is_probe_due(standby.replayed.unwrap_or_default(), boottime()) {
+impl Check for Stall {
+    const NAME: &'static str = "archive_recovery";
+
+    fn schedule(&mut self, _: &Parts, snapshot: &Snapshot) -> Schedule {
+        if fed_by_archive(snapshot).is_some() {
+            return Schedule::After(0);
+        }
+        *self = Self::default();
+        Schedule::Off
+    }
+
+    async fn run(&mut self, parts: &Parts, snapshot: &Snapshot) -> Outcome {
+        let standby = fed_by_archive(snapshot)?;
+        if self.is_probe_due(standby.replayed.unwrap_or_default(), boottime()) {
             tokio::select! {
-                result = postgres.probe_restore_command(standby.timeline) => stall.record_probe(result, boottime()),
-                () = wait_for_other_role(snapshots.clone()) => continue,
+                result = parts.postgres.probe_restore_command(standby.timeline) => self.record_probe(result, boottime()),
+                () = wait_for_other_role(parts.snapshots.clone()) => return None,
             }
         }
-        let problem = stall.problem(snapshot.settings.archive_recovery_timeout, boottime());
-        publisher.set_checked_problem(ProblemKind::ArchiveRecovery, problem);
+        Some(Vec::from_iter(self.problem(snapshot.settings.archive_recovery_timeout, boottime())))
     }
 }
 
@@ -52,17 +53,12 @@ fn fed_by_archive(snapshot: &Snapshot) -> Option<&StandbyStatus> {
 
 /// Ends when the command must not run any more: a promotion, a rewind or a copy may have begun.
 async fn wait_for_other_role(mut snapshots: Snapshots) {
-    while snapshots.changed().await.is_ok() {
-        let snapshot = snapshots.borrow_and_update().clone();
-        if fed_by_archive(&snapshot).is_none() {
-            return;
-        }
-    }
+    let _ = snapshots.wait_for(|snapshot| fed_by_archive(snapshot).is_none()).await;
 }
 
 /// The time for which the replay has stood still, and the tests of the command in that time.
 #[derive(Debug, Default)]
-struct Stall {
+pub(super) struct Stall {
     /// `None` before the first observation.
     replayed: Option<Lsn>,
     since: Millis,

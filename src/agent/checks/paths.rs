@@ -1,14 +1,12 @@
 //! Reaches the other members now and then as an election would, so that a fault shows before a failover needs them.
 //! (HA-780, HA-781, HA-783)
-//!
-//! The task wakes with the snapshots that the cycles publish, and needs no timer in an idle agent.
 
+use super::{Check, Outcome, Parts};
 use crate::peers::{CheckFailure, FailureKind, HttpPeers};
-use crate::publisher::Publisher;
 use futures::stream::StreamExt;
 use hathi_api::Snapshot;
 use hathi_dcs::{ClusterView, Deadline, Member, MemberName, Millis, Timing, boottime};
-use hathi_ha::{Events, PROBE_LIMIT_MS};
+use hathi_ha::PROBE_LIMIT_MS;
 use hathi_model::fast_failover::{FastFailoverMode, is_distant};
 use hathi_model::peers::PeerFindings;
 use hathi_model::ports::Peers;
@@ -17,7 +15,6 @@ use hathi_model::settings::HaSettings;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 
 /// Number of `loop_wait`s for which an idle agent makes one check, however many members there are. A TLS handshake
 /// costs about as much as a cycle.
@@ -37,52 +34,42 @@ const SAMPLE_PAUSE: Duration = Duration::from_millis(100);
 /// Number of long round trips in a row after which a member is not asked in each cycle.
 const DISTANT_AFTER: u64 = 6;
 
-/// Runs until the agent ends.
-pub async fn run(
-    peers: Arc<HttpPeers>,
-    publisher: Arc<Publisher>,
-    events: Events,
-    mut snapshots: watch::Receiver<Arc<Snapshot>>,
-) {
-    let mut links = Links::default();
-    let mut last_settings = snapshots.borrow().settings.clone();
-    loop {
-        tokio::select! {
-            changed = snapshots.changed() => {
-                if changed.is_err() {
-                    return;
-                }
-            }
-            () = peers.round_trips_changed() => links.doubt(),
-        }
-        let snapshot = snapshots.borrow_and_update().clone();
-        let settings = &snapshot.settings;
-        // Each reload makes new settings, and may have brought other certificates or another login.
-        if !Arc::ptr_eq(settings, &last_settings) {
-            last_settings = settings.clone();
+#[derive(Default)]
+pub(super) struct Paths {
+    links: Links,
+    /// Each reload makes new settings, and may have brought other certificates or another login.
+    settings: Option<Arc<HaSettings>>,
+}
+
+impl Check for Paths {
+    const NAME: &'static str = "paths";
+
+    async fn run(&mut self, parts: &Parts, snapshot: &Snapshot) -> Outcome {
+        let (links, settings) = (&mut self.links, &snapshot.settings);
+        if self.settings.replace(settings.clone()).is_some_and(|it| !Arc::ptr_eq(&it, settings)) {
             links.doubt();
         }
         // Without the DCS it is unknown which members should answer.
-        let Some(view) = snapshot.valid_view(boottime()) else { continue };
+        let Some(view) = snapshot.valid_view(boottime()) else { return Some(Vec::new()) };
         // The others may admit only the addresses of members that have a record.
-        if view.member(&settings.me).is_none() {
-            continue;
-        }
+        view.member(&settings.me)?;
         links.follow(view, settings);
         let (others, now) = (links.0.len() as u64, boottime());
         let mut checks = Vec::new();
         for (name, link) in &mut links.0 {
             if link.is_due(others, settings.timing, now) {
-                checks.push(check_link(&peers, settings, name, link));
+                checks.push(check_link(&parts.peers, settings, name, link));
             }
         }
         futures::future::join_all(checks).await;
-        let is_leader = view.leader_name() == Some(&settings.me);
-        snapshot.heartbeats.set_peer_findings(&links.findings(is_leader), &events);
-        let problem = links.problem();
-        if problem != snapshot.unreachable_problem {
-            publisher.change(|snapshot| snapshot.unreachable_problem = problem);
-        }
+        let findings = links.findings(view.leader_name() == Some(&settings.me));
+        snapshot.heartbeats.change_health(&parts.events, |health| health.peers = findings);
+        Some(Vec::from_iter(links.problem()))
+    }
+
+    async fn wait_for_event(&mut self, parts: &Parts) {
+        parts.peers.round_trips_changed().await;
+        self.links.doubt();
     }
 }
 

@@ -8,11 +8,10 @@
 //! The agent never changes an address. A standby that could not hold it comes last as a successor, so a false report of the
 //! router can change who is elected, but not whether a member is. (HA-972)
 
-use crate::publisher::Publisher;
+use super::{Check, Delay, Outcome, Parts, Schedule};
 use hathi_api::Snapshot;
 use hathi_api::routes::health::serves_writes;
 use hathi_dcs::{Millis, Unfit, boottime};
-use hathi_ha::Events;
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_pgclient::ping::probe_port;
 use hathi_process::interfaces;
@@ -20,12 +19,12 @@ use hathi_rest::cluster::host_and_port;
 use hathi_rest::floating_address::{RouterStatus, socket_name};
 use std::io::ErrorKind;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 const KIND: ProblemKind = ProblemKind::FloatingAddress;
@@ -40,63 +39,59 @@ const RECONNECT_MS: u64 = 300_000;
 const LINE_LIMIT: u64 = 1_024;
 const LINE_INTERVAL: Duration = Duration::from_millis(20);
 
-type Snapshots = watch::Receiver<Arc<Snapshot>>;
+/// The check of the configured address, the router's last status, and the task that reads it.
+#[derive(Default)]
+pub(super) struct FloatingAddress(
+    Option<(AddressCheck, watch::Receiver<Option<RouterStatus>>, JoinSet<()>)>,
+);
 
-/// Runs until the task is aborted. Without the key it only waits for a reload. `file`: the node's configuration.
-pub async fn run(
-    file: Option<PathBuf>,
-    publisher: Arc<Publisher>,
-    events: Events,
-    mut snapshots: Snapshots,
-) {
-    loop {
-        let configured = snapshots.borrow_and_update().settings.floating_address;
-        if let Some(address) = configured {
-            let (sender, router) = watch::channel(None);
-            let check = AddressCheck::new(address, file.as_deref());
-            tokio::select! {
-                () = follow_router(address, &sender) => {}
-                () = watch_address(check, router, &publisher, &events, &snapshots) => {}
-            }
-        } else if snapshots.changed().await.is_err() {
-            return;
+impl Check for FloatingAddress {
+    const NAME: &'static str = "floating_address";
+
+    fn schedule(&mut self, parts: &Parts, snapshot: &Snapshot) -> Schedule {
+        let configured = snapshot.settings.floating_address;
+        if self.0.take_if(|(check, ..)| Some(check.address) != configured).is_some() {
+            snapshot
+                .heartbeats
+                .change_health(&parts.events, |it| it.holds_floating_address = false);
         }
+        let Some(address) = configured else { return Schedule::Off };
+        self.0.get_or_insert_with(|| {
+            let ((sender, router), mut reader) = (watch::channel(None), JoinSet::new());
+            reader.spawn(async move { follow_router(address, &sender).await });
+            (AddressCheck::new(address, parts.file.as_deref()), router, reader)
+        });
+        Schedule::Timer(INTERVAL.as_secs() * 1000)
     }
-}
 
-/// Publishes the findings until a reload changes the address, and then takes them back.
-async fn watch_address(
-    mut check: AddressCheck,
-    mut router: watch::Receiver<Option<RouterStatus>>,
-    publisher: &Publisher,
-    events: &Events,
-    snapshots: &Snapshots,
-) {
-    loop {
+    async fn run(&mut self, parts: &Parts, snapshot: &Snapshot) -> Outcome {
+        let (check, router, _) = self.0.as_mut()?;
         let status = router.borrow_and_update().clone();
-        // There is no time limit, so that a kernel that hangs holds only one thread. Nothing waits for this task.
-        let addresses = tokio::task::spawn_blocking(interfaces::addresses).await;
-        let snapshot = snapshots.borrow().clone();
-        let is_configured = snapshot.settings.floating_address == Some(check.address);
-        let (is_held, problem) = match addresses.unwrap_or_else(|why| Err(why.into())) {
-            _ if !is_configured => (false, None),
-            Ok(addresses) => {
-                let is_held = addresses.iter().any(|it| it.address == check.address);
-                check.check_connection(&snapshot, is_held, boottime()).await;
-                (is_held, check.find_problem(&snapshot, status.as_ref(), is_held, boottime()))
-            }
-            Err(why) => {
-                let what = format!("the agent cannot list the addresses of this machine: {why}");
-                let advice = "allow its service the address family AF_NETLINK";
-                (false, Some(Problem::with_advice(KIND, &what, advice)))
-            }
-        };
-        snapshot.heartbeats.change_health(events, |health| health.holds_floating_address = is_held);
-        publisher.set_checked_problem(KIND, problem);
-        if !is_configured {
+        let (is_held, problem) =
+            match tokio::task::spawn_blocking(interfaces::addresses).await.ok()? {
+                Ok(addresses) => {
+                    let is_held = addresses.iter().any(|it| it.address == check.address);
+                    check.check_connection(snapshot, is_held, boottime()).await;
+                    (is_held, check.find_problem(snapshot, status.as_ref(), is_held, boottime()))
+                }
+                Err(why) => {
+                    let what =
+                        format!("the agent cannot list the addresses of this machine: {why}");
+                    let advice = "allow its service the address family AF_NETLINK";
+                    (false, Some(Problem::with_advice(KIND, &what, advice)))
+                }
+            };
+        snapshot.heartbeats.change_health(&parts.events, |it| it.holds_floating_address = is_held);
+        Some(Vec::from_iter(problem))
+    }
+
+    async fn wait_for_event(&mut self, _: &Parts) {
+        if let Some((_, router, _)) = &mut self.0
+            && router.changed().await.is_ok()
+        {
             return;
         }
-        let _ = timeout(INTERVAL, router.changed()).await;
+        std::future::pending().await
     }
 }
 
@@ -134,9 +129,9 @@ struct AddressCheck {
     file: String,
     unit: String,
     /// Time since which this machine has had the address without being the primary.
-    misplaced_since: Option<Millis>,
+    misplaced_since: Delay,
     /// Time since which [`Self::find_fault`] has found something.
-    fault_since: Option<Millis>,
+    fault_since: Delay,
     /// The last connection to PostgreSQL through the address, and when it was tried.
     connection: Option<(Millis, Result<(), ErrorKind>)>,
 }
@@ -146,7 +141,8 @@ impl AddressCheck {
         let name = file.and_then(Path::file_stem).and_then(|it| it.to_str()).unwrap_or("NAME");
         let unit = format!("hathi-route@{name}");
         let file = file.and_then(Path::to_str).unwrap_or("FILE").to_owned();
-        Self { address, file, unit, misplaced_since: None, fault_since: None, connection: None }
+        let (misplaced_since, fault_since, connection) = Default::default();
+        Self { address, file, unit, misplaced_since, fault_since, connection }
     }
 
     /// Connects to the primary that holds the address as a client would, unless that has succeeded lately. (HA-935)
@@ -181,13 +177,9 @@ impl AddressCheck {
         let may_hold = leads || (snapshot.is_paused_without_view(now) && serves_writes(snapshot));
         let is_missing = may_hold && serves_writes(snapshot) && !is_held;
         let fault = self.find_fault(snapshot, router, is_missing, now);
-        let has_lasted = |since: &mut Option<Millis>, applies: bool, limit_ms: u64| {
-            *since = applies.then_some(since.unwrap_or(now));
-            since.is_some_and(|since| now.since(since) > limit_ms)
-        };
-        let is_lasting = has_lasted(&mut self.fault_since, fault.is_some(), GRACE_MS);
+        let is_lasting = self.fault_since.has_passed(fault.is_some(), now, GRACE_MS);
         let ttl_ms = snapshot.settings.timing.ttl_ms();
-        if has_lasted(&mut self.misplaced_since, is_held && !may_hold, ttl_ms) {
+        if self.misplaced_since.has_passed(is_held && !may_hold, now, ttl_ms) {
             let what = format!("this member is no primary, and has the floating address {address}");
             let advice = "the router's address would have expired, so remove this one with `ip address del`, and \
                           from the configuration of the network or the program that has added it";
@@ -274,6 +266,7 @@ mod tests {
     use hathi_model::settings::RemotePrimary;
     use serde_json::{Value, json};
     use std::net::{Ipv4Addr, Ipv6Addr};
+    use std::sync::Arc;
     use tokio::io::AsyncWriteExt;
 
     fn check() -> AddressCheck {

@@ -1,0 +1,58 @@
+//! Looks for stored settings that opt out of synchronous commit, on the primary of a synchronous cluster. (PG-497)
+//!
+//! The result is a problem, and part of the next observation, from which the leader derives `/status`. (HA-570)
+
+use super::{Check, Outcome, Parts, Schedule};
+use hathi_api::Snapshot;
+use hathi_dcs::Lsn;
+use hathi_model::event::Event;
+use hathi_model::fast_failover::FastFailoverMode;
+use hathi_model::observation::{Observation, ServerStatus, SynchronousCommit};
+use hathi_model::opt_out;
+use std::time::Duration;
+
+/// Shortest time in milliseconds between two checks.
+const INTERVAL_MS: u64 = 2_000;
+
+/// The result of [`primary_state`] at the last check.
+#[derive(Default)]
+pub(super) struct OptOuts(Option<(Lsn, SynchronousCommit)>);
+
+/// Returns the position and the server's value. A change of a catalog writes WAL.
+fn primary_state(pg: &Observation) -> Option<(Lsn, SynchronousCommit)> {
+    let ServerStatus::Primary { lsn, .. } = pg.server else { return None };
+    Some((lsn, pg.replication.commit))
+}
+
+impl Check for OptOuts {
+    const NAME: &'static str = "asynchronous_commit";
+
+    fn schedule(&mut self, parts: &Parts, snapshot: &Snapshot) -> Schedule {
+        let (pg, settings) = (&snapshot.postgres, &snapshot.settings);
+        // Heartbeats keep such an agent awake anyway, and a finding may disarm the cluster, so it does not wait for a cycle.
+        let polls = settings.fast_failover != FastFailoverMode::Off;
+        if !pg.is_primary || !hathi_ha::is_synchronous_requested(settings) {
+            self.0 = None;
+            parts.postgres.monitor.record_opt_outs(None);
+            Schedule::Off
+        } else if primary_state(pg).is_some_and(|state| polls || self.0 != Some(state)) {
+            Schedule::Timer(INTERVAL_MS)
+        } else {
+            Schedule::Hold
+        }
+    }
+
+    async fn run(&mut self, parts: &Parts, snapshot: &Snapshot) -> Outcome {
+        let is_promised = snapshot.last_view.as_ref().is_some_and(|it| it.status.do_commits_wait());
+        if self.0.is_none() && is_promised {
+            // The predecessor has found nothing, and the first cycles of a new primary need the session.
+            tokio::time::sleep(Duration::from_millis(INTERVAL_MS)).await;
+        }
+        let found = parts.postgres.monitor.find_opt_outs().await?;
+        self.0 = primary_state(&snapshot.postgres);
+        if parts.postgres.monitor.record_opt_outs(Some(&found)) {
+            parts.events.post(Event::Poke("a check of synchronous_commit"));
+        }
+        Some(Vec::from_iter(opt_out::problem(&found)))
+    }
+}
