@@ -9,6 +9,7 @@ use hathi_dcs::{Dcs, Deadline, Freshness, Member, Millis, State, Timeline, boott
 use hathi_model::archive::{ArchiveGap, ArchiveProgress, end_gap};
 use hathi_model::effects::PgError;
 use hathi_model::observation::ServerStatus;
+use hathi_model::problem::ProblemKind;
 use hathi_model::upstream::Upstream;
 use hathi_postgres::LocalPostgres;
 use hathi_postgres::process::archive_catch_up::{ArchiveCatchUp, Predecessor};
@@ -40,7 +41,9 @@ pub async fn run(postgres: LocalPostgres, dcs: Arc<dyn Dcs>, mut snapshots: Snap
         } else if let Some(leader) = view.leader_member()
             && leader.name != snapshot.settings.me
         {
-            unpublished = leader.data.agent.is_none().then_some(Predecessor::Silent);
+            // A standby has this problem if its leader does not archive. (HA-975)
+            let is_off = snapshot.problems.iter().any(|it| it.kind == ProblemKind::Archive);
+            unpublished = (is_off || leader.data.agent.is_none()).then_some(Predecessor::Silent);
             last_leader = Some(leader.name.clone());
         }
         let Some(timeline) = serving_timeline(&snapshot) else { continue };

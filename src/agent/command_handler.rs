@@ -108,7 +108,12 @@ impl CommandHandler {
                 let _ = reply.send(response);
             }
             AgentCommand::ShowSettings { reply } => {
-                let _ = reply.send(self.configuration.effective_values().await);
+                let _ = reply.send(Ok(self.configuration.effective_values().await));
+            }
+            AgentCommand::ShowProfile { reply } => {
+                let profile =
+                    crate::checks::read_profile(&self.postgres, &self.configuration, true);
+                let _ = reply.send(profile.await.map(|it| serde_json::json!(it)));
             }
             AgentCommand::Manual { request, reply } => {
                 let answer =

@@ -8,6 +8,7 @@ use hathi_model::heartbeat::{Heartbeat, Ping};
 use hathi_model::namesake::NamesakeNotice;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Probe};
 use hathi_model::ports::Peers;
+use hathi_model::profile::Profile;
 use hathi_pgclient::ping::probe_port;
 use hathi_postgres::PageLsnClient;
 use hathi_rest::citus::CitusEvent;
@@ -186,6 +187,18 @@ impl HttpPeers {
         }
         let refused: RefusedSettings = serde_json::from_slice(&answer.body).ok()?;
         Some(refused.paths.into_iter().collect())
+    }
+
+    /// Asks a member for its profile. (HA-976)
+    pub(crate) async fn profile(
+        &self,
+        member: &MemberData,
+        by: Deadline,
+    ) -> Result<Profile, String> {
+        let url = member.api_url.as_deref().and_then(|url| endpoint(url, "profile"));
+        let url = url.ok_or("the leader has no REST address")?;
+        let answer = self.client().get(&url, by).await.map_err(|why| why.to_string())?;
+        serde_json::from_slice(&answer.body).map_err(|_| format!("{url}: {}", answer.status))
     }
 
     /// Tells a member that the name of this agent is taken. True: an agent has answered. (HA-444)

@@ -36,7 +36,9 @@ pub enum AgentCommand {
         reply: oneshot::Sender<Result<Vec<u8>, OperatorReply>>,
     },
     /// List the values in force on this member, with their origins. (REST-476)
-    ShowSettings { reply: oneshot::Sender<Value> },
+    ShowSettings { reply: oneshot::Sender<Result<Value, String>> },
+    /// Read the profile of this member. The error tells why PostgreSQL does not answer. (HA-974)
+    ShowProfile { reply: oneshot::Sender<Result<Value, String>> },
     /// Switchover or failover: checks 2 and 10 … 20 of REST-190
     /// ([`hathi_ha::submit_switchover`]), then the waiting of REST-192
     /// ([`hathi_ha::await_switchover`]). The agent answers within 2 × max(10,

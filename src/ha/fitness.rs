@@ -27,11 +27,13 @@ pub struct Assessment {
 }
 
 impl Assessment {
-    /// Returns the problem `cannot_lead`. The data have a problem of their own, and a tag is the operator's wish. (HA-971)
+    /// Returns the problem `cannot_lead`. What a failover overrules has its own problem, and a tag is the operator's wish. (HA-971)
     pub fn problem(&self) -> Option<Problem> {
         let is_wanted = self.exclusions.iter().all(|it| it.reason != Unfit::Nofailover);
-        let fault =
-            self.exclusions.iter().find(|it| is_wanted && it.reason != Unfit::Ineligible)?;
+        let fault = self
+            .exclusions
+            .iter()
+            .find(|it| is_wanted && self.published.overruled().has(it.reason))?;
         Some(Problem::new(ProblemKind::CannotLead, &fault.evidence))
     }
 }
@@ -71,6 +73,9 @@ pub fn assess(
     }
     if let Some(why) = &state.gate.ineligible {
         exclude(Unfit::Ineligible, "HA-371", why.clone());
+    }
+    if let Err(reason) = state.detach.health.fitness.to_lead() {
+        exclude(reason, "HA-975", format!("this member {}", reason.describe()));
     }
     if settings.nofailover && !is_mutated(Mutation::NofailoverRaces) {
         exclude(Unfit::Nofailover, "HA-089", "I am tagged nofailover".into());

@@ -1,7 +1,7 @@
 //! Turns the general words of a problem into advice that an operator can follow as it is written. (HA-801, CTL-803)
 
 use crate::problem::{Problem, ProblemKind};
-use hathi_dcs::{ClusterView, MemberData, MemberName, Unfit};
+use hathi_dcs::{ClusterView, MemberData, MemberName};
 
 /// The beginning of the status line of a standby that may not lead. Tools search the log for these words of Patroni,
 /// although there is no leader to follow.
@@ -46,7 +46,7 @@ pub fn complete(problem: &mut Problem, scope: &str, me: &MemberName, view: Optio
 pub fn best_candidate(view: &ClusterView) -> Option<&MemberName> {
     let members = view.members.iter().filter(|member| {
         // A failover overrules only the gate.
-        member.data.fitness().without(Unfit::Ineligible).to_lead().is_ok()
+        member.data.fitness().overruled().to_lead().is_ok()
             && member.data.lsn().is_some()
             && !view.is_gone(&member.name)
     });

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthFindings {
     pub peers: PeerFindings,
+    /// The hash of this member's profile; on a standby only after a comparison with the leader. (HA-976)
+    pub profile: Option<u32>,
     /// The members that should stream from this one, and neither do nor answer. (HA-900)
     pub silent_members: Vec<MemberName>,
     /// On the leader: the voters of an external store. (HA-902)

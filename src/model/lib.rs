@@ -29,6 +29,7 @@ pub mod opt_out;
 pub mod peers;
 pub mod ports;
 pub mod problem;
+pub mod profile;
 pub mod restore;
 pub mod serde_help;
 pub mod settings;

@@ -93,6 +93,8 @@ problem_kinds! {
          certificate of `hathi init`",
     /// A fault of this machine or of this agent keeps the member from leading.
     CannotLead = "cannot_lead" => "remove the cause before a failover needs this member",
+    /// This standby differs from the leader in a way that would do harm after its promotion.
+    Difference = "difference" => "`hathi ctl diff` shows the values; make them equal, or add the name to intended_differences",
     /// The data here lack something that a leader must have.
     Ineligible = "ineligible" =>
         "start a member that has the missing WAL, so that it can lead; if there is none, `hathi ctl failover \

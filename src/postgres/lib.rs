@@ -10,7 +10,7 @@
 //!  Starter   Stopper   Promoter   SingleUserMode   SlotCopier process/, replication/
 //!  ArchiveCatchUp                                             process/
 //!  ConfigFiles   PasswordChanger   Archiver   SlotManager     config/, sql/, process/, replication/
-//!  Supervisor   Monitor   ParameterChecker                    process/, sql/, config/
+//!  Supervisor   Monitor   ParameterChecker   Profiler         process/, sql/, config/
 //!  ServerState   CallbackRunner   DataDirectory               state, callbacks, data_dir/
 //!  ActiveSettings                                             config/
 //!

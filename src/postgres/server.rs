@@ -26,6 +26,7 @@ use crate::replication::slot_copy::SlotCopier;
 use crate::replication::slots::SlotManager;
 use crate::sql::monitor::Monitor;
 use crate::sql::password_change::PasswordChanger;
+use crate::sql::profile::Profiler;
 use crate::state::ServerState;
 use hathi_dcs::Timeline;
 use hathi_model::effects::PgError;
@@ -51,6 +52,7 @@ pub struct LocalPostgres {
     pub data_dir: Arc<DataDirectory>,
     pub(crate) supervisor: Arc<Supervisor>,
     pub monitor: Arc<Monitor>,
+    pub profiler: Arc<Profiler>,
     pub parameter_checker: Arc<ParameterChecker>,
     pub config_files: Arc<ConfigFiles>,
     pub passwords: Arc<PasswordChanger>,
@@ -81,6 +83,7 @@ impl LocalPostgres {
         let data_dir = wire!(DataDirectory::new(server));
         let supervisor = wire!(Supervisor::new(server, data_dir, hooks));
         let monitor = wire!(Monitor::new(server, data_dir, supervisor));
+        let profiler = wire!(Profiler::new(supervisor, monitor));
         let parameter_checker = wire!(ParameterChecker { server, supervisor, hooks; memory: Default::default() });
         let commit_wait = wire!(CommitWait::new(server, supervisor));
         let config_files = wire!(ConfigFiles {
@@ -124,7 +127,7 @@ impl LocalPostgres {
         Self {
             server, callbacks, data_dir, supervisor, monitor, parameter_checker, config_files, passwords, archiver,
             slots, starter, stopper, promoter, single_user, slot_copier, delta_copier, page_lsns, cloner, rewinder,
-            bootstrapper, observer, follower
+            bootstrapper, observer, follower, profiler
         }
     }
 

@@ -75,12 +75,14 @@ fn draw_defects(world: &mut World, random: &mut Random) {
                 world.watchdogs.devices[node].missing = true;
             }
             // The agent's checks are outside the simulator, so their result is handed in.
-            reason @ (Unfit::DiskSpace | Unfit::ReadOnlyDisk | Unfit::FloatingAddress) => {
-                world.at(40 * SECOND, move |world| {
-                    let agent = world.nodes[node].agent.as_ref().expect("a calm cluster");
-                    agent.heartbeats.change_health(&agent.events, |it| it.fitness = reason.into());
-                })
-            }
+            reason @ (Unfit::DiskSpace
+            | Unfit::ReadOnlyDisk
+            | Unfit::FloatingAddress
+            | Unfit::Collation
+            | Unfit::Difference) => world.at(40 * SECOND, move |world| {
+                let agent = world.nodes[node].agent.as_ref().expect("a calm cluster");
+                agent.heartbeats.change_health(&agent.events, |it| it.fitness = reason.into());
+            }),
             // `draw_cluster` has the tags.
             Unfit::Nofailover | Unfit::Nosync => {}
             // No standby of a calm cluster of the model has these; src/ha/tests/fitness.rs has tables.

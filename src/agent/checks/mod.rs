@@ -10,6 +10,7 @@
 mod archive_recovery;
 mod certificates;
 mod commit_wait;
+mod comparison;
 mod external_store;
 mod findings;
 mod floating_address;
@@ -21,6 +22,7 @@ mod status;
 mod store_voters;
 mod wraparound;
 
+pub use comparison::read_profile;
 pub use findings::Findings;
 
 use crate::active_config::ActiveConfig;
@@ -111,6 +113,7 @@ pub fn start_of_member(parts: &Arc<Parts>, tasks: &Arc<BackgroundTasks>) {
     spawn(archive_recovery::Stall::default(), parts, tasks);
     spawn(certificates::Certificates::default(), parts, tasks);
     spawn(commit_wait::Waits::default(), parts, tasks);
+    spawn(comparison::Comparison::resume(parts), parts, tasks);
     spawn(external_store::ExternalStore::default(), parts, tasks);
     spawn(floating_address::FloatingAddress::default(), parts, tasks);
     spawn(opt_outs::OptOuts::default(), parts, tasks);

@@ -52,7 +52,7 @@ const ROUTE_GROUPS: &[RouteGroup] = &[
     RouteGroup { reads: &["history"], writes: &[], routes: history::routes },
     RouteGroup { reads: &["decisions"], writes: &[], routes: decisions::routes },
     RouteGroup { reads: &["config"], writes: &[], routes: config::routes },
-    RouteGroup { reads: &["settings"], writes: &[], routes: settings::routes },
+    RouteGroup { reads: &["settings", "profile"], writes: &[], routes: settings::routes },
     RouteGroup { reads: &["failsafe"], writes: &[], routes: failsafe::routes },
     RouteGroup { reads: &["metrics"], writes: &[], routes: metrics::routes },
     RouteGroup {

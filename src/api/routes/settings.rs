@@ -1,6 +1,7 @@
 //! `GET /settings`: the values in force on this member, each with its origin.
 //! `POST /settings`: what this member's PostgreSQL refuses of a dynamic configuration; stores nothing.
-//! (REST-476, REST-477)
+//! `GET /profile`: what a standby compares with its leader.
+//! (REST-476, REST-477, HA-974)
 //!
 //! The local file contains more than `/config` shows, so these requests pass the access checks of those that
 //! change something.
@@ -10,6 +11,8 @@ use crate::context::ApiContext;
 use crate::render::response;
 use crate::routes::write_request::{BodyPolicy, post, route, send_command};
 use http::{Method, StatusCode};
+use serde_json::Value;
+use tokio::sync::oneshot;
 use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
@@ -25,19 +28,29 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
             Err(busy) => busy,
         }
     });
-    [Method::GET, Method::HEAD, Method::OPTIONS]
-        .into_iter()
-        .fold(refusals, |tree, method| tree.or(read_route(context, method)).unify().boxed())
+    [Method::GET, Method::HEAD, Method::OPTIONS].into_iter().fold(refusals, |tree, method| {
+        let settings = read_route(context, method.clone(), "settings", |reply| {
+            AgentCommand::ShowSettings { reply }
+        });
+        let profile =
+            read_route(context, method, "profile", |reply| AgentCommand::ShowProfile { reply });
+        tree.or(settings).unify().or(profile).unify().boxed()
+    })
 }
 
-fn read_route(context: &ApiContext, method: Method) -> BoxedFilter<(Response,)> {
+fn read_route(
+    context: &ApiContext,
+    method: Method,
+    path: &'static str,
+    command: fn(oneshot::Sender<Result<Value, String>>) -> AgentCommand,
+) -> BoxedFilter<(Response,)> {
     let route_method = method.clone();
-    route(context, method, "settings", BodyPolicy::Nothing, move |context, _| {
+    route(context, method, path, BodyPolicy::Nothing, move |context, _| {
         let method = route_method.clone();
         async move {
-            let command = |reply| AgentCommand::ShowSettings { reply };
             let response = match send_command(&context, ANSWER_LIMIT_MS, command).await {
-                Ok(settings) => response::json(StatusCode::OK, &settings),
+                Ok(Ok(document)) => response::json(StatusCode::OK, &document),
+                Ok(Err(why)) => response::plain(StatusCode::SERVICE_UNAVAILABLE, why),
                 Err(busy) => busy,
             };
             response::for_method(&method, response)

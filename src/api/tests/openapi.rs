@@ -62,7 +62,10 @@ pub async fn obedient(config: RestConfig, snapshot: Snapshot) -> Served {
                     let _ = reply.send(Ok(Vec::new()));
                 }
                 AgentCommand::ShowSettings { reply } => {
-                    let _ = reply.send(json!({"values": {}, "refused": []}));
+                    let _ = reply.send(Ok(json!({"values": {}, "refused": []})));
+                }
+                AgentCommand::ShowProfile { reply } => {
+                    let _ = reply.send(Ok(json!(hathi_model::profile::Profile::default())));
                 }
                 AgentCommand::FreshStatus { .. } => {}
             }

@@ -287,6 +287,7 @@ async fn commands_reach_the_agent() {
                 | AgentCommand::ReadPageLsns { .. }
                 | AgentCommand::ReadUpgradeBundle { .. }
                 | AgentCommand::ShowSettings { .. }
+                | AgentCommand::ShowProfile { .. }
                 | AgentCommand::Citus { .. }
                 | AgentCommand::Member { .. } => {
                     panic!("not asked for")

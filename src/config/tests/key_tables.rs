@@ -596,6 +596,8 @@ fn keys_of_the_dynamic_document() {
         ("failsafe_mode: 'True'", |it| shown(it.cluster.failsafe_mode), "false", "true"),
         // CFG-272
         ("check_timeline: 1", |it| shown(it.cluster.check_timeline), "false", "true"),
+        // HA-975
+        ("intended_differences: [a, b]", |it| it.cluster.intended_differences.join("+"), "", "a+b"),
         // CFG-273
         ("pause: 'on'", |it| shown(it.cluster.pause), "false", "true"),
         // CFG-274: a time with units.

@@ -4,6 +4,7 @@ mod accept_loss;
 mod backup;
 mod completions;
 mod dcs;
+mod diff;
 mod doctor;
 mod dsn;
 mod edit_config;
@@ -94,6 +95,8 @@ pub enum CtlCommand {
     Health(health::HealthArguments),
     /// Check configuration, DCS, certificates, PostgreSQL, clocks, slots and more
     Doctor(doctor::DoctorArguments),
+    /// Show how the standbys differ from the leader
+    Diff(diff::DiffArguments),
     /// Show, change, save or move the DCS
     #[command(subcommand)]
     Dcs(dcs::DcsCommand),
@@ -193,6 +196,7 @@ impl CtlCommand {
             Self::Wait(arguments) => wait::run(context, arguments).await,
             Self::Health(arguments) => health::run(context, arguments).await,
             Self::Doctor(arguments) => doctor::run(context, arguments).await,
+            Self::Diff(arguments) => diff::run(context, arguments).await,
             Self::Dcs(command) => command.run(context).await,
             Self::Explain(arguments) => explain::run(context, arguments).await,
             Self::Top(arguments) => top::run(context, arguments).await,

@@ -198,7 +198,8 @@ async fn ask_candidate(
     }
     // The agents refuse a member that cannot lead at all. (HA-972)
     let fitness = view.member(&name).map(|member| member.data.fitness()).unwrap_or_default();
-    if let (Ok(()), Err(why)) = (fitness.to_lead(), fitness.to_take_over()) {
+    let binding = if is_switchover { fitness } else { fitness.overruled() };
+    if let (Ok(()), Err(why)) = (binding.to_lead(), fitness.to_take_over()) {
         let doubt = format!("{name} {}, so it may not work as the primary", why.describe());
         if is_switchover && !options.force {
             return Err(CtlError::refused(format!("{doubt}; fix that first, or use --force")));

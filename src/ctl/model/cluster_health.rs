@@ -265,7 +265,7 @@ pub(crate) mod tests {
         let streaming = (role == "replica").then_some("streaming");
         Some(json!({
             "conn_url": "postgres://h:5432/postgres", "api_url": "http://h:8008/patroni", "state": "running",
-            "role": role, "timeline": 2, "xlog_location": 5, "replication_state": streaming,
+            "role": role, "timeline": 2, "xlog_location": 5, "replication_state": streaming, "profile": 7,
         }))
     }
 

@@ -20,7 +20,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
 use hathi_dcs::{
-    ClusterView, DcsError, Expect, Failover, Lsn, MemberName, Millis, Timeline, Unfit,
+    ClusterView, DcsError, Expect, Failover, Fitness, Lsn, MemberName, Millis, Timeline, Unfit,
 };
 use hathi_model::advice::RACE_REFUSED;
 use hathi_model::decision::Lock;
@@ -258,7 +258,7 @@ async fn check_eligibility(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
     }
     gate::check_lineage(cycle).await;
     let is_overruled = gate::is_overruled(cycle);
-    check_fitness(cycle, |it| it != Unfit::Ineligible || !is_overruled).await?;
+    check_fitness(cycle, |it| !is_overruled || Fitness::from(it).overruled().has(it)).await?;
     if failsafe::is_self_outside_map(cycle) {
         withdraw_candidacy(cycle).await;
         return Err(("HA-092", "I am not in /failsafe".into()));

@@ -15,7 +15,7 @@ use crate::freshness;
 use crate::loop_state::small_parts::UndoState;
 use crate::rules::sync;
 use futures::StreamExt;
-use hathi_dcs::{Role, State, Unfit};
+use hathi_dcs::{Role, State};
 use hathi_model::decision::Lock;
 use hathi_model::observation::{ControlData, ControlState};
 use hathi_model::operation::{OperationKind, OperationStep};
@@ -66,7 +66,7 @@ pub fn may_resume(cycle: &Cycle<'_>, control: Option<&ControlData>) -> bool {
         && cycle.settings.standby_cluster.is_none()
         && !cycle.loop_state.records.is_outdated()
         // A former leader may have the tag nofailover, and its data go through the gate at the start.
-        && cycle.assess_fitness().published.without(Unfit::Ineligible).to_lead().is_ok()
+        && cycle.assess_fitness().published.overruled().to_lead().is_ok()
 }
 
 /// Acquires the leader lock for such a member. `None`: it has the lock, and this cycle has read the DCS since.

@@ -197,6 +197,7 @@ pub async fn publish(
     data.unreachable_members.clone_from(&health.peers.unreachable);
     data.round_trips.clone_from(&health.peers.round_trips);
     data.unfit = fitness::assess(ports, loop_state, settings, pg).published;
+    data.profile = health.profile;
     data.silent_members.clone_from(&health.silent_members);
     data.store_voters.clone_from(&health.store_voters);
     data.holds_floating_address = health.holds_floating_address && data.floating_address.is_some();

@@ -11,7 +11,7 @@ use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{
     Change, ClusterView, DcsError, Deadline, Expect, Failover, Fitness, Freshness, Lsn, Member,
-    MemberName, SyncState, Timeline, Unfit,
+    MemberName, SyncState, Timeline,
 };
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
@@ -146,7 +146,7 @@ pub fn overrule_gate(probe: Probe, view: &ClusterView) -> Probe {
             Probe::Stopped(status)
         }
         Probe::Answered(status) | Probe::Stopped(status) => {
-            let fitness = status.fitness.without(Unfit::Ineligible);
+            let fitness = status.fitness.overruled();
             Probe::Answered(PeerStatus { ineligible: None, fitness, ..status })
         }
         unreachable @ Probe::Unreachable(_) => unreachable,

@@ -59,6 +59,24 @@ fn an_unfit_member_is_better_than_none() {
     assert!(came.did(Acquire), "c had its time: {came:?}");
 }
 
+/// Proves HA-975 (the election).
+#[test]
+fn only_an_operator_promotes_a_member_with_another_collation() {
+    for (request, leads) in
+        [("{}", false), (r#"{"leader":"b","member":"a"}"#, false), (r#"{"member":"a"}"#, true)]
+    {
+        let request = hathi_dcs::Stored {
+            value: hathi_dcs::Failover::parse(request),
+            version: hathi_dcs::Version(9),
+        };
+        let came = race_with(replica_at(999))
+            .set(|it| it.view.failover = Some(request))
+            .remember(|it| it.detach.health.fitness = Unfit::Collation.into())
+            .cycle();
+        assert_eq!((came.did(Acquire), came.fired("HA-975")), (leads, !leads), "{came:?}");
+    }
+}
+
 /// Proves HA-803.
 #[test]
 fn a_second_cycle_must_confirm_a_loss_of_wal() {

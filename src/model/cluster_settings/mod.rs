@@ -161,6 +161,13 @@ settings! {
             "check_timeline" = false =>
                 "boolean | | at once | Keeps a standby on an older timeline than the cluster's from being promoted.";
         }
+        /// The names and kinds of the entries of a profile whose differences have no effect. (HA-975)
+        intended_differences: Vec<String> = names {
+            "intended_differences" =>
+                "list of names | | at once | The [differences from the leader](../problems.md#difference) that do not \
+                 count against a standby, as `hathi ctl diff` names them. The part before a colon, such as `collation`, \
+                 stands for all of that kind. | no such key.";
+        }
         /// Seconds; 0: fail over at once if another member can take over. (CFG-266)
         primary_start_timeout: u32 = number {
             "primary_start_timeout" | "master_start_timeout" = 300 =>

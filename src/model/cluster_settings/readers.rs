@@ -45,6 +45,10 @@ pub(super) fn flag(setting: &Setting<'_>) -> bool {
     setting.read(|entry| entry.boolean())
 }
 
+pub(super) fn names(setting: &Setting<'_>) -> Vec<String> {
+    setting.entry.texts()
+}
+
 /// Reads one of these words.
 pub(super) fn word<T: Copy + Default>(words: &[(&str, T)], setting: &Setting<'_>) -> T {
     setting.read(|entry| entry.word(words))

@@ -48,7 +48,7 @@ const FETCHED_FILE: &str = "xlogtemp.hathi";
 pub enum Predecessor {
     /// `archived` of `/status`; `None`: nothing was archived, or the data are new.
     Published(Option<Lsn>),
-    /// Patroni, which publishes nothing.
+    /// Patroni, which publishes nothing, or a leader that should have archived and has not.
     Silent,
     /// The primary of another cluster, which may have an archive of its own.
     Remote,

@@ -4,6 +4,7 @@ pub(crate) mod citus;
 pub mod monitor;
 pub mod monitoring;
 pub mod password_change;
+pub mod profile;
 pub mod remote;
 pub mod replication_protocol;
 pub mod session;

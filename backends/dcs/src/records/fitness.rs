@@ -22,6 +22,8 @@ wire_names! {
         Configuration = "configuration",
         /// Its data fail the gate, so it casts no vote either. (HA-371)
         Ineligible = "ineligible",
+        /// It sorts text by other rules than the leader, whose indexes it has. (HA-975)
+        Collation = "collation",
         /// A reason that only a later version knows.
         #[default]
         Unknown = "unknown",
@@ -39,6 +41,8 @@ wire_names! {
         DiskSpace = "disk_space",
         /// Clients would not find this member at the floating address. (HA-935)
         FloatingAddress = "floating_address",
+        /// It differs from the leader in something that clients or backups need. (HA-975)
+        Difference = "difference",
     }
 }
 
@@ -61,6 +65,7 @@ impl Unfit {
             Self::DiskTimeout => (CannotLead, "has a disk that does not answer"),
             Self::Configuration => (CannotLead, "does not know the dynamic configuration"),
             Self::Ineligible => (CannotLead, "has data that are not eligible"),
+            Self::Collation => (CannotLead, "has another collation version than the leader"),
             Self::Unknown => (CannotLead, "reports a fault that this version does not know"),
             Self::Nosync => (CannotConfirm, "is tagged nosync"),
             Self::Stopping => (CannotConfirm, "is about to stop"),
@@ -69,6 +74,7 @@ impl Unfit {
             Self::Sessions => (CannotServe, "lets no new session in"),
             Self::DiskSpace => (ComesLast, "has a disk that is almost full"),
             Self::FloatingAddress => (ComesLast, "cannot hold the floating address"),
+            Self::Difference => (ComesLast, "differs from the leader"),
         }
     }
 
@@ -128,6 +134,12 @@ impl Fitness {
     #[must_use]
     pub fn with(self, reasons: impl IntoIterator<Item = Unfit>) -> Self {
         Self(reasons.into_iter().fold(self.0, |bits, reason| bits | Self::from(reason).0))
+    }
+
+    /// Removes the reasons that an operator overrules with a failover to this member. (HA-371, HA-975)
+    #[must_use]
+    pub fn overruled(self) -> Self {
+        self.without(Unfit::Ineligible).without(Unfit::Collation)
     }
 
     /// Removes this reason.

@@ -186,6 +186,9 @@ pub struct MemberData {
     /// tags. (HA-970)
     #[serde(skip_serializing_if = "Fitness::is_fit")]
     pub unfit: Fitness,
+    /// Only hathi writes this: the hash of `GET /profile`. A standby without it has not been compared with a leader. (HA-976)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub profile: Option<u32>,
     /// Only hathi writes this: the replay of this standby is paused, so it connects to no other primary. (HA-849)
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replay_paused: bool,

@@ -17,6 +17,8 @@ pub struct Loss {
     omits_store: bool,
     /// Why synchronous replication does not protect every commit.
     loss_reason: Option<&'static str>,
+    /// The possible successors that have not been compared with the leader. (HA-976)
+    unknown: Vec<String>,
 }
 
 impl Loss {
@@ -40,8 +42,16 @@ impl Loss {
             lost.extend(of_site);
         }
         let lost: Vec<MemberName> = lost.into_iter().collect();
+        let (forecast, mut unknown) = (forecast(view, &lost), Vec::new());
+        if let Forecast::Failover { candidates, .. } = &forecast {
+            let uncompared = view.members.iter().filter(|it| it.data.profile.is_none());
+            unknown.extend(
+                uncompared.filter(|it| candidates.contains(&it.name)).map(|it| it.name.to_string()),
+            );
+        }
         Ok(Self {
-            forecast: forecast(view, &lost),
+            forecast,
+            unknown,
             lost,
             is_standby_cluster: dynamic_settings::is_standby_cluster(view),
             omits_store: !is_store_counted(view),
@@ -61,6 +71,12 @@ impl Loss {
             lines.push(format!("  {}", cause.advice()));
         } else if self.omits_store {
             lines.push(format!("  {STORE_NOT_COUNTED}")); // REST-811
+        }
+        if !self.unknown.is_empty() {
+            let names = self.unknown.join(" or ");
+            lines.push(format!(
+                "  it is unknown whether {names} differs from the leader; see `hathi ctl diff`"
+            ));
         }
         lines
     }
@@ -82,7 +98,7 @@ impl Loss {
             }),
             Forecast::Failover { candidates, may_lose_commits, at_once } => json!({
                 "lost": lost, "result": "failover", "leaders": candidates,
-                "may_lose_commits": may_lose_commits, "at_once": at_once,
+                "may_lose_commits": may_lose_commits, "at_once": at_once, "unknown": self.unknown,
             }),
             Forecast::Outage(cause) => json!({
                 "lost": lost, "result": "outage", "leaders": [],

@@ -91,6 +91,11 @@ impl Monitor {
         self.last_known.lock().clone()
     }
 
+    /// Returns the time at which the server last read its configuration files, as it prints it.
+    pub fn loaded_at(&self) -> Option<String> {
+        self.last_known.lock().row.as_ref().map(|row| row.loaded.clone())
+    }
+
     /// True if the server was a primary when it answered last.
     pub fn is_primary(&self) -> bool {
         self.last_known().is_primary == Some(true)
