@@ -166,8 +166,13 @@ impl HttpPeers {
         }
     }
 
-    /// Waits until the pings of this standby suggest that the round trips have changed. (HA-783)
-    pub(crate) async fn round_trips_changed(&self) {
+    /// Makes the checks of the other members due. (HA-978)
+    pub(crate) fn doubt_links(&self) {
+        self.ping_times.changed.notify_one();
+    }
+
+    /// Waits for that, or until the pings of this standby suggest that the round trips have changed. (HA-783)
+    pub(crate) async fn wait_for_doubt(&self) {
         self.ping_times.changed.notified().await;
     }
 

@@ -22,6 +22,7 @@ mod members;
 mod monitor;
 mod pause;
 mod plan;
+mod ports;
 mod recovery;
 mod router;
 mod sql;

@@ -5,6 +5,7 @@ use crate::context::Context;
 use crate::findings::{self, Ages, Finding};
 use crate::pause::SHORT_COOLDOWN_MS;
 use crate::plan::{self, Call, Difference, Formation, Row, Wanted};
+use crate::ports::Ports;
 use crate::router::Router;
 use crate::sql::ServerFacts;
 use crate::{members, sql};
@@ -43,6 +44,7 @@ pub(crate) struct Monitor {
     findings: Ages<Finding>,
     /// The addresses of the members that do not run.
     stopped: Ages<String>,
+    ports: Ports,
 }
 
 impl Monitor {
@@ -65,6 +67,7 @@ impl Monitor {
             next_call_at: Millis(0),
             findings: Ages::new(),
             stopped: Ages::new(),
+            ports: Ports::default(),
         }
     }
 
@@ -110,7 +113,8 @@ impl Monitor {
         if let Some(formation) = &formation {
             self.start_work(&facts.rows, formation);
         }
-        Ok(findings::find(&facts, formation.as_ref(), self.do_commits_wait))
+        let closed = self.ports.check(&facts.rows, self.group, self.context.state().loop_wait_ms);
+        Ok([findings::find(&facts, formation.as_ref(), self.do_commits_wait), closed].concat())
     }
 
     async fn read_server(&mut self) -> Result<ServerFacts, String> {

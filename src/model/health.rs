@@ -2,13 +2,14 @@
 //! (HA-900 … HA-904)
 
 use crate::peers::PeerFindings;
-use hathi_dcs::{ExternalVoter, Fitness, MemberName};
+use hathi_dcs::{ClosedPorts, ExternalVoter, Fitness, MemberName};
 use serde::{Deserialize, Serialize};
 
 /// The results of the agent's checks. The HA loop publishes them, and decides only by `fitness`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthFindings {
     pub peers: PeerFindings,
+    pub closed_ports: ClosedPorts,
     /// The hash of this member's profile; on a standby only after a comparison with the leader. (HA-976)
     pub profile: Option<u32>,
     /// The members that should stream from this one, and neither do nor answer. (HA-900)

@@ -33,7 +33,7 @@ const GONE_ADVICE: &str =
 problem_kinds! {
     /// The file system of the data or of the WAL is almost full.
     DiskSpace = "disk_space" => "free space or enlarge the disk: PostgreSQL stops when it cannot write WAL",
-    /// The data directory cannot be read.
+    /// The data directory cannot be read, or a directory of the server cannot be written.
     DataDirectory = "data_directory" => "check its mount, its owner and its mode",
     /// PostgreSQL's configuration files cannot be written.
     Configuration = "configuration" => "remove the cause; the agent tries again in each cycle",
@@ -152,7 +152,7 @@ problem_kinds! {
     FloatingAddress = "floating_address" => "see the log of `hathi route` on this node",
     /// Citus's table `pg_dist_node` differs from the DCS, or cannot be checked.
     CitusNodes = "citus_nodes" =>
-        "bring up the primary of every group, and remove the cause of an error; the agent tries again",
+        "bring up the primary of every group, open its port, and remove the cause of an error; the agent tries again",
     /// Citus has not copied its metadata to a worker.
     CitusMetadata = "citus_metadata" =>
         "bring up the primary of that group; PostgreSQL's log on the coordinator shows why the copy fails",

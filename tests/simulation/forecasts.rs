@@ -79,7 +79,9 @@ fn draw_defects(world: &mut World, random: &mut Random) {
             | Unfit::ReadOnlyDisk
             | Unfit::FloatingAddress
             | Unfit::Collation
-            | Unfit::Difference) => world.at(40 * SECOND, move |world| {
+            | Unfit::Difference
+            | Unfit::Port
+            | Unfit::DiskWrite) => world.at(40 * SECOND, move |world| {
                 let agent = world.nodes[node].agent.as_ref().expect("a calm cluster");
                 agent.heartbeats.change_health(&agent.events, |it| it.fitness = reason.into());
             }),

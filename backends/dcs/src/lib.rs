@@ -77,10 +77,10 @@ pub use credentials::{ActiveCredentials, PendingCredentials, Renewable};
 pub use error::{DcsError, with_causes};
 pub use names::{CitusGroup, Lsn, MemberName, Scope, SystemId, Timeline, Version};
 pub use records::{
-    AgentId, CopyProgress, CopyStep, ExternalVoter, Failover, Failsafe, FastFailoverRecord,
-    Fitness, HandoverAnnouncement, HandoverPart, History, HistoryEntry, MemberData, PendingChange,
-    Preparation, Record, Removal, Reservation, Role, State, Status, StoreRecord, StoreServer,
-    SyncState, SynchronousCommits, Unfit, Voters,
+    AgentId, ClosedPorts, CopyProgress, CopyStep, ExternalVoter, Failover, Failsafe,
+    FastFailoverRecord, Fitness, HandoverAnnouncement, HandoverPart, History, HistoryEntry,
+    MemberData, PendingChange, Preparation, Record, Removal, Reservation, Role, State, Status,
+    StoreRecord, StoreServer, SyncState, SynchronousCommits, Unfit, Voters,
 };
 pub use secret::Secret;
 pub use store::{Change, Dcs, Expect, Freshness};

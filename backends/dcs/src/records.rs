@@ -21,8 +21,8 @@ pub use failsafe::Failsafe;
 pub use fitness::{Fitness, Unfit};
 pub use history::{History, HistoryEntry};
 pub use member::{
-    AgentId, CopyProgress, CopyStep, ExternalVoter, FastFailoverRecord, HandoverAnnouncement,
-    HandoverPart, MemberData, PendingChange, Preparation,
+    AgentId, ClosedPorts, CopyProgress, CopyStep, ExternalVoter, FastFailoverRecord,
+    HandoverAnnouncement, HandoverPart, MemberData, PendingChange, Preparation,
 };
 pub use removal::Removal;
 pub use state::{Role, State};

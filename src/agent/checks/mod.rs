@@ -17,6 +17,7 @@ mod floating_address;
 mod gone_members;
 mod opt_outs;
 mod paths;
+mod ports;
 mod silent_members;
 mod status;
 mod store_voters;
@@ -118,6 +119,8 @@ pub fn start_of_member(parts: &Arc<Parts>, tasks: &Arc<BackgroundTasks>) {
     spawn(floating_address::FloatingAddress::default(), parts, tasks);
     spawn(opt_outs::OptOuts::default(), parts, tasks);
     spawn(paths::Paths::default(), parts, tasks);
+    spawn(ports::Ports::default(), parts, tasks);
+    spawn(status::DiskWrite::default(), parts, tasks);
     spawn(wraparound::Wraparound::default(), parts, tasks);
 }
 

@@ -68,7 +68,7 @@ impl Check for Paths {
     }
 
     async fn wait_for_event(&mut self, parts: &Parts) {
-        parts.peers.round_trips_changed().await;
+        parts.peers.wait_for_doubt().await;
         self.links.doubt();
     }
 }

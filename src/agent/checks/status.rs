@@ -3,14 +3,17 @@
 use super::gone_members::GoneMembers;
 use super::{Check, Delay, Outcome, Parts, Schedule};
 use hathi_api::Snapshot;
-use hathi_dcs::{Unfit, boottime};
+use hathi_dcs::{State, Unfit, boottime};
 use hathi_model::archive::ArchiveGap;
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_postgres::LocalPostgres;
+use hathi_postgres::data_dir::disk_space::find_unwritable;
 use std::time::{Duration, Instant};
 
 /// Shortest time in milliseconds between two reads of the disk.
 const DISK_INTERVAL_MS: u64 = 3_000;
+/// Number of `loop_wait`s between two writes that succeed.
+const CYCLES_PER_WRITE: u64 = 6;
 /// Shortest time between two searches for PostgreSQL's reason for a wait. A search may log in to the upstream.
 const REASON_INTERVAL: Duration = Duration::from_secs(10);
 /// Time in milliseconds for which a fault that may end by itself must have lasted before it is a problem.
@@ -32,6 +35,40 @@ impl Check for Disk {
             let what = format!("the disk cannot be checked: {why}"); // PG-882
             vec![Problem::new(ProblemKind::DiskSpace, &what)]
         }))
+    }
+}
+
+/// An idle standby creates no file, and its promotion does. (HA-979)
+#[derive(Default)]
+pub(super) struct DiskWrite {
+    has_failed: bool,
+}
+
+impl Check for DiskWrite {
+    const NAME: &'static str = "disk_write";
+
+    fn schedule(&mut self, _: &Parts, snapshot: &Snapshot) -> Schedule {
+        match (snapshot.postgres.state == State::Running, self.has_failed) {
+            (false, _) => Schedule::Off,
+            (true, true) => Schedule::After(DISK_INTERVAL_MS),
+            (true, false) => {
+                Schedule::After(CYCLES_PER_WRITE * snapshot.settings.timing.loop_wait_ms())
+            }
+        }
+    }
+
+    async fn run(&mut self, parts: &Parts, _: &Snapshot) -> Outcome {
+        let settings = parts.postgres.settings();
+        let found =
+            tokio::task::spawn_blocking(move || find_unwritable(&settings.data_dir)).await.ok()?;
+        self.has_failed = found.is_some();
+        Some(Vec::from_iter(found.map(|(path, why)| {
+            let what = format!("no file can be written in {}: {why}", path.display());
+            Problem {
+                unfit: Some(Unfit::DiskWrite),
+                ..Problem::new(ProblemKind::DataDirectory, &what)
+            }
+        })))
     }
 }
 

@@ -197,6 +197,7 @@ pub async fn publish(
     data.unreachable_members.clone_from(&health.peers.unreachable);
     data.round_trips.clone_from(&health.peers.round_trips);
     data.unfit = fitness::assess(ports, loop_state, settings, pg).published;
+    data.closed_ports.clone_from(&health.closed_ports);
     data.profile = health.profile;
     data.silent_members.clone_from(&health.silent_members);
     data.store_voters.clone_from(&health.store_voters);

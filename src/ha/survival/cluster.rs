@@ -261,11 +261,33 @@ impl<'a> Cluster<'a> {
             !voter.is_down && !lost.iter().any(|name| name.as_str() == voter.machine)
         }));
         if voters.total == 0 || voters.failures_survived().is_some() {
-            return Ok(());
+            return self.check_store_links(lost);
         }
         let gone = self.voters.iter().filter(|voter| voter.is_down);
         let gone = gone.map(|voter| MemberName::from(voter.machine)).collect();
         Err(Cause::NoMajority { voters, gone, is_external: self.view.store.is_none() })
+    }
+
+    /// Checks that one of the voters that are left reaches a majority, directly or through one other. (DCS-390, HA-978)
+    fn check_store_links(&self, lost: &[MemberName]) -> Result<(), Cause> {
+        let members = self.view.members.iter();
+        let closed =
+            members.flat_map(|it| it.data.closed_ports.store.iter().map(|to| [&it.name, to]));
+        let closed = Vec::from_iter(closed.filter(|ends| ends.iter().all(|it| !lost.contains(it))));
+        // The store works now, or else there would be no view.
+        let Some(first) = closed.first().filter(|_| !lost.is_empty()) else { return Ok(()) };
+        let left =
+            self.voters.iter().filter(|it| !it.is_down).map(|it| MemberName::from(it.machine));
+        let left = Vec::from_iter(left.filter(|name| !lost.contains(name)));
+        let is_open = |a, b| !closed.contains(&[a, b]) && !closed.contains(&[b, a]);
+        let reaches = |a, b| left.iter().any(|relay| is_open(a, relay) && is_open(relay, b));
+        let has_majority =
+            |a| 2 * left.iter().filter(|&b| reaches(a, b)).count() > self.voters.len();
+        if left.iter().any(has_majority) {
+            Ok(())
+        } else {
+            Err(Cause::ClosedStorePort(first.map(Clone::clone)))
+        }
     }
 
     /// True if failsafe mode lets the leader go on without the DCS. (HA-154)
@@ -300,9 +322,10 @@ impl<'a> Cluster<'a> {
             let place = place_standby(mode, data.site.as_deref(), standby.data.site.as_deref());
             let upstream = standby.data.replicatefrom().filter(|from| from != standby.name);
             let cascades = upstream.is_some_and(|from| others().any(|it| *it.name == from));
-            // A paused replay ends no stream, and begins none. (HA-849)
-            let connects =
-                !standby.data.replay_paused || self.leader.is_some_and(|it| it.name == *primary);
+            // A paused replay ends no stream, and begins none. Nor does a closed port. (HA-849, HA-978)
+            let connects = !standby.data.replay_paused
+                && !standby.data.closed_ports.postgres.contains(primary)
+                || self.leader.is_some_and(|it| it.name == *primary);
             place != StandbyPlace::Excluded
                 && standby.data.fitness().to_confirm().is_ok()
                 && !cascades
@@ -328,6 +351,10 @@ impl<'a> Cluster<'a> {
         referred_to.extend(self.criteria.former_leader.clone());
         for member in &self.view.members {
             referred_to.extend(member.data.unreachable_members.iter().cloned());
+            let closed = &member.data.closed_ports;
+            for other in closed.postgres.iter().chain(&closed.store) {
+                referred_to.extend([&member.name, other].map(Clone::clone));
+            }
             referred_to.extend(member.data.replicatefrom());
         }
         let mut groups: Vec<(Traits<'a>, Vec<MemberName>)> = Vec::new();

@@ -25,6 +25,8 @@ pub enum Forecast {
 pub enum Cause {
     /// Too few voters of the store are left. `gone`: the machines of those that do not answer even now. (HA-762, HA-903)
     NoMajority { voters: Voters, gone: Vec<MemberName>, is_external: bool },
+    /// The voters that are left do not reach each other. The first member cannot connect to the second. (HA-978)
+    ClosedStorePort([MemberName; 2]),
     /// No member is promoted in a pause.
     Paused,
     /// The cluster is paused and has no leader, but its primary may well accept writes. (HA-610)
@@ -110,6 +112,9 @@ impl Cause {
                 "when no PostgreSQL runs without its agent, end the pause with `hathi ctl resume`"
                     .to_owned()
             }
+            Self::ClosedStorePort([from, to]) => {
+                format!("open the store's port on {to} for {from}")
+            }
             Self::UnmanagedPrimary(primary) => primary.advice(),
             Self::NoVoters => {
                 "let a standby catch up that may be synchronous by its tags and its site".to_owned()
@@ -162,6 +167,9 @@ impl Cause {
                 format!("the cluster is paused, so no member {} promoted", verb("is", "would be"))
             }
             Self::UnmanagedPrimary(primary) => format!("it is paused, and {primary}"),
+            Self::ClosedStorePort([from, to]) => {
+                format!("the store would have no majority, because {from} cannot connect to {to}")
+            }
             Self::NoVoters => "no standby is known to have every confirmed commit".to_owned(),
             Self::TooFewVotes { voters, .. } if voters.len() == 1 => {
                 let voter = enumerate(voters, "and");

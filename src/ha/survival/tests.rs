@@ -500,3 +500,19 @@ fn advice_warns_of_the_loss_that_is_known() {
         assert!(problems[0].advice.contains(expected), "{expected}: {problems:?}");
     }
 }
+
+/// Proves HA-978 (the forecast).
+#[test]
+fn no_forecast_counts_on_a_closed_port() {
+    let store = |size| {
+        Case::asynchronous(size).embedded("").edit("db2", |it| it.closed_ports.store = names("db3"))
+    };
+    let server = || Case::quorum(3, 1).edit("db2", |it| it.closed_ports.postgres = names("db3"));
+    assert_forecasts(&[
+        (store(3), "db1", "ClosedStorePort"),
+        (store(3), "db3", "stays"),
+        (store(5), "db1 db5", "db2 db3 db4 lossy"),
+        (server(), "db1", "db2 db3"),
+        (server().set("synchronous_mode_strict", true), "db1", "NoSynchronousStandby"),
+    ]);
+}

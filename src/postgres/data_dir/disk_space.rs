@@ -1,6 +1,6 @@
 //! The space that is left for the data directory and its WAL.
 
-use rustix::fs::{StatVfsMountFlags, stat, statvfs};
+use rustix::fs::{Mode, OFlags, StatVfsMountFlags, open, stat, statvfs};
 use rustix::io::Errno;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,17 +33,36 @@ impl DiskSpace {
     }
 }
 
-/// Measures the file system of the data directory, and that of `pg_wal` if it is another one. Blocks on the disk.
+/// Lists the data directory, `pg_wal` and the tablespaces. Blocks on the disk.
+fn directories(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let tablespaces = std::fs::read_dir(data_dir.join("pg_tblspc")).into_iter().flatten().flatten();
+    let targets = tablespaces.filter_map(|link| link.path().canonicalize().ok());
+    [data_dir.to_owned(), data_dir.join("pg_wal")].into_iter().chain(targets)
+}
+
+/// Measures the file system of the data directory, and then the other ones of the server. Blocks on the disk.
 pub fn read(data_dir: &Path) -> Vec<(PathBuf, io::Result<DiskSpace>)> {
-    let wal = data_dir.join("pg_wal");
-    let device = |path: &Path| stat(path).ok().map(|status| status.st_dev);
-    let is_apart = match stat(wal.as_path()) {
-        Ok(status) => device(data_dir) != Some(status.st_dev),
+    let mut devices = std::collections::BTreeSet::new();
+    let is_apart = |path: &PathBuf| match stat(path) {
+        Ok(status) => devices.insert(status.st_dev),
         // Only PostgreSQL's user can look into the data directory. The measurement returns other errors. (PG-882)
-        Err(why) => ![Errno::NOENT, Errno::NOTDIR, Errno::ACCESS].contains(&why),
+        Err(why) => {
+            path == data_dir || ![Errno::NOENT, Errno::NOTDIR, Errno::ACCESS].contains(&why)
+        }
     };
-    let paths = std::iter::once(data_dir).chain(is_apart.then_some(wal.as_path()));
-    paths.map(|path| (path.to_owned(), measure(path))).collect()
+    directories(data_dir).filter(is_apart).map(|path| (path.clone(), measure(&path))).collect()
+}
+
+/// Returns the first directory in which no file can be written, for another reason than space. The file has no name, so
+/// no backup meets it. Blocks on the disk. (HA-979)
+pub fn find_unwritable(data_dir: &Path) -> Option<(PathBuf, Errno)> {
+    directories(data_dir).find_map(|path| {
+        let file = open(&path, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::WUSR);
+        let why = file.and_then(|file| rustix::io::write(file, &[0; 512])).err()?;
+        [Errno::ACCESS, Errno::PERM, Errno::DQUOT, Errno::ROFS, Errno::IO]
+            .contains(&why)
+            .then_some((path, why))
+    })
 }
 
 /// Names the directory of this postmaster that is on a read-only file system. The path leads through the working

@@ -43,6 +43,10 @@ wire_names! {
         FloatingAddress = "floating_address",
         /// It differs from the leader in something that clients or backups need. (HA-975)
         Difference = "difference",
+        /// No other member can connect to its PostgreSQL. (HA-978)
+        Port = "port",
+        /// No file can be written in one of its directories. (HA-979)
+        DiskWrite = "disk_write",
     }
 }
 
@@ -75,6 +79,8 @@ impl Unfit {
             Self::DiskSpace => (ComesLast, "has a disk that is almost full"),
             Self::FloatingAddress => (ComesLast, "cannot hold the floating address"),
             Self::Difference => (ComesLast, "differs from the leader"),
+            Self::Port => (ComesLast, "accepts no connection from the other members"),
+            Self::DiskWrite => (ComesLast, "cannot write in one of its directories"),
         }
     }
 

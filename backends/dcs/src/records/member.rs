@@ -106,6 +106,22 @@ pub struct ExternalVoter {
     pub is_down: bool,
 }
 
+/// The members to whose ports another one cannot connect, although they live. (HA-978)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClosedPorts {
+    /// Those whose PostgreSQL accepts no connection.
+    pub postgres: Vec<MemberName>,
+    /// Those whose server of the embedded store accepts none, witnesses included.
+    pub store: Vec<MemberName>,
+}
+
+impl ClosedPorts {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// Tells an agent from another one with the same name. A restarted agent has the same value. (HA-440)
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentId {
@@ -216,6 +232,9 @@ pub struct MemberData {
     /// as an election would, or on the leader as failsafe mode would. (HA-781)
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unreachable_members: Vec<MemberName>,
+    /// Only hathi writes this: the same for the other ports.
+    #[serde(skip_serializing_if = "ClosedPorts::is_empty")]
+    pub closed_ports: ClosedPorts,
     /// Only hathi writes this: the round trip in milliseconds to each member that is too distant for the rounds of
     /// `fast_failover_timeout`. (HA-783)
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

@@ -1,0 +1,179 @@
+//! Connects to each port of each other member, so that a closed one shows before a failover needs it. A standby makes its
+//! own connection to the primary, and the store's requests take detours, so nothing else would tell. (HA-978)
+
+use super::{Check, Delay, Outcome, Parts, Schedule};
+use crate::peers::FailureKind;
+use hathi_api::Snapshot;
+use hathi_dcs::{ClosedPorts, ClusterView, Deadline, Member, MemberName, State, Unfit, boottime};
+use hathi_ha::PROBE_LIMIT_MS;
+use hathi_model::problem::{Problem, ProblemKind};
+use hathi_pgclient::ping::probe_port;
+use hathi_rest::cluster::host_and_port;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Time in milliseconds for which a port may be closed. The record of a server that stops follows sooner.
+const PATIENCE_MS: u64 = 10_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Service {
+    Postgres,
+    Store,
+    Api,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Port {
+    member: MemberName,
+    service: Service,
+    address: (String, u16),
+}
+
+#[derive(Default)]
+pub(super) struct Ports {
+    /// The ports of the last run, each with the time since which it has been closed.
+    known: BTreeMap<Port, Delay>,
+    /// The result of [`is_shut_off`] in the last run.
+    is_shut_off: bool,
+}
+
+/// Returns the ports of the others that should be open.
+fn expected_ports(view: &ClusterView, me: &MemberName) -> Vec<Port> {
+    let mut ports = Vec::new();
+    let mut add = |member: MemberName, service, url: Option<&String>| {
+        let address = url
+            .filter(|_| member != *me && !view.is_gone(&member))
+            .and_then(|url| host_and_port(url));
+        ports.extend(address.map(|address| Port { member, service, address }));
+    };
+    for Member { name, data } in &view.members {
+        add(
+            name.clone(),
+            Service::Postgres,
+            data.conn_url.as_ref().filter(|_| data.state == Some(State::Running)),
+        );
+        add(name.clone(), Service::Api, data.agent.as_ref().and(data.api_url.as_ref()));
+    }
+    for server in view.store.iter().flat_map(|store| &store.servers) {
+        add(server.name.as_str().into(), Service::Store, Some(&format!("://{}", server.address)));
+    }
+    ports
+}
+
+/// True if all other members that try it find the PostgreSQL of this member closed. Then the fault lies there.
+fn is_shut_off(view: &ClusterView, name: &MemberName) -> bool {
+    let others = view.members.iter().filter(|it| it.name != *name && it.data.agent.is_some());
+    others.map(|it| it.data.closed_ports.postgres.contains(name)).min() == Some(true)
+}
+
+/// True if this member has long had no answer from the other one, which is another problem. (HA-781)
+fn is_unreachable(view: &ClusterView, me: &MemberName, other: &MemberName) -> bool {
+    view.member(me).is_some_and(|it| it.data.unreachable_members.contains(other))
+}
+
+/// True if the port accepts no connection, and its member is not simply dead.
+async fn is_closed(parts: &Parts, view: &ClusterView, me: &MemberName, port: &Port) -> bool {
+    if probe_port(port.address.clone(), Duration::from_millis(PROBE_LIMIT_MS)).await.is_ok() {
+        return false;
+    }
+    if port.service == Service::Api {
+        parts.peers.doubt_links();
+        return false;
+    }
+    match view.member(&port.member).and_then(|it| it.data.api_url.as_ref()) {
+        Some(url) if !is_unreachable(view, me, &port.member) => {
+            let answer =
+                parts.peers.check(me, &port.member, url, Deadline::in_ms(PROBE_LIMIT_MS)).await;
+            !answer.is_err_and(|failure| failure.kind == FailureKind::NoAnswer)
+        }
+        // The store's leader hears a witness, or else it would be gone.
+        Some(_) | None => true,
+    }
+}
+
+impl Check for Ports {
+    const NAME: &'static str = "ports";
+
+    fn schedule(&mut self, _: &Parts, snapshot: &Snapshot) -> Schedule {
+        let Some(view) = snapshot.valid_view(boottime()) else { return Schedule::Off };
+        let half_cycle_ms = snapshot.settings.timing.loop_wait_ms() / 2;
+        if snapshot.status.task.is_some() {
+            Schedule::Hold
+        } else if self.is_shut_off != is_shut_off(view, &snapshot.settings.me) {
+            Schedule::After(0)
+        } else if self.known.values().any(|delay| delay.0.is_some()) {
+            Schedule::After(half_cycle_ms)
+        } else {
+            // One cycle for each member, so that a larger cluster costs an agent no more.
+            Schedule::After(half_cycle_ms * (2 * view.members.len().max(3) as u64 - 1))
+        }
+    }
+
+    async fn run(&mut self, parts: &Parts, snapshot: &Snapshot) -> Outcome {
+        let (view, me) = (snapshot.valid_view(boottime())?, &snapshot.settings.me);
+        let ports = expected_ports(view, me);
+        let probes = Vec::from_iter(ports.iter().map(|port| is_closed(parts, view, me, port)));
+        let results = futures::future::join_all(probes).await;
+        self.known.retain(|port, _| ports.contains(port));
+        let (mut closed, mut problems) = (ClosedPorts::default(), Vec::new());
+        let advice = "open that port in the firewalls, and check the address on which it listens";
+        let problem = |what: &str| Problem::with_advice(ProblemKind::Unreachable, what, advice);
+        for (port, is_closed) in ports.into_iter().zip(results) {
+            if !self.known.entry(port.clone()).or_default().has_passed(
+                is_closed,
+                boottime(),
+                PATIENCE_MS,
+            ) {
+                continue;
+            }
+            let Port { member, service, address: (host, number) } = port;
+            let tells_itself =
+                view.member(&member).is_some_and(|it| it.data.unfit.has(Unfit::Port));
+            let (list, server, is_told) = match service {
+                Service::Postgres => (&mut closed.postgres, "PostgreSQL", tells_itself),
+                Service::Store | Service::Api => (&mut closed.store, "the store", false),
+            };
+            if !is_told && !is_unreachable(view, me, &member) {
+                problems.push(problem(&format!(
+                    "this member cannot connect to {server} on {member} ({host}, port {number})"
+                )));
+            }
+            list.push(member);
+        }
+        snapshot.heartbeats.change_health(&parts.events, |health| health.closed_ports = closed);
+        self.is_shut_off = is_shut_off(view, me);
+        if self.is_shut_off {
+            let what = format!(
+                "no other member can connect to this PostgreSQL ({})",
+                snapshot.settings.conn_url
+            );
+            problems.push(Problem { unfit: Some(Unfit::Port), ..problem(&what) });
+        }
+        Some(problems)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hathi_dcs::{Version, ViewBuilder};
+
+    /// Proves HA-978 (whose fault it is).
+    #[test]
+    fn a_member_is_unfit_only_if_no_other_one_connects() {
+        let open = r#"{"agent":{"volume":"v","mount":"m"}}"#;
+        let closed = r#"{"agent":{"volume":"v","mount":"m"},"closed_ports":{"postgres":["a"]}}"#;
+        for (b, c, expected) in [
+            (closed, closed, true),
+            (closed, open, false),
+            (closed, "{}", true),
+            ("{}", "{}", false),
+        ] {
+            let mut view = ViewBuilder::default();
+            for (key, record) in [("members/a", open), ("members/b", b), ("members/c", c)] {
+                view.put(key, record, Version(1));
+            }
+            assert_eq!(is_shut_off(&view.build(), &"a".into()), expected, "{b} {c}");
+        }
+    }
+}
