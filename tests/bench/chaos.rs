@@ -4,12 +4,14 @@
 //!
 //! ```text
 //! scripts/chaos --seed N --minutes M --store raft|etcd|consul|zookeeper|redis|kubernetes --mode async|sync|quorum|fast|failsafe --nodes 3
-//!               [--agent hathi|patroni] [--guard off] [--ttl SECONDS] [--only FAULT,...] [--schedule COUNT]
+//!               [--agent hathi|patroni] [--guard off] [--ttl SECONDS] [--only FAULT,...] [--schedule COUNT] [--defects all|DEFECT[+DEFECT],...]
 //! ```
-//! Exit codes: 0 (clean), 1 (two writers), 2 (in doubt), 64 (no such option), 77 (this machine or user
+//! Exit codes: 0 (clean), 1 (two writers, or a false forecast), 2 (in doubt), 64 (no such option), 77 (this machine or user
 //! permits no network namespaces: nothing was tested).
 
-use hathi_test_support::chaos::{Fault, Mode, Options, Outcome, Verdict, run};
+use hathi_test_support::chaos::{
+    DEFECTS, Fault, Mode, Options, Outcome, Verdict, find_defects, run, try_forecast,
+};
 use hathi_test_support::{Agent, Network, Store, yaml};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
@@ -17,13 +19,15 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 const USAGE: &str = "usage: scripts/chaos [--seed N] [--minutes M] \
 [--store raft|etcd|consul|zookeeper|redis|kubernetes] [--mode async|sync|quorum|fast|failsafe] [--nodes N] [--agent hathi|patroni] [--guard on|off] \
-[--ttl SECONDS] [--only FAULT,...] [--schedule COUNT]";
+[--ttl SECONDS] [--only FAULT,...] [--schedule COUNT] [--defects all|DEFECT[+DEFECT],...]";
 
 struct Asked {
     options: Options,
     nodes: usize,
     /// Only prints this many steps of the schedule.
     schedule: Option<usize>,
+    /// Tests the forecast with each of these sets of hidden defects, in place of the faults.
+    trials: Vec<String>,
 }
 
 fn main() -> ExitCode {
@@ -32,10 +36,12 @@ fn main() -> ExitCode {
         Err(e) => {
             eprintln!("chaos: {e}\n{USAGE}\nfaults:");
             Fault::ALL.iter().for_each(|f| eprintln!("  {}", f.name()));
+            eprintln!("defects:");
+            DEFECTS.iter().for_each(|(name, _)| eprintln!("  {name}"));
             return ExitCode::from(64);
         }
     };
-    let Asked { mut options, nodes, schedule } = asked;
+    let Asked { mut options, nodes, schedule, trials } = asked;
     if let Some(count) = schedule {
         for (i, step) in options.schedule().take(count).enumerate() {
             println!("{}: {step:?}", i + 1);
@@ -49,6 +55,9 @@ fn main() -> ExitCode {
             return ExitCode::from(77);
         }
     };
+    if !trials.is_empty() {
+        return try_forecasts(&network, &Options { wall_clocks: false, ..options }, &trials);
+    }
     // Patroni 4.1.5 does not run with libfaketime.
     options.wall_clocks = options.agent == Agent::Hathi;
     if let Err(why) = Network::has_wall_clocks() {
@@ -80,6 +89,22 @@ fn main() -> ExitCode {
         Verdict::TwoWriters => ExitCode::from(1),
         Verdict::InDoubt => ExitCode::from(2),
     }
+}
+
+fn try_forecasts(
+    network: &std::sync::Arc<Network>,
+    options: &Options,
+    trials: &[String],
+) -> ExitCode {
+    let mut wrong = Vec::new();
+    for names in trials {
+        let result =
+            find_defects(names).and_then(|it| network.observe(try_forecast(network, options, &it)));
+        wrong.extend(result.is_err().then_some(names));
+        println!("{names}: {}", result.unwrap_or_else(|why| why));
+    }
+    println!("verdict: {} of {} forecasts were false {wrong:?}", wrong.len(), trials.len());
+    ExitCode::from(u8::from(!wrong.is_empty()))
 }
 
 fn print(outcome: &Outcome) {
@@ -115,6 +140,7 @@ fn asked() -> Result<Asked, String> {
         wall_clocks: true,
     };
     let (mut nodes, mut schedule, mut store) = (3, None, "raft".to_owned());
+    let mut trials = Vec::new();
     let mut arguments = std::env::args().skip(1);
     while let Some(name) = arguments.next() {
         let value = arguments.next().ok_or_else(|| format!("{name} wants a value"))?;
@@ -149,6 +175,11 @@ fn asked() -> Result<Asked, String> {
                     options.only.push(found.ok_or_else(|| format!("{word}: no such fault"))?);
                 }
             }
+            ("--defects", "all") => trials.extend(DEFECTS.iter().map(|it| it.0.to_owned())),
+            ("--defects", words) => {
+                find_defects(&words.replace(',', "+"))?;
+                trials.extend(words.split(',').map(String::from));
+            }
             ("--schedule", n) => schedule = Some(n.parse().map_err(|_| wrong())?),
             _ => return Err(wrong()),
         }
@@ -168,11 +199,14 @@ fn asked() -> Result<Asked, String> {
     if options.agent == Agent::Patroni && store != "etcd" {
         return Err("--agent patroni needs --store etcd".to_owned());
     }
+    if !trials.is_empty() && (nodes, options.agent) != (3, Agent::Hathi) {
+        return Err("--defects needs three nodes that run hathi".to_owned());
+    }
     // Patroni has no fast failover.
     if (options.agent, options.mode) == (Agent::Patroni, Mode::Fast) {
         options.mode = Mode::Quorum;
     }
-    Ok(Asked { options, nodes, schedule })
+    Ok(Asked { options, nodes, schedule, trials })
 }
 
 /// Path of the hathi binary: beside this program, or as HATHI_CHAOS_BINARY says.

@@ -36,7 +36,7 @@ const MAY_DIFFER: &[&str] = &[
 
 /// The number of databases that a thorough read visits, and that of the known ones which another read visits again.
 const THOROUGH_DATABASES: usize = 20;
-const ROUTINE_DATABASES: usize = 1;
+const ROUTINE_DATABASES: usize = 2;
 /// The time that must be left for the visit of a database.
 const VISIT_TIME: Duration = Duration::from_secs(3);
 
@@ -74,7 +74,7 @@ SELECT 'library:' || file, CASE WHEN EXISTS (
   WHERE c.name = 'PKGLIBDIR' AND (pg_stat_file(
    concat(CASE WHEN file NOT LIKE '/%' THEN replace(dir, '$libdir', c.setting) || '/' END, file, suffix), true)).size > 0
  ) THEN 'present' ELSE 'missing' END
-FROM (SELECT DISTINCT replace(probin, '$libdir/', '') AS file FROM pg_proc WHERE oid >= 16384 AND probin <> '') p";
+FROM (SELECT DISTINCT replace(probin, '$libdir/', '') AS file FROM pg_proc WHERE oid >= 12000 AND probin <> '') p";
 
 /// The collations that objects of one database use. The use of `unicode` is not recorded.
 const COLLATIONS: &str = "\

@@ -10,8 +10,8 @@ fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().map(|text| text.parse().expect(variable))
 }
 
-fn ends_clean(usual_seed: u64, store: Store, mode: Mode, only: &[Fault]) {
-    let options = Options {
+fn options(usual_seed: u64, store: Store, mode: Mode, only: &[Fault]) -> Options {
+    Options {
         seed: number("CHAOS_SEED").unwrap_or(usual_seed),
         lasts: Duration::from_secs(
             number("CHAOS_MINUTES")
@@ -26,7 +26,11 @@ fn ends_clean(usual_seed: u64, store: Store, mode: Mode, only: &[Fault]) {
         only: only.to_vec(),
         min_hold: Duration::ZERO,
         wall_clocks: true,
-    };
+    }
+}
+
+fn ends_clean(usual_seed: u64, store: Store, mode: Mode, only: &[Fault]) {
+    let options = options(usual_seed, store, mode, only);
     on_machines(3, |network| async move {
         let outcome = run(network, &options, &|line| println!("{line}")).await;
         let (seed, why, table) = (options.seed, &outcome.why, &outcome.table);
@@ -79,10 +83,58 @@ fn raft_revocations() {
     ends_clean(16, Store::Raft, Mode::Fast, &faults);
 }
 
+mod forecasts {
+    use super::{Mode, Options, Store, on_machines, options};
+    use hathi_test_support::chaos::{find_defects, try_forecast};
+
+    /// Checks that the forecast for these hidden defects has these words, and comes true.
+    pub fn comes_true(names: &str, result: &str) {
+        let options = Options { wall_clocks: false, ..options(0, Store::Raft, Mode::Fast, &[]) };
+        let (defects, result) = (find_defects(names).unwrap(), result.to_owned());
+        on_machines(3, |network| async move {
+            let said = try_forecast(&network, &options, &defects)
+                .await
+                .unwrap_or_else(|why| panic!("{defects:?}: {why}"));
+            assert!(said.contains(&result), "{said}");
+        });
+    }
+
+    /// Proves HA-978 (the store).
+    #[test]
+    fn a_closed_port_of_the_store() {
+        comes_true("store-port-closed+store-port-of-voter-closed", "would have no majority");
+    }
+
+    /// Proves HA-978 (PostgreSQL).
+    #[test]
+    fn a_closed_port_of_postgresql() {
+        comes_true("postgres-port-closed", "outage");
+    }
+
+    /// Proves HA-979.
+    #[test]
+    fn a_directory_that_takes_no_file() {
+        comes_true("wal-directory-of-root", "cannot write");
+    }
+
+    #[test]
+    fn harmless_differences() {
+        comes_true("further-rule+more-memory", r#""unknown":[]"#);
+    }
+}
+
 /// Only for `scripts/test --long`.
 mod long {
     use super::{Duration, ETCD, Mode, Store, number, on_machines};
     use crate::network::fast_failover::survives_short_stalls;
+
+    #[test]
+    fn the_forecast_for_each_hidden_defect_comes_true() {
+        for (name, _) in hathi_test_support::chaos::DEFECTS {
+            // A trial moves its thread into a network.
+            std::thread::spawn(|| super::forecasts::comes_true(name, "")).join().expect(name);
+        }
+    }
 
     /// Proves HA-421: stalls of up to half of `fast_failover_timeout` cause no failover.
     #[test]

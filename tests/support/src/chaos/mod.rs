@@ -9,13 +9,17 @@
 //! The schedule names roles (the primary, a replica), never nodes. The cluster decides which node has a role
 //! when a fault happens. So a seed gives the same schedule with any DCS, agent or machine, however fast.
 
+mod defects;
 mod excuses;
 mod faults;
+mod forecast;
 mod run;
 mod schedule;
 mod table;
 mod verdict;
 
+pub use defects::{DEFECTS, Defect, OTHER_C_LIBRARY, own_installation};
+pub use forecast::{find_defects, try_forecast};
 pub use run::{Options, Outcome, run};
 pub use schedule::{Fault, Schedule, Step};
 pub use table::Table;

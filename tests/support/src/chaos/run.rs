@@ -78,7 +78,7 @@ impl Options {
         })
     }
 
-    fn cluster(&self, network: &Arc<Network>) -> ClusterOptions {
+    pub(super) fn cluster(&self, network: &Arc<Network>) -> ClusterOptions {
         let mut options =
             ClusterOptions::new(self.agent, self.store, &self.hathi).initialized_on(network);
         options.wall_clocks = self.wall_clocks;

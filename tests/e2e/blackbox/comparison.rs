@@ -1,0 +1,76 @@
+//! A standby that differs from its leader. `network::chaos::forecasts` tests what follows from that in a failover.
+
+use super::problems::reports;
+use super::{faults, options};
+use hathi_test_support::chaos::{OTHER_C_LIBRARY, own_installation};
+use hathi_test_support::{Cluster, Store, postgresql, sql};
+use serde_json::json;
+
+async fn prints(cluster: &Cluster, words: &str, status: i32, expected: &str) -> String {
+    let probe = || async {
+        let (code, said) = cluster.run_ctl(1, words).await;
+        if code == status && said.contains(expected) { Ok(said) } else { Err(said) }
+    };
+    cluster.wait(expected, probe).await
+}
+
+async fn differences_are_found(major: u32) {
+    let mut options = options(Store::Etcd { members: 1 }).postgresql(major);
+    options.nodes = 2;
+    options.dcs =
+        json!({"postgresql": {"parameters": {"archive_mode": "on", "archive_command": "true %p"}}});
+    let mut cluster = Cluster::prepare(options).await;
+    faults::start(&mut cluster).await;
+    sql::query(cluster.nodes[0].pg(), "CREATE EXTENSION citext").await.unwrap();
+    prints(&cluster, "diff", 0, "node2 is equal to the leader node1").await;
+    let profile = cluster.get(0, "/profile").await.unwrap().json();
+    assert_eq!(profile["values"]["library:citext"], "present", "{profile}");
+
+    for statement in [
+        "ALTER SYSTEM SET archive_command = 'true password=dummy-archive'",
+        "ALTER SYSTEM SET statement_timeout = '1h'",
+        "SELECT pg_reload_conf()",
+    ] {
+        sql::query(cluster.nodes[1].pg(), statement).await.unwrap();
+    }
+    reports(&cluster, 1, "difference", "in archive_command (ALTER SYSTEM)").await;
+    let said = prints(&cluster, "diff", 1, "archive_command (would break backups").await;
+    assert!(said.contains("node2: 1h") && !said.contains("dummy-archive"), "{said}");
+    prints(&cluster, "explain --if-lost node1", 0, "node2 differs from the leader").await;
+    prints(&cluster, "edit-config --force -s intended_differences=[archive_command]", 0, "").await;
+    prints(&cluster, "diff", 0, "archive_command (intended)").await;
+    prints(&cluster, "health", 0, "is healthy").await;
+}
+
+/// Proves HA-974, HA-975 (the problem) and HA-977.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_difference_counts_until_it_is_declared() {
+    differences_are_found(17).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn differences_on_13() {
+    differences_are_found(13).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn differences_on_19() {
+    differences_are_found(19).await;
+}
+
+/// Proves HA-975 (collations) and HA-976 (without a leader).
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_collation_is_remembered_after_a_power_cut() {
+    let mut cluster = faults::prepare(2, json!({})).await;
+    own_installation(&cluster, 1, &postgresql::programs(15), OTHER_C_LIBRARY);
+    faults::start(&mut cluster).await;
+    let table = "CREATE COLLATION own (locale = '/usr/lib/locale/C.utf8'); CREATE TABLE names (name text COLLATE own)";
+    sql::query(cluster.nodes[0].pg(), table).await.unwrap();
+    prints(&cluster, "diff", 1, "would corrupt indexes").await;
+    reports(&cluster, 1, "difference", "collation:").await;
+    faults::lose(&mut cluster, &[0, 1]).await;
+    cluster.start_agent(1);
+    reports(&cluster, 1, "election", "another collation version").await;
+    prints(&cluster, "failover --force --candidate node2", 0, "Successfully").await;
+    faults::mark(&cluster, 1, "later").await;
+}
