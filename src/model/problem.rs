@@ -4,9 +4,9 @@
 use hathi_dcs::Unfit;
 use serde::Serialize;
 
-/// Declares the kinds of problem. A row has the variant, its name and its usual advice.
+/// Declares the kinds of problem. A row has the variant, its name, its effect and its usual advice.
 macro_rules! problem_kinds {
-    ($($(#[$doc:meta])* $variant:ident = $name:literal => $advice:expr,)+) => {
+    ($($(#[$doc:meta])* $variant:ident = $name:literal, $effect:literal => $advice:expr,)+) => {
         /// What a problem is about. A member reports at most one problem of each kind.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
         pub enum ProblemKind { $($(#[$doc])* #[serde(rename = $name)] $variant,)+ }
@@ -17,6 +17,16 @@ macro_rules! problem_kinds {
             /// Returns the name in `GET /patroni`, in the metrics and in the log.
             pub fn as_str(self) -> &'static str {
                 Self::NAMES[self as usize]
+            }
+
+            /// Returns what follows from such a problem, as a clause.
+            pub fn effect(self) -> &'static str {
+                [$($effect),+][self as usize]
+            }
+
+            /// Returns the kind of this name; `None`: only another version knows it.
+            pub fn parse(name: &str) -> Option<Self> {
+                [$(Self::$variant),+].into_iter().find(|kind| kind.as_str() == name)
             }
 
             /// Returns what the operator should do. [`crate::advice::complete`] puts the names into the commands.
@@ -32,136 +42,153 @@ const GONE_ADVICE: &str =
 
 problem_kinds! {
     /// The file system of the data or of the WAL is almost full.
-    DiskSpace = "disk_space" => "free space or enlarge the disk: PostgreSQL stops when it cannot write WAL",
+    DiskSpace = "disk_space", "PostgreSQL stops when it cannot write WAL" =>
+        "free space or enlarge the disk",
     /// The data directory cannot be read, or a directory of the server cannot be written.
-    DataDirectory = "data_directory" => "check its mount, its owner and its mode",
+    DataDirectory = "data_directory", "PostgreSQL cannot work in that directory" =>
+        "check its mount, its owner and its mode",
     /// PostgreSQL's configuration files cannot be written.
-    Configuration = "configuration" => "remove the cause; the agent tries again in each cycle",
+    Configuration = "configuration", "PostgreSQL keeps its old settings" =>
+        "remove the cause; the agent tries again in each cycle",
     /// The last start of PostgreSQL failed.
-    Start = "start" => "see PostgreSQL's log",
+    Start = "start", "this member serves no clients" =>
+        "see PostgreSQL's log",
     /// PostgreSQL did not start with the configured parameters, and runs with earlier values.
-    Parameters = "parameters" =>
+    Parameters = "parameters", "a configured value is not in force" =>
         "the agent's log has the reason; correct the configuration, or remove the cause and restart this member",
     /// PostgreSQL runs and does not answer.
-    Unresponsive = "unresponsive" => "look at its processes, its disk and its log",
+    Unresponsive = "unresponsive", "clients of this member may wait" =>
+        "look at its processes, its disk and its log",
     /// New sessions fail.
-    Sessions = "sessions" =>
+    Sessions = "sessions", "clients may not get in either" =>
         "remove the cause, and see in PostgreSQL's log whether clients fail too; a restart is unlikely to help",
     /// A command has made the sessions of the primary read-only.
-    ReadOnly = "read_only" =>
+    ReadOnly = "read_only", "new sessions cannot write" =>
         "reset the parameter with the same command, and reload; if this is intended, set it in \
          postgresql.parameters instead",
     /// The file system of the data or of the WAL is read-only.
-    ReadOnlyDisk = "read_only_disk" =>
+    ReadOnlyDisk = "read_only_disk", "PostgreSQL stops at its next write" =>
         "if this is the primary, run `hathi ctl failover`; the kernel's log shows the error of the disk",
     /// WAL of the primary waits for the archive, or the archive has a gap.
-    Archive = "archive" => "PostgreSQL's log shows why archive_command fails; until it works, WAL fills the disk",
+    Archive = "archive", "a restore cannot pass the WAL that is not archived" =>
+        "PostgreSQL's log shows why archive_command fails; until it works, WAL fills the disk",
     /// A script of the user does not end.
-    Script = "script" => "end its process; postgresql.script_timeout limits pre_promote and before_stop",
+    Script = "script", "a promotion or a stop may wait for it" =>
+        "end its process; postgresql.script_timeout limits pre_promote and before_stop",
     /// A callback could not be started, or has ended with an error.
-    Callback = "callback" =>
+    Callback = "callback", "its work may not be done" =>
         "correct the script, which prints to the agent's output, and do its work by hand; the problem ends when a \
          later callback succeeds",
     /// This member cannot be registered in Consul's catalogue.
-    Registration = "registration" =>
-        "check the Consul agent of this machine and the rights of the token, or on Kubernetes the Role; until then \
-         clients may not find this member, or find a member with an old role",
+    Registration = "registration", "clients may find no member, or one with an old role" =>
+        "check the Consul agent of this machine and the rights of the token, or on Kubernetes the Role",
     /// A standby has a failover slot that the leader lacks.
-    Slot = "slot" => "call pg_drop_replication_slot here, unless this member shall lead again",
+    Slot = "slot", "WAL piles up on this member" =>
+        "call pg_drop_replication_slot here, unless this member shall lead again",
     /// A declared logical slot is lost, and the operator has not accepted that.
-    SlotLost = "slot_lost" =>
+    SlotLost = "slot_lost", "the consumer would miss changes" =>
         "stop the consumer, run `hathi ctl accept-loss --slot NAME`, and give the consumer a new copy of the \
          data; or remove the slot from the configuration",
     /// A standby that may become the leader has long lacked a declared logical slot.
-    SlotCopy = "slot_copy" =>
+    SlotCopy = "slot_copy", "a failover to this member loses the slot" =>
         "the log of this agent shows why the copy fails, and a failover slot is copied only while its consumer \
          reads; give a member that shall never lead the tag nofailover",
     /// The creation of a declared logical slot has long waited for a transaction.
-    SlotCreation = "slot_creation" =>
+    SlotCreation = "slot_creation", "no consumer can use the slot yet" =>
         "let that transaction end; only its transaction manager knows whether a prepared one must be committed \
          or rolled back",
     /// Two agents have one name.
-    Namesake = "namesake" =>
+    Namesake = "namesake", "one of the two stays out of the cluster" =>
         "give one of the two another name; if the other agent is gone for good, restart the one that stays out",
     /// This member cannot use the REST API of another one that has a record.
-    Unreachable = "unreachable" =>
+    Unreachable = "unreachable", "a failover may not work" =>
         "correct the certificate, the login or the network before a failover needs them, and reload the agent \
          after a change of its files",
     /// A certificate expires soon, or has expired.
-    Certificate = "certificate" =>
+    Certificate = "certificate", "connections fail once it has expired" =>
         "replace it and reload the agent; `hathi renew-certificate` with the file of this node does both for a \
          certificate of `hathi init`",
     /// A fault of this machine or of this agent keeps the member from leading.
-    CannotLead = "cannot_lead" => "remove the cause before a failover needs this member",
+    CannotLead = "cannot_lead", "no failover can go to this member" =>
+        "remove the cause before a failover needs this member",
     /// This standby differs from the leader in a way that would do harm after its promotion.
-    Difference = "difference" => "`hathi ctl diff` shows the values; make them equal, or add the name to intended_differences",
+    Difference = "difference", "the cluster cannot count on it as a successor" =>
+        "`hathi ctl diff` shows the values; make them equal, or add the name to intended_differences",
     /// The data here lack something that a leader must have.
-    Ineligible = "ineligible" =>
+    Ineligible = "ineligible", "this member is not promoted unasked" =>
         "start a member that has the missing WAL, so that it can lead; if there is none, `hathi ctl failover \
          --candidate MEMBER` accepts the loss",
     /// The cluster has had no leader for long.
-    Election = "election" =>
+    Election = "election", "the cluster accepts no writes" =>
         "start the member that has the newest data; if no PostgreSQL runs as a primary, `hathi ctl failover \
          --candidate NAME` overrules the election, and whether that loses commits cannot be known",
     /// This member has owned the leader lock for long, and accepts no writes.
-    Promotion = "promotion" => "remove the cause; after primary_start_timeout another member takes over, if one can",
+    Promotion = "promotion", "the cluster accepts no writes" =>
+        "remove the cause; after primary_start_timeout another member takes over, if one can",
     /// This member has not streamed for long.
-    Replication = "replication" =>
+    Replication = "replication", "this member falls behind" =>
         "remove the cause, the agent tries again; `hathi ctl reinit` replaces these data by a copy of the leader",
     /// Commits do not wait for the standbys that the agent has named, or may not.
-    Synchronous = "synchronous" =>
+    Synchronous = "synchronous", "commits may be on no standby" =>
         "see whether a checkpoint is slow or the disk hangs, and remove a value that ALTER SYSTEM has set",
     /// A stored setting lets commits return before a standby has them.
-    AsynchronousCommit = "asynchronous_commit" =>
+    AsynchronousCommit = "asynchronous_commit", "a failover may lose those commits" =>
         "sessions keep the value of a role or a database until they connect again",
     /// A commit has waited long for a standby.
-    CommitWait = "commit_wait" =>
+    CommitWait = "commit_wait", "clients that write have to wait" =>
         "start the standby, or look at its disk and its network; a commit that is cancelled is not undone",
     /// This standby should get its WAL from an archive, and gets none.
-    ArchiveRecovery = "archive_recovery" =>
+    ArchiveRecovery = "archive_recovery", "this member falls behind" =>
         "check restore_command, its access to the archive, and the archiver of the source",
     /// The primary's transaction IDs or multixact IDs are almost used up.
-    Wraparound = "wraparound" =>
+    Wraparound = "wraparound", "PostgreSQL refuses writes when the IDs run out" =>
         "end the transaction, or advance or drop the slot, if one is named; then run VACUUM in that database; \
          a failover does not help",
     /// The wall clock was set back, which stops PostgreSQL's timers.
-    Clock = "clock" =>
+    Clock = "clock", "timed checkpoints, archiving and autovacuum wait" =>
         "if the clock is wrong, correct it and run SELECT pg_reload_conf(); otherwise wait, or restart this \
          member",
     /// A background task of the agent has ended.
-    AgentTask = "agent_task" => "restart the agent, and report this fault of hathi with the agent's log",
+    AgentTask = "agent_task", "the agent works without that task" =>
+        "restart the agent, and report this fault of hathi with the agent's log",
     /// The DCS does not answer, or refuses writes.
-    Dcs = "dcs" => "repair the DCS, and restart no agent until then: a leader that cannot get a new lease stops PostgreSQL",
+    Dcs = "dcs", "this member cannot be elected, and a leader may have to stop" =>
+        "repair the DCS, and restart no agent until then: a leader that cannot get a new lease stops PostgreSQL",
     /// The files with the credentials for the DCS have changed, and cannot be used.
-    DcsCredentials = "dcs_credentials" =>
+    DcsCredentials = "dcs_credentials", "the agent uses the old ones while they last" =>
         "correct the file, which is then used without a reload; do not restart the agent before that",
     /// The DCS is older than the members, or empty.
-    DcsOutdated = "dcs_outdated" =>
+    DcsOutdated = "dcs_outdated", "elections may wait, and the configuration may be old" =>
         "start all members, above all the last primary, which writes the records again; then check `hathi ctl \
          show-config`; `hathi ctl failover --candidate NAME` chooses a leader, and the old records cannot show \
          whether that loses commits",
     /// Neither this member nor the DCS has anything of the cluster, and no new one was asked for.
-    NoData = "no_data" => "mount the volume and restart the agent, or start a member that has the data",
+    NoData = "no_data", "this member creates no database" =>
+        "mount the volume and restart the agent, or start a member that has the data",
     /// A member of the embedded store does not answer.
-    DcsVoters = "dcs_voters" => GONE_ADVICE,
+    DcsVoters = "dcs_voters", "the store survives fewer failures" =>
+        GONE_ADVICE,
     /// Another member has lost its record.
-    MemberGone = "member_gone" => GONE_ADVICE,
+    MemberGone = "member_gone", "the leader keeps WAL for it, and it cannot take over" =>
+        GONE_ADVICE,
     /// The last backup has failed, or one is overdue.
-    Backup = "backup" => "`hathi ctl backup --list` shows the errors; remove the cause, and run `hathi ctl backup`",
+    Backup = "backup", "a restore needs an older backup" =>
+        "`hathi ctl backup --list` shows the errors; remove the cause, and run `hathi ctl backup`",
     /// Clients do not find the primary at the floating address, or would not after a failover.
-    FloatingAddress = "floating_address" => "see the log of `hathi route` on this node",
+    FloatingAddress = "floating_address", "clients may not find the primary" =>
+        "see the log of `hathi route` on this node",
     /// Citus's table `pg_dist_node` differs from the DCS, or cannot be checked.
-    CitusNodes = "citus_nodes" =>
+    CitusNodes = "citus_nodes", "distributed queries may fail" =>
         "bring up the primary of every group, open its port, and remove the cause of an error; the agent tries again",
     /// Citus has not copied its metadata to a worker.
-    CitusMetadata = "citus_metadata" =>
+    CitusMetadata = "citus_metadata", "changes of the schema fail" =>
         "bring up the primary of that group; PostgreSQL's log on the coordinator shows why the copy fails",
     /// A transaction in the Citus database has been prepared for long.
-    CitusPrepared = "citus_prepared" =>
+    CitusPrepared = "citus_prepared", "it keeps its locks, and holds VACUUM back" =>
         "bring up the primary of every group, and run SELECT recover_prepared_transactions() on each; do not \
          commit or roll back a transaction of Citus by hand",
     /// Citus's coordinator commits without a synchronous standby.
-    CitusSynchronous = "citus_synchronous" =>
+    CitusSynchronous = "citus_synchronous", "the groups may disagree after a failover" =>
         "start a standby in group 0, set synchronous_mode there, and leave synchronous_commit on; \
          synchronous_mode_strict makes commits wait while the standby is away",
 }
@@ -170,6 +197,22 @@ impl ProblemKind {
     /// True if the problem of this name is one of the cluster, so that every member reports it.
     pub fn is_of_cluster(name: &str) -> bool {
         [Self::DcsVoters, Self::MemberGone, Self::Backup].map(Self::as_str).contains(&name)
+    }
+
+    /// True if this problem of a member explains that other one of the same member. (CTL-560)
+    pub fn explains(self, other: Self) -> bool {
+        use ProblemKind::*;
+        matches!(
+            (self, other),
+            (DataDirectory | ReadOnlyDisk | DiskSpace, Configuration)
+                | (ReadOnlyDisk, DataDirectory)
+                | (DataDirectory | Start | Ineligible | NoData, Replication | SlotCopy)
+                | (DataDirectory | Start, Promotion)
+                | (Replication, SlotCopy)
+                | (Unresponsive, Sessions | Replication)
+                | (Dcs, Registration | Election)
+                | (Parameters, Difference)
+        )
     }
 
     /// Returns what the operator should do about these members, which are gone. (CTL-723)

@@ -4,6 +4,8 @@ use crate::document::document;
 use hathi_dcs::ClusterView;
 use hathi_ha::survival::{is_store_counted, survival};
 
+/// The beginning of each summary.
+pub const SUBJECT: &str = "The cluster";
 /// The clause that follows a promise which rests on a store whose voters are unknown. (REST-811)
 pub const STORE_NOT_COUNTED: &str = "failures of the store are not counted";
 
@@ -24,7 +26,7 @@ document! {
         cause: String,
         /// What would raise the number of failures.
         advice: String,
-        /// The result as one sentence, without the advice.
+        /// The result as one sentence, without the advice. It has the cause only if the cluster is at risk.
         summary: String,
     }
 }
@@ -37,15 +39,18 @@ impl SurvivalDocument {
         let is_down = limit.lost.is_empty();
         let omits_store = !is_store_counted(view);
         let mut caveats: Vec<&str> = Vec::new();
-        caveats.extend(result.may_lose_commits.then_some("a failover may lose commits"));
-        caveats.extend((omits_store && result.failures > 0).then_some(STORE_NOT_COUNTED));
-        let reason = result.describe_limit();
-        let summary = if is_down {
-            format!("The cluster {result}: {reason}")
+        caveats.extend(result.may_lose_commits.then_some("may lose commits"));
+        caveats.extend((omits_store && result.failures > 0).then_some("store not counted"));
+        let summary = if result.is_at_risk {
+            format!(
+                "{SUBJECT} {result}{} {}",
+                if is_down { ':' } else { ';' },
+                result.describe_limit()
+            )
         } else if caveats.is_empty() {
-            format!("The cluster {result}; {reason}")
+            format!("{SUBJECT} {result}")
         } else {
-            format!("The cluster {result} ({}); {reason}", caveats.join(", and "))
+            format!("{SUBJECT} {result} ({})", caveats.join(", "))
         };
         Self {
             failures: result.failures,

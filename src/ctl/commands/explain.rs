@@ -106,6 +106,13 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
     }
     if let Some(survival) = survival {
         console.print_line(&survival.summary);
+        if !survival.is_at_risk {
+            console.print_line(format!(
+                "  without {}: {}",
+                survival.lost.join(", "),
+                survival.cause
+            ));
+        }
         console.print_line(format!("  {}", survival.advice));
         console.set_json_field("survival", serde_json::json!(survival));
     }

@@ -11,7 +11,7 @@ use crate::reports::reported_problem;
 use futures::future::join_all;
 use hathi_dcs::ClusterView;
 use hathi_ha::find_unmanaged_primary;
-use hathi_rest::survival::SurvivalDocument;
+use hathi_rest::survival::{SUBJECT, SurvivalDocument};
 use serde_json::json;
 
 /// `health`
@@ -79,11 +79,14 @@ async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>)
     let results = join_all(groups.views.iter().map(|(_, view)| examine(context, view))).await;
     let (mut worst, mut all_findings, mut documents) = (Health::Healthy, Vec::new(), Vec::new());
     for ((group, view), (health, findings, survival)) in groups.views.iter().zip(results) {
+        let mut note = survival.as_ref().and_then(|survival| survival_note(health, survival));
         if health == Health::Healthy {
-            let name = label(&groups.cluster_name, *group);
-            console.print_line(format!("{name} is healthy: {}", summary(view)));
+            console.print_line(healthy_line(
+                &label(&groups.cluster_name, *group),
+                note.take(),
+                view,
+            ));
         }
-        let note = survival.as_ref().and_then(|survival| survival_note(health, survival));
         for line in findings.iter().map(String::as_str).chain(note) {
             console.print_line(line_about(*group, line));
         }
@@ -99,6 +102,14 @@ async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>)
         console.set_json_field("groups", documents);
     }
     (worst, all_findings)
+}
+
+/// Returns all that is said of a healthy cluster. The members are left out if the line has no room for them. (CTL-781)
+fn healthy_line(name: &str, survival: Option<&str>, view: &ClusterView) -> String {
+    let short =
+        format!("{name} is healthy{}", survival.unwrap_or_default().replacen(SUBJECT, " and", 1));
+    let long = format!("{short}: {}", summary(view));
+    if long.len() <= 80 || !delayed_replicas(view).is_empty() { long } else { short }
 }
 
 /// Judges one group by its records and by the answers of its members. The failures that it survives may be unknown.
@@ -260,7 +271,15 @@ mod tests {
             let (health, mut lines) = assess_health(&view, &survival);
             lines.extend(survival_note(health, &survival).map(str::to_owned));
             assert_eq!((health, lines.len()), (expected, 1), "{lines:?}");
-            assert!(lines[0].starts_with(start) && lines[0].contains(&survival.cause), "{lines:?}");
+            assert!(lines[0].starts_with(start), "{lines:?}");
+            assert_eq!(lines[0].contains(&survival.cause), health == Health::Degraded, "{lines:?}");
+            if health == Health::Healthy {
+                let line = healthy_line("main", Some(&lines[0]), &view);
+                assert!(
+                    line.starts_with("main is healthy and survives") && line.len() <= 80,
+                    "{line}"
+                );
+            }
         }
     }
 

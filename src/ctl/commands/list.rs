@@ -275,8 +275,7 @@ mod tests {
         let agent = serde_json::json!({"volume": "v", "mount": "m"});
         view.members[1].data.agent = serde_json::from_value(agent).ok();
         let line = survival_line(&view, Layout::Members(Format::Pretty)).unwrap();
-        let start = "The cluster survives 2 failures (a failover may lose commits, and failures of the store are not counted); writes would stop if p1, p2 and p3 were lost";
-        assert!(line.starts_with(start), "{line}");
+        assert_eq!(line, "The cluster survives 2 failures (may lose commits, store not counted)");
         assert_eq!(survival_line(&view, Layout::Members(Format::Tsv)), None);
         assert_eq!(doubt_line(&view, &[]), None);
         assert!(doubt_line(&view, &["p3".to_owned()]).unwrap().ends_with("no answer from p3"));

@@ -4,7 +4,7 @@ use crate::connection::Context;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Member};
 use hathi_model::problem::ProblemKind;
-use hathi_rest::status::StatusDocument;
+use hathi_rest::status::{ProblemDocument, StatusDocument};
 use http::Method;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ pub const LONG_TIMEOUT: Duration = Duration::from_secs(5);
 /// What the members report, as lines for the operator.
 #[derive(Debug, Default)]
 pub struct ReportedProblems {
-    /// A line for each problem.
+    /// Three lines for each problem: what it is, its effect, and what to do.
     pub known: Vec<String>,
     /// A line for each member that does not answer. (CTL-630)
     pub unknown: Vec<String>,
@@ -65,6 +65,31 @@ async fn fetch_problems(
     }
 }
 
+/// Returns the lines of one of `all` problems of a member. `None`: another one explains it, and names it as an effect.
+fn describe_problem(
+    subject: &str,
+    problem: &ProblemDocument,
+    all: &[ProblemDocument],
+) -> Option<String> {
+    let mut lines = vec![format!("{subject} has a problem ({}): {}", problem.kind, problem.what)];
+    if let Some(kind) = ProblemKind::parse(&problem.kind) {
+        let others = all.iter().filter_map(|it| ProblemKind::parse(&it.kind));
+        if others.clone().any(|other| other.explains(kind)) {
+            return None;
+        }
+        let explained =
+            Vec::from_iter(others.filter(|it| kind.explains(*it)).map(ProblemKind::as_str));
+        let also = if explained.is_empty() {
+            String::new()
+        } else {
+            format!(" (also reported as {})", explained.join(", "))
+        };
+        lines.push(format!("Effect: {}{also}", kind.effect()));
+    }
+    lines.push(format!("Fix: {}", problem.advice));
+    Some(Vec::from_iter(lines.iter().map(|line| line.replace(char::is_control, " "))).join("\n   "))
+}
+
 /// Makes the lines. The answers are in the order of the members.
 fn describe(view: &ClusterView, answers: Vec<Result<StatusDocument, String>>) -> ReportedProblems {
     let mut reported = ReportedProblems::default();
@@ -82,12 +107,11 @@ fn describe(view: &ClusterView, answers: Vec<Result<StatusDocument, String>>) ->
         let status = answer.unwrap_or_default();
         reported.stops_writes |=
             status.unfit.to_serve().is_err() && view.leader_name() == Some(&member.name);
-        for it in status.problems {
+        for it in &status.problems {
             let is_of_cluster = ProblemKind::is_of_cluster(&it.kind);
-            let subject = if is_of_cluster { "the cluster" } else { name };
-            let line = format!("{subject} has a problem ({}): {}; {}", it.kind, it.what, it.advice);
-            if !is_of_cluster || kinds.insert(it.kind) {
-                reported.known.push(line.replace(char::is_control, " "));
+            if !is_of_cluster || kinds.insert(it.kind.clone()) {
+                let subject = if is_of_cluster { "the cluster" } else { name };
+                reported.known.extend(describe_problem(subject, it, &status.problems));
             }
         }
     }
@@ -110,6 +134,22 @@ mod tests {
         assert!(reported.known.is_empty(), "{reported:?}");
         assert_eq!(reported.unknown, ["p2 does not answer, so its problems are unknown: refused"]);
         assert_eq!(reported.silent, ["p2"]);
+    }
+
+    /// Proves CTL-560 (the lines).
+    #[test]
+    fn a_cause_is_shown_without_what_follows_from_it() {
+        let problem = |kind: &str| ProblemDocument {
+            kind: kind.into(),
+            what: "a\nb".into(),
+            advice: "act".into(),
+        };
+        let problems = ["start", "replication", "later"].map(problem).into();
+        let reported =
+            describe(&cluster(&[]), vec![Ok(StatusDocument { problems, ..Default::default() })]);
+        let effect = "Effect: this member serves no clients (also reported as replication)";
+        let start = format!("p1 has a problem (start): a b\n   {effect}\n   Fix: act");
+        assert_eq!(reported.known, [start.as_str(), "p1 has a problem (later): a b\n   Fix: act"]);
     }
 
     /// Proves CTL-788 (problems).

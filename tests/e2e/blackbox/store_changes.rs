@@ -343,7 +343,7 @@ async fn other_stores_tell_what_they_know() {
     says(&cluster, leader, "health", 1, "the store would have no majority with 1 of 3 voters")
         .await;
     cluster.restart_members();
-    says(&cluster, leader, "health", 0, "The cluster survives 1 failure").await;
+    says(&cluster, leader, "health", 0, "survives 1 failure").await;
 }
 
 /// Proves HA-900, HA-902, CTL-830 and REST-810 on a cluster. The record of the dead member outlasts the test.

@@ -214,7 +214,7 @@ async fn turn_tls_on(machines: &Machines) {
     let plain = "SELECT count(*) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE NOT ssl AND client_addr IS NOT NULL";
     machines.has(1, plain, "0").await;
     // The standbys have connected again, and their records tell that later.
-    machines.shows(1, "hathi ctl health", "The cluster survives 1 failure").await;
+    machines.shows(1, "hathi ctl health", "survives 1 failure").await;
     machines.follow(&mut page, "Check the result", &[1]).await;
 }
 

@@ -227,7 +227,13 @@ async fn from_patroni() {
         }
         machines.type_block(n, &replace).await;
     }
-    machines.shows(1, "hathi ctl health", "is healthy: db2 leads, 2 replicas stream").await;
+    machines
+        .shows(
+            1,
+            "hathi ctl health",
+            "is healthy and survives 1 failure: db2 leads, 2 replicas stream",
+        )
+        .await;
     machines.has(1, "TABLE orders", "7").await;
     drop(machines);
 
@@ -248,7 +254,13 @@ async fn from_patroni() {
         machines.shows(1, "hathi ctl list", words).await;
     }
     machines.type_block(1, &resume).await;
-    machines.shows(1, "hathi ctl health", "is healthy: db1 leads, 2 replicas stream").await;
+    machines
+        .shows(
+            1,
+            "hathi ctl health",
+            "is healthy and survives 1 failure: db1 leads, 2 replicas stream",
+        )
+        .await;
 }
 
 /// The machines have empty directories `/tmp` and `/root`, so the installations must lie elsewhere.
