@@ -96,11 +96,14 @@ pub fn compare(leader: &Profile, member: &Profile) -> Vec<Difference> {
     differences
 }
 
-/// Judges two unequal values. (HA-975)
+/// Judges two unequal values. The version of a collation is followed by that in the catalog, if that is another one. (HA-975)
 fn find_harm(name: &str, leader: &str, own: &str, do_both_archive: bool) -> Option<Harm> {
     let is_off = |value: &str| matches!(value, "off" | "local" | "" | MISSING);
     let is_lost = is_off(own) && !is_off(leader);
     let (harm, applies) = match kind_of(name) {
+        "collation" if leader.split(' ').next() == own.split(' ').next() => return None,
+        // The leader's library has changed under its indexes, so this member is no worse than the leader.
+        "collation" if leader.contains(' ') && !own.contains(' ') => (Harm::Safety, true),
         "collation" => (Harm::Corruption, true),
         "fsync" | "full_page_writes" | "synchronous_commit" => (Harm::Safety, is_lost),
         "zero_damaged_pages" | "ignore_checksum_failure" => (Harm::Safety, own == "on"),
@@ -111,7 +114,9 @@ fn find_harm(name: &str, leader: &str, own: &str, do_both_archive: bool) -> Opti
         "shared_preload_libraries" | "session_preload_libraries" | "local_preload_libraries" => {
             (Harm::Writes, libraries(leader).any(|name| libraries(own).all(|it| it != name)))
         }
-        "ssl" | "ssl_ca_file" | "login" | "floating_address" => (Harm::Logins, is_lost),
+        "ssl" | "ssl_ca_file" | "valid_pg_hba" | "login" | "floating_address" => {
+            (Harm::Logins, is_lost)
+        }
         "ssl_min_protocol_version" => (Harm::Logins, own > leader),
         "pg_hba" | "pg_ident" => (Harm::Logins, !has_rules(own, leader)),
         "archive_mode" | "program" | "backup" => (Harm::Archiving, is_lost),
@@ -162,8 +167,17 @@ pub fn problem(leader: &MemberName, all: &[Difference], intended: &[String]) -> 
     let (names, harm) = (names.join(", "), worst.describe());
     let what =
         format!("as the primary it would {harm}, because it differs from {leader} in {names}");
-    let unfit = Some(if worst == Harm::Corruption { Unfit::Collation } else { Unfit::Difference });
-    Some(Problem { unfit, ..Problem::new(ProblemKind::Difference, &what) })
+    let kind = ProblemKind::Difference;
+    let (unfit, advice) = match worst {
+        Harm::Corruption => (
+            Unfit::Collation,
+            "give both the same C library or ICU, or run REINDEX after its promotion",
+        ),
+        Harm::Safety | Harm::Writes | Harm::Logins | Harm::Archiving => {
+            (Unfit::Difference, kind.advice())
+        }
+    };
+    Some(Problem { unfit: Some(unfit), ..Problem::with_advice(kind, &what, advice) })
 }
 
 #[cfg(test)]
@@ -189,6 +203,8 @@ mod tests {
         for (name, leader, own, harm, reverse) in [
             ("work_mem", "4MB", "8MB", None, None),
             ("collation:de_DE", "2.36", "2.41", Some(Corruption), Some(Corruption)),
+            ("collation:de_DE", "2.36", "2.41 (catalog: 2.36)", Some(Corruption), Some(Safety)),
+            ("collation:de_DE", "2.41", "2.41 (catalog: 2.36)", None, None),
             ("fsync", "on", "off", Some(Safety), None),
             ("synchronous_commit", "local", "off", None, None),
             ("default_transaction_read_only", "off", "on", Some(Writes), None),

@@ -107,6 +107,16 @@ impl Comparison {
         profile::problem(leader, differences, intended)
     }
 
+    /// Reads this member's profile, and forgets the differences that have been repaired here. That needs no leader.
+    async fn read_own(&mut self, parts: &Parts, is_thorough: bool) -> Result<Profile, String> {
+        let own = read_profile(&parts.postgres, &parts.configuration, is_thorough).await?;
+        self.inputs.own_hash = parts.postgres.profiler.hash();
+        if let Some((_, differences)) = &mut self.result {
+            differences.retain(|it| own.values.get(&it.name) != Some(&it.leader));
+        }
+        Ok(own)
+    }
+
     /// Reads this member's profile, and the leader's if the result may have changed.
     async fn compare(
         &mut self,
@@ -118,8 +128,7 @@ impl Comparison {
             || self.has_failed
             || self.problem(&self.inputs.intended).is_some()
             || (&before.leader, before.of_leader) != (&self.inputs.leader, self.inputs.of_leader);
-        let own = read_profile(&parts.postgres, &parts.configuration, is_doubted).await?;
-        self.inputs.own_hash = parts.postgres.profiler.hash();
+        let own = self.read_own(parts, is_doubted).await?;
         if self.inputs.of_leader.is_none() || self.inputs.own_hash == leader.data.profile {
             self.record(leader, Vec::new());
         } else if is_doubted || self.inputs.own_hash != before.own_hash {
@@ -209,6 +218,8 @@ impl Check for Comparison {
             if self.delay.0.is_none() || self.has_failed {
                 publish(self.inputs.own_hash.filter(|_| !self.has_failed));
             }
+        } else if self.problem(&self.inputs.intended).is_some() {
+            self.has_failed = self.read_own(parts, true).await.is_err();
         }
         self.delay.0.take_if(|_| self.has_failed || leader.is_none());
         self.save().await;

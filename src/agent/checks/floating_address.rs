@@ -323,7 +323,7 @@ mod tests {
         let holding = RouterStatus { is_held: true, ..RouterStatus::default() };
         let failing = RouterStatus { error: Some("no link".into()), ..RouterStatus::default() };
         let opposed = RouterStatus { stranger: Some("02:01".into()), ..holding.clone() };
-        let (late, expired) = (GRACE_MS + 1, hathi_dcs::Timing::default().ttl_ms() + 1);
+        let (late, expired) = (GRACE_MS, hathi_dcs::Timing::default().ttl_ms());
         for (situation, router, is_held, expected) in [
             ("primary", Some(&holding), true, None),
             ("primary", Some(&idle), false, Some((late, "has not taken it"))),

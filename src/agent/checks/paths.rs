@@ -42,7 +42,7 @@ pub(super) struct Paths {
 }
 
 impl Check for Paths {
-    const NAME: &'static str = "paths";
+    const NAME: &'static str = "rest_apis";
 
     async fn run(&mut self, parts: &Parts, snapshot: &Snapshot) -> Outcome {
         let (links, settings) = (&mut self.links, &snapshot.settings);

@@ -108,6 +108,7 @@ async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>)
 fn healthy_line(name: &str, survival: Option<&str>, view: &ClusterView) -> String {
     let short =
         format!("{name} is healthy{}", survival.unwrap_or_default().replacen(SUBJECT, " and", 1));
+    let short = short.replace("and survives no", "but survives no");
     let long = format!("{short}: {}", summary(view));
     if long.len() <= 80 || !delayed_replicas(view).is_empty() { long } else { short }
 }
@@ -276,7 +277,9 @@ mod tests {
             if health == Health::Healthy {
                 let line = healthy_line("main", Some(&lines[0]), &view);
                 assert!(
-                    line.starts_with("main is healthy and survives") && line.len() <= 80,
+                    line.starts_with("main is healthy ")
+                        && line.contains(" survives ")
+                        && line.len() <= 80,
                     "{line}"
                 );
             }

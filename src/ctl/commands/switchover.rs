@@ -200,7 +200,12 @@ async fn ask_candidate(
     let fitness = view.member(&name).map(|member| member.data.fitness()).unwrap_or_default();
     let binding = if is_switchover { fitness } else { fitness.overruled() };
     if let (Ok(()), Err(why)) = (binding.to_lead(), fitness.to_take_over()) {
-        let doubt = format!("{name} {}, so it may not work as the primary", why.describe());
+        let effect = if fitness.has(hathi_dcs::Unfit::Collation) {
+            "run REINDEX before clients write"
+        } else {
+            "it may not work as the primary"
+        };
+        let doubt = format!("{name} {}, so {effect}", why.describe());
         if is_switchover && !options.force {
             return Err(CtlError::refused(format!("{doubt}; fix that first, or use --force")));
         }

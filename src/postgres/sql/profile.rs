@@ -43,14 +43,16 @@ const VISIT_TIME: Duration = Duration::from_secs(3);
 /// Where the session has a value of its own, that of the server comes from the files.
 const PARAMETERS: &str = "\
 SELECT s.name, CASE WHEN s.source IN ('client', 'session', 'user', 'database', 'database user', 'global')
-  THEN coalesce(f.setting, s.boot_val) ELSE current_setting(s.name) END,
+  THEN coalesce(CASE WHEN s.vartype NOT IN ('bool', 'enum') THEN f.setting
+   WHEN f.setting ~* '^(t|true|y|yes|1)$' THEN 'on' WHEN f.setting ~* '^(f|false|n|no|0)$' THEN 'off'
+   ELSE lower(f.setting) END, s.boot_val) ELSE current_setting(s.name) END,
  s.vartype = 'string' AND s.name LIKE '%.%', coalesce(s.sourcefile, f.sourcefile) LIKE '%/postgresql.auto.conf'
 FROM pg_settings s LEFT JOIN pg_file_settings f ON f.applied AND lower(f.name) = lower(s.name)";
 
 /// Leaves out the lines that admit the members, which follow their addresses. (PG-670)
 const HBA_RULES: &str = "\
 SELECT concat_ws(' ', type, array_to_string(database, ','), array_to_string(user_name, ','), address, netmask,
- coalesce(auth_method, 'invalid')), options FROM pg_hba_file_rules
+ auth_method), options, type IS NULL FROM pg_hba_file_rules
 WHERE line_number NOT IN (SELECT n FROM regexp_split_to_table(encode(pg_read_binary_file(current_setting('hba_file')),
  'escape'), chr(10)) WITH ORDINALITY l (line, n) WHERE line LIKE '% # member %')";
 const IDENT_RULES: &str = "\
@@ -80,7 +82,9 @@ FROM (SELECT DISTINCT replace(probin, '$libdir/', '') AS file FROM pg_proc WHERE
 const COLLATIONS: &str = "\
 SELECT concat(coalesce(to_jsonb(c) ->> 'colllocale', to_jsonb(c) ->> 'colliculocale', collcollate::text),
   CASE collprovider WHEN 'i' THEN '-x-icu' END),
- coalesce(pg_collation_actual_version(c.oid), 'none'), format('%s.%I', collnamespace::regnamespace, collname)
+ concat(coalesce(pg_collation_actual_version(c.oid), 'none'),
+  ' (catalog: ' || nullif(collversion, pg_collation_actual_version(c.oid)) || ')'),
+ format('%s.%I', collnamespace::regnamespace, collname)
 FROM pg_collation c, LATERAL (SELECT FROM pg_depend WHERE refclassid = 'pg_collation'::regclass AND refobjid = c.oid
  AND deptype = 'n' LIMIT 1) d WHERE collprovider IN ('c', 'i')";
 
@@ -209,9 +213,11 @@ async fn read_parameters(
         profile.values.insert(name.to_owned(), value);
         profile.altered.extend((is_altered == "t").then(|| name.to_owned()));
     }
-    // A standby never runs the command, so only its program can be checked.
-    let command = profile.values.get("archive_command").and_then(|it| it.split_whitespace().next());
-    if let Some(program) = command.map(str::to_owned) {
+    // A standby never runs the command, so only its programs can be checked.
+    let commands =
+        profile.values.get("archive_command").into_iter().flat_map(|it| it.split(['&', '|', ';']));
+    let programs = commands.filter_map(|it| it.split_whitespace().find(|word| !word.contains('=')));
+    for program in Vec::from_iter(programs.map(str::to_owned)) {
         let name = format!("program:{program}");
         let found = run_blocking_until(by, move || is_installed(&program)).await;
         profile.values.extend(found.map(|found| (name, presence(found))));
@@ -239,15 +245,21 @@ async fn read_server(
         [rule, options] => format!("{rule}+options({:04x})\n", digest(options) >> 16),
     };
     let rules = session.rows(HBA_RULES, by).await?;
-    values.insert("pg_hba".to_owned(), rules.iter().map(describe).collect());
+    // PostgreSQL does not load a file with an error, and does not tell which rules it has kept.
+    let is_valid = rules.iter().map(columns).all(|[_, _, is_invalid]| is_invalid == "f");
+    values.insert("valid_pg_hba".to_owned(), presence(is_valid));
+    values.extend(is_valid.then(|| ("pg_hba".to_owned(), rules.iter().map(describe).collect())));
     let (actual, ident) = match version {
         150_000.. => ("pg_database_collation_actual_version(d.oid)", IDENT_RULES),
         _ => (LIBC_VERSION, ""),
     };
     let sql = format!(
         "SELECT concat('collation:', coalesce(j ->> 'datlocale', j ->> 'daticulocale', datcollate::text), \
-         CASE j ->> 'datlocprovider' WHEN 'i' THEN '-x-icu' END), coalesce({actual}, 'none') \
-         FROM pg_database d, to_jsonb(d) j WHERE j ->> 'datlocprovider' IS DISTINCT FROM 'b'; {TABLESPACES}; {ident}"
+         CASE j ->> 'datlocprovider' WHEN 'i' THEN '-x-icu' END), \
+         concat(version, ' (catalog: ' || nullif(j ->> 'datcollversion', version) || ')') \
+         FROM pg_database d, to_jsonb(d) j, LATERAL (SELECT coalesce({actual}, 'none') AS version) v \
+         WHERE j ->> 'datlocprovider' IS DISTINCT FROM 'b' \
+         ORDER BY j ->> 'datcollversion' = version NULLS FIRST, d.oid; {TABLESPACES}; {ident}"
     );
     values.extend(read_values(session, &sql, by).await?);
     let sql = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";

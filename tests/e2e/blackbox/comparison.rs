@@ -21,7 +21,12 @@ async fn differences_are_found(major: u32) {
         json!({"postgresql": {"parameters": {"archive_mode": "on", "archive_command": "true %p"}}});
     let mut cluster = Cluster::prepare(options).await;
     faults::start(&mut cluster).await;
-    sql::query(cluster.nodes[0].pg(), "CREATE EXTENSION citext").await.unwrap();
+    sql::query(
+        cluster.nodes[0].pg(),
+        "CREATE EXTENSION citext; ALTER ROLE postgres SET synchronous_commit = on",
+    )
+    .await
+    .unwrap();
     prints(&cluster, "diff", 0, "node2 is equal to the leader node1").await;
     let profile = cluster.get(0, "/profile").await.unwrap().json();
     assert_eq!(profile["values"]["library:citext"], "present", "{profile}");
@@ -29,15 +34,23 @@ async fn differences_are_found(major: u32) {
     for statement in [
         "ALTER SYSTEM SET archive_command = 'true password=dummy-archive'",
         "ALTER SYSTEM SET statement_timeout = '1h'",
+        "ALTER SYSTEM SET synchronous_commit = 'False'",
         "SELECT pg_reload_conf()",
     ] {
         sql::query(cluster.nodes[1].pg(), statement).await.unwrap();
     }
-    reports(&cluster, 1, "difference", "in archive_command (ALTER SYSTEM)").await;
+    reports(&cluster, 1, "difference", "in synchronous_commit (ALTER SYSTEM), archive_command")
+        .await;
     let said = prints(&cluster, "diff", 1, "archive_command (would break backups").await;
     assert!(said.contains("node2: 1h") && !said.contains("dummy-archive"), "{said}");
     prints(&cluster, "explain --if-lost node1", 0, "node2 differs from the leader").await;
-    prints(&cluster, "edit-config --force -s intended_differences=[archive_command]", 0, "").await;
+    prints(
+        &cluster,
+        "edit-config --force -s intended_differences=[archive_command,synchronous_commit]",
+        0,
+        "",
+    )
+    .await;
     prints(&cluster, "diff", 0, "archive_command (intended)").await;
     prints(&cluster, "health", 0, "is healthy").await;
 }
@@ -60,17 +73,21 @@ async fn differences_on_19() {
 
 /// Proves HA-975 (collations) and HA-976 (without a leader).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_collation_is_remembered_after_a_power_cut() {
+async fn another_collation_is_remembered_until_it_is_repaired() {
     let mut cluster = faults::prepare(2, json!({})).await;
     own_installation(&cluster, 1, &postgresql::programs(15), OTHER_C_LIBRARY);
     faults::start(&mut cluster).await;
-    let table = "CREATE COLLATION own (locale = '/usr/lib/locale/C.utf8'); CREATE TABLE names (name text COLLATE own)";
+    let table =
+        "CREATE COLLATION own (locale = 'C_XX.utf8'); CREATE TABLE names (name text COLLATE own)";
     sql::query(cluster.nodes[0].pg(), table).await.unwrap();
     prints(&cluster, "diff", 1, "would corrupt indexes").await;
     reports(&cluster, 1, "difference", "collation:").await;
     faults::lose(&mut cluster, &[0, 1]).await;
     cluster.start_agent(1);
     reports(&cluster, 1, "election", "another collation version").await;
-    prints(&cluster, "failover --force --candidate node2", 0, "Successfully").await;
-    faults::mark(&cluster, 1, "later").await;
+
+    cluster.stop_agent(1).await;
+    cluster.change_file(1, |file| file["postgresql"]["bin_dir"] = json!(postgresql::programs(15)));
+    cluster.start_agent(1);
+    faults::leads(&cluster, 1).await;
 }

@@ -19,9 +19,10 @@ const TTL: u32 = 20;
 const CHECKS_TIME: Duration = Duration::from_secs(80);
 const RECOVERY_TIME: Duration = Duration::from_secs(20);
 
+/// The C library takes this locale for C.utf8, which every machine has, and PostgreSQL gives it a version.
 const SCHEMA: &str = "\
 CREATE EXTENSION citext; CREATE EXTENSION pg_stat_statements;
-CREATE COLLATION own (locale = '/usr/lib/locale/C.utf8');
+CREATE COLLATION own (locale = 'C_XX.utf8');
 CREATE TABLE orders (id serial PRIMARY KEY, mail citext, name text COLLATE own, parent int REFERENCES orders);
 CREATE ROLE app LOGIN PASSWORD 'dummy-app'; ALTER TABLE orders OWNER TO app";
 
@@ -117,6 +118,7 @@ async fn start(network: &Arc<Network>, options: &Options, defects: &[Defect]) ->
     osuser::give(&cluster.dir().join("archive"));
     cluster.change_file(THIRD, |file| file["tags"] = json!({"nofailover": true}));
     defects.iter().for_each(|defect| defect.prepare(&cluster));
+    cluster.change_file(SUCCESSOR, |file| yaml::merge(file, &json!({"bootstrap": null})));
     (0..cluster.nodes.len()).for_each(|i| cluster.start_agent(i));
     assert_eq!(cluster.healthy().await, LEADER);
     sql::query(cluster.nodes[LEADER].pg(), SCHEMA).await.expect("the schema");
