@@ -89,10 +89,16 @@ pub fn judge_change(
     waited_ms: u64,
 ) -> Option<OperatorReply> {
     let leader = view.leader_name()?;
-    let success = OperatorReply::new(200, request.success(leader));
-    let Some(old) = old_leader.filter(|_| request.is_switchover()) else { return Some(success) };
+    let success = if awaits_promotion(view) {
+        let reply = OperatorReply::new(503, format!("{} status unknown", request.title()));
+        let why = format!("{leader} has the leader lock, and is not promoted yet");
+        (waited_ms >= HANDOVER_EVIDENCE_MS).then(|| reply.with_reasons([why]))
+    } else {
+        Some(OperatorReply::new(200, request.success(leader)))
+    };
+    let Some(old) = old_leader.filter(|_| request.is_switchover()) else { return success };
     let why = match view.member(old).map_or(Some(false), |old| has_handed_over(view, old)) {
-        Some(true) if !lacks_last_wal(view, old) => return Some(success),
+        Some(true) if !lacks_last_wal(view, old) => return success,
         Some(true) => format!("{leader} has not received the last WAL of {old}"),
         None if waited_ms < HANDOVER_EVIDENCE_MS => return None,
         Some(false) | None => format!("{old} has not shown an orderly handover"),
@@ -101,6 +107,14 @@ pub fn judge_change(
         "A failover to \"{leader}\" has taken place instead of the switchover: {why}, so commits may be lost"
     );
     Some(OperatorReply::new(503, text))
+}
+
+/// True if the leader's record shows no promotion yet. Patroni may publish its role a whole cycle later. (REST-505)
+fn awaits_promotion(view: &ClusterView) -> bool {
+    let is_standby =
+        |it: &Member| !matches!(it.data.role, Some(Role::Primary | Role::StandbyLeader));
+    view.leader_member().is_some_and(|it| it.data.agent.is_some() && is_standby(it))
+        && find_completed(view).is_none()
 }
 
 /// Tells whether the record of the old leader shows that it has stopped PostgreSQL in order, and released the lock.

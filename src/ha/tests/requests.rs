@@ -201,3 +201,20 @@ fn an_agent_that_has_returned_manages_its_primary() {
         assert_eq!(found.is_none(), answers);
     }
 }
+
+/// Proves REST-505 (a failover without an old leader).
+#[test]
+fn the_lock_alone_is_no_success() {
+    for (role, status) in [("replica", 503), ("promoted", 503), ("primary", 200)] {
+        let scene = Scenario::replica().set(|script| {
+            script.view.members[1] = running("b", role);
+            script.view.members[1].data.agent =
+                serde_json::from_value(json!({"volume": "v", "mount": "m"})).ok();
+            script.sleeps = Some(|_| {});
+        });
+        let (ports, asks) = (scene.ports(), asked(false, None, Some("b"), false));
+        let reply = futures::executor::block_on(await_outcome(&ports, &asks, None, BY));
+        assert_eq!(reply.status, status, "{role}: {reply:?}");
+        assert_eq!(reply.reasons.concat().contains("not promoted yet"), status == 503, "{reply:?}");
+    }
+}
