@@ -41,6 +41,10 @@ impl SurvivalDocument {
         let mut caveats: Vec<&str> = Vec::new();
         caveats.extend(result.may_lose_commits.then_some("may lose commits"));
         caveats.extend((omits_store && result.failures > 0).then_some("store not counted"));
+        // No other such cluster is without risk. (HA-905)
+        caveats.extend(
+            (result.failures == 0 && view.members.len() > 1).then_some("the store has one server"),
+        );
         let summary = if result.is_at_risk {
             format!(
                 "{SUBJECT} {result}{} {}",

@@ -109,8 +109,14 @@ fn healthy_line(name: &str, survival: Option<&str>, view: &ClusterView) -> Strin
     let short =
         format!("{name} is healthy{}", survival.unwrap_or_default().replacen(SUBJECT, " and", 1));
     let short = short.replace("and survives no", "but survives no");
-    let long = format!("{short}: {}", summary(view));
-    if long.len() <= 80 || !delayed_replicas(view).is_empty() { long } else { short }
+    let members = summary(view);
+    let of_replicas = members.split_once(", ").unwrap_or_default().1;
+    let fits = |line: &String| line.len() <= 80 || !delayed_replicas(view).is_empty();
+    [&members, of_replicas]
+        .map(|it| format!("{short}: {it}"))
+        .into_iter()
+        .find(fits)
+        .unwrap_or(short)
 }
 
 /// Judges one group by its records and by the answers of its members. The failures that it survives may be unknown.

@@ -166,7 +166,7 @@ settings! {
             "intended_differences" =>
                 "list of names | | at once | The [differences from the leader](../problems.md#difference) that do not \
                  count against a standby, as `hathi ctl diff` names them. The part before a colon, such as `collation`, \
-                 stands for all of that kind. | no such key.";
+                 means all of that kind. | no such key.";
         }
         /// Seconds; 0: fail over at once if another member can take over. (CFG-266)
         primary_start_timeout: u32 = number {

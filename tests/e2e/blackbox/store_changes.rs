@@ -352,7 +352,8 @@ async fn the_leader_tells_what_etcd_does_not() {
     let mut cluster = super::problems::two_nodes(json!({"ttl": 600})).await;
     (0..2).for_each(|i| cluster.start_agent(i));
     let leader = cluster.healthy().await;
-    says(&cluster, leader, "health", 0, "the store would have no majority with 0 of 1 voters")
+    says(&cluster, leader, "health", 0, "no failure (the store has one server)").await;
+    says(&cluster, leader, "explain", 0, "the store would have no majority with 0 of 1 voters")
         .await;
     cluster.kill_node(1 - leader);
     let said = says(&cluster, leader, "list", 0, "| gone").await;
