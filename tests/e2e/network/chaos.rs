@@ -114,7 +114,7 @@ mod forecasts {
     /// Proves HA-979.
     #[test]
     fn a_directory_that_takes_no_file() {
-        comes_true("wal-directory-of-root", "cannot write");
+        comes_true("data-directory-read-only", "cannot write");
     }
 
     #[test]

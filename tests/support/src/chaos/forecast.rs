@@ -64,12 +64,13 @@ pub async fn try_forecast(
     for defect in defects {
         defect.plant(&cluster, network).await;
     }
-    // No condition shows that the checks have found nothing, so only an alarm ends this wait early.
-    let _ = wait::until_within("an alarm", CHECKS_TIME, || async {
+    // No condition shows that the checks have found nothing, so only an alarm that lasts ends this wait early.
+    let is_alarm = || async {
         tokio::time::sleep(Duration::from_secs(3)).await;
         (forecast(&cluster).await["result"] == "outage").then_some(()).ok_or(String::new())
-    })
-    .await;
+    };
+    let lasts = || wait::holds("an alarm", Duration::from_secs(8), is_alarm);
+    let _ = wait::until_within("an alarm", CHECKS_TIME, lasts).await;
     run_application(&cluster, LEADER).await.expect("a hidden defect does no harm yet");
     let rows = "SELECT count(*) FROM orders WHERE id <= ";
     let last = sql::value(cluster.nodes[LEADER].pg(), "SELECT max(id) FROM orders").await?;
