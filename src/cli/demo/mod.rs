@@ -70,10 +70,11 @@ async fn demo(args: &DemoArgs) -> anyhow::Result<()> {
     let mut signals = EndSignals::listen()?;
     // SAFETY: the runtime has started no thread yet.
     let layout = unsafe { layout::ClusterLayout::prepare(args) }?;
+    let mut watch =
+        watch::ClusterWatch::new(&layout).inspect_err(|_| drop(layout.clean_up(false)))?;
     let balancer = layout.balancer.as_ref().map(|plan| balancer::Balancer::start(&layout, plan));
     let balancer = balancer.transpose().inspect_err(|_| drop(layout.clean_up(false)))?;
     let mut supervisor = supervisor::Supervisor::start(&layout)?;
-    let mut watch = watch::ClusterWatch::new(&layout);
     let outcome = if args.json {
         document::run(&layout, &mut supervisor, &mut watch, &mut signals).await
     } else if std::io::stdout().is_terminal() && std::io::stdin().is_terminal() {

@@ -5,20 +5,18 @@ use crate::cli::demo::cluster_status::{ClusterStatus, MemberStatus, update_from_
 use crate::cli::demo::layout::{ClusterLayout, NodePlan};
 use crate::cli::demo::supervisor::Supervisor;
 use crate::cli::demo::writer::{self, WriterStatus};
-use bytes::Bytes;
 use futures::future::join_all;
+use hathi_dcs::Deadline;
+use hathi_rest::client::{ClientSettings, HttpClient};
 use hathi_rest::cluster::ClusterDocument;
 use hathi_rest::status::StatusDocument;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::client::legacy::{Client, connect::HttpConnector};
-use hyper_util::rt::TokioExecutor;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 
 /// Time between two observations.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Time limit for an answer: an agent on the same machine is faster.
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(800);
+/// Time limit in milliseconds for an answer: an agent on the same machine is faster.
+const RESPONSE_LIMIT_MS: u64 = 800;
 /// Number of missed answers in a row after which an agent counts as silent.
 const MAX_MISSED_ANSWERS: u32 = 4;
 
@@ -32,7 +30,7 @@ pub struct HistoryEvent {
 /// Observes the cluster, and keeps the last state.
 pub struct ClusterWatch {
     nodes: Vec<NodePlan>,
-    client: Client<HttpConnector, Empty<Bytes>>,
+    client: HttpClient,
     pub status: ClusterStatus,
     /// Number of observations in a row that each agent did not answer.
     missed_responses: Vec<u32>,
@@ -42,16 +40,16 @@ pub struct ClusterWatch {
 }
 
 impl ClusterWatch {
-    pub fn new(layout: &ClusterLayout) -> Self {
-        let client = Client::builder(TokioExecutor::new()).build_http();
-        Self {
+    pub fn new(layout: &ClusterLayout) -> anyhow::Result<Self> {
+        let client = HttpClient::new(&ClientSettings::default())?.with_kept_connections();
+        Ok(Self {
             nodes: layout.nodes.clone(),
             client,
             status: ClusterStatus::default(),
             missed_responses: vec![0; layout.nodes.len()],
             writer: layout.balancer.as_ref().map(|balancer| writer::start(layout, balancer.port)),
             writer_status: WriterStatus::default(),
-        }
+        })
     }
 
     /// Restarts agents if necessary, asks all of them for their state, and returns what changed.
@@ -113,12 +111,8 @@ impl ClusterWatch {
     }
 
     async fn get_json<T: DeserializeOwned>(&self, node: &NodePlan, path: &str) -> Option<T> {
-        let uri = format!("http://127.0.0.1:{}{path}", node.rest_port).parse().ok()?;
-        let request = async {
-            let reply = self.client.get(uri).await.ok()?;
-            let body = Limited::new(reply.into_body(), 1 << 20).collect().await.ok()?;
-            serde_json::from_slice(&body.to_bytes()).ok()
-        };
-        tokio::time::timeout(RESPONSE_TIMEOUT, request).await.ok()?
+        let url = format!("http://127.0.0.1:{}{path}", node.rest_port);
+        let answer = self.client.get(&url, Deadline::in_ms(RESPONSE_LIMIT_MS)).await.ok()?;
+        serde_json::from_slice(&answer.body).ok()
     }
 }
