@@ -65,7 +65,6 @@ impl Store {
         let view = Arc::new(ClusterView {
             store: None,
             pending_pods: None,
-            found_dead: Vec::new(),
             initialize: self.initialize.as_ref().map(|(value, _)| value.clone()),
             initialize_version: self.initialize.as_ref().map(|(_, version)| Version(*version)),
             config: self.config.as_ref().map(|(value, version)| stored(value.clone(), *version)),

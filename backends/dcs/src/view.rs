@@ -77,9 +77,6 @@ pub struct ClusterView {
     /// The Pods of the cluster that have no record yet; `None` with any DCS but Kubernetes. (HA-391)
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_pods: Option<Vec<MemberName>>,
-    /// The members that `hathi ctl` has found dead. No store has them, and they are empty in an agent. (CTL-840)
-    #[serde(skip)]
-    pub found_dead: Vec<MemberName>,
 }
 
 /// The Citus groups of one scope, each as a cluster of its own. (DCS-021)
@@ -149,19 +146,15 @@ impl ClusterView {
         self.leader_name().and_then(|name| self.member(name))
     }
 
-    /// True if this standby neither streams from its upstream nor answers it, although its record lasts, or if this
-    /// member was found dead. (HA-901, CTL-840)
+    /// True if this standby neither streams from its upstream nor answers it, although its record lasts. (HA-901)
     pub fn is_silent(&self, name: &MemberName) -> bool {
-        if self.found_dead.contains(name) {
-            return true;
-        }
         let tag = self.member(name).and_then(|member| member.data.replicatefrom());
         let upstreams = [self.leader_member(), tag.and_then(|from| self.member(&from))];
         self.leader_name() != Some(name)
             && upstreams.into_iter().flatten().any(|it| it.data.silent_members.contains(name))
     }
 
-    /// True if the embedded store, its upstream or `hathi ctl` knows that this member is gone. (CTL-722, HA-901)
+    /// True if the embedded store or its upstream knows that this member is gone. No tool has another opinion. (CTL-722, HA-901)
     pub fn is_gone(&self, name: &MemberName) -> bool {
         self.store.as_ref().is_some_and(|store| store.is_lost(name)) || self.is_silent(name)
     }

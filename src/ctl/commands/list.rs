@@ -7,7 +7,7 @@ use crate::outcome::{CtlError, Outcome};
 use crate::output::Format;
 use crate::output::cluster_document::group_documents;
 use crate::output::cluster_table::{self, Layout};
-use crate::reports::{dead_members, reported_problem};
+use crate::reports::reported_problem;
 use chrono::Local;
 use futures::future::{join_all, try_join_all};
 use hathi_dcs::ClusterView;
@@ -175,16 +175,7 @@ async fn print_problems(context: &Context<'_>, groups: &Groups) {
 }
 
 async fn load_views(clusters: &[Cluster]) -> Result<Vec<Groups>, CtlError> {
-    try_join_all(clusters.iter().map(load_groups)).await
-}
-
-async fn load_groups(cluster: &Cluster) -> Result<Groups, CtlError> {
-    let mut groups = cluster.load_groups().await?;
-    let dead = join_all(groups.views.iter().map(|(_, view)| dead_members::find(view))).await;
-    for ((_, view), names) in groups.views.iter_mut().zip(dead) {
-        view.found_dead = names; // CTL-840
-    }
-    Ok(groups)
+    try_join_all(clusters.iter().map(Cluster::load_groups)).await
 }
 
 /// Shows the clusters again after each change, and at least once a round. After the first round an unreachable DCS

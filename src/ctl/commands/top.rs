@@ -14,11 +14,10 @@ mod state;
 
 use crate::connection::{Cluster, ClusterChanges, Context};
 use crate::outcome::{CtlError, Outcome};
-use crate::reports::dead_members;
 use futures::future::{Fuse, LocalBoxFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt, stream};
-use hathi_dcs::{ClusterView, MemberName};
+use hathi_dcs::ClusterView;
 use operation::Operation;
 use screen::Screen;
 use state::{Step, TopState};
@@ -31,8 +30,6 @@ use tokio::time::{Instant, sleep};
 const MIN_READ_INTERVAL: Duration = Duration::from_millis(300);
 /// Longest time between two reads, so that an unreachable DCS is noticed.
 const MAX_READ_INTERVAL: Duration = Duration::from_secs(5);
-/// Time between two searches for dead members.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// `top`
 #[derive(Clone, Debug, clap::Args)]
@@ -52,7 +49,6 @@ pub async fn run(context: &Context<'_>, arguments: &TopArguments) -> Result<Outc
     let mut state = TopState::new(&cluster.label(), cluster.load_view().await?);
     let began = Instant::now();
     let mut views = pin!(watch_views(&cluster));
-    let mut search = Box::pin(find_dead(state.view.clone(), Duration::ZERO));
     let mut terminated = pin!(wait_for_termination());
     // The answer of the members to the last question, while they prepare it.
     let mut plan: Fuse<LocalBoxFuture<'_, Vec<String>>> = Fuse::terminated();
@@ -67,10 +63,6 @@ pub async fn run(context: &Context<'_>, arguments: &TopArguments) -> Result<Outc
             () = &mut terminated => Step::Quit,
             key = keys.recv() => key.map_or(Step::Quit, |key| state.handle_key(key)),
             Some(view) = views.next() => state.observe(view, began.elapsed()),
-            names = &mut search => {
-                search = Box::pin(find_dead(state.view.clone(), SEARCH_INTERVAL));
-                state.set_dead(names)
-            }
             lines = &mut plan => state.set_plan(lines),
             Some((operation, lines)) = operations.next() => state.finish_operation(&operation, lines),
         };
@@ -101,12 +93,6 @@ fn watch_views(cluster: &Cluster) -> impl Stream<Item = Result<ClusterView, CtlE
         changes.next(Instant::now() + MAX_READ_INTERVAL).await;
         Some((cluster.load_view().await, changes))
     })
-}
-
-/// Searches for dead members after a pause. It runs beside the reads, which a dead machine must not delay. (CTL-840)
-async fn find_dead(view: ClusterView, pause: Duration) -> Vec<MemberName> {
-    sleep(pause).await;
-    dead_members::find(&view).await
 }
 
 /// Waits for a signal that would end the program without restoring the terminal.

@@ -10,6 +10,7 @@ mod server_probe;
 pub use changes::ClusterChanges;
 pub use members::{FORCED_CONFIG, MemberClient, MemberError};
 pub use secret_channel::ask_member;
+pub use server_probe::is_open;
 
 use crate::console::Console;
 use crate::model::groups::{self, Groups};

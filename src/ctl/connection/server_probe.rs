@@ -18,6 +18,13 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which a connection counts as neither accepted nor refused.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Tries the port of this URL. `None`: it names none.
+pub async fn is_open(url: Option<&str>) -> Option<bool> {
+    let (host, port) = hathi_dcs::url_host_port(url?)?;
+    let port: u16 = port?.parse().ok()?;
+    Some(probe_port((host, port), CONNECT_TIMEOUT).await.is_ok())
+}
+
 /// Ends when every server has refused connections twice in a row. Otherwise, or if the configuration names no server,
 /// it never ends.
 pub async fn wait_until_all_refuse(section: &DcsSection) -> DcsError {

@@ -2,10 +2,9 @@
 //! demotion too, but a command may write to the DCS itself, or reach a member that runs Patroni.
 //! (HA-610, REST-641)
 
-use crate::connection::Context;
+use crate::connection::{Context, is_open};
 use crate::operations::selection;
 use crate::outcome::CtlError;
-use crate::reports::dead_members::is_open;
 use crate::reports::member_status::fetch_status;
 use hathi_dcs::ClusterView;
 use hathi_ha::{UnmanagedPrimary, find_unmanaged_primary, recorded_primaries};
@@ -30,8 +29,7 @@ pub async fn check_no_unmanaged_primary(
             found = None;
         }
     }
-    // With `--api-url` the addresses of the members may be out of reach. As in `dead_members`, no port of a cluster of
-    // Patroni alone is tried.
+    // With `--api-url` the addresses of the members may be out of reach. No port of a cluster of Patroni alone is tried.
     let tries_ports =
         context.api_url.is_none() && view.members.iter().any(|it| it.data.agent.is_some());
     for member in recorded_primaries(view).filter(|_| tries_ports) {

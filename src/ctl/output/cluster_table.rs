@@ -480,7 +480,7 @@ mod tests {
         assert!(view.is_gone(&"p3".into()));
     }
 
-    /// Proves CTL-840 (the table), CTL-841.
+    /// Proves CTL-841.
     #[test]
     fn a_dead_member_is_gone_in_each_format() {
         let mut view = crate::model::cluster_health::tests::complete_cluster(&[]);
@@ -489,9 +489,8 @@ mod tests {
         let of_b = site_document("s", &view, Some("b"));
         assert_eq!(of_b["members"].as_array().map(Vec::len), Some(1));
         assert_eq!(of_b["members"][0]["state"], "gone");
-        view.found_dead = vec!["p1".into()];
         let tsv = text("s", &view, Layout::Members(Format::Tsv), false, None);
-        assert!(tsv.contains("\tLeader\tgone\t"), "{tsv}");
+        assert!(tsv.contains("\tReplica\tgone\t"), "{tsv}");
     }
 
     /// Proves CTL-600 (the line), CTL-832.
@@ -537,11 +536,11 @@ mod tests {
             ("Hcc", None, "p1"),
             ("HHc", None, "p1, p2"),
             ("ccc", None, "no member"),
-            ("Hcc", Some("p1"), "no member"),
+            ("cHc", Some("p2"), "no member"),
             ("-cc", None, "no member that runs hathi"),
         ] {
             let mut view = view_with(kinds);
-            view.found_dead.extend(dead.map(hathi_dcs::MemberName::from));
+            view.members[0].data.silent_members.extend(dead.map(hathi_dcs::MemberName::from));
             let expected = format!("\n Floating address 10.0.0.9: held by {holders}");
             assert_eq!(footer(&view, &api_document("s", &view)), expected);
         }

@@ -100,9 +100,7 @@ fn describe(view: &ClusterView, answers: Vec<Result<StatusDocument, String>>) ->
         if let Err(why) = &answer {
             let line = format!("{name} does not answer, so its problems are unknown: {why}");
             reported.unknown.push(line.replace(char::is_control, " "));
-            // A voter of the store may have died with it, which only the leader would tell. (CTL-840)
-            let is_in_doubt = !view.is_gone(&member.name) || view.found_dead.contains(&member.name);
-            reported.silent.extend(is_in_doubt.then(|| name.to_owned()));
+            reported.silent.extend((!view.is_gone(&member.name)).then(|| name.to_owned()));
         }
         let status = answer.unwrap_or_default();
         reported.stops_writes |=

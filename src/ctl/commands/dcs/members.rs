@@ -2,11 +2,10 @@
 
 use super::promotion::{self, Consent};
 use super::{confirm, poll, status};
-use crate::connection::{Cluster, Context};
+use crate::connection::{Cluster, Context, is_open};
 use crate::model::store_health::count_voters;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Format, cluster_table};
-use crate::reports::dead_members::is_open;
 use crate::reports::member_status::fetch_status;
 use hathi_config::{DcsSection, Local, RaftSection};
 use hathi_dcs::{ClusterView, DcsError, EmbeddedStore, MemberName, Scope, ServerStatus, Voters};

@@ -131,8 +131,7 @@ impl TopState {
     /// Takes a new view of the cluster. `at`: the time since the start.
     pub fn observe(&mut self, view: Result<ClusterView, CtlError>, at: Duration) -> Step {
         match view {
-            Ok(mut view) => {
-                view.found_dead = std::mem::take(&mut self.view.found_dead);
+            Ok(view) => {
                 for text in changes::between(&self.view, &view).into_iter().rev() {
                     self.add_event(text);
                 }
@@ -151,14 +150,6 @@ impl TopState {
                 self.outdated = Some(error.to_string());
             }
         }
-        Step::Continue
-    }
-
-    /// Takes the members that were found dead. They stay so until the next search. (CTL-840)
-    pub fn set_dead(&mut self, names: Vec<MemberName>) -> Step {
-        self.view.found_dead = names;
-        self.rows = rows(&self.cluster, &self.view);
-        self.survival = SurvivalDocument::of(&self.view);
         Step::Continue
     }
 
@@ -405,17 +396,6 @@ mod tests {
         for key in [TopKey::Up, TopKey::Down, TopKey::Switchover, TopKey::Restart] {
             assert_eq!(empty.handle_key(key), Step::Continue);
         }
-    }
-
-    /// Proves CTL-840 (`top`).
-    #[test]
-    fn a_dead_leader_is_gone_until_the_next_search() {
-        let mut state = TopState::new("demo", cluster(&[]));
-        state.set_dead(vec!["p1".into()]);
-        state.observe(Ok(cluster(&[])), Duration::ZERO);
-        assert_eq!((state.rows[0].state.as_str(), state.attention().0), ("gone", Health::NoWrites));
-        state.set_dead(Vec::new());
-        assert_eq!(state.rows[0].state, "running");
     }
 
     /// Proves CTL-379 (what is pending).

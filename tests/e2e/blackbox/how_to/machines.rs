@@ -92,15 +92,21 @@ impl Machines {
         self.sql(1, "CREATE TABLE orders AS SELECT 7 AS n").await;
     }
 
+    /// Waits until this node leads a healthy cluster of three.
+    pub async fn is_healthy_under(&self, n: usize) {
+        self.shows(n, "hathi ctl list | grep Leader", &format!("db{n}")).await;
+        self.shows(n, "hathi ctl health", "2 replicas stream").await;
+    }
+
     /// Makes this node the leader of a healthy cluster of three.
     pub async fn lead(&self, n: usize) {
-        let health = self.shows(n, "hathi ctl health", "2 replicas stream").await;
-        if !health.contains(&format!("db{n} leads")) {
+        self.shows(n, "hathi ctl health", "2 replicas stream").await;
+        if !self.run(n, "hathi ctl list | grep Leader").await.contains(&format!("db{n}")) {
             if self.run(n, "hathi ctl show-config").await.contains("synchronous_mode") {
                 self.shows(n, "hathi ctl list | grep -c 'Quorum Standby'", "2").await;
             }
             self.run(n, &format!("hathi ctl switchover --candidate db{n} --force")).await;
-            self.shows(n, "hathi ctl health", &format!("db{n} leads, 2 replicas stream")).await;
+            self.is_healthy_under(n).await;
         }
     }
 

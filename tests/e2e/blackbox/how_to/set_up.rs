@@ -227,13 +227,7 @@ async fn from_patroni() {
         }
         machines.type_block(n, &replace).await;
     }
-    machines
-        .shows(
-            1,
-            "hathi ctl health",
-            "is healthy and survives 1 failure: db2 leads, 2 replicas stream",
-        )
-        .await;
+    machines.is_healthy_under(2).await;
     machines.has(1, "TABLE orders", "7").await;
     drop(machines);
 
@@ -254,13 +248,7 @@ async fn from_patroni() {
         machines.shows(1, "hathi ctl list", words).await;
     }
     machines.type_block(1, &resume).await;
-    machines
-        .shows(
-            1,
-            "hathi ctl health",
-            "is healthy and survives 1 failure: db1 leads, 2 replicas stream",
-        )
-        .await;
+    machines.is_healthy_under(1).await;
 }
 
 /// The machines have empty directories `/tmp` and `/root`, so the installations must lie elsewhere.
