@@ -24,7 +24,7 @@ async fn with_shared_archive() -> Cluster {
             postgresql["parameters"]["archive_mode"] = json!("on");
             // A reader must not find half a file.
             postgresql["parameters"]["archive_command"] =
-                json!(format!("cp %p {file_name}.{i} && mv {file_name}.{i} {file_name}"));
+                json!(format!("cp %p {file_name}.$$ && mv {file_name}.$$ {file_name}"));
             postgresql["recovery_conf"] =
                 json!({"restore_command": format!("test -e {file_name} && cp {file_name} %p")});
         });

@@ -259,7 +259,10 @@ pub fn without_accidents(cluster: &Cluster, output: &Output) -> Output {
         }
         text.replace(&cluster.dir().display().to_string(), "DIR")
     };
-    Output { code: output.code, stdout: text(&output.stdout), stderr: text(&output.stderr) }
+    // Only a slow machine gives the leader time to tell what it waits for. (CTL-820)
+    let lines = output.stderr.split_inclusive('\n');
+    let stderr: String = lines.filter(|line| !line.contains("the leader still serves")).collect();
+    Output { code: output.code, stdout: text(&output.stdout), stderr: text(&stderr) }
 }
 
 /// Writes zeros in place of the digits of times, LSNs, and numbers of at least eight digits.
