@@ -69,9 +69,13 @@ pub fn decide(cycle: &mut Cycle<'_>, work: UpgradeWork) -> Decision {
     }
     if let UpgradeWork::Wait(why) = work {
         // A rollback resets the records, which the member that was held back must not take for their loss. (HA-450)
-        let blank = RecordsNote::default();
-        if !cycle.pg.alive && cycle.pg.storage.records.as_ref().is_some_and(|it| *it != blank) {
-            cycle.ports.postgres.note_records(&blank);
+        // Only the timeline of its note then shows that its next promotion is the cluster's. (HA-512)
+        if let Some(note) = cycle.pg.storage.records.as_ref().filter(|_| !cycle.pg.alive) {
+            let (owner, led_timeline) = (note.owner.clone(), note.led_timeline);
+            let blank = RecordsNote { owner, led_timeline, ..RecordsNote::default() };
+            if *note != blank {
+                cycle.ports.postgres.note_records(&blank);
+            }
         }
         let line = Decision::line(why);
         let again = cycle.now().plus(WAIT_POLL_MS);
