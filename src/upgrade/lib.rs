@@ -11,8 +11,6 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod local;
-#[cfg(test)]
-mod simulation;
 mod steps;
 
 pub use local::LocalUpgrader;

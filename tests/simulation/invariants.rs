@@ -302,7 +302,9 @@ impl World {
     pub fn check_acquire(&mut self, node: usize) {
         self.watched.unfit = None;
         // An operation takes the lock without an election, to reset the records. (HA-397, PG-832)
-        if self.operations.is_decided() && self.works_on_operation(node) {
+        if self.operations.is_decided() && self.works_on_operation(node)
+            || self.begins_rollback(node)
+        {
             return;
         }
         self.note_elected(node);

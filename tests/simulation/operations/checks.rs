@@ -94,8 +94,22 @@ impl World {
             let is_other = (&data.system_id, &data.origin) != (&before.system_id, &before.origin);
             return (is_other && !self.has_new_data(node)).then_some("HA-725");
         }
+        if self.operations.is_rolled_back {
+            return (self.has_old_records() && self.has_upgraded_data(node)).then_some("PG-836");
+        }
         let rule = if self.operations.is(OperationKind::Upgrade) { "PG-835" } else { "HA-399" };
         (!self.has_new_data(node)).then_some(rule)
+    }
+
+    /// True if the DCS has another system identifier than the upgraded data.
+    fn has_old_records(&self) -> bool {
+        let both = self.store.initialize.as_ref().zip(self.operations.upgraded.as_ref());
+        both.is_some_and(|((stored, _), (_, new))| stored != new.system_id.as_str())
+    }
+
+    /// True if this node has yet to reset the records for a rollback. Its request for the lock may outlive its agent.
+    pub fn begins_rollback(&self, node: usize) -> bool {
+        self.operations.is_rolled_back && !self.has_old_records() && !self.has_upgraded_data(node)
     }
 
     /// True if the present operation has made the node's data.
@@ -109,11 +123,17 @@ impl World {
         if self.operations.case.is_none() {
             return;
         }
+        // A rollback discards the commits of the new version on purpose.
+        if self.operations.is_rolled_back && !self.has_old_records() {
+            self.watched.forget_commits();
+        }
         for node in 0..self.members() {
             let (name, server) = (&self.nodes[node].name, &self.nodes[node].server);
-            // A DCS may lose the decision before a member has read it. That member may start its standby.
-            let runs =
-                if self.operations.is_store_damaged { server.writable() } else { server.alive() };
+            // These standbys stop when their agents read the decision, which a DCS may lose before.
+            let may_be_standby = self.operations.is_store_damaged
+                || self.operations.is_rolled_back
+                || self.operations.held_back == Some(node);
+            let runs = if may_be_standby { server.writable() } else { server.alive() };
             let is_new = self.has_new_data(node);
             let is_primary = server.ready() && !server.recovering;
             if let Some(rule) = self.rule_against_data(node).filter(|_| runs) {
@@ -143,11 +163,13 @@ impl World {
         } else {
             matches!(self.operations.step, None | Some(OperationStep::Failed))
         };
+        let is_held_back =
+            |node| self.operations.is_decided && self.operations.held_back == Some(node);
         let is_idle = |node: usize| {
             let machine = &self.nodes[node];
             machine.agent.as_ref().is_some_and(|agent| agent.tasks.is_empty())
                 && !self.operations.disks[node].has_mark()
-                && (machine.server.writable() || machine.server.streaming)
+                && (machine.server.writable() || machine.server.streaming || is_held_back(node))
         };
         is_over
             && self.primary().is_some()
@@ -177,6 +199,15 @@ impl World {
         self.check_end();
         self.check_undo_is_no_failover();
         self.check_commits();
+        if self.operations.is_rolled_back
+            && let Some((source, _)) = self.operations.upgraded
+            && !self
+                .primary()
+                .and_then(|node| self.tip(node))
+                .is_some_and(|tip| self.wal.holds(tip, source))
+        {
+            self.violation("PG-836", "the rollback has lost WAL of the old version".to_owned());
+        }
     }
 
     pub(super) fn check_commits(&mut self) {

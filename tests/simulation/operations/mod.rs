@@ -84,6 +84,10 @@ enum Scenario {
     CancelledLate,
     /// The effect at which that operator would cancel fails.
     FailsLate,
+    /// A standby keeps the old version until the operator finishes the upgrade.
+    HeldBack,
+    /// The operator goes back to that standby instead. Only the effects after that count for the fault.
+    RolledBack,
 }
 
 /// The number that stands for the moment at which the cluster is calm again. The effects count from 1.
@@ -109,6 +113,9 @@ pub struct OperationModel {
     earlier: usize,
     /// The member that stays down for several operations.
     away: Option<usize>,
+    /// The member that the upgrade holds back, until the operator finishes it or rolls it back.
+    held_back: Option<usize>,
+    is_rolled_back: bool,
     /// The major version of the cluster's data, if an earlier operation has set it.
     major: Option<u32>,
     /// In a sequence, the primary's data before this operation.
@@ -200,6 +207,9 @@ impl World {
         }
         if case.scenario == Scenario::FailsLate && is_late {
             return Some(Fault::Fails);
+        }
+        if case.scenario == Scenario::RolledBack && !self.operations.is_rolled_back {
+            return None;
         }
         let (fault, number) = case.fault?;
         let is_possible = match fault {

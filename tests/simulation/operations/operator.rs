@@ -88,6 +88,12 @@ impl Operator {
         self.wait("the checks", 0, World::has_all_checks)?;
         self.world().confirm_operation();
         self.wait("the end of the operation", 0, World::is_operation_settled)?;
+        let held_back = self.world().operations.held_back;
+        if let Some(node) = held_back {
+            self.wait("a calm cluster without a member", CALM_US, World::is_operation_settled)?;
+            self.world().end_hold_back(node, case.scenario == Scenario::RolledBack);
+            self.wait("the member that was held back", 0, World::is_operation_settled)?;
+        }
         self.world().restore_running_config();
         self.wait("a calm cluster after it", CALM_US, World::is_operation_settled)?;
         let has_backup = self.world().operations.struck.is_some();
@@ -169,6 +175,9 @@ impl World {
         }
         let member = if case.scenario == Scenario::StandbyRestores { standby } else { leader };
         let member = self.nodes[member].name.clone();
+        self.operations.held_back =
+            matches!(case.scenario, Scenario::HeldBack | Scenario::RolledBack).then_some(standby);
+        let held_back = self.operations.held_back.map(|node| self.nodes[node].name.clone());
         let (id, to) = (self.operations.id(), self.operations.major() + 2);
         let requested = self.change_operations(|all, view| {
             let system_id = view.initialize.clone().unwrap_or_default();
@@ -189,7 +198,8 @@ impl World {
                 }),
                 OperationKind::Upgrade => {
                     let archive_hook = Some("true".to_owned());
-                    let request = UpgradeRequest { to, archive_hook, ..UpgradeRequest::default() };
+                    let request =
+                        UpgradeRequest { to, archive_hook, held_back, ..UpgradeRequest::default() };
                     all.begin(Upgrade::new(id, member, system_id, request))
                 }
             }
@@ -234,6 +244,37 @@ impl World {
         self.say(usize::MAX, 103, |_| format!("OPERATOR confirms: {started:?}"));
         if started.is_err() {
             self.cancel_operation();
+        }
+    }
+
+    /// Does what `--finish` or `--rollback` does first, unless the upgrade was undone. (PG-836)
+    fn end_hold_back(&mut self, node: usize, rolls_back: bool) {
+        self.operations.held_back = None;
+        if !self.operations.is_decided {
+            return;
+        }
+        self.say(usize::MAX, 106, |_| format!("OPERATOR ends the hold; rollback: {rolls_back}"));
+        let (id, name) = (self.operations.id(), self.nodes[node].name.clone());
+        if self.nodes[node].server.alive() || self.has_upgraded_data(node) {
+            self.violation("PG-836", format!("{name} does not wait with its old data"));
+        }
+        if rolls_back {
+            self.operations.is_rolled_back = true;
+            self.operations.step = Some(OperationStep::Starting);
+        }
+        let ended = self.change_operations(|all, _| {
+            let changed = all.advance(&id, |it: &mut Upgrade| {
+                it.request.held_back = None;
+                if rolls_back {
+                    (it.is_rolled_back, it.step, it.leader) = (true, OperationStep::Starting, name);
+                    it.progress.clear();
+                }
+                Ok(())
+            });
+            changed.map(drop)
+        });
+        if let Err(why) = ended {
+            self.violation("PG-836", format!("the request is refused: {why}"));
         }
     }
 

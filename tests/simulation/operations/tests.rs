@@ -120,6 +120,16 @@ fn an_upgrade_with_a_fault_at_each_effect() {
     assert!(report.decided > 30 && report.undone > 30, "the faults miss the upgrade");
 }
 
+/// Proves PG-835 and PG-836.
+#[test]
+fn a_member_is_held_back_with_a_fault_at_each_effect() {
+    let sweeps =
+        [(Fault::Fails, true, 3), (Fault::AgentKilled, true, 2), (Fault::PowerLost, false, 3)];
+    for scenario in [Scenario::HeldBack, Scenario::RolledBack] {
+        assert!(sweep(Upgrade, scenario, &sweeps).decided > 6, "the faults miss {scenario:?}");
+    }
+}
+
 /// Proves HA-398 and PG-833: the way back can be repeated.
 #[test]
 fn a_cancelled_operation_with_a_fault_at_each_effect() {

@@ -230,12 +230,12 @@ impl World {
         }
     }
 
-    /// True if the node is the leader of the upgraded cluster, and its primary admits clients.
+    /// True if the node is the leader after the upgrade or its rollback, and its primary admits clients.
     fn serves_upgraded_data(&self, node: usize) -> bool {
         let (machine, now) = (&self.nodes[node], self.local(node));
         let own = machine.server.data.as_ref().map(|data| data.system_id.as_str());
         machine.server.writable()
-            && self.has_upgraded_data(node)
+            && self.has_upgraded_data(node) != self.operations.is_rolled_back
             && own == self.store.initialize.as_ref().map(|(id, _)| id.as_str())
             && machine
                 .agent
