@@ -62,74 +62,44 @@ impl FastFailoverMode {
     }
 }
 
-/// A condition under which the lease decides, although `fast_failover` is not off.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Obstacle {
-    Pause,
-    StandbyCluster,
-    Asynchronous,
-    SynchronousCommit,
-    RaceBackoff,
-    RecentFailover,
-    NoHeartbeats,
-    PingRefused,
-    Member,
-    NoPrimary,
-    Switchover,
-    NoSynchronousStandby,
-    RoundTrip,
+/// Declares the obstacles. A row has the variant, its name in member records and metrics, and its description.
+macro_rules! obstacles {
+    ($($variant:ident = $name:literal, $description:literal,)+) => {
+        /// A condition under which the lease decides, although `fast_failover` is not off.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Obstacle { $($variant,)+ }
+
+        impl Obstacle {
+            pub fn as_str(self) -> &'static str {
+                match self { $(Self::$variant => $name,)+ }
+            }
+
+            fn describe(self) -> &'static str {
+                match self { $(Self::$variant => $description,)+ }
+            }
+
+            /// A name that a later version wrote counts as [`Obstacle::Member`].
+            fn from_name(name: &str) -> Self {
+                match name { $($name => Self::$variant,)+ _ => Self::Member }
+            }
+        }
+    };
 }
 
-impl Obstacle {
-    /// Each obstacle, with its name in member records and metrics, and its description.
-    const ALL: [(Self, &str, &str); 13] = [
-        (Self::Pause, "pause", "the cluster is paused"),
-        (Self::StandbyCluster, "standby_cluster", "a standby cluster has no commits to fence"),
-        (Self::Asynchronous, "asynchronous", "synchronous_mode is off"),
-        (
-            Self::SynchronousCommit,
-            "synchronous_commit",
-            "synchronous_commit is local or off on the primary, or for some of its writers",
-        ),
-        (Self::RaceBackoff, "race_backoff", "primary_race_backoff is set"),
-        (
-            Self::RecentFailover,
-            "recent_failover",
-            "the last primary was one of several that were lost in a row",
-        ),
-        (Self::NoHeartbeats, "no_heartbeats", "the heartbeats of a member have ended"),
-        (
-            Self::PingRefused,
-            "ping_refused",
-            "the primary's REST API refuses the pings of a standby",
-        ),
-        (
-            Self::Member,
-            "member",
-            "does not take part: it runs Patroni or an older hathi, or has not applied the setting",
-        ),
-        (Self::NoPrimary, "no_primary", "the cluster has no running primary"),
-        (Self::Switchover, "switchover", "a switchover or failover is under way"),
-        (
-            Self::NoSynchronousStandby,
-            "no_synchronous_standby",
-            "too few synchronous standbys are there",
-        ),
-        (Self::RoundTrip, "round_trip", "the standbys do not reach each other quickly enough"),
-    ];
-
-    fn row(self) -> (Self, &'static str, &'static str) {
-        Self::ALL[self as usize]
-    }
-
-    pub fn as_str(self) -> &'static str {
-        self.row().1
-    }
-
-    /// A name that a later version wrote counts as [`Obstacle::Member`].
-    fn from_name(name: &str) -> Self {
-        Self::ALL.iter().find(|row| row.1 == name).map_or(Self::Member, |row| row.0)
-    }
+obstacles! {
+    Pause = "pause", "the cluster is paused",
+    StandbyCluster = "standby_cluster", "a standby cluster has no commits to fence",
+    Asynchronous = "asynchronous", "synchronous_mode is off",
+    SynchronousCommit = "synchronous_commit", "synchronous_commit is local or off on the primary, or for some of its writers",
+    RaceBackoff = "race_backoff", "primary_race_backoff is set",
+    RecentFailover = "recent_failover", "the last primary was one of several that were lost in a row",
+    NoHeartbeats = "no_heartbeats", "the heartbeats of a member have ended",
+    PingRefused = "ping_refused", "the primary's REST API refuses the pings of a standby",
+    Member = "member", "does not take part: it runs Patroni or an older hathi, or has not applied the setting",
+    NoPrimary = "no_primary", "the cluster has no running primary",
+    Switchover = "switchover", "a switchover or failover is under way",
+    NoSynchronousStandby = "no_synchronous_standby", "too few synchronous standbys are there",
+    RoundTrip = "round_trip", "the standbys do not reach each other quickly enough",
 }
 
 /// Why a cluster is not armed. It is displayed as a clause without a full stop.
@@ -145,7 +115,7 @@ impl fmt::Display for NotArmed {
         if let Some(member) = &self.member {
             write!(f, "{member} ")?;
         }
-        f.write_str(self.obstacle.row().2)
+        f.write_str(self.obstacle.describe())
     }
 }
 
@@ -329,6 +299,5 @@ mod tests {
                 "{change:?}: {verdict:?}"
             );
         }
-        assert!(Obstacle::ALL.iter().all(|row| Obstacle::from_name(row.0.as_str()) == row.0));
     }
 }
