@@ -43,9 +43,6 @@ pub enum DcsFactoryError {
     Raft(#[from] hathi_raft::StartError),
 }
 
-/// The member name of operators' tools. It never becomes a record: tools write none of a member.
-const TOOL: &str = "hathi-ctl";
-
 /// Creates the DCS client of an agent. With the embedded store, this starts the agent's member of the
 /// store. (CFG-006)
 ///
@@ -87,7 +84,7 @@ pub fn client(
     if let DcsSection::Raft(raft) = section {
         return Ok(hathi_raft::connect(hathi_raft::ClientConfig::of(raft), scope)?);
     }
-    connect(section, scope, MemberName::from(TOOL), timing).map(|(dcs, _)| dcs)
+    connect(section, scope, MemberName::from(MemberName::TOOL), timing).map(|(dcs, _)| dcs)
 }
 
 /// Returns a backend, and what reads new credentials for it. `config_of` returns its settings in a section.

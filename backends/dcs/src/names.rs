@@ -10,6 +10,9 @@ use std::str::FromStr;
 pub struct MemberName(pub String);
 
 impl MemberName {
+    /// The name under which operators' tools use a store. They write no member record.
+    pub const TOOL: &str = "hathi-ctl";
+
     /// Makes a name of any text.
     pub fn new(name: impl Into<String>) -> Self {
         Self(name.into())
