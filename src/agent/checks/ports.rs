@@ -92,7 +92,7 @@ async fn is_closed(parts: &Parts, view: &ClusterView, me: &MemberName, port: &Po
 }
 
 impl Check for Ports {
-    const NAME: &'static str = "ports";
+    const NAME: &'static str = "member_ports";
 
     fn schedule(&mut self, _: &Parts, snapshot: &Snapshot) -> Schedule {
         let Some(view) = snapshot.valid_view(boottime()) else { return Schedule::Off };

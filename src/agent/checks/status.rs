@@ -82,7 +82,7 @@ pub(super) struct Status {
 }
 
 impl Check for Status {
-    const NAME: &'static str = "status";
+    const NAME: &'static str = "member_state";
 
     async fn run(&mut self, parts: &Parts, latest: &Snapshot) -> Outcome {
         let (me, now) = (&latest.settings.me, boottime());

@@ -60,7 +60,11 @@ pub async fn run(context: &Context<'_>, arguments: &DiffArguments) -> Result<Out
     Ok(if has_finding { Outcome::Finding(1) } else { Outcome::Done })
 }
 
-async fn fetch_profile(context: &Context<'_>, member: &Member) -> Result<Profile, String> {
+/// Asks a member for its profile. The error says why it is unknown.
+pub(super) async fn fetch_profile(
+    context: &Context<'_>,
+    member: &Member,
+) -> Result<Profile, String> {
     member.data.agent.as_ref().ok_or("Patroni does not tell")?;
     let answer = context.members.send(member, Method::GET, "profile", None).await;
     let answer = answer.map_err(|error| error.why)?;

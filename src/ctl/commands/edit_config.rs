@@ -12,9 +12,11 @@ pub(super) mod difference;
 mod editor;
 mod programs;
 
+use super::diff::fetch_profile;
 use crate::connection::{Cluster, Context};
 use crate::operations::dangers;
 use crate::outcome::{CtlError, Outcome};
+use crate::reports::reported_problem::LONG_TIMEOUT;
 use check::ConfigCheck;
 use hathi_dcs::{ClusterView, DcsError, Expect, Stored};
 use hathi_rest::config_patch::apply_patch;
@@ -89,6 +91,7 @@ pub async fn run(
         match outcome {
             WriteOutcome::Stored => {
                 context.console.print_line("Configuration changed");
+                warn_of_overrides(context, &view, &changes::patch(&before, &after)).await;
                 context.console.set_json_field("changed", true);
                 context.console.set_json_field("config", after);
                 return Ok(Outcome::Done);
@@ -107,6 +110,22 @@ pub async fn run(
                 is_merged = true;
             }
         }
+    }
+}
+
+/// Names the changed parameters that have no effect on the leader. The change is stored, so a late answer is not awaited.
+async fn warn_of_overrides(context: &Context<'_>, view: &ClusterView, patch: &Map<String, Value>) {
+    let changed = patch.get("postgresql").and_then(|it| it["parameters"].as_object());
+    let Some((changed, leader)) = changed.zip(view.leader_member()) else { return };
+    let answer = tokio::time::timeout(LONG_TIMEOUT, fetch_profile(context, leader)).await;
+    let Ok(Ok(profile)) = answer else { return };
+    for name in
+        profile.altered.iter().filter(|it| changed.keys().any(|key| key.eq_ignore_ascii_case(it)))
+    {
+        context.console.warn(format!(
+            "ALTER SYSTEM overrides {name} on {}; run ALTER SYSTEM RESET {name} there, and reload",
+            leader.name
+        ));
     }
 }
 

@@ -2,7 +2,8 @@
 
 use crate::connection::Context;
 use crate::model::cluster_health::{
-    delayed_replicas, streaming_problems, synchronous_standbys, vanished_members, working_leader,
+    delayed_replicas, describe_uncompared, streaming_problems, synchronous_standbys,
+    uncompared_candidates, vanished_members, working_leader,
 };
 use crate::model::dynamic_settings::{is_paused, is_synchronous};
 use crate::model::groups::{Groups, label, line_about};
@@ -11,6 +12,7 @@ use crate::reports::reported_problem;
 use futures::future::join_all;
 use hathi_dcs::ClusterView;
 use hathi_ha::find_unmanaged_primary;
+use hathi_ha::survival::forecast;
 use hathi_rest::survival::{SUBJECT, SurvivalDocument};
 use serde_json::json;
 
@@ -87,7 +89,8 @@ async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>)
                 view,
             ));
         }
-        for line in findings.iter().map(String::as_str).chain(note) {
+        let unknown = survival.as_ref().and_then(|survival| unknown_note(view, survival));
+        for line in findings.iter().map(String::as_str).chain(note).chain(unknown.as_deref()) {
             console.print_line(line_about(*group, line));
         }
         if groups.is_all {
@@ -185,6 +188,12 @@ pub(super) fn assess_health(
 pub(super) fn survival_note(health: Health, survival: &SurvivalDocument) -> Option<&str> {
     let accepts_writes = !matches!(health, Health::NoLeader | Health::NoWrites);
     (accepts_writes && !survival.is_at_risk).then_some(survival.summary.as_str())
+}
+
+/// Returns a line if the promise rests on a successor that was not compared with the leader. (CTL-781)
+fn unknown_note(view: &ClusterView, survival: &SurvivalDocument) -> Option<String> {
+    let leader = view.leader_name().filter(|_| survival.failures > 0)?;
+    describe_uncompared(&uncompared_candidates(view, &forecast(view, std::slice::from_ref(leader))))
 }
 
 /// Returns a sentence about a healthy cluster.
@@ -290,6 +299,17 @@ mod tests {
                 );
             }
         }
+    }
+
+    /// Proves CTL-781 (unknown).
+    #[test]
+    fn a_successor_that_was_not_compared_is_named() {
+        let mut view = complete_cluster(&[]);
+        let note = |view: &ClusterView| unknown_note(view, &SurvivalDocument::of(view));
+        view.members[1].data.profile = Some(1);
+        assert!(note(&view).unwrap().contains("whether p3 differs"));
+        view.members[2].data.profile = Some(1);
+        assert_eq!(note(&view), None);
     }
 
     /// Proves HA-610 (`health`).

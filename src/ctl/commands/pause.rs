@@ -142,7 +142,8 @@ async fn report_success(
         }
     }
     let state = if pause { "paused" } else { "resumed" };
-    console.print_line(format!("Success: cluster management is {state}"));
+    let only = cluster.group.map(|group| format!(" in group {group} only")).unwrap_or_default();
+    console.print_line(format!("Success: cluster management is {state}{only}"));
     Ok(Outcome::Done)
 }
 

@@ -49,7 +49,7 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
             )));
         }
     } else {
-        confirm_removal(console, name, view.leader_name()).await?;
+        confirm_removal(console, name, &cluster.label(), view.leader_name()).await?;
         // The answers took time.
         let leader = cluster.load_view().await?.leader;
         if let Some(leader) = leader.filter(|leader| Some(&leader.name) != view.leader_name()) {
@@ -84,13 +84,14 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
 async fn confirm_removal(
     console: &Console,
     name: &str,
+    label: &str,
     leader: Option<&MemberName>,
 ) -> Result<(), CtlError> {
     if console.ask("Please confirm the cluster name to remove", None).await? != name {
         return Err(CtlError::refused("Cluster names specified do not match"));
     }
     let question = format!(
-        "You are about to remove all information in DCS for {name}, please type: \"{CONFIRMATION_PHRASE}\""
+        "You are about to remove all information in DCS for {label}, please type: \"{CONFIRMATION_PHRASE}\""
     );
     if console.ask(&question, None).await? != CONFIRMATION_PHRASE {
         return Err(CtlError::refused(format!(

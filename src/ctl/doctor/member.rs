@@ -123,8 +123,10 @@ fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
         let what = format!("its lease and its requests to the DCS are not checked: {why}");
         findings.push(Finding::skipped(Check::Member, name, what));
     }
-    // Both times come from the member's own clock.
-    let silent = member.clock.as_ref().zip(status.dcs_last_seen);
+    // Both times come from the member's wall clock, which may have jumped. A member that still knows the leader has read
+    // the DCS within the ttl.
+    let silent =
+        member.clock.as_ref().zip(status.dcs_last_seen.filter(|_| status.cluster_unlocked));
     let silent = silent.map(|(clock, seen)| clock.member.timestamp().saturating_sub(seen));
     if let Some(seconds) =
         silent.filter(|seconds| *seconds > i64::from(dynamic_settings::timing(view).ttl))
@@ -203,7 +205,7 @@ pub(super) mod tests {
     fn an_agent_that_does_not_work_is_an_error() {
         let view = cluster(&[]);
         let now = ClockReading::ahead_by(0).member.timestamp();
-        let good = answered("p1", json!({"dcs_last_seen": now - 30}));
+        let good = answered("p1", json!({"dcs_last_seen": now - 30, "cluster_unlocked": true}));
         let page = "# TYPE x summary\nhathi_dcs_request_seconds_sum{a=\"b c\"} 3\n\
                     hathi_dcs_request_seconds_sum{a=\"d\"} 1.5\nhathi_dcs_request_seconds_count{a=\"d\"} 3\n";
         let slow = MemberFacts { metrics: Ok(Metrics(page.to_owned())), ..good.clone() };
@@ -229,7 +231,11 @@ pub(super) mod tests {
                 MemberFacts { is_alive: Some(false), ..good },
                 (Severity::Error, "does not make progress"),
             ),
-            (answered("p1", json!({"dcs_last_seen": now - 31})), (Severity::Error, "for 31 s")),
+            (answered("p1", json!({"dcs_last_seen": now - 18_000})), (Severity::Good, "all 1")),
+            (
+                answered("p1", json!({"dcs_last_seen": now - 31, "cluster_unlocked": true})),
+                (Severity::Error, "for 31 s"),
+            ),
         ] {
             assert_findings(&check_agents(&view, &[member]), &[expected]);
         }

@@ -41,10 +41,24 @@ pub fn load(context: &Context<'_>, view: Option<&ClusterView>) -> (Option<Local>
         Err(error) => {
             let advice = "correct it: an agent would not start with it";
             let problems = error.errors.iter().map(|problem| {
-                Finding::error(Check::Configuration, &subject, problem.to_string(), advice)
+                Finding::error(
+                    Check::Configuration,
+                    &subject,
+                    describe_issue(&subject, problem),
+                    advice,
+                )
             });
             (None, problems.collect())
         }
+    }
+}
+
+/// Leaves out the path of the file, which is the subject of the finding.
+fn describe_issue(file: &str, issue: &ConfigIssue) -> String {
+    let text = issue.to_string();
+    match text.strip_prefix(&format!("{file}:")) {
+        Some(rest) => rest.strip_prefix(' ').map_or_else(|| format!("line {rest}"), str::to_owned),
+        None => text,
     }
 }
 
@@ -54,10 +68,10 @@ fn check_warnings(subject: &str, warnings: &[ConfigIssue], has_config: bool) -> 
     let finding = |warning: &ConfigIssue| {
         // No change of the file ends this warning, and monitoring must be able to see 0.
         if warning.path == "redis" {
-            return Finding::good(Check::Configuration, subject, warning.to_string());
+            return Finding::good(Check::Configuration, subject, describe_issue(subject, warning));
         }
         let advice = "correct it, and reload the agent";
-        Finding::warning(Check::Configuration, subject, warning.to_string(), advice)
+        Finding::warning(Check::Configuration, subject, describe_issue(subject, warning), advice)
     };
     let findings: Vec<Finding> = warnings.iter().filter(counts).map(finding).collect();
     if findings.is_empty() {
@@ -129,6 +143,14 @@ mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_findings;
     use super::*;
+
+    #[test]
+    fn the_file_is_named_once() {
+        let origin = config::Origin::File { file: "a.yml".into(), line: 7 };
+        let issue = ConfigIssue::warning(Some(origin), "x", "unknown key");
+        assert_eq!(describe_issue("a.yml", &issue), "line 7: x: unknown key");
+        assert_eq!(describe_issue("conf.d", &issue), "a.yml:7: x: unknown key");
+    }
 
     /// Proves CTL-383 (the file of a node).
     #[test]

@@ -8,6 +8,7 @@ use crate::model::dynamic_settings::{self, is_standby_cluster, is_synchronous};
 use hathi_dcs::{
     ClusterView, Member, MemberName, Role, State, StoreRecord, SynchronousCommits, Unfit,
 };
+use hathi_ha::survival::Forecast;
 use hathi_model::advice::describe_delay;
 use hathi_model::operation::OperationKind;
 use std::collections::BTreeSet;
@@ -183,6 +184,19 @@ pub fn vanished_members(view: &ClusterView) -> Vec<String> {
         format!("the member with slot {slot} has no record any more: its agent does not run")
     };
     vanished_names(view).into_iter().map(sentence).collect()
+}
+
+/// Returns the successors in this forecast that have not compared themselves with the leader. (HA-976)
+pub fn uncompared_candidates(view: &ClusterView, forecast: &Forecast) -> Vec<String> {
+    let Forecast::Failover { candidates, .. } = forecast else { return Vec::new() };
+    let uncompared = view.members.iter().filter(|it| it.data.profile.is_none());
+    uncompared.filter(|it| candidates.contains(&it.name)).map(|it| it.name.to_string()).collect()
+}
+
+/// Returns the line about the result of [`uncompared_candidates`], unless that is empty.
+pub fn describe_uncompared(names: &[String]) -> Option<String> {
+    let names = (!names.is_empty()).then(|| names.join(" or "))?;
+    Some(format!("it is unknown whether {names} differs from the leader; see `hathi ctl diff`"))
 }
 
 /// Returns the names of the members of [`vanished_members`], or else those of their slots.

@@ -130,7 +130,7 @@ pub fn on_missing_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
 pub fn on_foreign_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let Some(mine) = cycle.pg.system_id.clone() else {
         cycle.add_reason("HA-035", "the system identifier of the data directory cannot be read");
-        return Some(Decision::line("system ID is invalid: consider doing reinitialize"));
+        return Some(Decision::line(super::startup::UNREADABLE_SYSTEM_ID));
     };
     let theirs = cycle.view.system_id().filter(|theirs| *theirs != mine)?;
     cycle.add_reason("HA-037", format!("my system identifier is {mine}, the cluster's {theirs}"));

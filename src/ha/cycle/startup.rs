@@ -272,12 +272,15 @@ fn wait_for_bootstrap(cycle: &Cycle<'_>) -> Decision {
     Decision::line(format!("waiting for {what}leader to bootstrap"))
 }
 
+/// The status line of HA-035. It does not advise a new copy, because the data may be sound.
+pub(super) const UNREADABLE_SYSTEM_ID: &str = "system ID is invalid or cannot be read: check global/pg_control with \
+    pg_controldata, and the agent's limit of open files";
+
 /// Checks that the data directory belongs to this cluster. `None`: it does. (section 4.3)
 pub async fn check_system_identifier(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let Some(mine) = cycle.pg.system_id.clone() else {
         cycle.add_reason("HA-035", "the system identifier of the data directory cannot be read");
-        let line = "system ID is invalid: consider doing reinitialize";
-        return Some(Decision::line(line));
+        return Some(Decision::line(UNREADABLE_SYSTEM_ID));
     };
     match cycle.view.system_id() {
         Some(theirs) if theirs == mine || is_mutated(Mutation::IgnoreSystemId) => None,

@@ -191,7 +191,9 @@ pub fn update(monitor: &mut ProgressMonitor, end: CycleEnd<'_>, line: Option<&st
     monitor.overdue = (waited_ms >= patience_ms).then(|| {
         let what = match target {
             WaitTarget::Leader => "the cluster has had no leader",
-            WaitTarget::Promotion => "this member owns the leader lock, and has accepted no writes",
+            WaitTarget::Promotion => {
+                "this member owns the leader lock now, and has accepted no writes"
+            }
             WaitTarget::Wal => "this member has not streamed",
         };
         let mut text = format!("{what} for {} s", waited_ms / 1000);

@@ -53,6 +53,12 @@ async fn differences_are_found(major: u32) {
     .await;
     prints(&cluster, "diff", 0, "archive_command (intended)").await;
     prints(&cluster, "health", 0, "is healthy").await;
+
+    for statement in ["ALTER SYSTEM SET work_mem = '5MB'", "SELECT pg_reload_conf()"] {
+        sql::query(cluster.nodes[0].pg(), statement).await.unwrap();
+    }
+    prints(&cluster, "diff", 0, "node1: 5MB").await;
+    prints(&cluster, "edit-config --force -p work_mem=6MB", 0, "overrides work_mem on node1").await;
 }
 
 /// Proves HA-974, HA-975 (the problem) and HA-977.

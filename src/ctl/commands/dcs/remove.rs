@@ -193,7 +193,8 @@ fn check_removal<'a>(
         None => {
             let names: Vec<_> = view.members.iter().map(|member| member.name.as_str()).collect();
             Err(format!(
-                "the cluster has no member {name}; it has {}. If {name} has been down for a long time, add --absent",
+                "the cluster has no member {name}; it has {}. If {name} has been down for a long time, add --absent; \
+                 if it is in another Citus group, add --group",
                 names.join(", ")
             ))
         }

@@ -1,6 +1,8 @@
 //! Tells what would happen if members or sites were lost: `explain --if-lost`. Pure functions. (CTL-783)
 
-use crate::model::cluster_health::explain_asynchronous_commits;
+use crate::model::cluster_health::{
+    describe_uncompared, explain_asynchronous_commits, uncompared_candidates,
+};
 use crate::model::dynamic_settings;
 use hathi_dcs::{ClusterView, MemberName};
 use hathi_ha::survival::{Forecast, forecast, is_store_counted, machines};
@@ -42,13 +44,8 @@ impl Loss {
             lost.extend(of_site);
         }
         let lost: Vec<MemberName> = lost.into_iter().collect();
-        let (forecast, mut unknown) = (forecast(view, &lost), Vec::new());
-        if let Forecast::Failover { candidates, .. } = &forecast {
-            let uncompared = view.members.iter().filter(|it| it.data.profile.is_none());
-            unknown.extend(
-                uncompared.filter(|it| candidates.contains(&it.name)).map(|it| it.name.to_string()),
-            );
-        }
+        let forecast = forecast(view, &lost);
+        let unknown = uncompared_candidates(view, &forecast);
         Ok(Self {
             forecast,
             unknown,
@@ -72,12 +69,7 @@ impl Loss {
         } else if self.omits_store {
             lines.push(format!("  {STORE_NOT_COUNTED}")); // REST-811
         }
-        if !self.unknown.is_empty() {
-            let names = self.unknown.join(" or ");
-            lines.push(format!(
-                "  it is unknown whether {names} differs from the leader; see `hathi ctl diff`"
-            ));
-        }
+        lines.extend(describe_uncompared(&self.unknown).map(|line| format!("  {line}")));
         lines
     }
 

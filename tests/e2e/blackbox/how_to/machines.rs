@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 const FILE: &str = "/etc/hathi/main.yml";
 /// A block of these commands changes nothing. It is repeated until it prints what the page shows, as a reader would do.
-const READING: [&str; 12] = [
+const READING: [&str; 14] = [
     "systemctl status",
     "hathi ctl wait",
     "hathi ctl list",
@@ -23,6 +23,8 @@ const READING: [&str; 12] = [
     "curl -sS",
     "curl -fsS -o /dev/null",
     "openssl s_client",
+    "psql -h 10.0.0.1 -U postgres -c 'SELECT current_user'",
+    "su - postgres -c 'psql -c \"SELECT count(*) ",
 ];
 
 pub struct Machines {
