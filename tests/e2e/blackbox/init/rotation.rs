@@ -243,6 +243,7 @@ async fn passwords_change_and_a_node_joins_on_etcd() {
     assert!(nodes.init(5, 5, "--witness", &secret).unwrap_err().contains("built-in store"));
     let token = ctl(&nodes, "dcs token").unwrap();
     nodes.join(3, "", &token);
-    nodes.shows(&format!("{CTL} health"), "3 replicas stream").await;
+    nodes.shows(&format!("{CTL} list | grep -c '| streaming'"), "3").await;
+    nodes.shows(&format!("{CTL} health"), "is healthy").await;
     assert_writes(&mut application).await;
 }
