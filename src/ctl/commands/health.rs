@@ -306,10 +306,11 @@ mod tests {
     fn a_successor_that_was_not_compared_is_named() {
         let mut view = complete_cluster(&[]);
         let note = |view: &ClusterView| unknown_note(view, &SurvivalDocument::of(view));
-        view.members[1].data.profile = Some(1);
-        assert!(note(&view).unwrap().contains("whether p3 differs"));
-        view.members[2].data.profile = Some(1);
         assert_eq!(note(&view), None);
+        view.members[2].data.profile = None;
+        assert!(note(&view).unwrap().contains("whether p3 differs"));
+        view.members[0].data.profile = None;
+        assert!(note(&view).unwrap().contains("whether p2 or p3 differs"));
     }
 
     /// Proves HA-610 (`health`).

@@ -189,7 +189,10 @@ pub fn vanished_members(view: &ClusterView) -> Vec<String> {
 /// Returns the successors in this forecast that have not compared themselves with the leader. (HA-976)
 pub fn uncompared_candidates(view: &ClusterView, forecast: &Forecast) -> Vec<String> {
     let Forecast::Failover { candidates, .. } = forecast else { return Vec::new() };
-    let uncompared = view.members.iter().filter(|it| it.data.profile.is_none());
+    // The standbys keep their last result while the leader cannot read its own profile.
+    let is_leader_unknown = view.leader_member().is_some_and(|it| it.data.profile.is_none());
+    let uncompared =
+        view.members.iter().filter(|it| is_leader_unknown || it.data.profile.is_none());
     uncompared.filter(|it| candidates.contains(&it.name)).map(|it| it.name.to_string()).collect()
 }
 

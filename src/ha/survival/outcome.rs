@@ -212,9 +212,12 @@ impl fmt::Display for Cause {
     }
 }
 
-/// Returns the clause that announces an outage. `verb` is "would" or "might". (HA-906)
-fn describe_outage(is_standby_cluster: bool, verb: &str) -> String {
-    if is_standby_cluster {
+/// Returns the clause that announces an outage. Most differences do other harm than to stop writes. (HA-906, HA-975)
+fn describe_outage(is_standby_cluster: bool, cause: &Cause) -> String {
+    let verb = if *cause == Cause::NotExamined { "might" } else { "would" };
+    if matches!(cause, Cause::UnfitCandidate(_, Unfit::Difference)) {
+        "the failover could do harm".to_owned()
+    } else if is_standby_cluster {
         format!("the cluster {verb} have no working leader")
     } else {
         format!("writes {verb} stop")
@@ -243,11 +246,7 @@ impl Forecast {
                 format!("{} would lead {when}{loss}", enumerate(candidates, "or"))
             }
             Self::Outage(cause) => {
-                format!(
-                    "{}: {}",
-                    describe_outage(is_standby_cluster, "would"),
-                    cause.describe(true)
-                )
+                format!("{}: {}", describe_outage(is_standby_cluster, cause), cause.describe(true))
             }
         }
     }
@@ -260,8 +259,7 @@ impl Survival {
         if lost.is_empty() {
             return cause.to_string();
         }
-        let verb = if *cause == Cause::NotExamined { "might" } else { "would" };
-        let outage = describe_outage(self.is_standby_cluster, verb);
+        let outage = describe_outage(self.is_standby_cluster, cause);
         let example = if *is_every_machine { "" } else { ", for example," };
         format!(
             "{outage} if{example} {} were lost: {}",

@@ -43,7 +43,8 @@ async fn differences_are_found(major: u32) {
         .await;
     let said = prints(&cluster, "diff", 1, "archive_command (would break backups").await;
     assert!(said.contains("node2: 1h") && !said.contains("dummy-archive"), "{said}");
-    prints(&cluster, "explain --if-lost node1", 0, "node2 differs from the leader").await;
+    prints(&cluster, "explain --if-lost node1", 0, "could do harm: node2 differs from the leader")
+        .await;
     prints(
         &cluster,
         "edit-config --force -s intended_differences=[archive_command,synchronous_commit]",
