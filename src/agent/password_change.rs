@@ -16,6 +16,8 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time limit in milliseconds of each step.
 const STEP_LIMIT_MS: u64 = 3_000;
+/// The same for the change itself. It computes several hashes, and another attempt would compute them again.
+const CHANGE_LIMIT_MS: u64 = 30_000;
 
 /// Puts changed passwords in force.
 pub struct PasswordChange {
@@ -84,6 +86,7 @@ impl PasswordChange {
                 lacking.join(", ")
             ));
         }
+        let by = Deadline::in_ms(CHANGE_LIMIT_MS);
         let why = self.postgres.passwords.change_passwords(&users, by).await.err()?;
         Some(format!(
             "the new password of {users_text} is not in force; ALTER ROLE by hand works, too: {why}"

@@ -11,7 +11,7 @@ use crate::tls::{Connector, TlsOptions};
 use crate::wire::{KEEPALIVE_COUNT, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, within};
 use futures::FutureExt;
 use hathi_dcs::Deadline;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio_postgres::error::SqlState;
@@ -26,13 +26,20 @@ pub enum SqlError {
     /// No server listens at this address.
     #[error("{0}")]
     NoResponse(String),
-    #[error("no answer within {waited_ms} ms")]
+    #[error("{}", describe_timeout(*waited_ms))]
     TimedOut { waited_ms: u64 },
     /// The server answered with an error.
     #[error("{message} ({code})")]
     Server { code: String, message: String },
     #[error("{0}")]
     Other(String),
+}
+
+fn describe_timeout(waited_ms: u64) -> String {
+    match waited_ms {
+        0 => "hathi had no time left to ask".to_owned(),
+        _ => format!("no answer within {waited_ms} ms"),
+    }
 }
 
 impl From<tokio_postgres::Error> for SqlError {
@@ -60,6 +67,9 @@ impl From<tokio_postgres::Error> for SqlError {
 }
 
 impl SqlError {
+    /// The deadline had passed before the question, so nothing was sent. (PG-995)
+    pub const NOT_ASKED: Self = Self::TimedOut { waited_ms: 0 };
+
     /// The server's error code, if it sent one.
     pub fn code(&self) -> Option<&str> {
         match self {
@@ -101,6 +111,9 @@ impl LoginObstacle {
     }
 }
 
+/// Time in milliseconds that a session has had for its answers in vain, at which it is given up. (PG-995)
+const UNANSWERED_LIMIT_MS: u64 = 3_000;
+
 /// A connection and the task that drives it; both end when it is dropped.
 pub struct Session {
     client: Client,
@@ -112,6 +125,8 @@ pub struct Session {
     bypassed: Option<(LoginObstacle, SqlError)>,
     /// The last query has no answer, and was not cancelled.
     is_busy: AtomicBool,
+    /// The sum of the waits since the last answer, in milliseconds.
+    unanswered_ms: AtomicU64,
 }
 
 impl Drop for Session {
@@ -242,6 +257,7 @@ impl Session {
             driver: Some(driver),
             bypassed: None,
             is_busy: AtomicBool::new(false),
+            unanswered_ms: AtomicU64::new(0),
         };
         if !lift_limits.is_empty() {
             session.run(&lift_limits, by).await?;
@@ -264,18 +280,37 @@ impl Session {
         }
     }
 
+    /// True if the connection has ended, or was given up for want of answers.
     pub fn is_closed(&self) -> bool {
-        self.client.is_closed()
+        self.client.is_closed() || self.unanswered_ms.load(Ordering::Relaxed) >= UNANSWERED_LIMIT_MS
     }
 
     /// Runs statements and returns the rows of all of them. After an error that is not the server's own
     /// answer, the session must be dropped.
     pub async fn rows(&self, sql: &str, by: Deadline) -> Result<Vec<SimpleQueryRow>, SqlError> {
-        self.is_busy.store(true, Ordering::Relaxed);
-        let answer = within(by, async { Ok(self.client.simple_query(sql).await?) }).await;
-        self.is_busy.store(false, Ordering::Relaxed);
-        if let Err(SqlError::TimedOut { .. }) = answer {
+        let answer = self.read(sql, by).await;
+        if let Err(SqlError::TimedOut { waited_ms: 1.. }) = answer {
+            // The request to cancel may hit a later query.
+            self.unanswered_ms.store(UNANSWERED_LIMIT_MS, Ordering::Relaxed);
+            self.is_busy.store(false, Ordering::Relaxed);
             self.cancel_query();
+        }
+        answer
+    }
+
+    /// Like [`Self::rows`], for a short query that changes nothing. After a timeout it goes on, and the session can be
+    /// used until [`Self::is_closed`]: a cancel request and a login would cost a busy server more. (PG-995)
+    pub async fn read(&self, sql: &str, by: Deadline) -> Result<Vec<SimpleQueryRow>, SqlError> {
+        let query = async {
+            self.is_busy.store(true, Ordering::Relaxed);
+            let answer = self.client.simple_query(sql).await;
+            self.is_busy.store(false, Ordering::Relaxed);
+            self.unanswered_ms.store(0, Ordering::Relaxed);
+            Ok(answer?)
+        };
+        let answer = within(by, query).await;
+        if let Err(SqlError::TimedOut { waited_ms }) = answer {
+            self.unanswered_ms.fetch_add(waited_ms, Ordering::Relaxed);
         }
         let row = |message| match message {
             SimpleQueryMessage::Row(row) => Some(row),

@@ -295,12 +295,15 @@ fn enable_keepalive(stream: &tokio::net::TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Runs `work` until the deadline.
+/// Runs `work` until the deadline. It does not begin if that has passed. (PG-995)
 pub async fn within<T>(
     by: Deadline,
     work: impl Future<Output = Result<T, SqlError>>,
 ) -> Result<T, SqlError> {
     let left = by.left();
+    if left.is_zero() {
+        return Err(SqlError::NOT_ASKED);
+    }
     let waited_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
     tokio::time::timeout(left, work).await.unwrap_or(Err(SqlError::TimedOut { waited_ms }))
 }

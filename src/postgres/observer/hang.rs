@@ -62,13 +62,9 @@ impl Observer {
 
     async fn ask_old_session(&self, by: Deadline) -> bool {
         let by = by.earlier(Deadline::in_ms(OLD_SESSION_LIMIT_MS));
-        let Ok(mut session) = self.supervisor.session.lock(by).await else { return false };
+        let Ok(session) = self.supervisor.session.lock(by).await else { return false };
         let Some(open) = session.as_ref() else { return false };
-        let has_answered = open.run("SELECT 1", by).await.is_ok();
-        if !has_answered {
-            *session = None;
-        }
-        has_answered
+        open.read("SELECT 1", by).await.is_ok()
     }
 
     fn start_login_probe(&self, postmaster: ProcessId) -> LoginProbe {

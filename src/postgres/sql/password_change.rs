@@ -45,16 +45,13 @@ impl PasswordChanger {
         // The cycles need this connection, too.
         let by = by.earlier(Deadline::in_ms(QUERY_LIMIT_MS));
         let stored_passwords = {
-            let Ok(mut session_guard) = self.supervisor.session.lock(by).await else {
+            let Ok(session_guard) = self.supervisor.session.lock(by).await else {
                 return;
             };
             let Some(session) = session_guard.as_ref() else { return };
             match self.stored_passwords(session, by).await {
                 Ok(stored_passwords) => stored_passwords,
                 Err(why) => {
-                    if why.code().is_none() {
-                        *session_guard = None;
-                    }
                     tracing::debug!(target: "hathi::postgres", "the passwords in force: {why}");
                     return;
                 }

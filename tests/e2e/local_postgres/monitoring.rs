@@ -135,3 +135,25 @@ async fn a_standby_that_answers_only_over_replication_is_running() {
         assert_eq!(seen.state, State::Running, "after {believed}");
     }
 }
+
+/// Proves PG-995.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_session_is_kept_and_a_stuck_one_is_replaced() {
+    let node = Node::primary("alpha").await;
+    let sessions = "SELECT pid FROM pg_stat_activity WHERE application_name = 'hathi' \
+                    AND query LIKE 'EXECUTE%' ORDER BY backend_start DESC LIMIT 1";
+    for (limits_ms, is_kept) in [(&[0, 200, 0, 200][..], true), (&[5_000], false)] {
+        node.observe().await;
+        let before = node.sql(sessions).await;
+        node.freeze_backends();
+        for limit_ms in limits_ms {
+            let seen = node.pg.observe(hathi_dcs::Deadline::in_ms(*limit_ms)).await.server;
+            let is_late =
+                matches!(&seen, ServerStatus::Unresponsive(why) if !why.contains(" 0 ms"));
+            assert!(is_late, "{seen:?}");
+        }
+        node.thaw();
+        assert!(matches!(node.observe().await.server, ServerStatus::Primary { .. }));
+        assert_eq!(node.sql(sessions).await == before, is_kept, "{limits_ms:?}");
+    }
+}

@@ -25,7 +25,7 @@ const SLOT_LIMIT_MS: u64 = 600_000;
 /// (PG-547)
 const FIRST_PAUSE_MS: u64 = 5_000;
 const LONGEST_PAUSE_MS: u64 = 600_000;
-/// Time limit in milliseconds for a query to another member.
+/// Time limit in milliseconds for a login, and for a query to another member.
 pub(crate) const QUERY_LIMIT_MS: u64 = 10_000;
 
 /// Has a row if PostgreSQL has failover slots.
@@ -91,10 +91,11 @@ impl SlotManager {
         }
         let manager = self.clone();
         logical.worker = Some(tokio::spawn(async move {
+            let mut session = None;
             for todo in todo {
                 let done = match &todo {
                     SlotWork::Slot { name, wanted } => {
-                        manager.create_or_advance_slot(name, wanted).await
+                        manager.create_or_advance_slot(&mut session, name, wanted).await
                     }
                     SlotWork::ReleaseRows(slots) => {
                         let released = manager.release_rows(slots).await;
@@ -111,8 +112,10 @@ impl SlotManager {
         }));
     }
 
+    /// `last`: the database and the session of the slot before this one.
     async fn create_or_advance_slot(
         &self,
+        last: &mut Option<(String, Session)>,
         name: &str,
         wanted: &WantedLogicalSlot,
     ) -> Result<(), String> {
@@ -131,12 +134,18 @@ impl SlotManager {
             format!("slot {name}: {why}")
         };
         let by = Deadline::in_ms(SLOT_LIMIT_MS);
-        let target = ConnectTarget {
-            dbname: wanted.database.clone(),
-            ..self.supervisor.reachable_settings().local_target(0)
+        last.take_if(|(database, session)| *database != wanted.database || session.is_closed());
+        let (_, session) = match last {
+            Some(open) => open,
+            None => {
+                let target = ConnectTarget {
+                    dbname: wanted.database.clone(),
+                    ..self.supervisor.reachable_settings().local_target(0)
+                };
+                let session = Session::open(&target, Deadline::in_ms(QUERY_LIMIT_MS)).await;
+                last.insert((target.dbname, session.map_err(why)?))
+            }
         };
-        let session = Session::open(&target, by.earlier(Deadline::in_ms(3_000))).await;
-        let session = session.map_err(why)?;
         let slot = literal(name);
         let Some(to) = wanted.position else {
             let plugin = literal(&wanted.plugin);

@@ -63,9 +63,9 @@ impl SlotManager {
         if plan.is_empty() {
             return Ok(());
         }
-        let late = |_| PgError::failed(OPERATION, "the connection is busy");
+        let late = |why| PgError::failed(OPERATION, why);
         let mut session_guard = self.supervisor.session.lock(by).await.map_err(late)?;
-        if session_guard.as_ref().is_none_or(Session::is_closed) {
+        if session_guard.is_none() {
             let opened = self.monitor.open_session(by).await;
             *session_guard = Some(opened.map_err(|why| PgError::failed(OPERATION, why))?);
         }
@@ -84,9 +84,6 @@ impl SlotManager {
             result = apply_plan_now(session, &plan, &mut todo, by).await;
         }
         self.start_logical_worker(todo);
-        if result.as_ref().is_err_and(|why| why.code().is_none()) {
-            *session_guard = None;
-        }
         list_result.and(result.map_err(|why| PgError::failed(OPERATION, why)))
     }
 }
@@ -111,7 +108,10 @@ async fn apply_plan_now(
         // The connection is unusable.
         Err(why) => Err(why),
     };
-    for (name, wanted) in &plan.logical {
+    // The slots of one database share a session. (PG-273)
+    let mut logical = Vec::from_iter(&plan.logical);
+    logical.sort_by_key(|(_, wanted)| &wanted.database);
+    for (name, wanted) in logical {
         let mut wanted = wanted.clone();
         match existing.get(name) {
             None if wanted.position.is_some() => continue,

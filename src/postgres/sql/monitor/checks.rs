@@ -6,7 +6,6 @@ use hathi_dcs::{Deadline, Lsn};
 use hathi_model::observation::{ReplicationStatus, ServerStatus, SynchronousCommit};
 use hathi_model::opt_out::OptOut;
 use hathi_model::wraparound::{Counter, CounterAge, OldestId};
-use hathi_pgclient::session::SqlError;
 use tokio_postgres::SimpleQueryRow;
 
 /// Time limits in milliseconds: of a statement in the server, and of the wait for it here.
@@ -154,12 +153,7 @@ impl Monitor {
 
     /// Runs a query that waits for no lock over the long-lived connection, if that is open.
     async fn query_open_session(&self, sql: &str) -> Option<Vec<SimpleQueryRow>> {
-        let mut session =
-            self.supervisor.session.lock(Deadline::in_ms(QUERY_LIMIT_MS)).await.ok()?;
-        let answer = session.as_ref()?.rows(sql, Deadline::in_ms(QUERY_LIMIT_MS)).await;
-        if matches!(answer, Err(SqlError::TimedOut { .. })) {
-            *session = None;
-        }
-        answer.ok()
+        let session = self.supervisor.session.lock(Deadline::in_ms(QUERY_LIMIT_MS)).await.ok()?;
+        session.as_ref()?.read(sql, Deadline::in_ms(QUERY_LIMIT_MS)).await.ok()
     }
 }

@@ -31,6 +31,8 @@ const MARKS_LIMIT_MS: u64 = 100;
 /// Time in milliseconds for which the first standby of a new primary is looked for, and the limit of one query.
 const FIRST_STANDBY_LIMIT_MS: u64 = 30_000;
 const QUERY_LIMIT_MS: u64 = 3_000;
+/// Time in milliseconds for which a login goes on after its caller's deadline.
+const LATE_LOGIN_MS: u64 = 8_000;
 
 /// Facts that are kept from one observation to the next.
 #[derive(Clone, Debug, Default)]
@@ -103,37 +105,32 @@ impl Monitor {
 
     /// Runs the monitoring query over the long-lived connection. A broken connection is replaced once.
     pub(crate) async fn query_row(&self, by: Deadline) -> Result<MonitoringRow, SqlError> {
-        let late = |_| SqlError::TimedOut { waited_ms: 0 };
-        let mut session_guard = self.supervisor.session.lock(by).await.map_err(late)?;
-        let mut attempts = 0;
+        let mut guard = self.supervisor.session.lock(by).await?;
         loop {
-            attempts += 1;
-            let is_old = session_guard.as_ref().is_some_and(|session| !session.is_closed());
-            if !is_old {
-                *session_guard = None;
-                *session_guard = Some(self.open_session(by).await?);
-            }
-            let known = self.last_known().row;
-            let answer = match session_guard.as_ref() {
-                Some(session) => session.row(&monitoring::query(known.as_ref()), by).await,
-                None => Err(SqlError::Other("not connected".into())),
+            let is_old = guard.is_some();
+            let session = match &mut *guard {
+                Some(session) => session,
+                closed @ None => closed.insert(self.open_session(by).await?),
             };
-            match answer {
-                Ok(row) => {
+            let known = self.last_known().row;
+            match session.read(&monitoring::query(known.as_ref()), by).await {
+                Ok(rows) => {
                     let settings = self.server.settings();
-                    return monitoring::parse(&row, known.as_ref(), settings.copied_slots())
+                    return rows
+                        .first()
+                        .and_then(|row| {
+                            monitoring::parse(row, known.as_ref(), settings.copied_slots())
+                        })
                         .map(|row| self.without_shard_slots(row))
                         .ok_or_else(|| SqlError::Other("the row could not be read".into()));
                 }
+                // A new login costs more, and may have to wait for a lock, so a slow session is kept. (PG-652, PG-995)
+                Err(why @ SqlError::TimedOut { .. }) => return Err(why),
+                Err(why) if why.code() == Some(SqlState::QUERY_CANCELED.code()) => return Err(why),
                 Err(why) => {
-                    // A new login may have to wait for a lock, so a session that works is kept. (PG-652)
-                    if why.code() == Some(SqlState::QUERY_CANCELED.code()) {
-                        return Err(why);
-                    }
                     // Drop the connection, because its state is unknown.
-                    *session_guard = None;
-                    let again = is_old && attempts < 2 && !matches!(why, SqlError::TimedOut { .. });
-                    if !again {
+                    *guard = None;
+                    if !is_old {
                         return Err(why);
                     }
                 }
@@ -157,7 +154,7 @@ impl Monitor {
         if self.server.state() != hathi_dcs::State::Running {
             return;
         }
-        match (self.open_session(by).await, self.supervisor.session.lock(by).await) {
+        match (self.new_login(by).await, self.supervisor.session.lock(by).await) {
             (Ok(new), Ok(mut session)) => *session = Some(new),
             (Err(why), _) => {
                 tracing::warn!(target: "hathi::postgres", "the agent cannot log in with its new options: {why}")
@@ -166,12 +163,19 @@ impl Monitor {
         }
     }
 
-    /// Opens the long-lived connection.
+    /// Opens the long-lived connection. A login that is not done by `by` serves the next call. (PG-995)
     pub(crate) async fn open_session(&self, by: Deadline) -> Result<Session, SqlError> {
-        let session =
-            Session::open(&self.supervisor.reachable_settings().monitoring_target(), by).await?;
-        session.run(monitoring::PREPARE, by).await?;
-        Ok(session)
+        let login = self.new_login(Deadline(by.0.plus(LATE_LOGIN_MS)));
+        self.supervisor.session.log_in(login, by).await
+    }
+
+    fn new_login(&self, by: Deadline) -> impl Future<Output = Result<Session, SqlError>> + use<> {
+        let target = self.supervisor.reachable_settings().monitoring_target();
+        async move {
+            let session = Session::open(&target, by).await?;
+            session.run(monitoring::PREPARE, by).await?;
+            Ok(session)
+        }
     }
 
     /// Returns the timeline that a running standby has replayed; the control file lags behind it. (PG-144)
