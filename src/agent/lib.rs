@@ -24,6 +24,7 @@ mod cycle_views;
 mod dcs_failures;
 mod event_sources;
 mod instrumented_dcs;
+mod kept_connections;
 mod known_members_file;
 mod member_addresses;
 mod namesakes;
@@ -44,4 +45,4 @@ mod upgrade_service;
 
 pub use active_config::document_at_start;
 pub use replacement::is_replacement;
-pub use run::{AgentError, run};
+pub use run::{AgentError, BLOCKING_THREAD_NAME, run};

@@ -1,6 +1,8 @@
 //! Requests to the other members: for the leader race, failsafe mode and fast failover. A refused connection
 //! is an answer, too: that member is down. Nothing here decides. (REST-346)
 
+use crate::clock::run_until;
+use crate::kept_connections::{KeptConnections, PingChannel, PingOutcome};
 use futures::future::{BoxFuture, Either};
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use hathi_dcs::{CitusGroup, Deadline, Lsn, MemberData, MemberName, boottime};
@@ -78,16 +80,16 @@ fn heartbeat_path(ping: Option<Ping>, group: Option<CitusGroup>) -> String {
     format!("heartbeat{}{query}", if query.is_empty() { "" } else { "?" })
 }
 
-/// How long a request for a heartbeat goes on after its deadline, in milliseconds.
-const LATE_HEARTBEAT_MS: u64 = 1_000;
+/// The name and the `api_url` of a member.
+type MemberAddress = (MemberName, String);
+type SharedChannel = Arc<tokio::sync::Mutex<PingChannel>>;
 
 /// The port [`Peers`] over HTTP.
-#[derive(Debug)]
 pub struct HttpPeers {
     client: Mutex<HttpClient>,
-    /// A TLS handshake for each ping would cost an idle agent several times as much as everything else, and one for
-    /// each question of an election several round trips.
-    reading_client: Mutex<HttpClient>,
+    kept: Mutex<Arc<KeptConnections>>,
+    /// The channel to the member that was pinged last.
+    channel: Mutex<Option<(MemberAddress, SharedChannel)>>,
     ping_times: Arc<PingTimes>,
     /// The name of this cluster.
     scope: String,
@@ -98,7 +100,8 @@ pub struct HttpPeers {
 impl HttpPeers {
     pub fn new(client: HttpClient, scope: &str) -> Self {
         Self {
-            reading_client: Mutex::new(client.with_kept_connections()),
+            kept: Mutex::new(Arc::new(KeptConnections::new(&client))),
+            channel: Mutex::default(),
             client: Mutex::new(client),
             ping_times: Arc::default(),
             scope: scope.to_owned(),
@@ -114,7 +117,8 @@ impl HttpPeers {
 
     /// Uses another client from now on, after a change of the section `ctl`. (CFG-072)
     pub fn use_client(&self, client: HttpClient) {
-        *self.reading_client.lock() = client.with_kept_connections();
+        *self.kept.lock() = Arc::new(KeptConnections::new(&client));
+        *self.channel.lock() = None;
         *self.client.lock() = client;
     }
 
@@ -122,15 +126,18 @@ impl HttpPeers {
         self.client.lock().clone()
     }
 
-    /// Sends a GET request over a kept connection. If that turns out to be broken, a new one is tried at once. (REST-805)
-    fn read(&self, url: String, by: Deadline) -> BoxFuture<'static, Result<HttpAnswer, HttpError>> {
-        let (kept, new) = (self.reading_client.lock().clone(), self.client());
-        Box::pin(async move {
-            match kept.get(&url, by).await {
-                Err(HttpError::Unreachable { .. }) => new.get(&url, by).await,
-                outcome => outcome,
-            }
-        })
+    /// Returns the channel for the pings of this member, `me`. `None`: the other one has no usable address.
+    fn channel_to(&self, member: &MemberAddress, me: &MemberName) -> Option<SharedChannel> {
+        let mut last = self.channel.lock();
+        if let Some((_, channel)) = last.as_ref().filter(|(known, _)| known == member) {
+            return Some(channel.clone());
+        }
+        let path = heartbeat_path(Some(Ping { from: me.clone(), has_missed: true }), self.group);
+        let [scope, to] =
+            [&self.scope, member.0.as_str()].map(|it| utf8_percent_encode(it, NON_ALPHANUMERIC));
+        let url = endpoint(&member.1, &format!("{path}&scope={scope}&to={to}"))?;
+        let channel = Arc::new(self.kept.lock().ping_channel(url).into());
+        Some(last.insert((member.clone(), channel)).1.clone())
     }
 
     /// Asks the member `name` over a new connection, with the certificates and the login of this member, `me`. (HA-780)
@@ -325,22 +332,33 @@ impl Peers for HttpPeers {
         let ping_times = ping.is_some().then(|| self.ping_times.clone());
         // A round that suits the round trip holds two and a half of them. (HA-860)
         let slow_at = Deadline(by.0.minus(by.0.since(boottime()) / 2));
-        let path = heartbeat_path(ping, self.group);
-        let ask = |(name, url): (MemberName, String)| {
-            // A late request goes on, and leaves its connection to the next one. Otherwise a busy machine that
-            // has missed one round would need a TLS handshake within each later one. (HA-757)
-            let end = Deadline(by.0.plus(LATE_HEARTBEAT_MS));
-            let request = endpoint(&url, &path).map(|url| self.read(url, end));
-            let (scope, ping_times) = (self.scope.clone(), ping_times.clone());
+        let ask = |member: MemberAddress| {
+            let channel = ping.as_ref().and_then(|ping| self.channel_to(&member, &ping.from));
+            let (kept, scope, group) = (self.kept.lock().clone(), self.scope.clone(), self.group);
+            let (ping, ping_times, (name, url)) = (ping.clone(), ping_times.clone(), member);
             async move {
-                let request = tokio::spawn(async move { request?.await.ok() });
-                let response = tokio::time::timeout(by.left(), request).await;
-                let response = response.ok().and_then(Result::ok).flatten();
-                let answer = response.and_then(|it| parse_heartbeat(&it.body, &scope, &name));
+                let over_channel = async {
+                    let Some((channel, ping)) = channel.zip(ping.as_ref()) else {
+                        return PingOutcome::Declined;
+                    };
+                    channel.lock().await.ping(ping.has_missed).await
+                };
+                let by_request = async {
+                    let url = endpoint(&url, &heartbeat_path(ping.clone(), group))?;
+                    parse_heartbeat(&kept.get(url, by).await.ok()?.body, &scope, &name)
+                };
+                let answer = match run_until(by, over_channel).await {
+                    // What a channel does not tell is read the safe way.
+                    Some(PingOutcome::Counted) => {
+                        Some(Heartbeat { has_lease: true, may_write: true, ..Heartbeat::default() })
+                    }
+                    Some(PingOutcome::Declined) => by_request.await,
+                    Some(PingOutcome::NoAnswer) | None => None,
+                };
                 if let Some(ping_times) = ping_times {
                     ping_times.record(slow_at.left().is_zero());
                 }
-                (name, answer)
+                (name.clone(), answer)
             }
         };
         members.into_iter().map(ask).collect::<FuturesUnordered<_>>().boxed()
@@ -361,9 +379,9 @@ impl Peers for HttpPeers {
         by: Deadline,
     ) -> BoxStream<'static, (MemberName, Probe)> {
         let ask = |(name, url): (MemberName, String)| {
-            let request = self.read(url, by);
+            let kept = self.kept.lock().clone();
             async move {
-                let probe = match request.await {
+                let probe = match kept.get(url, by).await {
                     Ok(answer) => parse_probe(&answer.body),
                     Err(why) => Probe::Unreachable(why.to_string()),
                 };

@@ -386,21 +386,73 @@ fn a_member_without_a_server_tells_its_wal_and_its_name() {
     assert_eq!(parse_probe(stopped.as_bytes()), Probe::Stopped(expected));
 }
 
-/// Proves HA-757.
+/// Reads the head of a request.
+async fn read_head(stream: &mut tokio::net::TcpStream) -> Option<String> {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        head.push(stream.read_u8().await.ok()?.into());
+    }
+    Some(head)
+}
+
+/// Answers like the member b, while `is_awake`. A proxy may refuse each offer of a channel.
+async fn serve_heartbeats(
+    mut stream: tokio::net::TcpStream,
+    has_channels: bool,
+    mut is_awake: tokio::sync::watch::Receiver<bool>,
+) -> Option<()> {
+    loop {
+        let is_offer = read_head(&mut stream).await?.contains("upgrade: hathi-ping/1");
+        is_awake.wait_for(|is| *is).await.ok()?;
+        let (status, body) = match (is_offer, has_channels) {
+            (true, true) => break,
+            (true, false) => (403, ""),
+            (false, _) => (200, r#"{"scope":"s","name":"b","may_write":true}"#),
+        };
+        let answer = format!("HTTP/1.1 {status} \r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        stream.write_all(answer.as_bytes()).await.ok()?;
+    }
+    stream.write_all(b"HTTP/1.1 101 \r\nUpgrade: hathi-ping/1\r\n\r\n").await.ok()?;
+    loop {
+        let frame = stream.read_u8().await.ok()?;
+        is_awake.wait_for(|is| *is).await.ok()?;
+        stream.write_u8(frame).await.ok()?;
+    }
+}
+
+/// Proves HA-757 and REST-835 (the client): the member is late at its first request, and again later.
 #[tokio::test]
-async fn a_late_heartbeat_is_not_cancelled() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let url = format!("http://{}/patroni", listener.local_addr().expect("an address"));
-    let peers = HttpPeers::new(client(), "batman");
-    let mut answers = peers.heartbeats(vec![("a".into(), url)], None, Deadline::in_ms(0));
-    assert_eq!(answers.next().await, Some(("a".into(), None)));
-    drop(answers);
-    let request = async {
-        let (mut stream, _) = listener.accept().await.expect("a client");
-        let mut request = [0; 14];
-        stream.read_exact(&mut request).await.expect("a request");
-        request
-    };
-    let request = tokio::time::timeout(Duration::from_secs(30), request).await;
-    assert_eq!(request.as_ref(), Ok(b"GET /heartbeat"));
+async fn a_late_member_gets_no_new_connections() {
+    for (is_ping, has_channels) in [(true, true), (true, false), (false, true)] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let url = format!("http://{}/patroni", listener.local_addr().expect("an address"));
+        let ((awake, is_awake), accepted) =
+            (tokio::sync::watch::channel(false), Arc::new(AtomicU64::new(0)));
+        let counter = accepted.clone();
+        let server = tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                counter.fetch_add(1, Ordering::Relaxed);
+                tokio::spawn(serve_heartbeats(stream, has_channels, is_awake.clone()));
+            }
+        });
+        let peers = HttpPeers::new(client(), "s");
+        for is_awake in [false, true, false, true] {
+            awake.send_replace(is_awake);
+            for _ in 0..10 {
+                let ping = is_ping.then(|| Ping { from: "a".into(), has_missed: false });
+                let by = Deadline::in_ms(if is_awake { 60_000 } else { 10 });
+                let answer =
+                    peers.heartbeats(vec![("b".into(), url.clone())], ping, by).next().await;
+                assert_eq!(
+                    matches!(answer, Some((_, Some(_)))),
+                    is_awake,
+                    "{is_ping} {has_channels}"
+                );
+            }
+        }
+        // The pool opens its second connection if a request follows before the first one is back in it.
+        let most = if is_ping && has_channels { 1 } else { 2 };
+        assert!(accepted.load(Ordering::Relaxed) <= most, "{accepted:?} {is_ping} {has_channels}");
+        server.abort();
+    }
 }

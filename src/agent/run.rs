@@ -66,6 +66,9 @@ pub enum AgentError {
     Fatal(String),
 }
 
+/// The name of the threads for work that blocks, such as a copy. They get no priority over PostgreSQL.
+pub const BLOCKING_THREAD_NAME: &str = "hathi-disk";
+
 /// Time after which memory that only the start needed is released.
 const MEMORY_TRIM_DELAY: Duration = Duration::from_secs(60);
 
@@ -122,6 +125,7 @@ pub async fn run(
     let keeper = hathi_ha::run_keeper(ports.clone(), lease.clone(), events.clone());
     let keeper = start_lease_keeper(tasks.report_panic("lease keeper", keeper))?;
     let replacement_task = start_member_tasks(&agent, signals, replace_requests);
+    hathi_process::priority::raise_threads_except(BLOCKING_THREAD_NAME);
     report_readiness(&agent);
 
     let exit = run_ha_loop(&agent, queue).await;

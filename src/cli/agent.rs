@@ -56,7 +56,7 @@ pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
         .build()
         .context("the REST API's runtime cannot be started")?;
     let core = tokio::runtime::Builder::new_current_thread()
-        .thread_name("hathi-disk")
+        .thread_name(hathi_agent::BLOCKING_THREAD_NAME)
         // Longer than the time between two cycles: starting and ending a thread for each cycle
         // costs more than an idle thread.
         .thread_keep_alive(std::time::Duration::from_secs(90))

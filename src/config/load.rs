@@ -342,7 +342,7 @@ fn read_local(
         citus,
         site,
         floating_address,
-        restapi: restapi?,
+        restapi: crate::RestConfig { floating_address, ..restapi? },
         ctl,
         dcs: dcs?,
         bootstrap,

@@ -129,6 +129,8 @@ pub struct RestConfig {
     /// A Unix socket on which the API listens as well, for the local user that owns the file.
     /// (REST-315)
     pub unix_socket: Option<PathBuf>,
+    /// The node's `floating_address`, whose router gets a socket of its own. (REST-836)
+    pub floating_address: Option<IpAddr>,
 }
 
 impl RestConfig {
@@ -159,6 +161,7 @@ impl RestConfig {
             strict_config: false,
             force_config: false,
             unix_socket: None,
+            floating_address: None,
         }
     }
 }

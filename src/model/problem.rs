@@ -148,6 +148,9 @@ problem_kinds! {
     Clock = "clock", "timed checkpoints, archiving and autovacuum wait" =>
         "if the clock is wrong, correct it and run SELECT pg_reload_conf(); otherwise wait, or restart this \
          member",
+    /// The agent gets too little processor time or memory.
+    Starved = "starved", "its answers are late, and some of its checks wait" =>
+        "lower the load of this machine, or raise the agent's priority or its limit of processor time",
     /// A background task of the agent has ended.
     AgentTask = "agent_task", "the agent works without that task" =>
         "restart the agent, and report this fault of hathi with the agent's log",

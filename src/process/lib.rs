@@ -12,6 +12,7 @@ pub mod directory_lock;
 pub mod interfaces;
 pub mod memory_trim;
 pub mod owner;
+pub mod priority;
 pub mod private_file;
 pub mod spawn;
 pub mod systemd;

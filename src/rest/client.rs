@@ -3,19 +3,24 @@
 //! Connections are reused only for heartbeats and the questions of an election: other requests to members are rare, and
 //! must not be sent twice.
 
-use ::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, USER_AGENT};
+use ::http::header::{
+    AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderValue, UPGRADE, USER_AGENT,
+};
 use ::http::{Method, Request, StatusCode, Uri};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hathi_config::Ctl;
 use hathi_dcs::Deadline;
-use hathi_tls::{ClientFiles, HandshakeError, HttpsConnector, TlsClient, TlsFile, Verify, alert};
+use hathi_tls::{
+    ByteStream, ClientFiles, HandshakeError, HttpsConnector, TlsClient, TlsFile, Verify, alert,
+};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use rustix::net::sockopt;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -26,6 +31,10 @@ pub const BODY_LIMIT: usize = 1024 * 1024;
 /// Time after which an idle connection is not used again. A server closes it after 5 s by default, and a client that was
 /// cut off then has not seen that. (REST-805)
 const IDLE_LIMIT: Duration = Duration::from_secs(4);
+
+/// Time in milliseconds after which a kept connection ends if the server's kernel acknowledges nothing. The kernel
+/// of a busy machine does so at once, however late its agent is. (HA-757)
+const ACKNOWLEDGE_LIMIT_MS: u32 = 2_000;
 
 /// Settings for requests to other members: section `ctl`, else `restapi`. (REST-349)
 #[derive(Clone, Debug, Default)]
@@ -168,7 +177,7 @@ impl HttpStream {
 #[derive(Clone, Debug)]
 pub struct HttpClient {
     client: Client<HttpsConnector, Full<Bytes>>,
-    connector: HttpsConnector,
+    tls: TlsClient,
     authorization: Option<HeaderValue>,
 }
 
@@ -180,11 +189,11 @@ impl HttpClient {
     pub fn new(settings: &ClientSettings) -> Result<Self, SettingsError> {
         let mut tcp = HttpConnector::new();
         tcp.set_connect_timeout(settings.connect_timeout);
-        let connector = HttpsConnector::new(tcp, tls(settings)?);
+        let tls = tls(settings)?;
         let client = Client::builder(TokioExecutor::new())
             .pool_max_idle_per_host(0)
             .retry_canceled_requests(false)
-            .build(connector.clone());
+            .build(HttpsConnector::new(tcp, tls.clone()));
         let authorization = match &settings.credentials {
             None => None,
             Some((user, password)) => {
@@ -195,17 +204,27 @@ impl HttpClient {
                 Some(value)
             }
         };
-        Ok(Self { client, connector, authorization })
+        Ok(Self { client, tls, authorization })
     }
 
     /// Returns a client that keeps two connections to each server: one for the heartbeats, and one for the election beside
     /// them. It repeats a request if the server has closed the connection, so use it only to read.
     #[must_use]
     pub fn with_kept_connections(&self) -> Self {
+        let mut tcp = HttpConnector::new();
+        tcp.set_connect_timeout(Some(Duration::from_millis(ACKNOWLEDGE_LIMIT_MS.into())));
+        // The machine may die after it has acknowledged a request.
+        tcp.set_keepalive(Some(Duration::from_secs(1)));
+        tcp.set_keepalive_interval(Some(Duration::from_secs(1)));
+        let connector = HttpsConnector::new(tcp, self.tls.clone()).with_socket_options(|socket| {
+            let _ = sockopt::set_tcp_user_timeout(socket, ACKNOWLEDGE_LIMIT_MS);
+            // Pauses that double would make a short fault of the network twice as long.
+            let _ = sockopt::set_tcp_thin_linear_timeouts(socket, true);
+        });
         let client = Client::builder(TokioExecutor::new())
             .pool_max_idle_per_host(2)
             .pool_idle_timeout(IDLE_LIMIT)
-            .build(self.connector.clone());
+            .build(connector);
         Self { client, ..self.clone() }
     }
 
@@ -246,6 +265,27 @@ impl HttpClient {
         within_deadline(url, by, self.exchange(url, request)).await
     }
 
+    /// Sends a GET request that offers another protocol, and returns the connection by `by`. `None`: the server has
+    /// answered without a change of the protocol.
+    ///
+    /// # Errors
+    /// As [`Self::send`].
+    pub async fn upgrade(
+        &self,
+        url: &str,
+        protocol: &'static str,
+        by: Deadline,
+    ) -> Result<Option<Box<dyn ByteStream>>, HttpError> {
+        let mut request = self.request(Method::GET, url, None)?;
+        request.headers_mut().insert(CONNECTION, HeaderValue::from_static("upgrade"));
+        request.headers_mut().insert(UPGRADE, HeaderValue::from_static(protocol));
+        let exchange = async {
+            let upgraded = hyper::upgrade::on(self.response(url, request).await?).await.ok();
+            Ok(upgraded.map(|it| Box::new(TokioIo::new(it)) as Box<dyn ByteStream>))
+        };
+        within_deadline(url, by, exchange).await
+    }
+
     fn request(
         &self,
         method: Method,
@@ -279,7 +319,16 @@ impl HttpClient {
         url: &str,
         request: Request<Full<Bytes>>,
     ) -> Result<HttpStream, HttpError> {
-        let response = self.client.request(request).await.map_err(|error| {
+        let (head, body) = self.response(url, request).await?.into_parts();
+        Ok(HttpStream { url: url.to_owned(), status: head.status, headers: head.headers, body })
+    }
+
+    async fn response(
+        &self,
+        url: &str,
+        request: Request<Full<Bytes>>,
+    ) -> Result<::http::Response<Incoming>, HttpError> {
+        self.client.request(request).await.map_err(|error| {
             let (url, is_sent) = (url.to_owned(), !error.is_connect());
             // The operator has to know that a member refuses our TLS handshake, whatever the
             // request was for. (REST-494)
@@ -295,10 +344,24 @@ impl HttpClient {
             } else {
                 HttpError::Unreachable { url, why }
             }
-        })?;
-        let (head, body) = response.into_parts();
-        Ok(HttpStream { url: url.to_owned(), status: head.status, headers: head.headers, body })
+        })
     }
+}
+
+/// Like [`HttpClient::open`], over a connection that exists, and without a login. The caller limits the time. `None`: the
+/// connection has ended without a response.
+pub async fn open_on(stream: impl ByteStream + 'static, path: &str) -> Option<HttpStream> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(Box::new(
+        stream,
+    )
+        as Box<dyn ByteStream>))
+    .await
+    .ok()?;
+    // It ends when the request or the response is dropped.
+    tokio::spawn(connection);
+    let request = Request::get(path).body(Full::<Bytes>::default()).ok()?;
+    let (head, body) = sender.send_request(request).await.ok()?.into_parts();
+    Some(HttpStream { url: path.to_owned(), status: head.status, headers: head.headers, body })
 }
 
 /// Reads the whole body.

@@ -12,6 +12,15 @@ pub fn socket_name(address: IpAddr) -> String {
     format!("\0hathi-route/{address}")
 }
 
+/// Returns the path of the agent's socket, on which the router reads `/events` without TLS. It is abstract too, so the
+/// router has to check who listens. (REST-836)
+pub fn agent_socket_name(address: IpAddr) -> String {
+    format!("\0hathi-agent/{address}")
+}
+
+/// The only target that the agent serves on that socket.
+pub const ROUTER_TARGET: &str = "/events?select=traffic";
+
 /// The state of the router.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -5,6 +5,11 @@ use crate::status::StatusDocument;
 use hathi_dcs::{Lsn, MemberName, Timeline};
 use hathi_model::heartbeat::{Detachment, Heartbeat};
 
+/// The protocol to which a connection for pings changes. Each ping is then one byte, which the server sends back. (REST-835)
+pub const PING_PROTOCOL: &str = "hathi-ping/1";
+/// The bit of that byte that stands for `missed`. The other bits count the pings.
+pub const MISSED_BIT: u8 = 1;
+
 document! {
     /// What a member has done about a silent primary.
     pub struct HeartbeatDocument {

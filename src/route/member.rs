@@ -6,17 +6,20 @@ use super::event_stream::{EventReader, StreamMessage};
 use super::report;
 use bytes::Bytes;
 use hathi_dcs::{CitusGroup, Deadline, Millis, boottime};
-use hathi_rest::client::{HttpAnswer, HttpClient, HttpError, HttpStream};
+use hathi_rest::client::{HttpAnswer, HttpClient, HttpError, HttpStream, open_on};
+use hathi_rest::floating_address::{ROUTER_TARGET, agent_socket_name};
 use hathi_rest::traffic::TrafficDocument;
 use http::header::{CONTENT_TYPE, WARNING};
 use http::{Method, StatusCode};
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-/// How long a member may take to answer a request, and to send its first event.
+/// How long a member may take to answer when it is polled.
 const RESPONSE_TIMEOUT_MS: u64 = 3_000;
-/// How long a stream may be silent. The agents send a comment every 5 s.
+/// How long a stream may be silent, also before its first event: a new connection would make a late agent later still.
+/// The agents send a comment every 5 s.
 const SILENCE_TIMEOUT_MS: u64 = 10_000;
 /// The time between two requests to a member without events.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,11 +40,29 @@ pub struct MemberUpdate {
     pub report: Option<TrafficDocument>,
 }
 
+/// The way to the agent on this machine that needs neither TLS nor the network. (REST-836)
+#[derive(Debug)]
+pub struct LocalAgent {
+    pub address: std::net::IpAddr,
+    /// The file with which the router verifies the agent. Its owner could pass for the agent anyway.
+    pub authority: std::path::PathBuf,
+}
+
+impl LocalAgent {
+    /// Connects to the socket. `None`: no process of that owner listens there.
+    async fn connect(&self) -> Option<tokio::net::UnixStream> {
+        let stream = tokio::net::UnixStream::connect(agent_socket_name(self.address)).await.ok()?;
+        (stream.peer_cred().ok()?.uid() == self.authority.metadata().ok()?.uid()).then_some(stream)
+    }
+}
+
 /// The way to one member.
 #[derive(Debug)]
 pub struct MemberFollower {
     pub url: ApiUrl,
     pub client: HttpClient,
+    /// It is tried before `client`.
+    pub local: Option<LocalAgent>,
     /// The cluster that it must belong to.
     pub scope: String,
     /// The Citus group that it must belong to if it names one; `None`: any.
@@ -104,8 +125,14 @@ impl MemberFollower {
         if let Some(name) = &self.pauses_as {
             path = format!("{path}&pauses={name}");
         }
-        let by = Deadline::in_ms(RESPONSE_TIMEOUT_MS);
-        let mut stream = match self.client.open(&self.url.with_path(&path), by).await {
+        let by = Deadline::in_ms(SILENCE_TIMEOUT_MS);
+        let local = async { open_on(self.local.as_ref()?.connect().await?, ROUTER_TARGET).await };
+        let (opened, way) = match timeout(by.left(), local).await {
+            Ok(Some(stream)) if is_event_stream(&stream) => (Ok(stream), " over a local socket"),
+            Ok(_) => (self.client.open(&self.url.with_path(&path), by).await, ""),
+            Err(_) => return EndReason::Lost("no answer in time".to_owned()),
+        };
+        let mut stream = match opened {
             Ok(stream) => stream,
             Err(error) => return EndReason::Lost(describe_error(&error)),
         };
@@ -151,7 +178,7 @@ impl MemberFollower {
                 return end_reason;
             }
             if !has_reported && *logged != LoggedState::Streaming {
-                tracing::info!("follows {}", self.url);
+                tracing::info!("follows {}{way}", self.url);
                 if let Some(warning) = warning_header(&stream) {
                     tracing::warn!("{}: {warning}", self.url);
                 }
@@ -289,5 +316,25 @@ fn describe_error(error: &HttpError) -> String {
         | HttpError::Unreachable { why, .. } => why.clone(),
         HttpError::TooLate { .. } => "no answer in time".to_owned(),
         HttpError::TooLarge { .. } => "its answer is too large".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves REST-836 (the router).
+    #[tokio::test]
+    async fn only_the_owner_of_the_authority_is_believed() {
+        let address = std::net::Ipv4Addr::from(std::process::id()).into();
+        let _agent = tokio::net::UnixListener::bind(agent_socket_name(address)).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut local = LocalAgent { address, authority: file.path().to_owned() };
+        assert!(local.connect().await.is_some());
+        // Only root can give a file away, and only for root is `/` its own.
+        if std::os::unix::fs::chown(file.path(), Some(54_321), None).is_err() {
+            local.authority = "/".into();
+        }
+        assert!(local.connect().await.is_none());
     }
 }

@@ -177,6 +177,7 @@ impl Members {
                 scope: settings.scope.clone(),
                 group: Some(settings.group),
                 pauses_as: settings.pgbouncer.is_some().then(router_name),
+                local: None,
                 updates: self.sender.clone(),
             };
             let task = self.tasks.spawn(follower.follow());

@@ -8,6 +8,7 @@ use hyper_util::rt::TokioIo;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tower_service::Service;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -29,6 +30,7 @@ pub struct HttpsConnector {
     tcp: HttpConnector,
     tls: Arc<dyn Fn() -> Result<TlsClient, String> + Send + Sync>,
     server_name: Option<String>,
+    set_options: fn(&TcpStream),
 }
 
 impl std::fmt::Debug for HttpsConnector {
@@ -49,7 +51,12 @@ impl HttpsConnector {
     ) -> Self {
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
-        Self { tcp, tls: Arc::new(tls), server_name: None }
+        Self { tcp, tls: Arc::new(tls), server_name: None, set_options: |_| {} }
+    }
+
+    /// Returns a connector that calls `set_options` for each socket, before the TLS handshake.
+    pub fn with_socket_options(self, set_options: fn(&TcpStream)) -> Self {
+        Self { set_options, ..self }
     }
 
     /// Returns a connector that always uses TLS, and expects this server, whatever the URL says.
@@ -76,9 +83,10 @@ impl Service<Uri> for HttpsConnector {
                 return Box::pin(async { Err("the scheme is neither http nor https".into()) });
             }
         };
-        let (connecting, tls) = (self.tcp.call(url), (self.tls)());
+        let (connecting, tls, set_options) = (self.tcp.call(url), (self.tls)(), self.set_options);
         Box::pin(async move {
             let tcp = connecting.await?.into_inner();
+            set_options(&tcp);
             let stream: Box<dyn ByteStream> = match name {
                 Some(name) => Box::new(tls?.connect(&name, tcp).await?),
                 None => Box::new(tcp),

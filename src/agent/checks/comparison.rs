@@ -177,6 +177,7 @@ fn is_corrupting(difference: &Difference) -> bool {
 
 impl Check for Comparison {
     const NAME: &'static str = "difference";
+    const IS_POSTPONABLE: bool = true;
 
     fn schedule(&mut self, parts: &Parts, snapshot: &Snapshot) -> Schedule {
         let (pg, loop_wait_ms) = (&snapshot.postgres, snapshot.settings.timing.loop_wait_ms());

@@ -72,6 +72,8 @@ impl Schedule {
 trait Check<P = Parts>: Send + 'static {
     /// Its name in the metrics and in `hathi ctl doctor`.
     const NAME: &'static str;
+    /// It opens connections, so a starved agent does not repeat it. It would cost much, and blame others. (HA-980)
+    const IS_POSTPONABLE: bool = false;
 
     /// Is called for each snapshot, of which clients of the REST API cause many, and again after each run.
     fn schedule(&mut self, _parts: &P, _snapshot: &Snapshot) -> Schedule {
@@ -128,7 +130,7 @@ fn spawn<C: Check>(check: C, parts: &Arc<Parts>, tasks: &Arc<BackgroundTasks>) {
     let parts = parts.clone();
     tasks.spawn(C::NAME, async move {
         let report = |problems| parts.findings.report(C::NAME, problems);
-        drive(check, &*parts, parts.snapshots.clone(), report).await;
+        drive(check, &*parts, parts.snapshots.clone(), crate::clock::is_starved, report).await;
     });
 }
 
@@ -137,12 +139,16 @@ async fn drive<P, C: Check<P>>(
     mut check: C,
     parts: &P,
     mut snapshots: Snapshots,
+    is_starved: impl Fn() -> bool,
     report: impl Fn(Vec<Problem>),
 ) {
     let (mut ran_at, mut has_event) = (None, false);
     loop {
         let snapshot = snapshots.borrow_and_update().clone();
         let mut schedule = check.schedule(parts, &snapshot);
+        if C::IS_POSTPONABLE && ran_at.is_some() && schedule != Schedule::Off && is_starved() {
+            schedule = Schedule::Hold;
+        }
         if schedule.left_ms(ran_at).is_some_and(|ms| ms == 0 || has_event) {
             snapshot.agent_metrics.record_check(C::NAME, false);
             if let Some(problems) = check.run(parts, &snapshot).await {
@@ -193,6 +199,7 @@ mod tests {
 
     impl Check<Script> for Scripted {
         const NAME: &'static str = "scripted";
+        const IS_POSTPONABLE: bool = true;
 
         fn schedule(&mut self, script: &Script, _: &Snapshot) -> Schedule {
             script.lock().0
@@ -210,7 +217,7 @@ mod tests {
         let (publisher, snapshots) = watch::channel(Arc::new(first));
         let (script, reported) = (Script::new((Schedule::Off, true)), Mutex::new(None));
         let report = |problems: Vec<Problem>| *reported.lock() = Some(problems.len());
-        let mut driver = std::pin::pin!(drive(Scripted, &script, snapshots, report));
+        let mut driver = std::pin::pin!(drive(Scripted, &script, snapshots, || false, report));
         let hourly = Schedule::After(3_600_000);
         for (schedule, has_result, expected) in [
             (Schedule::Off, true, None),
@@ -225,6 +232,23 @@ mod tests {
             publisher.send_modify(|_| {});
             assert!(futures::poll!(&mut driver).is_pending());
             assert_eq!(reported.lock().take(), expected, "{schedule:?}");
+        }
+    }
+
+    /// Proves HA-980 (the checks).
+    #[tokio::test]
+    async fn a_starved_agent_repeats_a_costly_check_later() {
+        let first = Snapshot::new("a".into(), "demo", Default::default());
+        let (publisher, snapshots) = watch::channel(Arc::new(first));
+        let (script, starved, runs) =
+            (Script::new((Schedule::After(0), true)), Mutex::new(true), Mutex::new(0));
+        let driver = drive(Scripted, &script, snapshots, || *starved.lock(), |_| *runs.lock() += 1);
+        let mut driver = std::pin::pin!(driver);
+        for (is_starved, expected) in [(true, 1), (true, 1), (false, 2)] {
+            *starved.lock() = is_starved;
+            publisher.send_modify(|_| {});
+            assert!(futures::poll!(&mut driver).is_pending());
+            assert_eq!(*runs.lock(), expected);
         }
     }
 }

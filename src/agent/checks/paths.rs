@@ -43,6 +43,7 @@ pub(super) struct Paths {
 
 impl Check for Paths {
     const NAME: &'static str = "rest_apis";
+    const IS_POSTPONABLE: bool = true;
 
     async fn run(&mut self, parts: &Parts, snapshot: &Snapshot) -> Outcome {
         let (links, settings) = (&mut self.links, &snapshot.settings);

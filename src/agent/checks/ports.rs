@@ -93,6 +93,7 @@ async fn is_closed(parts: &Parts, view: &ClusterView, me: &MemberName, port: &Po
 
 impl Check for Ports {
     const NAME: &'static str = "member_ports";
+    const IS_POSTPONABLE: bool = true;
 
     fn schedule(&mut self, _: &Parts, snapshot: &Snapshot) -> Schedule {
         let Some(view) = snapshot.valid_view(boottime()) else { return Schedule::Off };

@@ -18,6 +18,8 @@ const CYCLES_PER_WRITE: u64 = 6;
 const REASON_INTERVAL: Duration = Duration::from_secs(10);
 /// Time in milliseconds for which a fault that may end by itself must have lasted before it is a problem.
 const REPORT_DELAY_MS: u64 = 3_000;
+/// The same for starvation. It is longer than the effect of one pause.
+const STARVATION_DELAY_MS: u64 = 10_000;
 
 pub(super) struct Disk;
 
@@ -78,6 +80,7 @@ pub(super) struct Status {
     searched: Option<(ProblemKind, Instant, Option<String>)>,
     gone_members: GoneMembers,
     silence: Delay,
+    starvation: Delay,
     exclusion: Delay,
 }
 
@@ -87,7 +90,13 @@ impl Check for Status {
     async fn run(&mut self, parts: &Parts, latest: &Snapshot) -> Outcome {
         let (me, now) = (&latest.settings.me, boottime());
         let mut problems = parts.postgres.known_problems(&latest.postgres);
-        omit_short_silence(&mut problems, &mut self.silence, latest);
+        let is_starved = crate::clock::is_starved();
+        omit_short_silence(&mut problems, &mut self.silence, latest, is_starved);
+        if self.starvation.has_passed(is_starved, now, STARVATION_DELAY_MS) {
+            let what =
+                "the agent waits for a processor or for memory for more than a quarter of its time";
+            problems.push(Problem::new(ProblemKind::Starved, what));
+        }
         problems.extend(fitness_problems(&mut self.exclusion, latest));
         if let Some(view) = latest.valid_view(now) {
             problems.extend(self.gone_members.problems(view, me, chrono::Utc::now().timestamp()));
@@ -132,11 +141,16 @@ impl Status {
 }
 
 /// Removes the problem `unresponsive` until a later observation confirms it. A busy server misses one deadline now and
-/// then, above all the short one of a request. (PG-994)
-fn omit_short_silence(problems: &mut Vec<Problem>, delay: &mut Delay, latest: &Snapshot) {
+/// then, above all the short one of a request. What a starved agent has observed confirms nothing. (PG-994, HA-980)
+fn omit_short_silence(
+    problems: &mut Vec<Problem>,
+    delay: &mut Delay,
+    latest: &Snapshot,
+    is_starved: bool,
+) {
     let is_silence = |problem: &Problem| problem.kind == ProblemKind::Unresponsive;
-    let is_long =
-        delay.has_passed(problems.iter().any(is_silence), latest.observed_at, REPORT_DELAY_MS);
+    let is_silent = !is_starved && problems.iter().any(is_silence);
+    let is_long = delay.has_passed(is_silent, latest.observed_at, REPORT_DELAY_MS);
     if !is_long && !latest.postgres.hang.ignores_logins {
         problems.retain(|problem| !is_silence(problem));
     }
@@ -197,7 +211,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-994.
+    /// Proves PG-994, and HA-980 (the problem `unresponsive`).
     #[test]
     fn one_late_answer_is_no_problem() {
         let mut latest = Snapshot::new("a".into(), "demo", Observation::default());
@@ -209,12 +223,16 @@ mod tests {
             (7_000, true, false, true),
             (8_000, false, false, false),
             (9_000, true, true, true),
+            // The agent is starved from here on.
+            (20_000, true, false, false),
+            (30_000, true, false, false),
+            (40_000, true, true, true),
         ] {
             (latest.observed_at, latest.postgres.hang.ignores_logins) =
                 (Millis(at), ignores_logins);
             let silence = is_silent.then(|| Problem::new(ProblemKind::Unresponsive, "late"));
             let mut problems = Vec::from_iter(silence);
-            omit_short_silence(&mut problems, &mut delay, &latest);
+            omit_short_silence(&mut problems, &mut delay, &latest, at >= 20_000);
             assert_eq!(problems.len(), usize::from(is_reported), "{at}");
         }
     }

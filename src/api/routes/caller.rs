@@ -10,7 +10,7 @@ use warp::Filter;
 use warp::filters::BoxedFilter;
 
 /// What a client has shown of itself.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Caller {
     peer: Option<RequestOrigin>,
     headers: HeaderMap,
@@ -25,6 +25,11 @@ pub fn caller() -> BoxedFilter<(Caller,)> {
 }
 
 impl Caller {
+    /// True if the client offers to change the connection to this protocol.
+    pub fn offers(&self, protocol: &str) -> bool {
+        self.headers.get(http::header::UPGRADE).is_some_and(|offered| offered == protocol)
+    }
+
     /// Runs the access checks for a request that asks for more than an answer.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 
 use crate::metrics::http_metrics::HttpMetrics;
 use crate::render::response::{self, ExemptFromEviction};
+use crate::routes::heartbeat::PingChannel;
 use crate::routes::read_request::is_readable;
 use crate::server::access::{RequestOrigin, STRANGERS};
 use crate::server::connection_limit::{ConnectionLimit, ConnectionSlot};
@@ -18,12 +19,11 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::fmt;
 use std::future::Future;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::panic::AssertUnwindSafe;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 use tokio::task::JoinSet;
 use tower_service::Service;
@@ -89,6 +89,8 @@ impl<S> Routes for S where
 enum PeerLabel {
     Tcp(SocketAddr),
     SocketFile,
+    /// Any local user, who may only read `/events`.
+    RouterSocket,
 }
 
 impl fmt::Display for PeerLabel {
@@ -96,6 +98,7 @@ impl fmt::Display for PeerLabel {
         match self {
             Self::Tcp(address) => address.ip().to_canonical().fmt(f),
             Self::SocketFile => f.write_str("socket file"),
+            Self::RouterSocket => f.write_str("router's socket"),
         }
     }
 }
@@ -135,23 +138,51 @@ pub fn spawn_unix_acceptor<S: Routes>(
     if let Some(socket) = socket {
         let context = Arc::clone(context);
         accepting.spawn(async move {
-            let mut accepted = 0;
-            loop {
-                match socket.listener.accept().await {
-                    Ok((stream, _)) => {
-                        context.spawn_connection(|context, slot| async move {
-                            let peer = RequestOrigin { address: None, certificate: None };
-                            serve_connection(stream, PeerLabel::SocketFile, peer, context, slot)
-                                .await;
-                        });
-                        context.yield_when_full(&mut accepted).await;
-                    }
-                    Err(why) => backoff_after_accept_error(&why).await,
-                }
-            }
+            // The file stays until the whole socket is dropped.
+            let socket = socket;
+            accept_unix(&context, &socket.listener, PeerLabel::SocketFile, None).await;
         });
     }
     accepting
+}
+
+/// As [`spawn_tcp_acceptors`], for the router of this floating address. If another process has the socket's name, the
+/// router uses TCP. (REST-836)
+pub fn spawn_router_acceptor<S: Routes>(
+    context: &Arc<ConnectionContext<S>>,
+    floating_address: Option<IpAddr>,
+) -> JoinSet<()> {
+    let mut accepting = JoinSet::new();
+    let name = floating_address.map(hathi_rest::floating_address::agent_socket_name);
+    if let Some(Ok(listener)) = name.map(UnixListener::bind) {
+        // Unlike the socket file, this one vouches for no client.
+        let (context, address) = (Arc::clone(context), Some(Ipv4Addr::UNSPECIFIED.into()));
+        accepting.spawn(async move {
+            accept_unix(&context, &listener, PeerLabel::RouterSocket, address).await
+        });
+    }
+    accepting
+}
+
+async fn accept_unix<S: Routes>(
+    context: &Arc<ConnectionContext<S>>,
+    listener: &UnixListener,
+    label: PeerLabel,
+    address: Option<IpAddr>,
+) {
+    let mut accepted = 0;
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                let peer = RequestOrigin { address, certificate: None };
+                context.spawn_connection(|context, slot| {
+                    serve_connection(stream, label, peer, context, slot)
+                });
+                context.yield_when_full(&mut accepted).await;
+            }
+            Err(why) => backoff_after_accept_error(&why).await,
+        }
+    }
 }
 
 /// Waits after a failed accept: most likely the file descriptors are used up, and other connections
@@ -294,6 +325,7 @@ async fn serve_connection<S, IO>(
     let request_timeout = context.current.borrow().request_timeout;
     let io = WriteTimeout::new(io, request_timeout);
     let read_activity = io.read_activity();
+    let channel = parking_lot::Mutex::new(None);
     let service = service_fn(|mut request: http::Request<Incoming>| {
         let began = Instant::now();
         ensure_path(request.uri_mut());
@@ -308,7 +340,7 @@ async fn serve_connection<S, IO>(
         }
         // Requests that change something have limits of their own.
         let is_pipelined = !read_activity.take_activity() && readable;
-        let (state, context) = (&state, &context);
+        let (state, context, channel) = (&state, &context, &channel);
         async move {
             let _permit =
                 if is_pipelined { context.pipelining.acquire_permit().await } else { None };
@@ -319,6 +351,11 @@ async fn serve_connection<S, IO>(
             let response_future = async {
                 if request.uri().query().is_some_and(|query| query.len() > QUERY_LIMIT) {
                     return Ok(response::error_page(StatusCode::URI_TOO_LONG));
+                }
+                if matches!(peer_label, PeerLabel::RouterSocket)
+                    && !(readable && request.uri() == hathi_rest::floating_address::ROUTER_TARGET)
+                {
+                    return Ok(response::error_page(StatusCode::FORBIDDEN));
                 }
                 context.service.clone().call(request).await
             };
@@ -339,35 +376,36 @@ async fn serve_connection<S, IO>(
                 Some(ExemptFromEviction::Stranger) => {}
                 Some(ExemptFromEviction::Trusted) => state.keep(),
             }
+            *channel.lock() = response.extensions_mut().remove::<PingChannel>();
             Ok::<_, Infallible>(response)
         }
     });
-    let connection = hyper::server::conn::http1::Builder::new()
+    let mut connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(request_timeout)
         .max_buf_size(HEADER_LIMIT)
         .half_close(true)
         .serve_connection(TokioIo::new(io), service);
-    let mut connection = pin!(connection);
     let outcome = tokio::select! {
         // In this order: a request that has arrived is answered before its connection is evicted.
         biased;
-        outcome = connection.as_mut() => Some(outcome),
+        outcome = &mut connection => outcome,
         () = slot.state.evicted() => return,
-        _ = closed.changed() => None,
-    };
-    let outcome = match outcome {
-        Some(outcome) => outcome,
-        None => {
-            connection.as_mut().graceful_shutdown();
-            match tokio::time::timeout(SHUTDOWN_GRACE, connection).await {
-                Ok(outcome) => outcome,
-                Err(_) => return,
-            }
+        _ = closed.changed() => {
+            std::pin::Pin::new(&mut connection).graceful_shutdown();
+            let _ = tokio::time::timeout(SHUTDOWN_GRACE, connection).await;
+            return;
         }
     };
     if let Err(why) = outcome {
-        tracing::debug!(peer = %peer_label, %why, "REST API: a connection ended early");
+        return tracing::debug!(peer = %peer_label, %why, "REST API: a connection ended early");
+    }
+    let Some(channel) = channel.lock().take() else { return };
+    let io = connection.into_parts().io.into_inner();
+    tokio::select! {
+        _ = channel.serve(io) => {}
+        () = slot.state.evicted() => {}
+        _ = closed.changed() => {}
     }
 }
 

@@ -83,6 +83,11 @@ async fn bind_unix_socket(config: &RestConfig) -> Result<Option<LocalSocket>, Li
     }
 }
 
+/// Returns the floating address whose router may use a local socket. It may not where every reader needs a certificate.
+fn router_address(config: &RestConfig) -> Option<std::net::IpAddr> {
+    config.floating_address.filter(|_| config.verify_client != hathi_config::VerifyClient::Required)
+}
+
 impl ApiServer {
     /// Binds the addresses and reads the certificate, so that errors show at the start.
     pub async fn bind(config: RestConfig) -> Result<Self, ApiError> {
@@ -142,6 +147,7 @@ impl ApiServer {
         let mut running = RunningServer {
             tcp: connection::spawn_tcp_acceptors(&connection_context, bound),
             local: connection::spawn_unix_acceptor(&connection_context, local),
+            router: connection::spawn_router_acceptor(&connection_context, router_address(&config)),
             certificate: tls::file_stamps(&config),
             last_certificate_error: None,
             config,
@@ -167,6 +173,7 @@ impl ApiServer {
         drop(alive);
         running.tcp.shutdown().await;
         running.local.shutdown().await;
+        running.router.shutdown().await;
         let _ = closing.send(true);
         // Every connection ends itself within the grace period; this only waits for them.
         let _ =
@@ -180,6 +187,7 @@ struct RunningServer<S> {
     config: RestConfig,
     tcp: JoinSet<()>,
     local: JoinSet<()>,
+    router: JoinSet<()>,
     /// Time of the last change of the certificate's files.
     certificate: Vec<tls::FileStamp>,
     /// The last error that was logged about them.
@@ -217,6 +225,11 @@ impl<S: Routes> RunningServer<S> {
             let acceptor = connection::spawn_unix_acceptor(&self.connection_context, local);
             std::mem::replace(&mut self.local, acceptor).shutdown().await;
         }
+        self.router.shutdown().await;
+        self.router = connection::spawn_router_acceptor(
+            &self.connection_context,
+            router_address(&new_config),
+        );
         self.certificate = tls::file_stamps(&new_config);
         self.config = new_config;
         Ok(())

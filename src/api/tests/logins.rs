@@ -209,3 +209,39 @@ async fn a_stranger_that_calls_itself_a_member_is_paced() {
     // Two requests of one millisecond may have one observation each.
     assert!(observations <= 2 * (took_ms / 20 + 1), "{observations} in {took_ms} ms");
 }
+
+/// Proves REST-835 (the server).
+#[tokio::test]
+async fn a_channel_for_pings_needs_the_right_member_and_a_login_that_stays_valid() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let served = Served::with(with_login(), primary()).await;
+    let open = async |query: &str, login: &str| {
+        let mut stream = served.connect().await.stream;
+        let upgrade = "Connection: upgrade\r\nUpgrade: hathi-ping/1\r\n";
+        let request = format!("GET /heartbeat?{query} HTTP/1.1\r\n{upgrade}{login}\r\n");
+        stream.write_all(request.as_bytes()).await.expect("sent");
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(stream.read_u8().await.expect("an answer"));
+        }
+        head.starts_with(b"HTTP/1.1 101 ").then_some(stream)
+    };
+    for (query, login) in [
+        ("from=b&scope=demo&to=a", WRONG_LOGIN),
+        ("from=b&scope=demo&to=c", LOGIN),
+        ("from=b&scope=other&to=a", LOGIN),
+        ("scope=demo&to=a", LOGIN),
+    ] {
+        assert!(open(query, login).await.is_none(), "{query}");
+    }
+    let mut channel = open("from=b&scope=demo&to=a", LOGIN).await.expect("a channel");
+    for frames in [&[2][..], &[4, 7, 9]] {
+        channel.write_all(frames).await.expect("sent");
+        assert_eq!(channel.read_u8().await.ok().as_ref(), frames.last());
+    }
+    let mut config = with_login();
+    config.allowlist = vec!["192.0.2.1".to_owned()];
+    served.handle.reconfigure(config).await.expect("a reload");
+    channel.write_u8(10).await.expect("sent");
+    assert!(channel.read_u8().await.is_err());
+}

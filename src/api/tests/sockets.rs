@@ -163,3 +163,24 @@ async fn the_socket_file_is_removed_at_the_end() {
     tokio::time::timeout(WAIT_LIMIT, running).await.expect("ends").expect("cleanly");
     assert!(!path.exists());
 }
+
+/// Proves REST-836 (the agent).
+#[tokio::test]
+async fn the_socket_of_the_router_serves_only_its_events() {
+    use hathi_rest::floating_address::{ROUTER_TARGET, agent_socket_name};
+    let address = std::net::Ipv4Addr::from(std::process::id()).into();
+    let mut config = rest_config("127.0.0.1:0");
+    let served = Served::with(config.clone(), primary()).await;
+    config.floating_address = Some(address);
+    served.handle.reconfigure(config.clone()).await.expect("a reload");
+    let connect = async || UnixStream::connect(agent_socket_name(address)).await;
+    let events = hathi_rest::client::open_on(connect().await.expect("it listens"), ROUTER_TARGET);
+    assert_eq!(events.await.expect("an answer").status, 200);
+    for (method, target) in [("GET", "/config"), ("POST", "/sigterm"), ("POST", ROUTER_TARGET)] {
+        let mut client = KeptConnection::new(connect().await.expect("it listens"));
+        assert_eq!(client.ask(method, target, "", b"").await.expect("an answer").status, 403);
+    }
+    config.verify_client = VerifyClient::Required;
+    served.handle.reconfigure(config).await.expect("a reload");
+    assert!(connect().await.is_err());
+}

@@ -14,7 +14,7 @@ mod plan;
 mod status_socket;
 
 use crate::api_url::ApiUrl;
-use crate::member::{MemberFollower, MemberUpdate};
+use crate::member::{LocalAgent, MemberFollower, MemberUpdate};
 use crate::members::new_client;
 use futures::future::BoxFuture;
 use hathi_config::Ctl;
@@ -195,12 +195,15 @@ fn follow(
     settings: &FloatingSettings,
     updates: mpsc::Sender<MemberUpdate>,
 ) -> BoxFuture<'static, ()> {
-    let FloatingSettings { agent: url, scope, ctl, .. } = settings.clone();
+    let FloatingSettings { agent: url, scope, ctl, address } = settings.clone();
     match new_client(&ctl, url.is_https()) {
         Ok(client) => {
             // The address follows the agent on this machine, whatever its group is.
             let (group, pauses_as) = (None, None);
-            Box::pin(MemberFollower { url, client, scope, group, pauses_as, updates }.follow())
+            let local = ctl.cacert.map(|authority| LocalAgent { address, authority });
+            Box::pin(
+                MemberFollower { url, client, local, scope, group, pauses_as, updates }.follow(),
+            )
         }
         Err(why) => {
             tracing::error!("{url} is not followed: {why}");

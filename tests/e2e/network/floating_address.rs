@@ -301,6 +301,13 @@ async fn switchover_and_dead_machine(network: Arc<Network>, address: IpAddr) {
     let mut test = FloatingTest::start(network, address, json!({})).await;
     test.list_shows(&test.cluster.nodes[test.primary].name).await;
 
+    assert!(
+        std::fs::read_to_string(test.routers[test.primary].log())
+            .unwrap()
+            .contains("over a local socket"),
+        "{}",
+        test.report()
+    );
     let (idle, next) = (test.session().await, test.replica());
     test.switch_over(next).await;
     test.until("the idle session is told of its end", || idle.client.is_closed()).await;
