@@ -38,6 +38,7 @@ x-etcd-settings: &etcd-settings
   ETCD_INITIAL_CLUSTER: etcd1=http://etcd1:2380,etcd2=http://etcd2:2380,etcd3=http://etcd3:2380
   ETCD_INITIAL_CLUSTER_STATE: new
   ETCD_INITIAL_CLUSTER_TOKEN: main
+  ETCD_AUTO_COMPACTION_RETENTION: 1h
 
 services:
   node1:

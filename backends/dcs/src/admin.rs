@@ -18,6 +18,9 @@ pub struct ServerStatus {
     pub log_index: Option<u64>,
     /// Why it does not take part, although it answers.
     pub obstacle: Option<String>,
+    /// The number of all revisions, if this server leads etcd, and has not compacted even the older half of them. (CTL-888)
+    #[serde(skip)]
+    pub uncompacted_revisions: Option<u64>,
 }
 
 impl ServerStatus {

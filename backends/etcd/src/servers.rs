@@ -13,8 +13,13 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 const HEAD_START: Duration = Duration::from_secs(1);
 
 impl Endpoints {
-    /// Gets the list from the first server that answers, and then asks each one at its own address.
-    pub async fn servers(self: &Arc<Self>, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
+    /// Gets the list from the first server that answers, and then asks each one at its own address. `key`: one that
+    /// this client may read.
+    pub async fn servers(
+        self: &Arc<Self>,
+        key: &str,
+        by: Deadline,
+    ) -> Result<Vec<ServerStatus>, DcsError> {
         let unreachable = |why: String| DcsError::unreachable("etcd3", 0, why);
         self.resolve_servers_if_due(by).await.map_err(unreachable)?;
         let endpoints = self.in_order(self.current().map_or(0, |(_, count)| count));
@@ -39,7 +44,8 @@ impl Endpoints {
             let address = member.client_urls().first().cloned().unwrap_or_default();
             let endpoint = Endpoint::new(address.clone());
             let ask = async {
-                self.connect(&endpoint).await?.status().await.map_err(|why| why.to_string())
+                let mut client = self.connect(&endpoint).await?;
+                Ok((client.status().await.map_err(|why| why.to_string())?, client))
             };
             let answer = timeout(by.left().min(STATUS_TIMEOUT), ask).await;
             let name = member.name().to_owned();
@@ -50,12 +56,19 @@ impl Endpoints {
                 ..StoreServer::default()
             };
             match answer.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
-                Ok(status) => ServerStatus {
+                Ok((status, client)) => ServerStatus {
                     server,
                     error: None,
                     is_leader: status.leader() == member.id(),
                     log_index: Some(status.raft_index()),
                     obstacle: status.errors().first().cloned(),
+                    uncompacted_revisions: match status
+                        .header()
+                        .filter(|_| status.leader() == member.id())
+                    {
+                        Some(header) => find_uncompacted(client, key, header.revision(), by).await,
+                        None => None,
+                    },
                 },
                 Err(why) => ServerStatus { server, error: Some(why), ..ServerStatus::default() },
             }
@@ -72,4 +85,16 @@ impl Endpoints {
             Err(crate::endpoints::ConnectError::Config(why)) => Err(why),
         }
     }
+}
+
+/// Returns the current `revision` if the one at half of it can still be read. etcd does not tell its settings.
+async fn find_uncompacted(
+    mut client: etcd_client::Client,
+    key: &str,
+    revision: i64,
+    by: Deadline,
+) -> Option<u64> {
+    let options = etcd_client::GetOptions::new().with_revision(revision / 2).with_serializable();
+    timeout(by.left().min(STATUS_TIMEOUT), client.get(key, Some(options))).await.ok()?.ok()?;
+    u64::try_from(revision).ok()
 }

@@ -200,6 +200,6 @@ impl KvStore for EtcdStore {
     }
 
     async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
-        self.endpoints.servers(by).await
+        self.endpoints.servers(&self.key("leader"), by).await
     }
 }

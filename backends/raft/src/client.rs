@@ -68,8 +68,13 @@ impl ClientConfig {
 ///
 /// # Errors
 /// No address is given, a certificate cannot be used, or the system has no random numbers.
-pub fn connect(config: ClientConfig, scope: Scope) -> Result<Arc<dyn Dcs>, StartError> {
-    Ok(KvDcs::new(new_client(config, &scope)?))
+pub fn connect(mut config: ClientConfig, scope: Scope) -> Result<Arc<dyn Dcs>, StartError> {
+    let all = config.credentials.clone();
+    let postponed = (all.certificate.is_some() && !all.passwords.is_empty()).then_some(all);
+    if postponed.is_some() {
+        config.credentials.passwords.clear();
+    }
+    Ok(KvDcs::new(new_client(config, postponed, &scope)?))
 }
 
 /// Creates a client that changes the members of the store.
@@ -80,10 +85,14 @@ pub fn administer(
     config: ClientConfig,
     scope: Scope,
 ) -> Result<Arc<dyn EmbeddedStore>, StartError> {
-    Ok(new_client(config, &scope)?)
+    Ok(new_client(config, None, &scope)?)
 }
 
-fn new_client(config: ClientConfig, scope: &Scope) -> Result<Arc<RaftClient>, StartError> {
+fn new_client(
+    config: ClientConfig,
+    postponed: Option<Credentials>,
+    scope: &Scope,
+) -> Result<Arc<RaftClient>, StartError> {
     if config.addrs.is_empty() {
         return Err(StartError::Runtime("no address of a member is given".to_owned()));
     }
@@ -96,6 +105,7 @@ fn new_client(config: ClientConfig, scope: &Scope) -> Result<Arc<RaftClient>, St
             keyring,
             timeout_ms: CONNECT_TIMEOUT_MS,
         },
+        postponed: Mutex::new(postponed),
         preferred_index: AtomicUsize::new(0),
         id: wire::random_id().map_err(|error| StartError::Runtime(error.to_string()))?,
         commands: AtomicU64::new(0),
@@ -106,6 +116,9 @@ fn new_client(config: ClientConfig, scope: &Scope) -> Result<Arc<RaftClient>, St
 struct RaftClient {
     addrs: Vec<String>,
     caller: Caller,
+    /// All credentials, as long as the certificate has been enough. To stretch a password costs ten times as much as
+    /// the rest of a command. (DCS-332)
+    postponed: Mutex<Option<Credentials>>,
     /// Index of the address that answered last. It is asked first.
     preferred_index: AtomicUsize,
     /// Random number that marks the commands of this client.
@@ -142,6 +155,16 @@ fn refusal(store: String, tried_ms: u64, error: &WireError) -> Option<DcsError> 
 impl RaftClient {
     fn key(&self, name: &str) -> String {
         format!("{}{name}", self.caller.cluster)
+    }
+
+    /// Stretches the postponed passwords, which blocks. If that fails, the members refuse this client.
+    fn add_passwords(&self) {
+        let Caller { keyring, cluster, .. } = &self.caller;
+        if let Some(all) = self.postponed.lock().take()
+            && let Ok(pending) = keyring.prepare(&all, cluster)
+        {
+            pending.apply();
+        }
     }
 
     /// Asks the members until one has answered. The first one is asked alone for a moment; then the others are
@@ -197,7 +220,12 @@ impl RaftClient {
         let store = || format!("raft {addr}");
         sleep(delay).await;
         loop {
+            let lacks_passwords = self.postponed.lock().is_some();
             let why = match client_requests::request(addr, &self.caller, request).await {
+                Err(WireError::Credentials(_) | WireError::NoMember(_)) if lacks_passwords => {
+                    self.add_passwords();
+                    continue;
+                }
                 Ok(ClientResponse::No(why)) => why,
                 Ok(ClientResponse::Never(why)) => {
                     return Err(DcsError::NotRetriable { store: store(), why });
@@ -229,6 +257,8 @@ impl RaftClient {
         addrs: Vec<String>,
         by: Deadline,
     ) -> BTreeMap<String, Result<MemberReport, String>> {
+        // A witness has no certificate, and the time for a password must not pass for its silence.
+        self.add_passwords();
         let limit = (by.left() / 2).min(Duration::from_millis(2 * CONNECT_TIMEOUT_MS));
         let requests = addrs.into_iter().map(|addr| async move {
             let response = client_requests::request(&addr, &self.caller, &ClientRequest::Report);
@@ -409,6 +439,7 @@ impl KvStore for RaftClient {
                     server: StoreServer { name: report.name, ..server },
                     error: None,
                     is_leader: report.is_leader,
+                    uncompacted_revisions: None,
                     log_index: report.last_entry.map(|(_, index)| index),
                     obstacle: report.obstacle,
                 }

@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Rounds of PBKDF2, as many as Patroni's Raft library has. Each start of `hathi ctl` pays for them.
+/// Rounds of PBKDF2, as many as Patroni's Raft library has.
 const STRETCH_ROUNDS: usize = 100_000;
 
 /// The credentials of a member or a client. Without any, the password is the empty one.
@@ -60,15 +60,16 @@ impl Credentials {
         self.certificate.iter().try_for_each(|files| files.client().map(drop))
     }
 
-    /// Stretches the passwords, which blocks for some 30 ms each.
-    fn keys(&self, cluster: &str) -> Result<Vec<SharedKey>, ErrorStack> {
+    /// Stretches the passwords that have no key in `known`, which blocks for some 30 ms each.
+    fn keys(&self, cluster: &str, known: &[SharedKey]) -> Result<Vec<SharedKey>, ErrorStack> {
         if self.certificate.is_none() && self.passwords.is_empty() {
             return Ok(vec![SharedKey::stretch("", cluster)?]);
         }
-        self.passwords
-            .iter()
-            .map(|password| SharedKey::stretch(password.expose(), cluster))
-            .collect()
+        let key = |password: &Secret| match known.iter().find(|it| it.password == *password) {
+            Some(key) => Ok(key.clone()),
+            None => SharedKey::stretch(password.expose(), cluster),
+        };
+        self.passwords.iter().map(key).collect()
     }
 }
 
@@ -114,6 +115,7 @@ impl From<ErrorStack> for StartError {
 /// A stretched password, and the public name under which a client offers it.
 #[derive(Clone)]
 struct SharedKey {
+    password: Secret,
     key: [u8; 32],
     identity: String,
 }
@@ -134,7 +136,7 @@ impl SharedKey {
             )?;
         }
         let identity = openssl::base64::encode_block(&openssl::sha::sha256(&key)[..12]);
-        Ok(Self { key, identity })
+        Ok(Self { password: Secret::new(password), key, identity })
     }
 
     /// Returns a client that trusts no authority, so that only a server with this key gets through.
@@ -155,15 +157,15 @@ pub(crate) struct TlsEnds {
     pub(crate) by_certificate: Option<TlsClient>,
     pub(crate) by_password: Vec<TlsClient>,
     pub(crate) server: TlsServer,
-    /// What the server accepts: the authorities, and the public names of the keys.
+    /// What the server accepts: the authorities, and the keys.
     authorities: Vec<X509>,
-    key_names: Vec<String>,
+    keys: Vec<SharedKey>,
 }
 
 impl TlsEnds {
     fn accepts_all_of(&self, other: &Self) -> bool {
         other.authorities.iter().all(|authority| self.authorities.contains(authority))
-            && other.key_names.iter().all(|name| self.key_names.contains(name))
+            && other.keys.iter().all(|key| self.keys.iter().any(|own| own.identity == key.identity))
     }
 }
 
@@ -190,7 +192,8 @@ impl Keyring {
     ) -> Result<Arc<Self>, StartError> {
         let member_hosts: Vec<_> =
             members.into_iter().map(|addr| host_of(addr).to_owned()).collect();
-        let (certificate, keys) = (credentials.certificate.as_ref(), credentials.keys(cluster)?);
+        let (certificate, keys) =
+            (credentials.certificate.as_ref(), credentials.keys(cluster, &[])?);
         let ends = build_ends(certificate, &keys, &member_hosts)?;
         let (ends, withdrawals) = (Mutex::new(ends), watch::Sender::new(()));
         Ok(Arc::new(Self { member_hosts, ends, withdrawals }))
@@ -230,7 +233,8 @@ impl Keyring {
         credentials: &Credentials,
         cluster: &str,
     ) -> Result<PendingCredentials, StartError> {
-        let (certificate, keys) = (credentials.certificate.as_ref(), credentials.keys(cluster)?);
+        let (certificate, keys) =
+            (credentials.certificate.as_ref(), credentials.keys(cluster, &self.ends().keys)?);
         let new = build_ends(certificate, &keys, &self.member_hosts)?;
         let keyring = self.clone();
         Ok(PendingCredentials::new(move || {
@@ -267,6 +271,6 @@ fn build_ends(
         // A handshake with a shared key asks for no certificate.
         server: TlsServer::new(server, ClientCheck::RequiredFor(member_hosts.to_vec())),
         authorities,
-        key_names: keys.iter().map(|key| key.identity.clone()).collect(),
+        keys: keys.to_vec(),
     }))
 }

@@ -36,6 +36,7 @@ pub async fn load_and_check(context: &Context<'_>, name: &str) -> (Option<Groups
                 Vec::new()
             });
             findings.extend(check_servers(subject, &servers));
+            findings.extend(check_compaction(subject, &servers));
             findings.extend(context.config.dcs.as_ref().and_then(check_api));
             if let (Some(store), Some(DcsSection::Raft(raft))) = (&view.store, &context.config.dcs)
             {
@@ -90,6 +91,17 @@ fn check_servers(subject: &str, servers: &[ServerStatus]) -> Option<Finding> {
         absent.server.name
     );
     Some(Finding::warning(Check::Dcs, subject, what, "see hathi ctl dcs status"))
+}
+
+/// Warns of an etcd that keeps its old revisions, once it has as many as one busy cluster writes in six hours. (CTL-888)
+fn check_compaction(subject: &str, servers: &[ServerStatus]) -> Option<Finding> {
+    let count =
+        servers.iter().find_map(|it| it.uncompacted_revisions).filter(|it| *it >= 10_000)?;
+    let what = format!(
+        "still keeps most of its {count} revisions, and refuses writes when they fill its quota"
+    );
+    let advice = "start each server of etcd with --auto-compaction-retention=1h";
+    Some(Finding::warning(Check::Dcs, subject, what, advice))
 }
 
 /// Compares this node's file with the members. A difference does no harm while the file names one of them. (CTL-577)
@@ -190,6 +202,17 @@ mod tests {
                 &partners.iter().map(address).collect::<Vec<_>>(),
             );
             assert_eq!(finding.map(|finding| finding.severity), severity, "{partners:?}");
+        }
+    }
+
+    /// Proves CTL-888 (the warning).
+    #[test]
+    fn an_etcd_without_compaction_is_told() {
+        for (uncompacted_revisions, warns) in
+            [(None, false), (Some(9_999), false), (Some(10_000), true)]
+        {
+            let leader = ServerStatus { uncompacted_revisions, ..Default::default() };
+            assert_eq!(check_compaction("etcd3", &[Default::default(), leader]).is_some(), warns);
         }
     }
 }

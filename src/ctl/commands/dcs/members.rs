@@ -283,6 +283,7 @@ mod tests {
                 },
                 error: (kind == '-').then(String::new),
                 obstacle: (kind == 'E').then(String::new),
+                uncompacted_revisions: None,
                 log_index: (kind == 'D').then_some(5),
                 is_leader: false,
             };

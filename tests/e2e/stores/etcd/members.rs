@@ -300,3 +300,20 @@ async fn the_same_owner_on_a_new_lease_wakes_no_member() {
     a.write_failsafe(&Default::default(), soon()).await.expect("a healthy store");
     assert_eq!(wakes.next().await, Some(Change::Failsafe), "and nothing before it");
 }
+
+/// Proves CTL-888 (what etcd shows): one compaction by hand helps only for a while.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_revisions_are_found_until_they_are_compacted() {
+    install_tls();
+    let etcd = Etcd::start(EtcdVersion::V35, 1).await;
+    let (dcs, mut client) = (backend(config(&etcd), "a", TIMING), client(&etcd, 0).await);
+    let found = async || dcs.servers(soon()).await.expect("a list")[0].uncompacted_revisions;
+    for writes in [10, 20] {
+        for _ in 0..writes {
+            client.put("other", "value", None).await.expect("a write");
+        }
+        let revision = found().await.expect("old revisions");
+        client.compact(revision.cast_signed(), None).await.expect("a compaction");
+        assert_eq!(found().await, None);
+    }
+}
