@@ -258,7 +258,10 @@ impl CommandHandler {
         };
         let Some(current) = view.config.clone() else { return ConfigOutcome::Missing };
         let Some(new) = apply_patch(&current.value, patch) else {
-            return ConfigOutcome::Stored { document: current.value, objections: Vec::new() };
+            return ConfigOutcome::Stored {
+                document: Map::clone(&current.value),
+                objections: Vec::new(),
+            };
         };
         let cluster = (!force).then_some(&view);
         let objections = match self.check_change("PATCH", (&current.value, &new), cluster).await {
@@ -284,7 +287,7 @@ impl CommandHandler {
         error: &DcsError,
     ) -> ConfigOutcome {
         match self.ports.dcs.load(Freshness::Latest, self.deadline()).await {
-            Ok(view) if view.config.as_ref().is_some_and(|stored| stored.value == new) => {
+            Ok(view) if view.config.as_ref().is_some_and(|stored| *stored.value == new) => {
                 self.events.post(Event::Poke("/config"));
                 ConfigOutcome::Stored { document: new, objections }
             }
@@ -303,7 +306,7 @@ impl CommandHandler {
             Err(error) => return ConfigOutcome::Failed(error.to_string()),
         };
         let current = view.config.clone().map(|stored| stored.value).unwrap_or_default();
-        if current == document {
+        if *current == document {
             return ConfigOutcome::Stored { document, objections: Vec::new() };
         }
         let cluster = (!force).then_some(&view);

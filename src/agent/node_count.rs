@@ -1,7 +1,7 @@
-//! Adjusts `synchronous_node_count` after nodes have joined or left. (CFG-606)
+//! Adjusts `synchronous_node_count` and the limits of replication after nodes have joined or left. (CFG-606, CFG-807)
 
 use hathi_api::Snapshot;
-use hathi_config::node_count::adjusted_config;
+use hathi_config::node_count::{adjusted_config, config_with_limits};
 use hathi_dcs::{Dcs, Deadline, Expect};
 use hathi_model::cluster_settings::ClusterSettings;
 use std::sync::Arc;
@@ -21,17 +21,23 @@ pub async fn adjust(dcs: Arc<dyn Dcs>, mut snapshots: watch::Receiver<Arc<Snapsh
         {
             continue;
         }
-        let Some((stored, config)) = view.config.as_ref().zip(adjusted_config(view)) else {
+        let Some(stored) = &view.config else { continue };
+        let (config, change) = if let Some(config) = adjusted_config(view) {
+            let count = ClusterSettings::of(&config).synchronous.node_count;
+            (config, format!("set synchronous_node_count to {count}"))
+        } else if let Some(config) = config_with_limits(view) {
+            (
+                config,
+                "set max_wal_senders and max_replication_slots, which need a restart".to_owned(),
+            )
+        } else {
             continue;
         };
-        let count = ClusterSettings::of(&config).synchronous.node_count;
         // The version protects an edit by an operator. After a failure, the next view decides again.
         let (expect, by) = (Expect::Version(stored.version), Deadline::in_ms(WRITE_LIMIT_MS));
         match dcs.write_config(&config, expect, by).await {
-            Ok(_) => tracing::info!(
-                "set synchronous_node_count to {count}, for the present number of nodes"
-            ),
-            Err(why) => tracing::debug!("synchronous_node_count was not set to {count}: {why}"),
+            Ok(_) => tracing::info!("{change}, for the present number of nodes"),
+            Err(why) => tracing::debug!("could not {change}: {why}"),
         }
     }
 }

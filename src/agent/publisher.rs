@@ -17,7 +17,7 @@ use hathi_rest::config_hash;
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -36,8 +36,8 @@ pub struct Publisher {
     last_read: Mutex<Millis>,
     /// The version of `/config` that was reported as unreadable.
     unreadable: Mutex<Option<Version>>,
-    /// Hash of the `/config` that the last cycle read.
-    last_config: AtomicU32,
+    /// The `/config` that the last cycle read, and its hash.
+    last_config: Mutex<(Arc<serde_json::Map<String, Value>>, u32)>,
     events: Events,
     configuration: Mutex<Weak<ActiveConfig>>,
     decision_log: Arc<DecisionLog>,
@@ -63,7 +63,7 @@ impl Publisher {
             logged_warnings: Mutex::default(),
             last_read: Mutex::default(),
             unreadable: Mutex::default(),
-            last_config: AtomicU32::new(0),
+            last_config: Mutex::default(),
             events,
             configuration: Mutex::new(Weak::new()),
             decision_log,
@@ -125,8 +125,10 @@ impl Publisher {
     /// Returns the hash of the `/config` whose effect this cycle has observed. A cycle observes PostgreSQL before it applies
     /// a change, so another cycle has to publish what waits for a restart. (REST-522)
     fn observed_config(&self, view: &ClusterView) -> Option<u32> {
-        let read = config_hash::compute(&view.config.as_ref()?.value);
-        let before = self.last_config.swap(read, Ordering::Relaxed);
+        let (document, mut last) = (&view.config.as_ref()?.value, self.last_config.lock());
+        let read =
+            if Arc::ptr_eq(&last.0, document) { last.1 } else { config_hash::compute(document) };
+        let (_, before) = std::mem::replace(&mut *last, (document.clone(), read));
         if before != read {
             self.events.post(Event::Poke("a new configuration"));
         }

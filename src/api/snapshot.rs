@@ -242,7 +242,7 @@ impl Snapshot {
     /// Returns the document of `/cluster`. The configuration of the view counts here; without one, the active one.
     pub(crate) fn cluster_document(&self, view: &ClusterView) -> ClusterDocument {
         let switchover = self.handover.clone().map(Into::into); // REST-500
-        let stored = view.config.as_ref().map(|config| ClusterSettings::of(&config.value));
+        let stored = view.config.as_ref().map(|_| ClusterSettings::stored(view));
         let settings = stored.as_deref().unwrap_or(&self.settings.cluster);
         ClusterDocument { switchover, ..ClusterDocument::new(&self.settings.scope, view, settings) }
     }
@@ -256,8 +256,8 @@ impl Snapshot {
 
     /// True if the cluster is paused: by the configuration of the valid view, else by the one in force. (REST-091)
     pub fn shows_pause(&self, now: Millis) -> bool {
-        let stored = self.valid_view(now).and_then(|view| view.config.as_ref());
-        stored.map_or(self.settings.pause, |config| ClusterSettings::of(&config.value).pause)
+        let stored = self.valid_view(now).filter(|view| view.config.is_some());
+        stored.map_or(self.settings.pause, |view| ClusterSettings::stored(view).pause)
     }
 
     /// True in a pause without the DCS. A primary is not demoted then, and needs no lease. (REST-045)

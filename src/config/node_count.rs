@@ -1,4 +1,4 @@
-//! The `synchronous_node_count` that fits the size of a cluster. (CFG-605, CFG-606)
+//! The `synchronous_node_count` and the limits of replication that fit the size of a cluster. (CFG-605, CFG-606, CFG-807)
 //!
 //! A successor has to show that it has every confirmed commit. If the primary fails together with `n - 1` standbys, that
 //! is possible only if each commit has waited for `n` standbys.
@@ -60,19 +60,20 @@ fn is_full_member(member: &Member) -> bool {
 /// `None` also with `synchronous_cross_site`: the count then decides which sites a commit waits for, and only the operator
 /// can weigh that.
 pub fn recommended(view: &ClusterView) -> Option<u32> {
-    let settings = ClusterSettings::of(&view.config.as_ref()?.value).synchronous;
+    view.config.as_ref()?;
+    let settings = ClusterSettings::stored(view).synchronous;
     fitting(view, settings.node_count.max(1)).filter(|_| settings.cross_site == CrossSiteMode::Any)
 }
 
 /// Returns `/config` with the recommended count, if it has another one and that is not the operator's.
 pub fn adjusted_config(view: &ClusterView) -> Option<Map<String, Value>> {
     let config = &view.config.as_ref()?.value;
-    let settings = ClusterSettings::of(config);
+    let settings = ClusterSettings::stored(view);
     if settings.automatic_node_count.is_none() || settings.pause {
         return None;
     }
     let count = recommended(view)?;
-    let mut config = config.clone();
+    let mut config = Map::clone(config);
     set_count(&mut config, count);
     Some(config)
 }
@@ -94,6 +95,36 @@ pub fn lower_after_removal(config: &mut Map<String, Value>, view: &ClusterView, 
     {
         set_count(config, count);
     }
+}
+
+/// The parameters that [`replication_limit`] is for.
+pub const REPLICATION_LIMITS: [&str; 2] = ["max_wal_senders", "max_replication_slots"];
+
+/// Returns how many WAL senders and slots so many nodes need; `None`: the defaults are enough. A first copy takes two of
+/// each. The number grows in tens, because each change needs a restart.
+pub fn replication_limit(nodes: usize) -> Option<usize> {
+    Some((2 * nodes).next_multiple_of(10)).filter(|limit| *limit > 10)
+}
+
+/// Returns `/config` with limits that are enough for the members, if they are lower and the cluster is one of `hathi init`.
+pub fn config_with_limits(view: &ClusterView) -> Option<Map<String, Value>> {
+    let (limit, config) = (replication_limit(view.members.len())?, &view.config.as_ref()?.value);
+    let is_low = |name: &&str| {
+        let value = config.get("postgresql").and_then(|it| it.get("parameters")?.get(name));
+        let text = |it: &Value| it.as_str().map_or_else(|| it.to_string(), str::to_owned);
+        value.is_none_or(|it| text(it).parse().is_ok_and(|it: usize| it < limit))
+    };
+    let low: Vec<_> = REPLICATION_LIMITS.into_iter().filter(is_low).collect();
+    if low.is_empty() || !config.contains_key(AUTOMATIC) || ClusterSettings::stored(view).pause {
+        return None;
+    }
+    let mut config = Map::clone(config);
+    let mut section = &mut config;
+    for key in ["postgresql", "parameters"] {
+        section = section.entry(key).or_insert_with(|| Map::new().into()).as_object_mut()?;
+    }
+    section.extend(low.into_iter().map(|name| (name.to_owned(), limit.into())));
+    Some(config)
 }
 
 fn set_count(config: &mut Map<String, Value>, count: u32) {
@@ -204,6 +235,26 @@ mod tests {
         for (nodes, before, after) in [("rrrrr", &one, Some(&two)), ("rrr", &two, None)] {
             let external = ClusterView { store: None, ..cluster(nodes, before) };
             assert_eq!(adjusted_config(&external).map(Value::Object).as_ref(), after, "{nodes}");
+        }
+    }
+
+    /// Proves CFG-807.
+    #[test]
+    fn the_limits_of_replication_grow_with_the_members() {
+        let with = |senders: Value, slots: Value| {
+            let parameters = json!({"max_wal_senders": senders, "max_replication_slots": slots});
+            json!({AUTOMATIC: 1, "postgresql": {"parameters": parameters}})
+        };
+        for (nodes, config, expected) in [
+            (5, json!({AUTOMATIC: 1}), None),
+            (6, json!({AUTOMATIC: 1}), Some(with(json!(20), json!(20)))),
+            (10, with(json!(20), json!(20)), None),
+            (15, with(json!("20"), json!("99")), Some(with(json!(30), json!("99")))),
+            (15, json!({AUTOMATIC: 1, "pause": true}), None),
+            (15, json!({}), None),
+        ] {
+            let new = config_with_limits(&cluster(&"r".repeat(nodes), &config));
+            assert_eq!(new.map(Value::Object), expected, "{nodes} {config}");
         }
     }
 }

@@ -16,9 +16,9 @@ use crate::rules::repeat_backoff::RepeatBackoff;
 use crate::rules::{fencing, timeline_origin};
 use crate::shutdown;
 use crate::switchover::handover_progress::HandoverProgress;
-use crate::switchover::takeover;
 use crate::task;
 use crate::task::context::TaskContext;
+use crate::task::takeover;
 use futures::FutureExt;
 use futures::channel::{mpsc, oneshot};
 use futures::stream::{FusedStream, StreamExt};
@@ -96,7 +96,8 @@ pub async fn run_loop(
                 why.wake_reasons.task_ended(report);
             }
             if let Some(exit) =
-                on_background_end(&ports, &lease, &mut loop_state, &mut background, ended).await
+                on_background_end(&ports, &lease, &mut loop_state, &mut background, &sender, ended)
+                    .await
             {
                 return shutdown::stop_after_fatal_error(&ports, &lease, &mut loop_state, exit)
                     .await;
@@ -343,6 +344,7 @@ async fn on_background_end(
     lease: &Arc<Lease>,
     loop_state: &mut LoopState,
     background: &mut BackgroundWork,
+    events: &Events,
     ended: BackgroundResult,
 ) -> Option<LoopExit> {
     let report = match ended {
@@ -375,7 +377,13 @@ async fn on_background_end(
     });
     if why.is_none() {
         if report.kind == TaskKind::Promote {
-            takeover::publish_new_primary(ports, &mut loop_state.switchover).await;
+            takeover::publish_new_primary(
+                ports,
+                &mut loop_state.switchover,
+                &background.handover,
+                events,
+            )
+            .await;
         } else if matches!(
             report.kind,
             TaskKind::StartAsPrimary | TaskKind::Restart { primary: true }
@@ -641,7 +649,9 @@ mod tests {
         let (mut loop_state, mut background) = (LoopState::default(), BackgroundWork::default());
         let mut after = |outcome: TaskOutcome| {
             let ended = BackgroundResult::Task(TaskReport { kind: TaskKind::Rewind, outcome });
-            let end = on_background_end(&ports, &lease, &mut loop_state, &mut background, ended);
+            let (events, _queue) = Events::new();
+            let end =
+                on_background_end(&ports, &lease, &mut loop_state, &mut background, &events, ended);
             assert!(futures::executor::block_on(end).is_none(), "the agent goes on");
             loop_state.rewind
         };
@@ -663,7 +673,9 @@ mod tests {
         loop_state.on_task_started(&Task::Promote, Millis(7));
         let outcome = TaskOutcome::Failed("the replay goes on".into());
         let ended = BackgroundResult::Task(TaskReport { kind: TaskKind::Promote, outcome });
-        let end = on_background_end(&ports, &lease, &mut loop_state, &mut background, ended);
+        let (events, _queue) = Events::new();
+        let end =
+            on_background_end(&ports, &lease, &mut loop_state, &mut background, &events, ended);
         assert!(futures::executor::block_on(end).is_none(), "the agent goes on");
         assert_eq!(background.failed.map(|failed| failed.until), Some(Millis(507)));
     }
@@ -679,7 +691,9 @@ mod tests {
             let mut loop_state = LoopState::default();
             drop(Reporter { kind, done: Some(done) });
             let ended = background.poll_ended().expect("a report");
-            let end = on_background_end(&ports, &lease, &mut loop_state, &mut background, ended);
+            let (events, _queue) = Events::new();
+            let end =
+                on_background_end(&ports, &lease, &mut loop_state, &mut background, &events, ended);
             let exit = futures::executor::block_on(end);
             assert_eq!(exit.is_some(), kind == TaskKind::Bootstrap, "{kind:?}");
             assert_eq!(background.failed.map(|failed| failed.kind), Some(kind));

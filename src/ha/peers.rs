@@ -7,6 +7,7 @@ use crate::context::{Cycle, PROBE_LIMIT_MS};
 use crate::failsafe;
 use crate::rules::sync;
 use crate::rules::unmanaged_primary::{self, UnmanagedPrimary};
+use futures::future::{Either, OptionFuture, select};
 use futures::stream::{BoxStream, StreamExt};
 use hathi_dcs::{ClusterView, Deadline, Member, MemberName};
 use hathi_model::peers::{PeerIdentity, Probe};
@@ -17,6 +18,22 @@ use std::collections::BTreeMap;
 /// Returns the deadline for a probe outside a cycle. A cycle has one of its own, which respects the lease.
 pub fn probe_deadline(ports: &Ports) -> Deadline {
     Deadline(ports.clock.now().plus(PROBE_LIMIT_MS))
+}
+
+/// Asks a member's agent and its PostgreSQL at once. True as soon as either answers; false if neither has by `by`. (HA-840)
+pub async fn has_sign_of_life(ports: &Ports, member: &Member, by: Deadline) -> bool {
+    let agent = std::pin::pin!(async {
+        let address = member.data.api_url.clone().map(|url| (member.name.clone(), url));
+        let mut answers = ports.peers.heartbeats(Vec::from_iter(address), None, by);
+        matches!(answers.next().await, Some((_, Some(_))))
+    });
+    let url = member.data.conn_url.as_deref();
+    let postgres = OptionFuture::from(url.map(|url| ports.peers.accepts_connections(url, by)));
+    // What cannot be asked is not known to be dead.
+    match select(agent, postgres).await {
+        Either::Left((answers, postgres)) => answers || postgres.await.unwrap_or(true),
+        Either::Right((accepts, agent)) => accepts.unwrap_or(true) || agent.await,
+    }
 }
 
 /// Returns the REST addresses of all other members that this one knows of.

@@ -27,6 +27,15 @@ pub enum WalReceivers {
     None,
 }
 
+/// The receivers for which a running stop waits no longer, whatever its request has said. (HA-983, HA-984)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AbandonedReceivers {
+    /// Members whose machines are silent. Their WAL senders end if they stand still.
+    pub silent: Vec<MemberName>,
+    /// Every receiver, also one that makes progress: the successor has all WAL, and its commits wait for this server.
+    pub all: bool,
+}
+
 /// A request to stop PostgreSQL. (PG-041)
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StopRequest {

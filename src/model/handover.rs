@@ -30,7 +30,7 @@ pub enum HandoverStep {
     LockReleased,
     /// The next leader's PostgreSQL is a primary.
     Promoted,
-    /// The next leader answers on `/primary`.
+    /// The next leader answers on `/primary`, and has the standbys for which a commit waits.
     WritesAccepted,
 }
 

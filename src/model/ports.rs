@@ -6,7 +6,9 @@
 
 use crate::cluster_notes::RecordsNote;
 use crate::delta_copy::{DeltaRefusal, DeltaRequest};
-use crate::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest};
+use crate::effects::{
+    AbandonedReceivers, CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
+};
 use crate::handover::AnnouncedHandover;
 use crate::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
 use crate::observation::{ControlData, DivergedData, Observation};
@@ -191,7 +193,8 @@ pub trait Peers: Send + Sync {
     ) -> BoxStream<'static, (MemberName, FailsafeReply)>;
 
     /// Asks all members for a heartbeat at the same time, as [`Peers::probe`] does. `None`: no answer, or that of a
-    /// stranger. A standby that watches its primary sends `ping` with the request. (REST-570)
+    /// stranger. A standby that watches its primary sends `ping` with the request, and may rely only on
+    /// `refuses_ping` of that answer. (REST-570, REST-835)
     fn heartbeats(
         &self,
         members: Vec<(MemberName, String)>,
@@ -436,6 +439,9 @@ pub trait Postgres: Send + Sync {
 
     /// Stops PostgreSQL. The signal is sent even if the stream is not read. (PG-040 …)
     fn stop(&self, how: StopRequest) -> BoxStream<'static, StopProgress>;
+
+    /// Tells the running stop for which receivers it need not wait. The next stop knows nothing of it.
+    fn abandon_receivers(&self, receivers: &AbandonedReceivers);
 
     /// Runs the user's script before a promotion; an error forbids the promotion. (PG-081)
     async fn pre_promote(&self) -> Result<(), PgError>;

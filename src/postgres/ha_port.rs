@@ -10,7 +10,7 @@ use hathi_dcs::{Deadline, Role, State, Timeline, boottime};
 use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
 use hathi_model::effects::{
-    CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
+    AbandonedReceivers, CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
 };
 use hathi_model::observation::{ControlData, DivergedData, Observation};
 use hathi_model::operation::Operations;
@@ -246,6 +246,10 @@ impl Postgres for LocalPostgres {
 
     fn stop(&self, how: StopRequest) -> BoxStream<'static, StopProgress> {
         self.stopper.stop_server(how)
+    }
+
+    fn abandon_receivers(&self, receivers: &AbandonedReceivers) {
+        self.stopper.abandon_receivers(receivers);
     }
 
     async fn pre_promote(&self) -> Result<(), PgError> {

@@ -245,7 +245,7 @@ impl Steps<'_> {
                 return Ok(false);
             }
             dcs.write_status(&Status::default(), Expect::Anything, by).await?;
-            dcs.write_history(&History { entries: Vec::new(), readable: true }, by).await?;
+            dcs.write_history(&History { entries: Vec::new().into(), readable: true }, by).await?;
             if let Some(stored) = &view.sync {
                 let expect = Expect::Version(stored.version);
                 if upgrade.is_rolled_back {

@@ -118,7 +118,8 @@ fn complete_view(world: &mut World, store: Option<StoreRecord>) -> ClusterView {
         ("check_timeline", world.base.check_timeline.into()),
     ];
     let config = view.config.as_mut().expect("a calm cluster has /config");
-    config.value.extend(keys.map(|(key, value)| (key.to_owned(), value)));
+    std::sync::Arc::make_mut(&mut config.value)
+        .extend(keys.map(|(key, value)| (key.to_owned(), value)));
     view.store = store;
     view
 }

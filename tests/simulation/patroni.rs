@@ -747,7 +747,7 @@ impl PatroniMember {
                     };
                     let mut new = hathi_ha::merge_history(&view.history, source, 0);
                     // Patroni writes no row for skipped numbers. (HA-511)
-                    new.entries.truncate(new.promotions().len());
+                    new.entries = new.promotions().to_vec().into();
                     let _ = self.it.write_history(&new, self.by()).await;
                 }
             }

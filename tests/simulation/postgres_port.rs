@@ -9,8 +9,8 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use hathi_dcs::{Deadline, Lsn, Millis, Role, State, Timeline};
 use hathi_model::effects::{
-    CloneMethod, PgError, StartMode, StartOutcome, StopMode, StopProgress, StopRequest,
-    WalReceivers,
+    AbandonedReceivers, CloneMethod, PgError, StartMode, StartOutcome, StopMode, StopProgress,
+    StopRequest, WalReceivers,
 };
 use hathi_model::observation::{
     ControlData, ControlState, DataDirContent, DivergedData, Observation, ReplicationStatus,
@@ -706,6 +706,8 @@ impl Postgres for AgentPorts {
             })
             .boxed()
     }
+
+    fn abandon_receivers(&self, _: &AbandonedReceivers) {}
 
     async fn pre_promote(&self) -> Result<(), PgError> {
         Ok(())

@@ -67,7 +67,10 @@ impl Store {
             pending_pods: None,
             initialize: self.initialize.as_ref().map(|(value, _)| value.clone()),
             initialize_version: self.initialize.as_ref().map(|(_, version)| Version(*version)),
-            config: self.config.as_ref().map(|(value, version)| stored(value.clone(), *version)),
+            config: self
+                .config
+                .as_ref()
+                .map(|(value, version)| stored(value.clone().into(), *version)),
             operation: self
                 .operation
                 .as_ref()

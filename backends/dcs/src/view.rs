@@ -4,9 +4,11 @@ use crate::{
     CitusGroup, Failover, Failsafe, History, Lsn, MemberData, MemberName, Removal, Status,
     StoreRecord, SyncState, SystemId, Version,
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// A record, and its version for a compare-and-set.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -46,7 +48,7 @@ pub struct ClusterView {
     /// own for it.
     pub initialize_version: Option<Version>,
     /// The dynamic configuration; `None` when absent or not an object. (DCS-053)
-    pub config: Option<Stored<Map<String, Value>>>,
+    pub config: Option<Stored<Arc<Map<String, Value>>>>,
     /// The version of a `config` that exists and is neither empty nor an object. `config` is `None`
     /// then, which does not mean that the cluster has no configuration. (DCS-053, CFG-494)
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -198,7 +200,8 @@ impl ViewBuilder {
                 view.initialize_version = Some(version);
             }
             "config" => {
-                view.config = parse_config(value).map(|value| Stored { value, version });
+                view.config =
+                    LAST_CONFIG.parse(value, parse_config).map(|value| Stored { value, version });
                 let is_empty = matches!(value.trim(), "" | "null");
                 let unreadable = view.config.is_none() && !is_empty;
                 view.unreadable_config = unreadable.then_some(version);
@@ -215,7 +218,7 @@ impl ViewBuilder {
             "optime/leader" => self.legacy_optime = value.trim().parse().ok().map(Lsn),
             "failover" => view.failover = Some(Stored { value: Failover::parse(value), version }),
             "sync" => view.sync = Some(Stored { value: SyncState::parse(value), version }),
-            "history" => view.history = History::parse(value),
+            "history" => view.history = LAST_HISTORY.parse(value, History::parse),
             "failsafe" => view.failsafe = Failsafe::parse(value),
             StoreRecord::KEY => view.store = StoreRecord::parse(value),
             ClusterView::PENDING_PODS_KEY => {
@@ -253,10 +256,25 @@ impl ViewBuilder {
     }
 }
 
+/// The text of a record that this process has parsed last, and the result. These records change seldom, and may have
+/// thousands of rows, which the views then share. (DCS-797)
+struct LastParsed<T>(Mutex<Option<(String, T)>>);
+
+static LAST_CONFIG: LastParsed<Option<Arc<Map<String, Value>>>> = LastParsed(Mutex::new(None));
+static LAST_HISTORY: LastParsed<History> = LastParsed(Mutex::new(None));
+
+impl<T: Clone> LastParsed<T> {
+    fn parse(&self, text: &str, parse: fn(&str) -> T) -> T {
+        let mut last = self.0.lock();
+        last.take_if(|(known, _)| known != text);
+        last.get_or_insert_with(|| (text.to_owned(), parse(text))).1.clone()
+    }
+}
+
 /// Parses the dynamic configuration from `config`; `None` for anything but an object. (DCS-053)
-fn parse_config(text: &str) -> Option<Map<String, Value>> {
+fn parse_config(text: &str) -> Option<Arc<Map<String, Value>>> {
     match serde_json::from_str(text) {
-        Ok(Value::Object(map)) => Some(map),
+        Ok(Value::Object(map)) => Some(map.into()),
         _ => None,
     }
 }
@@ -330,5 +348,15 @@ mod tests {
         let mut builder = ViewBuilder::default();
         builder.put("status", r#"{"optime":5}"#, Version(1)).put("optime/leader", "3", Version(2));
         assert_eq!(builder.build().status.optime, Lsn(5));
+    }
+
+    /// Proves DCS-797.
+    #[test]
+    fn a_record_is_parsed_again_only_after_a_change() {
+        let last = LastParsed(Mutex::new(None));
+        let [first, same, other] =
+            ["[[1,5]]", "[[1,5]]", "[[1,6]]"].map(|text| last.parse(text, History::parse).entries);
+        assert!(Arc::ptr_eq(&first, &same));
+        assert_eq!(other[0].switch_lsn, Lsn(6));
     }
 }

@@ -122,6 +122,7 @@ impl NodePlan<'_> {
                 "\n    ssl: \"on\"\n    ssl_cert_file: {node}\n    ssl_key_file: {node}"
             )),
             fast_failover = if self.has_fast_failover { FAST_FAILOVER } else { "" },
+            replication_limits = self.replication_limits().unwrap_or_default(),
             node_count = self.node_count(),
             data_dir = path(&self.path("")),
             pgpass = path(&self.path(".pgpass")),
@@ -151,6 +152,16 @@ impl NodePlan<'_> {
                 "\n    # With synchronous_mode, so many standbys confirm a commit, and so many nodes may fail together.\n    synchronous_node_count: {count}{automatic}"
             ),
         }
+    }
+
+    /// Returns the lines of `bootstrap.dcs.postgresql` that a large cluster needs. (CFG-807)
+    fn replication_limits(&self) -> Option<String> {
+        use hathi_config::node_count::{REPLICATION_LIMITS, replication_limit};
+        let limit = replication_limit(self.nodes().count())?;
+        let lines = REPLICATION_LIMITS.map(|name| format!("\n        {name}: {limit}")).concat();
+        Some(format!(
+            "\n      # The leader raises these when more nodes join.\n      parameters:{lines}"
+        ))
     }
 
     fn store_section(&self, secret: &ClusterSecret, tls: &str) -> String {

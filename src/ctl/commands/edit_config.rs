@@ -137,7 +137,7 @@ fn stored_config(
 ) -> Result<Stored<Map<String, Value>>, CtlError> {
     let name = &cluster.name;
     match (view.config, view.unreadable_config) {
-        (Some(config), _) => Ok(config),
+        (Some(Stored { value, version }), _) => Ok(Stored { value: Map::clone(&value), version }),
         (None, Some(version)) if is_replaced => Ok(Stored { value: Map::new(), version }),
         (None, Some(_)) => Err(CtlError::refused(format!(
             "The config key of the cluster {name} is not a JSON object. Replace it: --replace FILE"

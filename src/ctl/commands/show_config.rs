@@ -26,7 +26,7 @@ pub async fn run(
             cluster.name
         )));
     }
-    let config = view.config.map(|stored| Value::Object(stored.value));
+    let config = view.config.map(|stored| Value::Object((*stored.value).clone()));
     if let Some(config) = config.as_ref().filter(|_| !context.console.is_json()) {
         context.console.print_line(to_sorted_yaml(config));
     }

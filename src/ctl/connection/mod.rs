@@ -436,9 +436,9 @@ impl Cluster {
                     "the DCS has no such cluster: check its name and the namespace",
                 ));
             };
-            let mut config = stored.clone();
+            let mut config = (**stored).clone();
             change(&mut config, &view);
-            if config == *stored {
+            if config == **stored {
                 return Ok(());
             }
             match self.dcs.write_config(&config, Expect::Version(*version), self.deadline()).await {

@@ -389,7 +389,7 @@ mod tests {
     /// Returns the view that follows from the answers of p2.
     fn through_api(view: &ClusterView, fast_failover: Option<FastFailoverDocument>) -> ClusterView {
         let cluster = ClusterDocument { fast_failover, ..api_document("s", view) };
-        let config = Value::Object(view.config.clone().unwrap().value);
+        let config = serde_json::json!(view.config.clone().unwrap().value);
         let own: StatusDocument =
             serde_json::from_value(json!({"patroni": {"name": "p2"}})).unwrap();
         view_of(cluster, &config, &json!([]), &own)
@@ -406,7 +406,7 @@ mod tests {
         ]);
         let cluster = ClusterDocument { records: records_of(&view), ..api_document("s", &view) };
         let cluster = serde_json::from_value(json!(cluster)).unwrap();
-        let config = Value::Object(view.config.clone().unwrap().value);
+        let config = serde_json::json!(view.config.clone().unwrap().value);
         let rebuilt = view_of(cluster, &config, &json!([]), &StatusDocument::default());
         assert_eq!((&rebuilt.members, &rebuilt.store), (&view.members, &view.store));
         assert_eq!(SurvivalDocument::of(&rebuilt), SurvivalDocument::of(&view));

@@ -91,7 +91,7 @@ pub fn missing_record(local: &Local, view: &ClusterView) -> Option<Finding> {
 
 /// Checks programs, directories and parameters of PostgreSQL as a start of the agent does.
 pub async fn check(local: &Local, view: Option<&ClusterView>) -> Vec<Finding> {
-    let dynamic = view.and_then(|view| view.config.as_ref()).map(|config| config.value.clone());
+    let dynamic = view.and_then(|view| view.config.as_ref()).map(|config| (*config.value).clone());
     let (settings, _) = config::effective(local, &dynamic.unwrap_or_else(|| local.first_dynamic()));
     let of_postgres = postgres::PostgresSettings::from_config(local, &settings);
     let node = local.clone();

@@ -12,6 +12,7 @@ use crate::rules::leader_trace::{LeaderTrace, find_leader_trace};
 use crate::rules::schedule::ScheduleState;
 use crate::rules::sites::SitePreference;
 use crate::rules::sync::active_record;
+use crate::rules::timeline_history::{SWITCHOVER, election_cause};
 use crate::rules::{backlog, config_source, eligibility, race_backoff, timeline_origin};
 use crate::switchover::request;
 use crate::sync::{detachment, succession};
@@ -82,12 +83,18 @@ pub async fn acquire_lock(cycle: &mut Cycle<'_>) -> Decision {
     }
     let by = cycle.dcs_deadline();
     cycle.loop_state.election.race_view = Some(cycle.view.clone());
-    let takeover_start = (cycle.view.status.optime, cycle.observed_at.dcs_requested);
+    let scheduled_at = cycle.view.pending_failover().and_then(|it| it.value.scheduled_at);
+    let is_due = scheduled_at.is_some_and(|at| cycle.schedule_state(&at) == ScheduleState::Now);
+    let cause =
+        election_cause(&cycle.view, is_due, cycle.loop_state.detach.silent_primary.as_ref());
+    cycle.loop_state.election.was_switchover = cause == SWITCHOVER;
+    let read_at = cycle.observed_at.dcs_requested;
+    let unlocked_at = cycle.loop_state.switchover.unlocked_at.map_or(read_at, |at| at.min(read_at));
+    let takeover_start = (cycle.view.status.optime, unlocked_at);
     match cycle.lease.acquire(cycle.ports, by).await {
         Ok(()) => {
             let is_standby = cycle.is_standby_cluster();
             cycle.loop_state.switchover.on_lock_acquired((!is_standby).then_some(takeover_start));
-            let cause = crate::rules::timeline_history::election_cause(&cycle.view);
             cycle.loop_state.leader.election_cause =
                 (!is_standby && !cycle.pg.is_primary).then(|| cause.to_owned());
             on_lock_acquired(cycle).await
@@ -678,8 +685,13 @@ fn choose_peers(
     });
     let compared: BTreeSet<MemberName> = may_win.cloned().collect();
     // A member that has fallen silent with the primary is asked, but waited for only if votes are missing. (HA-862)
+    // So is one that the leader of a switchover has left out of `/sync`, as it does with a dead standby.
     let is_awaited = |name: &&MemberName| {
-        !cycle.loop_state.detach.silent_members.contains(*name) || must_answer(name)
+        let is_left_out = outgoing_leader.is_some_and(|leader| {
+            constraint.is_some_and(|it| it.is_leader(leader) && !it.record.names(name))
+        });
+        !(is_left_out || cycle.loop_state.detach.silent_members.contains(*name))
+            || must_answer(name)
     };
     let awaited: BTreeSet<MemberName> = members.keys().filter(is_awaited).cloned().collect();
     AskedPeers { members, compared, awaited }

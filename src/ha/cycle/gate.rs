@@ -18,7 +18,9 @@ use crate::switchover::request::is_manual_failover;
 use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, MemberName, Role, Timeline};
 use hathi_model::decision::Lock;
-use hathi_model::observation::{ControlData, DataDirContent, DivergedData, ServerStatus, WalEnd};
+use hathi_model::observation::{
+    ControlData, ControlState, DataDirContent, DivergedData, ServerStatus, WalEnd,
+};
 use hathi_model::operation::OperationStep;
 use hathi_model::peers::Probe;
 use hathi_model::restore::Restore;
@@ -355,7 +357,8 @@ pub async fn check_before_start(
     let served = cycle.loop_state.gate.cluster_timeline;
     loss = loss.or_else(|| old_control_file_reason(control?, end, served?));
     // After the crash recovery the members are asked again at the promotion.
-    if loss.is_none() && !is_led_by_another(cycle) && !cycle.loop_state.recovery.ran_single_user {
+    let is_needless = cycle.loop_state.recovery.ran_single_user || has_kept_lock(cycle, control);
+    if loss.is_none() && !is_led_by_another(cycle) && !is_needless {
         evidence = probe_members(cycle).await;
         loss = evidence.lost_wal;
     }
@@ -372,6 +375,20 @@ pub async fn check_before_start(
     }
     let why = evidence.newer_primary.or_else(|| outdated_timeline_reason(cycle))?;
     Some(give_up_lock(cycle, &why, ReleaseCause::FailedGate))
+}
+
+/// True if this leader has just stopped its server cleanly for a handover that failed. It has lost no WAL, and would
+/// only wait for the answer of its dead candidate. (HA-983)
+fn has_kept_lock(cycle: &Cycle<'_>, control: Option<&ControlData>) -> bool {
+    cycle.holds_lock()
+        && cycle.loop_state.gate.is_admitted
+        && cycle.pg.role == Role::Demoted
+        && control.is_some_and(|it| it.state == ControlState::ShutDown)
+        && cycle
+            .loop_state
+            .switchover
+            .preparation(cycle.now())
+            .is_some_and(|it| it.refusal.is_some())
 }
 
 /// Keeps PostgreSQL down, without the leader lock.

@@ -166,8 +166,7 @@ pub async fn write_missing_records(cycle: &mut Cycle<'_>) {
         let _ = cycle.ports.dcs.write_initialize(mine.as_str(), expect, by).await;
     }
     let absent = cycle.view.config.as_ref().is_none_or(|config| config.value.is_empty());
-    let dynamic = cycle.ports.configuration.dynamic();
-    if absent
+    if let Some(dynamic) = absent.then(|| cycle.ports.configuration.dynamic())
         && !dynamic.is_empty()
         && config_source::unknown_reason(&cycle.settings, &cycle.view).is_none()
     {

@@ -244,7 +244,7 @@ async fn apply_configuration(
     }
     loop_state.last_seen.config_version = Some(config.version);
     let was_read = ports.configuration.settings().config_source == ConfigSource::Read;
-    if was_read && config.value == ports.configuration.dynamic() {
+    if was_read && *config.value == ports.configuration.dynamic() {
         return;
     }
     if let Err(why) = ports.configuration.apply(&config.value).await {

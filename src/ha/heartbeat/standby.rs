@@ -3,7 +3,8 @@
 use crate::events::Events;
 use crate::heartbeat::{Heartbeats, ROUNDS, round_ms};
 use crate::rules::sync::is_same_name;
-use futures::future::OptionFuture;
+use futures::FutureExt;
+use futures::future::{OptionFuture, select};
 use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, Deadline, Freshness, Leader, Member, MemberName, Millis};
 use hathi_model::cluster_settings::ClusterSettings;
@@ -105,10 +106,19 @@ async fn run_round(
         let Some(conn_url) = primary.data.conn_url.as_ref().filter(|_| has_missed) else {
             return (has_missed, Vec::new());
         };
+        // If every standby asked every other one about an agent that is merely late, they would all become late. (HA-982)
+        let postgres = ports.peers.accepts_connections(conn_url, end).shared();
+        if silence.rounds == 1 {
+            let now = ports.clock.now();
+            select(postgres.clone(), ports.clock.sleep_until(now.plus(end.0.since(now) / 4))).await;
+        }
+        if silence.rounds == 0 || postgres.peek() == Some(&true) {
+            return (postgres.await, Vec::new());
+        }
         let others =
             view.members.iter().filter(|member| member.name != me && member.name != primary.name);
         let others = ports.peers.heartbeats(others.filter_map(address).collect(), None, end);
-        futures::join!(ports.peers.accepts_connections(conn_url, end), others.collect::<Vec<_>>())
+        futures::join!(postgres, others.collect::<Vec<_>>())
     };
     let (answer, (is_postgres_alive, others)) = futures::join!(agent.next(), second_opinions);
     if let Some((_, Some(heartbeat))) = &answer {
@@ -184,4 +194,36 @@ async fn revoke_if_unchanged(
         }
     }
     true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::harness::Scenario;
+
+    /// Proves HA-982. No agent answers.
+    #[test]
+    fn the_others_are_not_asked_about_a_primary_whose_server_lives() {
+        for accepts in [true, false] {
+            let scene = Scenario::replica().set(|script| {
+                script.probes.clear();
+                script.accepts_connections = accepts;
+            });
+            let (ports, view, (events, _queue)) = (scene.ports(), scene.view(), Events::new());
+            let (heartbeats, mut silence) = (Heartbeats::default(), Silence::default());
+            for _ in 0..4 {
+                let end = Deadline(scene.now().plus(200));
+                futures::executor::block_on(run_round(
+                    &ports,
+                    &heartbeats,
+                    &events,
+                    &view,
+                    &mut silence,
+                    end,
+                ));
+            }
+            let _ = scene
+                .set(|script| assert_eq!(script.heartbeat_requests, if accepts { 4 } else { 7 }));
+        }
+    }
 }

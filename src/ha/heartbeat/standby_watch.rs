@@ -5,9 +5,9 @@
 use crate::events::Events;
 use crate::heartbeat::Heartbeats;
 use crate::loop_state::LoopState;
+use crate::peers::has_sign_of_life;
 use crate::rules::sync::is_same_name;
-use futures::future::{OptionFuture, join_all};
-use futures::stream::StreamExt;
+use futures::future::join_all;
 use hathi_dcs::{ClusterView, Deadline, Member, MemberName};
 use hathi_model::event::Event;
 use hathi_model::fast_failover::{FastFailoverMode, Obstacle, check_watched};
@@ -109,25 +109,10 @@ pub async fn run_round(
     join_all(requests).await;
 }
 
-/// Asks the agent and PostgreSQL at once. The answer of either is a sign of life.
 async fn ask(ports: &Ports, heartbeats: &Heartbeats, member: &Member, end: Deadline) {
-    let note = || heartbeats.state.lock().standby_watch.note_sign_of_life(&member.name);
-    let agent = async {
-        let address = member.data.api_url.clone().map(|url| (member.name.clone(), url));
-        let mut answers = ports.peers.heartbeats(Vec::from_iter(address), None, end);
-        if let Some((_, Some(_))) = answers.next().await {
-            note();
-        }
-    };
-    let postgres = async {
-        let url = member.data.conn_url.as_deref();
-        let connection = url.map(|url| ports.peers.accepts_connections(url, end));
-        // What cannot be asked is not known to be dead.
-        if OptionFuture::from(connection).await.unwrap_or(true) {
-            note();
-        }
-    };
-    futures::join!(agent, postgres);
+    if has_sign_of_life(ports, member, end).await {
+        heartbeats.state.lock().standby_watch.note_sign_of_life(&member.name);
+    }
 }
 
 #[cfg(test)]

@@ -23,6 +23,9 @@ pub struct ElectionState {
     /// The cluster as it was when this member was found eligible, until it is a primary. Whatever was written since was
     /// written by another leader. (INV-8, INV-17)
     pub race_view: Option<Arc<ClusterView>>,
+    /// That race followed a switchover, so the former leader connects in a moment. (HA-845)
+    #[serde(default)]
+    pub was_switchover: bool,
     /// The version of an empty `initialize`, and since when no member seems to be creating the cluster. (HA-308)
     pub idle_initialize: Option<(Version, Millis)>,
     /// The last races in a row that this member could have won, and left to a better one that is overdue. (HA-466)
@@ -42,12 +45,6 @@ impl ElectionState {
             before.is_some_and(|it| find_leader_trace(it, view).is_some() || it.sync != view.sync);
         self.leaderless.take_if(|_| view.leader.is_some() || was_led);
         self.idle_initialize.take_if(|_| view.leader.is_some() || !view.is_bootstrapping());
-    }
-
-    /// True if this member has won its last race in a switchover.
-    pub fn was_switchover(&self) -> bool {
-        let request = self.race_view.as_ref().and_then(|view| view.pending_failover());
-        request.is_some_and(|it| it.value.leader.is_some())
     }
 
     /// Keeps this member out of elections for a ttl from now. (HA-083)

@@ -120,6 +120,8 @@ impl LoopState {
         }
         self.election.on_view(view, self.view.as_ref().map(|(before, _)| &**before));
         self.switchover.failback.on_view(view);
+        self.switchover.unlocked_at =
+            view.is_unlocked().then(|| self.switchover.unlocked_at.unwrap_or(now));
         self.view = Some((view.clone(), now));
     }
 

@@ -64,6 +64,9 @@ pub struct SwitchoverState {
     /// The position in `/status` when this member acquired the leader lock, and when it saw that the lock was free;
     /// until its promotion is done. (REST-504)
     pub takeover_start: Option<(Lsn, Millis)>,
+    /// The first of the views in a row that have shown a free lock. An election may take several cycles.
+    #[serde(default)]
+    pub unlocked_at: Option<Millis>,
     pub failback: FailbackState,
 }
 

@@ -44,10 +44,35 @@ pub struct CallReader {
     diverged: Option<String>,
 }
 
+/// The bytes of a recording. A serializer stops at the limit, and so does not pass over the rest of a huge view in each cycle.
+pub struct BoundedBuffer<'a> {
+    bytes: &'a mut Vec<u8>,
+    max_bytes: usize,
+}
+
+impl BoundedBuffer<'_> {
+    pub fn extend_from_slice(&mut self, more: &[u8]) {
+        self.bytes.extend_from_slice(more);
+    }
+}
+
+impl std::io::Write for BoundedBuffer<'_> {
+    fn write(&mut self, more: &[u8]) -> std::io::Result<usize> {
+        self.extend_from_slice(more);
+        Ok(if self.bytes.len() > self.max_bytes { 0 } else { more.len() })
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
 impl CallWriter {
-    fn write(&mut self, what: impl FnOnce(&mut Vec<u8>) -> serde_json::Result<()>) {
+    fn write(&mut self, what: impl FnOnce(&mut BoundedBuffer<'_>) -> serde_json::Result<()>) {
         let Some(bytes) = &mut self.bytes else { return };
-        if what(bytes).is_err() || bytes.len() > self.max_bytes {
+        if what(&mut BoundedBuffer { bytes, max_bytes: self.max_bytes }).is_err()
+            || bytes.len() > self.max_bytes
+        {
             self.bytes = None;
         }
     }
@@ -106,7 +131,7 @@ impl CallLog {
     pub fn record(
         max_bytes: usize,
         settings: Arc<HaSettings>,
-        head: impl FnOnce(&mut Vec<u8>) -> serde_json::Result<()>,
+        head: impl FnOnce(&mut BoundedBuffer<'_>) -> serde_json::Result<()>,
     ) -> Self {
         let bytes = Some(Vec::with_capacity(8 * 1024));
         let mut writer = CallWriter { bytes, max_bytes, first: true, settings };
@@ -129,7 +154,7 @@ impl CallLog {
     /// Returns the whole document; `tail` writes the part after the lines. `None`: it was too long.
     pub fn finish(
         &self,
-        tail: impl FnOnce(&mut Vec<u8>) -> serde_json::Result<()>,
+        tail: impl FnOnce(&mut BoundedBuffer<'_>) -> serde_json::Result<()>,
     ) -> Option<Vec<u8>> {
         match self {
             Self::Recording(writer) => {

@@ -12,7 +12,7 @@ use hathi_dcs::{
 use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
 use hathi_model::effects::{
-    CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
+    AbandonedReceivers, CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
 };
 use hathi_model::handover::AnnouncedHandover;
 use hathi_model::heartbeat::{Heartbeat, Ping};
@@ -361,6 +361,7 @@ recorded_port! {
         set_state(state: State);
         report_role_change();
         report_demotion();
+        abandon_receivers(receivers: &AbandonedReceivers);
         cancel();
         clear_cancel();
     }

@@ -31,6 +31,9 @@ pub struct SlotState {
     being_copied: Vec<String>,
     /// Restarts of the server to copy each logical slot. (PG-273)
     copies: BTreeMap<String, RepeatBackoff>,
+    /// The number of declared logical slots that the leader has not published, and since when it is that number. (PG-996)
+    #[serde(default)]
+    unpublished: (usize, Millis),
 }
 
 impl SlotState {
@@ -64,6 +67,8 @@ pub struct PlannedSlots {
     pub slots: SlotPlan,
     /// Logical slots that the leader has and this standby lacks. (PG-272)
     pub to_copy: Vec<String>,
+    /// Number of the other logical slots that this standby will have to copy, once the leader has them.
+    unpublished: usize,
     /// Failover slots from this standby's time as a primary. (PG-395)
     pub unsynced: Vec<String>,
     /// Logical slots of this standby whose rows the leader may not keep yet. (PG-274)
@@ -204,6 +209,7 @@ pub fn plan(
         plan_member_slots(settings, view, &state.last_wanted, now, &mut plan);
         declared = plan_permanent_slots(settings, view, pg, &mut plan);
         delay_repeated_copies(state, now, &mut plan);
+        delay_partial_copy(settings, state, now, &mut plan);
     } else if view.leader_name() == Some(&settings.me)
         || matches!(pg.server, ServerStatus::Primary { .. })
     {
@@ -443,7 +449,7 @@ fn plan_permanent_slots(
                     (None, _) => {}
                     // Without a published position it is unknown where the slot should start.
                     // (PG-272)
-                    (Some(_), None) => {}
+                    (Some(_), None) => plan.unpublished += usize::from(existing.is_none()),
                     (Some(standby), Some(lsn)) => {
                         if let Some(existing) = existing.filter(|slot| !slot.lost) {
                             let safe_with =
@@ -481,6 +487,28 @@ fn shared_wal_end(view: &ClusterView, is_leader: bool, standby: &StandbyStatus) 
     // If `/status` is still the former leader's, this entry is what the new leader had received.
     let of_leader = view.status.slots.get(&leader.slot_name());
     Some(of_leader.map_or(replayed, |lsn| replayed.min(*lsn)))
+}
+
+/// Delays a copy while the leader still creates other slots, so that one restart serves for all. A slot that cannot be
+/// created delays it only once. (PG-996)
+fn delay_partial_copy(
+    settings: &HaSettings,
+    state: &mut SlotState,
+    now: Millis,
+    plan: &mut PlannedSlots,
+) {
+    if state.unpublished.0 != plan.unpublished {
+        state.unpublished = (plan.unpublished, now);
+    }
+    let (count, since) = state.unpublished;
+    if count > 0
+        && !plan.to_copy.is_empty()
+        && now.since(since) < 2 * settings.timing.loop_wait_ms()
+    {
+        plan.to_copy.clear();
+        let why = format!("the copy of logical slots waits for {count} more that the leader lacks");
+        plan.remarks.push(Reason::new("PG-996", why));
+    }
 }
 
 /// Delays repeated copies of a logical slot. Each copy is a restart, and a slot that became

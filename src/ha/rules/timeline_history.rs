@@ -12,20 +12,24 @@ pub const BY_OPERATOR: &str = "failover by an operator";
 /// The cause of a planned promotion. Other members read it in `/history`. (HA-590)
 pub const SWITCHOVER: &str = "switchover";
 
-/// Returns why there was no leader, from the view in which this member acquired the lock. (HA-390)
-pub fn election_cause(view: &ClusterView) -> &'static str {
+/// Returns why there was no leader, from the view in which this member acquired the lock. `is_due`: the time
+/// of a scheduled request has come. `silent`: the primary that does not answer this member. (HA-390, HA-845)
+pub fn election_cause(
+    view: &ClusterView,
+    is_due: bool,
+    silent: Option<&MemberName>,
+) -> &'static str {
     let handovers = view.members.iter().filter_map(|member| member.data.handover.as_ref());
     let mut announced = handovers
         .filter(|part| part.optime == Some(view.status.optime))
         .filter_map(|part| part.announced.as_ref());
+    let is_alive = |leader| view.member(leader).is_some() && silent != Some(leader);
     match view.pending_failover().filter(|request| {
-        request.value.scheduled_at.is_none() || announced.clone().next().is_some()
+        request.value.scheduled_at.is_none() || is_due || announced.clone().next().is_some()
     }) {
         Some(request) if request.value.leader.is_none() => BY_OPERATOR,
-        // A leader without a record has died before it could hand over. (REST-640)
-        Some(request) if request.value.leader.iter().any(|it| view.member(it).is_some()) => {
-            SWITCHOVER
-        }
+        // Otherwise the leader has died before it could hand over. (REST-640)
+        Some(request) if request.value.leader.iter().any(is_alive) => SWITCHOVER,
         None if announced.any(|it| it.reason == "shutdown") => "the leader's agent was stopped",
         Some(_) | None => "failover after the loss of the leader",
     }
@@ -95,7 +99,7 @@ pub fn merge(stored: &History, source: HistorySource<'_>, max: u32) -> History {
         let surplus = entries.len().saturating_sub(max as usize);
         entries.drain(..surplus);
     }
-    History { entries, readable: true }
+    History { entries: entries.into(), readable: true }
 }
 
 /// True if the row of `/history` and the line of a history file are about the same promotion.
@@ -106,7 +110,8 @@ pub fn is_row_of(row: &HistoryEntry, end: &TimelineEnd) -> bool {
 /// Removes the row of the promotion to this timeline, so that [`merge`] writes a new one.
 pub fn without_row(stored: &History, timeline: Timeline) -> History {
     let mut rest = stored.clone();
-    rest.entries.retain(|row| row.timeline.0.saturating_add(1) != timeline.0);
+    std::sync::Arc::make_mut(&mut rest.entries)
+        .retain(|row| row.timeline.0.saturating_add(1) != timeline.0);
     rest
 }
 

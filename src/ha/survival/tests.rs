@@ -39,7 +39,7 @@ impl Case {
         };
         let mut view = ClusterView {
             config: Some(Stored {
-                value: config.as_object().unwrap().clone(),
+                value: config.as_object().unwrap().clone().into(),
                 version: Version(1),
             }),
             leader: Some(Leader { name: "db1".into(), version: Version(1) }),
@@ -78,7 +78,8 @@ impl Case {
     }
 
     fn set(mut self, key: &str, value: impl Into<Value>) -> Self {
-        self.0.config.as_mut().unwrap().value.insert(key.to_owned(), value.into());
+        std::sync::Arc::make_mut(&mut self.0.config.as_mut().unwrap().value)
+            .insert(key.to_owned(), value.into());
         self
     }
 

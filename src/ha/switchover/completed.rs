@@ -69,7 +69,14 @@ pub fn reply_wait_limit_ms(view: &ClusterView, old_leader: &MemberName) -> u64 {
     if view.member(old_leader).and_then(announced_part).is_none() {
         return 0;
     }
-    match view.leader_member().and_then(|leader| leader.data.role) {
+    let leader = view.leader_member().map(|leader| &leader.data);
+    match leader.and_then(|leader| leader.role) {
+        // Its commits still wait for a standby.
+        Some(Role::Primary)
+            if leader.is_some_and(|it| it.agent.is_some() && it.handover.is_none()) =>
+        {
+            HANDOVER_EVIDENCE_MS
+        }
         // A member of Patroni publishes no more than its role.
         Some(Role::Primary | Role::StandbyLeader) => 500,
         Some(Role::Replica | Role::Promoted | Role::Demoted | Role::Uninitialized) | None => 3_000,

@@ -1,11 +1,11 @@
-//! Measures the old leader's part of a handover. (REST-504)
+//! Measures this member's part of a handover. (REST-504)
 
 use hathi_dcs::{HandoverAnnouncement, HandoverPart, Lsn, Millis};
 use hathi_model::handover::HandoverStep;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// The old leader's part of the handover that runs or ran last. The task writes it, and the HA loop publishes it
+/// This member's part of the handover that runs or ran last. The task writes it, and the HA loop publishes it
 /// in the member record while the task may still wait for PostgreSQL's last processes.
 #[derive(Clone, Debug, Default)]
 pub struct HandoverProgress(Arc<Mutex<Measurement>>);
@@ -49,6 +49,14 @@ impl HandoverProgress {
             part.optime = optime;
         }
         self.on_step_ended(HandoverStep::LockReleased, now);
+    }
+
+    /// Notes the next leader's part, unless this member has begun to hand over again since it was `promoted`.
+    pub fn on_taken_over(&self, part: HandoverPart, promoted: Millis) {
+        let mut measurement = self.0.lock();
+        if measurement.last <= promoted {
+            (measurement.part, measurement.is_new) = (Some(part), true);
+        }
     }
 
     /// Returns the part if it changed since the last call.

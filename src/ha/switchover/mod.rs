@@ -7,4 +7,3 @@ pub mod handover_progress;
 pub mod on_leader;
 pub mod preparation;
 pub mod request;
-pub mod takeover;

@@ -49,7 +49,7 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> bool {
         && !is_same_name(former, &me)
     {
         // After a failover the former leader is dead, or has to be rewound first. (HA-845)
-        let is_lost = !cycle.loop_state.election.was_switchover();
+        let is_lost = !cycle.loop_state.election.was_switchover;
         cycle.loop_state.sync.not_awaited = Vec::from_iter(is_lost.then(|| former.clone()));
     }
     let prepared = match (cycle.settings.synchronous.mode, record) {
@@ -84,7 +84,7 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> bool {
 /// True after a switchover, and if the leader of the record is promoted again. The members of the record then connect in a
 /// moment, and without them the loss of this primary would leave no member that can be elected. (HA-464)
 fn has_lost_no_member(cycle: &Cycle<'_>, record: &SyncState) -> bool {
-    cycle.loop_state.election.was_switchover()
+    cycle.loop_state.election.was_switchover
         || record.leader.as_ref().is_some_and(|leader| is_same_name(leader, cycle.my_name()))
 }
 

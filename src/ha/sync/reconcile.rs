@@ -10,7 +10,7 @@ use crate::sync::quorum::QuorumState;
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::{PLACEHOLDER, StandbyNames};
 use crate::sync::{absent_standbys, candidates, detachment, proof, unknown_standbys};
-use hathi_dcs::{DcsError, Expect, Lsn, Member, MemberName, Millis, SyncState};
+use hathi_dcs::{DcsError, Expect, Lsn, Member, MemberName, Millis, State, SyncState};
 use hathi_model::observation::ServerStatus;
 use hathi_model::settings::HaSettings;
 
@@ -171,6 +171,7 @@ fn expected_standbys(cycle: &Cycle<'_>, snapshot: &SyncSnapshot) -> Vec<MemberNa
     for Member { name, data } in &view.members {
         let may_be_chosen = *name != settings.me
             && data.fitness().to_confirm().is_ok()
+            && !view.is_gone(name)
             && !is_excluded_by_site(settings, view, settings.site.as_deref(), name);
         if may_be_chosen && !has(&expected, name) {
             expected.push(name.clone());
@@ -179,6 +180,25 @@ fn expected_standbys(cycle: &Cycle<'_>, snapshot: &SyncSnapshot) -> Vec<MemberNa
     let silent = tracking.silent_standbys();
     expected.retain(|name| !has(&tracking.not_awaited, name) && !has(&silent, name));
     expected
+        .retain(|name| view.member(name).and_then(|it| it.data.state).is_none_or(may_connect_soon));
+    expected
+}
+
+/// False if a member in this state has no server that could stream in a moment. The agent starts one that is stopped. (HA-845)
+fn may_connect_soon(state: State) -> bool {
+    use State::*;
+    match state {
+        Running | Starting | Restarting | Stopping | Stopped | Crashed => true,
+        StartFailed
+        | RestartFailed
+        | StopFailed
+        | CreatingReplica
+        | Initdb
+        | InitdbFailed
+        | CustomBootstrap
+        | CustomBootstrapFailed
+        | BootstrapStarting => false,
+    }
 }
 
 /// Notes the end of the WAL when the names change: all commits confirmed before end there. (HA-097)

@@ -6,17 +6,19 @@ use crate::task::announcement;
 use crate::task::announcement::HandoverReason;
 use crate::task::cluster_demotion;
 use crate::task::context::{TaskContext, dcs_deadline, start_deadline, start_server};
+use crate::task::receiver_watch::{ReceiverWatch, watch_members};
 use crate::task::stop::{
     ON_STOP_DELAY_MS, disarm_watchdog, fast_stop_within_lease, immediate_stop, stop_limit,
     stop_or_report,
 };
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Fuse};
 use futures::stream::StreamExt;
 use hathi_dcs::{DcsError, Deadline, Lsn, Millis, Role, Status};
 use hathi_model::effects::{StartMode, StopMode, StopProgress, StopRequest};
 use hathi_model::handover::HandoverStep;
 use hathi_model::observation::ControlState;
+use hathi_model::ports::Ports;
 use hathi_model::task::{Demotion, TaskOutcome};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -122,7 +124,10 @@ enum HandoverEvent {
 /// Stops PostgreSQL fast, and releases the leader lock as soon as nothing can be written here any
 /// more. If another member has the shutdown checkpoint, that is at once, whatever the server still
 /// waits for (an archiver, a receiver that makes no progress). Otherwise it is when the postmaster
-/// is gone. `prepared`: [`announcement::prepare`] ran. (HA-105)
+/// is gone. `prepared`: [`announcement::prepare`] ran for an operator's request, so this server starts again. (HA-105)
+///
+/// # Errors
+/// The lock is not released: the stop or the DCS has failed, or every successor fell silent. (HA-983)
 pub async fn stop_and_release(
     context: &TaskContext,
     prepared: bool,
@@ -143,20 +148,23 @@ pub async fn stop_and_release(
     let end_step = |step| context.handover.on_step_ended(step, ports.clock.now());
     let mut steps = ports.postgres.stop(how);
     let mut final_lsn: Option<Lsn> = None;
-    let mut is_lock_released = false;
+    let (mut is_lock_released, mut is_overdue) = (false, false);
     // Waits until a successor has the shutdown checkpoint, and afterwards until the callbacks must
     // run.
-    let mut side_event: Option<BoxFuture<'_, HandoverEvent>> = None;
+    let mut side_event: Fuse<BoxFuture<'_, HandoverEvent>> = Fuse::terminated();
+    let (mut rounds, mut watch) =
+        (watch_members(context).fuse(), ReceiverWatch::new(context, prepared));
     if is_mutated(Mutation::WatchdogOffTooEarly) {
         ports.watchdog.disable();
     }
     loop {
-        let next = match &mut side_event {
-            None => HandoverEvent::Step(steps.next().await),
-            Some(other) => futures::select_biased! {
-                step = steps.next().fuse() => HandoverEvent::Step(step),
-                other = other.fuse() => other,
-            },
+        let next = futures::select_biased! {
+            step = steps.next().fuse() => HandoverEvent::Step(step),
+            other = side_event => other,
+            silent = rounds.select_next_some() => {
+                watch.on_round(silent, is_overdue);
+                continue;
+            }
         };
         let step = match next {
             HandoverEvent::Step(Some(step)) => step,
@@ -171,12 +179,12 @@ pub async fn stop_and_release(
                     ports.clock.sleep_until(at).await;
                     HandoverEvent::StopOverdue
                 };
-                side_event = Some(overdue.boxed());
+                side_event = overdue.boxed().fuse();
                 continue;
             }
             HandoverEvent::StopOverdue => {
                 ports.postgres.report_demotion(); // PG-089
-                side_event = None;
+                is_overdue = true;
                 continue;
             }
         };
@@ -189,25 +197,19 @@ pub async fn stop_and_release(
                     request::wait_for_caught_up_member(ports, &context.view, checkpoint).await;
                     HandoverEvent::SuccessorCaughtUp
                 };
-                side_event = Some(successor.boxed());
+                side_event = successor.boxed().fuse();
+            }
+            StopProgress::Killed | StopProgress::Stopped if is_lock_released => return Ok(()),
+            // The next cycles start this server again, and promote it. (HA-045)
+            StopProgress::Stopped if watch.has_lost_all_successors() => {
+                return Err("the member that should take over fell silent during the stop".into());
             }
             StopProgress::Killed | StopProgress::Stopped => {
-                if is_lock_released {
-                    return Ok(());
-                }
                 end_step(HandoverStep::WritesStopped);
                 end_step(HandoverStep::CheckpointReceived);
                 let at = match final_lsn {
                     Some(lsn) => Some(lsn),
-                    None => {
-                        let by = Deadline(ports.clock.now().plus(1_000));
-                        // Only the shutdown of a primary shows the last position of the cluster.
-                        // (INV-29)
-                        let control = ports.postgres.control(by).await;
-                        control
-                            .filter(|control| control.state == ControlState::ShutDown)
-                            .map(|control| control.checkpoint)
-                    }
+                    None => read_final_lsn(ports).await,
                 };
                 ports.postgres.set_role(Role::Demoted);
                 return release_lock_at(context, at).await;
@@ -217,6 +219,12 @@ pub async fn stop_and_release(
             StopProgress::Failed(why) => return Err(why),
         }
     }
+}
+
+/// Returns the last position of the cluster, which only the clean shutdown of a primary shows. (INV-29)
+async fn read_final_lsn(ports: &Ports) -> Option<Lsn> {
+    let control = ports.postgres.control(Deadline(ports.clock.now().plus(1_000))).await?;
+    (control.state == ControlState::ShutDown).then_some(control.checkpoint)
 }
 
 async fn release_lock_at(context: &TaskContext, optime: Option<Lsn>) -> Result<(), String> {

@@ -12,11 +12,13 @@ mod delta_copy;
 pub mod demotion;
 pub mod preparation;
 mod prewarm;
+mod receiver_watch;
 mod reinitialize;
 mod restart;
 mod restore;
 mod rewind;
 pub mod stop;
+pub mod takeover;
 mod upgrade;
 
 use crate::member_record;

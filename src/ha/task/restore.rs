@@ -44,7 +44,7 @@ async fn reset_records(context: &TaskContext, system_id: &SystemId) -> Result<()
     context.lease.acquire(ports, by()).await?;
     dcs.write_initialize(system_id.as_str(), Expect::Anything, by()).await?;
     dcs.write_status(&Status::default(), Expect::Anything, by()).await?;
-    dcs.write_history(&History { entries: Vec::new(), readable: true }, by()).await?;
+    dcs.write_history(&History { entries: Vec::new().into(), readable: true }, by()).await?;
     if let Some(sync) = &view.sync {
         // A task that was held up must not delete the record of a later leader. (INV-25)
         dcs.delete_sync(Expect::Version(sync.version), by()).await?;

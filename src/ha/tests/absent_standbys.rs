@@ -4,11 +4,13 @@
 use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, replica_at, standby};
 use crate::tests::synchronous::{leader, recorded, records};
-use hathi_dcs::{Failover, Lsn, Stored, SyncState, Timeline, Version};
+use hathi_dcs::{Failover, Lsn, State, Stored, SyncState, Timeline, Version};
+use hathi_model::effects::StopProgress;
 use hathi_model::heartbeat::Heartbeat;
 use hathi_model::observation::ServerStatus;
 use hathi_model::peers::PeerStatus;
-use hathi_model::settings::SynchronousMode::{Priority, Quorum};
+use hathi_model::settings::SynchronousMode::{Off, Priority, Quorum};
+use hathi_model::task::{Demotion, Task};
 
 const MB: u64 = 1 << 20;
 
@@ -155,23 +157,43 @@ fn commits_do_not_wait_for_a_paused_replay() {
 /// Proves HA-845.
 #[test]
 fn commits_do_not_wait_for_the_leader_that_was_lost() {
-    for is_switchover in [false, true] {
+    let wall = Scenario::leader().ports().clock.wall().fixed_offset();
+    for (is_requested, due_in_s, is_silent, is_switchover) in [
+        (false, None, false, false),
+        (true, None, false, true),
+        (true, None, true, false),
+        (true, Some(-1), false, true),
+        (true, Some(86_400), false, false),
+        (true, Some(-86_400), false, false),
+    ] {
+        let scheduled_at = due_in_s.map(|seconds| wall + chrono::TimeDelta::seconds(seconds));
         let mut scene = Scenario::leaderless().set(|script| {
             script.settings.synchronous.mode = Quorum;
             script.view.sync = Some(recorded("b", &["a"], 0, 7));
             script.heartbeats.insert("b", Heartbeat::default());
             let (leader, candidate) = (Some("b".into()), Some("a".into()));
-            let value = Failover { leader, candidate, ..Failover::default() };
-            script.view.failover = is_switchover.then_some(Stored { value, version: Version(3) });
+            let value = Failover { leader, candidate, scheduled_at, ..Failover::default() };
+            script.view.failover = is_requested.then_some(Stored { value, version: Version(3) });
         });
+        scene.loop_state.detach.silent_primary = is_silent.then(|| "b".into());
+        if is_silent {
+            assert!(scene.cycle().did(Detach));
+        }
         let came = scene.cycle();
         assert!(came.did(Acquire), "{came:?}");
         assert_eq!(scene.loop_state.sync.not_awaited.is_empty(), is_switchover, "{came:?}");
     }
     // c is not named, and could take the place of b.
-    for (members, names) in [(3, "ANY 1 (b)"), (2, "")] {
+    for (members, state, names) in [
+        (3, State::Running, "ANY 1 (b)"),
+        (3, State::Starting, "ANY 1 (b)"),
+        (3, State::StartFailed, ""),
+        (3, State::CreatingReplica, ""),
+        (2, State::Running, ""),
+    ] {
         let mut scene = promoted(false).set(|script| {
             name(script, &["b"], 0, "ANY 1 (b)");
+            script.view.members[2].data.state = Some(state);
             script.view.members.truncate(members);
         });
         let came = scene.cycle();
@@ -204,4 +226,99 @@ fn a_member_with_a_backlog_gives_way_for_a_while() {
     assert!(came.did(Acquire), "c had its time: {came:?}");
     let came = race().meanwhile(like!(ProbePeers), |it| replay_here(it, 50 * MB)).cycle();
     assert!(came.did(Acquire), "c was ahead only by the time of its answer: {came:?}");
+}
+
+/// Returns a leader whose stop lasts for five seconds. Only these members answer, and they have the WAL up to `lsn`.
+fn slow_stop(alive: &[&'static str], lsn: u64) -> Scenario {
+    Scenario::leader().set(|script| {
+        script.probes = alive.iter().map(|name| (*name, replica_at(lsn))).collect();
+        for member in &mut script.view.members {
+            member.data.replication_state = Some("streaming".into());
+        }
+        let shut_down = StopProgress::ShutDown { checkpoint: Lsn(1000), previous: Lsn(1000) };
+        script.stop = Vec::from_iter((lsn >= 1000).then_some(shut_down));
+        script.stop.push(StopProgress::Stopped);
+        script.stop_hangs = true;
+        script.sleeps = Some(|script| script.stop_hangs = script.now.0 < 1_005_000);
+    })
+}
+
+/// Proves HA-983.
+#[test]
+fn a_stop_gives_silent_members_up_and_keeps_the_lock_without_a_successor() {
+    let switchover = || Task::Demote(Demotion::Graceful);
+    for (task, candidate, alive, abandoned, releases) in [
+        (switchover(), None, &["b", "c"][..], 0, true),
+        (switchover(), None, &["b"], 1, true),
+        (switchover(), Some("b"), &["b"], 1, true),
+        (switchover(), Some("c"), &["b"], 1, false),
+        (switchover(), None, &[], 2, false),
+        (Task::StopForRestore, None, &["b"], 1, true),
+        (Task::StopForRestore, None, &[], 0, true),
+    ] {
+        let mut scene = slow_stop(alive, 900).set(|script| {
+            let (leader, candidate) = (Some("a".into()), candidate.map(Into::into));
+            let value = Failover { leader, candidate, ..Failover::default() };
+            script.view.failover = Some(Stored { value, version: Version(3) });
+        });
+        let (_, done) = scene.perform(task);
+        let count = (1..=2).find(|count| done.has(AbandonReceivers(*count, false))).unwrap_or(0);
+        assert_eq!((count, done.has(Release)), (abandoned, releases), "{alive:?}: {done:?}");
+    }
+}
+
+/// Proves HA-984.
+#[test]
+fn a_stop_ends_slow_receivers_only_if_commits_wait_for_this_server() {
+    for (mode, members, lsn, expected) in [
+        (Quorum, 2, 1000, true),
+        (Quorum, 2, 900, false),
+        (Quorum, 3, 1000, false),
+        (Off, 2, 1000, false),
+    ] {
+        let mut scene = slow_stop(&["b", "c"], lsn).set(|script| {
+            script.settings.synchronous.mode = mode;
+            script.view.members.truncate(members);
+        });
+        let (_, done) = scene.perform(Task::Demote(Demotion::Graceful));
+        assert_eq!(done.has(AbandonReceivers(0, true)), expected, "{mode:?} {members}: {done:?}");
+    }
+}
+
+/// Proves REST-504 (`writes_accepted`): b streams after 300 ms.
+#[test]
+fn the_time_without_writes_ends_when_a_commit_can_be_confirmed() {
+    for (names, expected) in [("", Some(0)), ("ANY 1 (b,c)", Some(3)), ("ANY 2 (b,c)", None)] {
+        let scene = leader(Quorum, &[("b", 1000)]).set(|script| {
+            name(script, &["b", "c"], 1, names);
+            script.pg.replication.senders[0].streaming = false;
+            script.sleeps =
+                Some(|it| it.pg.replication.senders[0].streaming = it.now.0 >= 1_000_300);
+        });
+        let (began, ports) = (scene.now(), scene.ports());
+        let at = futures::executor::block_on(crate::task::takeover::wait_for_standbys(&ports));
+        assert_eq!(at.map(|at| at.since(began) / 100), expected, "{names}");
+    }
+}
+
+/// Proves HA-862 (a switchover), and REST-504 (an election of several cycles).
+#[test]
+fn a_switchover_waits_for_no_member_outside_sync() {
+    let mut scene = Scenario::leaderless().set(|script| {
+        script.settings.synchronous.mode = Quorum;
+        script.view.sync = Some(recorded("b", &["a"], 0, 7));
+        script.heartbeats.insert("b", Heartbeat::default());
+        script.probes.insert("b", PeerStatus { in_recovery: false, ..replica_at(1000) });
+        let value = Failover { leader: Some("b".into()), ..Failover::default() };
+        script.view.failover = Some(Stored { value, version: Version(3) });
+    });
+    let began = scene.now();
+    assert!(!scene.cycle().did(Acquire));
+    let mut scene = scene.later(500).set(|script| {
+        script.probes.remove("b");
+        script.silent = vec!["c"];
+    });
+    let came = scene.cycle();
+    assert!(came.did(Acquire) && scene.now().since(began) == 500, "{came:?}");
+    assert_eq!(scene.loop_state.switchover.takeover_start.map(|(_, at)| at), Some(began));
 }

@@ -180,13 +180,13 @@ fn a_leader_restores_deleted_records() {
 fn a_changed_configuration_is_applied_once() {
     let mut scene = Scenario::replica().set(|script| {
         let value = Map::from_iter([("ttl".to_owned(), json!(40))]);
-        script.view.config = Some(Stored { value, version: Version(3) });
+        script.view.config = Some(Stored { value: value.into(), version: Version(3) });
     });
     assert!(scene.cycle().did(ApplyConfig));
     assert!(!scene.cycle().did(ApplyConfig));
     let mut bad = Scenario::replica().set(|script| {
         let value = Map::from_iter([("bad".to_owned(), json!(1))]);
-        script.view.config = Some(Stored { value, version: Version(3) });
+        script.view.config = Some(Stored { value: value.into(), version: Version(3) });
     });
     assert!(bad.cycle().fired("CFG-038"));
     assert!(!bad.cycle().did(ApplyConfig), "said once");

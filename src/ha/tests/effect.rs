@@ -64,6 +64,8 @@ pub enum Effect {
     SetTargetTimeline(Option<u32>),
     ReportRoleChange,
     ReportDemotion,
+    /// The number of silent members, and whether all others are abandoned too.
+    AbandonReceivers(usize, bool),
     ArchiveCheckpoint,
     CompareUpstream(Option<Text>),
     /// By a reload.

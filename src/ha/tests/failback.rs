@@ -67,7 +67,7 @@ fn history(times: &[u64]) -> History {
         at: DateTime::from_timestamp(WALL / 1000 + *second as i64, 0).map(|at| at.to_rfc3339()),
         new_leader: Some("a".into()),
     };
-    History { entries: times.iter().zip(1..).map(row).collect(), readable: true }
+    History { entries: times.iter().zip(1..).map(row).collect::<Vec<_>>().into(), readable: true }
 }
 
 /// Proves HA-920 and HA-923: the reason, the request, and the ordinary switchover that follows it.

@@ -5,7 +5,7 @@ use crate::loop_state::LoopState;
 use crate::shutdown;
 use crate::switchover::completed::find_completed;
 use crate::switchover::request::await_outcome;
-use crate::switchover::takeover;
+use crate::task::takeover;
 use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, member, running};
 use hathi_dcs::{
@@ -298,6 +298,8 @@ fn the_next_leader_measures_its_part() {
     futures::executor::block_on(takeover::publish_new_primary(
         &ports,
         &mut scene.loop_state.switchover,
+        &Default::default(),
+        &crate::Events::new().0,
     ));
     assert_eq!(scene.done(), [ShowServer]);
     let part = scene.loop_state.switchover.handover.clone().expect("a part");

@@ -18,6 +18,7 @@ use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::command::{CommandReply, MemberCommand};
 use hathi_model::decision::Recording;
 use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
+use hathi_model::effects::AbandonedReceivers;
 use hathi_model::effects::CloneMethod;
 use hathi_model::effects::PgError;
 use hathi_model::effects::StartMode;
@@ -139,6 +140,9 @@ pub struct TestWorld {
     pub preparation_hangs: bool,
     /// The last step of a stop does not arrive while this is true.
     pub stop_hangs: bool,
+    /// The ports of the other members' servers are open.
+    pub accepts_connections: bool,
+    pub heartbeat_requests: u32,
     /// Makes a sleep end at once, with the clock moved on, after this change.
     pub sleeps: Option<fn(&mut TestWorld)>,
     /// All calls that changed something, in order.
@@ -392,6 +396,8 @@ impl Scenario {
             stops: Vec::new(),
             preparation_hangs: false,
             stop_hangs: false,
+            accepts_connections: false,
+            heartbeat_requests: 0,
             sleeps: None,
             done: Vec::new(),
         };
@@ -783,6 +789,7 @@ impl Peers for TestPorts {
     ) -> BoxStream<'static, (MemberName, Option<Heartbeat>)> {
         let answer = |name: &MemberName| {
             self.with(|script| {
+                script.heartbeat_requests += 1;
                 let of_patroni = script.probes.get(name.as_str()).map(|status| Heartbeat {
                     has_lease: !status.in_recovery,
                     cannot_detach: true,
@@ -798,7 +805,7 @@ impl Peers for TestPorts {
     }
 
     fn accepts_connections(&self, _: &str, _: Deadline) -> BoxFuture<'static, bool> {
-        Box::pin(std::future::ready(false))
+        Box::pin(std::future::ready(self.with(|script| script.accepts_connections)))
     }
 
     fn probe(
@@ -1304,6 +1311,10 @@ impl Postgres for TestPorts {
         });
         let last = stream::once(hangs).flat_map(move |()| stream::iter(last.clone()));
         stream::iter(steps).chain(last).boxed()
+    }
+
+    fn abandon_receivers(&self, receivers: &AbandonedReceivers) {
+        self.note(Effect::AbandonReceivers(receivers.silent.len(), receivers.all));
     }
 
     async fn pre_promote(&self) -> Result<(), PgError> {

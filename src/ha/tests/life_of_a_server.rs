@@ -159,8 +159,9 @@ fn the_end_of_the_agent_follows_the_stored_pause() {
     ] {
         let scene = Scenario::leader().set(|script| {
             script.settings.pause = is_applied;
-            let value = serde_json::from_str(stored).unwrap();
-            script.view.config = Some(hathi_dcs::Stored { value, version: Version(2) });
+            let value: serde_json::Map<_, _> = serde_json::from_str(stored).unwrap();
+            script.view.config =
+                Some(hathi_dcs::Stored { value: value.into(), version: Version(2) });
             if !is_readable {
                 script.load = Err(crate::tests::harness::unreachable());
             }

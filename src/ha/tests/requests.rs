@@ -45,7 +45,7 @@ fn a_pause_in_any_spelling_needs_a_candidate() {
     let specific = "Switchover is possible only to a specific candidate in a paused state";
     for pause in [json!("on"), json!("True"), json!("yes"), json!(1)] {
         let value = Map::from_iter([("pause".to_owned(), pause.clone())]);
-        let config = Some(Stored { value, version: Version(1) });
+        let config = Some(Stored { value: value.into(), version: Version(1) });
         let got =
             refused(|script| script.view.config = config, &asked(true, Some("b"), None, false));
         assert_eq!(got, (400, specific.to_owned()), "{pause}");
@@ -58,7 +58,7 @@ fn a_pause_in_any_spelling_needs_a_candidate() {
 fn what_is_checked_before_a_request_is_written() {
     let paused = |script: &mut TestWorld| {
         let value = Map::from_iter([("pause".to_owned(), json!(true))]);
-        script.view.config = Some(Stored { value, version: Version(1) });
+        script.view.config = Some(Stored { value: value.into(), version: Version(1) });
     };
     let none = |_: &mut TestWorld| {};
     let b_to = |candidate, later| asked(true, Some("b"), candidate, later);
@@ -173,7 +173,7 @@ fn no_member_is_promoted_beside_a_primary_without_its_agent() {
     let scene = |state: Option<&str>| {
         Scenario::replica().set(|script| {
             let value = Map::from_iter([("pause".to_owned(), json!(true))]);
-            script.view.config = Some(Stored { value, version: Version(1) });
+            script.view.config = Some(Stored { value: value.into(), version: Version(1) });
             script.view.leader = None;
             script.view.members.remove(1);
             script.view.members[1].data.replication_state = state.map(str::to_owned);
@@ -190,7 +190,7 @@ fn an_agent_that_has_returned_manages_its_primary() {
     for answers in [true, false] {
         let scene = Scenario::replica().set(|script| {
             let value = Map::from_iter([("pause".to_owned(), json!(true))]);
-            script.view.config = Some(Stored { value, version: Version(1) });
+            script.view.config = Some(Stored { value: value.into(), version: Version(1) });
             script.view.store =
                 hathi_dcs::StoreRecord::parse(r#"{"servers":[{"name":"b","gone_since":1}]}"#);
             script.view.members[2].data.replication_state = Some("streaming".into());

@@ -671,3 +671,31 @@ fn a_leader_publishes_no_position_that_a_member_never_reached() {
     let mut read = leader().set(|script| script.pg.slots[1].active = true);
     assert!(publishes(&mut read, r#""c":800"#));
 }
+
+/// Proves PG-996.
+#[test]
+fn a_standby_restarts_once_for_slots_that_appear_one_by_one() {
+    for (published, later_ms, expected) in
+        [(1, 5_000, 0), (3, 5_000, 3), (1, 20_000, 1), (2, 20_000, 0)]
+    {
+        let names = ["cdc", "cdc2", "cdc3"].map(str::to_owned);
+        let mut scene = with_slots(Scenario::replica(), both()).set(|script| {
+            let slot = script.settings.slots["cdc"].clone();
+            script.settings.slots.extend(names.clone().map(|name| (name, slot.clone())));
+            script.view.status.slots = [("cdc".to_owned(), Lsn(1))].into();
+        });
+        assert!(turn(&mut scene).fired("PG-996"));
+        let mut scene = scene.later(later_ms).set(|script| {
+            script
+                .view
+                .status
+                .slots
+                .extend(names.into_iter().take(published).map(|it| (it, Lsn(1))));
+        });
+        let copied = match turn(&mut scene).task {
+            Some(Task::CopySlots { names, .. }) => names.len(),
+            _ => 0,
+        };
+        assert_eq!(copied, expected, "{published} after {later_ms} ms");
+    }
+}

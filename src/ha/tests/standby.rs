@@ -256,7 +256,7 @@ fn a_deleted_config_promotes_no_member() {
             script.dynamic =
                 json!({"standby_cluster": {"host": "far"}}).as_object().unwrap().clone();
             script.view.config = document.clone().map(|value| Stored {
-                value: value.as_object().unwrap().clone(),
+                value: value.as_object().unwrap().clone().into(),
                 version: Version(9),
             });
         });

@@ -44,35 +44,29 @@ pub struct Key {
 }
 
 /// A document, and the settings that it holds.
-type Parsed = (Map<String, Value>, Arc<ClusterSettings>);
+type Parsed = (Arc<Map<String, Value>>, Arc<ClusterSettings>);
 
 impl ClusterSettings {
     /// Returns the settings that are stored in the DCS, or the defaults if the view has no `/config`.
     ///
     /// This member may not have applied them. Those in force are in [`HaSettings`](crate::settings::HaSettings).
     pub fn stored(view: &ClusterView) -> Arc<Self> {
-        match &view.config {
-            Some(config) => Self::of(&config.value),
-            None => Self::of(&Map::new()),
-        }
-    }
-
-    /// Returns the settings of a dynamic document, without the warnings.
-    ///
-    /// Each cycle loads a new view, nearly always with the same `/config`, so a thread parses a document only if it differs
-    /// from the last one. The content is compared, because versions repeat in another cluster and after a lost DCS.
-    pub fn of(document: &Map<String, Value>) -> Arc<Self> {
         thread_local! {
             static LAST: RefCell<Option<Parsed>> = const { RefCell::new(None) };
         }
+        let document = view.config.as_ref().map(|it| it.value.clone()).unwrap_or_default();
         LAST.with_borrow_mut(|last| {
-            last.take_if(|(known, _)| *known != *document);
-            let (_, settings) = last.get_or_insert_with(|| {
-                let settings = Self::read(&Entry::new(&(), "", &Value::Object(document.clone())));
-                (document.clone(), Arc::new(settings))
-            });
-            settings.clone()
+            // The views share an unchanged document, so its content is seldom compared. (DCS-797)
+            let known = last.take().filter(|(it, _)| Arc::ptr_eq(it, &document) || *it == document);
+            let settings = known.map_or_else(|| Self::of(&document), |(_, settings)| settings);
+            *last = Some((document, settings.clone()));
+            settings
         })
+    }
+
+    /// Parses a dynamic document, without the warnings.
+    pub fn of(document: &Map<String, Value>) -> Arc<Self> {
+        Arc::new(Self::read(&Entry::new(&(), "", &Value::Object(document.clone()))))
     }
 
     /// Reads the document at `root`, and reports through `root` what is wrong with it. An unreadable value does not

@@ -16,7 +16,7 @@ impl IssueSink for RefCell<Vec<String>> {
 /// Returns the settings of a view with this `/config`. Its version is always the same.
 fn stored(document: &Value) -> Arc<ClusterSettings> {
     let value = document.as_object().cloned().unwrap();
-    let config = Some(Stored { value, version: Version(1) });
+    let config = Some(Stored { value: value.into(), version: Version(1) });
     ClusterSettings::stored(&ClusterView { config, ..ClusterView::default() })
 }
 

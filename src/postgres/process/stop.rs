@@ -12,7 +12,7 @@ use crate::state::ServerState;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use hathi_dcs::{Deadline, Millis, State, boottime};
-use hathi_model::effects::{StopMode, StopProgress, StopRequest};
+use hathi_model::effects::{AbandonedReceivers, StopMode, StopProgress, StopRequest};
 use hathi_model::observation::ControlState;
 use hathi_process::{
     PidFile, Postmaster, ProcessId, children, descendants, is_auxiliary, is_one_of, title,
@@ -68,6 +68,7 @@ pub(crate) struct StopperMemory {
     fast_stops: Mutex<VecDeque<u64>>,
     /// The process that a stop waits for. (PG-520)
     waits_for: Mutex<Option<String>>,
+    abandoned: Mutex<AbandonedReceivers>,
 }
 
 impl Stopper {
@@ -76,6 +77,7 @@ impl Stopper {
         self: &Arc<Self>,
         how: StopRequest,
     ) -> BoxStream<'static, StopProgress> {
+        self.abandon_receivers(&AbandonedReceivers::default());
         // At most four steps are ever sent.
         let (steps, reader) = mpsc::channel(4);
         let stopper = self.clone();
@@ -91,6 +93,10 @@ impl Stopper {
             reader.recv().await.map(|step| (step, reader))
         })
         .boxed()
+    }
+
+    pub(crate) fn abandon_receivers(&self, receivers: &AbandonedReceivers) {
+        self.memory.abandoned.lock().clone_from(receivers);
     }
 
     async fn run_stop(&self, how: StopRequest, steps: &mpsc::Sender<StopProgress>) -> StopProgress {
@@ -234,6 +240,7 @@ impl Stopper {
             return Some(watcher);
         }
         let pid = postmaster.id.pid;
+        watcher.abandoned.clone_from(&self.memory.abandoned.lock());
         let checked = run_blocking(move || {
             let text = watcher.check(pid, now);
             (watcher, text)

@@ -9,7 +9,8 @@
 
 use crate::process::supervisor::Supervisor;
 use hathi_dcs::{Deadline, Lsn, MemberName, Millis, boottime};
-use hathi_model::effects::WalReceivers;
+use hathi_model::effects::{AbandonedReceivers, WalReceivers};
+use hathi_model::observation::ALIAS_PREFIX;
 use hathi_process::{ProcessId, is_auxiliary, is_one_of};
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) const TOLERATED_DELAY_MS: u64 = 2_000;
 /// Time in milliseconds that a switchover waits for receivers that are no standbys. They continue on the next leader.
 const HANDOVER_DELAY_MS: u64 = 100;
+/// Time in milliseconds for which the WAL sender of a silent member must have stood still. It may stream over another path.
+const STANDSTILL_MS: u64 = 300;
 /// Time in milliseconds that a restart waits for the archiver.
 const ARCHIVER_LIMIT_MS: u64 = 10_000;
 /// Time in milliseconds to wait for a client that ignores its signal, if an immediate stop would lose
@@ -65,6 +68,7 @@ pub(crate) struct StopWatcher {
     /// The end of the WAL when the stop began.
     end: Lsn,
     receivers: WalReceivers,
+    pub abandoned: AbandonedReceivers,
     /// The server starts again at once, and archives then what is not archived yet.
     restarts: bool,
     phase: StopPhase,
@@ -107,6 +111,7 @@ impl StopWatcher {
             clients_by_pid,
             end,
             receivers,
+            abandoned: AbandonedReceivers::default(),
             restarts,
             phase: StopPhase::Clients,
             since: now,
@@ -151,7 +156,7 @@ impl StopWatcher {
         let waited_ms = now.since(self.since);
         let mut blockers = self.blockers(&remaining);
         if waited_ms < TOLERATED_DELAY_MS {
-            blockers.retain(|process| self.is_ended_early(process, waited_ms));
+            blockers.retain(|it| self.is_ended_early(it, waited_ms) || self.is_abandoned(it));
             if blockers.is_empty() {
                 return None;
             }
@@ -202,6 +207,14 @@ impl StopWatcher {
             && self.clients_by_pid.get(&process.id.pid).is_some_and(|user| !user.is_replica)
     }
 
+    /// True for the WAL sender of a receiver that the demotion has given up. (HA-983, HA-984)
+    fn is_abandoned(&self, process: &RemainingProcess) -> bool {
+        let user = self.clients_by_pid.get(&process.id.pid);
+        let is_silent = user.is_some_and(|user| is_among(&self.abandoned.silent, user))
+            && process.unchanged_ms >= STANDSTILL_MS;
+        is_sender(&process.title) && (is_silent || self.abandoned.all)
+    }
+
     /// Returns the processes that this phase waits for.
     fn blockers<'a>(&self, remaining: &'a [RemainingProcess]) -> Vec<&'a RemainingProcess> {
         let holds = |process: &&RemainingProcess| match self.phase {
@@ -241,7 +254,7 @@ impl StopWatcher {
         }
         let user = self.clients_by_pid.get(&process.id.pid);
         // Not a standby: a reader of changes continues from its position, a base backup starts again.
-        if user.is_some_and(|user| !user.is_replica) {
+        if user.is_some_and(|user| !user.is_replica) || self.is_abandoned(process) {
             return true;
         }
         if process.unchanged_ms < TOLERATED_DELAY_MS {
@@ -250,7 +263,7 @@ impl StopWatcher {
         match (&self.receivers, user) {
             (WalReceivers::None, _) => true,
             (WalReceivers::Successors(successors), Some(user)) => {
-                let is_successor = |user: &ServerClient| is_successor_of(successors, user);
+                let is_successor = |user: &ServerClient| is_among(successors, user);
                 let another_has_everything = remaining.iter().any(|other| {
                     other.id != process.id
                         && self.clients_by_pid.get(&other.id.pid).is_some_and(is_successor)
@@ -276,7 +289,7 @@ impl StopWatcher {
             WalReceivers::None => self.restarts,
             WalReceivers::Successors(successors) => remaining.iter().any(|process| {
                 let user = self.clients_by_pid.get(&process.id.pid);
-                user.is_some_and(|user| is_successor_of(successors, user))
+                user.is_some_and(|user| is_among(successors, user))
                     && process.unchanged_ms >= TOLERATED_DELAY_MS
                     && self.has_sent_all_wal(process, remaining)
             }),
@@ -297,8 +310,9 @@ impl StopWatcher {
     }
 }
 
-fn is_successor_of(successors: &[MemberName], user: &ServerClient) -> bool {
-    successors.iter().any(|successor| successor.as_str().eq_ignore_ascii_case(&user.application))
+fn is_among(members: &[MemberName], user: &ServerClient) -> bool {
+    let name = user.application.strip_prefix(ALIAS_PREFIX).unwrap_or(&user.application);
+    members.iter().any(|member| member.as_str().eq_ignore_ascii_case(name))
 }
 
 fn is_sender(title: &str) -> bool {
@@ -507,5 +521,24 @@ mod tests {
         );
         let archiver = "the archiver: demo: archiver archiving 000000010000000000000004 (pid 9)";
         assert_eq!(stop.describe_process(&clients[1]), archiver);
+    }
+
+    /// Proves HA-983 and HA-984 (the senders).
+    #[test]
+    fn the_senders_of_abandoned_receivers_are_ended() {
+        for (silent, all, unchanged_ms, expected) in [
+            ("node2", false, 300, vec![1]),
+            ("node2", false, 200, vec![]),
+            ("node3", false, 300, vec![2]),
+            ("node4", false, 9_000, vec![]),
+            ("node4", true, 0, vec![1, 2]),
+        ] {
+            let mut stop = stop(WalReceivers::AllStandbys, false, StopPhase::Rest);
+            stop.clients_by_pid.insert(2, user("/node3", false, true));
+            stop.abandoned = AbandonedReceivers { silent: vec![silent.into()], all };
+            let remaining = [(1, "walsender s"), (2, "walsender s"), (9, "archiver")]
+                .map(|(pid, title)| remaining_process(pid, title, unchanged_ms));
+            assert_eq!(ended(&stop, &remaining, 0), expected, "{silent} {all} {unchanged_ms}");
+        }
     }
 }

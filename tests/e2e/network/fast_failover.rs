@@ -466,3 +466,22 @@ fn a_deleted_lock_costs_no_row() {
         end_under(test, new).await;
     });
 }
+
+/// Proves HA-983 on real servers. PostgreSQL itself would wait for the dead standby without end, and the new primary's
+/// commits would wait for the old one.
+#[test]
+fn a_switchover_does_not_wait_for_a_dead_standby() {
+    on_machines(3, |network| async move {
+        let parameters = json!({"parameters": {"wal_sender_timeout": 0}});
+        let settings = json!({"synchronous_mode_strict": true, "postgresql": parameters});
+        let mut test = NetworkTest::start(network, settings).await;
+        let (next, dead) = (test.replica(), test.other_replica());
+        test.cluster.power_off(dead);
+        test.cluster.logged(test.primary, "went silent").await;
+        let (code, said) = test.cluster.run_ctl(next, "switchover --force").await;
+        assert_eq!(code, 0, "{said}\n{}", test.cluster.report());
+        assert_eq!(first_row_of_successor(&test).await.node, next);
+        test.cluster.power_on(dead);
+        end_under(test, next).await;
+    });
+}

@@ -65,7 +65,7 @@ pub async fn every_record_comes_back(harness: &dyn Harness) -> Outcome {
     let own = a.load(Freshness::Watched, soon()).await.expect("a healthy store");
     for view in [latest(&*b).await, latest(&*a).await, own] {
         assert_eq!(view.initialize.as_deref(), Some(SYSTEM_ID));
-        assert_eq!(view.config.map(|stored| stored.value), Some(config(CONFIG)));
+        assert_eq!(view.config.map(|stored| stored.value), Some(config(CONFIG).into()));
         assert_eq!(view.operation.map(|stored| stored.value), Some(config(OPERATION)));
         assert_eq!(view.leader.map(|leader| leader.name), Some("pg2".into()));
         assert_eq!(view.members.len(), 1);
@@ -282,7 +282,7 @@ pub async fn garbage_does_not_prevent_a_view(harness: &dyn Harness) -> Outcome {
     check(latest(&*a).await);
     check(b.load(Freshness::Watched, soon()).await.expect("a healthy store"));
     a.write_config(&config(CONFIG), Expect::Anything, soon()).await.expect("over the garbage");
-    assert_eq!(latest(&*b).await.config.map(|stored| stored.value), Some(config(CONFIG)));
+    assert_eq!(latest(&*b).await.config.map(|stored| stored.value), Some(config(CONFIG).into()));
     Ok(())
 }
 

@@ -56,7 +56,8 @@ pub(super) async fn touch(dcs: &dyn Dcs, what: &Change, n: u64) {
                 at: None,
                 new_leader: None,
             };
-            dcs.write_history(&History { entries: vec![entry], readable: true }, soon()).await
+            dcs.write_history(&History { entries: vec![entry].into(), readable: true }, soon())
+                .await
         }
         Change::Failsafe => {
             let map = [("a".to_owned(), format!("http://h:{n}/patroni"))].into();

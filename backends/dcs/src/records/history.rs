@@ -3,6 +3,7 @@
 use crate::{Lsn, MemberName, Timeline, json};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::sync::Arc;
 
 /// One row of `history`: how a timeline ended. Old rows have only three fields. (HA-120)
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,8 +24,8 @@ pub struct HistoryEntry {
 /// The value of `history`: the ended timelines of the cluster. (DCS-056)
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// The timelines, the oldest first.
-    pub entries: Vec<HistoryEntry>,
+    /// The timelines, the oldest first. All views share them until they change.
+    pub entries: Arc<Vec<HistoryEntry>>,
     /// True if the key held a list: `[]` means timeline 1, garbage means an unknown timeline.
     pub readable: bool,
 }
@@ -47,7 +48,7 @@ impl History {
                 new_leader: text(4).map(MemberName),
             });
         }
-        Self { entries, readable: true }
+        Self { entries: entries.into(), readable: true }
     }
 
     /// The cluster's current timeline: the one after the last row. `None`: the key holds no list. (HA-120)

@@ -78,7 +78,7 @@ async fn one_follower_suffices() -> bool {
     let stale = tool.write_config(&config(40), Expect::Version(first), soon()).await;
     assert!(matches!(stale, Err(DcsError::Conflict { .. })), "{stale:?}");
     let stored = a.load(Freshness::Latest, soon()).await.expect("up").config.expect("written");
-    assert_eq!((stored.value, stored.version), (config(30), second));
+    assert_eq!((stored.value, stored.version), (config(30).into(), second));
 
     tool.delete_cluster(soon()).await.expect("a healthy store");
     let copy = || group.node(leader).state.copy().machine.clone();
@@ -125,7 +125,7 @@ async fn a_dead_or_frozen_member_costs_little() {
         let read = tool.load(Freshness::Latest, Deadline::in_ms(100 * PATIENCE_MS));
         let read = tokio::time::timeout(Duration::from_millis(PATIENCE_MS), read).await;
         let view = read.expect("the frozen member is left").expect("two of three");
-        assert_eq!(view.config.map(|stored| stored.value), Some(config(20)));
+        assert_eq!(view.config.map(|stored| stored.value), Some(config(20).into()));
     }
     tool.write_config(&config(30), Expect::Anything, soon()).await.expect("two of three");
 }

@@ -251,9 +251,9 @@ async fn set_pause(cluster: &Cluster, pause: bool) -> Result<(), CtlError> {
         return Ok(());
     };
     if pause {
-        config.value.insert("pause".to_owned(), true.into())
+        std::sync::Arc::make_mut(&mut config.value).insert("pause".to_owned(), true.into())
     } else {
-        config.value.shift_remove("pause")
+        std::sync::Arc::make_mut(&mut config.value).shift_remove("pause")
     };
     let expect = Expect::Version(config.version);
     cluster.dcs.write_config(&config.value, expect, cluster.deadline()).await?;

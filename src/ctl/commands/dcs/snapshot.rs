@@ -56,7 +56,7 @@ impl Snapshot {
             cluster: cluster.label(),
             saved_at: timestamp::utc(chrono::Utc::now().timestamp()),
             initialize: view.initialize.clone().unwrap_or_default(),
-            config: config.value.clone(),
+            config: (*config.value).clone(),
             operation: view.operation.as_ref().map(|stored| stored.value.clone()),
             history: view.history.to_wire(),
         })
@@ -95,7 +95,7 @@ impl Snapshot {
         // Rows that the DCS has got since stay. An election compares timelines with the last one.
         let mut history = History::parse(&self.history);
         let saved_end = history.entries.last().map(|row| row.timeline);
-        history.entries.extend(
+        std::sync::Arc::make_mut(&mut history.entries).extend(
             view.history.entries.iter().filter(|row| Some(row.timeline) > saved_end).cloned(),
         );
         if !history.entries.is_empty() {

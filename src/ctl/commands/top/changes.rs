@@ -58,7 +58,7 @@ fn state(member: &Member) -> &str {
 
 /// Returns the dynamic configuration without the pause, which is no setting.
 fn settings(view: &ClusterView) -> BTreeMap<&String, &serde_json::Value> {
-    let config = view.config.iter().flat_map(|stored| &stored.value);
+    let config = view.config.iter().flat_map(|stored| &*stored.value);
     config.filter(|(key, _)| *key != "pause").collect()
 }
 

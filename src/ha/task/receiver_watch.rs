@@ -1,0 +1,91 @@
+//! Finds the receivers for which the stop of a leader would wait in vain. (HA-983, HA-984)
+//!
+//! PostgreSQL waits for a dead machine until `wal_sender_timeout`, and for a slow receiver without a limit.
+
+use crate::peers::has_sign_of_life;
+use crate::rules::sync::is_requested;
+use crate::switchover::request::possible_successors;
+use crate::task::context::TaskContext;
+use futures::future::join_all;
+use futures::stream::{self, BoxStream, StreamExt};
+use hathi_dcs::{Deadline, Member, MemberName};
+use hathi_model::effects::AbandonedReceivers;
+use hathi_model::fast_failover::{ROUNDS, longest_round_trip_ms, round_length_ms};
+
+/// Yields after each round the members that are silent, by the test of HA-840. A stop that ends within the first round asks
+/// no member.
+pub fn watch_members(context: &TaskContext) -> BoxStream<'_, Vec<MemberName>> {
+    let (ports, view) = (&context.ports, &context.view);
+    let settings = ports.configuration.settings();
+    let round_ms =
+        round_length_ms(settings.fast_failover_timeout_ms, longest_round_trip_ms(view, None));
+    let others = view.members.iter().filter(|member| member.name != settings.me);
+    let missed: Vec<(&Member, u64)> = others.map(|member| (member, 0)).collect();
+    let first = (missed, ports.clock.now().plus(round_ms));
+    let rounds = stream::unfold(first, move |(mut missed, begin)| async move {
+        ports.clock.sleep_until(begin).await;
+        let end = Deadline(ports.clock.now().plus(round_ms));
+        let mut requests = Vec::new();
+        for (member, rounds) in &mut missed {
+            requests.push(async move {
+                *rounds = if has_sign_of_life(ports, member, end).await { 0 } else { *rounds + 1 };
+            });
+        }
+        join_all(requests).await;
+        let silent = missed.iter().filter(|(_, rounds)| *rounds >= ROUNDS);
+        Some((silent.map(|(member, _)| member.name.clone()).collect(), (missed, end.0)))
+    });
+    rounds.boxed()
+}
+
+/// The receivers that one stop has given up.
+pub struct ReceiverWatch<'a> {
+    context: &'a TaskContext,
+    /// This server starts again after the stop: as the leader if need be, or else as a standby.
+    starts_again: bool,
+    abandoned: AbandonedReceivers,
+}
+
+impl<'a> ReceiverWatch<'a> {
+    pub fn new(context: &'a TaskContext, starts_again: bool) -> Self {
+        Self { context, starts_again, abandoned: AbandonedReceivers::default() }
+    }
+
+    /// Takes over the result of a round. `is_overdue`: a successor has had all WAL for a while.
+    pub fn on_round(&mut self, silent: Vec<MemberName>, is_overdue: bool) {
+        let before = self.abandoned.clone();
+        // A member that answers again cannot connect to a server that stops.
+        self.abandoned.silent.extend(silent.into_iter().filter(|it| !before.silent.contains(it)));
+        // Otherwise the wait is the only way for the last commits to reach another member.
+        if !self.starts_again && !is_overdue && self.has_lost_all_successors() {
+            self.abandoned = before;
+            return;
+        }
+        self.abandoned.all = is_overdue && self.starts_again && self.is_needed_for_commits();
+        if self.abandoned != before {
+            self.context.ports.postgres.abandon_receivers(&self.abandoned);
+        }
+    }
+
+    /// True if a member that may take over was given up, and no other one streamed. It may come back without the last WAL.
+    pub fn has_lost_all_successors(&self) -> bool {
+        let TaskContext { ports, view, .. } = self.context;
+        let successors = possible_successors(&ports.configuration.settings(), view);
+        let is_lost = |name: &MemberName| self.abandoned.silent.contains(name);
+        let streams = |name| view.member(name).is_some_and(|member| member.data.is_streaming());
+        successors.iter().any(is_lost) && successors.iter().all(|it| is_lost(it) || !streams(it))
+    }
+
+    /// True if the successor has too few standbys without this server.
+    fn is_needed_for_commits(&self) -> bool {
+        let settings = self.context.ports.configuration.settings();
+        let can_confirm = |Member { name, data }: &&Member| {
+            *name != settings.me
+                && data.is_streaming()
+                && data.fitness().to_confirm().is_ok()
+                && !self.abandoned.silent.contains(name)
+        };
+        let with_successor = self.context.view.members.iter().filter(can_confirm).count();
+        is_requested(&settings) && with_successor <= settings.synchronous.node_count.max(1) as usize
+    }
+}
