@@ -347,9 +347,10 @@ pub async fn check_manual_race(
             }
             if !cycle.settings.pause {
                 check_last_leader_demoted(cycle).await?;
-                if request.leader.is_some() {
-                    check_switchover_votes(cycle).await?;
-                }
+            }
+            // A switchover promises that no commit is lost, also in a pause.
+            if request.leader.is_some() {
+                check_switchover_votes(cycle).await?;
             }
             return check_failsafe_primaries(cycle).await;
         }

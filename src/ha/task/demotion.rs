@@ -6,7 +6,7 @@ use crate::task::announcement;
 use crate::task::announcement::HandoverReason;
 use crate::task::cluster_demotion;
 use crate::task::context::{TaskContext, dcs_deadline, start_deadline, start_server};
-use crate::task::receiver_watch::{ReceiverWatch, watch_members};
+use crate::task::receiver_watch::{ReceiverWatch, Succession, watch_members};
 use crate::task::stop::{
     ON_STOP_DELAY_MS, disarm_watchdog, fast_stop_within_lease, immediate_stop, stop_limit,
     stop_or_report,
@@ -148,7 +148,7 @@ pub async fn stop_and_release(
     let end_step = |step| context.handover.on_step_ended(step, ports.clock.now());
     let mut steps = ports.postgres.stop(how);
     let mut final_lsn: Option<Lsn> = None;
-    let (mut is_lock_released, mut is_overdue) = (false, false);
+    let mut succession = Succession::Open;
     // Waits until a successor has the shutdown checkpoint, and afterwards until the callbacks must
     // run.
     let mut side_event: Fuse<BoxFuture<'_, HandoverEvent>> = Fuse::terminated();
@@ -162,7 +162,7 @@ pub async fn stop_and_release(
             step = steps.next().fuse() => HandoverEvent::Step(step),
             other = side_event => other,
             silent = rounds.select_next_some() => {
-                watch.on_round(silent, is_overdue);
+                watch.on_round(silent, succession);
                 continue;
             }
         };
@@ -170,7 +170,7 @@ pub async fn stop_and_release(
             HandoverEvent::Step(Some(step)) => step,
             HandoverEvent::Step(None) => return Err("the stop was given up".into()),
             HandoverEvent::SuccessorCaughtUp => {
-                is_lock_released = true;
+                succession = Succession::Released;
                 end_step(HandoverStep::CheckpointReceived);
                 ports.postgres.set_role(Role::Demoted);
                 release_lock_at(context, final_lsn).await?;
@@ -184,7 +184,7 @@ pub async fn stop_and_release(
             }
             HandoverEvent::StopOverdue => {
                 ports.postgres.report_demotion(); // PG-089
-                is_overdue = true;
+                succession = Succession::Overdue;
                 continue;
             }
         };
@@ -199,7 +199,9 @@ pub async fn stop_and_release(
                 };
                 side_event = successor.boxed().fuse();
             }
-            StopProgress::Killed | StopProgress::Stopped if is_lock_released => return Ok(()),
+            StopProgress::Killed | StopProgress::Stopped if succession != Succession::Open => {
+                return Ok(());
+            }
             // The next cycles start this server again, and promote it. (HA-045)
             StopProgress::Stopped if watch.has_lost_all_successors() => {
                 return Err("the member that should take over fell silent during the stop".into());

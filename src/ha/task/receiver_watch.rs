@@ -3,8 +3,8 @@
 //! PostgreSQL waits for a dead machine until `wal_sender_timeout`, and for a slow receiver without a limit.
 
 use crate::peers::has_sign_of_life;
-use crate::rules::sync::is_requested;
-use crate::switchover::request::possible_successors;
+use crate::rules::sync::{active_record, is_requested};
+use crate::switchover::request::{is_manual_failover, possible_successors};
 use crate::task::context::TaskContext;
 use futures::future::join_all;
 use futures::stream::{self, BoxStream, StreamExt};
@@ -29,6 +29,10 @@ pub fn watch_members(context: &TaskContext) -> BoxStream<'_, Vec<MemberName>> {
         for (member, rounds) in &mut missed {
             requests.push(async move {
                 *rounds = if has_sign_of_life(ports, member, end).await { 0 } else { *rounds + 1 };
+                // It may have led the DCS, and no pings show its death during a switchover. (DCS-765)
+                if *rounds > 1 {
+                    ports.dcs.report_silent(&member.name, *rounds * round_ms);
+                }
             });
         }
         join_all(requests).await;
@@ -36,6 +40,17 @@ pub fn watch_members(context: &TaskContext) -> BoxStream<'_, Vec<MemberName>> {
         Some((silent.map(|(member, _)| member.name.clone()).collect(), (missed, end.0)))
     });
     rounds.boxed()
+}
+
+/// What the stop has seen of its successors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Succession {
+    /// None is known to have the last WAL.
+    Open,
+    /// One has it, and the lock is released.
+    Released,
+    /// That was a while ago.
+    Overdue,
 }
 
 /// The receivers that one stop has given up.
@@ -51,26 +66,41 @@ impl<'a> ReceiverWatch<'a> {
         Self { context, starts_again, abandoned: AbandonedReceivers::default() }
     }
 
-    /// Takes over the result of a round. `is_overdue`: a successor has had all WAL for a while.
-    pub fn on_round(&mut self, silent: Vec<MemberName>, is_overdue: bool) {
+    /// Takes over the result of a round.
+    pub fn on_round(&mut self, mut silent: Vec<MemberName>, succession: Succession) {
+        // A silent successor may only be cut off for a moment, and would then lead without the last commits.
+        if succession == Succession::Open && !self.may_give_up_successors() {
+            let successors = self.successors();
+            silent.retain(|name| !successors.contains(name));
+        }
         let before = self.abandoned.clone();
         // A member that answers again cannot connect to a server that stops.
         self.abandoned.silent.extend(silent.into_iter().filter(|it| !before.silent.contains(it)));
-        // Otherwise the wait is the only way for the last commits to reach another member.
-        if !self.starts_again && !is_overdue && self.has_lost_all_successors() {
-            self.abandoned = before;
-            return;
-        }
-        self.abandoned.all = is_overdue && self.starts_again && self.is_needed_for_commits();
+        self.abandoned.all =
+            succession == Succession::Overdue && self.starts_again && self.is_needed_for_commits();
         if self.abandoned != before {
             self.context.ports.postgres.abandon_receivers(&self.abandoned);
         }
     }
 
+    fn successors(&self) -> Vec<MemberName> {
+        possible_successors(&self.context.ports.configuration.settings(), &self.context.view)
+    }
+
+    /// True if this server can lead again, and no election would lose a confirmed commit. To keep the lock is not enough
+    /// for that, because this agent may be stopped at any moment.
+    fn may_give_up_successors(&self) -> bool {
+        let (settings, view) = (self.context.ports.configuration.settings(), &self.context.view);
+        self.starts_again
+            && !settings.pause
+            && active_record(&settings, view).is_some()
+            && view.status.do_commits_wait()
+            && !view.pending_failover().is_some_and(|it| is_manual_failover(&it.value))
+    }
+
     /// True if a member that may take over was given up, and no other one streamed. It may come back without the last WAL.
     pub fn has_lost_all_successors(&self) -> bool {
-        let TaskContext { ports, view, .. } = self.context;
-        let successors = possible_successors(&ports.configuration.settings(), view);
+        let (successors, view) = (self.successors(), &self.context.view);
         let is_lost = |name: &MemberName| self.abandoned.silent.contains(name);
         let streams = |name| view.member(name).is_some_and(|member| member.data.is_streaming());
         successors.iter().any(is_lost) && successors.iter().all(|it| is_lost(it) || !streams(it))

@@ -235,6 +235,9 @@ fn slow_stop(alive: &[&'static str], lsn: u64) -> Scenario {
         for member in &mut script.view.members {
             member.data.replication_state = Some("streaming".into());
         }
+        script.settings.synchronous.mode = Quorum;
+        script.view.sync = Some(recorded("a", &["b", "c"], 0, 7));
+        script.view.status.synchronous_commits = Some(hathi_dcs::SynchronousCommits::All);
         let shut_down = StopProgress::ShutDown { checkpoint: Lsn(1000), previous: Lsn(1000) };
         script.stop = Vec::from_iter((lsn >= 1000).then_some(shut_down));
         script.stop.push(StopProgress::Stopped);
@@ -253,7 +256,7 @@ fn a_stop_gives_silent_members_up_and_keeps_the_lock_without_a_successor() {
         (switchover(), Some("b"), &["b"], 1, true),
         (switchover(), Some("c"), &["b"], 1, false),
         (switchover(), None, &[], 2, false),
-        (Task::StopForRestore, None, &["b"], 1, true),
+        (Task::StopForRestore, None, &["b"], 0, true),
         (Task::StopForRestore, None, &[], 0, true),
     ] {
         let mut scene = slow_stop(alive, 900).set(|script| {
@@ -264,6 +267,33 @@ fn a_stop_gives_silent_members_up_and_keeps_the_lock_without_a_successor() {
         let (_, done) = scene.perform(task);
         let count = (1..=2).find(|count| done.has(AbandonReceivers(*count, false))).unwrap_or(0);
         assert_eq!((count, done.has(Release)), (abandoned, releases), "{alive:?}: {done:?}");
+    }
+}
+
+/// Proves HA-983: where no vote protects the commits, only another successor with all WAL ends the wait for a silent one.
+#[test]
+fn a_stop_waits_for_a_silent_successor_that_could_lead_with_a_loss() {
+    let changes: [fn(&mut TestWorld); 4] = [
+        |it| (it.settings.synchronous.mode, it.view.sync) = (Off, None),
+        |it| it.settings.pause = true,
+        |it| it.view.status.synchronous_commits = Some(hathi_dcs::SynchronousCommits::Partial),
+        |it| {
+            let value = Failover { candidate: Some("c".into()), ..Failover::default() };
+            it.view.failover = Some(Stored { value, version: Version(3) });
+        },
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        // The last request names c, so b is no successor.
+        for lsn in [900, 1000].into_iter().take(if number == 3 { 1 } else { 2 }) {
+            let (_, done) =
+                slow_stop(&["b"], lsn).set(change).perform(Task::Demote(Demotion::Graceful));
+            let has_successor = lsn == 1000;
+            assert_eq!(
+                done.has(like!(AbandonReceivers(1, _))),
+                has_successor,
+                "{number} {lsn}: {done:?}"
+            );
+        }
     }
 }
 
@@ -321,4 +351,22 @@ fn a_switchover_waits_for_no_member_outside_sync() {
     let came = scene.cycle();
     assert!(came.did(Acquire) && scene.now().since(began) == 500, "{came:?}");
     assert_eq!(scene.loop_state.switchover.takeover_start.map(|(_, at)| at), Some(began));
+}
+
+/// Proves HA-461 (a switchover in a pause).
+#[test]
+fn a_candidate_needs_its_votes_in_a_pause_too() {
+    for (lsn, leads) in [(1000, true), (2000, false)] {
+        let mut scene = Scenario::leaderless().set(|script| {
+            (script.settings.synchronous.mode, script.settings.pause) = (Quorum, true);
+            script.view.sync = Some(recorded("b", &["a", "c"], 1, 7));
+            script.heartbeats.insert("b", Heartbeat::default());
+            script.probes = [("c", replica_at(lsn))].into();
+            let (leader, candidate) = (Some("b".into()), Some("a".into()));
+            let value = Failover { leader, candidate, ..Failover::default() };
+            script.view.failover = Some(Stored { value, version: Version(3) });
+        });
+        let came = scene.cycle();
+        assert_eq!(came.did(Acquire), leads, "{came:?}");
+    }
 }
