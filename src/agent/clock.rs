@@ -44,11 +44,9 @@ async fn sleep_until(at: Millis) {
             None => tokio::time::sleep(Deadline(at).left()).await,
         }
     }
-    let now = boottime();
-    if LATENESS.lock().record(at, now) {
-        let late_ms = now.since(at);
+    if LATENESS.lock().record(at, boottime()) {
         tracing::warn!(
-            "the agent is starved of processor time or memory: its last timer was {late_ms} ms late"
+            "the agent is starved: it has lost over two seconds to waits for a processor or for memory, or was stopped"
         );
     }
 }

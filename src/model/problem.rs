@@ -150,7 +150,7 @@ problem_kinds! {
          member",
     /// The agent gets too little processor time or memory.
     Starved = "starved", "its answers are late, and some of its checks wait" =>
-        "lower the load of this machine, or raise the agent's priority or its limit of processor time",
+        "lower the load of this machine, raise the agent's limit of processor time, or give its unit LimitNICE=-10",
     /// A background task of the agent has ended.
     AgentTask = "agent_task", "the agent works without that task" =>
         "restart the agent, and report this fault of hathi with the agent's log",

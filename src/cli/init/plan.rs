@@ -158,9 +158,9 @@ impl NodePlan<'_> {
     fn replication_limits(&self) -> Option<String> {
         use hathi_config::node_count::{REPLICATION_LIMITS, replication_limit};
         let limit = replication_limit(self.nodes().count())?;
-        let lines = REPLICATION_LIMITS.map(|name| format!("\n        {name}: {limit}")).concat();
+        let values = REPLICATION_LIMITS.map(|name| format!("{name}: {limit}")).join(", ");
         Some(format!(
-            "\n      # The leader raises these when more nodes join.\n      parameters:{lines}"
+            "\n      # The leader raises these when more nodes join.\n      parameters: {{{values}}}"
         ))
     }
 
