@@ -15,6 +15,9 @@ use hathi_model::ports::Ports;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::BTreeMap;
 
+/// Number of other members that a round asks during the election, which needs the time of their agents. (HA-982)
+const ASKED_IN_ELECTION: usize = 3;
+
 /// What a standby knows of the present silence of its primary.
 #[derive(Default)]
 struct Silence {
@@ -31,6 +34,14 @@ struct Silence {
     has_read_lock: bool,
     /// The time at which the lock was revoked or found gone. In `observe` mode: at which it would have been revoked.
     revoked_at: Option<Millis>,
+}
+
+impl Silence {
+    /// False for a ttl after a revocation. After that, a primary that stays silent may have taken its lock back.
+    fn may_revoke(&self, ports: &Ports, now: Millis) -> bool {
+        let ttl_ms = ports.configuration.settings().timing.ttl_ms();
+        self.revoked_at.is_none_or(|at| now.since(at) >= ttl_ms)
+    }
 }
 
 /// Runs as long as the cluster is armed under this primary.
@@ -66,13 +77,10 @@ pub async fn watch_primary(
             let copy = ports.dcs.load(Freshness::Watched, Deadline(end.0.plus(round_ms / 4))).await;
             silence.lock = copy.map_or_else(|_| view.leader.clone(), |copy| copy.leader);
         }
-        let ttl_ms = ports.configuration.settings().timing.ttl_ms();
-        // A primary that stays silent may have taken its lock back.
-        let may_revoke = silence.revoked_at.is_none_or(|at| end.0.since(at) >= ttl_ms);
         // Another member's primary relies on a failsafe promise for as long as it binds. (HA-103)
         let is_bound = || ports.promises.current_promise(end.0).is_some();
         if silence.rounds + 1 >= ROUNDS
-            && may_revoke
+            && silence.may_revoke(ports, end.0)
             && !is_bound()
             && revoke_if_unchanged(ports, primary, &mut silence, is_agreed, round_ms).await
         {
@@ -117,7 +125,13 @@ async fn run_round(
         }
         let others =
             view.members.iter().filter(|member| member.name != me && member.name != primary.name);
-        let others = ports.peers.heartbeats(others.filter_map(address).collect(), None, end);
+        let mut others: Vec<_> = others.filter_map(address).collect();
+        if others.len() > ASKED_IN_ELECTION && !silence.may_revoke(ports, end.0) {
+            let first = silence.unanswered as usize * ASKED_IN_ELECTION % others.len();
+            others.rotate_left(first);
+            others.truncate(ASKED_IN_ELECTION);
+        }
+        let others = ports.peers.heartbeats(others, None, end);
         futures::join!(postgres, others.collect::<Vec<_>>())
     };
     let (answer, (is_postgres_alive, others)) = futures::join!(agent.next(), second_opinions);
@@ -224,6 +238,33 @@ mod tests {
             }
             let _ = scene
                 .set(|script| assert_eq!(script.heartbeat_requests, if accepts { 4 } else { 7 }));
+        }
+    }
+
+    /// Proves HA-982 (after the revocation).
+    #[test]
+    fn the_members_of_a_large_cluster_are_asked_in_turn_during_the_election() {
+        let scene = Scenario::replica().set(|script| {
+            let more = (0..8).map(|n| Member {
+                name: MemberName(format!("m{n}")),
+                ..script.view.members[2].clone()
+            });
+            let more = Vec::from_iter(more);
+            script.view.members.extend(more);
+            script.probes.clear();
+        });
+        let (ports, view, (events, _queue)) = (scene.ports(), scene.view(), Events::new());
+        let (heartbeats, end) = (Heartbeats::default(), Deadline(scene.now().plus(200)));
+        let mut silence = Silence {
+            unanswered: 5,
+            rounds: 5,
+            revoked_at: Some(scene.now()),
+            ..Silence::default()
+        };
+        for asked in [3, 6, 9] {
+            let round = run_round(&ports, &heartbeats, &events, &view, &mut silence, end);
+            futures::executor::block_on(round);
+            assert_eq!(silence.unanswered_by_others.len(), asked);
         }
     }
 }
