@@ -12,7 +12,7 @@ use hathi_model::observation::ServerStatus;
 use hathi_model::problem::ProblemKind;
 use hathi_model::upstream::Upstream;
 use hathi_postgres::LocalPostgres;
-use hathi_postgres::process::archive_catch_up::{ArchiveCatchUp, Predecessor};
+use hathi_postgres::archive_catch_up::{ArchiveCatchUp, Predecessor};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

@@ -14,7 +14,7 @@ use hathi_model::backup::{
     BackupStep, Backups, CLAIM_LIFETIME_MS, RENEWAL_INTERVAL_MS,
 };
 use hathi_model::operation::{Operations, UpdateError};
-use hathi_postgres::process::subprocess::{GRACE_PERIOD, ProcessOutput, run_tethered};
+use hathi_postgres::settings::subprocess::{GRACE_PERIOD, ProcessOutput, run_tethered};
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;

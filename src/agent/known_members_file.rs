@@ -3,17 +3,15 @@
 
 use hathi_api::{KnownMembers, Snapshot};
 use hathi_dcs::State;
+use hathi_postgres::data_dir::agent_files::MEMBERS_FILE;
 use hathi_postgres::data_dir::atomic_files::replace_if_changed;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// PostgreSQL's tools leave out files with this prefix, so it does not reach another cluster with a backup.
-const FILE_NAME: &str = "pgsql_tmp.hathi.members";
-
 /// Returns the members that an earlier agent has saved; none if the file is missing or damaged.
 pub fn read(data_dir: &Path) -> KnownMembers {
-    let text = std::fs::read(data_dir.join(FILE_NAME)).unwrap_or_default();
+    let text = std::fs::read(data_dir.join(MEMBERS_FILE)).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
@@ -29,7 +27,7 @@ pub async fn save_changes(data_dir: PathBuf, mut snapshots: watch::Receiver<Arc<
         if !snapshot.settings.failsafe_mode || !has_server || current == saved {
             continue;
         }
-        let path = data_dir.join(FILE_NAME);
+        let path = data_dir.join(MEMBERS_FILE);
         let write = move || {
             let text = serde_json::to_vec(&*snapshot.known_members)?;
             replace_if_changed(&path, &text, 0o600)
@@ -40,7 +38,7 @@ pub async fn save_changes(data_dir: PathBuf, mut snapshots: watch::Receiver<Arc<
                 has_warned = true;
                 tracing::warn!(
                     "{}: {why}; the write is tried again",
-                    data_dir.join(FILE_NAME).display()
+                    data_dir.join(MEMBERS_FILE).display()
                 );
             }
             Ok(Err(_)) | Err(_) => {}

@@ -179,7 +179,7 @@ fn find_problems(
     document: &serde_json::Map<String, serde_json::Value>,
     args: &ValidateConfigArgs,
 ) -> Problems {
-    let mut errors = hathi_postgres::installation::check_binaries(local, settings);
+    let mut errors = hathi_postgres::settings::installation::check_binaries(local, settings);
     let postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
     let mut installed = None;
     if errors.is_empty() {
@@ -193,7 +193,7 @@ fn find_problems(
     let mut unprepared = Vec::new();
     if data_dir.read_dir().is_err() {
         let list = if data_dir.is_file() { &mut errors } else { &mut unprepared };
-        list.extend(hathi_postgres::installation::check_data_dir(data_dir));
+        list.extend(hathi_postgres::settings::installation::check_data_dir(data_dir));
     }
     unprepared.extend(hathi_postgres::obstacles(&postgres));
     unprepared.extend(checks::tls_problems(local, &postgres));
@@ -227,7 +227,7 @@ fn find_problems(
 fn data_dir_problem(dir: &Path, installed: Option<u32>) -> Option<String> {
     let label = format!("postgresql.data_dir {}", dir.display());
     let mut names = dir.read_dir().ok()?.flatten().map(|entry| entry.file_name());
-    names.find(|name| hathi_postgres::data_dir::directory::is_content(name))?;
+    names.find(|name| hathi_postgres::data_dir::is_content(name))?;
     let Ok(version) = std::fs::read_to_string(dir.join("PG_VERSION")) else {
         return Some(format!("{label}: is not empty and holds no PG_VERSION; name another one"));
     };

@@ -3,14 +3,13 @@
 use super::{ActiveConfig, ActiveState};
 use hathi_config::Local;
 use hathi_model::settings::ConfigSource;
+use hathi_postgres::data_dir::agent_files::DYNAMIC_CONFIG_FILE;
 use hathi_postgres::data_dir::atomic_files::replace;
 use hathi_postgres::is_being_copied;
 use serde_json::{Map, Value};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
-
-const DYNAMIC_CONFIG_FILE: &str = "patroni.dynamic.json";
 
 /// Returns the dynamic document to start with, and its source: the cached copy, else
 /// `bootstrap.dcs`. A copy that exists and cannot be read is not treated like a missing one.

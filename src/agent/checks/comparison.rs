@@ -14,13 +14,12 @@ use hathi_model::ports::Configuration;
 use hathi_model::problem::Problem;
 use hathi_model::profile::{self, Difference, Harm, MISSING, PRESENT, Profile};
 use hathi_postgres::LocalPostgres;
+use hathi_postgres::data_dir::agent_files::DIFFERENCES_FILE;
 use hathi_postgres::data_dir::atomic_files::replace_if_changed;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Has the differences that would corrupt data, for the election after a power cut. Backups leave out this prefix.
-const FILE_NAME: &str = "pgsql_tmp.hathi.differences";
 /// Number of `loop_wait`s between two reads, and the same after a failure or while there is a problem.
 const ROUTINE_CYCLES: u64 = 30;
 const RETRY_CYCLES: u64 = 3;
@@ -94,7 +93,7 @@ pub(super) struct Comparison {
 impl Comparison {
     /// Reports what an earlier agent has saved, before the first election. Blocks on the disk.
     pub(super) fn resume(parts: &Parts) -> Self {
-        let file = parts.postgres.settings().data_dir.join(FILE_NAME);
+        let file = parts.postgres.settings().data_dir.join(DIFFERENCES_FILE);
         let result = serde_json::from_slice(&std::fs::read(&file).unwrap_or_default()).ok();
         let comparison = Self { file, result, ..Self::default() };
         let intended = &parts.configuration.settings().intended_differences;

@@ -32,7 +32,11 @@ pub struct AgentHost {
 #[async_trait]
 impl CitusHost for AgentHost {
     async fn open_session(&self, database: Option<&str>, by: Deadline) -> Result<Session, String> {
-        self.postgres.open_citus_session(database, by).await.map_err(|why| why.to_string())
+        self.postgres
+            .supervisor
+            .open_citus_session(database, by)
+            .await
+            .map_err(|why| why.to_string())
     }
 
     fn show_groups(&self, groups: &GroupViews) {

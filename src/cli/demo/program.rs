@@ -69,7 +69,7 @@ fn has_programs(dir: &Path) -> bool {
 
 /// Returns the programs of the newest server that a distribution's packages have installed below `root`.
 pub fn newest_installed(root: &Path) -> Option<PathBuf> {
-    hathi_postgres::programs::usual_directories()
+    hathi_postgres::settings::programs::usual_directories()
         .map(|dir| root.join(dir.strip_prefix("/").unwrap_or(&dir)))
         .find(|dir| has_programs(dir))
 }

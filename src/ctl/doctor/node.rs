@@ -113,10 +113,11 @@ fn check_requirements(local: &Local, settings: &Settings) -> Vec<Finding> {
     let advice = "without it PostgreSQL does not start on this node";
     let error = |what: String| Finding::error(Check::Postgresql, "this node", what, advice);
     let of_postgres = postgres::PostgresSettings::from_config(local, settings);
-    let mut findings: Vec<Finding> = hathi_postgres::installation::check_binaries(local, settings)
-        .into_iter()
-        .map(error)
-        .collect();
+    let mut findings: Vec<Finding> =
+        hathi_postgres::settings::installation::check_binaries(local, settings)
+            .into_iter()
+            .map(error)
+            .collect();
     if findings.is_empty() {
         findings.extend(postgres::release(&of_postgres).err().map(error));
     }
@@ -124,7 +125,8 @@ fn check_requirements(local: &Local, settings: &Settings) -> Vec<Finding> {
     let owner = std::fs::metadata(data_dir).ok().map(|metadata| metadata.uid());
     // What another user may do says nothing about the agent.
     if owner == Some(rustix::process::geteuid().as_raw()) {
-        findings.extend(hathi_postgres::installation::check_data_dir(data_dir).map(error));
+        findings
+            .extend(hathi_postgres::settings::installation::check_data_dir(data_dir).map(error));
         findings.extend(postgres::obstacles(&of_postgres).into_iter().map(error));
     } else {
         let what = match owner {

@@ -90,7 +90,7 @@ pub fn ensure_writable(directory: &Path) -> Result<(), String> {
 }
 
 /// Lists a directory. One that does not exist is empty; any other error is returned with the path. (PG-882)
-pub(crate) fn list_if_present(directory: &Path) -> io::Result<Vec<std::fs::DirEntry>> {
+pub fn list_if_present(directory: &Path) -> io::Result<Vec<std::fs::DirEntry>> {
     match std::fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
         Ok(entries) => Ok(entries),
         Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),

@@ -8,8 +8,8 @@
 //! ```
 //! The last two lie beside the data directory, because they matter when that is empty.
 
-use crate::config::PostgresSettings;
-use crate::data_dir::atomic_files::replace_if_changed;
+use crate::agent_files::OPERATIONS_FILE;
+use crate::atomic_files::replace_if_changed;
 use hathi_disk::remove;
 use hathi_model::cluster_notes::CreationMarks;
 use hathi_model::operation::Operations;
@@ -19,32 +19,25 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// PostgreSQL's tools leave out files with this prefix, so no copy and no backup has the note.
-pub(crate) const RECORDS_FILE: &str = "pgsql_tmp.hathi.records";
-/// Copies and backups have this one, because an agent must find the programs of upgraded data before it reads the DCS.
-pub(crate) const OPERATIONS_FILE: &str = "hathi.operation";
-
 /// The content of [`OPERATIONS_FILE`]. A copy may be of another cluster, so only the owner decides by it. (HA-503)
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct OperationsNote {
+pub struct OperationsNote {
     owner: (String, String),
     operations: Arc<Operations>,
 }
 
 impl OperationsNote {
-    pub(crate) fn new(settings: &PostgresSettings, operations: Arc<Operations>) -> Self {
-        Self { owner: (settings.scope.clone(), settings.name.to_string()), operations }
+    pub fn new(scope: &str, name: &str, operations: Arc<Operations>) -> Self {
+        Self { owner: (scope.to_owned(), name.to_owned()), operations }
     }
 
     /// Returns the operations if this member has written the note.
-    pub(crate) fn of_member(&self, settings: &PostgresSettings) -> Option<Arc<Operations>> {
-        let (scope, name) = &self.owner;
-        (*scope == settings.scope && name == settings.name.as_str())
-            .then(|| self.operations.clone())
+    pub fn of_member(&self, scope: &str, name: &str) -> Option<Arc<Operations>> {
+        (self.owner.0 == scope && self.owner.1 == name).then(|| self.operations.clone())
     }
 
     /// Writes the note. A cluster without operations has none, so that its cycles parse nothing.
-    pub(crate) fn write(&self, data_dir: &Path) -> io::Result<()> {
+    pub fn write(&self, data_dir: &Path) -> io::Result<()> {
         if *self.operations == Operations::default() {
             return remove(&data_dir.join(OPERATIONS_FILE));
         }
@@ -53,19 +46,19 @@ impl OperationsNote {
 }
 
 /// Returns a note; `None` if it is missing or damaged.
-pub(crate) fn read_note<T: DeserializeOwned>(data_dir: &Path, file: &str) -> Option<T> {
+pub fn read_note<T: DeserializeOwned>(data_dir: &Path, file: &str) -> Option<T> {
     serde_json::from_slice(&std::fs::read(data_dir.join(file)).ok()?).ok()
 }
 
 /// Returns the operations that these data have seen, on whichever member.
-pub(crate) fn first_operations(data_dir: &Path) -> Arc<Operations> {
+pub fn first_operations(data_dir: &Path) -> Arc<Operations> {
     read_note(data_dir, OPERATIONS_FILE)
         .map(|note: OperationsNote| note.operations)
         .unwrap_or_default()
 }
 
 /// Writes a note durably, but not into a directory that has been emptied since the cycle.
-pub(crate) fn write_note(data_dir: &Path, file: &str, note: &impl Serialize) -> io::Result<()> {
+pub fn write_note(data_dir: &Path, file: &str, note: &impl Serialize) -> io::Result<()> {
     if data_dir.join("global/pg_control").exists() {
         replace_if_changed(&data_dir.join(file), &serde_json::to_vec(note)?, 0o600)?;
     }
@@ -73,7 +66,7 @@ pub(crate) fn write_note(data_dir: &Path, file: &str, note: &impl Serialize) -> 
 }
 
 /// The places of the [`CreationMarks`].
-pub(crate) struct CreationFiles {
+pub struct CreationFiles {
     seen: PathBuf,
     permit: PathBuf,
     needs_permit: bool,
@@ -82,11 +75,7 @@ pub(crate) struct CreationFiles {
 }
 
 impl CreationFiles {
-    pub(crate) fn of(settings: &PostgresSettings) -> Self {
-        Self::new(&settings.data_dir, settings.bootstrap.permit_file.clone(), &settings.scope)
-    }
-
-    fn new(data_dir: &Path, permit_file: Option<PathBuf>, scope: &str) -> Self {
+    pub fn new(data_dir: &Path, permit_file: Option<PathBuf>, scope: &str) -> Self {
         let beside = |suffix: &str| {
             let mut name = data_dir.file_name().unwrap_or_default().to_owned();
             name.push(suffix);
@@ -100,7 +89,7 @@ impl CreationFiles {
         }
     }
 
-    pub(crate) fn read(&self) -> CreationMarks {
+    pub fn read(&self) -> CreationMarks {
         let has_seen_data = match std::fs::read(&self.seen) {
             Ok(content) => content == self.scope_line.as_bytes(),
             // A mark that cannot be read may be that of this cluster. (PG-882)
@@ -121,7 +110,7 @@ impl CreationFiles {
     ///
     /// # Errors
     /// The first file that could not be changed, and why.
-    pub(crate) fn mark_seen(&self) -> Result<(), String> {
+    pub fn mark_seen(&self) -> Result<(), String> {
         let failed = |path: &Path, why: io::Error| format!("{}: {why}", path.display());
         let removed = if self.permit.exists() {
             remove(&self.permit).map_err(|why| failed(&self.permit, why))
@@ -164,11 +153,8 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let mut new = Operations::default();
         new.removed.insert("b".to_owned(), true.into());
-        let settings = PostgresSettings::new("a", "s", data.path(), 1);
         let write = |operations: &Operations| {
-            OperationsNote::new(&settings, Arc::new(operations.clone()))
-                .write(data.path())
-                .unwrap();
+            OperationsNote::new("s", "a", Arc::new(operations.clone())).write(data.path()).unwrap();
             first_operations(data.path())
         };
         assert_eq!(*write(&new), Operations::default(), "a directory without data gets no note");
@@ -181,10 +167,9 @@ mod tests {
     /// Proves HA-503 (the owner): pg_rewind brings the note of a remote primary into a standby cluster.
     #[test]
     fn a_copied_note_of_the_operations_decides_nothing() {
-        let member = |name, scope| PostgresSettings::new(name, scope, Path::new("/data"), 1);
-        let note = OperationsNote::new(&member("a", "s"), Arc::default());
+        let note = OperationsNote::new("s", "a", Arc::default());
         for (name, scope, counts) in [("a", "s", true), ("b", "s", false), ("a", "t", false)] {
-            assert_eq!(note.of_member(&member(name, scope)).is_some(), counts, "{name} {scope}");
+            assert_eq!(note.of_member(scope, name).is_some(), counts, "{name} {scope}");
         }
     }
 

@@ -3,6 +3,7 @@
 //! A thread of its own writes once a second. If the disk hangs, only this thread hangs with it. The other
 //! threads can read for how long.
 
+use crate::agent_files::PROBE_FILE;
 use hathi_dcs::boottime;
 use parking_lot::Mutex;
 use std::io::Write;
@@ -11,8 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The file that is written, in the data directory.
-const PROBE_FILE: &str = "hathi.disk";
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The monitored directory, and the start of a write that has not ended yet.
@@ -67,7 +66,7 @@ impl DiskHealth {
 
 /// Writes and syncs a small file. Does nothing until the data directory has whole data.
 fn write(data_dir: &Path) -> std::io::Result<()> {
-    if !super::accepts_agent_files(data_dir) {
+    if !crate::accepts_agent_files(data_dir) {
         return Ok(());
     }
     let path = data_dir.join(PROBE_FILE);

@@ -2,6 +2,7 @@
 
 use rustix::fs::{Mode, OFlags, StatVfsMountFlags, open, stat, statvfs};
 use rustix::io::Errno;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -89,6 +90,35 @@ pub fn measure(path: &Path) -> io::Result<DiskSpace> {
     })
 }
 
+/// Returns the size of the files of all databases in a data directory and in these tablespaces. Blocks on the disk.
+pub fn copied_bytes(data_dir: &Path, tablespaces: &[PathBuf]) -> u64 {
+    let links = std::fs::read_dir(data_dir.join("pg_tblspc")).into_iter().flatten().flatten();
+    let linked = links.map(|entry| entry.path());
+    // A tablespace inside of the data directory has a relative location.
+    let configured = tablespaces.iter().map(|location| data_dir.join(location));
+    let roots = linked.chain(configured).filter_map(|root| root.canonicalize().ok());
+    // The same directory may be linked and named.
+    let mut roots: BTreeSet<PathBuf> = roots.collect();
+    roots.insert(data_dir.join("base"));
+    roots.iter().map(|root| size_of_tree(root)).fold(0, u64::saturating_add)
+}
+
+/// Returns the size of all files below a directory. What vanishes meanwhile, or cannot be read, counts as nothing.
+fn size_of_tree(root: &Path) -> u64 {
+    let mut directories = vec![root.to_owned()];
+    let mut size = 0_u64;
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
+            match entry.metadata() {
+                Ok(metadata) if metadata.is_dir() => directories.push(entry.path()),
+                Ok(metadata) => size = size.saturating_add(metadata.len()),
+                Err(_) => {}
+            }
+        }
+    }
+    size
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -113,5 +143,29 @@ mod tests {
                 DiskSpace { free: free_mb << 20, total: total_mb << 20, free_inodes, total_inodes };
             assert_eq!(space.describe_shortage().as_deref(), expected, "{space:?}");
         }
+    }
+
+    /// Proves PG-580 (what counts as copied): the databases, each tablespace once, and no WAL.
+    #[test]
+    fn the_files_of_databases_count() {
+        let dir = tempfile::tempdir().unwrap();
+        let (data, linked, named) =
+            (dir.path().join("data"), dir.path().join("linked"), dir.path().join("named"));
+        assert_eq!(copied_bytes(&data, &[]), 0, "there is no directory yet");
+        for (place, bytes) in [
+            (data.join("base/1"), 1),
+            (data.join("pg_wal"), 10),
+            (data.join("pg_tblspc"), 0),
+            (linked.join("PG_17_1/5"), 100),
+            (named.join("PG_17_1/5"), 1000),
+        ] {
+            std::fs::create_dir_all(&place).unwrap();
+            if bytes > 0 {
+                std::fs::write(place.join("file"), "x".repeat(bytes)).unwrap();
+            }
+        }
+        std::os::unix::fs::symlink(&linked, data.join("pg_tblspc/5")).unwrap();
+        assert_eq!(copied_bytes(&data, &[]), 101);
+        assert_eq!(copied_bytes(&data, &[named, linked]), 1101);
     }
 }

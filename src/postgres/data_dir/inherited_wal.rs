@@ -3,11 +3,11 @@
 //! A standby marks all WAL that it receives as archived. A file without a mark is not archived at once, but no
 //! checkpoint removes it either: a checkpoint marks it as ready. Everything here blocks on the disk.
 
-use crate::data_dir::atomic_files::list_if_present;
-use crate::replication::divergence::file_name as history_name;
-use crate::replication::wal_record::{is_segment_name, segment_name};
+use crate::atomic_files::list_if_present;
 use hathi_dcs::{Lsn, Timeline};
 use hathi_model::upstream::TimelineEnd;
+use hathi_postgres_formats::timeline_history::history_name;
+use hathi_postgres_formats::wal_record::{is_segment_name, segment_name};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -20,7 +20,7 @@ const MAX_STEPS: u64 = 1_000;
 
 /// A file that the archive may lack.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct InheritedFile {
+pub struct InheritedFile {
     pub name: String,
     /// `pg_wal` had it when the work began.
     pub is_local: bool,
@@ -30,14 +30,14 @@ pub(crate) struct InheritedFile {
 
 /// The `pg_wal` of a primary.
 #[derive(Clone, Debug)]
-pub(crate) struct PrimaryWal {
+pub struct PrimaryWal {
     pub path: PathBuf,
     pub timeline: Timeline,
     pub segment_bytes: u64,
 }
 
 impl PrimaryWal {
-    pub(crate) fn segment_start(&self, at: Lsn) -> Lsn {
+    pub fn segment_start(&self, at: Lsn) -> Lsn {
         Lsn(at.0 - at.0 % self.segment_bytes)
     }
 
@@ -71,7 +71,7 @@ impl PrimaryWal {
     }
 
     /// True if the file is here. The name of a segment proves nothing, because recycled files get future names.
-    pub(crate) fn has(&self, name: &str) -> bool {
+    pub fn has(&self, name: &str) -> bool {
         let Ok(file) = File::open(self.path.join(name)) else { return false };
         let mut address = [0_u8; 8];
         self.start_of(name).is_none_or(|start| {
@@ -80,7 +80,7 @@ impl PrimaryWal {
     }
 
     /// Returns the beginning of the segments of earlier timelines that are here without a hole.
-    pub(crate) fn oldest_local(&self, history: &[TimelineEnd]) -> Option<Lsn> {
+    pub fn oldest_local(&self, history: &[TimelineEnd]) -> Option<Lsn> {
         let mut oldest = self.segment_start(history.last()?.switch_lsn);
         while let Some(before) = oldest.0.checked_sub(self.segment_bytes).map(Lsn)
             && self.earlier_segment(history, before).is_some_and(|name| self.has(&name))
@@ -92,7 +92,7 @@ impl PrimaryWal {
 
     /// Lists the files from `from` on, and keeps them from being recycled. Adds the other files of earlier timelines
     /// that are not marked as archived: the archiver would stop for ever at one that the archive refuses.
-    pub(crate) fn retain(
+    pub fn retain(
         &self,
         history: &[TimelineEnd],
         from: Option<Lsn>,
@@ -128,22 +128,22 @@ impl PrimaryWal {
         self.path.join(format!("archive_status/{name}.{state}"))
     }
 
-    pub(crate) fn is_ready(&self, name: &str) -> bool {
+    pub fn is_ready(&self, name: &str) -> bool {
         self.mark(name, "ready").exists()
     }
 
-    pub(crate) fn is_done(&self, name: &str) -> bool {
+    pub fn is_done(&self, name: &str) -> bool {
         self.mark(name, "done").exists()
     }
 
     /// Gives the file to PostgreSQL's archiver.
-    pub(crate) fn mark_ready(&self, name: &str) -> io::Result<()> {
+    pub fn mark_ready(&self, name: &str) -> io::Result<()> {
         hathi_disk::remove(&self.mark(name, "done"))?;
         std::fs::write(self.mark(name, "ready"), "")
     }
 
     /// Lets PostgreSQL recycle the file, if it is still here.
-    pub(crate) fn mark_done(&self, name: &str) -> io::Result<()> {
+    pub fn mark_done(&self, name: &str) -> io::Result<()> {
         if self.path.join(name).exists() {
             std::fs::write(self.mark(name, "done"), "")?;
         }
@@ -159,7 +159,7 @@ impl PrimaryWal {
     }
 
     /// Takes the files of earlier timelines from the archiver, except `kept`. Returns true if there was one.
-    pub(crate) fn withdraw_earlier(&self, kept: &str) -> io::Result<bool> {
+    pub fn withdraw_earlier(&self, kept: &str) -> io::Result<bool> {
         let mut names = self.ready_files()?;
         names.retain(|name| self.is_earlier(name) && name != kept);
         for name in &names {
@@ -170,7 +170,7 @@ impl PrimaryWal {
 
     /// Returns the beginning of the first segment from `from` on that is not archived, or an earlier one if that is far
     /// away. `flushed`: a position that the server has reported, so each earlier segment has had its mark.
-    pub(crate) fn first_waiting(&self, from: Lsn, flushed: Lsn) -> Lsn {
+    pub fn first_waiting(&self, from: Lsn, flushed: Lsn) -> Lsn {
         let end = self.segment_start(flushed).0.min(from.0 + MAX_STEPS * self.segment_bytes);
         let is_archived = |at: Lsn| {
             let mark = self.mark(&segment_name(self.timeline, at, self.segment_bytes), "ready");
@@ -184,7 +184,7 @@ impl PrimaryWal {
     }
 
     /// Returns the segments of this timeline that wait for the archiver: the first position and the last name.
-    pub(crate) fn own_backlog(&self) -> io::Result<Option<(Lsn, String)>> {
+    pub fn own_backlog(&self) -> io::Result<Option<(Lsn, String)>> {
         let mut names = self.ready_files()?;
         names.retain(|name| is_segment_name(name) && !self.is_earlier(name));
         let first = names.iter().min().and_then(|name| self.start_of(name));
@@ -195,7 +195,7 @@ impl PrimaryWal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replication::timeline_history::parse;
+    use hathi_postgres_formats::timeline_history::parse;
 
     const SIZE: u64 = 1 << 24;
     /// Timeline 1 ends within segment 4, and timeline 2 exactly before segment 7.

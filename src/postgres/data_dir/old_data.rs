@@ -8,11 +8,9 @@
 //! The data directory is renamed last in both directions. So `DATA` is the old data if `DATA.before-ID` does not exist,
 //! and is never the old data if it does.
 
-use crate::data_dir::atomic_files::{
-    ensure_writable, linked_directories, mode_for, remove_tree, replace,
-};
-use crate::data_dir::wal_link;
-use crate::replication::unfinished_copy;
+use crate::agent_files::ORIGIN_FILE;
+use crate::atomic_files::{ensure_writable, linked_directories, mode_for, remove_tree, replace};
+use crate::{unfinished_copy, wal_link};
 use hathi_disk::{remove, rename, sync_parent};
 use hathi_model::operation::Operations;
 use hathi_model::restore::{Restore, RestoreMarks, is_plain_word};
@@ -20,8 +18,6 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
-
-const ORIGIN_FILE: &str = "hathi.restored";
 
 /// Returns a path beside this one.
 pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
@@ -60,11 +56,13 @@ pub fn begun_upgrade(data_dir: &Path) -> Option<(String, u32)> {
     Some((id.to_owned(), to.parse().ok()?))
 }
 
-pub(crate) fn system_id(data_dir: &Path) -> Option<hathi_dcs::SystemId> {
-    super::control_file::parse(&fs::read(data_dir.join("global/pg_control")).ok()?).ok()?.system_id
+pub fn system_id(data_dir: &Path) -> Option<hathi_dcs::SystemId> {
+    hathi_postgres_formats::control_file::parse(&fs::read(data_dir.join("global/pg_control")).ok()?)
+        .ok()?
+        .system_id
 }
 
-pub(crate) fn read_marks(data_dir: &Path) -> RestoreMarks {
+pub fn read_marks(data_dir: &Path) -> RestoreMarks {
     let origin = fs::read_to_string(data_dir.join(ORIGIN_FILE));
     RestoreMarks {
         begun: fs::read_to_string(begun_file(data_dir)).ok().filter(|id| is_plain_word(id)),
@@ -74,7 +72,7 @@ pub(crate) fn read_marks(data_dir: &Path) -> RestoreMarks {
 }
 
 /// Notes that this member has begun a restore; `None`: that it has finished or undone it.
-pub(crate) fn mark_begun(data_dir: &Path, id: Option<&str>) -> io::Result<()> {
+pub fn mark_begun(data_dir: &Path, id: Option<&str>) -> io::Result<()> {
     let file = begun_file(data_dir);
     match id {
         Some(id) => replace(&file, id.as_bytes(), 0o600),
@@ -82,18 +80,14 @@ pub(crate) fn mark_begun(data_dir: &Path, id: Option<&str>) -> io::Result<()> {
     }
 }
 
-pub(crate) fn mark_origin(data_dir: &Path, id: &str) -> io::Result<()> {
+pub fn mark_origin(data_dir: &Path, id: &str) -> io::Result<()> {
     let file = data_dir.join(ORIGIN_FILE);
     replace(&file, id.as_bytes(), mode_for(data_dir, &file))
 }
 
 /// Checks that a new copy is of the cluster's present data. A backup may be older than a restore or an upgrade. The source
 /// of a standby cluster knows nothing of the restore, so its data get the mark. (PG-681, PG-835)
-pub(crate) fn accept_copy(
-    data_dir: &Path,
-    operations: &Operations,
-    is_remote: bool,
-) -> io::Result<()> {
+pub fn accept_copy(data_dir: &Path, operations: &Operations, is_remote: bool) -> io::Result<()> {
     let restore = operations.last::<Restore>();
     if let Some(restore) = restore.filter(|_| is_remote) {
         mark_origin(data_dir, &restore.id)?;
@@ -137,7 +131,7 @@ pub fn check(data_dir: &Path, id: &str) -> Result<Vec<PathBuf>, String> {
         if directory.is_symlink() {
             return refuse(format!("it is a symbolic link; use {} in its place", real.display()));
         }
-        let mount = super::mounts::find_within(&real).unwrap_or_else(|why| {
+        let mount = crate::mounts::find_within(&real).unwrap_or_else(|why| {
             // No refusal: an upgrade removes data that cannot be renamed. (PG-835, PG-882)
             tracing::warn!(target: "hathi::postgres", "mount points were not checked: {why}");
             None
@@ -182,7 +176,7 @@ pub fn set_aside(data_dir: &Path, id: &str) -> io::Result<()> {
 }
 
 /// Undoes [`set_aside`], however far it came, and removes what is in the place of the old data. (PG-683)
-pub(crate) fn put_back(data_dir: &Path, id: &str) -> io::Result<()> {
+pub fn put_back(data_dir: &Path, id: &str) -> io::Result<()> {
     let old = place(data_dir, id);
     let is_aside = old.try_exists()?;
     if is_aside {

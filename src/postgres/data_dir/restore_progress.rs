@@ -1,18 +1,15 @@
 //! Records in the data directory how far the bootstrap of a restored backup has come. (PG-541)
 
-use crate::data_dir::atomic_files::replace;
+use crate::agent_files::RESTORE_DIR;
+use crate::atomic_files::replace;
 use hathi_disk::remove;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
-/// Directory of an unfinished bootstrap, in the data directory. Only its owner may enter it. The server
-/// gets its path relative to the data directory, so that it is never too long for a socket.
-pub(crate) const RESTORE_DIR: &str = "hathi.bootstrap";
-
 /// Progress of the bootstrap of a restored backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum RestoreStep {
+pub enum RestoreStep {
     /// The command has ended.
     Restored,
     /// PostgreSQL was started to recover the backup.
@@ -38,14 +35,14 @@ impl RestoreStep {
 }
 
 /// The command line option that identifies a server of an unfinished bootstrap.
-pub(crate) fn socket_option() -> String {
+pub fn socket_option() -> String {
     format!("--unix_socket_directories={RESTORE_DIR}")
 }
 
 /// Returns the progress of the unfinished bootstrap in this data directory. `None`: there is no such
 /// bootstrap, or an operator or another agent has started PostgreSQL in another way since, and the data is
 /// theirs. Blocks on the disk.
-pub(crate) fn unfinished(data_dir: &Path) -> Option<RestoreStep> {
+pub fn unfinished(data_dir: &Path) -> Option<RestoreStep> {
     let text = std::fs::read_to_string(data_dir.join(RESTORE_DIR).join("step")).ok()?;
     let (step, _) = RestoreStep::ALL.into_iter().find(|(_, word)| *word == text.trim())?;
     // PostgreSQL writes its command line at each start.
@@ -54,7 +51,7 @@ pub(crate) fn unfinished(data_dir: &Path) -> Option<RestoreStep> {
 }
 
 /// Records the progress. The server must be down, or run with [`socket_option`].
-pub(crate) fn record(data_dir: &Path, step: RestoreStep) -> io::Result<()> {
+pub fn record(data_dir: &Path, step: RestoreStep) -> io::Result<()> {
     let directory = data_dir.join(RESTORE_DIR);
     match std::fs::DirBuilder::new().mode(0o700).create(&directory) {
         Err(why) if why.kind() != io::ErrorKind::AlreadyExists => return Err(why),
@@ -72,7 +69,7 @@ pub(crate) fn record(data_dir: &Path, step: RestoreStep) -> io::Result<()> {
 }
 
 /// Removes the record of the bootstrap, because it is finished.
-pub(crate) fn remove_record(data_dir: &Path) -> io::Result<()> {
+pub fn remove_record(data_dir: &Path) -> io::Result<()> {
     match std::fs::remove_dir_all(data_dir.join(RESTORE_DIR)) {
         Err(why) if why.kind() != io::ErrorKind::NotFound => Err(why),
         Ok(()) | Err(_) => Ok(()),

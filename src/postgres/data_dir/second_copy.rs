@@ -1,7 +1,7 @@
 //! Checks that there is room for a second copy of the data, beside the ones that a restore keeps. (PG-924)
 
-use crate::data_dir::atomic_files::linked_directories;
-use crate::data_dir::disk_space;
+use crate::atomic_files::linked_directories;
+use crate::disk_space;
 use hathi_dcs::Deadline;
 use std::collections::BTreeMap;
 use std::fs;

@@ -3,10 +3,11 @@
 //! A standby keeps old segments under future names, to use them again. A promotion deletes all but ten of them, each with a
 //! flush, before it accepts a write. A new name in the same directory needs neither a flush nor a second volume.
 
+use crate::agent_files::SPARE_WAL_PREFIX;
 use crate::blocking::run_blocking;
-use crate::data_dir::disk_space;
-use crate::replication::wal_record::is_segment_name;
+use crate::disk_space;
 use hathi_dcs::Deadline;
+use hathi_postgres_formats::wal_record::is_segment_name;
 use hathi_process::Postmaster;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
@@ -15,8 +16,6 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Precedes the name of a file that was moved. PostgreSQL, pg_basebackup and pg_rewind pass over such a file.
-const PREFIX: &str = "pgsql_tmp.hathi.spare.";
 /// Number of spare files that a promotion keeps.
 const RECYCLED_FILES: usize = 10;
 /// Number of spare files that stay in place, directly after the WAL.
@@ -33,7 +32,7 @@ fn file_names(wal: &Path) -> impl Iterator<Item = String> {
 }
 
 fn moved_path(wal: &Path, name: &str) -> PathBuf {
-    wal.join(format!("{PREFIX}{name}"))
+    wal.join(format!("{SPARE_WAL_PREFIX}{name}"))
 }
 
 /// True if the file is known to have no WAL of the segment `name`: its first page is empty, or was written for an earlier
@@ -53,7 +52,7 @@ fn is_spare(path: &Path, name: &str) -> bool {
 
 /// Returns the spare files after the last file with WAL of any timeline, the last one first; none if a promotion would
 /// delete none, or the volume is nearly full. Blocks on the disk.
-pub(crate) fn find(wal: &Path) -> Vec<String> {
+pub fn find(wal: &Path) -> Vec<String> {
     let mut names: Vec<String> = file_names(wal).filter(|name| is_segment_name(name)).collect();
     names.sort_by(|a, b| (b.get(8..), b).cmp(&(a.get(8..), a)));
     let Some(count) = names.iter().position(|name| !is_spare(&wal.join(name), name)) else {
@@ -74,7 +73,7 @@ pub(crate) fn find(wal: &Path) -> Vec<String> {
 /// A WAL receiver that returns, or `restore_command`, fills the files in their order. So while the first spare file has no
 /// WAL, no process has opened a later one. That is checked after each move too, and a move in doubt is taken back. A
 /// restartpoint only adds spare files.
-pub(crate) fn move_aside(wal: &Path, spare: &[String], by: Deadline) -> usize {
+pub fn move_aside(wal: &Path, spare: &[String], by: Deadline) -> usize {
     let Some(first) = spare.last() else { return 0 };
     let is_quiet = || is_spare(&wal.join(first), first);
     let mut moved = 0;
@@ -118,13 +117,13 @@ fn delete(wal: &Path, name: &str) {
 
 /// Deletes the moved files beside the caller, one at a time, and leaves the disk to the commits for most of the time. Ends
 /// with the postmaster, because pg_rewind fails if a file vanishes from its target. (PG-737)
-pub(crate) fn delete_later(data_dir: &Path, postmaster: Postmaster) {
+pub fn delete_later(data_dir: &Path, postmaster: Postmaster) {
     let wal = data_dir.join("pg_wal");
     tokio::spawn(async move {
         let listed = wal.clone();
         let list = move || -> Vec<String> {
-            let names =
-                file_names(&listed).filter_map(|it| it.strip_prefix(PREFIX).map(str::to_owned));
+            let names = file_names(&listed)
+                .filter_map(|it| it.strip_prefix(SPARE_WAL_PREFIX).map(str::to_owned));
             names.filter(|name| is_segment_name(name)).collect()
         };
         let names = run_blocking(list).await.unwrap_or_default();

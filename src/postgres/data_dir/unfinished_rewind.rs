@@ -8,6 +8,7 @@
 //! what is to be remembered. It lies in `base`: from there no tool of PostgreSQL copies names that begin like
 //! this one, while a socket in the main directory would end a rewind of another server to this one.
 
+use crate::agent_files::REWIND_PREFIX;
 use hathi_dcs::{MemberName, Timeline};
 use hathi_model::observation::UnfinishedRewind;
 use rustix::fs::{FileType, Mode, mknodat};
@@ -16,8 +17,6 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The timeline and the name of the source follow.
-const PREFIX: &str = "pgsql_tmp.hathi.rewind.";
 /// The greatest length of a file name, in bytes.
 const NAME_LIMIT: usize = 255;
 
@@ -31,7 +30,7 @@ pub fn path(data_dir: &Path, rewind: &UnfinishedRewind) -> PathBuf {
 }
 
 fn file_name(rewind: &UnfinishedRewind) -> String {
-    let mut name = format!("{PREFIX}{}.{}", rewind.timeline, rewind.source);
+    let mut name = format!("{REWIND_PREFIX}{}.{}", rewind.timeline, rewind.source);
     // No member has the name that is left. So the directory is copied again, which is always right.
     while name.len() > NAME_LIMIT {
         name.pop();
@@ -40,7 +39,7 @@ fn file_name(rewind: &UnfinishedRewind) -> String {
 }
 
 fn parse(name: &str) -> Option<UnfinishedRewind> {
-    let (timeline, source) = name.strip_prefix(PREFIX)?.split_once('.')?;
+    let (timeline, source) = name.strip_prefix(REWIND_PREFIX)?.split_once('.')?;
     let timeline = Timeline(timeline.parse().ok()?);
     Some(UnfinishedRewind { source: MemberName::from(source), timeline })
 }

@@ -4,9 +4,9 @@
 //! After the decision those data can never run again, because they share their files with the new ones. But they occupy
 //! the usual place of the WAL and a part of each tablespace, which a new copy or a restored backup needs.
 
-use crate::data_dir::atomic_files::{linked_directories, list_if_present};
-use crate::data_dir::major_version;
-use crate::data_dir::old_data::with_suffix;
+use crate::atomic_files::{linked_directories, list_if_present};
+use crate::major_version;
+use crate::old_data::with_suffix;
 use hathi_model::operation::Operations;
 use hathi_model::restore::is_plain_word;
 use std::io::{self, ErrorKind};
@@ -41,7 +41,7 @@ pub fn remove(data_dir: &Path, id: &str) -> io::Result<()> {
 
 /// Removes the old data of all decided upgrades, before the data directory is replaced. A failure is only logged, because
 /// most methods do not need their places.
-pub(crate) fn make_room(data_dir: &Path, operations: &Operations) {
+pub fn make_room(data_dir: &Path, operations: &Operations) {
     for id in operations.generations().into_iter().map(|it| it.upgrade) {
         let old = place(data_dir, &id);
         if !is_plain_word(&id) || !old.exists() {

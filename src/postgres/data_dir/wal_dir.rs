@@ -4,15 +4,15 @@
 //! ever, because the WAL directory is not empty. The agent empties it only if its content is certainly left
 //! over from a copy of this cluster. Otherwise the error names the content.
 
-use crate::config::ToolOption;
-use crate::data_dir::atomic_files::list_if_present;
-use crate::replication::wal_record::is_segment_name;
+use crate::atomic_files::list_if_present;
+use hathi_config::ToolOption;
 use hathi_dcs::SystemId;
+use hathi_postgres_formats::wal_record::is_segment_name;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
 /// Returns the directory that these options of pg_basebackup name for the WAL.
-pub(crate) fn wal_directory(options: &[ToolOption]) -> Option<PathBuf> {
+pub fn wal_directory(options: &[ToolOption]) -> Option<PathBuf> {
     options.iter().find_map(|(name, value)| {
         // For pg_basebackup `- waldir: /x` and `- waldir=/x` are the same option.
         let (name, value) = match value {
@@ -24,7 +24,7 @@ pub(crate) fn wal_directory(options: &[ToolOption]) -> Option<PathBuf> {
 }
 
 /// True if the directory is not empty. Blocks on the disk.
-pub(crate) fn is_used(directory: &Path) -> bool {
+pub fn is_used(directory: &Path) -> bool {
     std::fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some())
 }
 
@@ -33,11 +33,7 @@ pub(crate) fn is_used(directory: &Path) -> bool {
 /// # Errors
 /// The directory contains something else, or WAL that may still be needed; then nothing was removed. Or a
 /// removal failed.
-pub(crate) fn clear_wal(
-    directory: &Path,
-    data_dir: &Path,
-    cluster: &SystemId,
-) -> Result<(), String> {
+pub fn clear_wal(directory: &Path, data_dir: &Path, cluster: &SystemId) -> Result<(), String> {
     let in_the_way = |why: String| format!("{} is not empty, and {why}", directory.display());
     let failed = |why: std::io::Error| in_the_way(why.to_string());
     if let Some(owner) = owning_data_dir(directory, data_dir)

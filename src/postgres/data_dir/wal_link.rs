@@ -5,11 +5,9 @@
 //! ```
 //! The note lies beside the data directory, because the agent may be restarted while that is empty.
 
-use crate::data_dir::atomic_files::{linked_directories, replace_if_changed};
-use crate::data_dir::directory::is_content;
-use crate::data_dir::old_data::{system_id, with_suffix};
-use crate::data_dir::wal_dir;
-use crate::replication::unfinished_copy;
+use crate::atomic_files::{linked_directories, replace_if_changed};
+use crate::old_data::{system_id, with_suffix};
+use crate::{is_content, unfinished_copy, wal_dir};
 use hathi_disk::{remove, sync, sync_parent};
 use hathi_model::problem::{Problem, ProblemKind};
 use rustix::fs::{Access, access};
@@ -54,7 +52,7 @@ pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
 }
 
 /// Returns the noted place if pg_basebackup can write its WAL there, so that the WAL never fills the disk of the data.
-pub(crate) fn free_place(data_dir: &Path) -> Option<PathBuf> {
+pub fn free_place(data_dir: &Path) -> Option<PathBuf> {
     let place = noted_place(data_dir)?;
     let written = if place.exists() { place.as_path() } else { place.parent()? };
     let is_free = access(written, Access::WRITE_OK).is_ok() && !wal_dir::is_used(&place);
@@ -66,7 +64,7 @@ pub(crate) fn free_place(data_dir: &Path) -> Option<PathBuf> {
 ///
 /// # Errors
 /// The data have no `pg_wal` now. They are marked as an unfinished copy.
-pub(crate) fn link_again(data_dir: &Path) -> io::Result<()> {
+pub fn link_again(data_dir: &Path) -> io::Result<()> {
     let wal = data_dir.join("pg_wal");
     if let Some(place) = noted_place(data_dir).filter(|_| !wal.is_symlink()) {
         // An agent that is killed meanwhile copies again.
@@ -84,7 +82,7 @@ pub(crate) fn link_again(data_dir: &Path) -> io::Result<()> {
 }
 
 /// Returns the problem of data that have not got their link back. During a copy that is not known yet.
-pub(crate) fn problem(data_dir: &Path) -> Option<Problem> {
+pub fn problem(data_dir: &Path) -> Option<Problem> {
     let place = noted_place(data_dir).filter(|_| !data_dir.join("pg_wal").is_symlink())?;
     let what = format!(
         "pg_wal is no longer a link to {}, so the WAL fills the disk of the data",
@@ -128,7 +126,7 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data_dir::atomic_files::remove_tree;
+    use crate::atomic_files::remove_tree;
     use std::fs;
 
     /// Proves PG-932: the link comes back whatever the method has made, and no file of a stranger is touched.

@@ -8,7 +8,7 @@ use crate::local::layout::{CLUSTER_ENTRIES, entries, tablespaces};
 use data_encoding::HEXLOWER;
 use hathi_disk::with_path;
 use hathi_model::upgrade::Bundle;
-use hathi_postgres::data_dir::control_file::{self, ControlFile};
+use hathi_postgres::control_file::{self, ControlFile};
 use hathi_postgres::data_dir::major_version;
 use lz4_flex::frame::{BlockMode, FrameDecoder, FrameEncoder, FrameInfo};
 use serde::{Deserialize, Serialize};

@@ -5,14 +5,14 @@ use hathi_config::{Address, CitusSection};
 use hathi_dcs::CitusGroup;
 use hathi_model::effects::{StartMode, StopMode};
 use hathi_model::ports::Postgres;
-use hathi_postgres::config::citus::CitusSettings;
+use hathi_postgres::settings::citus::CitusSettings;
 
 /// Proves CFG-805, CFG-804 (the value reaches the server), and PG-268 (only a primary hides the slots of Citus).
 #[tokio::test(flavor = "multi_thread")]
 async fn the_session_and_the_slots_of_a_group() {
     const SLOT: &str = "citus_shard_move_slot_2_10_7";
     let node = Node::primary("alpha").await;
-    assert!(node.pg.open_citus_session(None, soon()).await.is_err(), "no group");
+    assert!(node.pg.supervisor.open_citus_session(None, soon()).await.is_err(), "no group");
     node.sql("CREATE DATABASE app").await;
     node.sql("ALTER DATABASE app SET statement_timeout = '1min'").await;
     node.sql("ALTER DATABASE app SET synchronous_commit = remote_write").await;
@@ -27,7 +27,7 @@ async fn the_session_and_the_slots_of_a_group() {
     });
     node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
 
-    let session = node.pg.open_citus_session(None, soon()).await.unwrap();
+    let session = node.pg.supervisor.open_citus_session(None, soon()).await.unwrap();
     for (name, expected) in [
         ("application_name", "hathi citus"),
         ("statement_timeout", "0"),

@@ -3,7 +3,7 @@
 use super::node::Node;
 use hathi_model::effects::CloneMethod;
 use hathi_model::ports::Postgres;
-use hathi_postgres::config::ReplicaMethod;
+use hathi_postgres::settings::ReplicaMethod;
 use hathi_test_support::wait;
 
 /// Proves PG-580: an observation tells how much a program has copied and how much the source has, and nothing of a

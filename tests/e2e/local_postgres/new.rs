@@ -5,7 +5,7 @@ use hathi_dcs::{Role, State, Timeline};
 use hathi_model::effects::{CloneMethod, PgError, StartMode, StopMode};
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
 use hathi_model::ports::Postgres;
-use hathi_postgres::config::{BootstrapMethod, CustomBootstrap};
+use hathi_postgres::settings::{BootstrapMethod, CustomBootstrap};
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
@@ -143,7 +143,7 @@ async fn custom_replica_methods_are_tried_in_order() {
     let (first, second) = (path("first.sh"), path("second.sh"));
     node.change(|settings| {
         settings.create_replica_methods = vec!["first".into(), "second".into()];
-        let method = |command| hathi_postgres::config::ReplicaMethod {
+        let method = |command| hathi_postgres::settings::ReplicaMethod {
             command,
             arguments: vec![("threads".into(), "4".into())],
             ..Default::default()

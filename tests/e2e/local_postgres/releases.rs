@@ -5,7 +5,7 @@ use hathi_model::effects::{CloneMethod, StartMode, StopMode, StopProgress};
 use hathi_model::observation::ControlState;
 use hathi_model::ports::Postgres;
 use hathi_pgclient::session::Session;
-use hathi_postgres::data_dir::control_file;
+use hathi_postgres::control_file;
 use hathi_test_support::postgresql;
 use std::path::Path;
 

@@ -5,7 +5,7 @@ use hathi_dcs::{Role, State};
 use hathi_model::effects::{CloneMethod, StartMode, StopMode};
 use hathi_model::observation::{DataDirContent, ServerStatus};
 use hathi_model::ports::Postgres;
-use hathi_postgres::config::{BootstrapMethod, CustomBootstrap};
+use hathi_postgres::settings::{BootstrapMethod, CustomBootstrap};
 use std::path::PathBuf;
 
 /// A stopped server of another cluster. Its backup has row 1, and its archive rows 2 and 3. Two limits were

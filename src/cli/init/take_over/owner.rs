@@ -9,7 +9,7 @@ use hathi_dcs::Deadline;
 use hathi_pgclient::Login;
 use hathi_pgclient::session::Session;
 use hathi_postgres::RunningServer;
-use hathi_postgres::config::postgresql_conf::is_generated;
+use hathi_postgres::settings::postgresql_conf::is_generated;
 use hathi_postgres::take_over::{self, FirstConfiguration};
 use hathi_process::PidFile;
 use hathi_process::directory_lock::DirectoryLock;

@@ -1,0 +1,334 @@
+//! The work on the data directory for a restore of the whole cluster. (PG-680 … PG-684)
+//!
+//! The recovery itself is that of a custom bootstrap, in the module `restore`.
+
+use crate::bootstrap::{Bootstrapper, restore_check};
+use hathi_dcs::{Deadline, Role, State};
+use hathi_disk::remove;
+use hathi_model::cluster_history::ClusterHistory;
+use hathi_model::effects::PgError;
+use hathi_model::restore::{RestoreCheck, RestoreTarget, RestoreWork};
+use hathi_postgres_data_dir::atomic_files::{mode_for, remove_tree, replace};
+use hathi_postgres_data_dir::blocking::run_blocking_until;
+use hathi_postgres_data_dir::restore_progress::{self, RestoreStep};
+use hathi_postgres_data_dir::{
+    major_version, old_data, second_copy, unfinished_copy, upgraded_data, wal_link,
+};
+use hathi_postgres_formats::included_files::name;
+use hathi_postgres_server::state::role_on_disk;
+use hathi_postgres_settings::postgresql_conf::{
+    RecoverySettings, cleaned_auto_conf, quote, recovery_parameters,
+};
+use hathi_postgres_settings::{CustomBootstrap, PostgresSettings};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+const OPERATION: &str = "restore";
+
+impl Bootstrapper {
+    /// Checks the directories and the room, and with a `target` also the method. Changes nothing. (PG-680)
+    pub async fn check_restore(
+        &self,
+        id: &str,
+        target: Option<&RestoreTarget>,
+        by: Deadline,
+    ) -> RestoreCheck {
+        let (settings, id, target) = (self.server.settings(), id.to_owned(), target.cloned());
+        let missing_majors = self.server.active_settings.missing_majors(by).await;
+        let measure_by = Deadline::in_ms(by.left().as_millis() as u64 / 2);
+        let check = run_blocking_until(by, move || {
+            let method = target.map(|target| find_method(&settings.bootstrap.methods, &target));
+            let method = method.transpose()?;
+            method.as_ref().map(check_program).transpose()?;
+            let places = old_data::check(&settings.data_dir, &id)?;
+            second_copy::check_room(&settings.data_dir, measure_by)?;
+            Ok(RestoreCheck::Ready {
+                old_data: places.iter().map(|place| place.display().to_string()).collect(),
+                missing_majors,
+                method: method.map(|method| method.name),
+            })
+        });
+        let late = || Err("its disk does not answer: run the command again".to_owned());
+        check.await.unwrap_or_else(late).unwrap_or_else(RestoreCheck::Refused)
+    }
+
+    pub async fn do_restore_work(&self, work: &RestoreWork) -> Result<(), PgError> {
+        let _busy = self.server.mark_busy();
+        let settings = self.server.settings();
+        // The cycle has stopped every server but the recovering one of an earlier agent.
+        if let Some(left) = self.supervisor.find_postmaster().await {
+            self.stop_recovered_server(&left).await?;
+        }
+        self.copy_target.end_earlier_method(&settings.data_dir).await?;
+        let operations = self.server.active_settings.operations();
+        let make_room = move |data_dir: &Path| {
+            upgraded_data::make_room(data_dir, &operations);
+            Ok(())
+        };
+        self.data_dir.change(OPERATION, make_room).await?;
+        let result = match work.clone() {
+            RestoreWork::Recover { id, target, history } => {
+                self.server.set_bootstrapping(true);
+                let recovered = self.recover_backup(&settings, id, &target, history).await;
+                self.server.set_bootstrapping(false);
+                // A failure must leave no server behind: the cycle would take it for the cluster's.
+                if let Some(left) = self.supervisor.find_postmaster().await {
+                    self.stop_recovered_server(&left).await?;
+                }
+                recovered
+            }
+            RestoreWork::Undo { id } => {
+                let undo = move |data_dir: &Path| {
+                    old_data::put_back(data_dir, &id)?;
+                    old_data::mark_begun(data_dir, None)
+                };
+                self.data_dir.change(OPERATION, undo).await
+            }
+            RestoreWork::Finish => {
+                self.prepare_archive().await;
+                self.data_dir.change(OPERATION, |dir| old_data::mark_begun(dir, None)).await
+            }
+            RestoreWork::SetAside { id } => {
+                self.copy_target.preserve_own_files(&settings).await;
+                // An operator may have put a copy of the old data back.
+                let work = move |dir: &Path| set_aside(dir, &old_data::unused_id(dir, id)?);
+                self.data_dir.change(OPERATION, work).await
+            }
+        };
+        self.server.active_settings.select_programs(None).await;
+        self.copy_target.set_preserved_bootstrap(None);
+        self.server.set_state(State::Stopped);
+        self.server.set_role(self.data_dir.change(OPERATION, |dir| Ok(role_on_disk(dir))).await?);
+        result
+    }
+
+    /// Replaces the data by a recovered backup. Steps that an earlier agent finished are not repeated. (PG-682)
+    async fn recover_backup(
+        &self,
+        settings: &Arc<PostgresSettings>,
+        id: String,
+        target: &RestoreTarget,
+        history: Box<ClusterHistory>,
+    ) -> Result<(), PgError> {
+        let for_method = restore_check::target_for_method(target, &history);
+        let method = find_method(&settings.bootstrap.methods, &for_method);
+        let mut method = method.map_err(|why| PgError::failed(OPERATION, why))?;
+        self.server.set_state(State::CustomBootstrap);
+        self.server.set_role(Role::Uninitialized);
+        let begun = id.clone();
+        let needs_command = self.data_dir.change(OPERATION, move |data_dir| {
+            old_data::mark_begun(data_dir, Some(&begun))?;
+            set_aside(data_dir, &begun)?;
+            // Without a record the command did not end, and what it left has no target.
+            let is_partial = restore_progress::unfinished(data_dir).is_none()
+                || unfinished_copy::is_marked(data_dir);
+            if is_partial {
+                wal_link::remember(data_dir);
+                remove_tree(data_dir)?;
+            }
+            Ok(is_partial)
+        });
+        if needs_command.await? {
+            self.run_custom(settings, &method).await?;
+            let (settings, method, target) = (settings.clone(), method.clone(), target.clone());
+            let control = self.data_dir.control_file(Deadline::in_ms(60_000)).await;
+            let old_dir = old_data::place(&settings.data_dir, &id);
+            let record = move |data_dir: &Path| {
+                write_target(&settings, &method, &target)?;
+                restore_check::prepare(data_dir, &old_dir, control.as_ref(), &target, &history)?;
+                unfinished_copy::finish(data_dir)?;
+                wal_link::link_again(data_dir)?;
+                restore_progress::record(data_dir, RestoreStep::Restored)
+            };
+            self.data_dir.change(OPERATION, record).await?;
+        }
+        self.select_programs_of_backup().await?;
+        let settings = &self.server.settings();
+        method.keep_existing_recovery_conf = true;
+        self.recover_with_log(settings, &method).await?;
+        let finish = move |data_dir: &Path| {
+            old_data::mark_origin(data_dir, &id)?;
+            restore_progress::remove_record(data_dir)
+        };
+        self.data_dir.change(OPERATION, finish).await
+    }
+}
+
+fn set_aside(data_dir: &Path, id: &str) -> io::Result<()> {
+    old_data::set_aside(data_dir, id)?;
+    let place = old_data::place(data_dir, id);
+    tracing::warn!(
+        target: "hathi::postgres",
+        "the data from before the restore are in {}; delete them when they are no longer needed", place.display()
+    );
+    Ok(())
+}
+
+/// Returns the method of this restore, with the target in the place of `{time}`, `{timeline}` and `{backup}`. (CFG-545)
+fn find_method(
+    methods: &[CustomBootstrap],
+    target: &RestoreTarget,
+) -> Result<CustomBootstrap, String> {
+    let is_named =
+        |it: &&CustomBootstrap| target.method.as_ref().is_none_or(|name| *name == it.name);
+    let mut method = match methods.iter().filter(is_named).collect::<Vec<_>>()[..] {
+        [only] => only.clone(),
+        [] => {
+            let name = target.method.as_deref().unwrap_or("METHOD");
+            return Err(format!(
+                "its file has no section bootstrap.{name} with a command: add one and reload, or name another member \
+                 with --member"
+            ));
+        }
+        ref several => {
+            let names: Vec<&str> = several.iter().map(|method| method.name.as_str()).collect();
+            return Err(format!("it has the methods {}: name one with --method", names.join(", ")));
+        }
+    };
+    for (option, value, default) in [
+        ("time", target.time_text(), None),
+        ("timeline", target.timeline.clone(), Some("latest")),
+        ("backup", target.backup.clone(), Some("latest")),
+    ] {
+        let placeholder = format!("{{{option}}}");
+        let arguments = method.arguments.iter_mut().map(|(_, value)| value);
+        let texts = arguments.chain([&mut method.command]);
+        let texts: Vec<_> = texts.filter(|text| text.contains(&placeholder)).collect();
+        let name = &method.name;
+        if texts.is_empty() && option == "backup" && value.is_some() {
+            return Err(format!(
+                "bootstrap.{name} has no {placeholder}: add it, or leave --backup out"
+            ));
+        }
+        for text in texts {
+            let missing = || format!("bootstrap.{name} has {placeholder}: add --{option}");
+            *text = text.replace(&placeholder, value.as_deref().or(default).ok_or_else(missing)?);
+        }
+    }
+    Ok(method)
+}
+
+/// Checks that the program of a method exists. Blocks on the disk.
+fn check_program(method: &CustomBootstrap) -> Result<(), String> {
+    let words = shell_words::split(&method.command).unwrap_or_default();
+    let program = words.first().map_or("", String::as_str);
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut directories = std::env::split_paths(&path).chain([".".into()]);
+    if directories.any(|directory| directory.join(program).is_file()) {
+        return Ok(());
+    }
+    let name = &method.name;
+    Err(format!("the program {program:?} of bootstrap.{name}.command is not found: install it"))
+}
+
+/// Writes all recovery settings to postgresql.auto.conf, and asks for an archive recovery. That ends on a new timeline,
+/// so the restored cluster overwrites nothing in the archive. (PG-684)
+fn write_target(
+    settings: &PostgresSettings,
+    method: &CustomBootstrap,
+    target: &RestoreTarget,
+) -> io::Result<()> {
+    let data_dir = &settings.data_dir;
+    let (file, signal) = (data_dir.join("postgresql.auto.conf"), data_dir.join("recovery.signal"));
+    let left = match std::fs::read_to_string(&file) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => String::new(),
+        read => read?,
+    };
+    replace(
+        &file,
+        auto_conf(settings, method, target, &left).as_bytes(),
+        mode_for(data_dir, &file),
+    )?;
+    remove(&data_dir.join("standby.signal"))?;
+    replace(&signal, b"", mode_for(data_dir, &signal))
+}
+
+/// Returns postgresql.auto.conf for the recovery. `left`: the file that the command left. The last line of a name counts.
+fn auto_conf(
+    settings: &PostgresSettings,
+    method: &CustomBootstrap,
+    target: &RestoreTarget,
+    left: &str,
+) -> String {
+    let line = |name: &str, value: &str| format!("{name} = '{}'", quote(value));
+    let of_standbys = settings.recovery_conf.get("restore_command").map(String::as_str);
+    // PostgreSQL demands a command, also for a backup that has all its WAL.
+    let fetch = of_standbys.or((!method.keep_existing_recovery_conf).then_some("false"));
+    let mut lines = Vec::from_iter(fetch.map(|command| line("restore_command", command)));
+    if method.keep_existing_recovery_conf {
+        lines.extend(left.lines().map(str::to_owned));
+    } else {
+        lines.extend(cleaned_auto_conf(left).as_deref().unwrap_or(left).lines().map(str::to_owned));
+        let given = RecoverySettings::Explicit(method.recovery_conf.clone().unwrap_or_default());
+        let given = recovery_parameters(settings, &given, major_version(&settings.data_dir));
+        lines.extend(given.iter().map(|(name, value)| line(name, value)));
+    }
+    if let Some(time) = target.time_text() {
+        // PostgreSQL refuses two kinds of targets.
+        let is_other = |kind: &str| ["", "_lsn", "_name", "_time", "_xid"].contains(&kind);
+        lines.retain(|line| !name(line).strip_prefix("recovery_target").is_some_and(is_other));
+        lines.push(line("recovery_target_time", &time));
+    }
+    lines.extend(target.timeline.iter().map(|timeline| line("recovery_target_timeline", timeline)));
+    lines.push(line("recovery_target_action", "promote"));
+    lines.join("\n") + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at_noon() -> RestoreTarget {
+        RestoreTarget { time: "2026-08-01T12:00:00Z".parse().ok(), ..RestoreTarget::default() }
+    }
+
+    /// Proves CFG-545 and PG-680 (the method).
+    #[test]
+    fn the_method_gets_the_target() {
+        let method = |name: &str, command: &str| CustomBootstrap {
+            name: name.into(),
+            command: command.into(),
+            ..CustomBootstrap::default()
+        };
+        let methods = [method("a", "a '{time}' {timeline} {backup}"), method("b", "b")];
+        let named = |name: &str| RestoreTarget { method: Some(name.into()), ..at_noon() };
+        for (methods, target, expected) in [
+            (&methods[..1], at_noon(), "a '2026-08-01 12:00:00+00' latest latest"),
+            (&methods[..], RestoreTarget { backup: Some("x".into()), ..named("a") }, "latest x"),
+            (
+                &methods[..],
+                RestoreTarget { backup: Some("x".into()), ..named("b") },
+                "--backup out",
+            ),
+            (&methods[..], at_noon(), "a, b: name one with --method"),
+            (&methods[..], named("c"), "no section bootstrap.c"),
+            (&methods[..1], RestoreTarget::default(), "add --time"),
+        ] {
+            let found = find_method(methods, &target).map_or_else(|why| why, |it| it.command);
+            assert!(found.contains(expected), "{found}");
+        }
+        assert!(check_program(&method("a", "sh -c true")).is_ok());
+        assert!(check_program(&method("a", "/no/such/program")).is_err());
+    }
+
+    /// Proves PG-684: the time of the command replaces the target that the tool or the file gives.
+    #[test]
+    fn the_time_replaces_every_other_target() {
+        let settings = PostgresSettings::new("a", "demo", Path::new("/nowhere"), 5432);
+        let left = "work_mem = '1MB'\nrestore_command = 'tool'\nrecovery_target = immediate\n";
+        let end =
+            "recovery_target_time = '2026-08-01 12:00:00+00'\nrecovery_target_action = 'promote'\n";
+        for (keep_existing_recovery_conf, expected) in [
+            (true, "work_mem = '1MB'\nrestore_command = 'tool'\n"),
+            (false, "restore_command = 'false'\nwork_mem = '1MB'\n"),
+        ] {
+            let method = CustomBootstrap {
+                keep_existing_recovery_conf,
+                recovery_conf: Some([("recovery_target_name".into(), "x".into())].into()),
+                ..CustomBootstrap::default()
+            };
+            assert_eq!(auto_conf(&settings, &method, &at_noon(), left), format!("{expected}{end}"));
+        }
+    }
+}

@@ -1,0 +1,356 @@
+//! Makes the data directory a copy of another server. (PG-120 … PG-128, PG-350)
+
+use crate::basebackup::{
+    basebackup_command, basebackup_target, basebackup_words, idle_limit, option_word,
+    program_version,
+};
+use crate::copy_check::check_copy;
+use crate::copy_progress::CopyStatus;
+use crate::copy_slot::{HeldWal, prepare_copy_slot};
+use crate::copy_target::{CopyTarget, OPERATION};
+use crate::delta::copier::DeltaCopier;
+use crate::rewind::end_earlier_rewind;
+use crate::wal_summaries::copy_summaries;
+use hathi_config::DeltaCopyMode;
+use hathi_dcs::{Deadline, Role, State, boottime};
+use hathi_model::effects::{CloneMethod, PgError};
+use hathi_model::restore::Restore;
+use hathi_model::upgrade::Upgrade;
+use hathi_model::upstream::Upstream;
+use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
+use hathi_pgclient::session::ConnectTarget;
+use hathi_postgres_data_dir::blocking::{run_blocking, try_blocking};
+use hathi_postgres_data_dir::stage::discard_stage;
+use hathi_postgres_data_dir::unfinished_copy::DIRECTORY_VARIABLE;
+use hathi_postgres_data_dir::{left_behind, old_data, upgraded_data, wal_dir, wal_link};
+use hathi_postgres_server::config_files::ConfigFiles;
+use hathi_postgres_server::directory::DataDirectory;
+use hathi_postgres_server::sql::replication_protocol::ReplicationConnection;
+use hathi_postgres_server::state::ServerState;
+use hathi_postgres_server::supervisor::Supervisor;
+use hathi_postgres_settings::subprocess::{LastProgress, SubprocessOptions, command_line};
+use hathi_postgres_settings::{PostgresSettings, ReplicaMethod};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Longest text in characters that `GET /patroni` shows of a failure. The log has all of it.
+const FAILURE_LIMIT: usize = 500;
+
+/// Logs the end of a copy in the words for which scripts search. (PG-693)
+pub(crate) fn log_created(method: &str) {
+    tracing::info!(target: "hathi::postgres", "replica has been created using {method}");
+}
+
+/// Makes a full copy of another server, and removes the data directory.
+pub struct Cloner {
+    pub server: Arc<ServerState>,
+    pub data_dir: Arc<DataDirectory>,
+    pub supervisor: Arc<Supervisor>,
+    pub config_files: Arc<ConfigFiles>,
+    pub copy_status: Arc<CopyStatus>,
+    pub copy_target: Arc<CopyTarget>,
+    pub delta_copier: Arc<DeltaCopier>,
+}
+
+impl Cloner {
+    pub async fn copy_from(&self, source: &Upstream, by: CloneMethod) -> Result<(), PgError> {
+        let _busy = self.server.mark_busy();
+        self.server.cancel.check()?;
+        self.supervisor.refuse_while_running(OPERATION).await?;
+        self.end_earlier_tools(OPERATION).await?;
+        self.server.set_state(State::CreatingReplica);
+        self.server.set_role(Role::Replica);
+        let operations = self.server.active_settings.operations();
+        if let Some(major) = operations.major() {
+            // What an interrupted copy has left may be of another version.
+            self.server.active_settings.select_programs(Some(major)).await;
+        }
+        let settings = self.server.settings();
+        let address = ServerAddress::from_url(&source.conn_url);
+        if by != CloneMethod::BaseBackup
+            && self.delta_copier.resume_delta(&settings, address.as_ref()).await?
+        {
+            return Ok(());
+        }
+        self.copy_status.forget_delta_choice();
+        self.copy_target.preserve_own_files(&settings).await;
+        let data_dir = settings.data_dir.clone();
+        run_blocking(move || {
+            wal_link::remember(&data_dir);
+            upgraded_data::make_room(&data_dir, &operations);
+        })
+        .await;
+        let began = boottime();
+        let result = self.try_methods(&settings, source, by).await;
+        match result {
+            Ok(()) => {
+                tracing::info!(target: "hathi::postgres", "full copy done in {} ms", boottime().since(began));
+                Ok(())
+            }
+            Err(why) => {
+                self.server.set_state(State::Stopped);
+                self.server.set_role(Role::Uninitialized);
+                Err(why)
+            }
+        }
+    }
+
+    async fn try_methods(
+        &self,
+        settings: &Arc<PostgresSettings>,
+        source: &Upstream,
+        by: CloneMethod,
+    ) -> Result<(), PgError> {
+        // The remote cluster of a standby cluster may be known by its archive alone. (PG-121)
+        let address =
+            ServerAddress::from_url(&source.conn_url).filter(|_| by != CloneMethod::WithoutLeader);
+        if let Some(address) = &address {
+            self.config_files
+                .write_passfile(&settings.pgpass, address, &settings.replication)
+                .await?;
+        }
+        let no_address = || {
+            let why = format!("{} has no usable address: {:?}", source.name, source.conn_url);
+            PgError::failed(OPERATION, why)
+        };
+        let several = source.remote && address.as_ref().is_some_and(|at| at.host.contains(','));
+        let basebackup = "basebackup".to_owned();
+        let (names, own_methods) = if source.remote {
+            (&settings.remote_replica_methods.0, &settings.remote_replica_methods.1)
+        } else {
+            (&settings.create_replica_methods, &settings.replica_methods)
+        };
+        let methods = match (by, names.as_slice()) {
+            (CloneMethod::BaseBackup, _) | (CloneMethod::ConfiguredMethods, []) => {
+                std::slice::from_ref(&basebackup)
+            }
+            (CloneMethod::ConfiguredMethods | CloneMethod::WithoutLeader, methods) => methods,
+        };
+        let mut last = PgError::failed(OPERATION, "no method is configured");
+        // Until there is a new backup, only the leader has the restored or upgraded data. (PG-681, PG-835)
+        let operations = self.server.active_settings.operations();
+        let may_be_outdated =
+            operations.last::<Restore>().is_some() || operations.last::<Upgrade>().is_some();
+        let last_resort =
+            (may_be_outdated && !methods.contains(&basebackup)).then_some(&basebackup);
+        for method in methods.iter().chain(last_resort) {
+            self.server.cancel.check()?;
+            self.copy_target.end_earlier_method(&settings.data_dir).await?;
+            let custom = match by {
+                CloneMethod::ConfiguredMethods => own_methods.get(method),
+                CloneMethod::BaseBackup => None,
+                // PG-122
+                CloneMethod::WithoutLeader => {
+                    match own_methods.get(method).filter(|method| method.no_leader) {
+                        Some(method) => Some(method),
+                        None => continue,
+                    }
+                }
+            };
+            let (result, keeps_data) = match custom {
+                Some(custom) => {
+                    let result = self.run_method(settings, custom, address.as_ref()).await;
+                    (result, custom.keep_data)
+                }
+                None if method == "basebackup" => match &address {
+                    Some(address) => (self.run_basebackup(settings, address, several).await, false),
+                    None => (Err(no_address()), true),
+                },
+                None => {
+                    let own = ReplicaMethod { command: method.clone(), ..ReplicaMethod::default() };
+                    (self.run_method(settings, &own, address.as_ref()).await, false)
+                }
+            };
+            let result = match result {
+                Ok(()) if may_be_outdated => {
+                    let (settings, is_remote) = (settings.clone(), source.remote);
+                    let operations = operations.clone();
+                    try_blocking(OPERATION, move || {
+                        old_data::accept_copy(&settings.data_dir, &operations, is_remote)
+                    })
+                    .await
+                }
+                result => result,
+            };
+            match result {
+                Ok(()) => {
+                    self.copy_status.set_failure(None);
+                    self.copy_target.complete_copy(settings).await?;
+                    // A remote primary may permit streaming only.
+                    if let Some(address) = address
+                        .as_ref()
+                        .filter(|_| !source.remote && settings.delta_copy != DeltaCopyMode::Off)
+                    {
+                        copy_summaries(&self.server, address, &settings.data_dir).await;
+                    }
+                    log_created(method);
+                    return Ok(());
+                }
+                Err(why) => {
+                    tracing::warn!(target: "hathi::postgres", "{method} made no usable copy: {why}");
+                    if why != PgError::Cancelled {
+                        let text = format!("{method}: {why}").chars().take(FAILURE_LIMIT).collect();
+                        self.copy_status.set_failure(Some(text));
+                    }
+                    if keeps_data {
+                        self.copy_target.keep_unfinished().await;
+                    } else {
+                        self.copy_target.clear_data_dir(settings).await?;
+                    }
+                    let stop = why == PgError::Cancelled;
+                    last = why;
+                    if stop {
+                        break;
+                    }
+                }
+            }
+        }
+        Err(last)
+    }
+
+    /// Runs pg_basebackup, at most twice. (PG-126)
+    async fn run_basebackup(
+        &self,
+        settings: &PostgresSettings,
+        address: &ServerAddress,
+        several: bool,
+    ) -> Result<(), PgError> {
+        let mut info = Conninfo::new(address, &settings.replication);
+        if several {
+            info.set("target_session_attrs", "read-write"); // PG-216
+        }
+        let (words, refused) =
+            basebackup_words(&settings.basebackup, program_version(settings).await);
+        for name in refused {
+            tracing::error!(target: "hathi::postgres", "pg_basebackup option {name:?} is not allowed");
+        }
+        let mut attempt = 0;
+        loop {
+            attempt += 1;
+            self.copy_target.clear_data_dir(settings).await?;
+            self.clear_wal_directory(settings, address).await?;
+            let slot = prepare_copy_slot(&self.server, settings, address, HeldWal::Release).await;
+            let mut command = basebackup_command(settings, &info);
+            command.args(basebackup_target(settings)).args(&words).args(slot);
+            command.env(DIRECTORY_VARIABLE, &settings.data_dir);
+            if wal_dir::wal_directory(&settings.basebackup).is_none() {
+                let data_dir = settings.data_dir.clone();
+                let place = run_blocking(move || wal_link::free_place(&data_dir)).await.flatten();
+                command.args(place.map(|it| format!("--waldir={}", it.display()))); // PG-932
+            }
+            let progress = LastProgress::now();
+            let copy = SubprocessOptions::new("pg_basebackup")
+                .cancel(&self.server.cancel)
+                .idle_limit(&progress, idle_limit(settings))
+                .run_checked(command);
+            let copy = self.copy_target.run_marked(copy);
+            let options = Some(settings.basebackup.as_slice());
+            match self.copy_status.run_and_measure(Some(address), options, &progress, copy).await {
+                Ok(_) => return Ok(()),
+                // A second attempt does not help if the target is not empty. (PG-353)
+                Err(PgError::Failed { what, why }) if why.contains("exists but is not empty") => {
+                    let why = format!(
+                        "{why}; nothing proves that it is left over from an earlier copy: empty it by hand, or name \
+                         another one in postgresql.basebackup"
+                    );
+                    return Err(PgError::Failed { what, why });
+                }
+                Err(why) if attempt >= 2 || why == PgError::Cancelled => return Err(why),
+                Err(why) => tracing::warn!(target: "hathi::postgres", "{why}; trying again in 5 s"),
+            }
+            tokio::select! {
+                () = tokio::time::sleep(Duration::from_secs(5)) => {}
+                () = self.server.cancel.wait() => return Err(PgError::Cancelled),
+            }
+        }
+    }
+
+    /// Ends a pg_rewind or a pg_basebackup of an earlier agent. (PG-610, PG-623)
+    async fn end_earlier_tools(&self, what: &'static str) -> Result<(), PgError> {
+        end_earlier_rewind(&self.server.settings(), what).await?;
+        discard_stage(&self.server.settings().data_dir).await;
+        let words = basebackup_target(&self.server.settings());
+        left_behind::end("pg_basebackup", words).await.map_err(|why| PgError::failed(what, why))
+    }
+
+    /// Removes what an earlier copy left in the configured WAL directory. (PG-462)
+    async fn clear_wal_directory(
+        &self,
+        settings: &PostgresSettings,
+        source: &ServerAddress,
+    ) -> Result<(), PgError> {
+        let Some(directory) = wal_dir::wal_directory(&settings.basebackup) else { return Ok(()) };
+        let wal_directory = directory.clone();
+        if run_blocking(move || wal_dir::is_used(&wal_directory)).await != Some(true) {
+            return Ok(());
+        }
+        let mut cluster = None;
+        for target in ConnectTarget::remote(source, &settings.replication, 0) {
+            let by = Deadline::in_ms(5_000);
+            if let Ok(mut link) = ReplicationConnection::open(&target, by).await {
+                cluster = link.identify(by).await.ok().and_then(|identity| identity.system_id);
+            }
+            if cluster.is_some() {
+                break;
+            }
+        }
+        // A source that does not report its system identifier cannot be copied either; pg_basebackup
+        // reports why.
+        let Some(cluster) = cluster else { return Ok(()) };
+        let data_dir = settings.data_dir.clone();
+        try_blocking(OPERATION, move || {
+            wal_dir::clear_wal(&directory, &data_dir, &cluster).map_err(|why| {
+                format!(
+                    "waldir in postgresql.basebackup: {why}; empty it or name another directory"
+                )
+            })
+        })
+        .await
+    }
+
+    /// Runs a method other than `basebackup`. (PG-123, PG-124, PG-125)
+    async fn run_method(
+        &self,
+        settings: &Arc<PostgresSettings>,
+        method: &ReplicaMethod,
+        address: Option<&ServerAddress>,
+    ) -> Result<(), PgError> {
+        if !method.keep_data {
+            self.copy_target.clear_data_dir(settings).await?;
+        }
+        let mut command = command_line(OPERATION, &method.command)?;
+        for (name, value) in &method.arguments {
+            command.arg(option_word(name, Some(value)));
+        }
+        if !method.no_params {
+            let info =
+                address.map(|at| Conninfo::new(at, &settings.replication)).unwrap_or_default();
+            command.arg(format!("--scope={}", settings.scope));
+            command.arg("--role=replica");
+            command.arg(format!("--datadir={}", settings.data_dir.display()));
+            command.arg(format!("--connstring={}", info.to_argument(18))).envs(info.environment());
+        }
+        command.env("PGPASSFILE", &settings.pgpass).envs(settings.kerberos_service());
+        command.env(DIRECTORY_VARIABLE, &settings.data_dir);
+        let progress = LastProgress::now();
+        let copy = SubprocessOptions::new(OPERATION)
+            .cancel(&self.server.cancel)
+            .idle_limit(&progress, idle_limit(settings))
+            .run_script(command);
+        let copy = self.copy_target.run_marked(copy);
+        self.copy_status.run_and_measure(address, None, &progress, copy).await?;
+        check_copy(&self.data_dir, &self.server.cancel, settings, address).await
+    }
+
+    pub async fn delete_data_dir(&self) -> Result<(), PgError> {
+        let _busy = self.server.mark_busy();
+        self.supervisor.refuse_while_running("removing the data directory").await?;
+        self.end_earlier_tools("removing the data directory").await?;
+        self.supervisor.session.close();
+        self.server.set_role(Role::Uninitialized);
+        let settings = self.server.settings();
+        self.copy_target.preserve_own_files(&settings).await;
+        tracing::info!(target: "hathi::postgres", "removing {}", settings.data_dir.display());
+        self.copy_target.clear_data_dir(&settings).await
+    }
+}

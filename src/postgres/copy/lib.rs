@@ -1,0 +1,15 @@
+//! Gets the data of this server: a full copy (`clone`), a delta copy, a rewind, or initdb and a restore (`bootstrap`).
+
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
+pub mod basebackup;
+pub mod bootstrap;
+pub mod clone;
+pub mod copy_check;
+pub mod copy_progress;
+pub mod copy_slot;
+pub mod copy_target;
+pub mod delta;
+pub mod preserved_files;
+pub mod rewind;
+pub mod wal_summaries;

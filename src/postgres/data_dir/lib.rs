@@ -1,0 +1,61 @@
+//! The data directory as files: the agent's marks and notes, links, free space, and data that are set aside.
+
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
+pub mod agent_files;
+pub mod archive_backlog;
+pub mod atomic_files;
+pub mod blocking;
+pub mod cluster_notes;
+pub mod disk_health;
+pub mod disk_space;
+pub mod inherited_wal;
+pub mod left_behind;
+pub mod mounts;
+pub mod old_data;
+pub mod restore_progress;
+pub mod second_copy;
+pub mod spare_wal;
+pub mod stage;
+pub mod stale_locks;
+pub mod unfinished_copy;
+pub mod unfinished_rewind;
+pub mod unused_copy;
+pub mod upgraded_data;
+pub mod wal_dir;
+pub mod wal_link;
+
+use std::path::Path;
+
+/// Returns the major version of the data; 0 if unknown. (PG-005)
+pub fn major_version(data_dir: &Path) -> u32 {
+    let text = std::fs::read_to_string(data_dir.join("PG_VERSION")).unwrap_or_default();
+    text.trim().parse().unwrap_or_default()
+}
+
+/// True if work in the background may write a file of the agent into the data directory. A method must find only its own
+/// files there: it may verify them, or need an empty directory for its next attempt. Blocks on the disk. (PG-421)
+pub fn accepts_agent_files(data_dir: &Path) -> bool {
+    data_dir.join("PG_VERSION").exists() && !unfinished_copy::is_marked(data_dir)
+}
+
+/// False for the entries that an empty data directory may have: those of a new file system, and hidden files.
+pub fn is_content(name: &std::ffi::OsStr) -> bool {
+    !name.as_encoded_bytes().starts_with(b".") && name != "lost+found"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves PG-005 (the major version of the data).
+    #[test]
+    fn the_version_of_the_data() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(major_version(dir.path()), 0);
+        for (text, major) in [("15\n", 15), ("19", 19), ("", 0), ("x", 0)] {
+            std::fs::write(dir.path().join("PG_VERSION"), text).unwrap();
+            assert_eq!(major_version(dir.path()), major, "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! Reads what PostgreSQL writes, without a server: the control file, WAL, timelines and configuration files.
+
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
+pub mod backup_label;
+pub mod control_file;
+pub mod hba;
+pub mod included_files;
+pub mod stored_password;
+pub mod timeline_history;
+pub mod wal_end;
+pub mod wal_record;

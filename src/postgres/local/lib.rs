@@ -1,0 +1,41 @@
+//! The local PostgreSQL server: observes it, and changes it as the HA core decides.
+//!
+//! [`LocalPostgres`] implements the HA core's port `Postgres`. It creates its parts in `assembly`, from the other crates
+//! of this folder (docs/design.md has their order). Never in any of them: the DCS, other members except as a source of
+//! data, and decisions about leadership.
+//!
+//! A parameter goes from `settings/from_config.rs` through `server/accepted_settings` to `server/config_files`, which
+//! writes the text of `settings/postgresql_conf.rs`. A standby is copied in `copy/clone.rs`.
+
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
+mod assembly;
+mod follow;
+mod ha_port;
+mod observer;
+mod overridden_values;
+mod problems;
+mod remote_source;
+mod running_server;
+mod survey;
+pub mod take_over;
+mod upgrade_support;
+
+pub use crate::assembly::LocalPostgres;
+pub use crate::overridden_values::of_alter_system;
+pub use crate::running_server::RunningServer;
+pub use hathi_postgres_copy::delta::page_lsns::PageLsnClient;
+pub use hathi_postgres_data_dir as data_dir;
+pub use hathi_postgres_data_dir::unfinished_copy::is_marked as is_being_copied;
+pub use hathi_postgres_formats::control_file;
+pub use hathi_postgres_lifecycle::archive_catch_up;
+pub use hathi_postgres_server::accepted_settings::objections;
+pub use hathi_postgres_server::monitor::checks::WaitingCommits;
+pub use hathi_postgres_server::supervisor::PostmasterHooks;
+pub use hathi_postgres_settings as settings;
+pub use hathi_postgres_settings::known_passwords::AgentUser;
+pub use hathi_postgres_settings::member_lines::admitted_members;
+pub use hathi_postgres_settings::modes::correct_modes;
+pub use hathi_postgres_settings::preflight::{own_login, preflight, release};
+pub use hathi_postgres_settings::start_requirements::obstacles;
+pub use hathi_postgres_settings::{PostgresSettings, default_socket_directory};

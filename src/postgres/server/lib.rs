@@ -1,0 +1,18 @@
+//! The running server: its postmaster, its state, its SQL, and the configuration files that are in force.
+
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
+pub mod accepted_settings;
+pub mod callbacks;
+pub mod citus;
+pub mod config_files;
+pub mod directory;
+pub mod monitor;
+pub mod password_change;
+pub mod profile;
+pub mod scripts;
+pub mod sql;
+pub mod state;
+pub mod stop_watcher;
+pub mod supervisor;
+pub mod waldump;

@@ -1,0 +1,159 @@
+//! Queries for problems that the monitoring query does not show. They run seldom, and beside the cycles.
+
+use crate::monitor::Monitor;
+use crate::sql::monitoring::LOCAL_COMMIT_VALUES;
+use hathi_dcs::{Deadline, Lsn};
+use hathi_model::observation::{ReplicationStatus, ServerStatus, SynchronousCommit};
+use hathi_model::opt_out::OptOut;
+use hathi_model::wraparound::{Counter, CounterAge, OldestId};
+use tokio_postgres::SimpleQueryRow;
+
+/// Time limits in milliseconds: of a statement in the server, and of the wait for it here.
+const STATEMENT_LIMIT_MS: u64 = 2_000;
+const QUERY_LIMIT_MS: u64 = 3_000;
+
+const WAITING_COMMITS: &str = "\
+SELECT concat_ws(' ', pid, backend_xid, query_start) AS id FROM pg_stat_get_activity(NULL)
+WHERE wait_event_type = 'IPC' AND wait_event = 'SyncRep'";
+
+/// Reads the control file instead of `pg_database`, so that the monitoring session waits for no lock. (PG-652)
+const COUNTER_AGES: &str = "\
+SELECT age(oldest_xid) AS xid, current_setting('autovacuum_freeze_max_age') AS xid_max,
+ mxid_age(oldest_multi_xid) AS multixact, current_setting('autovacuum_multixact_freeze_max_age') AS multixact_max
+FROM pg_control_checkpoint()";
+
+/// Lists all that keeps `VACUUM` from freezing a transaction ID. An open transaction comes first, because every snapshot
+/// and slot is as old as it is. A logical slot comes next, because the standbys report its copies through their slots.
+const HOLDERS: &str = "\
+SELECT 0 AS precedence, age(p.transaction) AS age, p.prepared AS began,
+ format('the prepared transaction %L of the database %s', left(p.gid, 64), p.database) AS holder
+FROM pg_prepared_xacts p
+UNION ALL
+SELECT 0, age(a.backend_xid), a.xact_start, format('the session with the process ID %s', a.pid)
+FROM pg_stat_activity a WHERE a.backend_xid IS NOT NULL
+UNION ALL
+SELECT CASE s.slot_type WHEN 'logical' THEN 1 ELSE 2 END, greatest(age(s.xmin), age(s.catalog_xmin)), NULL,
+ concat('the replication slot ', s.slot_name, ' of the standby ' || a.application_name)
+FROM pg_replication_slots s LEFT JOIN pg_stat_activity a ON a.pid = s.active_pid AND s.slot_type = 'physical'
+UNION ALL
+SELECT 2, age(a.backend_xmin), NULL,
+ CASE a.backend_type WHEN 'walsender' THEN format('the standby %s', a.application_name)
+  ELSE format('the session with the process ID %s', a.pid) END
+FROM pg_stat_activity a WHERE a.backend_type <> 'autovacuum worker'";
+
+/// Lists the `synchronous_commit` of each subscription, role and database. All databases share these catalogs. The session
+/// is that of the cycles, so the query gives up at once if a catalog is locked. (PG-497, PG-652)
+const STORED_COMMIT_VALUES: &str = "\
+SET LOCAL lock_timeout = 20;
+SELECT quote_ident(subname) AS subscription, NULL AS role,
+ (SELECT quote_ident(datname) FROM pg_database WHERE oid = subdbid) AS database, lower(subsynccommit) AS value
+FROM pg_subscription
+UNION ALL
+SELECT NULL, CASE WHEN setrole <> 0 THEN quote_ident(pg_get_userbyid(setrole)) END,
+ (SELECT quote_ident(datname) FROM pg_database WHERE oid = setdatabase), lower(split_part(setting, '=', 2))
+FROM pg_db_role_setting, unnest(setconfig) setting WHERE lower(split_part(setting, '=', 1)) = 'synchronous_commit'
+ORDER BY 1, 2, 3";
+
+/// The commits of a primary that wait for a standby at one moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WaitingCommits {
+    /// A text for each commit, which stays the same while the commit waits. Never empty.
+    pub ids: Vec<String>,
+    /// The end of the WAL just afterwards. A standby that has confirmed it holds up none of these commits.
+    pub flushed: Lsn,
+    pub replication: ReplicationStatus,
+}
+
+fn text<'a>(row: &'a SimpleQueryRow, column: &str) -> Option<&'a str> {
+    row.try_get(column).ok().flatten()
+}
+
+impl Monitor {
+    /// Returns the commits that wait for a standby; `None`: there are none, or the server does not answer. (PG-985)
+    pub async fn waiting_commits(&self) -> Option<WaitingCommits> {
+        let rows = self.query_open_session(WAITING_COMMITS).await?;
+        let ids: Vec<String> =
+            rows.iter().filter_map(|row| text(row, "id")).map(str::to_owned).collect();
+        if ids.is_empty() {
+            return None;
+        }
+        let row = self.query_row(Deadline::in_ms(QUERY_LIMIT_MS)).await.ok()?;
+        let ServerStatus::Primary { lsn, .. } = row.server else { return None };
+        Some(WaitingCommits { ids, flushed: lsn, replication: row.replication })
+    }
+
+    /// Returns the stored settings that opt out of synchronous commit; `None`: the server does not answer. A value in the
+    /// configuration is intended, and is not among them. (PG-497)
+    pub async fn find_opt_outs(&self) -> Option<Vec<OptOut>> {
+        let rows = self.query_open_session(STORED_COMMIT_VALUES).await?;
+        let is_altered = self.last_known.lock().row.as_ref().map(|row| {
+            row.is_commit_altered && row.replication.commit == SynchronousCommit::Local
+        })?;
+        let parse = |row: &SimpleQueryRow| {
+            text(row, "value").filter(|value| LOCAL_COMMIT_VALUES.contains(value))?;
+            let [subscription, role, database] =
+                ["subscription", "role", "database"].map(|it| text(row, it).map(str::to_owned));
+            Some(match subscription {
+                Some(name) => OptOut::Subscription { name, database: database? },
+                None => OptOut::Sessions { role, database },
+            })
+        };
+        let of_server = is_altered.then_some(OptOut::AlterSystem);
+        Some(of_server.into_iter().chain(rows.iter().filter_map(parse)).collect())
+    }
+
+    /// Gives the next observations the result of [`Self::find_opt_outs`]. Returns true if it has changed.
+    pub fn record_opt_outs(&self, found: Option<&[OptOut]>) -> bool {
+        let is_of_clients = |it: &OptOut| !matches!(it, OptOut::Subscription { .. });
+        let new =
+            (found.map(|it| !it.is_empty()), found.unwrap_or_default().iter().any(is_of_clients));
+        let mut known = self.last_known.lock();
+        let old = (known.has_opt_outs, known.do_clients_opt_out);
+        (known.has_opt_outs, known.do_clients_opt_out) = new;
+        old != new
+    }
+
+    /// Returns the ages of the IDs that were the oldest at the last checkpoint; `None`: the server does not answer.
+    /// (PG-990)
+    pub async fn counter_ages(&self) -> Option<[CounterAge; 2]> {
+        let rows = self.query_open_session(COUNTER_AGES).await?;
+        let row = rows.first()?;
+        let read = |counter: Counter| {
+            let name = counter.as_str();
+            let age = text(row, name)?.parse().ok()?;
+            let freeze_max_age = text(row, &format!("{name}_max"))?.parse().ok()?;
+            Some(CounterAge { counter, age, freeze_max_age })
+        };
+        Some([read(Counter::Xid)?, read(Counter::Multixact)?])
+    }
+
+    /// Finds the oldest ID and its holder, in a session of its own; `None`: the server does not answer. (PG-992)
+    pub async fn oldest_id(&self, counter: Counter) -> Option<OldestId> {
+        let (age, is_holder) = match counter {
+            Counter::Xid => ("age(datfrozenxid)", "h.age > oldest.age / 2"),
+            // PostgreSQL does not show which transaction needs a multixact.
+            Counter::Multixact => ("mxid_age(datminmxid)", "h.began < now() - interval '1 hour'"),
+        };
+        // PostgreSQL ignores a database whose removal was interrupted, and marks it with -2.
+        let sql = format!(
+            "WITH oldest AS (SELECT datname, {age} AS age FROM pg_database WHERE datconnlimit <> -2 \
+             ORDER BY 2 DESC LIMIT 1) \
+             SELECT oldest.datname, oldest.age, (SELECT h.holder FROM ({HOLDERS}) h WHERE {is_holder} \
+             ORDER BY h.precedence, h.age DESC LIMIT 1) AS holder FROM oldest"
+        );
+        let by = Deadline::in_ms(2 * QUERY_LIMIT_MS);
+        let session = self.supervisor.connect(STATEMENT_LIMIT_MS, by).await.ok()?;
+        let row = session.row(&sql, by).await.ok()?;
+        Some(OldestId {
+            database: text(&row, "datname")?.to_owned(),
+            age: text(&row, "age")?.parse().ok()?,
+            holder: text(&row, "holder").map(str::to_owned),
+        })
+    }
+
+    /// Runs a query that waits for no lock over the long-lived connection, if that is open.
+    async fn query_open_session(&self, sql: &str) -> Option<Vec<SimpleQueryRow>> {
+        let session = self.supervisor.session.lock(Deadline::in_ms(QUERY_LIMIT_MS)).await.ok()?;
+        session.as_ref()?.read(sql, Deadline::in_ms(QUERY_LIMIT_MS)).await.ok()
+    }
+}

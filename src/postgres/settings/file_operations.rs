@@ -1,0 +1,399 @@
+//! Operations on the configuration files. All of them block on the disk. (PG-170 … PG-177)
+
+use crate::PostgresSettings;
+use crate::last_start::AccessFile;
+use crate::postgresql_conf::{
+    HEADER, RecoverySettings, access_file, cleaned_auto_conf, is_generated, postgresql_conf,
+    recovery_parameters, written_recovery,
+};
+use hathi_disk::remove;
+use hathi_postgres_data_dir::atomic_files::{mode_for, replace, replace_if_changed};
+use hathi_postgres_data_dir::{major_version, restore_progress};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+/// Returns the recovery settings that have to be written for a standby to go on as it is. If postgresql.conf has some,
+/// those of postgresql.auto.conf join them, because the write removes them there: `pg_basebackup -R` leaves the address
+/// of the primary in that file. If postgresql.conf has none, both files keep what they have.
+pub fn given_recovery(postgresql_conf: &str, auto_conf: &str) -> BTreeMap<String, String> {
+    let mut recovery_conf = written_recovery(postgresql_conf);
+    if !recovery_conf.is_empty() {
+        recovery_conf.extend(written_recovery(auto_conf));
+    }
+    recovery_conf
+}
+
+/// `targets` are `recovery_target*` parameters that are written instead of those of `recovery`.
+pub fn write_all(
+    settings: &PostgresSettings,
+    recovery: &RecoverySettings,
+    targets: Option<BTreeMap<String, String>>,
+    parameters: &BTreeMap<String, String>,
+) -> Result<bool, String> {
+    let with_path = |path: &Path, why: io::Error| format!("{}: {why}", path.display());
+    let data_dir = &settings.data_dir;
+    // A new replica may have no directory for its configuration yet. The data directory is never created here.
+    if !settings.config_dir.starts_with(data_dir) {
+        let created = std::fs::create_dir_all(&settings.config_dir);
+        created.map_err(|why| with_path(&settings.config_dir, why))?;
+    }
+    ensure_base(settings).map_err(|why| with_path(&settings.base_config_file(), why))?;
+    let mut block = recovery_parameters(settings, recovery, major_version(data_dir));
+    block.extend(targets.into_iter().flatten());
+    let text = postgresql_conf(settings, parameters, &block)?;
+    let mut changed = false;
+    let path = settings.config_file();
+    changed |= rewrite(settings, &path, &text).map_err(|why| with_path(&path, why))?;
+    changed |= write_access_files(settings, true)
+        .map_err(|why| format!("pg_hba.conf and pg_ident.conf: {why}"))?;
+    let path = data_dir.join("postgresql.auto.conf");
+    if let Some(cleaned) =
+        std::fs::read_to_string(&path).ok().as_deref().and_then(cleaned_auto_conf)
+    {
+        let keeps = match recovery {
+            RecoverySettings::Existing => true, // PG-105
+            RecoverySettings::Explicit(recovery_conf) => recovery_conf.is_empty(),
+            RecoverySettings::Primary | RecoverySettings::Standby(_) => false,
+        };
+        if !keeps {
+            changed |= rewrite(settings, &path, &cleaned).map_err(|why| with_path(&path, why))?;
+        }
+    }
+    let accepted = settings.accepted_file();
+    if settings.custom_conf.as_ref() != Some(&accepted) {
+        let path = settings.config_dir.join(accepted);
+        remove(&path).map_err(|why| with_path(&path, why))?;
+    }
+    Ok(changed)
+}
+
+/// Replaces a configuration file if it differs; returns whether it did. A file that the agent did not write
+/// is kept as `NAME.orig`. (PG-542)
+fn rewrite(settings: &PostgresSettings, path: &Path, text: &str) -> io::Result<bool> {
+    let old = std::fs::read(path).unwrap_or_default();
+    if old == text.as_bytes() {
+        return Ok(false);
+    }
+    let mode = mode_for(&settings.data_dir, path);
+    if !old.is_empty() && !is_generated(&String::from_utf8_lossy(&old)) {
+        let mut backup_path = path.as_os_str().to_owned();
+        backup_path.push(".orig");
+        replace(Path::new(&backup_path), &old, mode)?;
+        tracing::info!(
+            target: "hathi::postgres",
+            "{} is replaced by what is configured; it was written by others and stays as {}",
+            path.display(), backup_path.display()
+        );
+    }
+    replace(path, text.as_bytes(), mode).map(|()| true)
+}
+
+/// Writes pg_hba.conf and pg_ident.conf if they are configured; returns whether one has changed. `keep_original`:
+/// files that the agent has not written stay under another name. (PG-174)
+pub fn write_access_files(settings: &PostgresSettings, keep_original: bool) -> io::Result<bool> {
+    let mut changed = false;
+    for file in AccessFile::ALL {
+        let text = access_file(settings, file.parameter(), file.configured(settings));
+        let Some(text) = text else { continue };
+        let path = file.path(settings);
+        if !keep_original {
+            remove(&path)?;
+        }
+        changed |= rewrite(settings, &path, &text)?;
+    }
+    Ok(changed)
+}
+
+/// Creates a pg_hba.conf if a restored backup has none, because PostgreSQL does not start without one. That
+/// is the case if the configuration of the old server was elsewhere, as on Debian. Unless
+/// `bootstrap.pg_hba` is set, the new file admits only this machine, and no connection without
+/// authentication.
+pub fn ensure_access_file(settings: &PostgresSettings) -> io::Result<()> {
+    let path = settings.config_dir.join("pg_hba.conf");
+    let elsewhere = access_file(settings, "hba_file", &["".into()]).is_none();
+    if path.exists() || elsewhere || !settings.pg_hba.is_empty() {
+        return Ok(());
+    }
+    let method = if settings.superuser.password.is_some() { "scram-sha-256" } else { "peer" };
+    let mut lines = settings.bootstrap.pg_hba.clone();
+    if lines.is_empty() {
+        tracing::warn!(
+            target: "hathi::postgres",
+            "the backup has no pg_hba.conf and postgresql.pg_hba is not set: only this machine is let in"
+        );
+        lines.push(format!("local all all {method}"));
+        for address in ["127.0.0.1/32", "::1/128"] {
+            lines.push(format!("host all,replication all {address} scram-sha-256"));
+        }
+    }
+    let text = format!("# The restored backup had no pg_hba.conf.\n{}\n", lines.join("\n"));
+    replace(&path, text.as_bytes(), mode_for(&settings.data_dir, &path))
+}
+
+/// Removes a generated postgresql.conf that came with a backup, because it names the synchronous standbys
+/// of the old cluster. (PG-288)
+pub fn remove_generated(settings: &PostgresSettings) -> io::Result<()> {
+    let path = settings.config_file();
+    let text = std::fs::read_to_string(&path).unwrap_or_default();
+    if is_generated(&text) { remove(&path) } else { Ok(()) }
+}
+
+/// Ensures that the included file exists: the original one under a new name, never a generated one.
+/// (PG-171, PG-452) With a `config_dir` elsewhere the missing files are copied from those of initdb.
+pub fn ensure_base(settings: &PostgresSettings) -> io::Result<()> {
+    let in_data_dir = |name: &str| std::fs::read(settings.data_dir.join(name));
+    for name in ["pg_hba.conf", "pg_ident.conf"] {
+        let path = settings.config_dir.join(name);
+        if !path.exists()
+            && let Ok(content) = in_data_dir(name)
+        {
+            replace(&path, &content, 0o600)?;
+        }
+    }
+    let base = settings.base_config_file();
+    if settings.custom_conf.is_some() || base.exists() {
+        return Ok(());
+    }
+    let original = settings.config_file();
+    let of_initdb = in_data_dir("postgresql.conf").unwrap_or_default();
+    let of_initdb = String::from_utf8_lossy(&of_initdb);
+    match std::fs::read_to_string(&original) {
+        Ok(text) if !is_generated(&text) => std::fs::rename(&original, &base),
+        Err(_) if !of_initdb.is_empty() && !is_generated(&of_initdb) => {
+            replace(&base, of_initdb.as_bytes(), 0o600)
+        }
+        _ => {
+            tracing::error!(
+                target: "hathi::postgres",
+                "{} is missing and there is no original to take it from; an empty one is made",
+                base.display()
+            );
+            replace(&base, HEADER.as_bytes(), mode_for(&settings.data_dir, &base))
+        }
+    }
+}
+
+/// Returns the files with a copy in the data directory. (PG-176)
+fn copied_files(settings: &PostgresSettings) -> Vec<std::path::PathBuf> {
+    let mut files = vec![settings.config_file()];
+    if settings.custom_conf.is_none() {
+        files.push(settings.base_config_file());
+    }
+    let is_usual = |file: &AccessFile| !settings.parameters.contains_key(file.parameter());
+    files.extend(AccessFile::ALL.into_iter().filter(is_usual).map(|file| file.path(settings)));
+    files
+}
+
+fn copy_of(settings: &PostgresSettings, file: &Path) -> std::path::PathBuf {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    settings.data_dir.join(format!("{name}.backup"))
+}
+
+pub fn copy_files(settings: &PostgresSettings) -> io::Result<()> {
+    // An agent that died at the very end of a bootstrap may have left this record. (PG-541)
+    restore_progress::remove_record(&settings.data_dir)?;
+    for file in copied_files(settings) {
+        let Ok(content) = std::fs::read(&file) else { continue };
+        let copy = copy_of(settings, &file);
+        replace_if_changed(&copy, &content, mode_for(&settings.data_dir, &copy))?;
+    }
+    Ok(())
+}
+
+/// Restores missing originals from their copies after a clone or a custom bootstrap, and creates an empty
+/// pg_ident.conf if there is none. (PG-104, PG-128)
+pub fn restore_copies(settings: &PostgresSettings) -> io::Result<()> {
+    for file in copied_files(settings) {
+        if file.exists() {
+            continue;
+        }
+        let mode = mode_for(&settings.data_dir, &file);
+        match std::fs::read(copy_of(settings, &file)) {
+            Ok(content) => replace(&file, &content, mode)?,
+            Err(_) if file.ends_with("pg_ident.conf") => replace(&file, b"", mode)?,
+            Err(_) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Creates or removes the signal files according to `recovery`. (PG-003, PG-210, INV-19)
+pub fn write_signal_files(
+    settings: &PostgresSettings,
+    recovery: &RecoverySettings,
+) -> io::Result<()> {
+    let data_dir = &settings.data_dir;
+    let standby = data_dir.join("standby.signal");
+    let targeted = data_dir.join("recovery.signal");
+    match recovery {
+        RecoverySettings::Primary => {
+            remove(&standby)?;
+            remove(&targeted)
+        }
+        RecoverySettings::Standby(_) => {
+            remove(&targeted)?;
+            if standby.exists() {
+                return Ok(());
+            }
+            replace(&standby, b"", mode_for(data_dir, &standby))
+        }
+        RecoverySettings::Existing => Ok(()),
+        RecoverySettings::Explicit(recovery_conf) => {
+            let truth = ["on", "true", "yes", "1"];
+            let as_standby = recovery_conf
+                .get("standby_mode")
+                .is_some_and(|value| truth.contains(&value.to_ascii_lowercase().as_str()));
+            let (wanted, other) =
+                if as_standby { (standby, targeted) } else { (targeted, standby) };
+            remove(&other)?;
+            replace(&wanted, b"", mode_for(data_dir, &wanted))
+        }
+    }
+}
+
+/// Removes a promote request that came with a copy. (PG-104, PG-128)
+pub fn remove_triggers(settings: &PostgresSettings) -> io::Result<()> {
+    remove(&settings.data_dir.join("promote"))?;
+    match settings.recovery_conf.get("promote_trigger_file") {
+        Some(file) => remove(&settings.data_dir.join(file)),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn settings(dir: &Path) -> PostgresSettings {
+        let mut settings = PostgresSettings::new("a", "s", dir, 5432);
+        settings.pg_hba = vec!["local all all trust".into()];
+        settings
+    }
+
+    /// Proves PG-170, PG-171, PG-173, PG-174, PG-176, PG-452: the second base is not our own file. Proves PG-104 and
+    /// PG-128 (missing files come back from their copies).
+    #[test]
+    fn files_are_written_once_and_the_original_stays_the_base() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = settings(dir.path());
+        let at = |name: &str| dir.path().join(name);
+        std::fs::write(at("PG_VERSION"), "15\n").unwrap();
+        std::fs::write(at("postgresql.conf"), "port = 1\n").unwrap();
+        std::fs::write(at("postgresql.auto.conf"), "restore_command = 'x'\na = 1\n").unwrap();
+        let parameters = settings.effective_parameters();
+        assert!(write_all(&settings, &RecoverySettings::Primary, None, &parameters).unwrap());
+        assert!(
+            !write_all(&settings, &RecoverySettings::Primary, None, &parameters).unwrap(),
+            "no change"
+        );
+        assert_eq!(std::fs::read_to_string(at("postgresql.base.conf")).unwrap(), "port = 1\n");
+        assert_eq!(std::fs::read_to_string(at("postgresql.auto.conf")).unwrap(), "a = 1\n");
+        let hba = std::fs::read_to_string(at("pg_hba.conf")).unwrap();
+        assert_eq!(hba, format!("{HEADER}local all all trust\n"));
+        copy_files(&settings).unwrap();
+        std::fs::remove_file(at("postgresql.base.conf")).unwrap();
+        assert!(!write_all(&settings, &RecoverySettings::Primary, None, &parameters).unwrap());
+        let base = std::fs::read_to_string(at("postgresql.base.conf")).unwrap();
+        assert!(!base.contains("include"), "our own file must not include itself: {base}");
+        std::fs::remove_file(at("postgresql.base.conf")).unwrap();
+        restore_copies(&settings).unwrap();
+        assert_eq!(std::fs::read_to_string(at("postgresql.base.conf")).unwrap(), "port = 1\n");
+        assert_eq!(std::fs::read_to_string(at("pg_ident.conf")).unwrap(), "");
+    }
+
+    /// Proves PG-014 (a standby that is taken over): the address of its primary survives the first write.
+    #[test]
+    fn a_standby_keeps_the_address_of_its_primary() {
+        let auto_conf =
+            "# by hand\nprimary_conninfo = 'host=10.0.0.9 password=a''b'\nwork_mem = '3MB'\n";
+        let given = given_recovery("include 'x'\nrestore_command = 'fetch %f %p'\n", auto_conf);
+        let expected = [
+            ("primary_conninfo", "host=10.0.0.9 password=a'b"),
+            ("restore_command", "fetch %f %p"),
+        ];
+        assert_eq!(given, expected.map(|(name, value)| (name.into(), value.into())).into());
+        assert!(given_recovery("work_mem = '3MB'\n", auto_conf).is_empty(), "nothing is rewritten");
+    }
+
+    /// Proves PG-003, PG-104, PG-210 (signal files), INV-19.
+    #[test]
+    fn signal_files_say_what_the_server_is_to_be() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = settings(dir.path());
+        let has = |name: &str| dir.path().join(name).exists();
+        let check = |recovery: &RecoverySettings, standby: bool, targeted: bool| {
+            write_signal_files(&settings, recovery).unwrap();
+            assert_eq!((has("standby.signal"), has("recovery.signal")), (standby, targeted));
+        };
+        check(&RecoverySettings::Standby(None), true, false);
+        check(&RecoverySettings::Explicit(BTreeMap::new()), false, true);
+        let standby = [("standby_mode".to_owned(), "on".to_owned())];
+        check(&RecoverySettings::Explicit(standby.into()), true, false);
+        check(&RecoverySettings::Primary, false, false);
+    }
+
+    /// Proves PG-105 (signal files and recovery settings of a backup until its bootstrap ends).
+    #[test]
+    fn existing_recovery_settings_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = settings(dir.path());
+        let at = |name: &str| dir.path().join(name);
+        for (name, text) in [
+            ("PG_VERSION", "15\n"),
+            ("postgresql.conf", "port = 1\n"),
+            ("postgresql.auto.conf", "restore_command = 'x'\n"),
+            ("recovery.signal", ""),
+        ] {
+            std::fs::write(at(name), text).unwrap();
+        }
+        let parameters = settings.effective_parameters();
+        for (recovery, stay) in
+            [(RecoverySettings::Existing, true), (RecoverySettings::Primary, false)]
+        {
+            write_signal_files(&settings, &recovery).unwrap();
+            write_all(&settings, &recovery, None, &parameters).unwrap();
+            let auto_conf = std::fs::read_to_string(at("postgresql.auto.conf")).unwrap();
+            let found = (at("recovery.signal").exists(), auto_conf.contains("restore_command"));
+            assert_eq!(found, (stay, stay), "{recovery:?}");
+        }
+    }
+
+    /// Proves PG-104 and PG-128 (the request to promote).
+    #[test]
+    fn a_copied_request_to_promote_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut settings = settings(dir.path());
+        settings.recovery_conf.insert("promote_trigger_file".into(), "go".into());
+        for name in ["promote", "go", "other"] {
+            std::fs::write(dir.path().join(name), "").unwrap();
+        }
+        remove_triggers(&settings).unwrap();
+        let left = ["promote", "go", "other"].map(|name| dir.path().join(name).exists());
+        assert_eq!(left, [false, false, true]);
+    }
+
+    /// Proves PG-485.
+    #[test]
+    fn a_separate_directory_gets_the_files_of_initdb() {
+        let dir = tempfile::tempdir().unwrap();
+        let (data, conf) = (dir.path().join("data"), dir.path().join("conf"));
+        for directory in [&data, &conf] {
+            std::fs::create_dir(directory).unwrap();
+        }
+        for name in ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"] {
+            std::fs::write(data.join(name), format!("# {name}\n")).unwrap();
+        }
+        std::fs::write(conf.join("pg_hba.conf"), "# theirs\n").unwrap();
+        let mut settings = settings(&data);
+        settings.config_dir = conf.clone();
+        let read = |name: &str| std::fs::read_to_string(conf.join(name)).unwrap();
+        ensure_base(&settings).unwrap();
+        assert_eq!(read("postgresql.base.conf"), "# postgresql.conf\n");
+        assert_eq!(read("pg_ident.conf"), "# pg_ident.conf\n");
+        assert_eq!(read("pg_hba.conf"), "# theirs\n");
+        std::fs::write(conf.join("postgresql.base.conf"), "# theirs\n").unwrap();
+        ensure_base(&settings).unwrap();
+        assert_eq!(read("postgresql.base.conf"), "# theirs\n");
+    }
+}
