@@ -12,6 +12,8 @@
 //! waits delays neither the report of it nor the task of another group. `plan` and `pause` are pure functions.
 //!
 //! Never in here: a write to the DCS, and anything for which the HA loop or the lease waits.
+//! A group is an ordinary cluster, one level deeper in the DCS; only a planned stop waits for the coordinator.
+//! Detachment does not fence a group's primary, so that primary stops early, and its successor waits. (HA-550, HA-551)
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 

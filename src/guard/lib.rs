@@ -13,6 +13,8 @@
 //! A second guard process is the parent of each postmaster that the agent starts. If all of them are
 //! killed during a lease, the kernel stops PostgreSQL. [`fence_after_agent`] is for a service manager, in case
 //! all of them are frozen.
+//! The guard sleeps until the deadline, and the agent wakes it with SIGURG for an earlier deadline or another process.
+//! The guard locks its pages in memory as far as RLIMIT_MEMLOCK allows, so that swapping does not delay it.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 

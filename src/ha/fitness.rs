@@ -1,6 +1,7 @@
 //! Finds what this member is fit for. Its own election, its record and its REST API all ask here. (HA-970)
 //!
 //! A reason that only the election knew would let the other members wait for a candidate that never comes.
+//! `hathi_dcs::Fitness` has the one table of what follows from each reason.
 
 use crate::loop_state::LoopState;
 use crate::rules::config_source;

@@ -4,6 +4,7 @@
 //!  the primary ── /status: archived ──► standbys keep the later WAL ──► the next primary archives it
 //!                                                                          └─ or /operation: archive_gap
 //! ```
+//! The position advances only when each file is archived or recorded as a gap, so the work needs no other memory.
 
 use crate::backup::Backups;
 use crate::observation::{Observation, ServerStatus};

@@ -7,6 +7,8 @@
 //!                                           records the failure
 //! ```
 //! Only the schedule depends on a wall clock. Every wait is measured by the member that waits.
+//! The claim is not in the member record, which outlives its agent on Kubernetes. No event makes a backup due: the rule
+//! compares the data of the last good backup with the cluster's, so nothing can be missed.
 
 #[cfg(test)]
 mod tests;

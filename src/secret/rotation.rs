@@ -9,6 +9,8 @@
 //! ```
 //! Nodes in neighbouring rows can work together. So no step begins before all nodes have taken the one before, and the
 //! cluster may stay between two rows for any time. The whole state is one comment in the node's file.
+//! A rotation uses neither the HA loop nor the store, whose `/config` every client may read. `hathi ctl` sends the
+//! steps over a channel whose key is the secret, and each agent rewrites its own file and reloads.
 
 use crate::authority::to_pem;
 use crate::node_file::{SECRET_LINE, read_certificates};

@@ -1,4 +1,9 @@
 //! The order of the effects in each piece of work. (PG-820 … PG-836)
+//!
+//! ```text
+//!  leader    initdb ─ stop ─┬─ pg_upgrade --link ─ bundle ─┬─ slots ─ exchange ─┬─ DECIDE ─ start, lockout ─┬─ open ─ ANALYZE
+//!  standby                  └─ replay to the checkpoint    └─ build ─ restart ──┘                   attach ─┘
+//! ```
 
 use async_trait::async_trait;
 use hathi_dcs::{ClusterView, DcsError, Expect, Freshness, History, MemberName, Status, SyncState};

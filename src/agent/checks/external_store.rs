@@ -1,5 +1,7 @@
 //! Finds what the forecasts need, and only the embedded store tells by itself: the members that have died, and the voters of
 //! the store. The results go into the member record. (HA-900, HA-902)
+//!
+//! No election reads these fields, so a wrong value changes only what is shown.
 
 use super::{Check, Outcome, Parts, Schedule, silent_members, store_voters};
 use hathi_api::Snapshot;

@@ -1,5 +1,8 @@
 //! Reaches the other members now and then as an election would, so that a fault shows before a failover needs them.
 //! (HA-780, HA-781, HA-783)
+//!
+//! The published round trips give all members the same length of a round. A wrong measurement can delay a fast
+//! failover, but cannot start one before the timeout. (HA-860)
 
 use super::{Check, Outcome, Parts};
 use crate::peers::{CheckFailure, FailureKind, HttpPeers};

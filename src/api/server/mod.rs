@@ -1,5 +1,7 @@
 //! The HTTP server: binds, serves, changes its configuration while it runs, and ends within a
 //! second whatever its clients do. (REST-450, REST-453)
+//!
+//! When places run out, the connections that sent half a request, or do not read, are closed first.
 
 pub mod access;
 pub mod connection;

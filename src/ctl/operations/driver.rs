@@ -1,6 +1,8 @@
 //! Drives a restore or an upgrade: request, wait for the checks, show the plan, confirm, watch, cancel. (CTL-580, CTL-610)
 //!
 //! The command writes the record and watches; the agents do the work. So it may end at any moment.
+//! The agents report slots, subscriptions and the archive in the record. The reports from before the start are the
+//! baseline that the cluster must reach again before "Success".
 
 use crate::connection::{Cluster, ClusterChanges, Context};
 use crate::console::Console;

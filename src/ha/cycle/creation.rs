@@ -1,5 +1,8 @@
 //! Decides whether a member without data may create a cluster. A DCS without `initialize` may be new, or may have lost its
 //! records. (HA-456, HA-457)
+//!
+//! A member that has seen data needs a permit. `hathi init` puts the first permit on the volume of the data, so a node
+//! without that volume has none.
 
 use crate::context::Cycle;
 use hathi_dcs::{ClusterView, Lsn, MemberName};

@@ -4,6 +4,7 @@
 //! A DCS that has forgotten a restore or an upgrade would let old data run, and would take the new data for old ones. So
 //! the later record counts, wherever it is. That comes before every situation, because no member may be able to lead
 //! until the record is back.
+//! The copy also names the last operation that was undone, so an old DCS cannot begin that operation again. (HA-591)
 
 use crate::context::Cycle;
 use crate::cycle::{restore, restore_undo, upgrade};

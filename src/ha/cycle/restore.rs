@@ -8,6 +8,9 @@
 //!  done                                                        set their data aside, and copy the leader's
 //! ```
 //! The progress is in the key `operation` and on the disk, so an agent that was killed goes on where it was.
+//! These steps run even in a pause. Until `starting`, only one member has changed its data, and removing the record
+//! undoes the restore (`restore_undo`). The backup is verified before and after its replay (`restore_check`). Old and
+//! restored data have the same system identifier, so only data with the id of the restore in `hathi.restored` may run.
 
 use crate::context::Cycle;
 use crate::cycle::leader;

@@ -1,5 +1,8 @@
 //! Rewind: checks whether the data here can follow the leader, and decides what to do if they diverged. (HA-047,
 //! PG-144 … PG-161)
+//!
+//! A standby logs in to the next leader as soon as that member has the lock. It streams only after the promotion,
+//! because only the history of a primary shows whether it may. (HA-880)
 
 use crate::context::Cycle;
 use crate::cycle::follower;

@@ -16,6 +16,8 @@
 //!
 //! Both sides count rounds, not time, so that a member which stood still itself begins at zero. They run beside the cycles,
 //! which may be waiting for the DCS.
+//! This task is the one place outside the loop that stops PostgreSQL. It has no timer unless the cluster is armed.
+//! Safety needs no pause between two failovers, so only a series of them disarms the cluster. (HA-861)
 
 mod primary;
 mod standby;

@@ -6,6 +6,7 @@
 //!                                                              for growing losses, until one is an outage ─► Survival
 //! ```
 //! Everything follows from the view alone, so that agents and operators' tools come to the same result.
+//! The records do not show which standby would be ahead, so a forecast promises only what holds in every order.
 
 mod advice;
 mod cluster;

@@ -5,6 +5,7 @@
 //! ```
 //! A free lock does not prove that the primary has stopped: an operator or a standby may have deleted it. No clock is part
 //! of these steps, except for the ttl after which the primary's own fencing has acted.
+//! A standby shows its detachment only between cycles, so it has ceased to show it before its next read of the DCS.
 
 use crate::context::{Cycle, PROBE_LIMIT_MS};
 use crate::decision::Decision;

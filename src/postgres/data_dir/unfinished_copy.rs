@@ -11,6 +11,7 @@
 //! ```
 //! What a failed method leaves has the last one, so that the mark ends if an operator replaces the data.
 //! A mark contains its Unix time in seconds.
+//! A delta copy needs no mark, because it removes `pg_control` first and writes it last.
 
 use crate::agent_files::{UNFINISHED_FILE, is_agent_file};
 use crate::atomic_files::{linked_directories, list_if_present, replace};

@@ -7,6 +7,7 @@
 //! ```
 //! The kernel is the fence: the address ends before the lease, unless this process renews it. So nothing is undone when
 //! the router ends, and the next router finds the address in place.
+//! The agent reports the end of the lease on the machine's own clock, so a delayed report cannot extend the address.
 
 mod interface;
 mod neighbours;

@@ -1,5 +1,7 @@
 //! The field `removed_members` of the key `operation`: the members that an operator has removed from a cluster with an
 //! external store.
+//!
+//! A view omits the record of such a member, as after a removal from the embedded store, and the member's agent exits.
 
 use crate::MemberName;
 use serde::{Deserialize, Serialize};
