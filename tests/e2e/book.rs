@@ -32,7 +32,6 @@ fn read(path: impl AsRef<Path>) -> String {
 /// Returns the pages of the parts of the book whose title begins with one of these.
 fn pages_under(titles: &[&str]) -> Vec<String> {
     let summary = read("docs/SUMMARY.md");
-    let (summary, _) = summary.split_once("# For contributors").expect("the last part");
     let parts = summary.split("\n# ").filter(|part| titles.iter().any(|it| part.starts_with(it)));
     let links = parts.flat_map(str::lines).filter_map(|line| line.split_once("]("));
     let pages: Vec<_> = links.map(|(_, page)| format!("docs/{}", page.trim_matches(')'))).collect();
@@ -90,7 +89,7 @@ fn pages_for_operators_use_their_words() {
         let words: Vec<&str> = words.map(|word| word.trim_matches('.')).collect();
         for &word in &words {
             if is_rule(word) || tests.contains(word) || word == "e2e" {
-                faults.push(format!("{page}: {word} belongs under \"For contributors\""));
+                faults.push(format!("{page}: {word} belongs in a page of docker/internal-pages"));
             } else if word == "hathictl" && !NAME_HATHICTL.contains(&page.as_str()) {
                 faults.push(format!("{page}: write `hathi ctl` for `hathictl`"));
             }
