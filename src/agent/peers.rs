@@ -399,7 +399,7 @@ impl Peers for HttpPeers {
     ) -> BoxStream<'static, (MemberName, FailsafeReply)> {
         let ask = |(name, url): (MemberName, String)| {
             let (client, mut body) = (self.client(), call.to_wire());
-            // The answer does not tell who gives it, so a stranger at this address has to refuse. (HA-376)
+            // The answer does not name its sender, so any other agent at this address has to refuse. (HA-376)
             body["to"] = json!({"scope": self.scope, "name": name.as_str()});
             if let Some(group) = self.group {
                 body["to"]["group"] = json!(group.0);

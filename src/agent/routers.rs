@@ -27,7 +27,7 @@ pub struct FollowingRouters {
 #[async_trait]
 impl Routers for FollowingRouters {
     fn announce(&self, handover: Option<&AnnouncedHandover>) {
-        // First, because a router may answer as soon as it sees the announcement.
+        // The list of pausing routers is updated first, because a router may answer as soon as it sees the announcement.
         self.pausing.announce(handover.map(|handover| handover.id.as_str()));
         self.publisher.change(|snapshot| snapshot.handover = handover.cloned());
     }
@@ -42,7 +42,7 @@ impl Routers for FollowingRouters {
     }
 
     async fn show_server(&self) {
-        // Not an observation that other clients wait for: that one may have begun before the promotion.
+        // The observation is a new one, because one that other clients wait for may have begun before the promotion.
         let began = boottime();
         let observation = self.postgres.observe(Deadline(began.plus(OBSERVATION_LIMIT_MS))).await;
         self.publisher.set_observation(&observation, began);

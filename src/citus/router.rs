@@ -190,7 +190,7 @@ impl Router {
         for statement in &statements {
             sql::run(&session, statement, by).await?;
         }
-        // It is sent alone, so that a call which was given up cannot commit later.
+        // COMMIT is sent alone, so that a call which was given up cannot commit later.
         sql::run(&session, "COMMIT", by).await?;
         sql::close(session).await;
         if !calls.is_empty() {

@@ -75,7 +75,7 @@ impl CommandFiles {
                         ..Self::new(Serve, Some(source))
                     },
                     Some(_) if source.is_file() => Self::new(Ask, Some(source)),
-                    // It is an address, unless a file of that name is created meanwhile.
+                    // The argument is an address, unless a file of that name is created meanwhile.
                     Some(_) => Self { others: vec![source.to_owned()], ..Self::new(Ask, None) },
                 }
             }

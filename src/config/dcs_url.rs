@@ -19,7 +19,7 @@ const SCHEMES: [(&str, &str, Option<u16>); 9] = [
     ("exhibitor", "exhibitor", Some(8181)),
     ("consul", "consul", Some(8500)),
     ("etcd3", "etcd3", Some(2379)),
-    // After `etcd3`, so that the port alone means the API that every etcd has. (CTL-362)
+    // This row follows `etcd3`, so that the port alone means the API that every etcd has. (CTL-362)
     ("etcd", "etcd", Some(2379)),
     ("redis", "redis", Some(6379)),
     ("rediss", "redis", Some(6379)),

@@ -25,7 +25,7 @@ pub fn masked(path: &str, value: &Value) -> Value {
     let is_credential = path.split('.').any(|part| part == "auth_data");
     match value {
         Value::Null => Value::Null,
-        // Its option `auth` names a method, and it has none that takes a password.
+        // The option `auth` of initdb names a method, and no option of initdb takes a password.
         _ if name == "initdb" => value.clone(),
         _ if is_credential || is_secret(name) => MASK.into(),
         Value::String(text) => masked_text(text).into(),

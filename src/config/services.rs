@@ -166,7 +166,7 @@ pub(super) fn bootstrap(section: &Reader<'_>) -> Option<BootstrapSection> {
     };
     let methods = section.map().into_iter().filter(|(_, value)| value.get("command").is_some());
     let methods = methods.filter_map(|(name, _)| match &method {
-        // Its issues are reported already.
+        // The issues of the bootstrap method are reported already.
         BootstrapMethod::Custom(custom) if custom.name == name => Some(custom.clone()),
         _ => custom_bootstrap(&name, &section.get(&name)),
     });

@@ -195,7 +195,7 @@ impl Console {
     }
 
     /// Gives the terminal to another program, such as an editor. Until the guard is dropped, Ctrl-C is that
-    /// program's affair.
+    /// program's to handle.
     pub fn release_terminal(&self) -> ReleasedTerminal<'_> {
         self.is_terminal_released.set(true);
         ReleasedTerminal(self)

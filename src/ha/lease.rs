@@ -44,7 +44,7 @@ fn lease_end(ports: &Ports, sent: Millis, timing: Timing) -> Millis {
 /// The last answer of the DCS about the leader lock, or that there was none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockStatus {
-    /// Not asked yet, or released by this member.
+    /// This member has not asked for the lock yet, or has released it.
     None,
     /// This member owns it.
     Mine,

@@ -373,7 +373,7 @@ impl BackupSituation {
             if good.data != data_identity(view) {
                 Some(BackupReason::NewData)
             } else if is_scheduled {
-                // Before the gap, so that standbys keep the schedule while the leader takes no backups.
+                // The schedule is tested before the gap, so that standbys keep it while the leader takes no backups.
                 Some(BackupReason::Schedule)
             } else {
                 archive_gap_since(view).map(|_| BackupReason::ArchiveGap)

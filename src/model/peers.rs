@@ -34,7 +34,7 @@ impl PeerStatus {
     }
 }
 
-/// Who has answered, in its own words. Older versions of Patroni leave some of it out. (HA-376)
+/// The identity that a member states in its answer. Older versions of Patroni leave some of it out. (HA-376)
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerIdentity {
     pub scope: Option<String>,

@@ -280,7 +280,7 @@ impl Session {
         }
     }
 
-    /// True if the connection has ended, or was given up for want of answers.
+    /// True if the connection has ended, or was given up because the server did not answer.
     pub fn is_closed(&self) -> bool {
         self.client.is_closed() || self.unanswered_ms.load(Ordering::Relaxed) >= UNANSWERED_LIMIT_MS
     }

@@ -190,7 +190,7 @@ impl CancelOnDrop {
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         if self.is_armed {
-            // The program ends, and nobody could act on an error.
+            // The program is exiting, so no caller could act on an error.
             let _ = self.send();
         }
     }

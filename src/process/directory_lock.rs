@@ -137,7 +137,7 @@ fn lockable_paths(data_dir: &Path) -> impl Iterator<Item = (PathBuf, bool)> {
 /// True if the directory is the root of a mount, or lies on another device than its parent. Blocks on the disk.
 pub fn is_mount_point(directory: &Path) -> bool {
     let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
-    // Before Linux 5.8 only the device tells it.
+    // Before Linux 5.8 only the device number shows a mount point.
     rustix::fs::statx(CWD, directory, AtFlags::empty(), StatxFlags::empty())
         .is_ok_and(|it| it.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
         || device(directory).is_some_and(|own| directory.parent().and_then(device) != Some(own))

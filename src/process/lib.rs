@@ -358,7 +358,7 @@ pub fn is_auxiliary(title: &str) -> bool {
 /// True if this title belongs to a process of one of these kinds.
 pub fn is_one_of(title: &str, names: &[&str]) -> bool {
     let Some(rest) = title.strip_prefix("postgres: ") else {
-        // Not renamed yet: a child that is being forked may become anything.
+        // The process has no title yet: a child that is being forked may become anything.
         return false;
     };
     // An optional "<cluster_name>: " stands before the kind.

@@ -357,7 +357,7 @@ pub async fn open_on(stream: impl ByteStream + 'static, path: &str) -> Option<Ht
         as Box<dyn ByteStream>))
     .await
     .ok()?;
-    // It ends when the request or the response is dropped.
+    // The connection ends when the request or the response is dropped.
     tokio::spawn(connection);
     let request = Request::get(path).body(Full::<Bytes>::default()).ok()?;
     let (head, body) = sender.send_request(request).await.ok()?.into_parts();

@@ -66,7 +66,7 @@ pub fn parse_heartbeat(body: &[u8], scope: &str, name: &MemberName) -> Option<He
         let agent = status.patroni.as_ref()?;
         let is_meant = agent.scope.as_deref() == Some(scope)
             && agent.name.as_ref().is_none_or(|it| it == name.as_str());
-        // Its lease is unknown. A running primary keeps the others out of the election by its status.
+        // The member's lease is unknown. A running primary keeps the others out of the election by its status.
         return is_meant.then(|| Heartbeat {
             has_lease: status.is_leading(),
             cannot_detach: true,

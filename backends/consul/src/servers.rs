@@ -46,7 +46,7 @@ pub(crate) async fn list(agents: &Agents, by: Deadline) -> Result<Vec<ServerStat
     // With `stale` a server answers without a leader.
     let raft: RaftConfiguration =
         get(agents, format!("/v1/operator/raft/configuration?stale{}", agents.dc()), by).await?;
-    // It lacks the servers of another data center, and those that the token may not see.
+    // The gossip list lacks the servers of another data center, and those that the token may not see.
     let gossip: Vec<GossipMember> = get(agents, "/v1/agent/members".to_owned(), by).await?;
     let status = |Server { node, address, leader, voter }| ServerStatus {
         error: gossip

@@ -57,7 +57,7 @@ impl BoottimeTimer {
     pub async fn at(&mut self, at: Millis) {
         while boottime() < at {
             if self.wait(at).await.is_err() {
-                // Not expected according to the manual. Waking late or twice does no harm.
+                // According to the manual, the wait cannot fail. Waking late or twice does no harm.
                 tokio::time::sleep(Deadline(at).left()).await;
             }
         }

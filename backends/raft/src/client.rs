@@ -124,7 +124,7 @@ struct RaftClient {
     /// Random number that marks the commands of this client.
     id: u64,
     commands: AtomicU64,
-    /// Never filled: every read asks the members.
+    /// The record of own writes, which stays empty because every read asks the members.
     own_writes: OwnWrites<()>,
 }
 

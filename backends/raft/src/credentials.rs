@@ -251,7 +251,7 @@ fn build_ends(
     keys: &[SharedKey],
     member_hosts: &[String],
 ) -> Result<Arc<TlsEnds>, StartError> {
-    // Before OpenSSL reads the file: if an authority leaves it in between, the next replacement notices that.
+    // The authorities are read before OpenSSL reads them, so the next replacement notices one that is removed between.
     let authorities = certificate.map_or(Ok(Vec::new()), CertificateFiles::authorities)?;
     let mut server = match certificate {
         Some(files) => files.server_files().context()?,

@@ -190,7 +190,7 @@ async fn hand_over_to(node: &RaftNode, peer: &Link) -> Option<()> {
     let _alone = timeout(limit, node.handover.write()).await.ok()?;
     let has_whole_log = async {
         loop {
-            // Also lets the last commit reach the other voters before the request for their votes.
+            // The sleep also lets the last commit reach the other voters before the request for their votes.
             tokio::time::sleep(Duration::from_millis(10)).await;
             match peer.request(PeerRequest::LastLogId, limit).await {
                 Ok(PeerResponse::LastLogId(last)) if last == node.log.last_log_id() => return true,

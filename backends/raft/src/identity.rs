@@ -1,4 +1,4 @@
-//! The file `owner`: who this member is, and to which store it belongs. (DCS-342)
+//! The file `owner`: the identity of this member and of its store. (DCS-342)
 
 use crate::config::{RaftConfig, node_id};
 use crate::disk::REJOINING_FILE;

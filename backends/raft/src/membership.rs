@@ -169,7 +169,7 @@ pub(crate) async fn admit(
 }
 
 /// Decides that a member leaves. The inner error is a refusal; after the outer one, try again.
-/// Name and address together cannot mean a successor, for whom a repeated request might be taken.
+/// The request has both name and address, so a repeated request cannot remove the member's successor.
 pub(crate) async fn remove(
     node: &RaftNode,
     leaving: &StoreServer,

@@ -186,7 +186,7 @@ async fn serve_peer(node: Arc<RaftNode>, addr: Arc<str>, mut conn: Conn) -> Wire
                 peer = envelope.from;
                 let inline_response = match &ask {
                     None => Some(PeerResponse::No("this member does not know the request".to_owned())),
-                    // Its sender does not know yet who it is.
+                    // The sender of this request does not know its own ID yet.
                     Some(PeerRequest::Who) => Some(formation::describe_cluster(&node, &addr)),
                     Some(ask) => membership::refuse_request(&node, envelope, &addr)
                         .or_else(|| handle_heartbeat(&node, envelope, ask)),

@@ -45,7 +45,7 @@ impl ServerFiles<'_> {
     pub fn context(&self) -> Result<SslContextBuilder, FileError> {
         let mut context = new_context().map_err(unusable)?;
         context.set_options(SslOptions::CIPHER_SERVER_PREFERENCE);
-        // Before the certificate, because the list may set the security level.
+        // The cipher list is set before the certificate, because it may set the security level.
         if let Some(list) = self.ciphers.filter(|list| !list.trim().is_empty())
             && (list.contains('\0') || context.set_cipher_list(list).is_err())
         {

@@ -91,7 +91,7 @@ impl ZooKeeperStore {
                 Some((_, stat)) if stat.ephemeral_owner == session.id => {
                     return Ok(LockOwner::Mine);
                 }
-                // The same on an earlier session, whose connection was lost.
+                // This member took the lock in an earlier session, whose connection was lost.
                 Some((_, stat)) if self.sessions.is_own(stat.ephemeral_owner) => {
                     let is_bound = self.try_bind(session, Some(stat.version)).await?;
                     if is_bound {

@@ -56,7 +56,7 @@ enum Schedule {
     Hold,
     /// With the first snapshot after this time.
     After(u64),
-    /// After this time, even without a snapshot. That wakes an idle agent.
+    /// The check is due after this time, even without a snapshot. The timer wakes an idle agent.
     Timer(u64),
 }
 

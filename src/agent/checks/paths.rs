@@ -147,7 +147,7 @@ impl Link {
             (0, Some(_), Some(0 | DISTANT_AFTER..)) => {
                 timing.loop_wait_ms() * CYCLES_PER_MEASUREMENT * others
             }
-            // With the next cycle.
+            // The check is due with the next cycle.
             _ => timing.loop_wait_ms() / 2,
         };
         now.since(checked_at) >= interval_ms

@@ -80,7 +80,7 @@ async fn respond(context: &ApiContext, request: &ReadRequest, caller: &Caller) -
     let exemption = ping.is_some().then_some(ExemptFromEviction::Trusted);
     let now = boottime();
     let snapshot = &context.responses.at(now).snapshot;
-    // A byte does not tell who sends it, so only the member that is meant opens a channel. (HA-376)
+    // A byte does not name its sender, so only the member that is meant opens a channel. (HA-376)
     let opens_channel = caller.offers(PING_PROTOCOL)
         && request.query.get("scope") == Some(snapshot.settings.scope.as_str())
         && request.query.get("to") == Some(snapshot.settings.me.as_str());

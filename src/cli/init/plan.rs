@@ -168,7 +168,7 @@ impl NodePlan<'_> {
         if self.store != EMBEDDED {
             return format!("{}:\n  hosts: {}", self.store, json!(self.store_hosts));
         }
-        // Its file will never name the nodes that join later.
+        // The file of this node will never name the nodes that join later.
         let state = if self.others.is_empty() {
             "\n  # After the loss of its disk, this node waits for the others and begins no second cluster.\n  initial_cluster_state: existing"
         } else {

@@ -31,7 +31,7 @@ pub async fn run(context: &Context<'_>, arguments: &HistoryArguments) -> Result<
 
 /// Returns the table. Old entries end after the reason, which leaves empty text. (CTL-064)
 fn table(history: &History, format: Format) -> Table {
-    // After the cause, PostgreSQL's words tell a reader nothing. Programs may look for them. (CTL-724)
+    // PostgreSQL's text adds nothing to the cause, so only the formats for programs keep it. (CTL-724)
     let suffix = if format == Format::Pretty { format!(" ({NO_TARGET})") } else { String::new() };
     let row = |entry: &HistoryEntry| -> Vec<Value> {
         let leader = entry.new_leader.as_ref().map_or("", |name| name.as_str());

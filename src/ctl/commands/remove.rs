@@ -61,7 +61,7 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
     }
     let remove = async {
         cluster.dcs.delete_cluster(cluster.deadline()).await?;
-        // It tells the members that the records were not lost, so that they may create a new cluster. (HA-457)
+        // The empty history tells the members that no records were lost, so they may create a new cluster. (HA-457)
         let no_rows = History { entries: Vec::new().into(), readable: true };
         cluster.dcs.write_history(&no_rows, cluster.deadline()).await
     };

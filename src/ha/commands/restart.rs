@@ -191,7 +191,7 @@ async fn choose_start_mode(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
             }
         }
         (Lock::Other { holder }, false) => {
-            // Before it streams again, it must be certain that it can follow that leader. (PG-147)
+            // The standby streams again only if it is known to be able to follow that leader. (PG-147)
             let may_follow = cycle.loop_state.rewind.may_follow();
             let upstream = choose_upstream(cycle, &holder).filter(|_| may_follow);
             Ok(StartMode::AsStandby(upstream))

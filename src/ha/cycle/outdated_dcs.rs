@@ -291,7 +291,7 @@ pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRef
         failover_priority: cycle.settings.failover_priority,
         is_synchronous: sync::is_requested(&cycle.settings),
         is_strict: cycle.settings.synchronous.strict,
-        // Also for the last leader that the note knows, which may have had a successor. (The simulator, seed 1000001170)
+        // Even the note's last leader waits, because it may have had a successor. (The simulator, seed 1000001170)
         is_early: cycle.now().since(outdated.since) <= cycle.settings.timing.ttl_ms(),
     };
     let (addresses, by) = (peers::known_members(cycle), cycle.probe_deadline());

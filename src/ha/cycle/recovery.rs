@@ -148,7 +148,7 @@ async fn start_in_place(
             | ControlState::ShutDown
     );
     let may_restart = settings.primary_start_timeout > 0 && crashed && was_primary;
-    // Never as a primary in a standby cluster. (HA-043, INV-19)
+    // In a standby cluster the server never starts as a primary. (HA-043, INV-19)
     if !(may_restart || resumes)
         || settings.standby_cluster.is_some()
         || control.has_standby_signal

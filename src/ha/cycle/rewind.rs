@@ -189,7 +189,7 @@ async fn on_other_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool
 /// follow the remote primary, and must not be copied again without an operator's decision. (PG-147;
 /// the simulator, seed 9856)
 async fn hand_over_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
-    // Once: if all members have this WAL, the lock would pass from one to the next for ever.
+    // The lock is handed over only once: if all members have this WAL, it would circulate indefinitely.
     let may_hand_over = cycle.holds_lock() && !cycle.loop_state.leader.has_handed_over_lock;
     if !may_hand_over || !on_leader::can_any_member_take_over(cycle).await {
         return None;
@@ -333,7 +333,7 @@ fn judge_leader(
     match divergence {
         Divergence::None => {
             if let Some(note) = &mut cycle.loop_state.records.note {
-                // Not the leader's: a copy of a delayed standby could take that number by a promotion of its own.
+                // The local timeline is noted: a promoted copy of a delayed standby could take the leader's number.
                 note.led_timeline = Some(local.timeline);
             }
         }

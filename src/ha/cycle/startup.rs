@@ -209,7 +209,7 @@ fn copy_without_leader(cycle: &mut Cycle<'_>) -> Option<Decision> {
 /// cluster, or not.
 enum AbandonedBootstrap {
     No,
-    /// Not seen for long enough; certain at this moment.
+    /// The state has not been seen for long enough, and becomes certain at this time.
     CertainAt(Millis),
     /// No member creates the cluster. The member that replaces this version takes over.
     Since(Version),

@@ -52,7 +52,7 @@ pub fn find_work(cycle: &mut Cycle<'_>) -> Option<UpgradeWork> {
         && matches!(task.kind, TaskKind::Upgrade { is_cancellable: true, .. })
     {
         cycle.add_reason("PG-833", "the upgrade has ended, so its programs are ended");
-        // Not `cancel_task`, after which a lost lock would stop no server.
+        // Only the programs are cancelled: after `cancel_task` a lost lock would stop no server.
         cycle.ports.postgres.cancel();
     }
     Some(work.unwrap_or(UpgradeWork::Wait("waiting for the last step of the upgrade".into())))

@@ -141,7 +141,7 @@ fn apply_reported_positions(cycle: &mut Cycle<'_>, accepted: &BTreeMap<MemberNam
     for member in &mut view.members {
         if let Some(Some(lsn)) = accepted.get(&member.name) {
             member.data.xlog_location = Some(*lsn);
-            // Its member record is older than the outage, and would take precedence. (PG-264)
+            // The replay position of the record is older than the outage, and would take precedence. (PG-264)
             member.data.replay_lsn = None;
         }
     }

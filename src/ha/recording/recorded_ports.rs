@@ -287,7 +287,7 @@ recorded_port! {
             self.real.as_ref().map_or(Timing::SHORTEST_TTL, |real| real.dcs.shortest_ttl())
         }
 
-        /// Not recorded, for the same reason.
+        /// The call is not recorded, for the same reason as `shortest_ttl`.
         fn longest_ttl(&self) -> Option<u32> {
             self.real.as_ref().and_then(|real| real.dcs.longest_ttl())
         }

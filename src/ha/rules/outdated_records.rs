@@ -98,7 +98,7 @@ pub fn learn(
     // simulator, seed 1000001364)
     let has_lost_member =
         leader_timeline.is_some() && note.members.iter().any(|name| view.member(name).is_none());
-    // Its record may also stay, as on Kubernetes.
+    // The record of a lost member may also stay, as on Kubernetes.
     let is_left_behind = |member: &Member| {
         sync.as_ref().is_some_and(|(record, _)| !record.names(&member.name))
             && !member.data.is_streaming()

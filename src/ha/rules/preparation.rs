@@ -83,6 +83,8 @@ pub struct Backlog {
 }
 
 impl Backlog {
+    /// Adds a sample. The pace is the advance of `position` since `moved_at`; the work is behind unless that pace clears
+    /// the remaining bytes within `REST_MS`, or within `STEADY_REST_MS` once they have not shrunk for `STEADY_MS`.
     fn next(before: Option<&Self>, (work, position, bytes): Sample, now: Millis) -> Self {
         let is_steady = before.is_some_and(|before| now.since(before.least.1) >= STEADY_MS);
         let rest_ms = if is_steady { STEADY_REST_MS } else { REST_MS };
@@ -250,7 +252,7 @@ fn measure_replay(member: &Member, pg: &Observation, end: Lsn) -> Option<(Lsn, u
     let is_its = |it: &&WalSender| is_same_name(&it.name, &member.name) && it.replayed > Lsn(0);
     let senders = pg.replication.senders.iter().filter(is_its);
     let Some(sender) = senders.max_by_key(|it| (it.alias, it.replayed)) else {
-        // It streams from another standby. Its record is up to `loop_wait` old, so only a large backlog counts.
+        // The member is a cascading standby. Its record is up to `loop_wait` old, so only a large backlog counts.
         let (received, replayed) = member.data.receive_lsn.zip(member.data.replay_lsn)?;
         let bytes = received.0.saturating_sub(replayed.0);
         let is_running = member.data.state == Some(State::Running);

@@ -14,7 +14,7 @@ use hathi_model::observation::{ControlData, ControlState, Observation, ServerSta
 use hathi_model::upstream::{LocalEnd, SourceHistory, Upstream};
 use serde::{Deserialize, Serialize};
 
-/// What this member knows of who began its timeline.
+/// The origin of this member's timeline, as far as the member knows it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct OriginState {
     /// The timeline of this server, and the primary that began it, as first observed.

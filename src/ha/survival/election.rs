@@ -103,7 +103,7 @@ pub fn as_candidate(cluster: &Cluster<'_>, standby: &Standby<'_>, lsn: Lsn) -> L
         timeline: timeline.unwrap_or(Timeline(1)),
         failover_priority: standby.status.failover_priority,
         site: standby.status.site.clone(),
-        // It gives way only for a while, so no forecast counts on that. (HA-972)
+        // A candidate gives way only for a while, so no forecast counts on that. (HA-972)
         comes_last: false,
     }
 }

@@ -50,7 +50,7 @@ pub fn survival(view: &ClusterView) -> Survival {
     let failures = limit.lost.len().saturating_sub(1);
     let may_lose_commits = first_lossy_size.is_some_and(|size| size <= failures);
     // The operator of a single node knows that it has no substitute, and so does that of a store with a single server.
-    // Its machine is tried last, so it hides no other limit. (HA-905)
+    // That server's machine is tried last, so it hides no other limit. (HA-905)
     let nodes = nodes(view);
     let is_single_server = store_voters(view).len() == 1
         && matches!(limit.lost.as_slice(), [machine] if !nodes.contains(machine));

@@ -71,7 +71,7 @@ pub fn reply_wait_limit_ms(view: &ClusterView, old_leader: &MemberName) -> u64 {
     }
     let leader = view.leader_member().map(|leader| &leader.data);
     match leader.and_then(|leader| leader.role) {
-        // Its commits still wait for a standby.
+        // The new primary's commits still wait for a standby.
         Some(Role::Primary)
             if leader.is_some_and(|it| it.agent.is_some() && it.handover.is_none()) =>
         {

@@ -28,7 +28,7 @@ const SHORT_WAIT_MS: u64 = 1_000;
 pub const QUERY_LIMIT_MS: u64 = 1_000;
 /// Time in milliseconds until a standby looks again for sessions that hold its replay.
 pub const CONFLICT_INTERVAL_MS: u64 = 250;
-/// Time in milliseconds for which a request that waits outlasts the want of a candidate.
+/// Time in milliseconds for which a waiting switchover tolerates having no candidate.
 const NO_CANDIDATE_MS: u64 = 3_000;
 
 /// Whether a switchover may begin.

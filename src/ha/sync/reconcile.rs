@@ -267,7 +267,7 @@ pub(super) async fn apply_names(cycle: &mut Cycle<'_>, text: &str) -> bool {
     };
     if in_force {
         cycle.loop_state.sync.is_change_pending = false;
-        // Also if the text is the same: the commits confirmed before end here.
+        // The names are reset even if their text is unchanged: the commits confirmed before end here.
         cycle.loop_state.sync.names = None;
     }
     in_force

@@ -63,7 +63,7 @@ pub async fn prepare(
         | WalReceivers::AllStandbys
         | WalReceivers::None => None,
     };
-    // Before the checkpoint, or the stop would have to write what clients change meanwhile. (HA-890)
+    // Prewarming precedes the checkpoint, or the stop would have to write what clients change meanwhile. (HA-890)
     if reason == HandoverReason::Switchover {
         run_while_lease_renewed(context, prewarm::warm_successors(context)).await;
     }
@@ -95,12 +95,12 @@ pub async fn prepare(
         HandoverReason::Failover => {}
     }
     let immediate_at = immediate_at.map(|at| at.plus(ports.clock.now().since(checkpointed_at)));
-    // After the wait: the script may take the clients away, and a refusal would not bring them back. (HA-827)
+    // The script runs after the wait: it may turn clients away, and a refusal would not bring them back. (HA-827)
     if reason != HandoverReason::Shutdown {
         let how = StopRequest { immediate_at, ..how };
         run_while_lease_renewed(context, ports.postgres.before_stop(&how)).await;
     }
-    // Before the routers pause: the coordinator waits for open transactions, which may run through them.
+    // The coordinator pauses before the routers, because it waits for open transactions that may run through them.
     let wants_pause = match reason {
         HandoverReason::Switchover => true,
         HandoverReason::Shutdown => has_running_successor(&settings, &context.view),
@@ -108,7 +108,7 @@ pub async fn prepare(
     };
     let waited_ms = if wants_pause { wait_for_coordinator(context).await } else { 0 };
     let immediate_at = immediate_at.map(|at| at.plus(waited_ms));
-    // Only now: a checkpoint may take minutes, and clients would wait for it.
+    // The announcement follows the checkpoint, because clients would otherwise wait for minutes.
     let HandoverAnnouncement { id, at, reason: why } = announcement;
     let announced = AnnouncedHandover { id, at, reason: why, from: settings.me.clone(), to };
     ports.routers.announce(Some(&announced));

@@ -155,7 +155,7 @@ pub async fn shorten_recovery(ports: &Ports, limit_ms: u64) {
         member_record::publish_preparation(ports, &view, shown, query_deadline(ports)).await;
         ports.postgres.end_replay_conflicts(query_deadline(ports)).await;
         ports.clock.sleep_until(ports.clock.now().plus(CONFLICT_INTERVAL_MS)).await;
-        // It does nothing until the new checkpoint is replayed. After a failure the start is only longer.
+        // The call does nothing until the new checkpoint is replayed. A failure only lengthens the start.
         let _ = ports.postgres.checkpoint(Deadline(end)).await;
     }
     withdraw(ports).await;

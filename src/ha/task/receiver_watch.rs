@@ -29,7 +29,7 @@ pub fn watch_members(context: &TaskContext) -> BoxStream<'_, Vec<MemberName>> {
         for (member, rounds) in &mut missed {
             requests.push(async move {
                 *rounds = if has_sign_of_life(ports, member, end).await { 0 } else { *rounds + 1 };
-                // It may have led the DCS, and no pings show its death during a switchover. (DCS-765)
+                // The member may have led the DCS, and no pings show its death during a switchover. (DCS-765)
                 if *rounds > 1 {
                     ports.dcs.report_silent(&member.name, *rounds * round_ms);
                 }

@@ -477,7 +477,7 @@ impl From<Operations> for Map<String, Value> {
         let pending = operations.pending.iter().map(|it| (it.kind().name(), it.to_value()));
         let decided =
             operations.decided.values().map(|it| (it.kind().decided_field(), it.to_value()));
-        // It is written also without entries, because an empty object counts as an absent key.
+        // The field is written even without entries, because an empty object counts as an absent key.
         let removed = (Removal::KEY, Value::Object(operations.removed));
         let gap = operations.archive_gap.and_then(|gap| serde_json::to_value(gap).ok());
         let decided = decided.chain(gap.map(|gap| (ArchiveGap::KEY, gap)));

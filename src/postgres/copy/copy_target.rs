@@ -107,7 +107,7 @@ impl CopyTarget {
     ) -> Result<(), PgError> {
         let task_settings = settings.clone();
         try_blocking(OPERATION, move || {
-            // It belongs to the bootstrap of the source, not to this copy. (PG-541)
+            // The record of a restore belongs to the bootstrap of the source, not to this copy. (PG-541)
             restore_progress::remove_record(&task_settings.data_dir)?;
             unfinished_copy::finish(&task_settings.data_dir)?;
             wal_link::link_again(&task_settings.data_dir)?;
@@ -131,7 +131,7 @@ impl CopyTarget {
             if !data_dir.is_symlink() && data_dir.is_dir() && unfinished_copy::has_data(&data_dir) {
                 let _ = unfinished_copy::mark(&data_dir);
             }
-            // Nor must a delta copy be continued in it. (PG-635)
+            // A half-applied delta copy must not be continued in this directory. (PG-635)
             let stage = Stage::of(&data_dir);
             if stage.is_half_applied() {
                 stage.remove()?;

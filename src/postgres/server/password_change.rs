@@ -26,7 +26,7 @@ type StoredPasswords = BTreeMap<String, String>;
 /// The stored passwords that a change replaces.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Replaced {
-    /// Only those that this agent has had. Another one is an operator's, who may be about to change the files.
+    /// Only the passwords that this agent has had. Any other is from an operator, who may be about to change the files.
     Known,
     Any,
 }

@@ -266,7 +266,7 @@ async fn read_server(
     Ok(read_values(session, sql, by).await?.into_keys().collect())
 }
 
-/// True if the server has failed for want of a locale or a file, and not for want of time, a right or a connection.
+/// True if the error comes from a missing locale or file, and not from a timeout, a privilege or the connection.
 fn is_of_machine(error: &SqlError) -> bool {
     error.code().is_some_and(|code| ["22", "58", "XX"].iter().any(|class| code.starts_with(class)))
 }

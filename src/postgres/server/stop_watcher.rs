@@ -253,7 +253,7 @@ impl StopWatcher {
             return self.restarts && waited_ms >= ARCHIVER_LIMIT_MS;
         }
         let user = self.clients_by_pid.get(&process.id.pid);
-        // Not a standby: a reader of changes continues from its position, a base backup starts again.
+        // The client is no standby: a logical consumer continues from its position, and a base backup starts again.
         if user.is_some_and(|user| !user.is_replica) || self.is_abandoned(process) {
             return true;
         }

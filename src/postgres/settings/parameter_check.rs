@@ -756,7 +756,7 @@ pub fn is_machine_failure(output: &str) -> bool {
         "lock file",
         "data directory",
         "pre-existing shared memory block",
-        // Only after the name of a file: the kernel also reports a lack of semaphores with these words.
+        // The text must follow a file name: the kernel also reports a lack of semaphores with these words.
         "\": No space left on device",
         "Disk quota exceeded",
         "Read-only file system",

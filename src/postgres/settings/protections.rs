@@ -43,7 +43,7 @@ const PREFIXES: [&str; 10] = [
 /// When a parameter may get the value of the last start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fallback {
-    /// Also on suspicion.
+    /// The fallback is allowed even if the value is only suspected of preventing the start.
     Allowed,
     /// Only if this value is shown to prevent the start. It is a protection, but no client has had it.
     IfCause,

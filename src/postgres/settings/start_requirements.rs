@@ -53,7 +53,7 @@ fn obstacles_in_role(settings: &PostgresSettings) -> Vec<String> {
         }
     };
     if settings.config_dir != settings.data_dir {
-        // It may be missing: Debian's own bootstrap creates it.
+        // The directory may be missing: Debian's own bootstrap creates it.
         directory(&mut issues, "postgresql.config_dir", &settings.config_dir, OWNER_ADVICE);
     }
     let pgpass = &settings.pgpass;

@@ -166,7 +166,7 @@ impl<'a> SubprocessOptions<'a> {
             command.spawn().map_err(|why| failed(format!("cannot start {program}: {why}")))?;
         *has_started = true;
         let mut input = child.stdin.take();
-        // It is declared before the reaper, so that an early end sends SIGTERM first.
+        // The pipe is declared before the reaper, so that an early end sends SIGTERM first.
         let _held = input.take_if(|_| self.stdin.is_none());
         let lines = Arc::new(Mutex::new(VecDeque::new()));
         let output = Arc::new(Mutex::new(String::new()));
@@ -341,7 +341,7 @@ impl GroupReaper {
         // ESRCH: it has ended meanwhile.
         let _ = kill_process_group(group, Signal::TERM);
         let _ = tokio::time::timeout(GRACE_PERIOD, child.wait()).await;
-        // Also those that outlived the first process, because they could go on writing.
+        // Processes that outlived the first one are killed too, because they could go on writing.
         let _ = kill_process_group(group, Signal::KILL);
         let _ = child.wait().await;
         self.0 = None;

@@ -99,7 +99,7 @@ async fn apply_plan_now(
     by: Deadline,
 ) -> Result<(), SqlError> {
     let existing = read_slots(session, by).await?;
-    // First, because the other work may take long.
+    // The rows are released first, because the other work may take long.
     let releases = plan.releases.clone();
     todo.extend((!releases.is_empty()).then_some(SlotWork::ReleaseRows(releases)));
     let mut first_error = None;

@@ -101,7 +101,7 @@ pub async fn restore_slots(
             }
         }
     }
-    // Nor does it start with more slots than configured.
+    // PostgreSQL does not start with more slots than configured.
     let most = value("max_replication_slots").and_then(|text| text.parse().ok());
     if files.len() > most.unwrap_or(DEFAULT_MAX_SLOTS) {
         return;

@@ -75,7 +75,7 @@ impl Walk {
         if has_content { self.note_mode(&here, &last) } else { Ok(()) }
     }
 
-    /// Notes the users whom root lets write here. Whom another owner lets write is that owner's affair.
+    /// Notes the users that may write here. Only the permissions of what root owns are checked.
     fn note_mode(&mut self, place: &Path, metadata: &Metadata) -> io::Result<()> {
         if metadata.uid() != 0 || metadata.mode() & 0o022 == 0 {
             return Ok(());

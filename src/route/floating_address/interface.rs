@@ -136,7 +136,7 @@ pub async fn release(address: IpAddr) -> io::Result<bool> {
         handle.address().del(request.message_mut().clone()).execute()
     });
     match removed.await {
-        // Its lifetime has just ended.
+        // The lifetime of the address has just ended.
         Err(why) if why.kind() == io::ErrorKind::AddrNotAvailable => Ok(true),
         result => result.map(|()| true),
     }

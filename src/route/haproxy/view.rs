@@ -39,12 +39,12 @@ pub struct BackendServer {
     pub control: Control,
 }
 
-/// Who decides whether a server is up.
+/// The component that decides whether a server is up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Control {
     /// Its health check, which also corrects what the router says.
     Check,
-    /// Not the router: an operator put it into maintenance, or it has no check that would correct the router.
+    /// The router leaves the server alone: it is in maintenance, or has no check that would correct the router.
     Other,
     /// A spare server: configured with `disabled` and without an address.
     Spare,

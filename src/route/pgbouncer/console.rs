@@ -36,7 +36,7 @@ impl Console {
                 username: Some(admin.user.clone()),
                 password: admin.password.as_ref().map(|secret| secret.expose().to_owned()),
                 other_passwords: Vec::new(),
-                // It is on this machine: it reads the router's file.
+                // PgBouncer is on this machine, because it reads the router's file.
                 options: [("sslmode".to_owned(), "disable".to_owned())].into(),
             },
             // PgBouncer refuses them.
@@ -89,7 +89,7 @@ impl Console {
         loop {
             for name in databases {
                 match self.run(&format!("RESUME {}", identifier(name)), by).await {
-                    // It is not paused, or does not exist any more.
+                    // The database is not paused, or does not exist any more.
                     Ok(_) | Err(SqlError::Server { .. }) => {}
                     Err(why) => return Err(why),
                 }
@@ -118,7 +118,7 @@ impl Console {
                 break;
             }
             for name in &idle {
-                // It has no connection that this could close.
+                // The database has no connection that RECONNECT could close.
                 match self.run(&format!("RECONNECT {}", identifier(name)), by).await {
                     Ok(_) | Err(SqlError::Server { .. }) => {}
                     Err(why) => return Err(why),

@@ -229,7 +229,7 @@ impl Driver {
             // Some transactions last longer than the pause.
             Err(SqlError::TimedOut { .. }) => {}
             Err(why) => {
-                // Those that wait already go on.
+                // The pause ends now, so that the clients that already wait can continue.
                 pause.record.until = Deadline(boottime());
                 tracing::warn!("PgBouncer cannot pause its clients: {why}");
             }

@@ -81,7 +81,7 @@ fn copy_files(data_dir: &Path, copy_dir: &Path, relations: &HashSet<String>) -> 
     walk(data_dir, &mut |path, meta| {
         let target = copy_dir.join(path);
         match path.strip_prefix("pg_tblspc/").filter(|rest| !rest.contains('/')) {
-            // Never the real tablespace: pg_upgrade would write into it.
+            // The link leads to a scratch directory, or pg_upgrade would write into the real tablespace.
             Some(oid) => {
                 let scratch = copy_dir.with_file_name(format!("tablespace-{oid}"));
                 create_directory(&scratch).and_then(|()| symlink(scratch, target))

@@ -84,7 +84,7 @@ impl Upgrader for LocalUpgrader {
         view: &ClusterView,
         host: &dyn UpgradeHost,
     ) -> Result<(), String> {
-        // Before the new records, so that an interruption repeats it. No server runs yet. (PG-948)
+        // The slots are discarded before the records change, so an interruption repeats it. No server runs yet. (PG-948)
         if matches!(work, UpgradeWork::ResetRecords)
             && Upgrade::last(view).is_some_and(|upgrade| upgrade.is_rolled_back)
         {

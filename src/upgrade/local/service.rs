@@ -67,7 +67,7 @@ impl LocalUpgrader {
                 it.is_rolled_back == upgrade.is_rolled_back && it.step < OperationStep::Done
             };
             if upgrade.step < OperationStep::Analyzing {
-                // Its first leader was lost, or it was rolled back. The other members wait for this step.
+                // The upgrade lost its first leader, or was rolled back. The other members wait for this step.
                 let is_hook_due =
                     upgrade.step == OperationStep::Starting && !upgrade.is_rolled_back;
                 let hook = upgrade.request.archive_hook.as_ref().filter(|_| is_hook_due);

@@ -43,7 +43,7 @@ impl<S: KvStore> KvDcs<S> {
     /// Reads the DCS after it refused something. If the watch shows something else and receives
     /// nothing more, the watch is started again.
     async fn read_after_refusal(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        // Before the read: a refusal that arrives meanwhile is a new doubt.
+        // This call precedes the read, so that a refusal during the read requires another one.
         self.store.own_writes().begin_fresh_read();
         let read = self.store.read(by).await;
         let view = read.inspect_err(|_| self.store.own_writes().require_fresh_read())?;

@@ -249,7 +249,7 @@ fn choose_certificate(
         return;
     }
     if let Some(own) = own.as_object_mut().filter(|_| !is_on) {
-        // They were never in use, and may name files that do not exist.
+        // The TLS parameters were never in use, and may name files that do not exist.
         own.retain(|name, _| !name.starts_with("ssl_"));
     }
     for (name, value) in CERTIFICATE_PARAMETERS.into_iter().zip([json!("on"), node.clone(), node]) {

@@ -142,7 +142,7 @@ pub async fn run(
             // An earlier stay of this cluster may have left `sync` or `failover`.
             target.dcs.delete_cluster(target.deadline()).await?;
             snapshot.write_to(&target, &ClusterView::default()).await?;
-            // It names the slots that the leader keeps for members that have not arrived yet.
+            // The status record names the slots that the leader keeps for members that have not arrived yet.
             target.dcs.write_status(&status, Expect::Anything, target.deadline()).await?;
         }
         progress.is_copied = true;
@@ -208,7 +208,7 @@ async fn check_target(
     is_embedded: bool,
 ) -> Result<(), CtlError> {
     let view = match target.load_view().await {
-        // It begins when the agents arrive.
+        // The embedded store starts when the agents arrive.
         Err(_) if is_embedded => {
             context.console.print_notice(
                 "The new store does not answer yet, so it is not checked that it is empty.",

@@ -277,7 +277,7 @@ impl Bootstrapper {
                 None => restore_progress::unfinished(data_dir),
             };
             match step {
-                // It can continue from where its recovery was interrupted.
+                // The restore can continue from where its recovery was interrupted.
                 Some(RestoreStep::Recovering) => Ok(None),
                 Some(step) => restore_progress::record(data_dir, step).map(|()| None),
                 None => rename_tree(data_dir).map(Some),
@@ -329,7 +329,7 @@ fn scram_option(settings: &PostgresSettings) -> Option<&'static str> {
 /// Writes the configured pg_hba.conf, or appends the lines of `bootstrap.pg_hba` to initdb's. (PG-107)
 /// initdb's own files contain no work of a user, so they may be replaced at once.
 fn append_hba(settings: &PostgresSettings) -> std::io::Result<()> {
-    // It may be elsewhere, and only Debian's packages create it there.
+    // The configuration directory may lie outside the data directory, where only Debian's packages create it.
     std::fs::create_dir_all(&settings.config_dir)?;
     write_access_files(settings, settings.config_dir != settings.data_dir)?;
     let ours = !settings.pg_hba.is_empty() || settings.parameters.contains_key("hba_file");

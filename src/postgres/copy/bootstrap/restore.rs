@@ -281,7 +281,7 @@ impl Bootstrapper {
             if file.is_some_and(|file| file.pid == server.id.pid && file.status == "ready") {
                 match recovery_state(settings).await {
                     Ok((session, RecoveryState::Finished)) => return Ok(Some(session)),
-                    // Not at its target yet. After the resume the server ends, and it starts again with
+                    // The recovery is not at its target yet. After the resume the server ends, and it starts again with
                     // larger settings.
                     Ok((session, RecoveryState::Paused))
                         if self.resume_paused_replay(&session).await => {}

@@ -166,7 +166,7 @@ impl StageApplier<'_> {
             if new.is_dir() && old.is_dir() {
                 self.prune(&new, &old)?;
             } else {
-                // Also a file that comes whole: ext4 writes a file out at once when a rename replaces another.
+                // The old file is removed even if the new one comes whole: ext4 flushes at a rename that replaces a file.
                 self.change(&old, remove_any)?;
             }
         }

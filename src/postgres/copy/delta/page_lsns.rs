@@ -169,7 +169,7 @@ pub(super) fn read(data_dir: &Path, range: &PageRange) -> io::Result<Vec<Lsn>> {
     for block in range.first..end {
         while ahead < end.min(block + READ_AHEAD_DISTANCE) {
             let length = NonZeroU64::new(u64::from(READ_AHEAD_PAGES) * PAGE_BYTES);
-            // It is only a hint.
+            // The read-ahead is only a hint, so an error does no harm.
             let _ = fadvise(&file, u64::from(ahead) * PAGE_BYTES, length, Advice::WillNeed);
             ahead += READ_AHEAD_PAGES;
         }

@@ -140,10 +140,10 @@ impl Rewinder {
         let mut fetched = Vec::new();
         loop {
             let mut command = Command::new(settings.binary("pg_rewind"));
-            // Its output then says whether it has begun to write.
+            // With this option, pg_rewind reports whether it has begun to write.
             command.arg("--progress");
             if *is_half_written {
-                // It would run a server on the half written data.
+                // pg_rewind would otherwise run a server on the half written data.
                 command.arg("--no-ensure-shutdown");
             }
             if by_itself {

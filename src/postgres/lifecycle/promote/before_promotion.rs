@@ -31,7 +31,7 @@ impl Promoter {
             waited_ms: boottime().since(began),
         };
         let work = async {
-            // First, so that the replay which an ended session sets free asks no archive.
+            // The archive is withheld first, so that the replay does not ask it when a conflicting session ends.
             if self.config_files.withhold_archive(WithheldUntil::Replayed).await {
                 self.reload_without_archive().await;
             }

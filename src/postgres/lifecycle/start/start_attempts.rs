@@ -140,7 +140,7 @@ fn plan(suspects: &[Suspect], access: &BTreeSet<String>, restores: bool) -> VecD
 /// miss the WAL there.
 async fn cannot_run_restore_command(failed_settings: &PostgresSettings, by: Deadline) -> bool {
     let Some(text) = failed_settings.recovery_conf.get(RESTORE_COMMAND) else { return false };
-    // As PostgreSQL asks for a timeline that does not exist. A wrapper may hide the missing program from a mere look.
+    // The command is run for a timeline that does not exist, because a wrapper may hide that the program is missing.
     let text = text.replace("%f", "FFFFFFFF.history").replace("%p", "pg_wal/RECOVERYHISTORY");
     let mut command = Command::new("/bin/sh");
     command.args(["-c", &text]).current_dir(&failed_settings.data_dir);
