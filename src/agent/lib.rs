@@ -11,38 +11,13 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod active_config;
-mod archive;
 mod background_tasks;
-mod backup_service;
 mod checks;
-mod citus;
-mod clock;
-mod command_handler;
-#[cfg(test)]
-mod config_changes_test;
-mod cycle_views;
-mod dcs_failures;
-mod event_sources;
-mod instrumented_dcs;
-mod kept_connections;
-mod known_members_file;
-mod member_addresses;
-mod namesakes;
-mod node_count;
-mod password_change;
-pub mod peers;
-mod publisher;
-mod refused_change;
-mod removal;
-mod replacement;
-mod routers;
+mod ports;
 mod run;
-mod secret_service;
+mod services;
 mod startup_checks;
-mod survey_service;
-pub(crate) mod systemd_watchdog;
-mod upgrade_service;
 
-pub use active_config::document_at_start;
-pub use replacement::is_replacement;
-pub use run::{AgentError, BLOCKING_THREAD_NAME, run};
+pub use crate::active_config::document_at_start;
+pub use crate::run::{AgentError, BLOCKING_THREAD_NAME, run};
+pub use crate::services::replacement::is_replacement;

@@ -2,22 +2,24 @@
 
 use crate::active_config::{self, ActiveConfig, ConfigConsumers, OnReload, StartConfig};
 use crate::background_tasks::BackgroundTasks;
-use crate::backup_service::BackupService;
-use crate::citus::announcer::Announcer;
-use crate::clock::{RealClock, TaskSpawner};
-use crate::command_handler::{self, CommandHandler};
-use crate::dcs_failures::DcsFailures;
-use crate::event_sources::{
+use crate::checks::{self, namesakes};
+use crate::ports::announcer::Announcer;
+use crate::ports::clock::{RealClock, TaskSpawner};
+use crate::ports::dcs_failures::DcsFailures;
+use crate::ports::event_sources::{
     Signals, publish_leaders, reconnect_standby, serve_reload_requests, watch_dcs,
 };
-use crate::instrumented_dcs::InstrumentedDcs;
-use crate::password_change::PasswordChange;
-use crate::peers::HttpPeers;
-use crate::publisher::Publisher;
-use crate::replacement::{self, Replacement};
-use crate::routers::FollowingRouters;
-use crate::secret_service::SecretService;
-use crate::{checks, citus, namesakes, removal, startup_checks, systemd_watchdog};
+use crate::ports::instrumented_dcs::InstrumentedDcs;
+use crate::ports::peers::HttpPeers;
+use crate::ports::publisher::Publisher;
+use crate::ports::routers::FollowingRouters;
+use crate::services::backup::BackupService;
+use crate::services::command_handler::{self, CommandHandler};
+use crate::services::password_change::PasswordChange;
+use crate::services::replacement::{self, Replacement};
+use crate::services::secret::SecretService;
+use crate::services::{citus, removal, systemd_watchdog};
+use crate::startup_checks;
 use hathi_api::{self as api, Snapshot};
 use hathi_config::{self as config, GuardMode, Local, LogControl};
 use hathi_dcs::{Deadline, Scope, Timing};
@@ -203,7 +205,7 @@ async fn assemble(
     first.citus_group = group;
     let data_dir = local.postgresql.data_dir.clone();
     if settings.failsafe_mode {
-        first.known_members = Arc::new(crate::known_members_file::read(&data_dir));
+        first.known_members = Arc::new(crate::services::known_members_file::read(&data_dir));
     }
     let (promise_guard, agent_metrics) = (first.promise_guard.clone(), first.agent_metrics.clone());
     let pausing_routers = first.pausing_routers.clone();
@@ -472,18 +474,18 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
     );
     tasks.spawn(
         "known members",
-        crate::known_members_file::save_changes(
+        crate::services::known_members_file::save_changes(
             local.postgresql.data_dir.clone(),
             snapshot.clone(),
         ),
     );
     tasks.spawn(
         "upgrade service",
-        crate::upgrade_service::run(agent.upgrader.clone(), dcs.clone(), snapshot.clone()),
+        crate::services::upgrade::run(agent.upgrader.clone(), dcs.clone(), snapshot.clone()),
     );
     tasks.spawn(
         "survey service",
-        crate::survey_service::run(postgres.clone(), dcs.clone(), snapshot.clone()),
+        crate::services::survey::run(postgres.clone(), dcs.clone(), snapshot.clone()),
     );
     let backups =
         BackupService::new(dcs.clone(), active_config.clone(), publisher.clone(), snapshot.clone());
@@ -499,19 +501,22 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
     tasks.spawn("password change", password_change.serve());
     tasks.spawn(
         "member addresses",
-        crate::member_addresses::follow(dcs.clone(), active_config.clone()),
+        crate::services::member_addresses::follow(dcs.clone(), active_config.clone()),
     );
     tasks.spawn("signals", signals.serve(events.clone(), active_config.clone()));
     tasks.spawn(
         "namesakes",
         namesakes::run(peers.clone(), namesake_notice(local), snapshot.clone()),
     );
-    tasks.spawn("archive", crate::archive::run(postgres.clone(), dcs.clone(), snapshot.clone()));
+    tasks.spawn(
+        "archive",
+        crate::services::archive::run(postgres.clone(), dcs.clone(), snapshot.clone()),
+    );
     checks::start_of_member(&agent.checks, tasks);
     if let Some(announcer) = agent.announcer.clone() {
         tasks.spawn("Citus announcements", announcer.run());
     }
-    tasks.spawn("node count", crate::node_count::adjust(dcs.clone(), snapshot.clone()));
+    tasks.spawn("node count", crate::services::node_count::adjust(dcs.clone(), snapshot.clone()));
     tokio::spawn(async {
         tokio::time::sleep(MEMORY_TRIM_DELAY).await;
         let bytes = memory_trim::release_program_text();

@@ -2,7 +2,7 @@
 
 use crate::metrics::http_metrics::HttpMetrics;
 use crate::render::response_cache::ResponseCache;
-use crate::server::reloadable_config::ReloadableConfig;
+use crate::transport::reloadable_config::ReloadableConfig;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 

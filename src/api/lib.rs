@@ -11,13 +11,13 @@
 //!               └──► metrics
 //! ```
 //!
-//! * `server`: accepts connections, limits them, checks access, and reloads its configuration.
+//! * `server`: accepts connections, and reloads its configuration. `transport` limits them, and checks access.
 //! * [`routes`]: one file per group of endpoints. A handler is a function of its request and the
 //!   snapshot.
 //! * `context`: what the server hands to every route.
 //! * `render`: fills the status document, and caches the rendered responses. The types of the documents are in
 //!   [`hathi_rest`].
-//! * `metrics`: `/metrics`, and the counters of the server and of the agent behind it.
+//! * `metrics`: the counters of the server and of the agent behind it.
 //! * [`snapshot`], [`command`]: the interface to the agent. What the API answers from, and what it asks for.
 //! * `known_members`: the members from which a request is believed.
 //! * `pausing_routers`: the routers for which a switchover waits.
@@ -33,6 +33,7 @@ mod render;
 pub mod routes;
 mod server;
 pub mod snapshot;
+mod transport;
 
 #[cfg(test)]
 mod tests;
@@ -41,8 +42,12 @@ pub use crate::command::{AgentCommand, ConfigOutcome};
 pub use crate::known_members::KnownMembers;
 pub use crate::metrics::agent_metrics::AgentMetrics;
 pub use crate::pausing_routers::PausingRouters;
-pub use crate::server::error::ApiError;
-pub use crate::server::listen::ListenError;
-pub use crate::server::tls::load as load_tls;
-pub use crate::server::{ApiHandle, ApiServer, inherited};
-pub use snapshot::Snapshot;
+pub use crate::server::{ApiHandle, ApiServer};
+pub use crate::snapshot::Snapshot;
+pub use crate::transport::error::ApiError;
+pub use crate::transport::inherited;
+pub use crate::transport::listen::ListenError;
+pub use crate::transport::tls::load as load_tls;
+
+/// The logger of the warnings that a client without a login can cause. The log has a lower limit for it. (REST-704)
+pub const STRANGERS: &str = "hathi_api::strangers";

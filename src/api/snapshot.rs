@@ -15,10 +15,10 @@ use hathi_dcs::{
 use hathi_ha::{CompletedHandover, DecisionLog, Heartbeats, PromiseGuard, find_completed};
 use hathi_model::backup::BackupStatus;
 use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::handover::AnnouncedHandover;
 use hathi_model::observation::Observation;
 use hathi_model::problem::Problem;
-use hathi_model::settings::HaSettings;
 use hathi_model::status::LoopStatus;
 use hathi_model::wraparound::CounterAge;
 use hathi_rest::cluster::ClusterDocument;

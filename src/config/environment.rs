@@ -4,12 +4,9 @@
 use super::document::{Document, value_of};
 use super::secret_files::secret_of;
 use super::{BaseUnit, ConfigIssue, Origin, boolean, integer, yaml};
+use crate::Environment;
 use crate::keys::USER_KEYS;
 use serde_json::Value;
-use std::collections::BTreeMap;
-
-/// The environment variables as they were at start.
-pub type Environment = BTreeMap<String, String>;
 
 const PREFIX: &str = "PATRONI_";
 

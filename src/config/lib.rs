@@ -76,7 +76,6 @@ pub use edit::with_value;
 pub use effective::effective;
 pub use effective_values::{EffectiveValue, effective_values, with_overrides};
 pub use emit::{to_flow_yaml, to_sorted_yaml, to_yaml};
-pub use environment::Environment;
 pub use error::{ConfigError, ConfigIssue, IssueSeverity, Origin};
 pub use hathi_dcs::sections::{
     ConsulConsistency, ConsulSection, ConsulService, EtcdSection, EtcdSrv, KubernetesPort,
@@ -95,7 +94,7 @@ pub use load::{
 pub use local::{
     Authentication, BasicAuth, BootstrapMethod, BootstrapSection, Credentials, Ctl,
     CustomBootstrap, Guard, GuardMode, Local, LogSection, LogType, PostgresqlLocal, RestConfig,
-    ServerTokens, Tags, ToolOption, VerifyClient, WatchdogSection,
+    ServerTokens, Tags, VerifyClient, WatchdogSection,
 };
 pub use log_control::LogControl;
 pub use masking::{MASK, is_secret_variable, masked};
@@ -107,5 +106,9 @@ pub use sections::DcsSection;
 pub use services::{ctl as read_ctl, log as read_log};
 pub use settings::{
     DeltaCopyMode, Parameters, Postgresql, ReplicaMethod, RoleSettings, ServerRole, Settings,
+    ToolOption,
 };
 pub use stores::ALL_STORES;
+
+/// The environment variables as they were at start.
+pub type Environment = std::collections::BTreeMap<String, String>;

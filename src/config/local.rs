@@ -5,6 +5,7 @@ use super::document::Origins;
 use super::{
     Address, BackupSection, CitusSection, DcsSection, Listen, Secret, WatchdogDriver, WatchdogMode,
 };
+use crate::settings::ToolOption;
 use hathi_dcs::{MemberName, Scope};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -240,9 +241,6 @@ pub struct CustomBootstrap {
     /// The other keys, in the order given; the values in Python's spelling. (CFG-027)
     pub arguments: Vec<(String, String)>,
 }
-
-/// An option on the command line of a PostgreSQL tool: `--name` or `--name=value`. (PG-102)
-pub type ToolOption = (String, Option<String>);
 
 /// The part of `postgresql` that only the local file sets. The keys that the dynamic document may
 /// change are in [`super::Postgresql`]. (section 8, src L)

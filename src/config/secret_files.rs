@@ -5,8 +5,8 @@
 //! read when they change (CFG-731).
 
 use super::document::{Document, join};
-use super::environment::Environment;
 use super::{ConfigError, ConfigIssue, Origin};
+use crate::Environment;
 use serde_json::{Map, Value};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,6 @@
 //! The settings in force: the dynamic document, and the local configuration where it takes
 //! precedence.
 
-use super::ToolOption;
 use hathi_dcs::Timing;
 use hathi_model::cluster_settings::ClusterSettings;
 use std::collections::BTreeMap;
@@ -174,3 +173,6 @@ pub enum DeltaCopyMode {
 
 /// The names of methods in their order, and the operator's own methods by name.
 pub type ReplicaMethods = (Vec<String>, BTreeMap<String, ReplicaMethod>);
+
+/// An option on the command line of a PostgreSQL tool: `--name` or `--name=value`. (PG-102)
+pub type ToolOption = (String, Option<String>);

@@ -2,24 +2,22 @@
 //!
 //! The steps are in the modules above this one. None of them is called from here.
 
-use crate::fitness;
 use crate::lease::{Lease, LockStatus, min_step_ms};
 use crate::loop_state::LoopState;
-use crate::promise;
 use crate::rules::fencing::{self, DemotionMargins};
 use crate::rules::leader_trace::find_leader_trace;
 use crate::rules::schedule::{self, ScheduleState};
 use crate::rules::sync::{active_record, is_same_name};
 use crate::rules::target_timeline;
+use crate::{fitness, promise};
 use chrono::{DateTime, FixedOffset};
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, Freshness, Lsn, Member, MemberName, Millis, Role,
 };
-use hathi_model::decision::{Lock, ObservedAt};
+use hathi_model::decision::{Lock, ObservedAt, Reason};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::ports::Ports;
-use hathi_model::settings::HaSettings;
-use hathi_model::status::Reason;
 use hathi_model::testing::branch_coverage;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::Upstream;

@@ -6,10 +6,10 @@
 use crate::loop_state::LoopState;
 use crate::rules::config_source;
 use hathi_dcs::{Fitness, Unfit};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::Observation;
 use hathi_model::ports::Ports;
 use hathi_model::problem::{Problem, ProblemKind};
-use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// A reason why this member may not take the leader lock.

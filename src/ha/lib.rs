@@ -2,7 +2,7 @@
 //!
 //! This crate never names a runtime, a clock, a file, a socket or a log macro. Everything outside is
 //! behind the traits in [`hathi_model::ports`], so the simulator runs this very code. The core logs
-//! nothing: it returns its reasons ([`hathi_model::status::Reason`]), and the agent logs them.
+//! nothing: it returns its reasons ([`hathi_model::decision::Reason`]), and the agent logs them.
 //!
 //! ```text
 //!  DCS changes, commands,

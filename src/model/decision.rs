@@ -1,6 +1,6 @@
 //! The conclusions of a cycle: the state of the leader lock, and its entry in the decision log.
 
-use crate::status::Reason;
+use crate::serde_help::StaticStr;
 use crate::task::TaskReport;
 use chrono::{DateTime, Utc};
 use hathi_dcs::{MemberName, Millis, Role, State};
@@ -137,5 +137,28 @@ impl DecisionEntry {
     /// The number of the first cycle in this entry.
     pub fn first(&self) -> u64 {
         self.number.saturating_sub(self.times.saturating_sub(1))
+    }
+}
+
+/// A rule of docs/spec that contributed to a decision, and why.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reason {
+    #[serde(deserialize_with = "crate::serde_help::word")]
+    pub rule: StaticStr,
+    pub why: String,
+    /// An operator must read it, whatever else the cycle did. It is logged once, for as long as it applies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_warning: bool,
+}
+
+impl Reason {
+    /// Creates a reason that explains a decision.
+    pub fn new(rule: StaticStr, why: impl Into<String>) -> Self {
+        Self { rule, why: why.into(), is_warning: false }
+    }
+
+    /// Creates a reason that is logged as a warning.
+    pub fn warning(rule: StaticStr, why: impl Into<String>) -> Self {
+        Self { is_warning: true, ..Self::new(rule, why) }
     }
 }

@@ -5,7 +5,6 @@
 
 use crate::cluster_settings::ClusterSettings;
 use hathi_dcs::{ClusterView, Member, MemberData, MemberName};
-use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// Number of rounds in `fast_failover_timeout`. A request between two members has the time of one round. (HA-421)
@@ -39,27 +38,6 @@ pub fn longest_round_trip_ms(view: &ClusterView, own: Option<(&MemberName, &Memb
         longest_ms = to_named.map(|(_, ms)| *ms).fold(longest_ms, u64::max);
     }
     longest_ms
-}
-
-/// `fast_failover`: what the standbys do about a silent primary. (CFG-590)
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FastFailoverMode {
-    /// They wait for the end of its lease.
-    #[default]
-    Off,
-    /// They also wait, and log and count when they would have revoked the lock.
-    Observe,
-    On,
-}
-
-impl FastFailoverMode {
-    /// Each mode with its name in the configuration.
-    pub const NAMES: [(&str, Self); 3] =
-        [("off", Self::Off), ("observe", Self::Observe), ("on", Self::On)];
-
-    pub fn as_str(self) -> &'static str {
-        Self::NAMES[self as usize].0
-    }
 }
 
 /// Declares the obstacles. A row has the variant, its name in member records and metrics, and its description.

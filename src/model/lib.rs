@@ -18,6 +18,7 @@ pub mod effects;
 pub mod entry;
 pub mod event;
 pub mod fast_failover;
+pub mod ha_settings;
 pub mod handover;
 pub mod health;
 pub mod heartbeat;

@@ -9,13 +9,13 @@ use crate::delta_copy::{DeltaRefusal, DeltaRequest};
 use crate::effects::{
     AbandonedReceivers, CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
 };
+use crate::ha_settings::HaSettings;
 use crate::handover::AnnouncedHandover;
 use crate::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
 use crate::observation::{ControlData, DivergedData, Observation};
 use crate::operation::Operations;
 use crate::peers::{FailsafeReply, FailsafeRequest, Probe, Promise};
 use crate::restore::{RestoreCheck, RestoreTarget, RestoreWork};
-use crate::settings::HaSettings;
 use crate::slots::{SlotFiles, SlotPlan};
 use crate::status::LoopStatus;
 use crate::upgrade::Upgrader;

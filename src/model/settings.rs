@@ -1,126 +1,10 @@
 //! The part of the configuration that the core needs, as plain and validated values.
 
-use crate::cluster_settings::ClusterSettings;
 use crate::slots::Slot;
 use crate::upstream::Upstream;
-use hathi_dcs::{AgentId, MemberName, Timing, is_truthy};
+use hathi_dcs::{MemberName, is_truthy};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
-use std::net::IpAddr;
-use std::ops::{Deref, DerefMut};
-
-/// The settings in force during one cycle.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct HaSettings {
-    pub me: MemberName,
-    /// Tells this agent from another one of that name; `None`: only its addresses do. (HA-440)
-    pub agent: Option<AgentId>,
-    /// The identities that this process had before its locks moved to other files. (HA-440, PG-862)
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub former_agents: Vec<AgentId>,
-    /// The DCS keeps the record of an agent that has ended, as Kubernetes does. (HA-441)
-    pub member_records_stay: bool,
-    /// The name of the cluster.
-    pub scope: String,
-    /// The cluster is a group of Citus, whose primary acts on the other groups without a commit. (HA-550)
-    #[serde(default)]
-    pub is_citus_group: bool,
-    /// The place where this member runs. (CFG-580)
-    pub site: Option<String>,
-    /// It is only published. (HA-930)
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub floating_address: Option<IpAddr>,
-    pub timing: Timing,
-    /// The settings of the whole cluster. They are read as fields of this struct: `settings.pause`.
-    pub cluster: ClusterSettings,
-    /// The source of the cluster's settings. (CFG-494)
-    pub config_source: ConfigSource,
-    /// The configuration has a `bootstrap` section: this member may create a cluster. (HA-030)
-    pub may_bootstrap: bool,
-    /// A replica method is configured that needs no leader. (HA-030, PG-122)
-    pub copies_without_leader: bool,
-    pub remove_data_directory_on_rewind_failure: bool,
-    pub remove_data_directory_on_diverged_timelines: bool,
-    /// Published in the member record, already filtered. (CFG-157)
-    pub tags: Map<String, Value>,
-    pub nofailover: bool,
-    /// 1 when unset. (CFG-151)
-    pub failover_priority: i64,
-    /// This member's own tag. Those of other members are in their member records.
-    pub replicatefrom: Option<MemberName>,
-    pub nostream: bool,
-    /// `postgres://host:port/database` for the member record. (PG-325)
-    pub conn_url: String,
-    pub api_url: String,
-    pub proxy_url: Option<String>,
-    /// This member is never a synchronous standby. (CFG-151)
-    pub nosync: bool,
-    /// This member's priority as a synchronous standby. 1 when unset; zero or less: never one.
-    /// (CFG-151)
-    pub sync_priority: i64,
-    /// This cluster follows another one: [`ClusterSettings::standby_cluster`], as this member connects to it.
-    /// (section 15 of ha-loop.md)
-    pub standby_cluster: Option<RemotePrimary>,
-    /// The dynamic configuration asks for a `ttl` below Patroni's minimum, and this DCS supports
-    /// such a lease. It is in force only while every member reports the same. (HA-324)
-    pub short_ttl: bool,
-    /// A standby whose next WAL is gone is copied again without an operator's request. (HA-316,
-    /// CFG-493)
-    pub reinitialize_without_wal: bool,
-    /// The REST API accepts two passwords, as it does from the first step of a rotation to the last. (HA-922)
-    pub is_changing_passwords: bool,
-}
-
-impl HaSettings {
-    /// Returns the settings of a member whose configuration is not known yet: the defaults, and no addresses.
-    pub fn new(me: MemberName, scope: String) -> Self {
-        Self {
-            me,
-            agent: None,
-            former_agents: Vec::new(),
-            member_records_stay: false,
-            scope,
-            is_citus_group: false,
-            site: None,
-            floating_address: None,
-            timing: Timing::default(),
-            cluster: ClusterSettings::default(),
-            config_source: ConfigSource::default(),
-            may_bootstrap: false,
-            copies_without_leader: false,
-            remove_data_directory_on_rewind_failure: false,
-            remove_data_directory_on_diverged_timelines: false,
-            tags: Map::new(),
-            nofailover: false,
-            failover_priority: 1,
-            replicatefrom: None,
-            nostream: false,
-            conn_url: String::new(),
-            api_url: String::new(),
-            proxy_url: None,
-            nosync: false,
-            sync_priority: 1,
-            standby_cluster: None,
-            short_ttl: false,
-            reinitialize_without_wal: false,
-            is_changing_passwords: false,
-        }
-    }
-}
-
-impl Deref for HaSettings {
-    type Target = ClusterSettings;
-
-    fn deref(&self) -> &ClusterSettings {
-        &self.cluster
-    }
-}
-
-impl DerefMut for HaSettings {
-    fn deref_mut(&mut self) -> &mut ClusterSettings {
-        &mut self.cluster
-    }
-}
+use serde_json::Value;
 
 /// The source of the dynamic configuration in force. (CFG-494)
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -373,3 +257,24 @@ pub enum WatchdogDriver {
 /// The version in the member record: the version of Patroni whose records and behaviour this agent
 /// follows. (DCS-060, REST-350)
 pub const EMULATED_VERSION: &str = "4.1.5";
+
+/// `fast_failover`: what the standbys do about a silent primary. (CFG-590)
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FastFailoverMode {
+    /// They wait for the end of its lease.
+    #[default]
+    Off,
+    /// They also wait, and log and count when they would have revoked the lock.
+    Observe,
+    On,
+}
+
+impl FastFailoverMode {
+    /// Each mode with its name in the configuration.
+    pub const NAMES: [(&str, Self); 3] =
+        [("off", Self::Off), ("observe", Self::Observe), ("on", Self::On)];
+
+    pub fn as_str(self) -> &'static str {
+        Self::NAMES[self as usize].0
+    }
+}

@@ -1,11 +1,9 @@
 //! The status that the HA loop publishes after each cycle.
 
-use crate::decision::DecisionEntry;
+use crate::decision::{DecisionEntry, Reason};
 use crate::observation::Observation;
 use crate::problem::Problem;
-use crate::serde_help::StaticStr;
 use hathi_dcs::{ClusterView, Fitness, Millis, Timeline};
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::sync::Arc;
 
@@ -69,28 +67,5 @@ impl LoopStatus {
     /// Returns the status before the first cycle, which is due at `now`.
     pub fn initial(postgres: Observation, now: Millis) -> Self {
         Self { postgres, next_cycle: now, ..Self::default() }
-    }
-}
-
-/// A rule of docs/spec that contributed to a decision, and why.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reason {
-    #[serde(deserialize_with = "crate::serde_help::word")]
-    pub rule: StaticStr,
-    pub why: String,
-    /// An operator must read it, whatever else the cycle did. It is logged once, for as long as it applies.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_warning: bool,
-}
-
-impl Reason {
-    /// Creates a reason that explains a decision.
-    pub fn new(rule: StaticStr, why: impl Into<String>) -> Self {
-        Self { rule, why: why.into(), is_warning: false }
-    }
-
-    /// Creates a reason that is logged as a warning.
-    pub fn warning(rule: StaticStr, why: impl Into<String>) -> Self {
-        Self { is_warning: true, ..Self::new(rule, why) }
     }
 }

@@ -6,8 +6,8 @@
 use crate::executor::Executor;
 use crate::world::{MS, SECOND, World};
 use hathi_dcs::{SyncState, Timing};
-use hathi_model::fast_failover::FastFailoverMode;
-use hathi_model::settings::HaSettings;
+use hathi_model::ha_settings::HaSettings;
+use hathi_model::settings::FastFailoverMode;
 use hathi_model::settings::SynchronousMode::{self, Priority, Quorum};
 use hathi_model::testing::mutation::{Mutation, set_mutation};
 

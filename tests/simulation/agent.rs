@@ -14,12 +14,13 @@ use hathi_dcs::{Deadline, Fitness, Lsn, MemberName, Millis, Role, State, Timelin
 use hathi_ha::{Events, Heartbeats, Lease, PromiseGuard};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::event::Event;
-use hathi_model::fast_failover::FastFailoverMode;
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
-use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
-use hathi_model::peers::{PeerIdentity, PeerStatus, Probe};
+use hathi_model::peers::{
+    FailsafeReply, FailsafeRequest, PeerIdentity, PeerStatus, Probe, Promise,
+};
 use hathi_model::ports::{Clock, Configuration, Fence, Peers, Ports, Promises, Publish, Spawn};
-use hathi_model::settings::HaSettings;
+use hathi_model::settings::FastFailoverMode;
 use hathi_model::status::LoopStatus;
 use hathi_watchdog::KernelWatchdog;
 use serde_json::{Map, Value};

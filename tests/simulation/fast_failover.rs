@@ -11,8 +11,9 @@ use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, StreamExt};
 use hathi_dcs::{Deadline, MemberName};
-use hathi_model::fast_failover::{FastFailoverMode, check_armed};
+use hathi_model::fast_failover::check_armed;
 use hathi_model::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
+use hathi_model::settings::FastFailoverMode;
 
 #[derive(Default)]
 pub struct FastFailoverModel {

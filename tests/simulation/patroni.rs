@@ -15,22 +15,15 @@ use hathi_dcs::{
     Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Freshness, Lsn, MemberData,
     MemberName, Millis, Role, State, Status, Unfit,
 };
-use hathi_model::effects::CloneMethod;
-use hathi_model::effects::StartMode;
-use hathi_model::effects::StopMode;
-use hathi_model::effects::StopProgress;
-use hathi_model::effects::StopRequest;
-use hathi_model::effects::WalReceivers;
+use hathi_model::effects::{
+    CloneMethod, StartMode, StopMode, StopProgress, StopRequest, WalReceivers,
+};
 use hathi_model::event::{Event, LoopExit};
-use hathi_model::observation::ControlState;
-use hathi_model::observation::DataDirContent;
-use hathi_model::observation::Observation;
-use hathi_model::observation::ServerStatus;
+use hathi_model::ha_settings::HaSettings;
+use hathi_model::observation::{ControlState, DataDirContent, Observation, ServerStatus};
 use hathi_model::peers::Probe;
 use hathi_model::ports::*;
-use hathi_model::settings::HaSettings;
-use hathi_model::upstream::FollowChange;
-use hathi_model::upstream::Upstream;
+use hathi_model::upstream::{FollowChange, Upstream};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

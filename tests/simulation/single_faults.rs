@@ -7,9 +7,9 @@ use crate::plan::Case;
 use crate::random::Random;
 use crate::world::{MS, Process, SECOND, World};
 use hathi_dcs::{Expect, Failover, Timing};
-use hathi_model::fast_failover::{FastFailoverMode, Obstacle, check_armed};
+use hathi_model::fast_failover::{Obstacle, check_armed};
 use hathi_model::observation::HangStatus;
-use hathi_model::settings::SynchronousMode;
+use hathi_model::settings::{FastFailoverMode, SynchronousMode};
 use std::collections::BTreeMap;
 
 /// The first seed of these runs.

@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use hathi_dcs::{Change, ClusterView, Fitness, MemberName, Millis, Role, State, Timeline};
 use hathi_ha::{Events, Lease, PromiseGuard};
 use hathi_model::event::Event;
-use hathi_model::settings::HaSettings;
+use hathi_model::ha_settings::HaSettings;
 use serde_json::{Map, Value};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};

@@ -1,7 +1,7 @@
 //! Sends one request to as many servers as it takes, under one deadline. (DCS-030 … DCS-036, DCS-070,
 //! DCS-072, DCS-301, DCS-302)
 
-use crate::endpoints::{ConnectError, Endpoint, EndpointClient, Endpoints};
+use crate::endpoints::{ConnectError, Endpoint, EndpointClient, Endpoints, with_dns_error};
 use crate::error::{ErrorKind, classify, describe_error, never_sent};
 use etcd_client::{
     Client, DeleteResponse, GetResponse, LeaseGrantResponse, MemberListResponse, PutResponse,
@@ -342,14 +342,6 @@ fn attempt_time(budget: Duration, endpoints: usize) -> Duration {
         more => u32::try_from(more).unwrap_or(u32::MAX),
     };
     (budget / attempts).max(Duration::from_secs(1))
-}
-
-/// The last server's error, and that of DNS if there was one.
-pub(crate) fn with_dns_error(why: &str, dns_result: &Result<(), String>) -> String {
-    match dns_result {
-        Ok(()) => why.to_owned(),
-        Err(dns_error) => format!("{why}; {dns_error}"),
-    }
 }
 
 fn unreachable(endpoint: &Endpoint, started_at: Millis, why: &str) -> CallError {

@@ -12,10 +12,10 @@ use crate::config::options;
 use crate::dns_cache::DnsCache;
 use crate::error::{ErrorKind, classify, describe_error};
 use crate::tls::{self, Credentials};
-use crate::v2::HttpClient;
 use etcd_client::{Client, ResponseHeader};
 use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{ActiveCredentials, Deadline, MemberName, Millis, Timing, boottime};
+use hathi_tls::HttpsConnector;
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -375,6 +375,24 @@ impl Endpoints {
     pub fn urls(&self) -> Vec<String> {
         self.state.lock().list.iter().map(|endpoint| endpoint.url.clone()).collect()
     }
+}
+
+/// The last server's error, and that of DNS if there was one.
+pub(crate) fn with_dns_error(why: &str, dns_result: &Result<(), String>) -> String {
+    match dns_result {
+        Ok(()) => why.to_owned(),
+        Err(dns_error) => format!("{why}; {dns_error}"),
+    }
+}
+
+/// The connections to one server.
+#[derive(Clone)]
+pub(crate) struct HttpClient {
+    pub client: hyper_util::client::legacy::Client<HttpsConnector, String>,
+    /// `host:port` as the URL has it.
+    pub authority: String,
+    /// The same, or the last known address while the name cannot be resolved. (DCS-075)
+    pub address: String,
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! Address of the API server, and credentials for it: a service account's files, or a kubeconfig. (DCS-177)
 
-use crate::servers::describe_error;
 use futures::FutureExt;
 use hathi_dcs::sections::{KubernetesSection, ServiceAccount};
 use hathi_tls::{HttpsConnector, TlsClient, Verify};
@@ -12,6 +11,7 @@ use kube::{Client, Config};
 use openssl::x509::X509;
 use openssl::x509::store::X509StoreBuilder;
 use std::env;
+use std::error::Error;
 use std::path::{Path, PathBuf};
 use tower::{BoxError, ServiceBuilder};
 
@@ -197,6 +197,20 @@ pub fn server_address(config: &KubernetesSection) -> Option<(String, u16)> {
 pub(crate) fn server_name(config: &Config) -> Option<String> {
     let host = config.cluster_url.host()?;
     Some(host.trim_start_matches('[').trim_end_matches(']').to_owned())
+}
+
+/// Returns the text of an error with its causes.
+pub(crate) fn describe_error(error: &dyn Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(next) = cause {
+        let more = next.to_string();
+        if !text.ends_with(&more) {
+            text = format!("{text}: {more}");
+        }
+        cause = next.source();
+    }
+    text
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! A `kube` client knows one address, so there is one client per server. The client's own retries are off,
 //! because this module decides whether a request may be sent twice.
 
-use crate::access::{self, Credentials};
+use crate::access::{self, Credentials, describe_error};
 use crate::objects::{ObjectKind, WireObject};
 use futures::{Stream, StreamExt};
 use hathi_dcs::kv::{MAX_ATTEMPTS, RetryBackoff, hedged};
@@ -17,7 +17,6 @@ use kube::core::WatchEvent;
 use kube::{Client, Config};
 use parking_lot::Mutex;
 use serde_json::Value;
-use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -31,20 +30,6 @@ const MAX_BODY_BYTES: usize = 32 << 20;
 const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time limit for reading the servers' own addresses, which help but are not needed.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Returns the text of an error with its causes.
-pub(crate) fn describe_error(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(next) = cause {
-        let more = next.to_string();
-        if !text.ends_with(&more) {
-            text = format!("{text}: {more}");
-        }
-        cause = next.source();
-    }
-    text
-}
 
 /// One request, as it is sent to any of the servers.
 #[derive(Clone, Debug)]

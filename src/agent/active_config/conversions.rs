@@ -2,9 +2,9 @@
 
 use super::lease_limits::LeaseLimits;
 use hathi_config::{self as config, Local};
-use hathi_dcs::{AgentId, Timing};
-use hathi_model::settings::{ConfigSource, HaSettings, RemotePrimary};
-use hathi_watchdog::WatchdogSettings;
+use hathi_dcs::AgentId;
+use hathi_model::ha_settings::HaSettings;
+use hathi_model::settings::{ConfigSource, RemotePrimary};
 
 /// Returns the settings of the HA loop for this configuration.
 pub fn ha_settings(
@@ -56,18 +56,6 @@ pub fn ha_settings(
             .map(|remote| remote_primary(remote, database)),
         reinitialize_without_wal: section.reinitialize_without_wal,
         is_changing_passwords: local.restapi.previous_password.is_some(),
-    }
-}
-
-/// Returns the watchdog's settings for this configuration. (CFG-145 … CFG-148)
-pub fn watchdog_settings(local: &Local, timing: Timing) -> WatchdogSettings {
-    let section = &local.watchdog;
-    WatchdogSettings {
-        mode: section.mode,
-        driver: section.driver,
-        device: section.device.clone(),
-        safety_margin: section.safety_margin,
-        timing,
     }
 }
 

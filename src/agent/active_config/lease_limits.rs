@@ -1,8 +1,8 @@
 //! The `ttl` in force: what the configuration asks for, within what the members and the DCS support.
 
-use super::conversions::watchdog_settings;
 use hathi_config::{self as config, Local};
 use hathi_dcs::{Dcs, Timing};
+use hathi_watchdog::WatchdogSettings;
 
 /// Limits of the lease: whether the members agreed on a short one, and the shortest and the longest
 /// that the DCS supports, in seconds. (HA-324, DCS-313)
@@ -38,5 +38,17 @@ impl LeaseLimits {
             Some(ttl) => Timing { ttl, ..timing }.adjusted_for(Timing::SHORTEST_TTL),
             None => timing,
         }
+    }
+}
+
+/// Returns the watchdog's settings for this configuration. (CFG-145 … CFG-148)
+pub fn watchdog_settings(local: &Local, timing: Timing) -> WatchdogSettings {
+    let section = &local.watchdog;
+    WatchdogSettings {
+        mode: section.mode,
+        driver: section.driver,
+        device: section.device.clone(),
+        safety_margin: section.safety_margin,
+        timing,
     }
 }

@@ -2,15 +2,17 @@
 //! change. (HA-002, HA-019, CFG-007, CFG-038, CFG-039)
 
 mod cache_file;
+#[cfg(test)]
+mod changes_test;
 mod conversions;
 mod inspection;
 mod lease_limits;
 mod reload;
 
 pub use cache_file::{document_at_start, read_first_document};
-pub use conversions::{ha_settings, watchdog_settings};
+pub use conversions::ha_settings;
 pub use inspection::DocumentIssues;
-pub use lease_limits::LeaseLimits;
+pub use lease_limits::{LeaseLimits, watchdog_settings};
 
 use async_trait::async_trait;
 use conversions::url_in_force;
@@ -18,8 +20,9 @@ use hathi_api::ApiHandle;
 use hathi_config::{self as config, Local};
 use hathi_dcs::{Dcs, Timing};
 use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::ports::Configuration;
-use hathi_model::settings::{ConfigSource, HaSettings};
+use hathi_model::settings::ConfigSource;
 use hathi_postgres::{LocalPostgres, PostgresSettings};
 use hathi_watchdog::KernelWatchdog;
 use parking_lot::Mutex;

@@ -4,8 +4,8 @@ use super::{Check, Outcome, Parts, Schedule};
 use hathi_api::Snapshot;
 use hathi_config::{CertificateFile, is_expiring, is_short_lived};
 use hathi_dcs::timestamp;
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::problem::{Problem, ProblemKind};
-use hathi_model::settings::HaSettings;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 

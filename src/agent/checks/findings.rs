@@ -1,7 +1,7 @@
 //! The list of this member's problems, and its only entrance. (PG-620, HA-904)
 
 use super::Snapshots;
-use crate::publisher::Publisher;
+use crate::ports::publisher::Publisher;
 use hathi_dcs::{Fitness, boottime};
 use hathi_ha::Events;
 use hathi_model::problem::Problem;

@@ -15,6 +15,7 @@ mod external_store;
 mod findings;
 mod floating_address;
 mod gone_members;
+pub mod namesakes;
 mod opt_outs;
 mod paths;
 mod ports;
@@ -28,9 +29,9 @@ pub use findings::Findings;
 
 use crate::active_config::ActiveConfig;
 use crate::background_tasks::BackgroundTasks;
-use crate::dcs_failures::DcsFailures;
-use crate::peers::HttpPeers;
-use crate::publisher::Publisher;
+use crate::ports::dcs_failures::DcsFailures;
+use crate::ports::peers::HttpPeers;
+use crate::ports::publisher::Publisher;
 use hathi_api::Snapshot;
 use hathi_dcs::{Dcs, Millis, boottime};
 use hathi_ha::Events;
@@ -130,7 +131,8 @@ fn spawn<C: Check>(check: C, parts: &Arc<Parts>, tasks: &Arc<BackgroundTasks>) {
     let parts = parts.clone();
     tasks.spawn(C::NAME, async move {
         let report = |problems| parts.findings.report(C::NAME, problems);
-        drive(check, &*parts, parts.snapshots.clone(), crate::clock::is_starved, report).await;
+        drive(check, &*parts, parts.snapshots.clone(), crate::ports::clock::is_starved, report)
+            .await;
     });
 }
 

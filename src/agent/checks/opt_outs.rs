@@ -6,9 +6,9 @@ use super::{Check, Outcome, Parts, Schedule};
 use hathi_api::Snapshot;
 use hathi_dcs::Lsn;
 use hathi_model::event::Event;
-use hathi_model::fast_failover::FastFailoverMode;
 use hathi_model::observation::{Observation, ServerStatus, SynchronousCommit};
 use hathi_model::opt_out;
+use hathi_model::settings::FastFailoverMode;
 use std::time::Duration;
 
 /// Shortest time in milliseconds between two checks.

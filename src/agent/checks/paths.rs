@@ -5,16 +5,17 @@
 //! failover, but cannot start one before the timeout. (HA-860)
 
 use super::{Check, Outcome, Parts};
-use crate::peers::{CheckFailure, FailureKind, HttpPeers};
+use crate::ports::peers::{CheckFailure, FailureKind, HttpPeers};
 use futures::stream::StreamExt;
 use hathi_api::Snapshot;
 use hathi_dcs::{ClusterView, Deadline, Member, MemberName, Millis, Timing, boottime};
 use hathi_ha::PROBE_LIMIT_MS;
-use hathi_model::fast_failover::{FastFailoverMode, is_distant};
+use hathi_model::fast_failover::is_distant;
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::peers::PeerFindings;
 use hathi_model::ports::Peers;
 use hathi_model::problem::{Problem, ProblemKind};
-use hathi_model::settings::HaSettings;
+use hathi_model::settings::FastFailoverMode;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

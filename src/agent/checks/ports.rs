@@ -2,7 +2,7 @@
 //! own connection to the primary, and the store's requests take detours, so nothing else would tell. (HA-978)
 
 use super::{Check, Delay, Outcome, Parts, Schedule};
-use crate::peers::FailureKind;
+use crate::ports::peers::FailureKind;
 use hathi_api::Snapshot;
 use hathi_dcs::{ClosedPorts, ClusterView, Deadline, Member, MemberName, State, Unfit, boottime};
 use hathi_ha::PROBE_LIMIT_MS;

@@ -2,7 +2,7 @@
 //!
 //! In an idle cluster each standby has all WAL, and in a busy one it receives more, so no request is sent.
 
-use crate::peers::{FailureKind, HttpPeers};
+use crate::ports::peers::{FailureKind, HttpPeers};
 use hathi_api::Snapshot;
 use hathi_dcs::{ClusterView, Deadline, Lsn, Member, MemberName, State};
 use hathi_ha::{PROBE_LIMIT_MS, cascade_upstream};

@@ -90,7 +90,7 @@ impl Check for Status {
     async fn run(&mut self, parts: &Parts, latest: &Snapshot) -> Outcome {
         let (me, now) = (&latest.settings.me, boottime());
         let mut problems = parts.postgres.known_problems(&latest.postgres);
-        let is_starved = crate::clock::is_starved();
+        let is_starved = crate::ports::clock::is_starved();
         omit_short_silence(&mut problems, &mut self.silence, latest, is_starved);
         if self.starvation.has_passed(is_starved, now, STARVATION_DELAY_MS) {
             let what =
@@ -116,7 +116,7 @@ impl Check for Status {
             parts.dcs_failures.problem(now, latest.settings.timing.ttl_ms()),
             of(ProblemKind::DcsCredentials, parts.credentials.failure()),
             of(ProblemKind::Registration, parts.dcs.registration_failure()),
-            crate::namesakes::problem(latest, now),
+            crate::checks::namesakes::problem(latest, now),
             missing_slots,
             wait,
         ];

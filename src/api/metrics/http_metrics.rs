@@ -1,7 +1,7 @@
 //! Metrics of the REST API itself, for `/metrics`. (REST-469)
 
+use crate::STRANGERS;
 use crate::metrics::page::MetricsPage;
-use crate::server::access::STRANGERS;
 use http::StatusCode;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};

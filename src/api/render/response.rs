@@ -6,6 +6,8 @@ use http::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderValue, WAR
 use http::{Method, StatusCode};
 use hyper::ext::ReasonPhrase;
 use serde::Serialize;
+use std::fmt::Write;
+use std::time::Duration;
 use warp::reply::Response;
 
 use hathi_model::command::OperatorReply;
@@ -210,6 +212,15 @@ fn status_explanation(status: StatusCode) -> &'static str {
 /// Adapts the response of GET to the method: OPTIONS keeps only the status. (REST-004, REST-454)
 pub fn for_method(method: &Method, response: Response) -> Response {
     if *method == Method::OPTIONS { status_only(response.status()) } else { response }
+}
+
+/// Interval of the keep-alive comments, and the longest delay after which an expired deadline is
+/// reported.
+pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Writes one event. The data is one line, because our JSON has no line breaks.
+pub fn event(out: &mut String, name: &str, data: &str) {
+    let _ = write!(out, "event: {name}\ndata: {data}\n\n");
 }
 
 #[cfg(test)]

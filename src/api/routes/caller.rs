@@ -1,9 +1,10 @@
 //! The client of a request that reads. Every client gets an answer, but only one that passes the access checks leaves
 //! a trace in the agent, or gets a place that members and routers need. (REST-700)
 
+use crate::STRANGERS;
 use crate::context::ApiContext;
-use crate::server::access::{AccessDenied, RequestOrigin, STRANGERS, client_address, log_refusal};
-use crate::server::host_names::Addresses;
+use crate::transport::access::{AccessDenied, RequestOrigin, client_address, log_refusal};
+use crate::transport::host_names::Addresses;
 use hathi_dcs::boottime;
 use http::HeaderMap;
 use warp::Filter;

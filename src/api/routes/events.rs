@@ -12,13 +12,13 @@
 
 use crate::context::ApiContext;
 use crate::pausing_routers::Registration;
-use crate::render::response::{self, ExemptFromEviction};
+use crate::render::response::{self, ExemptFromEviction, KEEP_ALIVE_INTERVAL, event};
 use crate::render::response_cache::{RenderedResponses, ResponseCache};
 use crate::routes::caller::{Caller, caller};
 use crate::routes::read_request::{ReadRequest, read_requests_under};
 use crate::routes::traffic::{self, TrafficCache, TrafficListener};
-use crate::server::access::AccessDenied;
 use crate::snapshot::Snapshot;
+use crate::transport::access::AccessDenied;
 use bytes::Bytes;
 use futures::{Stream, stream};
 use hathi_dcs::{Millis, Timeline, boottime};
@@ -29,7 +29,6 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use http::{Method, StatusCode};
 use serde_json::json;
 use std::convert::Infallible;
-use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, watch};
@@ -37,9 +36,6 @@ use warp::filters::BoxedFilter;
 use warp::reply::Response;
 use warp::{Filter, Reply};
 
-/// Interval of the keep-alive comments, and the longest delay after which an expired deadline is
-/// reported.
-pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum time between two messages; changes in between are sent together.
 const MIN_MESSAGE_INTERVAL: Duration = Duration::from_millis(100);
 /// Decisions that are sent at once, if so many came in between.
@@ -245,11 +241,6 @@ fn events(listener: Listener) -> impl Stream<Item = Result<Bytes, Infallible>> +
     stream::unfold(listener, |mut listener| async move {
         listener.wait().await.then(|| (Ok(listener.render_new_events()), listener))
     })
-}
-
-/// Writes one event. The data is one line, because our JSON has no line breaks.
-pub fn event(out: &mut String, name: &str, data: &str) {
-    let _ = write!(out, "event: {name}\ndata: {data}\n\n");
 }
 
 fn status_summary(rendered: &RenderedResponses, now: Millis) -> serde_json::Value {

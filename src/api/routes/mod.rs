@@ -11,6 +11,7 @@ pub mod failsafe;
 pub mod health;
 pub mod heartbeat;
 pub mod history;
+pub(crate) mod metrics;
 pub mod mpp;
 pub mod namesake;
 pub mod openapi;
@@ -27,7 +28,7 @@ pub mod upgrade_bundle;
 pub mod write_request;
 
 use crate::context::ApiContext;
-use crate::metrics::{self, http_metrics::HttpMetrics};
+use crate::metrics::http_metrics::HttpMetrics;
 use crate::render::response;
 use warp::Filter;
 use warp::filters::BoxedFilter;

@@ -9,9 +9,9 @@
 
 use crate::context::ApiContext;
 use crate::pausing_routers::Registration;
+use crate::render::response::{KEEP_ALIVE_INTERVAL, event};
 use crate::render::response_cache::RenderedResponses;
 use crate::render::status_document::Positions;
-use crate::routes::events::{KEEP_ALIVE_INTERVAL, event};
 use crate::routes::health::{HealthCheck, HealthInput, check};
 use crate::routes::read_request::Query;
 use crate::snapshot::Snapshot;

@@ -1,15 +1,16 @@
 //! Accepts connections, serves their requests, and closes them in time. (REST-450, REST-451)
 
+use crate::STRANGERS;
 use crate::metrics::http_metrics::HttpMetrics;
 use crate::render::response::{self, ExemptFromEviction};
 use crate::routes::heartbeat::PingChannel;
 use crate::routes::read_request::is_readable;
-use crate::server::access::{RequestOrigin, STRANGERS};
-use crate::server::connection_limit::{ConnectionLimit, ConnectionSlot};
-use crate::server::reloadable_config::ReloadableConfig;
 use crate::server::secret_channel::SecretChannel;
 use crate::server::unix_socket::LocalSocket;
 use crate::server::write_timeout::{Transport, WriteTimeout};
+use crate::transport::access::RequestOrigin;
+use crate::transport::connection_limit::{ConnectionLimit, ConnectionSlot};
+use crate::transport::reloadable_config::ReloadableConfig;
 use futures::FutureExt;
 use hathi_tls::HandshakeError;
 use http::{StatusCode, Uri};
@@ -455,7 +456,7 @@ mod tests {
             alive: weak,
         };
         let listen = hathi_config::Listen::parse("127.0.0.1:0", None).expect("an address");
-        let listeners = crate::server::listen::bind(&listen, 64).await.expect("a free port");
+        let listeners = crate::transport::listen::bind(&listen, 64).await.expect("a free port");
         let address = listeners[0].local_addr().expect("bound");
         (
             address,

@@ -3,17 +3,8 @@
 //!
 //! When places run out, the connections that sent half a request, or do not read, are closed first.
 
-pub mod access;
 pub mod connection;
-pub mod connection_limit;
-pub mod error;
-pub mod host_names;
-pub mod inherited;
-pub mod listen;
-pub mod reloadable_config;
-pub mod response_headers;
 pub mod secret_channel;
-pub mod tls;
 pub mod unix_socket;
 pub mod write_timeout;
 
@@ -22,13 +13,14 @@ use crate::context::ApiContext;
 use crate::render::response_cache::ResponseCache;
 use crate::routes::routes;
 use crate::server::connection::{ConnectionContext, PipeliningLimit, Routes, SHUTDOWN_GRACE};
-use crate::server::connection_limit::ConnectionLimit;
-use crate::server::error::ApiError;
-use crate::server::listen::ListenError;
-use crate::server::reloadable_config::ReloadableConfig;
 use crate::server::secret_channel::SecretChannel;
 use crate::server::unix_socket::LocalSocket;
 use crate::snapshot::Snapshot;
+use crate::transport::connection_limit::ConnectionLimit;
+use crate::transport::error::ApiError;
+use crate::transport::listen::ListenError;
+use crate::transport::reloadable_config::ReloadableConfig;
+use crate::transport::{inherited, listen, tls};
 use hathi_config::RestConfig;
 use std::future::Future;
 use std::net::SocketAddr;

@@ -1,8 +1,8 @@
 //! Serves the connections that begin like the channel of the cluster's secret. (PKG-140)
 
+use crate::STRANGERS;
 use crate::command::AgentCommand;
-use crate::server::access::STRANGERS;
-use crate::server::connection_limit::ConnectionSlot;
+use crate::transport::connection_limit::ConnectionSlot;
 use hathi_secret::Keyring;
 use hathi_secret::channel::{Accepted, Response};
 use std::net::IpAddr;

@@ -1,7 +1,7 @@
 //! Unix socket for programs on this machine. Its file permissions replace the checks of address and
 //! certificate. (REST-315)
 
-use crate::server::listen::ListenError;
+use crate::transport::listen::ListenError;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};

@@ -4,8 +4,7 @@ use super::{Served, primary};
 use chrono::Utc;
 use hathi_dcs::{Role, State};
 use hathi_ha::DecisionLog;
-use hathi_model::decision::{DecisionEntry, LockState};
-use hathi_model::status::Reason;
+use hathi_model::decision::{DecisionEntry, LockState, Reason};
 
 pub fn add(decision_log: &DecisionLog, number: u64, line: &str) {
     decision_log.add(DecisionEntry {

@@ -28,10 +28,11 @@ use hathi_dcs::{
     ClusterView, Lsn, Millis, Role, State, SystemId, Timeline, Version, ViewBuilder, boottime,
 };
 use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::{
     DataDirContent, Observation, ServerDetails, ServerStatus, StandbyStatus,
 };
-use hathi_model::settings::{HaSettings, RemotePrimary};
+use hathi_model::settings::RemotePrimary;
 use hathi_model::status::LoopStatus;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;

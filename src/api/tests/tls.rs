@@ -208,7 +208,7 @@ async fn a_key_that_is_too_short_is_said_at_the_start() {
 
 /// Result of a handshake with a client that presents this certificate: the log line if it was refused.
 async fn is_refused(config: &RestConfig, trusts: &Certs, shows: Option<&Certs>) -> Option<String> {
-    let tls = crate::server::tls::load(config).expect("good files").expect("https");
+    let tls = crate::transport::tls::load(config).expect("good files").expect("https");
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound");
     let client = connector(trusts, shows);

@@ -4,7 +4,8 @@ use super::finding::{Check, Finding};
 use super::replication::pause_advice;
 use hathi_dcs::ClusterView;
 use hathi_model::cluster_settings::ClusterSettings;
-use hathi_model::fast_failover::{FastFailoverMode, Obstacle, check_armed};
+use hathi_model::fast_failover::{Obstacle, check_armed};
+use hathi_model::settings::FastFailoverMode;
 
 /// Judges the cluster. `None`: `fast_failover` is off.
 pub fn check_cluster(view: &ClusterView) -> Option<Finding> {

@@ -11,9 +11,9 @@ use crate::switchover::{on_leader, request};
 use crate::task::demotion::FAILOVER_STEP_MS;
 use crate::task::stop::immediate_stop;
 use hathi_dcs::{Deadline, State};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::HangStatus;
 use hathi_model::ports::Ports;
-use hathi_model::settings::HaSettings;
 use hathi_model::task::TaskKind;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 

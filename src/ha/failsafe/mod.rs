@@ -18,8 +18,8 @@ use crate::rules::fencing::{DemotionMargins, failsafe_request_limit_ms};
 use crate::rules::slots;
 use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, Deadline, Failsafe, Lsn, MemberName, Millis};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest};
-use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 use std::collections::BTreeMap;

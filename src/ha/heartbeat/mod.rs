@@ -30,14 +30,13 @@ use crate::loop_state::LoopState;
 use futures::channel::oneshot;
 use hathi_dcs::{ClusterView, MemberName, Millis};
 use hathi_model::event::Event;
-use hathi_model::fast_failover::{
-    FastFailoverMode, ROUNDS, check_watched, longest_round_trip_ms, round_length_ms,
-};
+use hathi_model::fast_failover::{ROUNDS, check_watched, longest_round_trip_ms, round_length_ms};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::health::HealthFindings;
 use hathi_model::heartbeat::{Detachment, Heartbeat, Ping};
 use hathi_model::observation::Observation;
 use hathi_model::ports::Ports;
-use hathi_model::settings::HaSettings;
+use hathi_model::settings::FastFailoverMode;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -10,10 +10,11 @@ use futures::future::{Fuse, FusedFuture};
 use hathi_dcs::{Deadline, MemberName, Role};
 use hathi_model::effects::StopRequest;
 use hathi_model::event::Event;
-use hathi_model::fast_failover::{FastFailoverMode, STEP_DOWN_ROUNDS, check_watched};
+use hathi_model::fast_failover::{STEP_DOWN_ROUNDS, check_watched};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::heartbeat::HeartbeatEvent;
 use hathi_model::ports::Ports;
-use hathi_model::settings::HaSettings;
+use hathi_model::settings::FastFailoverMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Rounds without a ping after which a standby counts as silent. The rest of the timeout is for the rewrite of the lock.

@@ -9,9 +9,10 @@ use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, Deadline, Freshness, Leader, Member, MemberName, Millis};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::event::Event;
-use hathi_model::fast_failover::{FastFailoverMode, check_watched};
+use hathi_model::fast_failover::check_watched;
 use hathi_model::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
 use hathi_model::ports::Ports;
+use hathi_model::settings::FastFailoverMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::BTreeMap;
 

@@ -10,10 +10,11 @@ use crate::rules::sync::is_same_name;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Deadline, Member, MemberName};
 use hathi_model::event::Event;
-use hathi_model::fast_failover::{FastFailoverMode, Obstacle, check_watched};
+use hathi_model::fast_failover::{Obstacle, check_watched};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::Observation;
 use hathi_model::ports::Ports;
-use hathi_model::settings::HaSettings;
+use hathi_model::settings::FastFailoverMode;
 use std::collections::BTreeMap;
 
 /// Missed rounds after which the primary asks the standby. A single one may be the jitter of its pings.

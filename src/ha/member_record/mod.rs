@@ -11,11 +11,12 @@ use hathi_dcs::{
     Unfit,
 };
 use hathi_model::command::ScheduledRestart;
-use hathi_model::fast_failover::{FastFailoverMode, Obstacle};
+use hathi_model::fast_failover::Obstacle;
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::operation::OperationKind;
 use hathi_model::ports::Ports;
-use hathi_model::settings::{EMULATED_VERSION, HaSettings};
+use hathi_model::settings::{EMULATED_VERSION, FastFailoverMode};
 use hathi_model::task::TaskKind;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 

@@ -5,8 +5,8 @@ use crate::rules::sync::{active_record, is_excluded_by_site};
 use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{Change, ClusterView, Deadline, Freshness, Member, MemberData, State, Unfit};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::ports::Ports;
-use hathi_model::settings::HaSettings;
 
 /// The DCS is read again after this time, even without a change event.
 const DCS_POLL_INTERVAL_MS: u64 = 2_000;

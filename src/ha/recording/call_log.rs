@@ -4,7 +4,7 @@
 //! answer. A call whose answer came later waits until all earlier lines were taken, so that
 //! concurrent calls go on in the recorded order.
 
-use hathi_model::settings::HaSettings;
+use hathi_model::ha_settings::HaSettings;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

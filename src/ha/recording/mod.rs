@@ -20,7 +20,7 @@ mod serde_help;
 
 pub use crate::recording::recorded_lease::RecordedLease;
 pub use crate::recording::replay::{RecordedCall, ReplayError, ReplayedCycle, replay};
-use hathi_model::decision::Recording;
+use hathi_model::decision::{Reason, Recording};
 
 use crate::cycle::{CycleResult, run_cycle};
 use crate::lease::Lease;
@@ -29,7 +29,6 @@ use crate::recording::call_log::CallLog;
 use hathi_dcs::Millis;
 use hathi_model::event::LoopExit;
 use hathi_model::ports::Ports;
-use hathi_model::status::Reason;
 use hathi_model::task::Task;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

@@ -14,6 +14,7 @@ use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
 use hathi_model::effects::{
     AbandonedReceivers, CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
 };
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::handover::AnnouncedHandover;
 use hathi_model::heartbeat::{Heartbeat, Ping};
 use hathi_model::observation::{ControlData, DivergedData, Observation};
@@ -21,7 +22,6 @@ use hathi_model::operation::Operations;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Probe, Promise};
 use hathi_model::ports::*;
 use hathi_model::restore::{RestoreCheck, RestoreTarget, RestoreWork};
-use hathi_model::settings::HaSettings;
 use hathi_model::slots::{SlotFiles, SlotPlan};
 use hathi_model::status::LoopStatus;
 use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};

@@ -7,7 +7,7 @@ use crate::recording::call_log::{CallEntry, CallLog};
 use crate::recording::{FORMAT, RecordedLease, RecordedResult, recorded_ports};
 use futures::FutureExt;
 use futures::task::noop_waker;
-use hathi_model::settings::HaSettings;
+use hathi_model::ha_settings::HaSettings;
 use serde::Deserialize;
 use std::sync::Arc;
 use std::task::{Context, Poll};

@@ -3,7 +3,8 @@
 //! primary. (CFG-494)
 
 use hathi_dcs::ClusterView;
-use hathi_model::settings::{ConfigSource, HaSettings};
+use hathi_model::ha_settings::HaSettings;
+use hathi_model::settings::ConfigSource;
 
 /// The reason why the configuration of the cluster is unknown here; `None`: it is known.
 ///

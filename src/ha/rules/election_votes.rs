@@ -7,8 +7,8 @@
 use crate::rules::eligibility::LocalCandidate;
 use crate::rules::sync::{self, is_same_name};
 use hathi_dcs::{ClusterView, Lsn, MemberName, SyncState, Timeline};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::peers::{PeerStatus, Probe};
-use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::BTreeMap;
 

@@ -5,8 +5,8 @@ use crate::rules::backlog;
 use crate::rules::election_votes::{SyncConstraint, do_votes_decide};
 use crate::rules::sites::SitePreference;
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Timeline, Unfit};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::peers::{PeerStatus, Probe};
-use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// This member in an election.

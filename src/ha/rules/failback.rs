@@ -7,9 +7,9 @@ use crate::rules::sync::is_same_name;
 use chrono::{DateTime, Utc};
 use hathi_dcs::timestamp::{self, ParsedTimestamp};
 use hathi_dcs::{ClusterView, Failover, History, Lsn, Member, MemberName, Millis, State};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::WalSender;
 use hathi_model::operation::Operations;
-use hathi_model::settings::HaSettings;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 

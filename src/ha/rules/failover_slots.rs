@@ -8,8 +8,8 @@
 
 use crate::rules::sync;
 use hathi_dcs::{ClusterView, Member, MemberName};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::{Observation, ServerStatus};
-use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::BTreeSet;
 

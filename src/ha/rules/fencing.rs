@@ -1,8 +1,8 @@
 //! Rules for fencing: when it must act, and when it may be disarmed. (HA-304, INV-26)
 
 use hathi_dcs::{Millis, Timing};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::ServerStatus;
-use hathi_model::settings::HaSettings;
 use hathi_model::task::TaskKind;
 
 /// The steps of a demotion if the lease is not renewed. All in milliseconds before its end.

@@ -5,9 +5,9 @@
 use crate::rules::sync::{active_record, is_same_name};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Millis, Preparation, State};
 use hathi_model::archive::ArchiveProgress;
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::numbers::size_text;
 use hathi_model::observation::{Observation, ServerStatus, WalSender};
-use hathi_model::settings::HaSettings;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

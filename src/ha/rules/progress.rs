@@ -5,9 +5,9 @@
 
 use hathi_dcs::{Lsn, Millis};
 use hathi_model::decision::Lock;
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::problem::{Problem, ProblemKind};
-use hathi_model::settings::HaSettings;
 use hathi_model::task::TaskKind;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use serde::{Deserialize, Serialize};

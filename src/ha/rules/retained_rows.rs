@@ -7,8 +7,8 @@
 use crate::rules::cascade;
 use crate::rules::slots::{SlotLastWanted, is_ignored};
 use hathi_dcs::{ClusterView, Millis};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::Observation;
-use hathi_model::settings::HaSettings;
 use hathi_model::slots::{RowRelease, Slot, SlotPlan};
 use std::collections::BTreeMap;
 

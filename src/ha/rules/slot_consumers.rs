@@ -7,8 +7,8 @@
 use crate::rules::slot_loss::{self, is_in_status};
 use crate::rules::timeline_history::SWITCHOVER;
 use hathi_dcs::{ClusterView, Lsn, Millis};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::{ConsumerPosition, Observation, ServerStatus};
-use hathi_model::settings::HaSettings;
 use hathi_model::slot_conditions::{SlotCondition, SlotConditions};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use serde::{Deserialize, Serialize};

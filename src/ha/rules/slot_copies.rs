@@ -10,7 +10,7 @@
 
 use crate::rules::sync;
 use hathi_dcs::{ClusterView, Member, MemberName, Millis, State, Unfit};
-use hathi_model::settings::HaSettings;
+use hathi_model::ha_settings::HaSettings;
 
 /// Longest time in milliseconds for which a standby waits for one other member. That member may have
 /// died, and some stores keep its record.

@@ -4,9 +4,10 @@
 
 use crate::rules::progress::report_delay_ms;
 use hathi_dcs::{ClusterView, Lsn, Millis, Role};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::problem::{Problem, ProblemKind};
-use hathi_model::settings::{HaSettings, PermanentSlot};
+use hathi_model::settings::PermanentSlot;
 use hathi_model::slot_conditions::{self, SlotCondition, SlotConditions};
 use hathi_model::slots::Slot;
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,8 @@
 use crate::rules::sites::{self, StandbyPlace};
 use hathi_dcs::{ClusterView, MemberName, Stored, SyncState};
 use hathi_model::cluster_settings::ClusterSettings;
-use hathi_model::settings::{HaSettings, SynchronousMode};
+use hathi_model::ha_settings::HaSettings;
+use hathi_model::settings::SynchronousMode;
 
 /// True if synchronous replication is on for this cluster.
 pub fn is_requested(settings: &HaSettings) -> bool {

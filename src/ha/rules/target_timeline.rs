@@ -5,8 +5,8 @@
 //! standby is started with the number of the timeline instead.
 
 use hathi_dcs::{ClusterView, Role, Timeline};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::{LaterTimeline, Observation, ServerStatus, WalEnd};
-use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,7 @@
 //! created them. (PG-267, PG-456)
 
 use hathi_dcs::Millis;
-use hathi_model::settings::HaSettings;
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::slots::Slot;
 use std::collections::BTreeMap;
 

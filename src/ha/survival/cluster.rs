@@ -10,9 +10,10 @@ use hathi_dcs::{
     ClusterView, Fitness, Lsn, Member, MemberData, MemberName, Role, State, Timeline, Unfit, Voters,
 };
 use hathi_model::cluster_settings::ClusterSettings;
-use hathi_model::fast_failover::{FastFailoverMode, check_armed};
+use hathi_model::fast_failover::check_armed;
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::peers::{PeerStatus, Probe};
-use hathi_model::settings::{CrossSiteMode, HaSettings, RemotePrimary, SynchronousMode};
+use hathi_model::settings::{CrossSiteMode, FastFailoverMode, RemotePrimary, SynchronousMode};
 use std::collections::BTreeSet;
 
 /// Bytes by which a standby that streams may exceed `maximum_lag_on_failover` and still count as level. The position of its

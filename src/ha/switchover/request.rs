@@ -4,8 +4,7 @@
 use crate::context::Cycle;
 use crate::peers;
 use crate::promise::describe_promise;
-use crate::rules::eligibility;
-use crate::rules::sync;
+use crate::rules::{eligibility, sync};
 use crate::switchover::{completed, failover_slots, preparation};
 use futures::FutureExt;
 use futures::stream::StreamExt;
@@ -16,10 +15,11 @@ use hathi_dcs::{
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use hathi_model::effects::WalReceivers;
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::handover::HandoverTimes;
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_model::ports::Ports;
-use hathi_model::settings::{HaSettings, SynchronousMode};
+use hathi_model::settings::SynchronousMode;
 
 /// The requirements for a member to take over. (HA-076)
 #[derive(Clone, Copy, Debug)]

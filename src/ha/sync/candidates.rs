@@ -4,8 +4,9 @@ use crate::rules::sites::{self, StandbyPlace};
 use crate::rules::sync::is_same_name;
 use crate::sync::unknown_standbys;
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, State};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::{Observation, ServerStatus, WalSender};
-use hathi_model::settings::{HaSettings, SynchronousMode};
+use hathi_model::settings::SynchronousMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// A member that could be a synchronous standby.

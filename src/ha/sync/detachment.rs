@@ -14,11 +14,10 @@ use crate::rules::sync::{active_record, is_same_name};
 use futures::stream::{BoxStream, StreamExt};
 use hathi_dcs::{MemberName, Millis, Stored, SyncState};
 use hathi_model::cluster_settings::ClusterSettings;
-use hathi_model::fast_failover::{
-    FastFailoverMode, STEP_DOWN_ROUNDS, longest_round_trip_ms, round_length_ms,
-};
+use hathi_model::fast_failover::{STEP_DOWN_ROUNDS, longest_round_trip_ms, round_length_ms};
 use hathi_model::heartbeat::{Detachment, Heartbeat};
 use hathi_model::observation::{ServerStatus, WalEnd};
+use hathi_model::settings::FastFailoverMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Time limits in milliseconds: for the answer that makes it needless to detach, for the answers of the voters, and for

@@ -11,8 +11,8 @@ use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::{PLACEHOLDER, StandbyNames};
 use crate::sync::{absent_standbys, candidates, detachment, proof, unknown_standbys};
 use hathi_dcs::{DcsError, Expect, Lsn, Member, MemberName, Millis, State, SyncState};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::ServerStatus;
-use hathi_model::settings::HaSettings;
 
 /// Time limit for one change of the names to be in force.
 const NAMES_LIMIT_MS: u64 = 3_000;

@@ -6,8 +6,9 @@ use crate::sync::quorum::{QuorumFacts, QuorumState, QuorumStep};
 use crate::sync::standby_names::StandbyNames;
 use crate::sync::{candidates, priority, quorum};
 use hathi_dcs::{ClusterView, Lsn, MemberName, SyncState};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::{ALIAS_PREFIX, Observation};
-use hathi_model::settings::{HaSettings, SynchronousMode};
+use hathi_model::settings::SynchronousMode;
 
 /// The state from which the next change is derived.
 pub struct SyncSnapshot {

@@ -10,8 +10,8 @@ use crate::task::prewarm;
 use futures::FutureExt;
 use hathi_dcs::{ClusterView, Deadline, HandoverAnnouncement, Lsn, Millis, State, timestamp};
 use hathi_model::effects::{StopMode, StopRequest, WalReceivers};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::handover::{AnnouncedHandover, HandoverStep};
-use hathi_model::settings::HaSettings;
 
 /// The reason for a handover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,8 +3,9 @@
 use crate::sync::candidates::{choose, confirmed_standbys};
 use crate::tests::harness::{Scenario, member};
 use hathi_dcs::{ClusterView, Lsn, Timeline, Unfit};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::{Observation, ServerStatus, SynchronousCommit, WalSender};
-use hathi_model::settings::{HaSettings, SynchronousMode};
+use hathi_model::settings::SynchronousMode;
 use hathi_model::slots::Slot;
 
 /// A primary at 1000 with these members: name, tags, and the position up to which each has flushed (`None`:

@@ -18,38 +18,24 @@ use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::command::{CommandReply, MemberCommand};
 use hathi_model::decision::Recording;
 use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
-use hathi_model::effects::AbandonedReceivers;
-use hathi_model::effects::CloneMethod;
-use hathi_model::effects::PgError;
-use hathi_model::effects::StartMode;
-use hathi_model::effects::StartOutcome;
-use hathi_model::effects::StopMode;
-use hathi_model::effects::StopProgress;
-use hathi_model::effects::StopRequest;
+use hathi_model::effects::{
+    AbandonedReceivers, CloneMethod, PgError, StartMode, StartOutcome, StopMode, StopProgress,
+    StopRequest,
+};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::handover::AnnouncedHandover;
 use hathi_model::heartbeat::{Heartbeat, Ping};
-use hathi_model::observation::ControlData;
-use hathi_model::observation::ControlState;
-use hathi_model::observation::DataDirContent;
-use hathi_model::observation::Observation;
-use hathi_model::observation::ReplicationStatus;
-use hathi_model::observation::ServerStatus;
-use hathi_model::observation::StandbyStatus;
-use hathi_model::peers::PeerStatus;
-use hathi_model::peers::Probe;
-use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
+use hathi_model::observation::{
+    ControlData, ControlState, DataDirContent, Observation, ReplicationStatus, ServerStatus,
+    StandbyStatus,
+};
+use hathi_model::peers::{FailsafeReply, FailsafeRequest, PeerStatus, Probe, Promise};
 use hathi_model::ports::*;
 use hathi_model::restore::{RestoreCheck, RestoreTarget, RestoreWork};
-use hathi_model::settings::HaSettings;
-use hathi_model::slots::SlotFiles;
-use hathi_model::slots::{SlotPlan, UnprovenSlots};
+use hathi_model::slots::{SlotFiles, SlotPlan, UnprovenSlots};
 use hathi_model::status::LoopStatus;
 use hathi_model::task::{Task, TaskOutcome};
-use hathi_model::upstream::FollowChange;
-use hathi_model::upstream::LocalEnd;
-use hathi_model::upstream::SourceHistory;
-use hathi_model::upstream::TimelineEnd;
-use hathi_model::upstream::Upstream;
+use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -5,10 +5,9 @@ use crate::tests::harness::{Scenario, TestWorld, down, replica_at, running};
 use hathi_dcs::{
     ClusterView, Failover, History, Leader, Lsn, Role, Stored, SyncState, Timeline, Version,
 };
-use hathi_model::fast_failover::FastFailoverMode;
 use hathi_model::observation::{DataDirContent, ServerStatus};
 use hathi_model::peers::PeerStatus;
-use hathi_model::settings::SynchronousMode;
+use hathi_model::settings::{FastFailoverMode, SynchronousMode};
 use hathi_model::task::{Demotion, Task};
 
 fn on_second_timeline(lsn: u64) -> PeerStatus {

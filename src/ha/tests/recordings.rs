@@ -8,8 +8,7 @@ use crate::recording::{ReplayError, replay};
 use crate::tests::harness::*;
 use chrono::DateTime;
 use hathi_dcs::{DcsError, Role, State};
-use hathi_model::decision::{DecisionEntry, LockState};
-use hathi_model::status::Reason;
+use hathi_model::decision::{DecisionEntry, LockState, Reason};
 use hathi_model::task::{TaskKind, TaskOutcome, TaskReport};
 
 fn text(scene: &Scenario) -> String {

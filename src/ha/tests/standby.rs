@@ -8,11 +8,12 @@ use hathi_dcs::{
     DcsError, History, Leader, Lsn, MemberName, Role, State, Stored, SyncState, Timeline, Version,
 };
 use hathi_model::effects::{PgError, StopProgress};
+use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::{
     ControlState, DataDirContent, Observation, ServerStatus, StandbyStatus,
 };
 use hathi_model::peers::PeerStatus;
-use hathi_model::settings::{HaSettings, RemotePrimary};
+use hathi_model::settings::RemotePrimary;
 use hathi_model::task::{Demotion, Task, TaskKind};
 use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
 use serde_json::{Value, json};

@@ -19,9 +19,9 @@ mod readers;
 mod tests;
 
 use crate::entry::Entry;
-use crate::fast_failover::FastFailoverMode;
 use crate::settings::{
-    IgnoredSlot, PermanentSlot, StandbyCluster, SynchronousMode, SynchronousSettings,
+    FastFailoverMode, IgnoredSlot, PermanentSlot, StandbyCluster, SynchronousMode,
+    SynchronousSettings,
 };
 use hathi_dcs::{ClusterView, Timing};
 use readers::Setting;
@@ -49,7 +49,7 @@ type Parsed = (Arc<Map<String, Value>>, Arc<ClusterSettings>);
 impl ClusterSettings {
     /// Returns the settings that are stored in the DCS, or the defaults if the view has no `/config`.
     ///
-    /// This member may not have applied them. Those in force are in [`HaSettings`](crate::settings::HaSettings).
+    /// This member may not have applied them. Those in force are in [`HaSettings`](crate::ha_settings::HaSettings).
     pub fn stored(view: &ClusterView) -> Arc<Self> {
         thread_local! {
             static LAST: RefCell<Option<Parsed>> = const { RefCell::new(None) };

@@ -2,7 +2,7 @@
 
 use crate::{PostgresSettings, auto_conf};
 use hathi_config::{Address, CitusSection, Local, Settings};
-use hathi_model::fast_failover::FastFailoverMode;
+use hathi_model::settings::FastFailoverMode;
 use hathi_postgres_formats::included_files;
 use std::collections::BTreeMap;
 

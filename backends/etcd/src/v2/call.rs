@@ -1,9 +1,8 @@
 //! Sends one request of the v2 API to as many servers as it takes, under one deadline. (DCS-301, DCS-302, DCS-357)
 
 use super::request::{Answer, KeyRequest, classify};
-use crate::call::with_dns_error;
 use crate::config::CONNECT_TIMEOUT;
-use crate::endpoints::{Endpoint, Endpoints};
+use crate::endpoints::{Endpoint, Endpoints, HttpClient, with_dns_error};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use hathi_dcs::kv::{MAX_ATTEMPTS, RetryBackoff, hedged};
@@ -21,16 +20,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Size limit of an answer, in bytes. A cluster with hundreds of members needs far less.
 const MAX_BODY_BYTES: usize = 16 << 20;
-
-/// The connections to one server.
-#[derive(Clone)]
-pub(crate) struct HttpClient {
-    client: Client<HttpsConnector, String>,
-    /// `host:port` as the URL has it.
-    authority: String,
-    /// The same, or the last known address while the name cannot be resolved. (DCS-075)
-    address: String,
-}
 
 impl Endpoints {
     /// Sends a request until a server answers or the deadline has passed. The attempts overlap (see [`hedged`]), so

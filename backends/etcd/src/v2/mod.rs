@@ -9,8 +9,6 @@ mod records;
 mod request;
 mod watcher;
 
-pub(crate) use call::HttpClient;
-
 use crate::endpoints::Endpoints;
 use crate::tls::Credentials;
 use async_trait::async_trait;

@@ -1,7 +1,7 @@
 //! The errors of starting and of reconfiguring the server.
 
-use crate::server::listen::ListenError;
-use crate::server::tls::TlsError;
+use crate::transport::listen::ListenError;
+use crate::transport::tls::TlsError;
 
 /// Reason why the API does not start: one line for the operator.
 #[derive(Debug, thiserror::Error)]

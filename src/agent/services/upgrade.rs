@@ -1,6 +1,6 @@
 //! Gives each new view to the part of a major upgrade that runs beside the HA loop. It needs no timer in an idle agent.
 
-use crate::cycle_views::next_view;
+use crate::services::cycle_views::next_view;
 use hathi_api::Snapshot;
 use hathi_dcs::{Dcs, Deadline, Freshness, State, boottime};
 use hathi_model::operation::OperationKind;

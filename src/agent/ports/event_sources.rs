@@ -1,7 +1,7 @@
 //! Sources of events that start a cycle: the DCS's watch and the signals. (HA-300)
 
 use crate::active_config::ActiveConfig;
-use crate::publisher::Publisher;
+use crate::ports::publisher::Publisher;
 use futures::StreamExt;
 use hathi_dcs::{Change, Dcs, MemberName};
 use hathi_ha::Events;

@@ -43,7 +43,7 @@ pub(super) fn take(address: SocketAddr) -> Option<TcpListener> {
 }
 
 /// Closes the sockets that the configuration does not name any more.
-pub(super) fn close_unused() {
+pub(crate) fn close_unused() {
     INHERITED.lock().clear();
 }
 

@@ -4,7 +4,7 @@
 //! Therefore a request outlives its caller, and the next one of its kind waits for it. The kernel ends a connection whose
 //! path is dead.
 
-use crate::clock::run_until;
+use crate::ports::clock::run_until;
 use hathi_dcs::{Deadline, Millis, boottime};
 use hathi_rest::client::{HttpAnswer, HttpClient, HttpError};
 use hathi_rest::heartbeat::{MISSED_BIT, PING_PROTOCOL};

@@ -1,10 +1,10 @@
 //! Executes the commands of the REST API, each under its own deadline. (docs/design.md section 6)
 
 use crate::active_config::{ActiveConfig, DocumentIssues};
-use crate::peers::HttpPeers;
-use crate::publisher::Publisher;
-use crate::refused_change::{is_refused_whole, refusals, refused_paths};
-use crate::secret_service::SecretService;
+use crate::ports::peers::HttpPeers;
+use crate::ports::publisher::Publisher;
+use crate::services::refused_change::{is_refused_whole, refusals, refused_paths};
+use crate::services::secret::SecretService;
 use hathi_api::{AgentCommand, ConfigOutcome};
 use hathi_dcs::{ClusterView, DcsError, Deadline, Expect, Failover, Freshness, boottime};
 use hathi_ha::Events;

@@ -3,11 +3,13 @@
 //! Only a planned stop waits for an announcement. The other ones follow from the snapshots, so no failover depends on the
 //! coordinator. A failed announcement is not repeated, because the coordinator also reads the store.
 
-use super::is_writable;
-use crate::peers::HttpPeers;
+use crate::ports::peers::HttpPeers;
 use hathi_api::Snapshot;
-use hathi_dcs::{CitusGroup, ClusterView, Dcs, Deadline, MemberData, Millis, Role, boottime};
-use hathi_model::settings::HaSettings;
+use hathi_dcs::{
+    CitusGroup, ClusterView, Dcs, Deadline, MemberData, Millis, Role, State, boottime,
+};
+use hathi_model::ha_settings::HaSettings;
+use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::task::Task;
 use hathi_rest::citus::{CitusEvent, CitusEventKind};
 use std::sync::Arc;
@@ -171,6 +173,13 @@ fn event_for(
         timeout_ms: Some(settings.timing.ttl_ms()),
         cooldown_ms: Some(cooldown_ms),
     }
+}
+
+/// True if the server runs and has left recovery. One late answer does not change that.
+pub(crate) fn is_writable(postgres: &Observation) -> bool {
+    let has_left_recovery =
+        postgres.role == Role::Primary || matches!(postgres.server, ServerStatus::Primary { .. });
+    postgres.is_primary && postgres.state == State::Running && has_left_recovery
 }
 
 #[cfg(test)]

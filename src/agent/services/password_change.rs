@@ -4,8 +4,8 @@
 //! has only one password, so it keeps the old one until no member needs it any more. The work is done beside the HA
 //! loop, which it never delays.
 
-use crate::peers::{HttpPeers, MemberPasswords};
-use crate::publisher::Publisher;
+use crate::ports::peers::{HttpPeers, MemberPasswords};
+use crate::ports::publisher::Publisher;
 use hathi_dcs::{Dcs, Deadline, Freshness, Member, MemberName};
 use hathi_postgres::{AgentUser, LocalPostgres};
 use std::collections::BTreeSet;

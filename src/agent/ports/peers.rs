@@ -1,8 +1,8 @@
 //! Requests to the other members: for the leader race, failsafe mode and fast failover. A refused connection
 //! is an answer, too: that member is down. Nothing here decides. (REST-346)
 
-use crate::clock::run_until;
-use crate::kept_connections::{KeptConnections, PingChannel, PingOutcome};
+use crate::ports::clock::run_until;
+use crate::ports::kept_connections::{KeptConnections, PingChannel, PingOutcome};
 use futures::future::{BoxFuture, Either};
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use hathi_dcs::{CitusGroup, Deadline, Lsn, MemberData, MemberName, boottime};

@@ -1,7 +1,7 @@
 //! Tests of the active configuration without an agent around it: what a new `/config`, and a file that is read
 //! again, change.
 
-use super::active_config::{ActiveConfig, ConfigConsumers, StartConfig, watchdog_settings};
+use crate::active_config::{ActiveConfig, ConfigConsumers, StartConfig, watchdog_settings};
 use hathi_api::ApiServer;
 use hathi_config as config;
 use hathi_dcs::Timing;

@@ -1,7 +1,7 @@
 //! Tells the routers that follow this member what happens to the leader. (REST-500 … REST-503)
 
-use crate::citus::announcer::Announcer;
-use crate::publisher::Publisher;
+use crate::ports::announcer::Announcer;
+use crate::ports::publisher::Publisher;
 use async_trait::async_trait;
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -3,8 +3,8 @@
 //! The service wakes with the views that the cycles publish, and has a timer only while its command runs.
 
 use crate::active_config::ActiveConfig;
-use crate::cycle_views::next_view;
-use crate::publisher::Publisher;
+use crate::ports::publisher::Publisher;
+use crate::services::cycle_views::next_view;
 use chrono::{DateTime, Utc};
 use hathi_api::Snapshot;
 use hathi_config::BackupSection;

@@ -1,6 +1,6 @@
 //! Tells the cluster of an agent whose name is taken. It has no member record, so the DCS shows nothing of it. (HA-444)
 
-use crate::peers::HttpPeers;
+use crate::ports::peers::HttpPeers;
 use hathi_api::Snapshot;
 use hathi_dcs::{ClusterView, Deadline, Millis};
 use hathi_model::namesake::NamesakeNotice;

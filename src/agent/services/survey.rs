@@ -1,7 +1,7 @@
 //! Answers when `hathi ctl restore` or `hathi ctl upgrade` asks for this member's slots, subscriptions and archive. It runs
 //! beside the HA loop, and needs no timer. (PG-945)
 
-use crate::cycle_views::next_view;
+use crate::services::cycle_views::next_view;
 use hathi_api::Snapshot;
 use hathi_dcs::{ClusterView, Dcs, Deadline};
 use hathi_model::operation::{self, OperationRecord, Operations, UpdateError};

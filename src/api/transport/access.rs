@@ -1,8 +1,9 @@
 //! Access checks for requests that change something or take a limited place: browser, then address, then certificate, then password.
 //! (section 10 of docs/spec/rest-api.md)
 
-use crate::server::host_names::{Addresses, HostNames};
+use crate::STRANGERS;
 use crate::snapshot::Snapshot;
+use crate::transport::host_names::{Addresses, HostNames};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hathi_config::{RestConfig, VerifyClient};
@@ -13,9 +14,6 @@ use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
-
-/// The logger of the warnings that a client without a login can cause. The log has a lower limit for it. (REST-704)
-pub const STRANGERS: &str = "hathi_api::strangers";
 
 /// The client's end of a connection.
 #[derive(Clone, Debug)]

@@ -1,9 +1,9 @@
 //! The part of the configuration that connections and routes read, and that a reload replaces. (REST-453)
 
-use crate::server::access::Access;
-use crate::server::error::ApiError;
-use crate::server::response_headers::ResponseHeaders;
-use crate::server::tls;
+use crate::transport::access::Access;
+use crate::transport::error::ApiError;
+use crate::transport::response_headers::ResponseHeaders;
+use crate::transport::tls;
 use hathi_config::RestConfig;
 use hathi_tls::TlsServer;
 use std::sync::Arc;

@@ -5,16 +5,14 @@
 //!  coordinator:  pg_dist_node ◄── service ◄── command_handler ◄────┘
 //! ```
 
-pub mod announcer;
-
 use crate::background_tasks::BackgroundTasks;
 use crate::checks::Findings;
-use crate::publisher::Publisher;
+use crate::ports::announcer::is_writable;
+use crate::ports::publisher::Publisher;
 use async_trait::async_trait;
 use hathi_api::Snapshot;
 use hathi_citus::{Announcements, CitusHost, LocalState};
-use hathi_dcs::{CitusGroup, Dcs, Deadline, GroupViews, Millis, Role, State, boottime};
-use hathi_model::observation::{Observation, ServerStatus};
+use hathi_dcs::{CitusGroup, Dcs, Deadline, GroupViews, Millis, boottime};
 use hathi_model::problem::Problem;
 use hathi_pgclient::session::Session;
 use hathi_postgres::LocalPostgres;
@@ -82,16 +80,11 @@ fn local_state(snapshot: &Snapshot, now: Millis) -> LocalState {
     }
 }
 
-/// True if the server runs and has left recovery. One late answer does not change that.
-fn is_writable(postgres: &Observation) -> bool {
-    let has_left_recovery =
-        postgres.role == Role::Primary || matches!(postgres.server, ServerStatus::Primary { .. });
-    postgres.is_primary && postgres.state == State::Running && has_left_recovery
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hathi_dcs::{Role, State};
+    use hathi_model::observation::Observation;
 
     /// Proves HA-940 (only the leader counts as the primary).
     #[test]

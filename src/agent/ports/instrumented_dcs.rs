@@ -1,7 +1,7 @@
 //! Wraps a DCS client: counts its calls, their duration and their errors, and logs what the DCS
 //! answered about the leader lock. (REST-469, DCS-300)
 
-use crate::dcs_failures::DcsFailures;
+use crate::ports::dcs_failures::DcsFailures;
 use hathi_api::AgentMetrics;
 use hathi_dcs::middleware::{self, DcsMiddleware};
 use hathi_dcs::{Dcs, DcsError, Deadline};
