@@ -37,7 +37,7 @@ impl BackgroundTasks {
             work.await;
             tasks.report(name, "has ended");
         });
-        let handle = tokio::spawn(work).abort_handle();
+        let handle = hathi_tasks::spawn(work).abort_handle();
         self.handles.lock().push(handle.clone());
         handle
     }

@@ -142,7 +142,7 @@ pub async fn run(
     // The API ends within its own grace period, and has delayed nothing before this line.
     let _ = serving.await;
     tasks.abort_all();
-    let _ = tokio::task::spawn_blocking(move || keeper.join()).await;
+    let _ = hathi_tasks::spawn_blocking(move || keeper.join()).await;
     if exit == LoopExit::Stopped && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
         tokio::time::sleep(POD_END_DELAY).await;
     }
@@ -517,7 +517,7 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
         tasks.spawn("Citus announcements", announcer.run());
     }
     tasks.spawn("node count", crate::services::node_count::adjust(dcs.clone(), snapshot.clone()));
-    tokio::spawn(async {
+    hathi_tasks::spawn(async {
         tokio::time::sleep(MEMORY_TRIM_DELAY).await;
         let bytes = memory_trim::release_program_text();
         tracing::debug!("{bytes} bytes of program text are only read again when they are needed");

@@ -59,7 +59,7 @@ pub async fn lock_data_dir(data_dir: &Path) -> Result<DirectoryLock, String> {
     let (grace, mut has_waited) = (Deadline::in_ms(LOCK_GRACE_MS), false);
     loop {
         let path = data_dir.to_owned();
-        let attempt = tokio::task::spawn_blocking(move || DirectoryLock::acquire(&path)).await;
+        let attempt = hathi_tasks::spawn_blocking(move || DirectoryLock::acquire(&path)).await;
         match attempt.map_err(|why| why.to_string())? {
             Ok(lock) => {
                 if has_waited {
@@ -300,7 +300,7 @@ mod tests {
         let socket = ("127.0.0.1", free_port());
         let listener = TcpListener::bind(socket).await.expect("a free port");
         let url = format!("http://{}/patroni", listener.local_addr().expect("an address"));
-        let server = tokio::spawn(async move {
+        let server = hathi_tasks::spawn(async move {
             let (mut stream, _) = listener.accept().await.expect("a client");
             let mut request = vec![0; 4096];
             let n = stream.read(&mut request).await.expect("a request");

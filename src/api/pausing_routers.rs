@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(routers.acknowledge("1", "a"), Acknowledgement::Counted);
         assert_eq!(routers.unpaused_routers("1"), ["b"]);
         assert!(!a.is_awaited() && !again.is_awaited() && b.is_awaited());
-        let waiting = tokio::spawn({
+        let waiting = hathi_tasks::spawn({
             let routers = Arc::clone(&routers);
             async move { routers.wait_until_paused("1").await }
         });

@@ -313,7 +313,7 @@ impl Drop for HiddenInput {
 
 /// Reads a line without its end, on a thread that blocks; `None` at the end of the input.
 pub async fn read_line(source: impl io::Read + Send + 'static) -> Option<String> {
-    let read = tokio::task::spawn_blocking(move || {
+    let read = hathi_tasks::spawn_blocking(move || {
         let mut line = String::new();
         // One byte at a time: what follows the line belongs to the next question.
         let bytes = BufReader::with_capacity(1, source).read_line(&mut line);

@@ -3,7 +3,7 @@
 
 use rustix::mm::{MlockAllFlags, mlock, mlockall};
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::io::{BufReader, Read, Seek, SeekFrom};
 
 /// The present bit of an entry in /proc/self/pagemap.
 const PAGE_PRESENT: u64 = 1 << 63;
@@ -67,8 +67,10 @@ fn is_writable(line: &str) -> bool {
 fn resident_runs(pagemap: &File, from: usize, to: usize) -> Vec<(usize, usize)> {
     let mut runs: Vec<(usize, usize)> = Vec::new();
     let mut bytes = [0_u8; 8];
+    let mut entries = BufReader::with_capacity(4096, pagemap);
+    let is_found = entries.seek(SeekFrom::Start(from as u64 * 8)).is_ok();
     for number in from..to {
-        if pagemap.read_exact_at(&mut bytes, number as u64 * 8).is_err() {
+        if !is_found || entries.read_exact(&mut bytes).is_err() {
             break;
         }
         if u64::from_ne_bytes(bytes) & PAGE_PRESENT == 0 {

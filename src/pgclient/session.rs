@@ -247,7 +247,7 @@ impl Session {
         };
         let (client, connection) = within(by, connect).await?;
         let lift_limits = without_time_limits(connection.parameter("server_version"));
-        let driver = tokio::spawn(async move {
+        let driver = hathi_tasks::spawn(async move {
             // The next query reports the error.
             let _ = connection.await;
         });

@@ -358,7 +358,7 @@ pub async fn open_on(stream: impl ByteStream + 'static, path: &str) -> Option<Ht
     .await
     .ok()?;
     // The connection ends when the request or the response is dropped.
-    tokio::spawn(connection);
+    hathi_tasks::spawn(connection);
     let request = Request::get(path).body(Full::<Bytes>::default()).ok()?;
     let (head, body) = sender.send_request(request).await.ok()?.into_parts();
     Some(HttpStream { url: path.to_owned(), status: head.status, headers: head.headers, body })

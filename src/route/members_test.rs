@@ -49,7 +49,7 @@ impl ScriptedMember {
         let (script, of_clients) = watch::channel(Script::default());
         let traffic = Traffic::default();
         let recorded = traffic.clone();
-        let task = tokio::spawn(async move {
+        let task = hathi_tasks::spawn(async move {
             let mut clients = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
                 clients.spawn(serve(stream, of_clients.clone(), recorded.clone()));
@@ -182,7 +182,7 @@ impl Router {
         let (settings, in_use) = watch::channel(Arc::new(loaded));
         let (sender, status) = watch::channel(Arc::default());
         let (pause_notices, pauses) = mpsc::channel(1);
-        let task = tokio::spawn(Members::new(in_use, sender, pauses).unwrap().run());
+        let task = hathi_tasks::spawn(Members::new(in_use, sender, pauses).unwrap().run());
         Self { status, pause_notices, _settings: settings, task }
     }
 

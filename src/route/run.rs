@@ -88,7 +88,7 @@ pub async fn run(
     let (status_sender, status) = watch::channel(Arc::default());
     let (paused, pause_notices) = mpsc::channel(PAUSE_NOTICE_QUEUE_LENGTH);
     let members = Members::new(settings_receiver.clone(), status_sender, pause_notices)?;
-    let mut members = tokio::spawn(async move {
+    let mut members = hathi_tasks::spawn(async move {
         // A floating address needs only the agent of this machine.
         let _ = settings_receiver.wait_for(|settings| settings.has_balancer()).await;
         members.run().await
@@ -272,7 +272,7 @@ impl<S: Clone> Driver<S> {
         F: Future<Output = ()> + Send + 'static,
     {
         let (shutdown, shutdown_receiver) = watch::channel(false);
-        let task = tokio::spawn(drive(settings.clone(), shutdown_receiver));
+        let task = hathi_tasks::spawn(drive(settings.clone(), shutdown_receiver));
         Self { settings, shutdown, task }
     }
 }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 pub async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, String> {
-    let result = tokio::task::spawn_blocking(work).await.map_err(|why| why.to_string())?;
+    let result = hathi_tasks::spawn_blocking(work).await.map_err(|why| why.to_string())?;
     result.map_err(|why| why.to_string())
 }
 

@@ -80,7 +80,7 @@ impl DnsCache {
     pub async fn renew(&self, urls: &[String]) {
         let names: Vec<&str> = urls.iter().filter_map(|url| authority_to_resolve(url)).collect();
         self.entries.lock().retain(|name, _| names.contains(&name.as_str()));
-        futures::future::join_all(names.iter().map(|name| self.resolve_and_cache(name))).await;
+        hathi_tasks::join_all(names.iter().map(|name| self.resolve_and_cache(name))).await;
     }
 }
 

@@ -68,7 +68,7 @@ impl Endpoint {
         }
         let cached_address = names.cached_address(&self.url).await;
         let (endpoint, credentials) = (self.clone(), credentials.clone());
-        let login = tokio::spawn(async move {
+        let login = hathi_tasks::spawn(async move {
             let connection =
                 timeout(LOGIN_TIMEOUT, endpoint.log_in(&credentials, cached_address)).await;
             let connection = connection.unwrap_or_else(|elapsed| Err(io_error(elapsed.into())));
@@ -328,7 +328,7 @@ impl Endpoints {
             state.discovering = true;
         }
         let this = Arc::downgrade(self);
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             let Some(endpoints) = this.upgrade() else { return };
             let pending = timeout(Duration::from_secs(5), async {
                 let (endpoint, _) = endpoints.current()?;

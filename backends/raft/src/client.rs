@@ -273,7 +273,7 @@ impl RaftClient {
             };
             (addr, report)
         });
-        futures::future::join_all(requests).await.into_iter().collect()
+        hathi_tasks::join_all(requests).await.into_iter().collect()
     }
 
     /// Reads all keys of the cluster, by `Read` or `ReadOwnCopy`.

@@ -243,7 +243,7 @@ async fn has_majority(node: &RaftNode) -> bool {
         }
     });
     let read = node.send_to_leader(PeerRequest::ReadIndex);
-    let (answers, read) = futures::future::join(futures::future::join_all(answers), read).await;
+    let (answers, read) = futures::future::join(hathi_tasks::join_all(answers), read).await;
     let has_own_vote = *node.phase.lock() == VotingPhase::Member
         && node.membership().voter_ids().any(|id| id == node.id);
     let count = Voters::count(answers.into_iter().chain([has_own_vote]));
@@ -288,7 +288,7 @@ async fn set_passwords(node: &RaftNode, passwords: Vec<String>) -> Result<(), St
     let (data_dir, first) = (node.data.path.clone(), node.config.credentials.clone());
     let credentials =
         Credentials { passwords: passwords.iter().map(Secret::new).collect(), ..first.clone() };
-    let written = tokio::task::spawn_blocking(move || {
+    let written = hathi_tasks::spawn_blocking(move || {
         let written = witness_passwords::write(&data_dir, &first.passwords, &passwords);
         written.map_err(|why| format!("{}: {why}", data_dir.display()))
     });

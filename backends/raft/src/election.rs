@@ -98,7 +98,7 @@ pub(crate) async fn send_heartbeats(node: &RaftNode, limit: Duration) -> Vec<u64
         node.network.record_ack(id, sent_at);
         Some((id, complete))
     });
-    let followers = futures::future::join_all(requests).await;
+    let followers = hathi_tasks::join_all(requests).await;
     if !followers.iter().all(|follower| matches!(follower, Some((_, true)))) {
         // Fails only if the engine has ended.
         let _ = node.engine.trigger().heartbeat().await;

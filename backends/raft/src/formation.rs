@@ -234,7 +234,7 @@ pub(crate) async fn resolve_log_in_doubt(node: &RaftNode) {
                 Ok(_) | Err(_) => Err(peer.addr()),
             }
         });
-        let ends = futures::future::join_all(requests).await;
+        let ends = hathi_tasks::join_all(requests).await;
         {
             let mut phase = node.phase.lock();
             if *phase == VotingPhase::Member {
@@ -290,7 +290,7 @@ async fn ask_contacts(node: &RaftNode) -> Round {
             .request(PeerRequest::Who, node.network.connection_timeout())
             .await
     });
-    let responses = futures::future::join_all(requests).await;
+    let responses = hathi_tasks::join_all(requests).await;
     let (mut round, mut sightings) = (Round::default(), node.sightings.lock());
     for (addr, response) in contacts.iter().zip(responses) {
         match response {

@@ -68,7 +68,7 @@ pub(crate) async fn would_replace(
     }
     if last < node.log.last_log_id() {
         // This member may be the only one that can win, and a witness gets no report.
-        tokio::spawn(stand_early(node.clone(), leader));
+        hathi_tasks::spawn(stand_early(node.clone(), leader));
     }
     let is_granted = election::accepts_log(node, last);
     if is_granted && let Some(loss) = node.heartbeat.lock().loss.as_mut() {

@@ -118,7 +118,7 @@ pub(crate) async fn apply_for_seat(node: &RaftNode) {
                     .request(PeerRequest::Join(own.clone()), node.network.connection_timeout())
                     .await
             });
-            for response in futures::future::join_all(requests).await {
+            for response in hathi_tasks::join_all(requests).await {
                 if let Ok(PeerResponse::Verdict(Err(why))) = response
                     && node.set_obstacle(Some(&why))
                 {

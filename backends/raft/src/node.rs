@@ -142,7 +142,7 @@ impl RaftNode {
     /// One line that names the option and the file. Nothing has changed.
     pub(crate) async fn set_credentials(&self, credentials: Credentials) -> Result<(), String> {
         let (keyring, cluster) = (self.keyring.clone(), self.cluster.clone());
-        let prepared = tokio::task::spawn_blocking(move || keyring.prepare(&credentials, &cluster));
+        let prepared = hathi_tasks::spawn_blocking(move || keyring.prepare(&credentials, &cluster));
         prepared.await.map_err(|why| why.to_string())?.map_err(|why| why.to_string())?.apply();
         Ok(())
     }
@@ -290,7 +290,7 @@ impl RaftNode {
             }
             is_acked
         });
-        let acks = futures::future::join_all(requests).await;
+        let acks = hathi_tasks::join_all(requests).await;
         (!acks.contains(&false)).then_some((applied, reply))
     }
 

@@ -218,7 +218,7 @@ impl Peer {
     pub(crate) fn start(addr: String, caller: Caller) -> Self {
         let (requests, queue) = mpsc::channel(MAX_WAITING_REQUESTS);
         let round_trip_ms = Arc::new(AtomicU64::new(0));
-        tokio::spawn(run(addr.clone(), caller, queue, round_trip_ms.clone()));
+        hathi_tasks::spawn(run(addr.clone(), caller, queue, round_trip_ms.clone()));
         Self {
             addr,
             requests,

@@ -65,7 +65,9 @@ pub(crate) async fn accept(node: Arc<RaftNode>, listener: TcpListener) {
         let (node, limits) = (node.clone(), limits.clone());
         let task = handshakes.spawn(async move {
             match handshake(&node, stream).await {
-                Ok((hello, conn)) => drop(tokio::spawn(serve(node, limits, from, hello, conn))),
+                Ok((hello, conn)) => {
+                    drop(hathi_tasks::spawn(serve(node, limits, from, hello, conn)))
+                }
                 // Port scans and health checks end here, too.
                 Err(why @ (WireError::Io(_) | WireError::Timeout)) => {
                     tracing::debug!("raft: {from} left: {why}")
@@ -200,7 +202,7 @@ async fn serve_peer(node: Arc<RaftNode>, addr: Arc<str>, mut conn: Conn) -> Wire
                 }
                 let (Some(ask), Ok(permit)) = (ask, permits.clone().try_acquire_owned()) else { continue };
                 let (node, done) = (node.clone(), done.clone());
-                tokio::spawn(async move {
+                hathi_tasks::spawn(async move {
                     let _permit = permit;
                     let answer = match ask {
                         PeerRequest::Reaches(to, addr) => relay::offer(&node.network, to, &addr).await,

@@ -133,19 +133,19 @@ impl RaftNode {
             #[cfg(test)]
             faults,
         });
-        tokio::spawn(serve::accept(node.clone(), listener));
+        hathi_tasks::spawn(serve::accept(node.clone(), listener));
         let member = node.clone();
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             formation::form_or_wait(&member).await;
             tokio::join!(
                 formation::resolve_log_in_doubt(&member),
                 membership::apply_for_seat(&member)
             );
         });
-        tokio::spawn(membership::maintain(node.clone()));
-        tokio::spawn(election::leave_primary(node.clone(), changes));
-        tokio::spawn(election::watch_leader(node.clone(), election_timer));
-        tokio::spawn(election::send_heartbeats_while_leading(node.clone(), heartbeat_timer));
+        hathi_tasks::spawn(membership::maintain(node.clone()));
+        hathi_tasks::spawn(election::leave_primary(node.clone(), changes));
+        hathi_tasks::spawn(election::watch_leader(node.clone(), election_timer));
+        hathi_tasks::spawn(election::send_heartbeats_while_leading(node.clone(), heartbeat_timer));
         Ok(node)
     }
 }

@@ -50,7 +50,7 @@ impl RaftStore {
     ) -> Result<Arc<Self>, StartError> {
         let prefix = scope.prefix();
         let (cluster, config) = (prefix.clone(), RaftConfig { name: me.0.clone(), ..config });
-        let thread = tokio::task::spawn_blocking(move || RaftThread::start(config, cluster))
+        let thread = hathi_tasks::spawn_blocking(move || RaftThread::start(config, cluster))
             .await
             .map_err(|error| StartError::Runtime(error.to_string()))??;
         *thread.own_leader_key.lock() = Some((format!("{prefix}leader"), me.0.clone()));
@@ -74,7 +74,7 @@ impl RaftStore {
     pub async fn shutdown(&self) {
         let thread = self.thread.clone();
         // Fails only by a panic of the thread, which ends anyway.
-        let _ = tokio::task::spawn_blocking(move || thread.stop()).await;
+        let _ = hathi_tasks::spawn_blocking(move || thread.stop()).await;
     }
 
     fn key(&self, name: &str) -> String {

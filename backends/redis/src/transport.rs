@@ -31,7 +31,7 @@ impl RedisTransport {
         let (connection, driver) =
             timeout(limit, connecting).await.map_err(|_| connect_timed_out())??;
         // The task ends with the last clone of the connection.
-        tokio::spawn(driver);
+        hathi_tasks::spawn(driver);
         Ok(connection)
     }
 

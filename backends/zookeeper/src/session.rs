@@ -81,7 +81,7 @@ impl spawns_core::Spawn for FirstConnection {
     fn spawn(&self, task: spawns_core::Task) {
         let Some((connected, states)) = self.parts.lock().take() else { return };
         let mut client = Box::into_pin(task.future);
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             // The client does not run before its state is watched, so that no change is missed.
             let Ok(mut states) = states.await else { return };
             tokio::select! {
@@ -372,7 +372,7 @@ impl Sessions {
         let mut reaper = self.reaper.lock();
         if reaper.is_none() {
             let (state, changed) = (self.state.clone(), self.changed.clone());
-            *reaper = Some(tokio::spawn(reap(state, changed)).abort_handle());
+            *reaper = Some(hathi_tasks::spawn(reap(state, changed)).abort_handle());
         }
     }
 }

@@ -74,7 +74,7 @@ async fn accept(listener: TcpListener, target: RelayPort) {
     loop {
         match listener.accept().await {
             Ok((client, SocketAddr::V4(peer))) if is_ours(peer, local_address) => {
-                tokio::spawn(relay(client, target.clone()));
+                hathi_tasks::spawn(relay(client, target.clone()));
             }
             Ok((_, other_peer)) => tracing::warn!(
                 "refused a connection of another user, {other_peer}, to ZooKeeper {}",

@@ -45,7 +45,7 @@ impl Check for Certificates {
         self.settings = Some(snapshot.settings.clone());
         self.known.retain(stays_until_reload);
         let (files, kept) = (parts.configuration.certificate_files(), self.known.clone());
-        self.known = tokio::task::spawn_blocking(move || read(files, &kept)).await.ok()?;
+        self.known = hathi_tasks::spawn_blocking(move || read(files, &kept)).await.ok()?;
         let expiries: Vec<_> =
             self.known.iter().map(|(file, time)| (file.setting.clone(), *time.end())).collect();
         if expiries != snapshot.certificate_expiries {

@@ -164,7 +164,7 @@ impl Comparison {
             None if file.exists() => std::fs::remove_file(&file),
             None => Ok(()),
         };
-        if let Ok(Err(why)) = tokio::task::spawn_blocking(write).await {
+        if let Ok(Err(why)) = hathi_tasks::spawn_blocking(write).await {
             tracing::warn!("{}: {why}; the next comparison tries again", self.file.display());
         }
     }

@@ -68,7 +68,7 @@ impl Check for FloatingAddress {
         let (check, router, _) = self.0.as_mut()?;
         let status = router.borrow_and_update().clone();
         let (is_held, problem) =
-            match tokio::task::spawn_blocking(interfaces::addresses).await.ok()? {
+            match hathi_tasks::spawn_blocking(interfaces::addresses).await.ok()? {
                 Ok(addresses) => {
                     let is_held = addresses.iter().any(|it| it.address == check.address);
                     check.check_connection(snapshot, is_held, boottime()).await;

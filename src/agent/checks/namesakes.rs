@@ -31,7 +31,7 @@ pub async fn announce(peers: &HttpPeers, view: &ClusterView, notice: &NamesakeNo
     let send = |has_my_name| {
         let by = Deadline::in_ms(NOTICE_LIMIT_MS);
         let requests = addresses(has_my_name).map(|url| peers.announce_namesake(url, notice, by));
-        futures::future::join_all(requests)
+        hathi_tasks::join_all(requests)
     };
     if send(true).await.contains(&true) || lives {
         send(false).await;

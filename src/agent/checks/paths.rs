@@ -66,7 +66,7 @@ impl Check for Paths {
                 checks.push(check_link(&parts.peers, settings, name, link));
             }
         }
-        futures::future::join_all(checks).await;
+        hathi_tasks::join_all(checks).await;
         let findings = links.findings(view.leader_name() == Some(&settings.me));
         snapshot.heartbeats.change_health(&parts.events, |health| health.peers = findings);
         Some(Vec::from_iter(links.problem()))

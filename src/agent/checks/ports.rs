@@ -114,7 +114,7 @@ impl Check for Ports {
         let (view, me) = (snapshot.valid_view(boottime())?, &snapshot.settings.me);
         let ports = expected_ports(view, me);
         let probes = Vec::from_iter(ports.iter().map(|port| is_closed(parts, view, me, port)));
-        let results = futures::future::join_all(probes).await;
+        let results = hathi_tasks::join_all(probes).await;
         self.known.retain(|port, _| ports.contains(port));
         let (mut closed, mut problems) = (ClosedPorts::default(), Vec::new());
         let advice = "open that port in the firewalls, and check the address on which it listens";

@@ -74,7 +74,7 @@ async fn without_answer<'a>(
     for member in members {
         requests.push(keep_if_silent(peers, me, member));
     }
-    futures::future::join_all(requests).await.into_iter().flatten().collect()
+    hathi_tasks::join_all(requests).await.into_iter().flatten().collect()
 }
 
 async fn keep_if_silent<'a>(

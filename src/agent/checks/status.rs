@@ -32,7 +32,7 @@ impl Check for Disk {
 
     async fn run(&mut self, parts: &Parts, _: &Snapshot) -> Outcome {
         let postgres = parts.postgres.clone();
-        let read = tokio::task::spawn_blocking(move || postgres.disk_problems());
+        let read = hathi_tasks::spawn_blocking(move || postgres.disk_problems());
         Some(read.await.unwrap_or_else(|why| {
             let what = format!("the disk cannot be checked: {why}"); // PG-882
             vec![Problem::new(ProblemKind::DiskSpace, &what)]

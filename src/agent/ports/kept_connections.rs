@@ -42,7 +42,7 @@ impl KeptConnections {
         let (turn, client) = (self.turn(&url), self.client.clone());
         let exchange = async {
             let turn = turn.lock_owned().await;
-            let request = tokio::spawn(async move {
+            let request = hathi_tasks::spawn(async move {
                 let (_turn, end) = (turn, by.max(Deadline::in_ms(ANSWER_LIMIT_MS)));
                 let mut outcome = client.get(&url, end).await;
                 // Both kept connections may turn out to be broken.
@@ -110,7 +110,10 @@ impl PingChannel {
                 ChannelState::Closed if has_connected => return PingOutcome::NoAnswer,
                 ChannelState::Closed => {
                     has_connected = true;
-                    ChannelState::Opening(tokio::spawn(open(self.client.clone(), self.url.clone())))
+                    ChannelState::Opening(hathi_tasks::spawn(open(
+                        self.client.clone(),
+                        self.url.clone(),
+                    )))
                 }
                 ChannelState::Opening(attempt) => attempt.await.unwrap_or(ChannelState::Closed),
                 ChannelState::Open { stream, heard_at } => {

@@ -17,7 +17,7 @@ fn client() -> HttpClient {
 async fn answering(answer: Vec<u8>) -> (String, tokio::task::JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}/patroni", listener.local_addr().expect("an address"));
-    let task = tokio::spawn(async move {
+    let task = hathi_tasks::spawn(async move {
         let (mut stream, _) = listener.accept().await.expect("a client");
         let mut request = vec![0; 4096];
         let n = stream.read(&mut request).await.expect("a request");
@@ -156,9 +156,9 @@ async fn a_probe_reuses_a_connection_and_survives_its_break() {
         }
     };
     let counter = breaks.clone();
-    let server = tokio::spawn(async move {
+    let server = hathi_tasks::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve(stream, counter.clone()));
+            hathi_tasks::spawn(serve(stream, counter.clone()));
         }
     });
     let peers = HttpPeers::new(client(), "s");
@@ -257,7 +257,7 @@ async fn members_tell_which_new_passwords_they_have() {
     ] {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let url = format!("http://{}/patroni", listener.local_addr().expect("an address"));
-        let server = tokio::spawn(async move {
+        let server = hathi_tasks::spawn(async move {
             for body in [status, other] {
                 let (mut stream, _) = listener.accept().await.expect("a client");
                 let mut request = vec![0; 4096];
@@ -429,10 +429,10 @@ async fn a_late_member_gets_no_new_connections() {
         let ((awake, is_awake), accepted) =
             (tokio::sync::watch::channel(false), Arc::new(AtomicU64::new(0)));
         let counter = accepted.clone();
-        let server = tokio::spawn(async move {
+        let server = hathi_tasks::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 counter.fetch_add(1, Ordering::Relaxed);
-                tokio::spawn(serve_heartbeats(stream, has_channels, is_awake.clone()));
+                hathi_tasks::spawn(serve_heartbeats(stream, has_channels, is_awake.clone()));
             }
         });
         let peers = HttpPeers::new(client(), "s");

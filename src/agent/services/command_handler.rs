@@ -229,7 +229,7 @@ impl CommandHandler {
             let by = Deadline::in_ms(MEMBERS_CHECK_LIMIT_MS);
             let requests = others.map(|member| self.peers.refused_paths(&member.data, after, by));
             // A member that does not answer may accept the change.
-            let answers = futures::future::join_all(requests).await;
+            let answers = hathi_tasks::join_all(requests).await;
             if answers
                 .iter()
                 .all(|answer| answer.as_ref().is_some_and(|theirs| refused.is_subset(theirs)))

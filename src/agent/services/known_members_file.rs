@@ -32,7 +32,7 @@ pub async fn save_changes(data_dir: PathBuf, mut snapshots: watch::Receiver<Arc<
             let text = serde_json::to_vec(&*snapshot.known_members)?;
             replace_if_changed(&path, &text, 0o600)
         };
-        match tokio::task::spawn_blocking(write).await {
+        match hathi_tasks::spawn_blocking(write).await {
             Ok(Ok(_)) => (saved, has_warned) = (current, false),
             Ok(Err(why)) if !has_warned => {
                 has_warned = true;

@@ -5,9 +5,9 @@
 
 use crate::active_config::ActiveConfig;
 use futures::StreamExt;
-use futures::future::join_all;
 use hathi_config::Address;
 use hathi_dcs::{Change, ClusterView, Dcs, Deadline, Freshness, MemberName, Millis, boottime};
+use hathi_tasks::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -78,7 +78,7 @@ impl PasswordChange {
         let others = view.members.iter().filter(|member| member.name != self.me);
         let requests = others.map(|member| self.check_member(member, &users, by));
         let lacking: Vec<String> =
-            futures::future::join_all(requests).await.into_iter().flatten().collect();
+            hathi_tasks::join_all(requests).await.into_iter().flatten().collect();
         if !lacking.is_empty() {
             return Some(format!(
                 "the new password of {users_text} comes into force when every member has it. Change the \

@@ -40,7 +40,7 @@ pub struct SecretService {
 async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, SecretError> + Send + 'static,
 ) -> Result<T, SecretError> {
-    let done = tokio::time::timeout(DISK_LIMIT, tokio::task::spawn_blocking(work)).await;
+    let done = tokio::time::timeout(DISK_LIMIT, hathi_tasks::spawn_blocking(work)).await;
     done.ok().and_then(Result::ok).ok_or(SecretError("its disk does not answer".to_owned()))?
 }
 

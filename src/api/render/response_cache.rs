@@ -287,7 +287,8 @@ impl ResponseCache {
         let responses = Arc::clone(self);
         // A task of its own: the first client may disconnect, and the others still get their
         // response.
-        let task = tokio::spawn(async move { responses.request_observation(now, commands).await });
+        let task =
+            hathi_tasks::spawn(async move { responses.request_observation(now, commands).await });
         let handle = task.abort_handle();
         let end = async move {
             let _ = task.await;

@@ -224,7 +224,7 @@ impl<S: Routes> ConnectionContext<S> {
             return;
         };
         let connection = serve(Arc::clone(self), slot);
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             connection.await;
             drop(alive);
         });

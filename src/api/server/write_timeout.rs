@@ -162,7 +162,7 @@ mod tests {
         let (mut client, server) = tokio::io::duplex(8);
         let write_timeout = Duration::from_secs(3);
         let mut server = WriteTimeout::new(server, write_timeout);
-        let reading = tokio::spawn(async move {
+        let reading = hathi_tasks::spawn(async move {
             for _ in 0..4 {
                 tokio::time::sleep(write_timeout / 3).await;
                 client.read_exact(&mut [0; 8]).await.expect("eight bytes");

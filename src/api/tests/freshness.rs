@@ -17,7 +17,7 @@ async fn patroni_is_fresh_and_shared() {
     let mut served =
         Served::new(Snapshot { observed_at: boottime().minus(5000), ..primary() }).await;
     let mut commands = std::mem::replace(&mut served.commands, tokio::sync::mpsc::channel(1).1);
-    let observations = tokio::spawn(async move {
+    let observations = hathi_tasks::spawn(async move {
         let mut observations = 0;
         while let Some(command) = commands.recv().await {
             let AgentCommand::FreshStatus { reply } = command else { panic!("{command:?}") };
@@ -35,7 +35,7 @@ async fn patroni_is_fresh_and_shared() {
     loop {
         rounds += 1;
         let asking = (0..10).map(|_| served.get("/patroni"));
-        let replies = futures::future::join_all(asking).await;
+        let replies = hathi_tasks::join_all(asking).await;
         assert!(replies.iter().all(|reply| reply.status == 200));
         if replies.iter().all(|reply| reply.json()["role"] == "replica") {
             break;
@@ -129,7 +129,7 @@ fn counting_agent(served: &mut Served) -> (Arc<AtomicU64>, JoinHandle<()>) {
     let mut commands = std::mem::replace(&mut served.commands, tokio::sync::mpsc::channel(1).1);
     let observations = Arc::new(AtomicU64::new(0));
     let counted = observations.clone();
-    let agent = tokio::spawn(async move {
+    let agent = hathi_tasks::spawn(async move {
         while let Some(command) = commands.recv().await {
             match command {
                 AgentCommand::FreshStatus { reply } => {

@@ -182,7 +182,7 @@ fn observed(document: &Map<String, Value>) -> hathi_model::observation::Observat
 async fn serve(snapshot: Snapshot) -> (KeptConnection<TcpStream>, Served) {
     let mut served = Served::new(snapshot).await;
     let mut commands = std::mem::replace(&mut served.commands, tokio::sync::mpsc::channel(1).1);
-    tokio::spawn(async move {
+    hathi_tasks::spawn(async move {
         while let Some(command) = commands.recv().await {
             assert!(matches!(command, AgentCommand::FreshStatus { .. }), "{command:?}");
         }

@@ -74,7 +74,7 @@ async fn no_route_lets_a_stranger_change_anything() {
     let snapshot = primary().with_failsafe_mode();
     let mut served = Served::with(with_login(), snapshot.clone()).await;
     let mut commands = std::mem::replace(&mut served.commands, tokio::sync::mpsc::channel(1).1);
-    let agent = tokio::spawn(async move {
+    let agent = hathi_tasks::spawn(async move {
         while let Some(command) = commands.recv().await {
             assert!(matches!(command, AgentCommand::FreshStatus { .. }), "{command:?}");
         }
@@ -188,7 +188,7 @@ async fn a_stranger_that_calls_itself_a_member_is_paced() {
     let mut commands = std::mem::replace(&mut served.commands, tokio::sync::mpsc::channel(1).1);
     let count = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&count);
-    tokio::spawn(async move {
+    hathi_tasks::spawn(async move {
         while let Some(AgentCommand::FreshStatus { reply }) = commands.recv().await {
             let lsn = Lsn(2001 + counted.fetch_add(1, Ordering::Relaxed));
             let server = ServerStatus::Primary { timeline: Timeline(1), lsn };
@@ -203,7 +203,7 @@ async fn a_stranger_that_calls_itself_a_member_is_paced() {
             assert!(status["xlog"]["location"].as_u64() > Some(before), "{status}");
         }
     };
-    futures::future::join_all((0..5).map(|_| client())).await;
+    hathi_tasks::join_all((0..5).map(|_| client())).await;
     let (observations, took_ms) = (count.load(Ordering::Relaxed), boottime().since(began));
     // Two requests of one millisecond may have one observation each.
     assert!(observations <= 2 * (took_ms / 20 + 1), "{observations} in {took_ms} ms");

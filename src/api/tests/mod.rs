@@ -215,7 +215,7 @@ impl Served {
         let (snapshots, seen) = watch::channel(Arc::new(snapshot));
         let (sender, commands) = mpsc::channel(16);
         let (stop, stopped) = oneshot::channel();
-        let running = tokio::spawn(server.run(seen, sender, async move {
+        let running = hathi_tasks::spawn(server.run(seen, sender, async move {
             let _ = stopped.await;
         }));
         Self { address, snapshots, commands, handle, stop: Some(stop), running }

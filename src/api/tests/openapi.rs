@@ -32,7 +32,7 @@ fn operations(description: &Value) -> Vec<(String, String, Value)> {
 pub async fn obedient(config: RestConfig, snapshot: Snapshot) -> Served {
     let mut served = Served::with(config, snapshot).await;
     let mut commands = std::mem::replace(&mut served.commands, tokio::sync::mpsc::channel(1).1);
-    tokio::spawn(async move {
+    hathi_tasks::spawn(async move {
         while let Some(command) = commands.recv().await {
             match command {
                 AgentCommand::PatchConfig { document, reply, .. }

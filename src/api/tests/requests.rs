@@ -99,7 +99,7 @@ async fn compare(served: &Served, request: &Value) {
 /// An agent that reports every command as carried out.
 fn agent(served: &mut Served) -> JoinHandle<()> {
     let mut commands = std::mem::replace(&mut served.commands, tokio::sync::mpsc::channel(1).1);
-    tokio::spawn(async move {
+    hathi_tasks::spawn(async move {
         while let Some(command) = commands.recv().await {
             match command {
                 AgentCommand::Reload { reply } => reply.send(()).expect("it waits"),
@@ -165,7 +165,7 @@ async fn outcomes_of_configuration_writes_are_the_same() {
     without.view = Some((super::view(&[("leader", "a")]), hathi_dcs::boottime()));
     let mut served = Served::new(without).await;
     let mut commands = std::mem::replace(&mut served.commands, tokio::sync::mpsc::channel(1).1);
-    let store = tokio::spawn(async move {
+    let store = hathi_tasks::spawn(async move {
         while let Some(command) = commands.recv().await {
             match command {
                 AgentCommand::PatchConfig { document, reply, .. } => {

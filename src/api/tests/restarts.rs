@@ -116,7 +116,7 @@ fn agent(
     answer: OperatorReply,
 ) -> mpsc::UnboundedReceiver<MemberCommand> {
     let (seen, received) = mpsc::unbounded_channel();
-    tokio::spawn(async move {
+    hathi_tasks::spawn(async move {
         while let Some(command) = commands.recv().await {
             if let AgentCommand::Member { command, reply } = command {
                 let _ = seen.send(command);

@@ -210,7 +210,7 @@ async fn slow_readers(served: &Served, many: usize) -> Vec<SlowReader> {
         let (reader, mut writer) = stream.into_split();
         let ask = ask.clone();
         // The task may never finish: the server stops reading while its answers are not read.
-        let asking = tokio::spawn(async move {
+        let asking = hathi_tasks::spawn(async move {
             let _ = writer.write_all(&ask).await;
             writer
         });

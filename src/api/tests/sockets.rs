@@ -70,7 +70,7 @@ async fn the_accept_queue_holds_a_burst() {
     let server = ApiServer::bind(rest_config("127.0.0.1:0")).await.expect("a free port");
     let address = server.addresses()[0];
     let coming = (0..600).map(|_| TcpStream::connect(address));
-    let come = tokio::time::timeout(WAIT_LIMIT, futures::future::join_all(coming)).await;
+    let come = tokio::time::timeout(WAIT_LIMIT, hathi_tasks::join_all(coming)).await;
     assert!(come.expect("no queue that is full").iter().all(Result::is_ok));
 }
 
@@ -155,7 +155,7 @@ async fn the_socket_file_is_removed_at_the_end() {
     let (_snapshots, seen) = watch::channel(std::sync::Arc::new(primary()));
     let (commands, _orders) = mpsc::channel(1);
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let running = tokio::spawn(server.run(seen, commands, async move {
+    let running = hathi_tasks::spawn(server.run(seen, commands, async move {
         let _ = stopped.await;
     }));
     let _idle = UnixStream::connect(&path).await.expect("it listens");

@@ -307,7 +307,7 @@ async fn a_router_that_pauses_is_waited_for() {
 async fn the_times_of_a_switchover_are_in_its_answer() {
     let mut served = Served::new(primary()).await;
     let mut commands = std::mem::replace(&mut served.commands, tokio::sync::mpsc::channel(1).1);
-    tokio::spawn(async move {
+    hathi_tasks::spawn(async move {
         while let Some(command) = commands.recv().await {
             if let AgentCommand::Manual { reply, .. } = command {
                 let done = OperatorReply::new(200, "Successfully switched over to \"b\"");

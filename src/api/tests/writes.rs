@@ -266,7 +266,7 @@ async fn objections_are_returned() {
 async fn commands_reach_the_agent() {
     let mut served = Served::new(replica()).await;
     let mut commands = std::mem::replace(&mut served.commands, tokio::sync::mpsc::channel(1).1);
-    let agent = tokio::spawn(async move {
+    let agent = hathi_tasks::spawn(async move {
         while let Some(command) = commands.recv().await {
             match command {
                 AgentCommand::Manual { request, reply } => {

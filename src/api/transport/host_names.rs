@@ -62,7 +62,7 @@ impl HostNames {
         let new = || watch::Sender::new(Name { addresses: None, due: Some(now) });
         let name = names.entry(host.to_owned()).or_insert_with(new);
         if name.send_if_modified(|name| name.due.take_if(|due| *due <= now).is_some()) {
-            tokio::spawn(look_up(host.to_owned(), name.clone()));
+            hathi_tasks::spawn(look_up(host.to_owned(), name.clone()));
         }
         name.subscribe()
     }

@@ -5,11 +5,11 @@ use crate::cli::demo::cluster_status::{ClusterStatus, MemberStatus, update_from_
 use crate::cli::demo::layout::{ClusterLayout, NodePlan};
 use crate::cli::demo::supervisor::Supervisor;
 use crate::cli::demo::writer::{self, WriterStatus};
-use futures::future::join_all;
 use hathi_dcs::Deadline;
 use hathi_rest::client::{ClientSettings, HttpClient};
 use hathi_rest::cluster::ClusterDocument;
 use hathi_rest::status::StatusDocument;
+use hathi_tasks::join_all;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 

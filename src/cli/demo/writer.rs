@@ -40,7 +40,7 @@ pub fn start(layout: &ClusterLayout, port: u16) -> watch::Receiver<WriterStatus>
         options: String::new(),
     };
     let (status, reader) = watch::channel(WriterStatus::default());
-    tokio::spawn(run(target, layout.nodes.clone(), status));
+    hathi_tasks::spawn(run(target, layout.nodes.clone(), status));
     reader
 }
 

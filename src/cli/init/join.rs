@@ -378,8 +378,7 @@ async fn shared_hosts(members: &[Address], credentials: &[String]) -> Vec<String
     let by = Deadline::in_ms(ANSWER_LIMIT_MS);
     let ask = |member| channel::call(member, credentials, &Request::ListHosts, by);
     let mut hosts = std::collections::BTreeSet::new();
-    for (member, answer) in
-        members.iter().zip(futures::future::join_all(members.iter().map(ask)).await)
+    for (member, answer) in members.iter().zip(hathi_tasks::join_all(members.iter().map(ask)).await)
     {
         match answer {
             Ok(Response::Names(names)) => hosts.extend(names),

@@ -6,8 +6,8 @@ use crate::model::schedule;
 use crate::operations::replies::{self, Replies};
 use crate::operations::selection::{self, RoleFilter};
 use crate::outcome::{CtlError, Outcome};
-use futures::future::join_all;
 use hathi_dcs::{ClusterView, DcsError, Expect, Failover, Version};
+use hathi_tasks::join_all;
 use http::{Method, StatusCode};
 
 /// `flush`

@@ -9,11 +9,11 @@ use crate::model::dynamic_settings::{is_paused, is_synchronous};
 use crate::model::groups::{Groups, label, line_about};
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::reported_problem;
-use futures::future::join_all;
 use hathi_dcs::ClusterView;
 use hathi_ha::find_unmanaged_primary;
 use hathi_ha::survival::forecast;
 use hathi_rest::survival::{SUBJECT, SurvivalDocument};
+use hathi_tasks::join_all;
 use serde_json::json;
 
 /// `health`

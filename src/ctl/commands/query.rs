@@ -119,7 +119,7 @@ async fn read_sql(arguments: &QueryArguments) -> Result<String, CtlError> {
     };
     let label = file.display().to_string();
     // stdin may keep the thread waiting, but not Ctrl-C.
-    let read = tokio::task::spawn_blocking(move || {
+    let read = hathi_tasks::spawn_blocking(move || {
         if file.as_path() == Path::new("-") {
             std::io::read_to_string(std::io::stdin())
         } else {

@@ -5,7 +5,7 @@ use crate::model::dynamic_settings;
 use crate::operations::replies::Replies;
 use crate::operations::selection::{self, MemberArguments};
 use crate::outcome::{CtlError, Outcome};
-use futures::future::join_all;
+use hathi_tasks::join_all;
 use http::{Method, StatusCode};
 
 /// `reload`

@@ -3,10 +3,10 @@
 use crate::connection::{Context, MemberClient};
 use crate::doctor::format_version;
 use crate::outcome::{CtlError, Outcome};
-use futures::future::join_all;
 use hathi_dcs::Member;
 use hathi_model::settings::EMULATED_VERSION;
 use hathi_rest::status::StatusDocument;
+use hathi_tasks::join_all;
 use http::Method;
 use serde_json::{Map, json};
 

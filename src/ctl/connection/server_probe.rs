@@ -3,10 +3,10 @@
 //! The clients of the agent repeat a request until its time limit, because a DCS may come back meanwhile. An operator
 //! who named a wrong port learns it within two seconds. A server that is only slow gets the whole time limit.
 
-use futures::future::join_all;
 use hathi_config::{Address, DcsSection};
 use hathi_dcs::{DcsError, ServerStatus, StoreServer, boottime};
 use hathi_pgclient::ping::probe_port;
+use hathi_tasks::join_all;
 use std::io::ErrorKind;
 use std::time::Duration;
 use tokio::time::sleep;

@@ -5,10 +5,10 @@
 
 use super::finding::{Check, Finding};
 use crate::console::shell_word;
-use futures::future::join_all;
 use hathi_config::Address;
 use hathi_dcs::{ClusterView, Member, MemberName};
 use hathi_rest::cluster::host_and_port;
+use hathi_tasks::join_all;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;

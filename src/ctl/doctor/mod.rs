@@ -33,9 +33,9 @@ pub use postgres::format_version;
 use crate::connection::Context;
 use crate::model::groups::Group;
 use finding::{Check, Finding};
-use futures::future::join_all;
 use hathi_dcs::ClusterView;
 use hathi_model::backup::Backups;
+use hathi_tasks::join_all;
 use std::time::Duration;
 
 /// Time limit of a check that reads files or runs a program of PostgreSQL.
@@ -135,7 +135,7 @@ async fn run_blocking(
     check: Check,
     work: impl FnOnce() -> Vec<Finding> + Send + 'static,
 ) -> Vec<Finding> {
-    let work = tokio::task::spawn_blocking(work);
+    let work = hathi_tasks::spawn_blocking(work);
     match tokio::time::timeout(DISK_LIMIT, work).await {
         Ok(Ok(findings)) => findings,
         Ok(Err(why)) => {

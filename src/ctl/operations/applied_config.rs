@@ -6,9 +6,9 @@ use crate::connection::{Cluster, Context};
 use crate::outcome::CtlError;
 use crate::reports::member_metrics::Metrics;
 use crate::reports::member_status::fetch_status;
-use futures::future::join_all;
 use hathi_dcs::{ClusterView, Deadline, Member};
 use hathi_rest::config_hash;
+use hathi_tasks::join_all;
 use std::time::Duration;
 use tokio::time::timeout;
 

@@ -1,10 +1,10 @@
 //! The problems that a member reports in its status document. (REST-521)
 
 use crate::connection::Context;
-use futures::future::join_all;
 use hathi_dcs::{ClusterView, Member};
 use hathi_model::problem::ProblemKind;
 use hathi_rest::status::{ProblemDocument, StatusDocument};
+use hathi_tasks::join_all;
 use http::Method;
 use std::time::Duration;
 

@@ -8,7 +8,7 @@ use hathi_model::effects::PgError;
 pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
-    tokio::task::spawn_blocking(work).await.ok()
+    hathi_tasks::spawn_blocking(work).await.ok()
 }
 
 /// Like [`run_blocking`], but `None` also at the deadline. The work itself goes on.
@@ -25,7 +25,7 @@ pub async fn try_blocking<T: Send + 'static, E: std::fmt::Display + Send + 'stat
     what: &'static str,
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, PgError> {
-    match tokio::task::spawn_blocking(work).await {
+    match hathi_tasks::spawn_blocking(work).await {
         Ok(result) => result.map_err(|why| PgError::failed(what, why)),
         Err(why) if why.is_panic() => Err(PgError::failed(what, why)),
         Err(_) => Err(PgError::Cancelled),

@@ -43,7 +43,9 @@ impl DiskHealth {
         });
         match spawned {
             Ok(handle) => *thread = Some(handle),
-            Err(why) => tracing::warn!("the disk is not monitored: {why}"),
+            Err(why) => {
+                tracing::warn!(target: "hathi::postgres", "the disk is not monitored: {why}")
+            }
         }
     }
 

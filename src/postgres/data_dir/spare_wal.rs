@@ -119,7 +119,7 @@ fn delete(wal: &Path, name: &str) {
 /// with the postmaster, because pg_rewind fails if a file vanishes from its target. (PG-737)
 pub fn delete_later(data_dir: &Path, postmaster: Postmaster) {
     let wal = data_dir.join("pg_wal");
-    tokio::spawn(async move {
+    hathi_tasks::spawn(async move {
         let listed = wal.clone();
         let list = move || -> Vec<String> {
             let names = file_names(&listed)

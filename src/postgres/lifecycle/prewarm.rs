@@ -66,7 +66,7 @@ pub async fn warm_members(
                 for member in members {
                     loads.push(warm_member(server, member, &databases, by));
                 }
-                futures::future::join_all(loads).await;
+                hathi_tasks::join_all(loads).await;
             }
             Err(why) => tracing::warn!(target: "hathi::postgres", "no pages are prewarmed: {why}"),
         }

@@ -78,7 +78,7 @@ impl Stopper {
         // At most four steps are ever sent.
         let (steps, reader) = mpsc::channel(4);
         let stopper = self.clone();
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             let last = {
                 let _busy = stopper.server.mark_busy();
                 stopper.run_stop(how, &steps).await

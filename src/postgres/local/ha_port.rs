@@ -262,7 +262,7 @@ impl Postgres for LocalPostgres {
         timed("promote", self.promoter.promote_server(skipped, by)).await?;
         if tracing::enabled!(target: "hathi::step", tracing::Level::DEBUG) {
             let monitor = self.monitor.clone();
-            tokio::spawn(async move { monitor.log_first_standby().await });
+            hathi_tasks::spawn(async move { monitor.log_first_standby().await });
         }
         Ok(())
     }

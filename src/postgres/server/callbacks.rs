@@ -240,14 +240,14 @@ impl CallbackRunner {
         if settings.callback_timeout > 0 {
             let timeout = Duration::from_secs(settings.callback_timeout.into());
             if scripts.queue.lock().push(action, command) {
-                tokio::spawn(run_queue(scripts.queue.clone(), timeout, running_scripts));
+                hathi_tasks::spawn(run_queue(scripts.queue.clone(), timeout, running_scripts));
             }
             return;
         }
         let queue = scripts.queue.clone();
         let mut running = scripts.running.lock();
         let previous = running.take();
-        *running = Some(tokio::spawn(async move {
+        *running = Some(hathi_tasks::spawn(async move {
             if let Some(previous) = previous {
                 previous.abort();
                 // Its `ProcessTreeGuard` kills the script. Wait until that is done.
@@ -397,7 +397,7 @@ mod tests {
         let queue = Arc::new(Mutex::new(QueuedCallbacks::default()));
         let slow = format!("echo slow >> {}; sleep 600; echo never >> {0}", told.display());
         assert!(queue.lock().push(CallbackAction::Start, script(slow)), "no task runs the queue");
-        let work = tokio::spawn(run_queue(
+        let work = hathi_tasks::spawn(run_queue(
             queue.clone(),
             Duration::from_secs(3),
             RunningScripts::default(),

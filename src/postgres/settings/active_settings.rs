@@ -195,7 +195,7 @@ impl ActiveSettings {
     /// Saves the passwords for the next agent, beside the caller. (PG-593)
     pub fn save_passwords(self: &Arc<Self>) {
         let active = self.clone();
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             // One after the other, so that the last one writes what is known last.
             let _writing = active.files.lock().await;
             let settings = active.current();
@@ -223,7 +223,7 @@ impl ActiveSettings {
         memory.started = Some(start_in_progress);
         drop(memory);
         let active = self.clone();
-        tokio::spawn(async move { active.save_last_start().await });
+        hathi_tasks::spawn(async move { active.save_last_start().await });
     }
 
     /// Reads the configuration from the existing files, if there is no record. They are about to be

@@ -176,8 +176,8 @@ impl<'a> SubprocessOptions<'a> {
         let output_of =
             |keep| Output { log, last: lines.clone(), keep, progress: progress.cloned() };
         let readers = [
-            child.stdout.take().map(|pipe| tokio::spawn(read(pipe, output_of(keep)))),
-            child.stderr.take().map(|pipe| tokio::spawn(read(pipe, output_of(None)))),
+            child.stdout.take().map(|pipe| hathi_tasks::spawn(read(pipe, output_of(keep)))),
+            child.stderr.take().map(|pipe| hathi_tasks::spawn(read(pipe, output_of(None)))),
         ];
         let mut owner = GroupReaper(Some(child));
         let work = async {
@@ -453,7 +453,7 @@ mod tests {
         let command = command_line("script", "sh -c 'sleep 617 & echo $!; wait'").unwrap();
         let (sender, mut seen) = tokio::sync::mpsc::channel::<i32>(1);
         let switch = cancel.clone();
-        let run = tokio::spawn(async move {
+        let run = hathi_tasks::spawn(async move {
             let _keep = sender;
             SubprocessOptions::new("script").cancel(&switch).run(command).await
         });

@@ -94,7 +94,7 @@ mod tests {
         settings.database = "app".into();
         settings.superuser.username = Some("boss".into());
         let answers = [refusal("57P03"), refusal("28000"), refusal("P0001"), welcome];
-        let server = tokio::spawn(answer_logins(listener, answers));
+        let server = hathi_tasks::spawn(answer_logins(listener, answers));
         let target = ConnectTarget { host: "127.0.0.1".into(), ..settings.monitoring_target() };
         let by = Deadline::in_ms(60_000);
         let starting = Session::open(&target, by).await.err().unwrap();

@@ -90,7 +90,7 @@ impl SlotManager {
             return;
         }
         let manager = self.clone();
-        logical.worker = Some(tokio::spawn(async move {
+        logical.worker = Some(hathi_tasks::spawn(async move {
             let mut session = None;
             for todo in todo {
                 let done = match &todo {

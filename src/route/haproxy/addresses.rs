@@ -46,7 +46,7 @@ impl Addresses {
             return false;
         }
         let resolved =
-            futures::future::join_all(names.into_iter().map(|name| resolve_host(name))).await;
+            hathi_tasks::join_all(names.into_iter().map(|name| resolve_host(name))).await;
         self.resolved_at = Some(boottime());
         let before = self.by_host.clone();
         for (name, addresses) in resolved {

@@ -45,16 +45,16 @@ impl Member {
         let (writes, is_silent) = (Arc::new(AtomicBool::new(writes)), Arc::<AtomicBool>::default());
         let (greeting, answer, silence) = (name.to_owned(), writes.clone(), is_silent.clone());
         let tasks = [
-            tokio::spawn(async move {
+            hathi_tasks::spawn(async move {
                 while let Ok((mut client, _)) = clients.accept().await {
                     let greeting = greeting.clone();
-                    tokio::spawn(async move {
+                    hathi_tasks::spawn(async move {
                         let _ = client.write_all(greeting.as_bytes()).await;
                         let _ = client.read(&mut [0; 16]).await;
                     });
                 }
             }),
-            tokio::spawn(async move {
+            hathi_tasks::spawn(async move {
                 let mut unanswered = Vec::new();
                 while let Ok((mut client, _)) = checks.accept().await {
                     if silence.load(Ordering::SeqCst) {
@@ -135,7 +135,7 @@ impl Router {
             reads: Some(READS.to_owned()),
         };
         let ((status, receiver), (end, ends)) = (watch::channel(first), watch::channel(false));
-        Self { status, end, task: tokio::spawn(drive(settings, receiver, ends)) }
+        Self { status, end, task: hathi_tasks::spawn(drive(settings, receiver, ends)) }
     }
 
     /// Starts a router while a is the primary, and waits until it has seen every HAProxy.

@@ -7,10 +7,10 @@
 use super::console::{Console, Row};
 use super::{MAX_NAME_BYTES, RESPONSE_TIMEOUT_MS, find_database};
 use crate::settings::AdminConsole;
-use futures::future::join_all;
 use hathi_dcs::Deadline;
 use hathi_pgclient::ping::probe_port;
 use hathi_pgclient::session::{SqlError, identifier};
+use hathi_tasks::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::SocketAddr;

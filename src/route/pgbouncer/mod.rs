@@ -367,7 +367,7 @@ impl Driver {
         }
         PauseRecord::remove(&self.settings.databases_file);
         if let Some(limiter) = self.pause.take().and_then(|pause| pause.limiter) {
-            tokio::spawn(limiter.dismiss());
+            hathi_tasks::spawn(limiter.dismiss());
         }
         Ok(())
     }

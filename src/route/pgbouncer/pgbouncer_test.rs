@@ -29,7 +29,7 @@ impl Postgres {
     async fn start(name: &'static str) -> Self {
         let port = ports::free_port();
         let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
-        let task = tokio::spawn(async move {
+        let task = hathi_tasks::spawn(async move {
             let mut clients = tokio::task::JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
                 clients.spawn(serve(client, name));
@@ -90,7 +90,7 @@ async fn serve(mut client: TcpStream, name: &str) -> io::Result<()> {
 
 /// The process that limits a pause, as a task of this one.
 fn start_task(link: std::os::unix::net::UnixStream) -> io::Result<Option<tokio::process::Child>> {
-    tokio::spawn(pause_limit::limit_pause(link));
+    hathi_tasks::spawn(pause_limit::limit_pause(link));
     Ok(None)
 }
 
@@ -129,7 +129,7 @@ impl Router {
             (watch::channel(Arc::new(first)), watch::channel(false));
         let (sender, paused) = mpsc::channel(8);
         let driver = Driver::new(settings, sender, start_task);
-        Self { status, end, paused, task: tokio::spawn(driver.run(receiver, ends)) }
+        Self { status, end, paused, task: hathi_tasks::spawn(driver.run(receiver, ends)) }
     }
 
     fn set(&self, status: ClusterStatus) {
@@ -184,7 +184,7 @@ async fn clients_wait_for_the_new_primary() {
     router.set(status(Some(&a), Some(&a)));
     has_paused(&pgbouncer, &["postgres"]).await;
     assert!(router.paused.try_recv().is_err(), "a transaction is under way");
-    let waits = tokio::spawn(async move { asks(&second, "SELECT").await });
+    let waits = hathi_tasks::spawn(async move { asks(&second, "SELECT").await });
     assert_eq!(asks(&first, "COMMIT").await, "a");
     assert_eq!(router.paused.recv().await, Some(PauseNotice { switchover: "1-a".to_owned() }));
     router.set(status(None, Some(&a)));
@@ -297,7 +297,7 @@ async fn a_crash_costs_no_fifteen_seconds() {
     };
     drop(a);
     // PgBouncer tries the dead server, and remembers that.
-    let waits = tokio::spawn(async move { asks(&client, "SELECT").await });
+    let waits = hathi_tasks::spawn(async move { asks(&client, "SELECT").await });
     wait::until("a refused connection", || async {
         let log = pgbouncer.log();
         if log.contains("connect failed") { Ok(()) } else { Err(log) }

@@ -28,7 +28,7 @@ impl HealthChecks {
         let stop = Arc::new(AtomicBool::new(false));
         let (ends, nodes) = (stop.clone(), cluster.nodes.iter().map(|node| node.rest()));
         let nodes: Vec<_> = nodes.collect();
-        let failures = tokio::spawn(async move {
+        let failures = hathi_tasks::spawn(async move {
             let mut failures = Vec::new();
             while !ends.load(Ordering::Relaxed) {
                 for node in &nodes {

@@ -27,7 +27,9 @@ async fn a_copy_by_any_program_is_measured() {
     });
     let (pg, source) = (beta.pg.clone(), alpha.upstream());
     let copy =
-        tokio::spawn(async move { pg.clone_from(&source, CloneMethod::ConfiguredMethods).await });
+        hathi_tasks::spawn(
+            async move { pg.clone_from(&source, CloneMethod::ConfiguredMethods).await },
+        );
     let measured = wait::until("a measured copy", || async {
         let progress = beta.observe().await.copy_progress;
         let is_whole = progress.is_some_and(|progress| progress.copied_bytes == 5000);

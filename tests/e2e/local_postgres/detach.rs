@@ -103,7 +103,7 @@ async fn detach_and_follow(
     beta.pg.detach(soon()).await.expect(event);
     assert_eq!(beta.sql(RECEIVERS).await, "0", "{event}");
     let client = alpha.client().await;
-    let commit = tokio::spawn(async move { client.batch_execute(COMMIT).await });
+    let commit = hathi_tasks::spawn(async move { client.batch_execute(COMMIT).await });
     shows(alpha, "SELECT count(*) FROM pg_stat_replication", "0").await;
     shows(alpha, "SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'SyncRep'", "t")
         .await;

@@ -91,7 +91,9 @@ async fn a_running_clone_can_be_cancelled() {
     beta.change(|settings| settings.basebackup = vec![("max-rate".into(), Some("32k".into()))]);
     let (pg, source) = (beta.pg.clone(), alpha.upstream());
     let clone =
-        tokio::spawn(async move { pg.clone_from(&source, CloneMethod::ConfiguredMethods).await });
+        hathi_tasks::spawn(
+            async move { pg.clone_from(&source, CloneMethod::ConfiguredMethods).await },
+        );
     let copies = async || {
         let copying = "SELECT count(*) FROM pg_stat_replication WHERE state = 'backup'";
         alpha.sql(copying).await == "1" && beta.data().exists()

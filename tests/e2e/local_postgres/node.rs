@@ -203,7 +203,7 @@ impl Node {
         let mut config = tokio_postgres::Config::new();
         config.host("127.0.0.1").port(settings.port).user("postgres").password("dummy-super");
         let (client, connection) = config.dbname("postgres").connect(tokio_postgres::NoTls).await?;
-        tokio::spawn(connection);
+        hathi_tasks::spawn(connection);
         Ok(client)
     }
 

@@ -110,7 +110,7 @@ async fn a_backup_becomes_another_cluster() {
         let mut config = tokio_postgres::Config::new();
         config.host("127.0.0.1").port(port).user(user).password(password).dbname("postgres");
         let (client, connection) = config.connect(tokio_postgres::NoTls).await.ok()?;
-        tokio::spawn(connection);
+        hathi_tasks::spawn(connection);
         let sql = "SELECT (SELECT string_agg(x::text, ',' ORDER BY x) FROM t) || ' ' || \
                    current_setting('max_worker_processes') || ' ' || current_setting('hot_standby')";
         client.query_one(sql, &[]).await.ok().map(|row| row.get::<_, String>(0))

@@ -262,7 +262,7 @@ async fn nothing_survives_a_killed_postmaster() {
     let node = Node::primary("alpha").await;
     let client = node.client().await;
     // Busy in the executor, the process would not notice the death of its postmaster for hours.
-    let query = tokio::spawn(async move {
+    let query = hathi_tasks::spawn(async move {
         client.simple_query("SELECT count(*) FROM generate_series(1, 100000000000)").await
     });
     eventually("the query runs", async || {
@@ -321,7 +321,7 @@ async fn a_long_start_is_reported_as_starting() {
     assert_eq!((seen.state, seen.server), (State::Starting, ServerStatus::Starting));
     assert!(seen.alive && !seen.is_primary);
     let pg = beta.pg.clone();
-    let waiting = tokio::spawn(async move { pg.start(how, soon()).await });
+    let waiting = hathi_tasks::spawn(async move { pg.start(how, soon()).await });
     tokio::task::yield_now().await;
     beta.pg.cancel();
     assert_eq!(waiting.await.unwrap(), Err(PgError::Cancelled));

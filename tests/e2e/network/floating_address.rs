@@ -117,8 +117,8 @@ impl FloatingTest {
         let shared = Arc::new(Mutex::new(Shared { password, ..Shared::default() }));
         let authority = cluster.nodes[0].authority().unwrap();
         let tasks = [
-            tokio::spawn(sample(network.clone(), address, shared.clone())),
-            tokio::spawn(write_rows((address, PG_PORT).into(), authority, shared.clone())),
+            hathi_tasks::spawn(sample(network.clone(), address, shared.clone())),
+            hathi_tasks::spawn(write_rows((address, PG_PORT).into(), authority, shared.clone())),
         ];
         let routers = (0..cluster.nodes.len()).map(|i| start_router(&cluster, i)).collect();
         let mut test =

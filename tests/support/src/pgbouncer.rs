@@ -97,7 +97,7 @@ impl Pgbouncer {
         let mut config = tokio_postgres::Config::new();
         config.host("127.0.0.1").port(self.port).user(SUPERUSER).dbname("pgbouncer");
         let (client, connection) = config.connect(NoTls).await.map_err(|why| explain(&why))?;
-        let driver = tokio::spawn(connection);
+        let driver = hathi_tasks::spawn(connection);
         let answer = client.simple_query(command).await;
         driver.abort();
         let rows =

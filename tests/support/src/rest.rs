@@ -113,7 +113,7 @@ async fn exchange(
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     // The connection ends when its response is read or dropped.
-    tokio::spawn(connection);
+    hathi_tasks::spawn(connection);
     sender.send_request(request).await
 }
 

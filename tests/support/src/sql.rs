@@ -101,7 +101,7 @@ async fn log_in(
     let (client, connection) = tokio::time::timeout(within, session)
         .await
         .map_err(|_| format!("no session in {within:?}"))??;
-    let driver = tokio::spawn(async move {
+    let driver = hathi_tasks::spawn(async move {
         let _ = connection.await;
     });
     Ok(Session { client, driver })

@@ -132,7 +132,7 @@ impl Writers {
             .enumerate()
             .map(|(node, place)| {
                 let (stop, journal, next) = (stop.clone(), journal.clone(), next.clone());
-                tokio::spawn(write_on(place, node, pace, limit, stop, journal, next))
+                hathi_tasks::spawn(write_on(place, node, pace, limit, stop, journal, next))
             })
             .collect();
         Self { stop, journal, tasks }

@@ -249,7 +249,7 @@ async fn each_mistake_is_one_line() {
 
     let foreign = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let addr = foreign.local_addr().expect("bound").to_string();
-    let answering = tokio::spawn(async move {
+    let answering = hathi_tasks::spawn(async move {
         let (mut stream, _) = foreign.accept().await.expect("a client");
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.expect("sent");
     });

@@ -26,7 +26,7 @@ fn keyring(credentials: &Credentials, member: &str) -> Arc<Keyring> {
 async fn refusal(client: Credentials, server: Arc<Keyring>) -> Option<WireError> {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let addr = listener.local_addr().expect("bound").to_string();
-    let serving = tokio::spawn(async move {
+    let serving = hathi_tasks::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let _ = wire::server_handshake(stream, &server.ends().server, |_| Ok(())).await;
         }

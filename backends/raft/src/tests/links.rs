@@ -139,7 +139,7 @@ async fn hands_over_ten_times() -> bool {
     let first = group.leader().await;
     group.kill((first + 1) % 3).await;
     let store = group.store(first, "a", timing(30));
-    let writer = tokio::spawn(async move {
+    let writer = hathi_tasks::spawn(async move {
         loop {
             let _ = store.write_status(&status(boottime().0), Expect::Anything, soon()).await;
         }

@@ -2,9 +2,9 @@
 
 use crate::connection::{Cluster, Context, ask_member};
 use crate::outcome::{CtlError, Outcome};
-use futures::future::join_all;
 use hathi_dcs::timestamp;
 use hathi_secret::channel::{Request, Response};
+use hathi_tasks::join_all;
 use std::collections::BTreeSet;
 
 /// `dcs token`

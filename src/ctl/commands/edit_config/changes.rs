@@ -43,7 +43,7 @@ async fn read_document(option: &str, file: &str) -> Result<Map<String, Value>, C
     let name = if file == "-" { "standard input" } else { file };
     let path = file.to_owned();
     // stdin may keep the thread waiting, but not Ctrl-C.
-    let text = tokio::task::spawn_blocking(move || match path.as_str() {
+    let text = hathi_tasks::spawn_blocking(move || match path.as_str() {
         "-" => std::io::read_to_string(std::io::stdin()),
         path => hathi_process::owner::read_to_string(Path::new(path)),
     });

@@ -27,10 +27,10 @@ use crate::plan::restart_order::{
 };
 use crate::plan::{self, PlannedOperation};
 use crate::reports::member_status::fetch_status;
-use futures::future::join_all;
 use hathi_dcs::{ClusterView, Failover, Member, MemberName};
 use hathi_model::command::SwitchoverRequest;
 use hathi_rest::restart;
+use hathi_tasks::join_all;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 

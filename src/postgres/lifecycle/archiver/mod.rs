@@ -66,7 +66,7 @@ impl Archiver {
             return;
         }
         let archiver = self.clone();
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             archiver.archive_left_over().await;
             archiver.memory.archives_left_over.store(false, Ordering::Release);
         });

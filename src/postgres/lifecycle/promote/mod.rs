@@ -62,7 +62,7 @@ impl Promoter {
             // The promotion may outlast this call.
             let (archiver, command) = (self.archiver.clone(), self.archiver.restore_command());
             let (data_dir, postmaster) = (self.data_dir.clone(), postmaster.clone());
-            tokio::spawn(async move {
+            hathi_tasks::spawn(async move {
                 while postmaster.is_alive() {
                     let state = data_dir.control_state(Deadline::in_ms(1_000)).await;
                     if state == Some(ControlState::InProduction) {

@@ -392,7 +392,7 @@ impl Starter {
         self.slots.forget_failed_slots();
         if !self.server.is_bootstrapping() {
             let starter = self.clone();
-            tokio::spawn(async move {
+            hathi_tasks::spawn(async move {
                 starter.config_files.save_copies(starter.server.settings()).await
             });
         }

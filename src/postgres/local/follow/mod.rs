@@ -161,7 +161,7 @@ impl Follower {
             self.config_files.reload().await?;
         }
         if leaves || was_detached {
-            tokio::spawn(self.clone().finish_upstream_change(receiver));
+            hathi_tasks::spawn(self.clone().finish_upstream_change(receiver));
         }
         Ok(())
     }

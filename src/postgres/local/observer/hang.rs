@@ -70,7 +70,7 @@ impl Observer {
     fn start_login_probe(&self, postmaster: ProcessId) -> LoginProbe {
         // A replication connection needs no place among the clients, and reads no catalog of a database.
         let target = self.supervisor.reachable_settings().replication_target();
-        let task = tokio::spawn(wait_for_answer(target, postmaster));
+        let task = hathi_tasks::spawn(wait_for_answer(target, postmaster));
         LoginProbe { postmaster, silent_since: boottime(), task }
     }
 }

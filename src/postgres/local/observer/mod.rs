@@ -388,7 +388,7 @@ impl Observer {
             return;
         }
         let observer = self.clone();
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             // The server runs with the files of an earlier agent. (PG-543)
             let settings = observer.server.settings();
             observer.server.active_settings.load_last_start(settings.clone()).await;

@@ -185,7 +185,7 @@ impl Observer {
             let (supervisor, hooks) = (self.supervisor.clone(), self.hooks.clone());
             let (state, evidence) = (self.server.clone(), check.evidence.clone());
             let task = check_until_sound(state, supervisor, hooks, postmaster, evidence);
-            check.task = Some(tokio::spawn(task));
+            check.task = Some(hathi_tasks::spawn(task));
         }
         check.evidence.lock().refuses_sessions()
     }

@@ -125,7 +125,7 @@ impl CommitWait {
             return;
         }
         let this = self.clone();
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             let (mut pause, longest_pause) = RETRY_PAUSES;
             loop {
                 this.attempt().await;
@@ -145,7 +145,7 @@ impl CommitWait {
         if self.is_unproven() {
             // A task of its own, because only its end cancels a commit that waits.
             let this = self.clone();
-            let attempt = tokio::spawn(async move { this.attempt().await });
+            let attempt = hathi_tasks::spawn(async move { this.attempt().await });
             let _ = tokio::time::timeout(limit, attempt).await;
         }
     }

@@ -152,7 +152,7 @@ impl ConfigFiles {
             return;
         }
         let config_files = self.clone();
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             if let Err(why) = config_files.write_and_reload().await {
                 // The next observation repeats it.
                 config_files.server.mark_settings_due();
@@ -165,7 +165,7 @@ impl ConfigFiles {
     /// lockout keeps the agent out too, and the other writes of the files wait for a login. (PG-834)
     pub fn remove_stale_lockout(self: &Arc<Self>) {
         let files = self.clone();
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             let _writing = files.server.active_settings.lock_files().await;
             if files.server.is_busy() || files.has_client_lockout.load(Ordering::Acquire) {
                 return;

@@ -69,7 +69,7 @@ impl ConfigFiles {
             *count
         };
         let (files, timeline) = (self.clone(), standby.timeline);
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             files.supervisor.await_replay_end().await;
             if until == WithheldUntil::LaterTimeline {
                 files.await_stream_after(timeline).await;

@@ -111,7 +111,7 @@ impl DataDirectory {
         let file = data_dir.join(DIVERGED_DATA_FILE);
         let text = data.and_then(|data| serde_json::to_vec(data).ok());
         let directory = self.clone();
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             let write = move || match text {
                 Some(_) if !accepts_agent_files(&data_dir) => false,
                 Some(text) => replace_if_changed(&file, &text, 0o600).is_ok(),
@@ -147,7 +147,7 @@ impl DataDirectory {
         write: impl FnOnce() -> Result<(), String> + Send + 'static,
     ) {
         let directory = self.clone();
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             let by = Deadline::in_ms(10_000);
             if let Some(Err(why)) = read_in_turn(&directory.note_writer, by, write).await
                 && !directory.has_note_failed.swap(true, Ordering::Relaxed)

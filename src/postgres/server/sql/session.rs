@@ -39,7 +39,7 @@ impl MonitoringSession {
                 *pending = None;
                 return Ok(session);
             }
-            let result = pending.insert(tokio::spawn(login)).await;
+            let result = pending.insert(hathi_tasks::spawn(login)).await;
             *pending = None;
             result.map_err(|why| SqlError::Other(why.to_string()))?
         };

@@ -25,7 +25,7 @@ impl Supervisor {
     /// Runs beside a start until the server is open or has ended.
     pub fn hasten_consistency(self: &Arc<Self>, source: Upstream) {
         let supervisor = self.clone();
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             let mut wait = FIRST_WAIT;
             loop {
                 tokio::time::sleep(wait).await;

@@ -121,7 +121,7 @@ impl Supervisor {
         spare_wal::delete_later(&self.server.settings().data_dir, postmaster.clone()); // PG-737
         let supervisor = self.clone();
         let watched = postmaster.clone();
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             wait_for_exit(&watched).await;
             supervisor.handle_exit(watched.id).await;
         });

@@ -159,7 +159,7 @@ impl Supervisor {
     /// Ends the sessions that delay `what` beside the caller, until the standby has replayed what it has received.
     pub fn spawn_end_of_conflicts(self: &Arc<Self>, what: &'static str) {
         let supervisor = self.clone();
-        tokio::spawn(async move {
+        hathi_tasks::spawn(async move {
             tokio::select! {
                 () = supervisor.await_replay_end() => {}
                 never = supervisor.end_replay_conflicts(what) => match never {},

@@ -2,7 +2,7 @@
 
 use super::machines::Machines;
 use super::set_up::cluster_with_balancers;
-use futures::future::join_all;
+use hathi_tasks::join_all;
 
 /// Writes in one session until an error ends it, and then connects again. The argument is the connection string.
 const WRITER: &str = r#"while true; do
