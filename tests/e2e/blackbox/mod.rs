@@ -95,13 +95,17 @@ async fn impatient_cluster(store: Store) -> Cluster {
     Cluster::start(options).await
 }
 
-/// Makes one test with raft and one with etcd of every scenario.
+/// Makes one test with raft and one with etcd of every scenario. Those after `@raft` get only the first.
 macro_rules! on_both_stores {
-    ($($module:ident :: $name:ident),* $(,)?) => {
+    ($($module:ident :: $name:ident,)* @raft $($other:ident :: $only:ident,)*) => {
         mod raft {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
             async fn $name() {
                 super::$module::$name(super::Store::Raft).await;
+            })*
+            $(#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+            async fn $only() {
+                super::$other::$only(super::Store::Raft).await;
             })*
         }
         mod etcd {
@@ -187,33 +191,35 @@ on_both_stores! {
     planned::switchover_to_and_fro,
     planned::sigterm_of_the_primarys_agent,
     planned::restart_of_everything,
-    routers::a_switchover_waits_for_a_router,
-    crashes::postmaster_of_the_primary_killed,
     crashes::postmaster_killed_with_failover_at_once,
     crashes::node_of_the_primary_killed,
     crashes::node_of_the_primary_killed_with_a_short_lease,
-    crashes::postmaster_of_a_replica_killed,
-    operator::restarts,
-    operator::reinitialize,
     operator::schedules,
     operator::events_start_a_cycle_at_once,
     operator::an_answer_is_shown_at_once,
     outage::dcs_out_of_reach,
     failsafe::a_member_down_at_the_same_time,
-    pause::killed_postgres_stays_down_in_pause,
     pause::agents_come_and_go_in_pause,
-    pause::only_a_named_candidate_in_pause,
     guard::guard_stops_postgres_when_the_agent_is_killed,
     guard::guard_stops_postgres_when_the_agent_is_frozen,
     guard::agent_back_in_time_takes_over_its_postgres,
     replacement::agents_are_replaced_under_writers,
     sync::a_dead_primary_costs_no_row,
     sync::a_crashed_primary_costs_no_row_by_quorum,
+    sync::switched_on_and_off,
+    sync::a_power_cut_costs_no_row,
+    // These ask nothing of the store that its conformance suite and the scenarios above do not.
+    @raft
+    routers::a_switchover_waits_for_a_router,
+    crashes::postmaster_of_the_primary_killed,
+    crashes::postmaster_of_a_replica_killed,
+    operator::restarts,
+    operator::reinitialize,
+    pause::killed_postgres_stays_down_in_pause,
+    pause::only_a_named_candidate_in_pause,
     sync::switchover_goes_to_the_synchronous_standby,
     sync::a_lost_standby_is_replaced,
     sync::strict_waits_for_a_standby,
-    sync::switched_on_and_off,
-    sync::a_power_cut_costs_no_row,
 }
 
 /// What a rewind leaves behind does not depend on the DCS.

@@ -32,13 +32,17 @@ pub fn on_machines<F: Future<Output = ()>>(count: usize, scenario: impl FnOnce(A
     network.observe(scenario(network.clone()));
 }
 
-/// Makes one test with raft and one with etcd of every scenario.
+/// Makes one test with raft and one with etcd of every scenario. Those after `@raft` get only the first.
 macro_rules! on_both_stores {
-    ($($module:ident :: $name:ident),* $(,)?) => {
+    ($($module:ident :: $name:ident,)* @raft $($other:ident :: $only:ident,)*) => {
         mod raft {
             $(#[test]
             fn $name() {
                 super::on_machines(3, |network| super::$module::$name(network, super::Store::Raft));
+            })*
+            $(#[test]
+            fn $only() {
+                super::on_machines(3, |network| super::$other::$only(network, super::Store::Raft));
             })*
         }
         mod etcd {
@@ -63,10 +67,12 @@ on_both_stores! {
     cuts::more_wal_on_an_older_timeline_does_not_lead,
     frozen::whole_primary_frozen_past_its_lease,
     frozen::agent_frozen_and_its_postmaster_killed,
-    frozen::postmaster_frozen,
-    frozen::guard_frozen_or_killed_is_replaced,
     frozen::agent_and_guard_killed_at_once,
     clocks::wall_clocks_jump,
+    // These ask nothing of the store that its conformance suite and the scenarios above do not.
+    @raft
+    frozen::postmaster_frozen,
+    frozen::guard_frozen_or_killed_is_replaced,
     control::without_a_guard_two_writers_are_found,
     control::with_the_guard_the_same_run_is_clean,
 }
