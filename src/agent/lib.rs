@@ -6,9 +6,14 @@
 //!  REST API ◄── Snapshot ── publisher ◄── LoopStatus ────────────────────────────────────┘
 //!  lease keeper: a thread of its own
 //! ```
-//! Wiring only: nothing in here decides about leadership.
-
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+//! Wiring only: nothing in here decides about leadership. A module uses only the rows below its own:
+//! ```layers
+//! run
+//! services
+//! checks    startup_checks
+//! ports
+//! active_config    background_tasks
+//! ```
 
 mod active_config;
 mod background_tasks;

@@ -214,8 +214,9 @@ async fn assemble(
     let deduplicates = local.log.deduplicate_heartbeat_logs;
     let (publisher, snapshot) = Publisher::new(first, deduplicates, log.clone(), events.clone());
     let publisher = Arc::new(publisher);
-    let member_addresses =
-        postgres::admitted_members(&postgres::PostgresSettings::from_config(&local, &settings));
+    let member_addresses = postgres::settings::member_lines::admitted_members(
+        &postgres::PostgresSettings::from_config(&local, &settings),
+    );
     let postgres = LocalPostgres::new(
         Arc::new(postgres::PostgresSettings::with_members(&local, &settings, &member_addresses)),
         postmaster_hooks(guard, systemd_fence.clone(), publisher.clone(), events.clone()),

@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 /// Large bodies that are read at the same time.
 const MAX_LARGE_BODIES: usize = 8;
 /// Commands in progress at the same time; fewer than the agent executes at once
-/// (`agent::command_handler`).
+/// (`agent::services::command_handler`).
 const MAX_COMMANDS: usize = 24;
 /// Maximum number of clients at the same time. They are open browser pages; routers have a limit of
 /// their own.

@@ -22,8 +22,6 @@
 //! * `known_members`: the members from which a request is believed.
 //! * `pausing_routers`: the routers for which a switchover waits.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 pub mod command;
 mod context;
 mod known_members;

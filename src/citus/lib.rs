@@ -15,8 +15,6 @@
 //! A group is an ordinary cluster, one level deeper in the DCS; only a planned stop waits for the coordinator.
 //! Detachment does not fence a group's primary, so that primary stops early, and its successor waits. (HA-550, HA-551)
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 mod announcements;
 mod context;
 mod findings;

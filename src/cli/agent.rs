@@ -40,10 +40,12 @@ pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
         tracing::warn!("{warning}");
     }
     let postgres = PostgresSettings::from_config(&local, &settings);
-    for change in hathi_postgres::correct_modes(&postgres).map_err(anyhow::Error::msg)? {
+    for change in
+        hathi_postgres::settings::modes::correct_modes(&postgres).map_err(anyhow::Error::msg)?
+    {
         tracing::info!("{change}");
     }
-    if let Some(warning) = hathi_postgres::own_login(&postgres) {
+    if let Some(warning) = hathi_postgres::settings::preflight::own_login(&postgres) {
         tracing::warn!("{warning}");
     }
     // Two runtimes. The REST API has two threads of its own. The HA loop and everything that it

@@ -18,7 +18,7 @@ pub fn print_warnings(warnings: &[ConfigIssue]) {
 /// # Errors
 /// The first problem, in one line.
 pub fn check_before_start(local: &Local, postgres: &PostgresSettings) -> anyhow::Result<()> {
-    hathi_postgres::preflight(postgres).map_err(anyhow::Error::msg)?;
+    hathi_postgres::settings::preflight::preflight(postgres).map_err(anyhow::Error::msg)?;
     let ports = agent_port_problems(local).into_iter().map(|problem| problem.text);
     match ports.chain(tls_problems(local, postgres)).next() {
         Some(problem) => Err(anyhow::Error::msg(problem)),

@@ -183,7 +183,7 @@ fn find_problems(
     let postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
     let mut installed = None;
     if errors.is_empty() {
-        match hathi_postgres::release(&postgres) {
+        match hathi_postgres::settings::preflight::release(&postgres) {
             Ok(major) => installed = Some(major),
             Err(problem) => errors.push(problem),
         }
@@ -195,9 +195,9 @@ fn find_problems(
         let list = if data_dir.is_file() { &mut errors } else { &mut unprepared };
         list.extend(hathi_postgres::settings::installation::check_data_dir(data_dir));
     }
-    unprepared.extend(hathi_postgres::obstacles(&postgres));
+    unprepared.extend(hathi_postgres::settings::start_requirements::obstacles(&postgres));
     unprepared.extend(checks::tls_problems(local, &postgres));
-    if let Some(problem) = hathi_postgres::own_login(&postgres) {
+    if let Some(problem) = hathi_postgres::settings::preflight::own_login(&postgres) {
         // This is certain only for a new cluster: an existing server may have been set up differently.
         if data_dir.join("PG_VERSION").exists() {
             eprintln!("warning: {problem}");

@@ -23,8 +23,6 @@
 //! }
 //! ```
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 mod backup;
 mod certificates;
 mod citus;

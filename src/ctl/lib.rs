@@ -9,8 +9,6 @@
 //! This crate never starts an agent, decides about leadership, or has a client of its own for a DCS or for HTTP.
 //! Requirements: docs/spec/ctl.md.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 mod commands;
 mod connection;
 pub mod console;

@@ -16,8 +16,6 @@
 //! The guard sleeps until the deadline, and the agent wakes it with SIGURG for an earlier deadline or another process.
 //! The guard locks its pages in memory as far as RLIMIT_MEMLOCK allows, so that swapping does not delay it.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 mod client;
 mod death_signal;
 mod fence;

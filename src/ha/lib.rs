@@ -70,7 +70,7 @@
 //!
 //! The rules (`HA-063`, `PG-147`, ...) are those of docs/spec, the terms those of docs/glossary.md.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::disallowed_methods))]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod commands;
 mod context;

@@ -3,7 +3,7 @@
 //!
 //! This crate holds data, their parsers and traits only. It never reads a clock, a file or a socket.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::disallowed_methods))]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod advice;
 pub mod archive;

@@ -3,8 +3,6 @@
 //!
 //! This crate talks to any server and owns none: it never starts or stops one, and never reads a data directory.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 pub mod client_parameters;
 pub mod conninfo;
 mod login;

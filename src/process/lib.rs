@@ -6,8 +6,6 @@
 //! A process is identified by its pid and its start time, so that a process with a reused pid is never
 //! mistaken for it. Signals go through a pidfd if there is one. A zombie counts as dead.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 pub mod directory_lock;
 pub mod interfaces;
 pub mod memory_trim;

@@ -7,8 +7,6 @@
 //! This crate never listens and never decides: it has no warp, and takes only pure rules from `hathi-ha`.
 //! Documents may come from Patroni or another version, so an odd key spoils only itself. Events for routers are strict.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 pub mod citus;
 pub mod client;
 pub mod cluster;

@@ -10,8 +10,6 @@
 //! carries data of clients. The balancer's own checks remain in force, and remain alone when the router ends.
 //! (docs/spec/router.md)
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 pub mod api_url;
 pub mod cluster_status;
 pub mod configuration;

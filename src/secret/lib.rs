@@ -7,8 +7,6 @@
 //! ```
 //! Never in here: the store, PostgreSQL, or the order of the steps of a rotation, which is `hathi ctl`'s.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 mod authority;
 pub mod channel;
 mod keyring;

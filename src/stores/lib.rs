@@ -1,8 +1,6 @@
 //! Creates the DCS client for a section of the configuration. This is the only crate that names a backend,
 //! and the only one below the program with Cargo features for them. It never reads or writes a record.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 mod credentials;
 
 pub use credentials::{Renewal, StoreCredentials};
@@ -274,7 +272,8 @@ pub async fn named_by_dns(
     }
 }
 
-#[cfg(all(test, feature = "raft"))]
+#[cfg(test)]
+#[cfg(feature = "raft")]
 mod tests {
     use super::*;
     use hathi_config::Address;

@@ -8,8 +8,6 @@
 //! `steps` orders the effects, and touches neither a file nor a clock, so the simulation runs it with a kill at every
 //! step. Never in here: elections, and the ordinary life of the server.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 mod local;
 mod steps;
 

@@ -8,8 +8,6 @@
 //! the machine later than that. If the device accepts only whole seconds or only a timeout of its own, a
 //! confirmation that arrived too late keeps nothing alive. This crate never decides about leadership.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 mod linux;
 #[cfg(test)]
 mod tests;

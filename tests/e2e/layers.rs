@@ -1,10 +1,24 @@
 //! Keeps the drawing of the crates in docs/design.md true. The compiler holds each crate to its manifest, and these
-//! tests hold the manifests to the design. They also hold the modules of `ha` to the drawing in its lib.rs.
+//! tests hold the manifests to the design. They also hold the modules of `ha` and `agent` to the drawings in their
+//! lib.rs, and keep crates and functions from growing.
 
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
+
+/// The number of functions of the product with more than 70 lines. It may only fall.
+const LONG_FUNCTIONS: usize = 59;
+/// The files and folders in `src` and `backends` that hold only tests.
+const TEST_MODULES: [&str; 7] = [
+    "tests",
+    "testing",
+    "conformance",
+    "simulation",
+    "exhaustive",
+    "certificate_table",
+    "openssl_handshakes",
+];
 
 /// Returns the packages in `src` and `backends`, each with the packages that its product code uses directly.
 fn dependencies() -> BTreeMap<String, Vec<String>> {
@@ -55,13 +69,13 @@ fn each_crate_uses_only_the_rows_below_its_own() {
     assert_layers("docs/design.md", &packages);
 }
 
-/// Returns the product code of `ha` without comments, each file with the path of its module.
-fn core_sources() -> Vec<(Vec<String>, String)> {
+/// Returns the product code of a folder without comments, each file with the path of its module.
+fn sources(folder: &str) -> Vec<(Vec<String>, String)> {
     fn read(folder: &Path, parent: &[String], found: &mut Vec<(Vec<String>, String)>) {
-        for entry in std::fs::read_dir(folder).expect("a folder of the core") {
+        for entry in std::fs::read_dir(folder).expect("a folder of sources") {
             let path = entry.expect("a directory entry").path();
             let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
-            if name == "lib" || name == "tests" {
+            if TEST_MODULES.contains(&name.as_str()) || name.ends_with("_test") {
                 continue;
             }
             let mut module = parent.to_vec();
@@ -77,7 +91,7 @@ fn core_sources() -> Vec<(Vec<String>, String)> {
         }
     }
     let mut found = Vec::new();
-    read(&crate::checkout().join("src/ha"), &[], &mut found);
+    read(&crate::checkout().join(folder), &[], &mut found);
     found
 }
 
@@ -123,11 +137,57 @@ fn each_form_of_a_path_is_seen() {
 }
 
 #[test]
-fn each_module_of_the_core_uses_only_the_rows_below_its_own() {
-    let mut modules: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (module, code) in core_sources() {
-        let others = names_in_root(&code, module.len()).into_iter().filter(|it| *it != module[0]);
-        modules.entry(module[0].clone()).or_default().extend(others.map(str::to_owned));
+fn each_module_uses_only_the_rows_below_its_own() {
+    for folder in ["src/ha", "src/agent"] {
+        let mut modules: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for (module, code) in sources(folder).iter().filter(|(module, _)| module[0] != "lib") {
+            let others =
+                names_in_root(code, module.len()).into_iter().filter(|it| *it != module[0]);
+            modules.entry(module[0].clone()).or_default().extend(others.map(str::to_owned));
+        }
+        assert_layers(&format!("{folder}/lib.rs"), &modules);
+    }
+}
+
+#[test]
+fn no_crate_of_the_postgresql_layer_has_more_than_10_000_lines() {
+    let mut sizes: BTreeMap<String, usize> = BTreeMap::new();
+    for (module, code) in sources("src/postgres") {
+        *sizes.entry(module[0].clone()).or_default() += code.lines().count();
+    }
+    assert!(sizes.values().all(|lines| *lines <= 10_000), "{sizes:?}");
+}
+
+/// Returns the name and the number of lines of each function. rustfmt indents its last line as its first one.
+fn measure_functions(code: &str) -> Vec<(&str, usize)> {
+    let lines: Vec<&str> = code.lines().map(str::trim_end).collect();
+    let indent = |line: &str| line.len() - line.trim_start().len();
+    let qualifiers = ["pub", "crate", "super", "const", "async", "unsafe"];
+    let measure = |first: usize| {
+        let mut rest = words(lines[first]).skip_while(|word| qualifiers.contains(word));
+        let name = rest.next().filter(|word| *word == "fn").and(rest.next())?;
+        let is_last =
+            |line: &&str| indent(line) == indent(lines[first]) && line.ends_with(['}', ';']);
+        Some((name, lines[first..].iter().position(is_last)? + 1))
+    };
+    (0..lines.len()).filter_map(measure).collect()
+}
+
+#[test]
+fn the_number_of_long_functions_only_falls() {
+    let mut long = Vec::new();
+    for (module, code) in [sources("src"), sources("backends")].concat() {
+        let functions = measure_functions(&code).into_iter().filter(|(_, lines)| *lines > 70);
+        long.extend(functions.map(|(name, lines)| format!("{lines} {}: {name}", module.join("/"))));
+    }
+    long.sort();
+    assert!(long.len() <= LONG_FUNCTIONS, "split one of these functions: {long:#?}");
+    assert!(long.len() == LONG_FUNCTIONS, "lower LONG_FUNCTIONS to {}", long.len());
+}
+
+#[test]
+fn no_method_of_the_cycle_is_shared_from_above() {
+    for (module, code) in sources("src/ha") {
         // A method is called without a path. So one that is added to `Cycle` higher up must stay in its module.
         if module[0] != "context" {
             for rest in code.split("\nimpl Cycle<").skip(1) {
@@ -137,13 +197,12 @@ fn each_module_of_the_core_uses_only_the_rows_below_its_own() {
             }
         }
     }
-    assert_layers("src/ha/lib.rs", &modules);
 }
 
 #[test]
 fn the_rules_know_no_cycle_and_no_port_and_never_wait() {
     let banned = ["Cycle", "LoopState", "Ports", "ports", "async", "await"];
-    for (module, code) in core_sources().iter().filter(|(module, _)| module[0] == "rules") {
+    for (module, code) in sources("src/ha").iter().filter(|(module, _)| module[0] == "rules") {
         assert_eq!(words(code).find(|word| banned.contains(word)), None, "in {module:?}");
     }
 }
@@ -151,7 +210,7 @@ fn the_rules_know_no_cycle_and_no_port_and_never_wait() {
 #[test]
 fn no_crate_uses_what_it_promises_to_do_without() {
     let packages = dependencies();
-    let outside = ["tokio", "rustix", "libc", "tracing"];
+    let outside = ["tokio", "hathi-tasks", "rustix", "libc", "tracing"];
     let stores = [
         "hathi-consul",
         "hathi-etcd",
@@ -161,19 +220,23 @@ fn no_crate_uses_what_it_promises_to_do_without() {
         "hathi-zookeeper",
     ];
     let others = packages.keys().filter(|package| *package != "hathi-stores");
-    let promises: [(&str, &[&str]); 8] = [
+    let promises: [(&str, &[&str]); 7] = [
         ("hathi-ha", &outside),
         ("hathi-model", &outside),
-        ("hathi-process", &["tokio"]),
-        ("hathi-guard", &["tokio"]),
+        ("hathi-process", &["tokio", "hathi-tasks"]),
+        ("hathi-guard", &["tokio", "hathi-tasks"]),
         ("hathi-rest", &["warp"]),
-        ("hathi-postgres", &["hathi-ha"]),
         ("hathi-ctl", &["hathi-api"]),
         ("hathi-route", &["hathi-api", "hathi-ha", "hathi-postgres", "hathi-stores"]),
     ];
+    let postgres = packages.keys().filter(|package| package.starts_with("hathi-postgres"));
+    let promises = postgres.map(|package| (package.as_str(), &["hathi-ha"][..])).chain(promises);
     for (package, banned) in others.map(|package| (package.as_str(), &stores[..])).chain(promises) {
         for used in &packages[package] {
-            assert!(!banned.contains(&used.as_str()), "{package} uses {used}");
+            assert!(
+                !banned.iter().any(|it| used == it || used.starts_with(&format!("{it}-"))),
+                "{package} uses {used}"
+            );
         }
     }
 }

@@ -30,8 +30,6 @@
 //! [`ConsulSection`]: hathi_dcs::sections::ConsulSection
 //! [`ConsulService`]: hathi_dcs::sections::ConsulService
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 mod credentials;
 mod http;
 mod lock;

@@ -92,12 +92,14 @@ impl DcsError {
     }
 }
 
-/// Writes an error and its causes as one line.
+/// Writes an error and its causes as one line. A cause that its error has told already is left out.
 pub fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(next) = cause {
-        text = format!("{text}: {next}");
+        if !text.ends_with(&next.to_string()) {
+            text = format!("{text}: {next}");
+        }
         cause = next.source();
     }
     text

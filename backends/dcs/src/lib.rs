@@ -42,7 +42,6 @@
 //!
 //! Never in here: the client of one DCS, a socket, a decision about leadership.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
 #![warn(missing_docs)]
 
 mod address;

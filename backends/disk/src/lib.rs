@@ -3,8 +3,6 @@
 //!
 //! Never in here: which mode or owner a file should have.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};

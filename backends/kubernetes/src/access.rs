@@ -2,6 +2,7 @@
 
 use futures::FutureExt;
 use hathi_dcs::sections::{KubernetesSection, ServiceAccount};
+use hathi_dcs::with_causes;
 use hathi_tls::{HttpsConnector, TlsClient, Verify};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
@@ -11,7 +12,6 @@ use kube::{Client, Config};
 use openssl::x509::X509;
 use openssl::x509::store::X509StoreBuilder;
 use std::env;
-use std::error::Error;
 use std::path::{Path, PathBuf};
 use tower::{BoxError, ServiceBuilder};
 
@@ -35,7 +35,7 @@ impl Credentials {
     pub fn read(section: &KubernetesSection) -> Result<Self, String> {
         let config = resolve(section)?;
         let tls = config.auth_info.exec.is_none().then(|| tls_client(&config)).transpose();
-        Ok(Self { tls: tls.map_err(|why| describe_error(&*why))?, config })
+        Ok(Self { tls: tls.map_err(|why| with_causes(&*why))?, config })
     }
 }
 
@@ -116,13 +116,13 @@ pub(crate) fn client(server: &Config, credentials: &Credentials) -> Result<Clien
     let mut tcp = HttpConnector::new();
     tcp.set_connect_timeout(config.connect_timeout);
     let tls = credentials.tls.clone().map_or_else(|| tls_client(&credentials.config), Ok);
-    let mut connector = HttpsConnector::new(tcp, tls.map_err(|why| describe_error(&*why))?);
+    let mut connector = HttpsConnector::new(tcp, tls.map_err(|why| with_causes(&*why))?);
     if let (Some(name), Some("https")) = (&config.tls_server_name, config.cluster_url.scheme_str())
     {
         connector = connector.with_server_name(name);
     }
     let http = hyper_util::client::legacy::Client::builder(TokioExecutor::new()).build(connector);
-    let described = |why: kube::Error| describe_error(&why);
+    let described = |why: kube::Error| with_causes(&why);
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
         .option_layer(config.auth_layer().map_err(described)?)
@@ -166,7 +166,7 @@ fn kubeconfig(context: Option<&str>) -> Result<Config, String> {
         Err(why) => Err(why),
     };
     let file = read.map_err(|why| {
-        format!("{hint} the kubeconfig {path} cannot be read: {}", describe_error(&why))
+        format!("{hint} the kubeconfig {path} cannot be read: {}", with_causes(&why))
     })?;
     let context_name = context.map(str::to_owned).or_else(|| {
         let has_default = file.contexts.iter().any(|known| known.name == DEFAULT_CONTEXT);
@@ -180,7 +180,7 @@ fn kubeconfig(context: Option<&str>) -> Result<Config, String> {
         let context_name = options.context.as_deref().unwrap_or("its current one");
         format!(
             "{hint} the kubeconfig {path} cannot be used with context {context_name}: {}",
-            describe_error(&why)
+            with_causes(&why)
         )
     })
 }
@@ -197,20 +197,6 @@ pub fn server_address(config: &KubernetesSection) -> Option<(String, u16)> {
 pub(crate) fn server_name(config: &Config) -> Option<String> {
     let host = config.cluster_url.host()?;
     Some(host.trim_start_matches('[').trim_end_matches(']').to_owned())
-}
-
-/// Returns the text of an error with its causes.
-pub(crate) fn describe_error(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(next) = cause {
-        let more = next.to_string();
-        if !text.ends_with(&more) {
-            text = format!("{text}: {more}");
-        }
-        cause = next.source();
-    }
-    text
 }
 
 #[cfg(test)]

@@ -34,8 +34,6 @@
 //!
 //! [`KubernetesSection`]: hathi_dcs::sections::KubernetesSection
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 mod access;
 mod cache;
 mod layout;

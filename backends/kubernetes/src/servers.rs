@@ -4,12 +4,14 @@
 //! A `kube` client knows one address, so there is one client per server. The client's own retries are off,
 //! because this module decides whether a request may be sent twice.
 
-use crate::access::{self, Credentials, describe_error};
+use crate::access::{self, Credentials};
 use crate::objects::{ObjectKind, WireObject};
 use futures::{Stream, StreamExt};
 use hathi_dcs::kv::{MAX_ATTEMPTS, RetryBackoff, hedged};
 use hathi_dcs::sections::KubernetesSection;
-use hathi_dcs::{ActiveCredentials, DcsError, Deadline, Millis, PendingCredentials, boottime};
+use hathi_dcs::{
+    ActiveCredentials, DcsError, Deadline, Millis, PendingCredentials, boottime, with_causes,
+};
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use k8s_openapi::api::core::v1::Endpoints;
@@ -351,7 +353,7 @@ impl Servers {
     ) -> Result<Attempt, DcsError> {
         let exchange = async {
             let request = call.request.clone().map(kube::client::Body::from);
-            let response = client.send(request).await.map_err(|why| describe_error(&why))?;
+            let response = client.send(request).await.map_err(|why| with_causes(&why))?;
             let (head, body) = response.into_parts();
             let body = Limited::new(body, MAX_BODY_BYTES).collect().await;
             let body = body.map_err(|why| why.to_string())?.to_bytes();
@@ -396,7 +398,7 @@ impl Servers {
         match timeout(limit, client.request_events::<WireObject>(request)).await {
             Ok(Ok(stream)) => {
                 self.forbidden_watches.lock().retain(|other| *other != kind);
-                Ok(stream.map(|next| next.map_err(|why| describe_error(&why))))
+                Ok(stream.map(|next| next.map_err(|why| with_causes(&why))))
             }
             Ok(Err(why)) => {
                 let code = if let kube::Error::Api(status) = &why { status.code } else { 0 };
@@ -405,7 +407,7 @@ impl Servers {
                     403 => self.note_forbidden_watch(kind, &why),
                     _ => self.switch_from(index, &server),
                 }
-                Err(describe_error(&why))
+                Err(with_causes(&why))
             }
             Err(_elapsed) => {
                 self.switch_from(index, &server);

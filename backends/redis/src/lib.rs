@@ -36,8 +36,6 @@
 //! [`RedisSection`]: hathi_dcs::sections::RedisSection
 //! [`RedisSentinels`]: hathi_dcs::sections::RedisSentinels
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 mod config;
 mod failover_safety;
 mod lock;

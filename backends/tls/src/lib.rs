@@ -18,8 +18,6 @@
 //! OpenSSL reads the keys and verifies the chains, under the policy of the system's `openssl.cnf`. Host names are
 //! compared as libpq does it. Never in here: the name of an option of the configuration; the caller reports it.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 #[cfg(test)]
 mod certificate_table;
 mod client;

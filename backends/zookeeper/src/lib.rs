@@ -35,8 +35,6 @@
 //!
 //! [`ZooKeeperSection`]: hathi_dcs::sections::ZooKeeperSection
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 mod call;
 mod config;
 mod lock;

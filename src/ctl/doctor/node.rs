@@ -119,7 +119,7 @@ fn check_requirements(local: &Local, settings: &Settings) -> Vec<Finding> {
             .map(error)
             .collect();
     if findings.is_empty() {
-        findings.extend(postgres::release(&of_postgres).err().map(error));
+        findings.extend(postgres::settings::preflight::release(&of_postgres).err().map(error));
     }
     let data_dir = &local.postgresql.data_dir;
     let owner = std::fs::metadata(data_dir).ok().map(|metadata| metadata.uid());
@@ -127,7 +127,9 @@ fn check_requirements(local: &Local, settings: &Settings) -> Vec<Finding> {
     if owner == Some(rustix::process::geteuid().as_raw()) {
         findings
             .extend(hathi_postgres::settings::installation::check_data_dir(data_dir).map(error));
-        findings.extend(postgres::obstacles(&of_postgres).into_iter().map(error));
+        findings.extend(
+            postgres::settings::start_requirements::obstacles(&of_postgres).into_iter().map(error),
+        );
     } else {
         let what = match owner {
             Some(_) => {

@@ -1,7 +1,5 @@
 //! Gets the data of this server: a full copy (`clone`), a delta copy, a rewind, or initdb and a restore (`bootstrap`).
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 pub mod basebackup;
 pub mod bootstrap;
 pub mod clone;

@@ -76,11 +76,7 @@ pub struct CreationFiles {
 
 impl CreationFiles {
     pub fn new(data_dir: &Path, permit_file: Option<PathBuf>, scope: &str) -> Self {
-        let beside = |suffix: &str| {
-            let mut name = data_dir.file_name().unwrap_or_default().to_owned();
-            name.push(suffix);
-            data_dir.with_file_name(name)
-        };
+        let beside = |suffix| crate::old_data::with_suffix(data_dir, suffix);
         Self {
             seen: beside("_cluster.seen"),
             needs_permit: permit_file.is_some(),

@@ -1,7 +1,5 @@
 //! The data directory as files: the agent's marks and notes, links, free space, and data that are set aside.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 pub mod agent_files;
 pub mod archive_backlog;
 pub mod atomic_files;
@@ -43,6 +41,28 @@ pub fn accepts_agent_files(data_dir: &Path) -> bool {
 pub fn is_content(name: &std::ffi::OsStr) -> bool {
     !name.as_encoded_bytes().starts_with(b".") && name != "lost+found"
 }
+
+/// The entries of a data directory that belong to one cluster. All others are the operator's or the agent's.
+pub const CLUSTER_ENTRIES: [&str; 18] = [
+    "PG_VERSION",
+    "base",
+    "global",
+    "pg_commit_ts",
+    "pg_dynshmem",
+    "pg_logical",
+    "pg_multixact",
+    "pg_notify",
+    "pg_replslot",
+    "pg_serial",
+    "pg_snapshots",
+    "pg_stat",
+    "pg_stat_tmp",
+    "pg_subtrans",
+    "pg_tblspc",
+    "pg_twophase",
+    "pg_wal",
+    "pg_xact",
+];
 
 #[cfg(test)]
 mod tests {

@@ -15,7 +15,7 @@
 use crate::agent_files::STAGE_DIR;
 use crate::atomic_files::{linked_directories, replace};
 use crate::blocking::run_blocking;
-use crate::disk_space::copied_bytes;
+use crate::disk_space::{copied_bytes, measure};
 use crate::left_behind;
 use hathi_config::size_text;
 use hathi_disk::{on_disk, remove, with_path};
@@ -167,7 +167,7 @@ impl Stage {
         for stage_dir in
             tablespaces.filter(|link| !link.ends_with("pg_wal")).chain([self.0.clone()])
         {
-            free.insert(fs_err::metadata(&stage_dir)?.dev(), free_bytes(&stage_dir)?);
+            free.insert(fs_err::metadata(&stage_dir)?.dev(), measure(&stage_dir)?.free);
         }
         check_free(&self.0, free.values().sum(), bytes)
     }
@@ -200,11 +200,6 @@ impl Stage {
         }
         Ok(())
     }
-}
-
-pub fn free_bytes(stage_dir: &Path) -> io::Result<u64> {
-    let space = rustix::fs::statvfs(stage_dir)?;
-    Ok(space.f_bavail.saturating_mul(space.f_frsize))
 }
 
 pub fn check_free(stage_dir: &Path, free: u64, needed: u64) -> io::Result<()> {

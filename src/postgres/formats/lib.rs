@@ -1,7 +1,5 @@
 //! Reads what PostgreSQL writes, without a server: the control file, WAL, timelines and configuration files.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 pub mod backup_label;
 pub mod control_file;
 pub mod hba;

@@ -1,7 +1,5 @@
 //! Starts, promotes and stops the server, and archives the WAL that these steps leave behind.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 pub mod archive_catch_up;
 pub mod archiver;
 pub mod prewarm;

@@ -7,8 +7,6 @@
 //! A parameter goes from `settings/from_config.rs` through `server/accepted_settings` to `server/config_files`, which
 //! writes the text of `settings/postgresql_conf.rs`. A standby is copied in `copy/clone.rs`.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 mod assembly;
 mod follow;
 mod ha_port;
@@ -34,8 +32,4 @@ pub use hathi_postgres_server::monitor::checks::WaitingCommits;
 pub use hathi_postgres_server::supervisor::PostmasterHooks;
 pub use hathi_postgres_settings as settings;
 pub use hathi_postgres_settings::known_passwords::AgentUser;
-pub use hathi_postgres_settings::member_lines::admitted_members;
-pub use hathi_postgres_settings::modes::correct_modes;
-pub use hathi_postgres_settings::preflight::{own_login, preflight, release};
-pub use hathi_postgres_settings::start_requirements::obstacles;
 pub use hathi_postgres_settings::{PostgresSettings, default_socket_directory};

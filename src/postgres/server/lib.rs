@@ -1,7 +1,5 @@
 //! The running server: its postmaster, its state, its SQL, and the configuration files that are in force.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 pub mod accepted_settings;
 pub mod callbacks;
 pub mod citus;

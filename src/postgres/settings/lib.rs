@@ -1,7 +1,5 @@
 //! The settings of the local PostgreSQL, the text of the files that are made of them, and the programs that check them.
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 pub mod active_settings;
 pub mod auto_conf;
 pub mod citus;

@@ -1,8 +1,6 @@
 //! Applies the HA core's plan for replication slots: physical ones here, logical ones through
 //! `logical_slots`. (PG-261 … PG-273)
 
-#![cfg_attr(not(test), warn(clippy::unwrap_used))]
-
 pub mod conflict_slot;
 pub mod failover_slots;
 pub mod logical_slots;

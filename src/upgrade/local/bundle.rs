@@ -4,12 +4,12 @@
 //! It is one LZ4 frame: a line of JSON, the [`Manifest`], and then the content of its files. It holds the catalogs, and
 //! with them the hashes of all passwords.
 
-use crate::local::layout::{CLUSTER_ENTRIES, entries, tablespaces};
+use crate::local::layout::{entries, tablespaces};
 use data_encoding::HEXLOWER;
 use hathi_disk::with_path;
 use hathi_model::upgrade::Bundle;
 use hathi_postgres::control_file::{self, ControlFile};
-use hathi_postgres::data_dir::major_version;
+use hathi_postgres::data_dir::{CLUSTER_ENTRIES, major_version};
 use lz4_flex::frame::{BlockMode, FrameDecoder, FrameEncoder, FrameInfo};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};

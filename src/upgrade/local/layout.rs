@@ -13,35 +13,15 @@
 
 use hathi_disk::{remove, rename, sync_parent, with_path};
 use hathi_postgres::data_dir::atomic_files::{ensure_writable, remove_tree, replace};
-use hathi_postgres::data_dir::{major_version, mounts, old_data, upgraded_data, wal_link};
+use hathi_postgres::data_dir::{
+    CLUSTER_ENTRIES, major_version, mounts, old_data, upgraded_data, wal_link,
+};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 const NEW_WAL_SUFFIX: &str = ".upgraded-";
-
-/// The entries of a data directory that belong to one cluster. All others are the operator's or the agent's.
-pub const CLUSTER_ENTRIES: [&str; 18] = [
-    "PG_VERSION",
-    "base",
-    "global",
-    "pg_commit_ts",
-    "pg_dynshmem",
-    "pg_logical",
-    "pg_multixact",
-    "pg_notify",
-    "pg_replslot",
-    "pg_serial",
-    "pg_snapshots",
-    "pg_stat",
-    "pg_stat_tmp",
-    "pg_subtrans",
-    "pg_tblspc",
-    "pg_twophase",
-    "pg_wal",
-    "pg_xact",
-];
 
 /// The beginnings of the names of files that describe a run or a backup of one cluster.
 const TRANSIENT_FILES: [&str; 10] = [

@@ -1,4 +1,4 @@
-//! The model of a member's work in a restore, in the order of `src/postgres/replication/cluster_restore.rs`.
+//! The model of a member's work in a restore, in the order of `src/postgres/copy/bootstrap/cluster_restore.rs`.
 
 use crate::agent::AgentPorts;
 use crate::server::Data;

@@ -12,8 +12,8 @@ use super::{PAGE_BYTES, with_path};
 use hathi_disk::remove;
 use hathi_postgres_data_dir::agent_files::STAGE_DIR;
 use hathi_postgres_data_dir::atomic_files::{linked_directories, mode_for, replace};
-use hathi_postgres_data_dir::major_version;
 use hathi_postgres_data_dir::stage::{CONTROL_FILE, INCREMENTAL_PREFIX, Stage};
+use hathi_postgres_data_dir::{CLUSTER_ENTRIES, major_version};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -23,26 +23,6 @@ use std::path::{Path, PathBuf};
 /// Files that describe the old state. The other files at the top belong to this node, and stay.
 const OUTDATED_FILES: [&str; 5] =
     ["backup_label.old", "backup_manifest", "tablespace_map", "recovery.signal", "postmaster.pid"];
-
-/// The directories of PostgreSQL 17 to 19 beside `pg_tblspc`.
-const SERVER_DIRECTORIES: [&str; 16] = [
-    "base",
-    "global",
-    "pg_commit_ts",
-    "pg_dynshmem",
-    "pg_logical",
-    "pg_multixact",
-    "pg_notify",
-    "pg_replslot",
-    "pg_serial",
-    "pg_snapshots",
-    "pg_stat",
-    "pg_stat_tmp",
-    "pg_subtrans",
-    "pg_twophase",
-    "pg_wal",
-    "pg_xact",
-];
 
 /// Adds a page that replaces a block of the file with this relative path.
 pub fn add_repair(stage: &Stage, path: &str, block: u32, page: &[u8]) -> io::Result<()> {
@@ -104,7 +84,9 @@ impl StageApplier<'_> {
     /// those for logs or certificates, are taken only if they are missing here.
     fn replaced_directories(&self) -> io::Result<Vec<PathBuf>> {
         let (backup, mut directories) = (self.stage.backup(), Vec::new());
-        for name in SERVER_DIRECTORIES {
+        for name in
+            CLUSTER_ENTRIES.into_iter().filter(|it| !["PG_VERSION", "pg_tblspc"].contains(it))
+        {
             let directory = backup.join(name);
             match directory.metadata() {
                 Ok(_) => directories.push(PathBuf::from(name)),

@@ -15,7 +15,7 @@ use crate::wal_summaries::read_remote;
 use hathi_dcs::{CopyProgress, CopyStep, Deadline, Lsn, boottime};
 use hathi_disk::on_disk;
 use hathi_model::delta_copy::DeltaRequest;
-use hathi_postgres_data_dir::stage::{INCREMENTAL_PREFIX, Stage, check_free, free_bytes};
+use hathi_postgres_data_dir::stage::{INCREMENTAL_PREFIX, Stage, check_free};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -249,7 +249,7 @@ fn measure_stage(stage: &Stage) -> io::Result<u64> {
         }
         let needed = growth.entry(old.dev()).or_default();
         *needed += bytes - old.len();
-        check_free(&path, free_bytes(&path)?, *needed)
+        check_free(&path, hathi_postgres_data_dir::disk_space::measure(&path)?.free, *needed)
     })?;
     Ok(total)
 }
