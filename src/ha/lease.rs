@@ -472,7 +472,6 @@ impl Lease {
         let _ = self.wakeup.lock().try_send(());
     }
 
-    /// The next step of the keeper.
     fn next_keeper_step(&self, now: Millis, timing: Timing) -> KeeperStep {
         let state = self.state.lock();
         if state.closed {

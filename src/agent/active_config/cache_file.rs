@@ -5,7 +5,7 @@ use hathi_config::Local;
 use hathi_model::settings::ConfigSource;
 use hathi_postgres::data_dir::agent_files::DYNAMIC_CONFIG_FILE;
 use hathi_postgres::data_dir::atomic_files::replace;
-use hathi_postgres::is_being_copied;
+use hathi_postgres::data_dir::unfinished_copy;
 use serde_json::{Map, Value};
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -55,7 +55,8 @@ impl ActiveConfig {
     pub fn write_cache(&self) {
         let _writer = self.cache_writer.lock();
         let data_dir = self.state.lock().local.postgresql.data_dir.clone();
-        while data_dir.join("global/pg_control").exists() && !is_being_copied(&data_dir) {
+        while data_dir.join("global/pg_control").exists() && !unfinished_copy::is_marked(&data_dir)
+        {
             let document = {
                 let mut state = self.state.lock();
                 if !state.is_cache_outdated() {

@@ -1,4 +1,4 @@
-//! Derives the settings of the HA loop and of the watchdog, which combine the local file with the dynamic document.
+//! Derives the settings of the HA loop, which combine the local file with the dynamic document.
 
 use super::lease_limits::LeaseLimits;
 use hathi_config::{self as config, Local};

@@ -38,7 +38,6 @@ type OnConfigChange = Box<dyn Fn(Arc<HaSettings>) + Send + Sync>;
 /// Applies the sections `log` and `ctl` of a file that was read again. On an error nothing changes.
 pub type OnReload = Box<dyn Fn(&Local) -> Result<(), String> + Send + Sync>;
 
-/// The configuration with which the agent starts.
 pub struct StartConfig {
     /// The file or directory that was loaded; `None`: only the environment.
     pub path: Option<PathBuf>,

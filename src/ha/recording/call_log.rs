@@ -99,7 +99,7 @@ impl CallReader {
         for waiting in self.waiting.drain(..) {
             waiting.wake();
         }
-        match serde_json::from_value(answer) {
+        match T::deserialize(&answer) {
             Ok(answer) => Some(answer),
             Err(why) => {
                 self.mark_diverged(format!("line {} ({name}) cannot be read: {why}", self.taken));

@@ -65,7 +65,6 @@ impl RecordedResult {
     }
 }
 
-/// Records one cycle.
 pub struct CycleRecorder {
     call_log: Arc<CallLog>,
     pub ports: Ports,

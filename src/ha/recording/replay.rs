@@ -58,7 +58,6 @@ struct RecordingHeader {
 
 #[derive(Deserialize)]
 struct RecordingDocument {
-    hathi: RecordingHeader,
     urgent: bool,
     settings: HaSettings,
     loop_state: LoopState,
@@ -71,16 +70,14 @@ struct RecordingDocument {
 /// # Errors
 /// See [`ReplayError`]; nothing outside was touched.
 pub fn replay(bytes: &[u8]) -> Result<ReplayedCycle, ReplayError> {
-    #[derive(Deserialize)]
-    struct AnyVersion {
-        hathi: RecordingHeader,
-    }
     let unreadable = |why: serde_json::Error| ReplayError::Unreadable(why.to_string());
-    let AnyVersion { hathi } = serde_json::from_slice(bytes).map_err(unreadable)?;
+    // A reader of text for each type of the state would be a large part of this crate's code.
+    let value: serde_json::Value = serde_json::from_slice(bytes).map_err(unreadable)?;
+    let hathi = RecordingHeader::deserialize(&value["hathi"]).map_err(unreadable)?;
     if hathi.format != FORMAT {
         return Err(ReplayError::OtherFormat { found: hathi.format });
     }
-    let document: RecordingDocument = serde_json::from_slice(bytes).map_err(unreadable)?;
+    let document = RecordingDocument::deserialize(&value).map_err(unreadable)?;
     let calls = document
         .calls
         .iter()
@@ -120,10 +117,5 @@ pub fn replay(bytes: &[u8]) -> Result<ReplayedCycle, ReplayError> {
         return Err(ReplayError::Diverged(why));
     }
     let replayed = RecordedResult::of(&result, &loop_state);
-    Ok(ReplayedCycle {
-        version: document.hathi.version,
-        recorded: document.result,
-        replayed,
-        calls,
-    })
+    Ok(ReplayedCycle { version: hathi.version, recorded: document.result, replayed, calls })
 }

@@ -93,7 +93,6 @@ pub fn fast_stop_without_successor() -> StopRequest {
     StopRequest { mode: StopMode::Fast, wait_for: WalReceivers::None, ..immediate_stop() }
 }
 
-/// An immediate stop.
 pub fn immediate_stop() -> StopRequest {
     StopRequest {
         mode: StopMode::Immediate,

@@ -20,7 +20,7 @@ use hathi_model::upstream::Upstream;
 use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
 use hathi_pgclient::session::ConnectTarget;
 use hathi_postgres_data_dir::blocking::{run_blocking, try_blocking};
-use hathi_postgres_data_dir::stage::discard_stage;
+use hathi_postgres_data_dir::delta_stage::discard_stage;
 use hathi_postgres_data_dir::unfinished_copy::DIRECTORY_VARIABLE;
 use hathi_postgres_data_dir::{left_behind, old_data, upgraded_data, wal_dir, wal_link};
 use hathi_postgres_server::config_files::ConfigFiles;

@@ -7,7 +7,7 @@ use std::ffi::OsStr;
 
 /// The last `/config`, for a start without the DCS.
 pub const DYNAMIC_CONFIG_FILE: &str = "patroni.dynamic.json";
-/// Copies and backups have this one, because an agent must find the programs of upgraded data before it reads the DCS.
+/// The cluster's operations. Copies have it, because an agent must find the programs of upgraded data before it reads the DCS.
 pub const OPERATIONS_FILE: &str = "hathi.operation";
 /// Says why diverged data are kept. (HA-382)
 pub const DIVERGED_DATA_FILE: &str = "hathi.kept";

@@ -59,7 +59,6 @@ struct ControlLayout {
     crc: usize,
 }
 
-/// Returns the layout for the version number of a control file.
 fn layout(version: u32) -> Option<ControlLayout> {
     match version {
         // 13 to 16, and 17, which has another number but the same layout.

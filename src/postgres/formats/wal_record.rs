@@ -10,7 +10,6 @@ use std::path::Path;
 
 /// The size of a page of WAL, unless PostgreSQL was built with another one.
 pub const PAGE_BYTES: u64 = 8192;
-/// The size of a record's header.
 pub(crate) const HEADER_BYTES: usize = 24;
 /// More than the size of a checkpoint's record, which is 122 bytes in PostgreSQL 19.
 const MAX_CHECKPOINT_BYTES: u32 = 256;

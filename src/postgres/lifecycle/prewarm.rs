@@ -44,7 +44,6 @@ const DATABASES_QUERY: &str = "SELECT oid, datname FROM pg_database \
 /// One fork of a relation: tablespace, filenode and name of the fork.
 type Fork = (u32, u32, &'static str);
 
-/// The pages of one database.
 struct DatabasePages {
     name: String,
     /// The rows of a `VALUES` list for each statement.

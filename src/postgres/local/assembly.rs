@@ -1,4 +1,4 @@
-//! [`LocalPostgres`], which creates and owns the parts of this crate.
+//! [`LocalPostgres`], which creates and owns the parts of the local server.
 
 use crate::follow::Follower;
 use crate::observer::{Observer, ObserverMemory};

@@ -4,8 +4,8 @@
 //! of this folder (docs/design.md has their order). Never in any of them: the DCS, other members except as a source of
 //! data, and decisions about leadership.
 //!
-//! A parameter goes from `settings/from_config.rs` through `server/accepted_settings` to `server/config_files`, which
-//! writes the text of `settings/postgresql_conf.rs`. A standby is copied in `copy/clone.rs`.
+//! A parameter goes from `hathi_config::effective` through `settings/from_config.rs` and `server/accepted_settings` to
+//! `server/config_files`, which writes it with `settings/file_operations.rs`. A standby is copied in `copy/clone.rs`.
 
 mod assembly;
 mod follow;
@@ -24,7 +24,6 @@ pub use crate::overridden_values::of_alter_system;
 pub use crate::running_server::RunningServer;
 pub use hathi_postgres_copy::delta::page_lsns::PageLsnClient;
 pub use hathi_postgres_data_dir as data_dir;
-pub use hathi_postgres_data_dir::unfinished_copy::is_marked as is_being_copied;
 pub use hathi_postgres_formats::control_file;
 pub use hathi_postgres_lifecycle::archive_catch_up;
 pub use hathi_postgres_server::accepted_settings::objections;

@@ -20,7 +20,6 @@ use tokio_postgres::SimpleQueryRow;
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RunningServer {
     pub major: u32,
-    /// Pid of the postmaster.
     pub pid: i32,
     pub is_standby: bool,
     pub data_dir: PathBuf,
@@ -41,7 +40,6 @@ pub struct RunningServer {
     /// Every parameter that is set for the whole server, and those that the members of a cluster share. The values are
     /// those in force.
     pub parameters: BTreeMap<String, String>,
-    /// The parameters of `ALTER SYSTEM`.
     pub of_alter_system: Vec<String>,
     /// Values in the files that are not in force: they wait for a restart, or the server refuses them.
     pub waiting: BTreeMap<String, String>,

@@ -75,7 +75,6 @@ impl ActiveSettings {
         self.last_start.lock().all_roles.clone()
     }
 
-    /// Replaces the configured settings.
     pub fn configure(self: &Arc<Self>, settings: Arc<PostgresSettings>) {
         let before =
             std::mem::replace(&mut *self.configured_bin_dir.lock(), settings.bin_dir.clone());

@@ -68,7 +68,6 @@ impl AutoConf {
         lines.map(|(at, _)| at).collect()
     }
 
-    /// Returns the name of the parameter in this line.
     pub fn name_at(&self, line: usize) -> String {
         name(self.text.lines().nth(line).unwrap_or_default())
     }

@@ -296,13 +296,11 @@ pub struct StartRecord {
 
 /// The configuration of the last start, and the settings that follow from it.
 pub struct StartMemory {
-    /// The configured settings of all roles.
     pub(crate) all_roles: Arc<PostgresSettings>,
     role: ServerRole,
     /// The configured settings in this role. (PG-392)
     pub configured: Arc<PostgresSettings>,
     pub started: Option<StartedConfiguration>,
-    /// The configuration of the start in progress.
     pub(crate) start_in_progress: Option<StartedConfiguration>,
     pub reverted: RevertedValues,
     /// True if this agent has asked the server about the access files.
@@ -394,7 +392,6 @@ impl StartMemory {
         self.has_served_tls || ssl.is_some_and(|it| hathi_dcs::is_on(Some(&it.as_str().into())))
     }
 
-    /// The entries of postgresql.auto.conf at the last start.
     pub fn started_auto_conf(&self) -> Option<AutoConfEntries> {
         self.started.as_ref()?.auto_conf.clone()
     }

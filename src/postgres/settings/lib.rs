@@ -1,4 +1,4 @@
-//! The settings of the local PostgreSQL, the text of the files that are made of them, and the programs that check them.
+//! The settings of the local PostgreSQL, the text of the files that are made of them, and the running of its programs.
 
 pub mod active_settings;
 pub mod auto_conf;

@@ -31,7 +31,6 @@ impl ListenAddresses {
         Some(Self { of, port, socket_directory, listen_addresses })
     }
 
-    /// Returns the settings with these addresses.
     pub fn applied_to(&self, settings: &PostgresSettings) -> PostgresSettings {
         let mut settings = settings.clone();
         settings.port = self.port;

@@ -1,6 +1,6 @@
 //! The text of the configuration files, as Patroni writes them. (PG-170 … PG-179, PG-210 … PG-215)
 //!
-//! Pure functions: settings in, text out. The module `config_files` writes the files.
+//! Pure functions: settings in, text out. The module `file_operations` writes the files.
 
 use crate::PostgresSettings;
 use hathi_config::RECOVERY_PARAMETERS;
@@ -236,7 +236,7 @@ pub fn is_generated(text: &str) -> bool {
     text.starts_with(HEADER)
 }
 
-/// Returns the names in the value of the parameter.
+/// Returns the names in a value of `synchronized_standby_slots`.
 pub fn slot_names(value: &str) -> Vec<String> {
     let names = value.split(',').map(|name| name.trim().trim_matches('"').to_lowercase());
     names.filter(|name| !name.is_empty()).collect()

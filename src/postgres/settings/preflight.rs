@@ -5,14 +5,12 @@
 use crate::last_start::AccessFile;
 use crate::{PostgresSettings, start_requirements};
 use hathi_postgres_data_dir::{major_version, old_data, unfinished_copy};
-use hathi_postgres_formats::hba;
-use hathi_postgres_formats::hba::{HbaClient, HbaVerdict};
+use hathi_postgres_formats::hba::{self, HbaClient, HbaVerdict};
 use rustix::fs::{Access, access};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The supported major versions.
 const SUPPORTED_MAJORS: std::ops::RangeInclusive<u32> = 13..=19;
 
 /// Checks user, programs, directories and port. Blocks on the disk and runs `postgres --version`, so it is

@@ -248,7 +248,10 @@ async fn a_copy_counts_only_after_its_method_has_ended() {
         // No server can recover these files, so the bootstrap fails in its next step.
         assert_eq!(fill(&next).await.is_ok(), !is_bootstrap);
         std::fs::set_permissions(&parent, Permissions::from_mode(0o700)).unwrap();
-        assert!(!hathi_postgres::is_being_copied(&data) && data.join("PG_VERSION").exists());
+        assert!(
+            !hathi_postgres::data_dir::unfinished_copy::is_marked(&data)
+                && data.join("PG_VERSION").exists()
+        );
         assert_eq!(parent.join("data.failed/PG_VERSION").exists(), is_bootstrap);
         assert!(lost.await.unwrap_err().to_string().contains("SIGKILL"));
     }

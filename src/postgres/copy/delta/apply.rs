@@ -12,7 +12,7 @@ use super::{PAGE_BYTES, with_path};
 use hathi_disk::remove;
 use hathi_postgres_data_dir::agent_files::STAGE_DIR;
 use hathi_postgres_data_dir::atomic_files::{linked_directories, mode_for, replace};
-use hathi_postgres_data_dir::stage::{CONTROL_FILE, INCREMENTAL_PREFIX, Stage};
+use hathi_postgres_data_dir::delta_stage::{CONTROL_FILE, INCREMENTAL_PREFIX, Stage};
 use hathi_postgres_data_dir::{CLUSTER_ENTRIES, major_version};
 use std::ffi::OsStr;
 use std::fs::{self, File};

@@ -4,7 +4,7 @@
 
 use super::conditions::LocalData;
 use super::{PAGE_BYTES, WholeFiles, relation_files};
-use hathi_postgres_data_dir::stage::Stage;
+use hathi_postgres_data_dir::delta_stage::Stage;
 use sha2::{Digest, Sha256};
 use std::io::{self, BufWriter, Write};
 

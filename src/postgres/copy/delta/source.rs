@@ -45,7 +45,6 @@ pub struct ChangedBlocks {
     pub truncated: BTreeMap<String, u32>,
 }
 
-/// A session on the source.
 pub struct DeltaSource(pub Session);
 
 impl DeltaSource {

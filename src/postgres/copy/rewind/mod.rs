@@ -10,7 +10,7 @@ use hathi_model::effects::PgError;
 use hathi_model::observation::{ControlState, UnfinishedRewind};
 use hathi_model::upstream::Upstream;
 use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
-use hathi_postgres_data_dir::stage::discard_stage;
+use hathi_postgres_data_dir::delta_stage::discard_stage;
 use hathi_postgres_data_dir::{left_behind, major_version};
 use hathi_postgres_formats::wal_record::is_segment_name;
 use hathi_postgres_lifecycle::archiver::{Archiver, expand_placeholders};

@@ -24,7 +24,6 @@ use std::time::Duration;
 
 const OPERATION: &str = "promote";
 
-/// Promotes the standby.
 pub struct Promoter {
     pub server: Arc<ServerState>,
     pub callbacks: Arc<CallbackRunner>,

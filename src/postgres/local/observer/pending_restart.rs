@@ -87,7 +87,6 @@ impl Observer {
         self.monitor.set_pending_restart(reasons, key);
     }
 
-    /// Queries these parameters.
     async fn query_parameter_values(
         &self,
         names: &BTreeSet<String>,

@@ -13,8 +13,8 @@ use hathi_model::observation::{
 use hathi_postgres_data_dir::agent_files::{DIVERGED_DATA_FILE, OPERATIONS_FILE, RECORDS_FILE};
 use hathi_postgres_data_dir::blocking::{run_blocking_until, try_blocking};
 use hathi_postgres_data_dir::cluster_notes::{self};
+use hathi_postgres_data_dir::delta_stage::Stage;
 use hathi_postgres_data_dir::disk_health::DiskHealth;
-use hathi_postgres_data_dir::stage::Stage;
 use hathi_postgres_data_dir::{
     is_content, major_version, old_data, restore_progress, unfinished_copy, unfinished_rewind,
     unused_copy,

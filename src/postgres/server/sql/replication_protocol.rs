@@ -39,7 +39,6 @@ fn feedback(catalog_from: Option<FullXid>) -> Vec<u8> {
     message
 }
 
-/// A replication connection to one server.
 pub struct ReplicationConnection(WireConnection);
 
 impl ReplicationConnection {

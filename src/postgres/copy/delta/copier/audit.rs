@@ -15,7 +15,7 @@ use crate::wal_summaries::read_remote;
 use hathi_dcs::{CopyProgress, CopyStep, Deadline, Lsn, boottime};
 use hathi_disk::on_disk;
 use hathi_model::delta_copy::DeltaRequest;
-use hathi_postgres_data_dir::stage::{INCREMENTAL_PREFIX, Stage, check_free};
+use hathi_postgres_data_dir::delta_stage::{INCREMENTAL_PREFIX, Stage, check_free};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -72,7 +72,6 @@ pub(super) struct AuditResult {
 }
 
 impl DeltaCopier {
-    /// Audits the stage.
     pub(super) async fn audit(
         &self,
         stage: &Stage,

@@ -21,7 +21,7 @@ use hathi_model::delta_copy::{DeltaReason, DeltaRefusal, DeltaRequest};
 use hathi_model::effects::PgError;
 use hathi_pgclient::conninfo::ServerAddress;
 use hathi_postgres_data_dir::blocking::run_blocking;
-use hathi_postgres_data_dir::stage::{Stage, discard_stage};
+use hathi_postgres_data_dir::delta_stage::{Stage, discard_stage};
 use hathi_postgres_data_dir::unused_copy;
 use hathi_postgres_formats::backup_label::WalPosition;
 use hathi_postgres_server::config_files::ConfigFiles;
@@ -42,7 +42,6 @@ pub(crate) struct FetchedDelta {
     bytes: u64,
 }
 
-/// Why a delta copy failed.
 struct DeltaFailure {
     /// For the operator.
     why: String,
@@ -56,7 +55,6 @@ impl From<String> for DeltaFailure {
     }
 }
 
-/// Makes delta copies.
 pub struct DeltaCopier {
     pub server: Arc<ServerState>,
     pub data_dir: Arc<DataDirectory>,
