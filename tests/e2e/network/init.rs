@@ -66,6 +66,7 @@ fn joins_and_removals_adjust_the_node_count() {
         let options = ClusterOptions { nodes: 3, ..options(&network, Store::Raft) };
         let mut test = NetworkTest::with(network, options).await;
         test.cluster.join_node(test.primary);
+        test.writers.add_joined_nodes(&test.cluster);
         commits_wait_for(&test, 1).await;
         test.cluster.join_witness(test.primary).await;
         commits_wait_for(&test, 2).await;

@@ -80,6 +80,9 @@ pub struct Written {
 pub struct Writers {
     stop: Arc<AtomicBool>,
     journal: Arc<Mutex<Journal>>,
+    next_id: Arc<AtomicU64>,
+    pace: Pace,
+    limit: Duration,
     tasks: Vec<tokio::task::JoinHandle<()>>,
 }
 
@@ -125,17 +128,23 @@ impl Writers {
         limit: Duration,
     ) -> Self {
         stall::observe();
-        let stop = Arc::new(AtomicBool::new(false));
-        let journal = Arc::new(Mutex::new(Journal::default()));
-        let next = Arc::new(AtomicU64::new(1));
-        let tasks = places
-            .enumerate()
-            .map(|(node, place)| {
-                let (stop, journal, next) = (stop.clone(), journal.clone(), next.clone());
-                hathi_tasks::spawn(write_on(place, node, pace, limit, stop, journal, next))
-            })
-            .collect();
-        Self { stop, journal, tasks }
+        let (stop, journal, tasks) = Default::default();
+        let mut writers = Self { stop, journal, next_id: Arc::new(1.into()), pace, limit, tasks };
+        places.for_each(|place| writers.start_one(place));
+        writers
+    }
+
+    fn start_one(&mut self, place: Place) {
+        let (stop, journal, next) = (self.stop.clone(), self.journal.clone(), self.next_id.clone());
+        let writer = write_on(place, self.tasks.len(), self.pace, self.limit, stop, journal, next);
+        self.tasks.push(hathi_tasks::spawn(writer));
+    }
+
+    /// Starts a writer for each node that has joined the cluster since the start. Such a node may become the primary.
+    pub fn add_joined_nodes(&mut self, cluster: &Cluster) {
+        for node in &cluster.nodes[self.tasks.len()..] {
+            self.start_one((node.machine(), node.pg()));
+        }
     }
 
     pub fn accepted_count(&self) -> usize {
