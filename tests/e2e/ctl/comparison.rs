@@ -75,6 +75,14 @@ pub const INTENDED: &[(&str, Difference)] = {
             },
         ),
         ("CTL-358", ExitCode { said: "Success: cluster management is paused", theirs: 0, ours: 1 }),
+        // After CTL-358, which replaces the whole line.
+        (
+            "CTL-201",
+            Text {
+                theirs: "management is paused\n",
+                ours: "management is paused in group 1 only\n",
+            },
+        ),
         ("CTL-360", Line(" - WARNING - no_such_key: unknown key, ignored")),
         // The end of the request, and the cluster as it is then.
         ("CTL-366", Line(" Switchover scheduled\n")),
