@@ -69,14 +69,8 @@ pub fn reply_wait_limit_ms(view: &ClusterView, old_leader: &MemberName) -> u64 {
     if view.member(old_leader).and_then(announced_part).is_none() {
         return 0;
     }
-    let leader = view.leader_member().map(|leader| &leader.data);
-    match leader.and_then(|leader| leader.role) {
-        // The new primary's commits still wait for a standby.
-        Some(Role::Primary)
-            if leader.is_some_and(|it| it.agent.is_some() && it.handover.is_none()) =>
-        {
-            HANDOVER_EVIDENCE_MS
-        }
+    match view.leader_member().and_then(|leader| leader.data.role) {
+        Some(Role::Primary) if awaits_first_commit(view) => HANDOVER_EVIDENCE_MS,
         // A member of Patroni publishes no more than its role.
         Some(Role::Primary | Role::StandbyLeader) => 500,
         Some(Role::Replica | Role::Promoted | Role::Demoted | Role::Uninitialized) | None => 3_000,
@@ -96,10 +90,14 @@ pub fn judge_change(
     waited_ms: u64,
 ) -> Option<OperatorReply> {
     let leader = view.leader_name()?;
-    let success = if awaits_promotion(view) {
+    let unknown = |why: &str| {
         let reply = OperatorReply::new(503, format!("{} status unknown", request.title()));
-        let why = format!("{leader} has the leader lock, and is not promoted yet");
-        (waited_ms >= HANDOVER_EVIDENCE_MS).then(|| reply.with_reasons([why]))
+        (waited_ms >= HANDOVER_EVIDENCE_MS).then(|| reply.with_reasons([format!("{leader} {why}")]))
+    };
+    let success = if awaits_promotion(view) {
+        unknown("has the leader lock, and is not promoted yet")
+    } else if request.is_switchover() && awaits_first_commit(view) {
+        unknown("is the primary, and has not shown yet that a commit can end there")
     } else {
         Some(OperatorReply::new(200, request.success(leader)))
     };
@@ -122,6 +120,12 @@ fn awaits_promotion(view: &ClusterView) -> bool {
         |it: &Member| !matches!(it.data.role, Some(Role::Primary | Role::StandbyLeader));
     view.leader_member().is_some_and(|it| it.data.agent.is_some() && is_standby(it))
         && find_completed(view).is_none()
+}
+
+/// True if the new primary is a member of hathi, and has not shown that a commit can end on it. (REST-505)
+fn awaits_first_commit(view: &ClusterView) -> bool {
+    let primary = view.leader_member().filter(|it| it.data.role == Some(Role::Primary));
+    primary.is_some_and(|it| it.data.agent.is_some() && it.data.handover.is_none())
 }
 
 /// Tells whether the record of the old leader shows that it has stopped PostgreSQL in order, and released the lock.

@@ -359,6 +359,27 @@ fn the_answer_comes_when_writes_are_accepted() {
     assert_eq!(answer(slow), (None, 3_000), "a script delays the promotion");
 }
 
+/// Proves REST-505: a promotion is no success as long as commits wait for a standby.
+#[test]
+fn a_primary_whose_commits_wait_is_no_success() {
+    let asks = SwitchoverRequest {
+        switchover: true,
+        failover: Failover { leader: Some("a".into()), ..Failover::default() },
+    };
+    for (part, waited_ms, status) in
+        [(None, 9_999, None), (None, 10_000, Some(503)), (Some(second_part(7)), 0, Some(200))]
+    {
+        let mut view = ClusterView::default();
+        handed_over(&mut view, Some(first_part()), None);
+        view.members[1] = member("b", r#"{"role":"primary","agent":{"volume":"v","mount":"m"}}"#);
+        view.members[1].data.handover = part;
+        let reply = crate::judge_change(&view, &asks, Some(&"a".into()), waited_ms);
+        assert_eq!(reply.as_ref().map(|it| it.status), status, "{reply:?}");
+        let has_reason = reply.is_some_and(|it| it.reasons.concat().contains("a commit can end"));
+        assert_eq!(has_reason, status == Some(503));
+    }
+}
+
 /// Proves REST-640: only the old leader's own record makes a new leader the success of a switchover.
 #[test]
 fn a_crash_during_a_switchover_is_a_failover() {
