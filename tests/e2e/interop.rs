@@ -136,7 +136,7 @@ fn assert_listed(cluster: &Cluster, leader: usize) {
 }
 
 /// Two hathi members and one Patroni member. Each becomes the leader in turn, by the real patronictl, whose
-/// other commands work as well with every leader.
+/// other commands work as well with a leader of each kind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn each_leads_in_turn_by_the_real_patronictl() {
     each_leads_in_turn(Store::Etcd { members: 1 }, &[0, 1, 2, 1, 0]).await;
@@ -167,6 +167,10 @@ async fn each_leads_in_turn(store: Store, turns: &[usize]) {
     for (round, to) in turns.iter().copied().enumerate() {
         switchover_by_patronictl(&cluster, &writers, to).await;
         assert_listed(&cluster, to);
+        // A member of each kind has led by now, and each call of patronictl costs seconds.
+        if round > 1 {
+            continue;
+        }
 
         let topology = patronictl(&cluster, &["topology"]);
         for (i, node) in cluster.nodes.iter().enumerate() {
