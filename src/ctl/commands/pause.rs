@@ -127,10 +127,11 @@ async fn report_success(
         console.print_line(format!(
             "'{action}' request sent, waiting until it is recognized by all nodes"
         ));
-        // A member notices at the latest in its next cycle.
-        let seconds = u64::from(dynamic_settings::timing(view).loop_wait);
+        // A member notices at the latest in its next cycle, and then has to write its record.
+        let timing = dynamic_settings::timing(view);
+        let seconds = u64::from(timing.loop_wait) + u64::from(timing.retry_timeout);
         let unconfirmed =
-            wait_for_members(context, cluster, pause, Duration::from_secs(seconds + 1)).await?;
+            wait_for_members(context, cluster, pause, Duration::from_secs(seconds)).await?;
         let unconfirmed: Vec<&str> = unconfirmed.iter().map(MemberName::as_str).collect();
         console.set_json_field("unconfirmed_members", unconfirmed.clone());
         if !unconfirmed.is_empty() {

@@ -71,7 +71,7 @@ pub const INTENDED: &[(&str, Difference)] = {
             "CTL-358",
             Text {
                 theirs: "Success: cluster management is paused",
-                ours: "a, b, c members didn't recognized pause state after 1 seconds",
+                ours: "a, b, c members didn't recognized pause state after 11 seconds",
             },
         ),
         ("CTL-358", ExitCode { said: "Success: cluster management is paused", theirs: 0, ours: 1 }),
