@@ -213,7 +213,10 @@ impl World {
             self.expect_report(node, tip, have);
             // The consumer goes back, and the copies do not.
             self.slots.consumer.copies.clear();
-            return self.wal.place(tip, tip.lsn);
+            // It passes over the WAL up to here, whatever the standbys have. No row of that was sent.
+            let end = self.wal.place(tip, tip.lsn);
+            self.slots.consumer.unprotected = Some(end);
+            return end;
         }
         if begin > shared.lsn + RECORDS_WITHOUT_ROWS {
             self.slots.consumer.missed = true;

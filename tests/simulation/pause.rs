@@ -84,11 +84,11 @@ impl World {
         let _ = self.op_config(config, Expect::Anything);
     }
 
-    fn is_paused(&self, node: usize) -> bool {
+    pub fn is_paused(&self, node: usize) -> bool {
         self.nodes[node].agent.as_ref().is_some_and(|agent| agent.settings.pause)
     }
 
-    fn is_paused_in_store(&self) -> bool {
+    pub fn is_paused_in_store(&self) -> bool {
         self.store
             .config
             .as_ref()

@@ -159,7 +159,8 @@ impl World {
 
     /// INV-26: the watchdog is disabled only when PostgreSQL accepts no writes any more.
     fn check_disabled(&mut self, node: usize) {
-        let paused = self.nodes[node].agent.as_ref().is_some_and(|agent| agent.settings.pause);
+        // An agent that ends reads the pause from the store, even if no cycle has applied it yet. (HA-140)
+        let paused = self.is_paused(node) || self.is_paused_in_store();
         if self.nodes[node].server.writable() && !paused {
             let what =
                 format!("the watchdog of {} is disabled under clients", self.nodes[node].name);
