@@ -15,16 +15,18 @@ use hathi_model::settings::SynchronousMode;
 
 /// The seeds that may end without a leader, each with the reason.
 pub const SEEDS_WITHOUT_LEADER: &[(u64, &str)] = &[
-    (1602, MISSED_THE_DEMOTION),
+    (3584, LOST_ALL_DATA),
     (4309, LEFT_THE_REMOTE),
     (6085, LEFT_THE_REMOTE),
     (6297, LOST_THE_TIMELINE),
-    (9136, LOST_THE_TIMELINE),
+    (7378, PATRONI_LEFT_NO_HISTORY),
+    (8342, LEFT_THE_REMOTE),
     (9258, LEFT_THE_REMOTE),
-    (9365, LEFT_THE_REMOTE),
 ];
 const LEFT_THE_REMOTE: &str = "all members of a standby cluster have left the history of the remote primary, and need a new copy";
-const MISSED_THE_DEMOTION: &str = "a member was away for all the time as a standby cluster and takes the records for old ones, so a failover must name the leader";
+const LOST_ALL_DATA: &str =
+    "the disk of the leader was replaced while each standby had only half of a copy or of a rewind";
+const PATRONI_LEFT_NO_HISTORY: &str = "Patroni was promoted and handed over before it wrote /history; our member distrusts that timeline (HA-512) and Patroni waits for our member, so a failover must name the leader";
 const LOST_THE_TIMELINE: &str = "no member has the last timeline of /history any more, and check_timeline forbids even a requested failover";
 
 /// The rule that a run breaks if it ends without a leader.
