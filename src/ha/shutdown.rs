@@ -10,18 +10,15 @@ use crate::loop_state::LoopState;
 use crate::member_record;
 use crate::switchover::handover_progress::HandoverProgress;
 use crate::sync::succession;
-use crate::task::announcement;
-use crate::task::announcement::HandoverReason;
+use crate::task::announcement::{self, HandoverReason};
 use crate::task::context::TaskContext;
 use crate::task::demotion::stop_and_release;
 use crate::task::preparation::{SHUTDOWN_LIMIT_MS, shorten_recovery};
-use crate::task::stop::{disarm_watchdog, fast_stop_without_successor, stop_limit};
+use crate::task::stop::{fast_stop_without_successor, stop_limit, stop_server};
 use futures::FutureExt;
 use futures::channel::oneshot;
-use futures::stream::StreamExt;
 use hathi_dcs::{Deadline, Freshness};
 use hathi_model::cluster_settings::ClusterSettings;
-use hathi_model::effects::StopProgress;
 use hathi_model::event::LoopExit;
 use hathi_model::ports::Ports;
 use hathi_model::task::TaskReport;
@@ -134,14 +131,7 @@ async fn stop_postgres(
             shorten_recovery(ports, if planned { limit_ms.min(SHUTDOWN_LIMIT_MS) } else { 0 })
                 .await;
         }
-        let how = fast_stop_without_successor();
-        let mut steps = ports.postgres.stop(how);
-        while let Some(step) = steps.next().await {
-            disarm_watchdog(ports, &step);
-            if let StopProgress::Failed(why) = step {
-                return Err(why);
-            }
-        }
+        stop_server(ports, fast_stop_without_successor()).await?;
     } else if owner {
         let timing = ports.configuration.settings().timing;
         let by = Deadline(now.plus(timing.retry_timeout_ms()));
@@ -165,13 +155,12 @@ async fn stop_postgres(
 /// Stops PostgreSQL, and releases the leader lock. `announced`: tells the routers before, if another member may take
 /// over.
 async fn hand_over(context: &TaskContext, announced: bool) -> Result<(), String> {
-    let limit = stop_limit(&context.ports);
+    let mut limit = stop_limit(&context.ports);
     let settings = context.ports.configuration.settings();
     let is_alone = context.view.members.iter().all(|member| member.name == settings.me);
-    if !announced || is_alone {
-        return stop_and_release(context, false, limit).await;
+    if announced && !is_alone {
+        limit = announcement::prepare(context, HandoverReason::Shutdown, limit).await?;
     }
-    let limit = announcement::prepare(context, HandoverReason::Shutdown, limit).await?;
     stop_and_release(context, false, limit).await
 }
 

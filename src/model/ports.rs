@@ -15,9 +15,10 @@ use crate::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
 use crate::observation::{ControlData, DivergedData, Observation};
 use crate::operation::Operations;
 use crate::peers::{FailsafeReply, FailsafeRequest, Probe, Promise};
-use crate::restore::{RestoreCheck, RestoreTarget, RestoreWork};
+use crate::restore::{RestoreCheck, RestoreTarget};
 use crate::slots::{SlotFiles, SlotPlan};
 use crate::status::LoopStatus;
+use crate::task::RestoreWork;
 use crate::upgrade::Upgrader;
 use crate::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
 

@@ -1,6 +1,5 @@
 //! The restore of the whole cluster to a point in time: its record, and the work of a member. (HA-395)
 
-use crate::cluster_history::ClusterHistory;
 use crate::operation::replication::ReplicationSurvey;
 use crate::operation::{Operation, OperationKind, OperationRecord, OperationStep};
 use chrono::{DateTime, Utc};
@@ -193,17 +192,4 @@ pub struct RestoreMarks {
     pub origin: Option<String>,
     /// The file with `origin` could not be read.
     pub is_unreadable: bool,
-}
-
-/// The work on the data directory, while PostgreSQL is down. Each can be repeated after an interruption.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RestoreWork {
-    /// Sets the data aside, runs the method, recovers the backup without clients, and verifies it. (PG-682, PG-920)
-    Recover { id: String, target: RestoreTarget, history: Box<ClusterHistory> },
-    /// Removes what `Recover` made, and puts the old data back. (PG-683)
-    Undo { id: String },
-    /// Keeps what `Recover` made.
-    Finish,
-    /// Sets the data of a standby aside, so that it copies the restored ones.
-    SetAside { id: String },
 }

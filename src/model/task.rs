@@ -1,11 +1,25 @@
 //! Long work that runs beside the cycles, as data: what to do, and how it ended.
 
+use crate::cluster_history::ClusterHistory;
 use crate::effects::StartMode;
-use crate::restore::RestoreWork;
+use crate::restore::RestoreTarget;
 use crate::upgrade::UpgradeWork;
 use crate::upstream::Upstream;
 use hathi_dcs::Millis;
 use serde::{Deserialize, Serialize};
+
+/// The work of a restore on the data directory, while PostgreSQL is down. Each can be repeated after an interruption.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestoreWork {
+    /// Sets the data aside, runs the method, recovers the backup without clients, and verifies it. (PG-682, PG-920)
+    Recover { id: String, target: RestoreTarget, history: Box<ClusterHistory> },
+    /// Removes what `Recover` made, and puts the old data back. (PG-683)
+    Undo { id: String },
+    /// Keeps what `Recover` made.
+    Finish,
+    /// Sets the data of a standby aside, so that it copies the restored ones.
+    SetAside { id: String },
+}
 
 /// The kind of a task, for the decisions while it runs. (HA-160 … HA-164)
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

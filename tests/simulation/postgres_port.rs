@@ -18,8 +18,9 @@ use hathi_model::observation::{
 };
 use hathi_model::operation::Operations;
 use hathi_model::ports::Postgres;
-use hathi_model::restore::{RestoreCheck, RestoreTarget, RestoreWork};
+use hathi_model::restore::{RestoreCheck, RestoreTarget};
 use hathi_model::slots::{SlotFiles, SlotPlan};
+use hathi_model::task::RestoreWork;
 use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
 use std::collections::BTreeMap;
 use std::sync::Arc;

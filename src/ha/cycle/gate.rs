@@ -380,15 +380,12 @@ pub async fn check_before_start(
 /// True if this leader has just stopped its server cleanly for a handover that failed. It has lost no WAL, and would
 /// only wait for the answer of its dead candidate. (HA-983)
 fn has_kept_lock(cycle: &Cycle<'_>, control: Option<&ControlData>) -> bool {
+    let preparation = cycle.loop_state.switchover.preparation(cycle.now());
     cycle.holds_lock()
         && cycle.loop_state.gate.is_admitted
         && cycle.pg.role == Role::Demoted
         && control.is_some_and(|it| it.state == ControlState::ShutDown)
-        && cycle
-            .loop_state
-            .switchover
-            .preparation(cycle.now())
-            .is_some_and(|it| it.refusal.is_some())
+        && preparation.is_some_and(|it| it.refusal.is_some())
 }
 
 /// Keeps PostgreSQL down, without the leader lock.

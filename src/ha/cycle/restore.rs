@@ -20,8 +20,8 @@ use hathi_model::cluster_history::ClusterHistory;
 use hathi_model::decision::Lock;
 use hathi_model::observation::{DataDirContent, Observation};
 use hathi_model::operation::{self, OperationKind, OperationStep, Operations};
-use hathi_model::restore::{AbandonedTimeline, Restore, RestoreCheck, RestoreWork};
-use hathi_model::task::{Task, TaskKind};
+use hathi_model::restore::{AbandonedTimeline, Restore, RestoreCheck};
+use hathi_model::task::{RestoreWork, Task, TaskKind};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::TimelineEnd;
 

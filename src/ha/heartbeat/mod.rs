@@ -203,13 +203,9 @@ impl Heartbeats {
     }
 
     fn pinged_since(&self, since: Millis) -> Vec<MemberName> {
-        self.state
-            .lock()
-            .pinged_at
-            .iter()
-            .filter(|(_, at)| **at >= since)
-            .map(|(name, _)| name.clone())
-            .collect()
+        let state = self.state.lock();
+        let recent = state.pinged_at.iter().filter(|(_, at)| **at >= since);
+        recent.map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns the view of the armed cluster, as long as this member is its leader.

@@ -128,28 +128,17 @@ impl LoopState {
     /// Forgets all positions, timelines and verdicts, as a new agent process would: they are those of other data.
     /// A scheduled restart stays, so that its own rule reports why it is dropped. (HA-509)
     pub fn forget_cluster(&mut self) {
-        let Self {
-            view,
-            needs_latest_view,
-            published_record,
-            last_seen,
-            name,
-            command,
-            scheduled_restart,
-            restore,
-            upgrade_idle_since,
-            ..
-        } = std::mem::take(self);
+        let old = std::mem::take(self);
         *self = Self {
-            view,
-            needs_latest_view,
-            published_record,
-            last_seen,
-            name,
-            command,
-            scheduled_restart,
-            restore,
-            upgrade_idle_since,
+            view: old.view,
+            needs_latest_view: old.needs_latest_view,
+            published_record: old.published_record,
+            last_seen: old.last_seen,
+            name: old.name,
+            command: old.command,
+            scheduled_restart: old.scheduled_restart,
+            restore: old.restore,
+            upgrade_idle_since: old.upgrade_idle_since,
             ..Self::default()
         };
     }

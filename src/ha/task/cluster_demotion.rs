@@ -1,10 +1,11 @@
 //! Demotes the primary of a cluster that becomes a standby cluster. (HA-116)
 
 use crate::switchover::request;
-use crate::task::context::TaskContext;
+use crate::task::context::{TaskContext, dcs_deadline};
+use crate::task::receiver_watch::abandon_silent_during;
 use crate::task::stop::{disarm_watchdog, immediate_stop};
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Fuse};
 use futures::stream::StreamExt;
 use hathi_dcs::{Deadline, Lsn, Role, Status};
 use hathi_model::effects::{StopMode, StopProgress, StopRequest};
@@ -21,36 +22,33 @@ pub async fn demote_cluster(context: &TaskContext) -> TaskOutcome {
     let how = StopRequest { mode: StopMode::Fast, ..immediate_stop() };
     let mut steps = ports.postgres.stop(how);
     // Ends when a replica has the shutdown checkpoint.
-    let mut successor: Option<BoxFuture<'_, ()>> = None;
+    let mut successor: Fuse<BoxFuture<'_, ()>> = Fuse::terminated();
     let mut shutdown_checkpoint = None;
-    let stopped = loop {
-        let step = match &mut successor {
-            None => steps.next().await,
-            Some(caught_up) => futures::select_biased! {
+    let stop = async {
+        loop {
+            let step = futures::select_biased! {
                 step = steps.next().fuse() => step,
-                () = caught_up.fuse() => {
-                    successor = None;
+                () = successor => {
                     release_lock(context, shutdown_checkpoint.take()).await;
                     continue;
                 }
-            },
-        };
-        let Some(step) = step else { break Err("the stop was given up".to_owned()) };
-        disarm_watchdog(ports, &step);
-        match step {
-            StopProgress::ShutDown { checkpoint, .. } if !archives => {
-                shutdown_checkpoint = Some(checkpoint);
-                successor = Some(
-                    request::wait_for_caught_up_member(ports, &context.view, checkpoint).boxed(),
-                );
+            };
+            let Some(step) = step else { break Err("the stop was given up".to_owned()) };
+            disarm_watchdog(ports, &step);
+            match step {
+                StopProgress::ShutDown { checkpoint, .. } if !archives => {
+                    shutdown_checkpoint = Some(checkpoint);
+                    let wait = request::wait_for_caught_up_member(ports, &context.view, checkpoint);
+                    successor = wait.boxed().fuse();
+                }
+                StopProgress::SafePoint | StopProgress::ShutDown { .. } | StopProgress::Killed => {}
+                StopProgress::Stopped => break Ok(()),
+                // The lock stays until it expires, and the guard stays armed. (INV-23)
+                StopProgress::Failed(why) => break Err(why),
             }
-            StopProgress::SafePoint | StopProgress::ShutDown { .. } | StopProgress::Killed => {}
-            StopProgress::Stopped => break Ok(()),
-            // The lock stays until it expires, and the guard stays armed. (INV-23)
-            StopProgress::Failed(why) => break Err(why),
         }
     };
-    if let Err(why) = stopped {
+    if let Err(why) = abandon_silent_during(context, stop).await {
         return TaskOutcome::Failed(why);
     }
     // The last receiver may have got it only at the end.
@@ -78,8 +76,6 @@ async fn release_lock(context: &TaskContext, checkpoint: Option<Lsn>) {
     let ports = &context.ports;
     ports.postgres.set_role(Role::Demoted);
     let status = Status { optime: checkpoint, ..context.view.status.clone() };
-    let timing = ports.configuration.settings().timing;
-    let by = Deadline(ports.clock.now().plus(timing.retry_timeout_ms()));
     // If the release fails, this member keeps the lock.
-    let _ = context.lease.release(ports, Some(&status), by).await;
+    let _ = context.lease.release(ports, Some(&status), dcs_deadline(context)).await;
 }

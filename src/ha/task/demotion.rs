@@ -2,11 +2,12 @@
 //! here any more. (HA-105, HA-140)
 
 use crate::switchover::request;
-use crate::task::announcement;
-use crate::task::announcement::HandoverReason;
+use crate::task::announcement::{self, HandoverReason};
 use crate::task::cluster_demotion;
 use crate::task::context::{TaskContext, dcs_deadline, start_deadline, start_server};
-use crate::task::receiver_watch::{ReceiverWatch, Succession, watch_members};
+use crate::task::receiver_watch::{
+    ReceiverWatch, Succession, wait_for_any_successor, watch_members,
+};
 use crate::task::stop::{
     ON_STOP_DELAY_MS, disarm_watchdog, fast_stop_within_lease, immediate_stop, stop_limit,
     stop_or_report,
@@ -58,31 +59,18 @@ pub async fn demote(context: &TaskContext, how: Demotion) -> TaskOutcome {
             };
             let handed_over = stop_and_release(context, true, limit).await;
             ports.postgres.set_role(Role::Demoted);
-            match handed_over {
-                Ok(()) => TaskOutcome::Done,
-                Err(why) => TaskOutcome::Failed(why),
-            }
+            handed_over.map_or_else(TaskOutcome::Failed, |()| TaskOutcome::Done)
         }
-        Demotion::Immediate => {
+        Demotion::Immediate | Demotion::LostLock => {
             let stopped = stop_or_report(ports, immediate_stop()).await;
             ports.postgres.set_role(Role::Demoted);
-            match stopped {
-                // The lock is not released, because PostgreSQL may still be writable. It expires.
-                // (INV-23)
-                Err(why) => TaskOutcome::Failed(why),
-                Ok(()) => {
-                    ports.fence.disarm();
-                    release_lock(context, None).await
-                }
+            // The lock is not released, because PostgreSQL may still be writable. It expires. (INV-23)
+            if let Err(why) = stopped {
+                return TaskOutcome::Failed(why);
             }
-        }
-        Demotion::LostLock => {
-            let stopped = stop_or_report(ports, immediate_stop()).await;
-            ports.postgres.set_role(Role::Demoted);
-            if stopped.is_ok() {
-                ports.fence.disarm();
-            }
-            stopped.map_or_else(TaskOutcome::Failed, |()| TaskOutcome::Done)
+            ports.fence.disarm();
+            let has_lock = how == Demotion::Immediate;
+            if has_lock { release_lock(context, None).await } else { TaskOutcome::Done }
         }
         Demotion::Cluster => cluster_demotion::demote_cluster(context).await,
         Demotion::Offline { until } => {
@@ -147,10 +135,10 @@ pub async fn stop_and_release(
     };
     let end_step = |step| context.handover.on_step_ended(step, ports.clock.now());
     let mut steps = ports.postgres.stop(how);
-    let mut final_lsn: Option<Lsn> = None;
+    let (mut final_lsn, mut awaited_lsn) = (None, None);
+    let mut any_successor: Fuse<BoxFuture<'_, ()>> = Fuse::terminated();
     let mut succession = Succession::Open;
-    // Waits until a successor has the shutdown checkpoint, and afterwards until the callbacks must
-    // run.
+    // Waits until a successor has the shutdown checkpoint, and afterwards until the callbacks must run.
     let mut side_event: Fuse<BoxFuture<'_, HandoverEvent>> = Fuse::terminated();
     let (mut rounds, mut watch) =
         (watch_members(context).fuse(), ReceiverWatch::new(context, prepared));
@@ -161,7 +149,14 @@ pub async fn stop_and_release(
         let next = futures::select_biased! {
             step = steps.next().fuse() => HandoverEvent::Step(step),
             other = side_event => other,
+            () = any_successor => {
+                succession = succession.max(Succession::Assured);
+                continue;
+            }
             silent = rounds.select_next_some() => {
+                if let Some(lsn) = awaited_lsn.take_if(|_| !silent.is_empty()) {
+                    any_successor = wait_for_any_successor(context, lsn).boxed().fuse();
+                }
                 watch.on_round(silent, succession);
                 continue;
             }
@@ -175,10 +170,7 @@ pub async fn stop_and_release(
                 ports.postgres.set_role(Role::Demoted);
                 release_lock_at(context, final_lsn).await?;
                 let at = ports.clock.now().plus(ON_STOP_DELAY_MS);
-                let overdue = async move {
-                    ports.clock.sleep_until(at).await;
-                    HandoverEvent::StopOverdue
-                };
+                let overdue = ports.clock.sleep_until(at).map(|()| HandoverEvent::StopOverdue);
                 side_event = overdue.boxed().fuse();
                 continue;
             }
@@ -192,18 +184,15 @@ pub async fn stop_and_release(
         match step {
             StopProgress::SafePoint => end_step(HandoverStep::WritesStopped),
             StopProgress::ShutDown { checkpoint, previous } => {
-                final_lsn = Some(previous);
-                let successor = async move {
-                    request::wait_for_caught_up_member(ports, &context.view, checkpoint).await;
-                    HandoverEvent::SuccessorCaughtUp
-                };
-                side_event = successor.boxed().fuse();
+                (final_lsn, awaited_lsn) = (Some(previous), Some(checkpoint));
+                let wait = request::wait_for_caught_up_member(ports, &context.view, checkpoint);
+                side_event = wait.map(|()| HandoverEvent::SuccessorCaughtUp).boxed().fuse();
             }
-            StopProgress::Killed | StopProgress::Stopped if succession != Succession::Open => {
+            StopProgress::Killed | StopProgress::Stopped if succession >= Succession::Released => {
                 return Ok(());
             }
             // The next cycles start this server again, and promote it. (HA-045)
-            StopProgress::Stopped if watch.has_lost_all_successors() => {
+            StopProgress::Stopped if watch.has_lost_all_successors(succession) => {
                 return Err("the member that should take over fell silent during the stop".into());
             }
             StopProgress::Killed | StopProgress::Stopped => {

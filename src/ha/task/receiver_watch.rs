@@ -4,11 +4,13 @@
 
 use crate::peers::has_sign_of_life;
 use crate::rules::sync::{active_record, is_requested};
-use crate::switchover::request::{is_manual_failover, possible_successors};
+use crate::switchover::request::{
+    is_manual_failover, possible_successors, wait_for_caught_up_member,
+};
 use crate::task::context::TaskContext;
-use futures::future::join_all;
+use futures::future::{FutureExt, join_all};
 use futures::stream::{self, BoxStream, StreamExt};
-use hathi_dcs::{Deadline, Member, MemberName};
+use hathi_dcs::{Deadline, Lsn, Member, MemberName};
 use hathi_model::effects::AbandonedReceivers;
 use hathi_model::fast_failover::{ROUNDS, longest_round_trip_ms, round_length_ms};
 
@@ -42,11 +44,33 @@ pub fn watch_members(context: &TaskContext) -> BoxStream<'_, Vec<MemberName>> {
     rounds.boxed()
 }
 
+/// Runs the stop of a leader that keeps its lock, and gives up each member that falls silent meanwhile.
+pub async fn abandon_silent_during<T>(context: &TaskContext, stop: impl Future<Output = T>) -> T {
+    let (mut stop, mut rounds) = (std::pin::pin!(stop.fuse()), watch_members(context).fuse());
+    let mut watch = ReceiverWatch::new(context, false);
+    loop {
+        futures::select_biased! {
+            stopped = stop => return stopped,
+            silent = rounds.select_next_some() => watch.on_round(silent, Succession::Assured),
+        }
+    }
+}
+
+/// Waits until a successor has the WAL up to `lsn`, with or without votes. A silent member casts none, and the answer of
+/// this member replaces it after the stop. (HA-465)
+pub async fn wait_for_any_successor(context: &TaskContext, lsn: Lsn) {
+    let mut view = (*context.view).clone();
+    view.sync.iter_mut().for_each(|record| record.value.quorum = 0);
+    wait_for_caught_up_member(&context.ports, &view, lsn).await;
+}
+
 /// What the stop has seen of its successors.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Succession {
     /// None is known to have the last WAL.
     Open,
+    /// One has it, or this member stays the leader. The lock is not released.
+    Assured,
     /// One has it, and the lock is released.
     Released,
     /// That was a while ago.
@@ -99,11 +123,12 @@ impl<'a> ReceiverWatch<'a> {
     }
 
     /// True if a member that may take over was given up, and no other one streamed. It may come back without the last WAL.
-    pub fn has_lost_all_successors(&self) -> bool {
+    pub fn has_lost_all_successors(&self, succession: Succession) -> bool {
         let (successors, view) = (self.successors(), &self.context.view);
         let is_lost = |name: &MemberName| self.abandoned.silent.contains(name);
         let streams = |name| view.member(name).is_some_and(|member| member.data.is_streaming());
-        successors.iter().any(is_lost) && successors.iter().all(|it| is_lost(it) || !streams(it))
+        let is_none_left = successors.iter().all(|it| is_lost(it) || !streams(it));
+        succession == Succession::Open && is_none_left && successors.iter().any(is_lost)
     }
 
     /// True if the successor has too few standbys without this server.

@@ -4,8 +4,7 @@ use crate::task::context::{TaskContext, dcs_deadline, task_outcome};
 use crate::task::demotion::stop_and_release;
 use crate::task::stop::{fast_stop_without_successor, stop_limit, stop_server};
 use hathi_dcs::{DcsError, Deadline, Expect, Failover, Failsafe, History, Role, Status, SystemId};
-use hathi_model::restore::RestoreWork;
-use hathi_model::task::TaskOutcome;
+use hathi_model::task::{RestoreWork, TaskOutcome};
 
 /// Stops PostgreSQL cleanly, so that a primary archives its last WAL, and releases the leader lock.
 pub async fn stop(context: &TaskContext) -> TaskOutcome {

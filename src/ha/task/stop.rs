@@ -19,9 +19,7 @@ pub fn disarm_watchdog(ports: &Ports, step: &StopProgress) {
         StopProgress::SafePoint
         | StopProgress::ShutDown { .. }
         | StopProgress::Killed
-        | StopProgress::Stopped => {
-            ports.watchdog.disable();
-        }
+        | StopProgress::Stopped => ports.watchdog.disable(),
         StopProgress::Failed(_) => {}
     }
 }
@@ -55,13 +53,10 @@ async fn stop_until(
     }
     while let Some(step) = steps.next().await {
         disarm_watchdog(ports, &step);
-        match step {
-            step if enough.contains(&step) => return Ok(()),
-            StopProgress::SafePoint
-            | StopProgress::ShutDown { .. }
-            | StopProgress::Killed
-            | StopProgress::Stopped => {}
-            StopProgress::Failed(why) => return Err(why),
+        if let StopProgress::Failed(why) = step {
+            return Err(why);
+        } else if enough.contains(&step) {
+            return Ok(());
         }
     }
     Err("the stop was given up".into())

@@ -2,6 +2,7 @@
 
 use crate::task::announcement;
 use crate::task::context::{TaskContext, dcs_deadline};
+use crate::task::receiver_watch::abandon_silent_during;
 use crate::task::restart;
 use crate::task::stop::{fast_stop_without_successor, immediate_stop, stop_server};
 use async_trait::async_trait;
@@ -60,12 +61,10 @@ impl UpgradeHost for TaskContext {
         announcement::prepare_upgrade(self, &how).await;
         // As in a restart, an archiver that hangs is ended: no other member takes over meanwhile.
         self.ports.postgres.set_state(State::Restarting);
-        let stopped = stop_server(&self.ports, StopRequest { prepared: true, ..how }).await;
-        self.ports.postgres.set_state(if stopped.is_err() {
-            State::StopFailed
-        } else {
-            State::Stopped
-        });
+        let stop = stop_server(&self.ports, StopRequest { prepared: true, ..how });
+        let stopped = abandon_silent_during(self, stop).await;
+        let state = if stopped.is_err() { State::StopFailed } else { State::Stopped };
+        self.ports.postgres.set_state(state);
         stopped
     }
 

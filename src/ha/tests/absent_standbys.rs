@@ -258,6 +258,7 @@ fn a_stop_gives_silent_members_up_and_keeps_the_lock_without_a_successor() {
         (switchover(), None, &[], 2, false),
         (Task::StopForRestore, None, &["b"], 0, true),
         (Task::StopForRestore, None, &[], 0, true),
+        (Task::Demote(Demotion::Cluster), None, &["b"], 1, false),
     ] {
         let mut scene = slow_stop(alive, 900).set(|script| {
             let (leader, candidate) = (Some("a".into()), candidate.map(Into::into));
@@ -294,6 +295,21 @@ fn a_stop_waits_for_a_silent_successor_that_could_lead_with_a_loss() {
                 "{number} {lsn}: {done:?}"
             );
         }
+    }
+}
+
+/// Proves HA-983: the vote of a silent member is not waited for, whatever the quorum.
+#[test]
+fn a_successor_with_all_wal_ends_the_wait_for_a_silent_voter() {
+    for (quorum, behind, gives_up) in [(0, 0, true), (1, 0, true), (1, 1, false)] {
+        let mut scene = slow_stop(&["b"], 1000).set(|script| {
+            script.view.sync = Some(recorded("a", &["b", "c"], quorum, 7));
+            script.probes.insert("b", replica_at(1000 - behind));
+            script.sleeps_yield = true;
+        });
+        let (_, done) = scene.perform(Task::StopForRestore);
+        assert_eq!(done.has(AbandonReceivers(1, false)), gives_up, "{quorum} {behind}: {done:?}");
+        assert!(done.has(Release), "{done:?}");
     }
 }
 

@@ -2,8 +2,8 @@
 
 use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, down, replica_at, running};
-use hathi_dcs::{Failover, History, Lsn, Stored, SyncState, Timeline, Version};
-use hathi_model::observation::{DataDirContent, DivergedData, ServerStatus, WalEnd};
+use hathi_dcs::{Failover, History, Lsn, Role, Stored, SyncState, Timeline, Version};
+use hathi_model::observation::{ControlState, DataDirContent, DivergedData, ServerStatus, WalEnd};
 use hathi_model::peers::PeerStatus;
 use hathi_model::settings::SynchronousMode;
 use hathi_model::task::{Demotion, Task};
@@ -39,6 +39,27 @@ fn a_crashed_primary_starts_only_with_all_its_wal() {
             "{case}: {came:?}"
         );
         assert_eq!(came.did(Release), !starts, "{case}: {came:?}");
+    }
+}
+
+/// Proves HA-983: only the clean stop of a handover that has just failed spares the wait for the other members.
+#[test]
+fn a_leader_that_has_kept_its_lock_starts_without_asking() {
+    for (role, state, has_failed, asks) in [
+        (Role::Demoted, ControlState::ShutDown, true, false),
+        (Role::Demoted, ControlState::ShutDown, false, true),
+        (Role::Demoted, ControlState::InProduction, true, true),
+        (Role::Primary, ControlState::ShutDown, true, true),
+    ] {
+        let mut scene = crashed_at(1000, 1000).set(|script| {
+            // This answer would end its leadership.
+            script.probes.insert("c", replica_at(1001));
+            (script.pg.role, script.pg.state) = (role, hathi_dcs::State::Stopped);
+            script.control.as_mut().unwrap().state = state;
+        });
+        scene.loop_state.switchover.refusal = has_failed.then(|| ("silent".into(), scene.now()));
+        let came = scene.cycle();
+        assert_eq!(came.did(Release), asks, "{role:?} {state:?} {has_failed}: {came:?}");
     }
 }
 

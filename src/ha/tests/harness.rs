@@ -31,10 +31,10 @@ use hathi_model::observation::{
 };
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, PeerStatus, Probe, Promise};
 use hathi_model::ports::*;
-use hathi_model::restore::{RestoreCheck, RestoreTarget, RestoreWork};
+use hathi_model::restore::{RestoreCheck, RestoreTarget};
 use hathi_model::slots::{SlotFiles, SlotPlan, UnprovenSlots};
 use hathi_model::status::LoopStatus;
-use hathi_model::task::{Task, TaskOutcome};
+use hathi_model::task::{RestoreWork, Task, TaskOutcome};
 use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -131,6 +131,8 @@ pub struct TestWorld {
     pub heartbeat_requests: u32,
     /// Makes a sleep end at once, with the clock moved on, after this change.
     pub sleeps: Option<fn(&mut TestWorld)>,
+    /// A sleep lets the other futures of its task run first, for a task that waits for several things.
+    pub sleeps_yield: bool,
     /// All calls that changed something, in order.
     pub done: Vec<Effect>,
 }
@@ -385,6 +387,7 @@ impl Scenario {
             accepts_connections: false,
             heartbeat_requests: 0,
             sleeps: None,
+            sleeps_yield: false,
             done: Vec::new(),
         };
         let loop_state = LoopState { has_joined: true, ..LoopState::default() };
@@ -646,9 +649,18 @@ impl Clock for TestPorts {
         if at <= self.now() {
             return;
         }
+        let mut must_yield = self.with(|script| script.sleeps_yield);
+        let turn = futures::future::poll_fn(|context| {
+            if !std::mem::take(&mut must_yield) {
+                return std::task::Poll::Ready(());
+            }
+            context.waker().wake_by_ref();
+            std::task::Poll::Pending
+        });
+        turn.await;
         match self.with(|script| script.sleeps) {
             Some(happens) => self.with(|script| {
-                script.now = at;
+                script.now = at.max(script.now);
                 happens(script);
             }),
             None => futures::future::pending().await,

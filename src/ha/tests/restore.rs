@@ -8,8 +8,7 @@ use hathi_model::heartbeat::Heartbeat;
 use hathi_model::observation::{ControlState, DataDirContent};
 use hathi_model::operation::{OperationKind, Operations};
 use hathi_model::peers::FailsafeRequest;
-use hathi_model::restore::RestoreWork;
-use hathi_model::task::{Task, TaskOutcome};
+use hathi_model::task::{RestoreWork, Task, TaskOutcome};
 use serde_json::json;
 use std::sync::Arc;
 

@@ -244,3 +244,30 @@ fn a_write_keeps_what_this_version_cannot_read() {
     let written = after.into_stored(before, &view);
     assert!(written.contains_key("restore") && !written.contains_key("upgrade"), "{written:?}");
 }
+
+/// Proves PG-830 (a standby that is gone). Its record would last for a ttl, in which no member accepts writes.
+#[test]
+fn an_upgrade_does_not_wait_for_a_standby_that_is_gone() {
+    use crate::upgrade::{MemberFacts, UpgradeWork, next_work};
+    let mut upgrade = record("1", Running);
+    upgrade["checks"] = json!({"a": {}, "b": {}, "c": {}});
+    upgrade["progress"] = json!({"a": "upgraded", "c": "upgraded"});
+    for (gone, ends) in [(json!([]), false), (json!(["b"]), true), (json!(["c"]), false)] {
+        let mut builder = ViewBuilder::default();
+        builder.put("leader", "a", Version(1));
+        builder.put("operation", &json!({"upgrade": upgrade}).to_string(), Version(1));
+        builder.put("members/a", &json!({"silent_members": gone}).to_string(), Version(1));
+        builder.put("members/b", r#"{"state":"running"}"#, Version(1));
+        let me = MemberFacts {
+            name: &"a".into(),
+            begun: Some("1"),
+            system_id: Some("2"),
+            is_alive: false,
+            is_standby: false,
+            holds_lock: true,
+            idle_ms: 0,
+        };
+        let work = next_work(&builder.build(), &me).unwrap();
+        assert_eq!(matches!(work, UpgradeWork::Abort(_)), ends, "{gone}: {work:?}");
+    }
+}

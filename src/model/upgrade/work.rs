@@ -100,9 +100,8 @@ fn of_leader(upgrade: &Upgrade, view: &ClusterView, me: &MemberFacts<'_>) -> Upg
     }
     let predicted_ms = upgrade.checks.get(me.name).and_then(|check| check.predicted_ms);
     let is_late = me.idle_ms > STANDBY_LIMIT_MS.saturating_add(predicted_ms.unwrap_or(0));
-    if let Some(name) =
-        upgrade.unready_members().find(|name| is_late || view.member(name).is_none())
-    {
+    let is_absent = |name| view.member(name).is_none() || view.is_gone(name);
+    if let Some(name) = upgrade.unready_members().find(|name| is_late || is_absent(*name)) {
         return UpgradeWork::Abort(format!("{name} has not done its part in time"));
     }
     match upgrade.unready_members().next() {

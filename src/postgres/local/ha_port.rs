@@ -12,8 +12,9 @@ use hathi_model::effects::{
 use hathi_model::observation::{ControlData, DivergedData, Observation};
 use hathi_model::operation::Operations;
 use hathi_model::ports::Postgres;
-use hathi_model::restore::{RestoreCheck, RestoreTarget, RestoreWork};
+use hathi_model::restore::{RestoreCheck, RestoreTarget};
 use hathi_model::slots::{SlotFiles, SlotPlan};
+use hathi_model::task::RestoreWork;
 use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
 use hathi_postgres_data_dir::agent_files::RECORDS_FILE;
 use hathi_postgres_data_dir::cluster_notes::{OperationsNote, write_note};

@@ -485,3 +485,20 @@ fn a_switchover_does_not_wait_for_a_dead_standby() {
         end_under(test, next).await;
     });
 }
+
+/// Proves HA-983 for a standby that is still a voter when the agent of the primary is stopped.
+#[test]
+fn a_shutdown_does_not_wait_for_a_dead_voter() {
+    on_machines(3, |network| async move {
+        let parameters = json!({"parameters": {"wal_sender_timeout": 0}});
+        let mut test = NetworkTest::start(network, json!({"postgresql": parameters})).await;
+        wait_until_armed(&test).await;
+        let (old, next, dead) = (test.primary, test.replica(), test.other_replica());
+        test.cluster.power_off(dead);
+        assert!(test.cluster.stop_agent(old).await.success(), "{}", test.cluster.report());
+        test.cluster.start_agent(old);
+        assert_eq!(first_row_of_successor(&test).await.node, next);
+        test.cluster.power_on(dead);
+        end_under(test, next).await;
+    });
+}

@@ -7,7 +7,7 @@ use crate::world::World;
 use hathi_dcs::{Role, State};
 use hathi_model::observation::ControlState;
 use hathi_model::ports::Postgres;
-use hathi_model::restore::RestoreWork;
+use hathi_model::task::RestoreWork;
 
 /// The last effect before the decision.
 pub(super) const RECOVERY: &str = "the recovery";
