@@ -1,15 +1,36 @@
-//! All records except the leader key. A write is skipped if nothing changes, and conditional if requested.
+//! Reads all keys, and writes all but the leader key. A write is skipped if nothing changes, and conditional if requested.
 
 use crate::call::CallError;
 use crate::lock::{has_written, key_read_by};
-use crate::store::{Entry, EtcdStore};
+use crate::store::{Entry, EtcdStore, entries};
+use crate::watcher::run_watch;
 use async_trait::async_trait;
-use etcd_client::{Compare, CompareOp, DeleteOptions, PutOptions, Txn, TxnOp};
-use hathi_dcs::kv::Records;
-use hathi_dcs::kv::watch_cache::version;
-use hathi_dcs::{DcsError, Deadline, Expect, Version};
+use etcd_client::{
+    Compare, CompareOp, DeleteOptions, GetOptions, GetResponse, PutOptions, ResponseHeader, Txn,
+    TxnOp,
+};
+use hathi_dcs::kv::watch_cache::{group_views_of, version, view_of};
+use hathi_dcs::kv::{KvStore, OwnWrites, Records, WatchNotifier};
+use hathi_dcs::{
+    CitusGroup, ClusterView, DcsError, Deadline, Expect, GroupViews, Scope, ServerStatus, Timing,
+    Version,
+};
 
 impl EtcdStore {
+    /// Reads every key with this prefix, as agreed by the majority.
+    async fn read_prefix(&self, prefix: String, by: Deadline) -> Result<GetResponse, DcsError> {
+        let response = self
+            .endpoints
+            .call(by, |client| {
+                let prefix = prefix.clone();
+                let options = GetOptions::new().with_prefix();
+                async move { client.kv_client().get(prefix, Some(options)).await }
+            })
+            .await
+            .map_err(CallError::into_error)?;
+        Ok(response.value)
+    }
+
     /// Converts an expectation into conditions of a transaction. An absent key has modification revision 0,
     /// so a version is only compared on a key that exists. (DCS-088, INV-25)
     pub(crate) fn compare(&self, name: &str, expect: Expect) -> Result<Vec<Compare>, DcsError> {
@@ -172,5 +193,50 @@ impl Records for EtcdStore {
             self.record_write(response.value.header());
         }
         Ok(())
+    }
+}
+
+#[async_trait]
+impl KvStore for EtcdStore {
+    type Lease = i64;
+    const KIND: &'static str = "etcd3";
+
+    fn own_writes(&self) -> &OwnWrites<i64> {
+        &self.own_writes
+    }
+
+    fn apply_timing(&self, timing: Timing) {
+        self.lease.set_timing(timing);
+    }
+
+    /// Reads every key of the cluster, as agreed by the majority. (DCS-001)
+    async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
+        let before = self.own_writes.write_mark();
+        let response = self.read_prefix(self.key(""), by).await?;
+        let keys = entries(&self.prefix, &response);
+        let revision = response.header().map_or(0, ResponseHeader::revision);
+        self.own_writes.record_read(before, revision, &keys);
+        Ok(view_of(&keys))
+    }
+
+    fn scope(&self) -> Option<&Scope> {
+        Some(&self.scope)
+    }
+
+    async fn read_groups(
+        &self,
+        only: Option<CitusGroup>,
+        by: Deadline,
+    ) -> Result<GroupViews, DcsError> {
+        let response = self.read_prefix(self.scope.prefix_of(only), by).await?;
+        Ok(group_views_of(&entries(&self.scope.prefix_of(None), &response)))
+    }
+
+    async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {
+        run_watch(self, notifier, was_established).await
+    }
+
+    async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
+        self.endpoints.servers(&self.key("leader"), by).await
     }
 }

@@ -1,19 +1,14 @@
-//! [`KvStore`] for etcd: reads of all keys, and the state that calls and the watch share.
+//! Opens the backend, and holds the state that its calls and its watch share.
 
 use crate::call::{CallError, EtcdResponse};
 use crate::endpoints::Endpoints;
 use crate::srv;
 use crate::tls::Credentials;
-use crate::watcher::run_watch;
-use async_trait::async_trait;
-use etcd_client::{GetOptions, GetResponse, KeyValue, ResponseHeader, Txn, TxnResponse};
-use hathi_dcs::kv::watch_cache::{self, group_views_of, view_of};
-use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, StoreLease, WatchNotifier};
+use etcd_client::{GetResponse, KeyValue, ResponseHeader, Txn, TxnResponse};
+use hathi_dcs::kv::watch_cache;
+use hathi_dcs::kv::{KvDcs, OwnWrites, StoreLease};
 use hathi_dcs::sections::EtcdSection;
-use hathi_dcs::{
-    CitusGroup, ClusterView, DcsError, Deadline, GroupViews, MemberName, PendingCredentials,
-    Renewable, Scope, ServerStatus, Timing,
-};
+use hathi_dcs::{DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope, Timing};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -23,7 +18,7 @@ pub(crate) type Entry = watch_cache::KeyValue<i64>;
 /// State that the calls and the watch share.
 pub struct EtcdStore {
     pub(crate) endpoints: Arc<Endpoints>,
-    scope: Scope,
+    pub(crate) scope: Scope,
     pub(crate) prefix: String,
     pub(crate) me: MemberName,
     pub(crate) lease: StoreLease<i64>,
@@ -89,20 +84,6 @@ impl EtcdStore {
             .await
     }
 
-    /// Reads every key with this prefix, as agreed by the majority.
-    async fn read_prefix(&self, prefix: String, by: Deadline) -> Result<GetResponse, DcsError> {
-        let response = self
-            .endpoints
-            .call(by, |client| {
-                let prefix = prefix.clone();
-                let options = GetOptions::new().with_prefix();
-                async move { client.kv_client().get(prefix, Some(options)).await }
-            })
-            .await
-            .map_err(CallError::into_error)?;
-        Ok(response.value)
-    }
-
     /// Notes the revision of a write of this member, and returns it.
     pub(crate) fn record_write(&self, header: Option<&ResponseHeader>) -> i64 {
         let revision = header.map_or(0, ResponseHeader::revision);
@@ -156,50 +137,5 @@ impl Renewable for EtcdStore {
 
     fn prepare_credentials(&self, config: &EtcdSection) -> Result<PendingCredentials, String> {
         Ok(self.endpoints.credentials.prepare(Credentials::read(config)?))
-    }
-}
-
-#[async_trait]
-impl KvStore for EtcdStore {
-    type Lease = i64;
-    const KIND: &'static str = "etcd3";
-
-    fn own_writes(&self) -> &OwnWrites<i64> {
-        &self.own_writes
-    }
-
-    fn apply_timing(&self, timing: Timing) {
-        self.lease.set_timing(timing);
-    }
-
-    /// Reads every key of the cluster, as agreed by the majority. (DCS-001)
-    async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        let before = self.own_writes.write_mark();
-        let response = self.read_prefix(self.key(""), by).await?;
-        let keys = entries(&self.prefix, &response);
-        let revision = response.header().map_or(0, ResponseHeader::revision);
-        self.own_writes.record_read(before, revision, &keys);
-        Ok(view_of(&keys))
-    }
-
-    fn scope(&self) -> Option<&Scope> {
-        Some(&self.scope)
-    }
-
-    async fn read_groups(
-        &self,
-        only: Option<CitusGroup>,
-        by: Deadline,
-    ) -> Result<GroupViews, DcsError> {
-        let response = self.read_prefix(self.scope.prefix_of(only), by).await?;
-        Ok(group_views_of(&entries(&self.scope.prefix_of(None), &response)))
-    }
-
-    async fn watch_once(&self, notifier: &WatchNotifier, was_established: &mut bool) -> String {
-        run_watch(self, notifier, was_established).await
-    }
-
-    async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
-        self.endpoints.servers(&self.key("leader"), by).await
     }
 }
