@@ -71,8 +71,18 @@ pub enum AgentError {
 /// The name of the threads for work that blocks, such as a copy. They get no priority over PostgreSQL.
 pub const BLOCKING_THREAD_NAME: &str = "hathi-disk";
 
-/// Time after which memory that only the start needed is released.
-const MEMORY_TRIM_DELAY: Duration = Duration::from_secs(60);
+/// Time between two releases of memory.
+const MEMORY_TRIM_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Releases the memory that only the start needed, and later what each failover has left free within the heap.
+async fn trim_memory() {
+    tokio::time::sleep(MEMORY_TRIM_INTERVAL).await;
+    memory_trim::release_program_text();
+    loop {
+        memory_trim::trim_heap();
+        tokio::time::sleep(MEMORY_TRIM_INTERVAL).await;
+    }
+}
 
 /// Runs the agent until a signal stops it. `file` and `environment`: the sources of the configuration, for a
 /// reload; `serving`: the runtime of the REST API; `log`: the log of this process.
@@ -518,11 +528,7 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
         tasks.spawn("Citus announcements", announcer.run());
     }
     tasks.spawn("node count", crate::services::node_count::adjust(dcs.clone(), snapshot.clone()));
-    hathi_tasks::spawn(async {
-        tokio::time::sleep(MEMORY_TRIM_DELAY).await;
-        let bytes = memory_trim::release_program_text();
-        tracing::debug!("{bytes} bytes of program text are only read again when they are needed");
-    });
+    hathi_tasks::spawn(trim_memory());
     let replacement = Replacement {
         file: agent.file.clone(),
         environment: agent.environment.clone(),

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 /// command line, the handshakes. The kernel maps sixteen pages around each one that is used and
 /// counts them as this process's own. Pages that are used again come back from the page cache.
 ///
-/// Returns how many bytes were released at most, for the log.
+/// Returns how many bytes were released at most.
 pub fn release_program_text() -> usize {
     let Ok(maps) = std::fs::read_to_string("/proc/self/maps") else { return 0 };
     let mut released_bytes = 0;
