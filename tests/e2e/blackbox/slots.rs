@@ -547,3 +547,25 @@ async fn slots_come_back_after_other_invalidations_on_18() {
         cluster.wait("new slots", || sql::value(server, &valid)).await;
     }
 }
+
+/// Proves PG-273 (one session for each database). The names of the slots alternate between two databases.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_slots_of_a_database_share_a_session() {
+    let mut options = options(Store::Raft);
+    options.nodes = 1;
+    options.dcs = json!({"postgresql": {"parameters": {"wal_level": "logical"}}});
+    options.local = json!({"postgresql": {"parameters": {"log_statement": "all", "log_line_prefix": "session=%c "}}});
+    let cluster = Cluster::start(options).await;
+    run(&cluster, 0, "CREATE DATABASE other").await;
+    let mut slots = json!({});
+    for (number, database) in ["postgres", "other"].repeat(3).into_iter().enumerate() {
+        slots[format!("s{number}")] = json!({"database": database, "plugin": "test_decoding"});
+    }
+    cluster.send(0, "PATCH", "/config", json!({"slots": slots})).await.expect("an answer");
+    let mut sessions = BTreeSet::new();
+    for number in 0..6 {
+        let line = cluster.logged(0, &format!("create_logical_replication_slot('s{number}'")).await;
+        sessions.extend(line.split(' ').find(|it| it.starts_with("session=")).map(str::to_owned));
+    }
+    assert_eq!(sessions.len(), 2, "{}", cluster.report());
+}

@@ -1,6 +1,7 @@
 //! A cluster of agents on one machine: each node has a directory, ports and a configuration file.
 
 mod init;
+mod template;
 
 use crate::leftovers::{self, Owner};
 use crate::network::{self, Machine, Network};
@@ -378,6 +379,7 @@ impl Cluster {
     /// Starts everything and waits until there is a leader and all others stream from it.
     pub async fn start(options: ClusterOptions) -> Self {
         let mut cluster = Self::prepare(options).await;
+        cluster.use_template();
         for i in 0..cluster.nodes.len() {
             cluster.start_agent(i);
         }

@@ -147,19 +147,9 @@ impl Writers {
         }
     }
 
-    pub fn accepted_count(&self) -> usize {
-        self.journal.lock().unwrap_or_else(|e| e.into_inner()).accepted.len()
-    }
-
     /// The newest acknowledged row.
     pub fn last(&self) -> Option<Accepted> {
         self.journal.lock().unwrap_or_else(|e| e.into_inner()).accepted.last().cloned()
-    }
-
-    /// The newest row that `node` acknowledged.
-    pub fn last_of(&self, node: usize) -> Option<Accepted> {
-        let journal = self.journal.lock().unwrap_or_else(|e| e.into_inner());
-        journal.accepted.iter().rev().find(|a| a.node == node).cloned()
     }
 
     /// Reads the journal while it is being written. The writers wait meanwhile.

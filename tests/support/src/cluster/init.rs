@@ -140,11 +140,6 @@ impl Cluster {
         self.witnesses[i].process = Some(process);
     }
 
-    /// Kills a witness, as `kill -9` does.
-    pub fn kill_witness(&mut self, i: usize) {
-        self.witnesses[i].process = None;
-    }
-
     /// Waits until the embedded store has a leader on another machine than that of `primary`, from which it moves
     /// away by itself. Returns the number of that machine.
     pub async fn store_leader_beside(&self, primary: usize) -> usize {
@@ -160,7 +155,7 @@ impl Cluster {
         self.wait("a leader of the store beside the primary", probe).await
     }
 
-    fn bin_dir(&self) -> String {
+    pub(super) fn bin_dir(&self) -> String {
         let chosen = self.options.local["postgresql"]["bin_dir"].as_str();
         chosen.map_or_else(yaml::bin_dir, str::to_owned)
     }
