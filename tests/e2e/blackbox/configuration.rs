@@ -205,6 +205,8 @@ async fn a_changed_file_is_applied() {
 async fn no_document_keeps_a_member_down() {
     let mut two_nodes = options(Store::Etcd { members: 1 });
     two_nodes.nodes = 2;
+    // A template would need a `bin_name` in the files, which hides that of the document.
+    two_nodes.local = json!({"bootstrap": {}});
     let mut cluster = Cluster::start(two_nodes).await;
     let custom = cluster.dir().join("own.conf");
     std::fs::write(&custom, "temp_buffers = '5MB'\n").expect("a file");
