@@ -4,8 +4,8 @@
 //!  snapshot ─► Check::schedule ─► Check::run ─► Findings ─┬─► problems: REST API and log
 //!                                                         └─► their effect on the fitness: HA loop and member record
 //! ```
-//! Each check has a task, so neither a cycle nor another check waits for it. The tasks wake with the snapshots, and an idle
-//! agent needs no timer for them. A wrong finding can take a member out of service, or change who is elected.
+//! Each check has a task, so neither a cycle nor another check waits for it. `start_of_member` starts them, and most
+//! wake only with the snapshots. A wrong finding can take a member out of service, or change who is elected.
 
 mod archive_recovery;
 mod certificates;

@@ -4,8 +4,9 @@
 //! of this folder (docs/design.md has their order). Never in any of them: the DCS, other members except as a source of
 //! data, and decisions about leadership.
 //!
-//! A parameter goes from `hathi_config::effective` through `settings/from_config.rs` and `server/accepted_settings` to
-//! `server/config_files`, which writes it with `settings/file_operations.rs`. A standby is copied in `copy/clone.rs`.
+//! A parameter goes from the agent's `active_config` through `hathi_config::effective`, `settings/from_config.rs` and
+//! `server/accepted_settings` to `server/config_files`, which writes it with `settings/file_operations.rs`.
+//! A standby is copied in `copy/clone.rs`.
 
 mod assembly;
 mod follow;

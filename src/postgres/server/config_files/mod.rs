@@ -79,7 +79,8 @@ impl ConfigFiles {
     /// Puts the settings in force as far as a reload can: writes the files that changed, and reloads if one
     /// did. The next observation reports what needs a restart. (PG-240 … PG-243)
     ///
-    /// A file cannot be written, or PostgreSQL could not read a value. Nothing was reloaded.
+    /// # Errors
+    /// A file cannot be written, or PostgreSQL could not read a value. The next observation tries again.
     pub async fn apply_configuration(&self) -> Result<(), PgError> {
         let state = self.server.state();
         let settings = self.server.settings();
