@@ -108,7 +108,12 @@ async fn clear_primary_records(cycle: &mut Cycle<'_>) {
     let max = cycle.settings.max_timelines_history;
     let name = &cycle.settings.me;
     let source = HistorySource { name, timeline, ends: &local, cause: None, is_trusted: false };
-    let new = timeline_history::merge(&cycle.view.history, source, max);
+    let mut new = timeline_history::merge(&cycle.view.history, source, max);
+    // No member began a timeline of the remote primary. A name would look like a second origin. (The simulator, seed 1900)
+    let rows = std::sync::Arc::make_mut(&mut new.entries).iter_mut();
+    for row in rows.filter(|row| !cycle.view.history.entries.contains(row)) {
+        row.new_leader = None;
+    }
     cycle.add_reason("HA-117", format!("history ends before timeline {timeline} again"));
     let by = cycle.dcs_deadline();
     // The next cycle repeats it.
