@@ -92,6 +92,19 @@ tests:
     eval_time: 20m
     exp_samples:
     - {labels: '{alertname="HathiBackupTooOld",scope="main"}', value: 1}
+- name: backups are not proved, and commits are not archived
+  input_series:
+  - {series: 'hathi_backup_verified{scope="main",name="a"}', values: 1x9 0x99}
+  - {series: 'hathi_backup_verification_age_seconds{scope="old",name="a"}', values: 1295400+60x99}
+  - {series: 'hathi_unarchived_age_seconds{scope="main",name="a"}', values: 0+60x99}
+  - {series: 'hathi_archive_timeout_seconds{scope="main",name="a"}', values: 60x99}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m}
+  - expr: count by (alertname) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - {labels: '{alertname="HathiBackupNotVerified"}', value: 2}
+    - {labels: '{alertname="HathiCommitsNotArchived"}', value: 1}
 - name: the transaction IDs are almost used up
   input_series:
   - {series: 'hathi_wraparound_age{scope="main",name="a",counter="xid"}', values: 1700000000x9 1900000000x99}

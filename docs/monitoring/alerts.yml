@@ -67,6 +67,20 @@ groups:
     annotations:
       summary: "The last good backup of {{ $labels.scope }} began {{ $value | humanizeDuration }} ago"
       runbook_url: file:///usr/share/doc/hathi/docs/backups.md
+  - alert: HathiBackupNotVerified
+    expr: min by (scope) (hathi_backup_verified) == 0 or max by (scope) (hathi_backup_verification_age_seconds) > 15 * 86400
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "The last verification of a backup of {{ $labels.scope }} has failed, or is older than 15 days"
+      runbook_url: file:///usr/share/doc/hathi/docs/backups.md
+  - alert: HathiCommitsNotArchived
+    expr: hathi_unarchived_age_seconds > hathi_archive_timeout_seconds + 300
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "The archive of {{ $labels.scope }} lacks the commits of the last {{ $value | humanizeDuration }}"
+      runbook_url: file:///usr/share/doc/hathi/docs/backups.md
   - alert: HathiPostgresDown
     expr: patroni_postgres_running == 0
     for: 5m

@@ -498,8 +498,13 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
         "survey service",
         crate::services::survey::run(postgres.clone(), dcs.clone(), snapshot.clone()),
     );
-    let backups =
-        BackupService::new(dcs.clone(), active_config.clone(), publisher.clone(), snapshot.clone());
+    let backups = BackupService::new(
+        postgres.clone(),
+        dcs.clone(),
+        active_config.clone(),
+        publisher.clone(),
+        snapshot.clone(),
+    );
     tasks.spawn("backups", backups.run());
     let password_change = PasswordChange {
         me: local.name.clone(),

@@ -13,6 +13,7 @@ use hathi_dcs::{
     boottime,
 };
 use hathi_ha::{CompletedHandover, DecisionLog, Heartbeats, PromiseGuard, find_completed};
+use hathi_model::archive::ArchiveStatus;
 use hathi_model::backup::BackupStatus;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::ha_settings::HaSettings;
@@ -83,6 +84,7 @@ pub struct Snapshot {
     pub certificate_expiries: Vec<(String, u64)>,
     /// The cluster's backups; empty without the section `backup`. (REST-750)
     pub backup: BackupStatus,
+    pub archive: ArchiveStatus,
     /// The distance of this primary from a wraparound; `None` on a standby. (REST-790)
     pub counter_ages: Option<[CounterAge; 2]>,
     /// Identifies the `/config` whose effect the member record shows. (REST-522)
@@ -130,6 +132,7 @@ impl Snapshot {
             problems: Vec::new(),
             certificate_expiries: Vec::new(),
             backup: BackupStatus::default(),
+            archive: ArchiveStatus::default(),
             counter_ages: None,
             config_hash: 0,
             last_view: None,

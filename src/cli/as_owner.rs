@@ -79,6 +79,7 @@ impl CommandFiles {
                     Some(_) => Self { others: vec![source.to_owned()], ..Self::new(Ask, None) },
                 }
             }
+            CliCommand::Init(args) if args.backup_step.is_some() => Self::new(Check, None),
             // These make a configuration. The demo becomes its own user, and the others write each file
             // as the owner of its directory. (PKG-101)
             CliCommand::Init(_)

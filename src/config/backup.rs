@@ -2,25 +2,58 @@
 //!
 //! Only the file of a node has it, so the right to change the dynamic configuration gives no further way to run a command.
 
-use super::BaseUnit;
 use super::reader::Reader;
+use super::{BaseUnit, Repository};
 use chrono::{DateTime, Utc};
 use croner::Cron;
+use serde_json::{Map, Value};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// The default of `backup.timeout` in seconds. A command that hangs holds up all later backups.
 const DEFAULT_TIMEOUT: u64 = 86_400;
+pub const DEFAULT_RETENTION_DAYS: u64 = 14;
 
 /// The section `backup`, which Patroni does not have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupSection {
-    /// A command line that takes one backup, and exits with 0 only if that is complete.
-    pub command: String,
+    pub method: BackupMethod,
+    /// Days that can be restored from the repository.
+    pub retention_days: u64,
+    pub verify: VerifySettings,
     pub schedule: Schedule,
     /// The command also works on a standby.
     pub from_standby: bool,
     /// Seconds after which the command is ended, and counts as failed.
     pub timeout: u64,
+}
+
+/// What takes a backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BackupMethod {
+    /// A command line that exits with 0 only if its backup is complete.
+    Command(String),
+    Repository(Repository),
+}
+
+/// The keys `backup.verify_*`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VerifySettings {
+    /// `None`: only on request.
+    pub schedule: Option<Schedule>,
+    /// `None`: the parent of the data directory.
+    pub directory: Option<PathBuf>,
+    pub query: Option<String>,
+    pub database: Option<String>,
+}
+
+impl BackupSection {
+    pub fn repository(&self) -> Option<&Repository> {
+        match &self.method {
+            BackupMethod::Repository(repository) => Some(repository),
+            BackupMethod::Command(_) => None,
+        }
+    }
 }
 
 /// The five fields of a line of crontab. They are in UTC, so that all members agree whatever their time zones are.
@@ -47,39 +80,105 @@ impl Schedule {
 }
 
 /// Reads the section. A mistake is an error, because a cluster must not go without backups after a mere warning.
-pub(super) fn read(section: &Reader<'_>) -> Option<Arc<BackupSection>> {
-    let (command, schedule) = (section.get("command"), section.get("schedule"));
-    let from_standby = section.get("from_standby").boolean().unwrap_or(false);
-    let timeout = section.get("timeout").integer(BaseUnit::None, 1);
-    let timeout = timeout.map_or(DEFAULT_TIMEOUT, i64::unsigned_abs);
-    if !command.is_present() && !schedule.is_present() {
+/// `cluster`: the name under which the repository has this cluster.
+pub(super) fn read(root: &Reader<'_>, cluster: &str) -> Option<Arc<BackupSection>> {
+    let section = root.get("backup");
+    let [command, schedule, repository, tool, standby, verify] =
+        ["command", "schedule", "repository", "tool", "from_standby", "verify_schedule"]
+            .map(|key| section.get(key));
+    let from_standby = standby.boolean().unwrap_or(false);
+    let number = |key, default| {
+        section.get(key).integer(BaseUnit::None, 1).map_or(default, i64::unsigned_abs)
+    };
+    let timeout = number("timeout", DEFAULT_TIMEOUT);
+    let retention_days = number("retention_days", DEFAULT_RETENTION_DAYS);
+    let times = verify.text().or(Some("0 4 * * 0".into())).filter(|text| text != "never");
+    let verify = VerifySettings {
+        schedule: read_schedule(&verify, times),
+        directory: section
+            .get("verify_directory")
+            .file()
+            .and_then(|it| std::path::absolute(it).ok()),
+        query: section.get("verify_query").text(),
+        database: section.get("verify_database").text(),
+    };
+    let (method, times) = if let Some(text) = repository.text() {
+        let archive = root.get("postgresql").get("parameters").get("archive_command");
+        let rivals = [command, archive].into_iter().chain(from_standby.then_some(standby));
+        rivals
+            .filter(|it| it.is_present())
+            .for_each(|it| it.fail("cannot be used with backup.repository; remove one of the two"));
+        let parsed = Repository::parse(&text, tool.text().as_deref(), cluster);
+        let parsed = parsed.map_err(|why| repository.fail(format!("cannot be used: {why}")));
+        (parsed.ok().map(BackupMethod::Repository), schedule.text().or(Some("0 2 * * *".into())))
+    } else if command.is_present() || schedule.is_present() {
+        let line = command.required();
+        let has_words = |line: &str| shell_words::split(line).is_ok_and(|words| !words.is_empty());
+        if line.as_deref().is_some_and(|line| !has_words(line)) {
+            command.fail("is not a command line; check its quotes");
+        }
+        (line.map(BackupMethod::Command), schedule.required())
+    } else {
         // Patroni ignores the section, so its file may have one for another tool.
         if section.is_given() {
-            section.warn("has neither command nor schedule, so this member takes no backups");
+            section.warn("has neither repository nor command, so this member takes no backups");
         }
         return None;
+    };
+    let schedule = read_schedule(&schedule, times)?;
+    Some(Arc::new(BackupSection {
+        method: method?,
+        retention_days,
+        verify,
+        schedule,
+        from_standby,
+        timeout,
+    }))
+}
+
+fn read_schedule(key: &Reader<'_>, text: Option<String>) -> Option<Schedule> {
+    let text = text?;
+    let refuse = |why: String| {
+        key.fail(format!(
+            "is {text:?}, five fields as in crontab are expected, such as \"0 2 * * *\": {why}"
+        ));
+    };
+    Schedule::parse(&text).map_err(refuse).ok()
+}
+
+/// Returns the text of a node's file with this repository. A retention that the file has stays. `None`: it is no YAML.
+pub fn with_repository(
+    text: &str,
+    repository: &str,
+    tool: Option<&str>,
+    days: u64,
+) -> Option<String> {
+    let present = super::parse_yaml("", text).ok()?.get_mut("backup").map(Value::take);
+    let days =
+        present.as_ref().and_then(|it| it.get("retention_days").cloned()).unwrap_or(days.into());
+    let keys = [
+        ("repository", repository.into()),
+        ("tool", tool.unwrap_or("pgbackrest").into()),
+        ("retention_days", days),
+    ];
+    if present.is_some() {
+        let set = |text: String, (key, value)| super::with_value(&text, &["backup"], key, value);
+        return keys.into_iter().try_fold(text.to_owned(), set);
     }
-    let line = command.required();
-    let has_words = |line: &str| shell_words::split(line).is_ok_and(|words| !words.is_empty());
-    if line.as_deref().is_some_and(|line| !has_words(line)) {
-        command.fail("is not a command line; check its quotes");
-    }
-    let times = schedule.required().and_then(|text| {
-        let refuse = |why: String| {
-            schedule.fail(format!(
-                "is {text:?}, five fields as in crontab are expected, such as \"0 2 * * *\": {why}"
-            ));
-        };
-        Schedule::parse(&text).map_err(refuse).ok()
-    });
-    Some(Arc::new(BackupSection { command: line?, schedule: times?, from_standby, timeout }))
+    let section = Value::from_iter(keys);
+    let lines = super::to_yaml(&Map::from_iter([("backup".to_owned(), section.clone())]));
+    let appended = format!(
+        "{text}\n# The WAL archive, a daily backup and a weekly verification follow from this.\n{lines}"
+    );
+    let is_block = super::parse_yaml("", &appended).is_ok_and(|it| it["backup"] == section);
+    is_block.then_some(appended).or_else(|| super::with_value(text, &[], "backup", section))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::tests::{load_text, with};
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     fn load(section: &Value) -> Result<Option<Arc<BackupSection>>, String> {
         let loaded = load_text(&with(json!({"backup": section})).to_string());
@@ -98,6 +197,10 @@ mod tests {
         assert_eq!(load(&json!({"tool": "another"})), Ok(None));
         for (section, expected) in [
             (json!({"command": "true"}), "backup.schedule"),
+            (json!({"repository": "/r", "command": "true"}), "backup.command"),
+            (json!({"repository": "/r", "from_standby": true}), "backup.from_standby"),
+            (json!({"repository": "/r", "verify_schedule": "weekly"}), "five fields"),
+            (json!({"repository": "r"}), "absolute directory"),
             (json!({"schedule": "@daily"}), "backup.command"),
             (json!({"command": "a 'b", "schedule": "@daily"}), "check its quotes"),
             (json!({"command": "true", "schedule": "daily"}), "five fields"),
@@ -107,6 +210,29 @@ mod tests {
         ] {
             let error = load(&section).unwrap_err();
             assert!(error.contains(expected), "{section}: {error}");
+        }
+    }
+
+    /// Proves CFG-808 (the defaults) and CFG-809.
+    #[test]
+    fn a_repository_turns_archiving_on() {
+        let text =
+            with_repository(&crate::to_yaml(with(json!({})).as_object().unwrap()), "/r", None, 40);
+        let text = with_repository(&text.unwrap(), "/new", None, 20).unwrap();
+        let (local, _) = load_text(&text).unwrap();
+        assert_eq!(local.backup.as_ref().unwrap().retention_days, 40, "no backup expires earlier");
+        let own = json!({"postgresql": {
+            "parameters": {"archive_command": "true", "archive_timeout": 5}, "create_replica_methods": ["basebackup"],
+        }});
+        for (dynamic, timeout, method) in
+            [(json!({}), "60", "repository"), (own, "5", "basebackup")]
+        {
+            let section = crate::effective(&local, dynamic.as_object().unwrap()).0.postgresql;
+            assert!(section.parameters["archive_command"].contains("=/new "));
+            assert_eq!(
+                [&section.parameters["archive_timeout"], &section.create_replica_methods[0]],
+                [timeout, method]
+            );
         }
     }
 

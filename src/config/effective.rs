@@ -22,6 +22,14 @@ pub fn effective(local: &Local, dynamic: &Map<String, Value>) -> (Settings, Vec<
     if local.citus.is_some() {
         citus::force_parameters(&mut settings.postgresql);
     }
+    if let Some(repository) = local.repository() {
+        repository.configure(&mut settings.postgresql, &local.postgresql.data_dir);
+        let mut sections =
+            dynamic.get("postgresql").into_iter().chain([local.document.postgresql()]);
+        if sections.all(|section| section.get("create_replica_methods").is_none()) {
+            settings.postgresql.create_replica_methods.insert(0, super::REPOSITORY_METHOD.into());
+        }
+    }
     (settings, warnings)
 }
 

@@ -28,7 +28,8 @@ bootstrap.pg_hba bootstrap.permit_file bootstrap.users.**
 citus.group citus.database
 watchdog.mode watchdog.device watchdog.safety_margin watchdog.driver
 guard.mode
-backup.command backup.schedule backup.from_standby backup.timeout
+backup.command backup.schedule backup.from_standby backup.timeout backup.repository backup.tool
+backup.retention_days backup.verify_schedule backup.verify_directory backup.verify_query backup.verify_database
 tags.**
 postgresql.listen postgresql.connect_address postgresql.proxy_address postgresql.data_dir
 postgresql.config_dir postgresql.config_base_name postgresql.bin_dir postgresql.pgpass

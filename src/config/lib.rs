@@ -50,6 +50,7 @@ mod options;
 mod parameters;
 mod postgresql;
 mod reader;
+mod repository;
 mod secret_files;
 mod sections;
 mod services;
@@ -61,7 +62,9 @@ mod tests;
 mod yaml;
 mod yaml_traps;
 
-pub use backup::{BackupSection, Schedule};
+pub use backup::{
+    BackupMethod, BackupSection, DEFAULT_RETENTION_DAYS, Schedule, VerifySettings, with_repository,
+};
 pub use certificates::{
     CertificateFile, certificate_files, is_expiring, is_short_lived, node_certificate_files,
 };
@@ -100,6 +103,7 @@ pub use open_doors::open_doors;
 pub use parameters::{AGENT_PARAMETERS, RECOVERY_PARAMETERS, shared_value};
 pub use postgresql::LOGIN_OPTIONS;
 pub use reader::Reader;
+pub use repository::{BackupTool, NEEDS_ARCHIVE_FILE, REPOSITORY_METHOD, Repository, ToolAction};
 pub use sections::DcsSection;
 pub use services::{ctl as read_ctl, log as read_log};
 pub use settings::{

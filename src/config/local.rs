@@ -72,6 +72,10 @@ impl Local {
         self.bootstrap.as_ref().map(|b| b.dcs.clone()).unwrap_or_default()
     }
 
+    pub fn repository(&self) -> Option<&super::Repository> {
+        self.backup.as_ref()?.repository()
+    }
+
     /// The URL that the member record has as `api_url`: `http://host:port/patroni`, or `https`.
     pub fn api_url(&self) -> String {
         let scheme = if self.restapi.certfile.is_some() { "https" } else { "http" };

@@ -25,6 +25,7 @@ use commands::CtlCommand;
 use connection::Context;
 pub use console::Console;
 pub use model::copy_progress;
+pub use model::schedule::parse_restore_time;
 use options::GlobalOptions;
 use outcome::{CtlError, Outcome};
 use std::io::IsTerminal;

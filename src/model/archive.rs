@@ -49,7 +49,16 @@ pub fn limit_slot_position(status: &Status, position: Lsn) -> Lsn {
     waiting.map_or(position, |archived| position.min(archived.max(oldest)))
 }
 
-/// Files of WAL that a new primary could not bring into the archive. (HA-742)
+/// What a primary shows of its archive.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ArchiveStatus {
+    /// The age of the oldest commit that is not archived, and `archive_timeout`, both in seconds. (HA-988)
+    pub unarchived: Option<(u64, u64)>,
+    /// The first and the last time of the newest range that the repository can restore. (HA-987)
+    pub restorable: Option<(DateTime<Utc>, DateTime<Utc>)>,
+}
+
+/// Files of WAL that a new primary could not bring into the archive, or that the repository has lost. (HA-742, HA-987)
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveGap {
     /// By the wall clock of that primary.
@@ -81,7 +90,7 @@ impl ArchiveGap {
     /// Returns the problem that the leader reports.
     pub fn problem(&self) -> Problem {
         let what = format!(
-            "a change of the leader has left a gap in the archive, across which no earlier backup can be recovered: {} \
+            "there is a gap in the archive, across which no earlier backup can be recovered: {} \
              (found at {})",
             self.files(),
             self.found_at.format("%Y-%m-%d %H:%M:%S UTC")

@@ -1,4 +1,4 @@
-//! The backups that the agents take with the operator's command: their record in the key `operation`, and the rule that
+//! The backups that the agents take and verify: their record in the key `operation`, and the rule that
 //! says when one is due and which member takes it. (HA-750 … HA-756)
 //!
 //! ```text
@@ -36,10 +36,16 @@ pub const CLAIM_EXPIRY_MS: u64 = 60_000;
 const RETRY_PAUSE_MS: (u64, u64) = (30_000, 3_600_000);
 /// Milliseconds after which a due backup that has not begun is a problem.
 const OVERDUE_MS: u64 = 600_000;
+/// Milliseconds for which a leader without standbys leaves a verification to one that may come.
+const ALONE_MS: u64 = 60_000;
 /// Bytes of WAL that a standby may have left to replay when it begins a backup.
 const MAX_LAG_BYTES: u64 = 256 << 20;
 /// Every cycle reads the record, so it must stay small.
 const MAX_RESULTS: usize = 10;
+
+/// Milliseconds in which a backup that works reads or writes at least [`MIN_PROGRESS_BYTES`].
+const STALL_MS: u64 = 300_000;
+pub const MIN_PROGRESS_BYTES: u64 = 1 << 20;
 
 /// Why a backup is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +62,8 @@ pub enum BackupReason {
     /// The last backup failed.
     Retry,
     Schedule,
+    /// The run takes no backup, and restores the latest one. It shares the claim, so that nothing expires meanwhile.
+    Verification,
     /// A later version of hathi has written the reason.
     #[serde(other)]
     Unknown,
@@ -71,6 +79,7 @@ impl BackupReason {
             Self::ArchiveGap => "gap in the archive",
             Self::Retry => "retry",
             Self::Schedule => "schedule",
+            Self::Verification => "verification",
             Self::Unknown => "unknown",
         }
     }
@@ -94,6 +103,15 @@ pub struct BackupRun {
 }
 
 impl BackupRun {
+    pub fn is_verification(&self) -> bool {
+        self.reason == BackupReason::Verification
+    }
+
+    /// Returns the noun for the operator.
+    pub fn noun(&self) -> &'static str {
+        if self.is_verification() { "verification" } else { "backup" }
+    }
+
     /// True for the same run, also after a member of an earlier version has written it without what it does not know.
     pub fn is_same(&self, other: &Self) -> bool {
         (&self.member, self.started) == (&other.member, other.started)
@@ -126,9 +144,29 @@ pub struct BackupResult {
     /// The command's last error line. It may contain a secret, so the REST API never shows it. (PG-661)
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output: Option<String>,
+    /// The name in the repository of the backup that was taken, or whose restore has begun.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verified: Option<Verified>,
+}
+
+/// What a verification that has succeeded has seen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Verified {
+    /// From the start of the restore until the server accepted writes.
+    pub restore_seconds: u64,
+    /// By the primary's clock. `None`: no commit was replayed.
+    pub last_commit: Option<DateTime<Utc>>,
+    /// False for PostgreSQL 13, which has no pg_amcheck.
+    pub has_amcheck: bool,
 }
 
 impl BackupResult {
+    pub fn new(run: BackupRun, failure: Option<String>) -> Self {
+        Self { run, seconds: None, failure, output: None, backup: None, verified: None }
+    }
+
     /// Returns the result of a backup that began on a primary, by a view that was read after its end. A primary that was
     /// replaced meanwhile may have ended the backup with WAL that the cluster does not have. (HA-553)
     pub fn of_primary(&self, view: &ClusterView) -> Self {
@@ -159,6 +197,15 @@ pub struct Backups {
     /// `found_at` of the last gap in the archive that a backup has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ended_gap: Option<DateTime<Utc>>,
+    /// As `requested`, for a verification.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub verification_requested: Option<DateTime<Utc>>,
+    /// The last verification that was not interrupted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub verification: Option<BackupResult>,
+    /// The operator has cancelled the present run, or else the last one. (HA-989)
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_cancelled: bool,
 }
 
 impl Backups {
@@ -182,7 +229,72 @@ impl Backups {
             results: record["results"].as_array().into_iter().flatten().filter_map(read).collect(),
             last_good: read(&record["last_good"]),
             ended_gap: read(&record["ended_gap"]),
+            verification_requested: read(&record["verification_requested"]),
+            verification: read(&record["verification"]),
+            is_cancelled: record["is_cancelled"] == true,
         }
+    }
+
+    pub fn request_mut(&mut self, is_verification: bool) -> &mut Option<DateTime<Utc>> {
+        if is_verification { &mut self.verification_requested } else { &mut self.requested }
+    }
+
+    /// Returns the claim of a backup, which a stop of its server would end. A verification just begins again.
+    pub fn running_backup(&self) -> Option<&BackupRun> {
+        self.running.as_ref().filter(|run| !run.is_verification())
+    }
+
+    /// True if the last good backup is of the cluster's present data.
+    pub fn has_present_data(&self, view: &ClusterView) -> bool {
+        self.last_good.as_ref().is_some_and(|good| good.data == data_identity(view))
+    }
+
+    /// True if the next backup must not build on the earlier ones. (HA-985)
+    pub fn needs_full(&self, view: &ClusterView) -> bool {
+        let is_in_doubt = self.verification.as_ref().is_some_and(|it| {
+            it.failure.is_some() && it.backup.is_some() && !self.has_backup_after(&it.run)
+        });
+        is_in_doubt || !self.has_present_data(view) || archive_gap_since(view).is_some()
+    }
+
+    fn has_backup_after(&self, run: &BackupRun) -> bool {
+        self.last_good.as_ref().is_some_and(|good| good.started > run.started)
+    }
+
+    /// True if a verification is due. `next_after` returns `None` if there is no schedule. (HA-990)
+    pub fn is_verification_due(
+        &self,
+        now: DateTime<Utc>,
+        next_after: impl Fn(DateTime<Utc>) -> Option<DateTime<Utc>>,
+    ) -> bool {
+        let is_outdated = |good: &BackupRun| {
+            self.verification.as_ref().is_none_or(|last| {
+                last.run.data != good.data
+                    || last.failure.is_some() && self.has_backup_after(&last.run)
+                    || next_after(last.run.started).is_some_and(|at| at <= now)
+            })
+        };
+        self.verification_requested.is_some()
+            || next_after(now).is_some() && self.last_good.as_ref().is_some_and(is_outdated)
+    }
+
+    /// Returns the problem of the running backup, if it has made no progress for `idle_ms`. A command that works on another
+    /// machine shows none, so it must also be slower than usual. (HA-989)
+    pub fn stall_problem(&self, running_ms: u64, idle_ms: u64) -> Option<Problem> {
+        let good = self.results.iter().filter(|it| it.failure.is_none());
+        let usual_ms = good.filter_map(|it| it.seconds).max().unwrap_or(0).saturating_mul(1_000);
+        let run =
+            self.running_backup().filter(|_| idle_ms >= STALL_MS && running_ms / 2 > usual_ms)?;
+        let what = format!(
+            "the backup on {} has read and written nothing for {} minutes or more",
+            run.member,
+            STALL_MS / 60_000
+        );
+        Some(Problem::with_advice(
+            ProblemKind::Backup,
+            &what,
+            "if it hangs, run `hathi ctl backup --cancel`",
+        ))
     }
 
     /// Claims the next backup for this member, and takes over the request if there is one.
@@ -193,17 +305,25 @@ impl Backups {
         started: DateTime<Utc>,
         view: &ClusterView,
     ) -> BackupRun {
-        let request = self.requested.take();
+        let request = self.request_mut(reason == BackupReason::Verification).take();
         // A standby's backup begins at its last restartpoint, which may be from before the gap.
         let gap = archive_gap_since(view).filter(|_| view.leader_name() == Some(&member));
         let run = BackupRun { member, reason, started, data: data_identity(view), request, gap };
-        (self.running, self.renewals) = (Some(run.clone()), 0);
+        (self.running, self.renewals, self.is_cancelled) = (Some(run.clone()), 0, false);
         run
     }
 
-    /// Replaces the claim by its result.
+    /// Replaces the claim by its result. A verification without a duration was interrupted, and is due again.
     pub fn end(&mut self, result: BackupResult) {
         self.running = None;
+        if result.run.is_verification() {
+            if result.seconds.is_some() || self.is_cancelled {
+                self.verification = Some(result);
+            } else {
+                self.verification_requested = self.verification_requested.or(result.run.request);
+            }
+            return;
+        }
         if result.failure.is_none() {
             self.last_good = Some(result.run.clone());
             self.ended_gap = result.run.gap.or(self.ended_gap);
@@ -220,10 +340,15 @@ impl Backups {
 
 /// Removes the output of the commands from a value of the key `operation`. (PG-661)
 pub fn hide_output(operation: &mut Map<String, Value>) {
-    let results = operation.get_mut(Backups::KEY).and_then(|it| it.get_mut("results"));
-    let results = results.and_then(Value::as_array_mut).into_iter().flatten();
-    for result in results.filter_map(Value::as_object_mut) {
-        result.shift_remove("output");
+    let record = operation.get_mut(Backups::KEY).and_then(Value::as_object_mut);
+    for field in record.into_iter().flat_map(Map::values_mut) {
+        let results = match field {
+            Value::Array(results) => results,
+            one => std::slice::from_mut(one),
+        };
+        for result in results.iter_mut().filter_map(Value::as_object_mut) {
+            result.shift_remove("output");
+        }
     }
 }
 
@@ -329,6 +454,8 @@ pub struct BackupSituation {
     /// Why the last good backup does not suffice: any reason but `Request` and `Retry`.
     pub outdated: Option<BackupReason>,
     pub obstacle: Option<&'static str>,
+    /// Only a member with a repository sets it.
+    pub is_verification_due: bool,
 }
 
 /// The member that asks the rule.
@@ -379,13 +506,16 @@ impl BackupSituation {
                 archive_gap_since(view).map(|_| BackupReason::ArchiveGap)
             }
         });
-        let obstacle = obstacle(view, record.requested.is_some());
-        Self { record, outdated, obstacle }
+        let obstacle = obstacle(view, record.requested.or(record.verification_requested).is_some());
+        Self { record, outdated, obstacle, is_verification_due: false }
     }
 
     fn due(&self) -> Option<BackupReason> {
         let retry = self.record.failures().next().map(|_| BackupReason::Retry);
-        self.record.requested.map(|_| BackupReason::Request).or(retry).or(self.outdated)
+        let verification = self.is_verification_due.then_some(BackupReason::Verification);
+        let requested = self.record.requested.map(|_| BackupReason::Request);
+        let requested = requested.or(self.record.verification_requested.and(verification));
+        requested.or(retry).or(self.outdated).or(verification)
     }
 
     /// Decides whether a backup is due, and whether this member takes it. (HA-750 … HA-754)
@@ -396,6 +526,14 @@ impl BackupSituation {
             return if is_lost { BackupStep::EndClaim } else { BackupStep::Wait };
         }
         match (self.due(), self.obstacle, self.turn_of(member)) {
+            (Some(reason @ BackupReason::Verification), None, _) => {
+                // The primary does it only if no standby comes. (HA-990)
+                let may_begin = member.source == BackupSource::Standby
+                    || member.source == BackupSource::Leader { has_standbys: false }
+                        && (member.unchanged_ms >= ALONE_MS
+                            || self.record.verification_requested.is_some());
+                if may_begin { BackupStep::Begin(reason) } else { BackupStep::Wait }
+            }
             (Some(reason), None, Some(turn))
                 if member.unchanged_ms >= self.retry_pause_ms() + turn * member.turn_ms =>
             {
@@ -428,6 +566,7 @@ impl BackupSituation {
         let (first, longest) = RETRY_PAUSE_MS;
         match self.record.failures().take(MAX_RESULTS).count() {
             failures if failures == 0 || self.record.requested.is_some() => 0,
+            _ if self.record.is_cancelled => longest,
             failures => (first << (failures - 1)).min(longest),
         }
     }
@@ -437,6 +576,11 @@ impl BackupSituation {
         let what = if let Some(last) = self.record.failures().next() {
             let why = last.failure.as_deref().unwrap_or_default();
             format!("the last backup failed on {}: {why}", last.run.member)
+        } else if let Some(BackupResult { run, failure: Some(why), .. }) = &self.record.verification
+        {
+            let what = format!("the last verification of a backup failed on {}: {why}", run.member);
+            let advice = "`hathi ctl backup --list` shows the error; run `hathi ctl backup`, and then `hathi ctl backup --verify`";
+            return Some(Problem::with_advice(ProblemKind::Backup, &what, advice));
         } else if self.record.running.is_none() && unchanged_ms >= OVERDUE_MS {
             format!(
                 "a backup ({}) has been due for more than {} minutes, but {}",
@@ -459,4 +603,6 @@ pub struct BackupStatus {
     pub last_good: Option<DateTime<Utc>>,
     /// The second time of the schedule after that: by then one backup has been missed altogether.
     pub too_old_at: Option<DateTime<Utc>>,
+    /// The start of the last verification, and its findings if it has succeeded.
+    pub verification: Option<(DateTime<Utc>, Option<Verified>)>,
 }

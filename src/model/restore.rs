@@ -52,6 +52,8 @@ pub struct RestorePositions {
     pub written: Option<Lsn>,
     /// The end of the recovery, from the decision on.
     pub recovered: Option<Lsn>,
+    /// The time of the last commit that it has replayed, by the former primary's clock.
+    pub last_commit: Option<DateTime<Utc>>,
 }
 
 impl RestorePositions {
@@ -192,4 +194,7 @@ pub struct RestoreMarks {
     pub origin: Option<String>,
     /// The file with `origin` could not be read.
     pub is_unreadable: bool,
+    /// The last commit that the restore `begun` has replayed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_commit: Option<DateTime<Utc>>,
 }

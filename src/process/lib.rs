@@ -338,6 +338,12 @@ pub fn find_by_words(list: &str, words: &[OsString]) -> Vec<ProcessId> {
     others.filter(|id| has_arguments(id.pid) && namespace(id.pid) == namespace(own)).collect()
 }
 
+/// Returns the bytes that a process and its ended children have read and written; 0 if that is unknown.
+pub fn transferred_bytes(pid: i32) -> u64 {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
+    text.lines().filter_map(|line| line.split_once("char: ")?.1.parse::<u64>().ok()).sum()
+}
+
 /// Sends a signal, if the process is still the same one.
 pub fn kill(id: ProcessId, signal: Signal) {
     if id.alive().is_some()

@@ -37,11 +37,29 @@ pub enum Request {
     /// Asks for the names in the node's certificate.
     ListHosts,
     /// Accept this token, for so many seconds.
-    AddToken { token: String, seconds: u32 },
+    AddToken {
+        token: String,
+        seconds: u32,
+    },
     /// Accept no present token any more.
     RevokeTokens,
     /// Take one step of a rotation. Each step can be repeated.
-    Rotate { rotation: Rotation, step: RotationStep },
+    Rotate {
+        rotation: Rotation,
+        step: RotationStep,
+    },
+    SetRepository(RepositoryRequest),
+}
+
+/// Asks a member to check a repository of backups, or to put it into its file. (CTL-889)
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RepositoryRequest {
+    pub location: String,
+    pub tool: Option<String>,
+    /// A file in the directory, which the check must find.
+    pub shared_file: Option<std::path::PathBuf>,
+    /// `None` asks for the check, which answers with this number.
+    pub retention_days: Option<u64>,
 }
 
 /// The answer to a [`Request`].
@@ -50,12 +68,19 @@ pub enum Response {
     Invitation(Invitation),
     /// The hosts of a certificate, or the names of tokens.
     Names(Vec<String>),
+    RetentionDays(u64),
     /// The effect is in force.
     Done,
     /// Ask again; this is what the agent waits for.
     NotYet(String),
     /// The operator has to correct this.
     Refused(String),
+}
+
+impl Response {
+    pub fn retention_days(&self) -> Option<u64> {
+        if let Self::RetentionDays(days) = self { Some(*days) } else { None }
+    }
 }
 
 /// What a member tells a node that wants to join. (PKG-141)

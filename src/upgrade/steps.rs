@@ -66,7 +66,8 @@ pub trait Node: Send + Sync {
     /// Moves the data out of the way of a new copy.
     async fn set_aside(&self, upgrade: &Upgrade) -> Result<(), String>;
 
-    async fn run_archive_hook(&self, command: &str) -> Result<(), String>;
+    /// Runs the operator's command, or else that of the repository if there is one.
+    async fn run_archive_hook(&self, command: Option<&str>) -> Result<(), String>;
 }
 
 /// Does one piece of work. A failure before the decision ends the upgrade.
@@ -275,7 +276,7 @@ impl Steps<'_> {
 
     /// The primary matters more than its archive, so a failure is only reported. (PG-824)
     async fn run_archive_hook(&self) {
-        let Some(command) = &self.upgrade.request.archive_hook else { return };
+        let command = self.upgrade.request.archive_hook.as_deref();
         if let Err(why) = self.node.run_archive_hook(command).await {
             let note = format!(
                 "Run the archive hook by hand, because WAL is not archived until then: {why}"

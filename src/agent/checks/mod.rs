@@ -19,6 +19,7 @@ pub mod namesakes;
 mod opt_outs;
 mod paths;
 mod ports;
+mod repository;
 mod silent_members;
 mod status;
 mod store_voters;
@@ -123,6 +124,9 @@ pub fn start_of_member(parts: &Arc<Parts>, tasks: &Arc<BackgroundTasks>) {
     spawn(opt_outs::OptOuts::default(), parts, tasks);
     spawn(paths::Paths::default(), parts, tasks);
     spawn(ports::Ports::default(), parts, tasks);
+    spawn(repository::ArchiveNeed::default(), parts, tasks);
+    spawn(repository::Inspection::default(), parts, tasks);
+    spawn(repository::UnarchivedCommits::default(), parts, tasks);
     spawn(status::DiskWrite::default(), parts, tasks);
     spawn(wraparound::Wraparound::default(), parts, tasks);
 }

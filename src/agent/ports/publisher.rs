@@ -219,6 +219,19 @@ impl Publisher {
         });
     }
 
+    /// Wakes no reader unless the status changes.
+    pub fn change_archive(&self, change: impl FnOnce(&mut hathi_model::archive::ArchiveStatus)) {
+        self.snapshot.send_if_modified(|snapshot| {
+            let mut status = snapshot.archive;
+            change(&mut status);
+            let is_new = snapshot.archive != status;
+            if is_new {
+                Arc::make_mut(snapshot).archive = status;
+            }
+            is_new
+        });
+    }
+
     /// True once a view has been published.
     pub fn has_view(&self) -> bool {
         self.snapshot.borrow().last_view.is_some()

@@ -1,4 +1,4 @@
-//! Takes the backups of the section `backup`, beside the HA loop. `hathi_model::backup` decides. (HA-750 … HA-756)
+//! Takes and verifies the backups of the section `backup`, beside the HA loop. `hathi_model::backup` decides. (HA-750 … HA-756)
 //!
 //! The service wakes with the views that the cycles publish, and has a timer only while its command runs.
 
@@ -7,15 +7,20 @@ use crate::ports::publisher::Publisher;
 use crate::services::cycle_views::next_view;
 use chrono::{DateTime, Utc};
 use hathi_api::Snapshot;
-use hathi_config::BackupSection;
-use hathi_dcs::{ClusterView, Dcs, Deadline, Millis, boottime};
+use hathi_config::{BackupMethod, BackupSection, Repository};
+use hathi_dcs::{ClusterView, Dcs, Deadline, MemberName, Millis, boottime};
+use hathi_model::archive::ArchiveProgress;
 use hathi_model::backup::{
     self, BackupCandidate, BackupResult, BackupRun, BackupSituation, BackupSource, BackupStatus,
-    BackupStep, Backups, CLAIM_LIFETIME_MS, RENEWAL_INTERVAL_MS,
+    BackupStep, Backups, CLAIM_LIFETIME_MS, MIN_PROGRESS_BYTES, RENEWAL_INTERVAL_MS,
 };
+use hathi_model::observation::ServerStatus;
 use hathi_model::operation::{Operations, UpdateError};
-use hathi_postgres::settings::subprocess::{GRACE_PERIOD, ProcessOutput, run_tethered};
-use serde_json::Value;
+use hathi_model::problem::Problem;
+use hathi_postgres::data_dir::blocking::run_blocking_until;
+use hathi_postgres::repository::{self, BackupError, Wanted, verification};
+use hathi_postgres::settings::subprocess::{GRACE_PERIOD, run_tethered};
+use hathi_postgres::{LocalPostgres, PostgresSettings};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -24,11 +29,28 @@ use tokio::sync::watch;
 const WRITE_LIMIT_MS: u64 = 10_000;
 /// Time between two looks at the cluster while the command runs, and between two attempts to write.
 const TICK: Duration = Duration::from_secs(1);
-/// Characters of the command's output that the record keeps.
-const MAX_OUTPUT_CHARS: usize = 300;
+/// Time for which a verification waits until its standby has replayed what is archived.
+const REPLAY_LIMIT: Duration = Duration::from_secs(600);
+/// The variable by which the processes of a backup are found.
+const MARK_VARIABLE: &str = "HATHI_BACKUP_START";
+
+/// Why work was ended before it had a result.
+#[derive(Debug, thiserror::Error)]
+enum Ending {
+    #[error("an operator has cancelled it")]
+    Cancelled,
+    #[error("backup.timeout is {0} s")]
+    Timeout(u64),
+    /// It says nothing of the work itself.
+    #[error("{0}")]
+    Interrupted(&'static str),
+}
 
 /// The backups of one member.
 pub struct BackupService {
+    postgres: LocalPostgres,
+    /// The problem of the backup that runs here.
+    stall: Option<Problem>,
     dcs: Arc<dyn Dcs>,
     configuration: Arc<ActiveConfig>,
     publisher: Arc<Publisher>,
@@ -41,16 +63,30 @@ pub struct BackupService {
 
 impl BackupService {
     pub fn new(
+        postgres: LocalPostgres,
         dcs: Arc<dyn Dcs>,
         configuration: Arc<ActiveConfig>,
         publisher: Arc<Publisher>,
         snapshots: watch::Receiver<Arc<Snapshot>>,
     ) -> Self {
-        Self { dcs, configuration, publisher, snapshots, seen: None, good_seen: (None, Utc::now()) }
+        let good_seen = (None, Utc::now());
+        Self {
+            postgres,
+            stall: None,
+            dcs,
+            configuration,
+            publisher,
+            snapshots,
+            seen: None,
+            good_seen,
+        }
     }
 
     /// Runs until the agent ends.
     pub async fn run(mut self) {
+        if let Some(section) = self.configuration.backup_section() {
+            self.remove_verification(&section).await;
+        }
         let mut served_at = None;
         while let Some((snapshot, view)) = next_view(&mut self.snapshots, &mut served_at).await {
             let section = self.configuration.backup_section();
@@ -65,11 +101,24 @@ impl BackupService {
     }
 
     /// Does what this view asks of the member, which is usually nothing. After a failed write the next view decides again.
-    async fn serve(&mut self, section: &BackupSection, snapshot: &Snapshot, view: &ClusterView) {
+    async fn serve(
+        &mut self,
+        section: &Arc<BackupSection>,
+        snapshot: &Snapshot,
+        view: &ClusterView,
+    ) {
         let (situation, unchanged_ms) = self.observe(section, view);
-        let name = &snapshot.settings.me;
+        let (name, settings, pg) =
+            (&snapshot.settings.me, self.postgres.settings(), &snapshot.postgres);
+        // The first is a primary whose restart for `archive_mode` is pending.
+        let is_unready = if pg.is_primary {
+            pg.storage.archive == ArchiveProgress::Off
+        } else {
+            settings.has_apply_delay()
+        };
         let source_in = |view: &ClusterView| match snapshot.status.task {
             Some(_) => BackupSource::Unfit,
+            None if is_unready && section.repository().is_some() => BackupSource::Unfit,
             None => BackupSource::of(view, name, &snapshot.postgres),
         };
         let member = BackupCandidate {
@@ -87,9 +136,7 @@ impl BackupService {
         let (sent_at, good_seen_at) = (boottime(), self.good_seen.1);
         let take_step = |record: &mut Backups, latest: &ClusterView| {
             let now = Utc::now();
-            let is_same = BackupSituation::of(latest, now, good_seen_at, |it| {
-                section.schedule.next_after(it)
-            }) == situation
+            let is_same = read_situation(section, latest, good_seen_at) == situation
                 && source_in(latest) == member.source;
             if !is_same {
                 return None;
@@ -101,7 +148,7 @@ impl BackupService {
                 BackupStep::EndClaim => {
                     let run = record.running.clone()?;
                     let failure = Some("its agent was stopped, or lost the DCS".to_owned());
-                    record.end(BackupResult { run, seconds: None, failure, output: None });
+                    record.end(BackupResult::new(run, failure));
                     Some(None)
                 }
                 BackupStep::Wait => None,
@@ -110,7 +157,10 @@ impl BackupService {
         let taken = update(&*self.dcs, Deadline::in_ms(WRITE_LIMIT_MS), take_step).await;
         match taken {
             Ok(Some(run)) => {
-                self.execute(section, run, snapshot.postgres.is_primary, sent_at).await
+                let (view, snapshots) = (view.clone(), self.snapshots.clone());
+                let work = Work { section: section.clone(), settings, view, snapshots };
+                self.execute(work, run, pg.is_primary, sent_at).await;
+                self.remove_verification(section).await;
             }
             Ok(None) | Err(UpdateError::Refused(_)) => {}
             Err(why) => tracing::warn!("the record of the backups cannot be written: {why}"),
@@ -124,12 +174,15 @@ impl BackupService {
         if last_good != self.good_seen.0 || now < self.good_seen.1 {
             self.good_seen = (last_good, now);
         }
-        let situation = BackupSituation::of(view, now, self.good_seen.1, next_after);
+        let situation = read_situation(section, view, self.good_seen.1);
         self.seen.take_if(|(seen, _)| *seen != situation);
         let since = self.seen.get_or_insert_with(|| (situation.clone(), boottime())).1;
         let unchanged_ms = boottime().since(since);
         let too_old_at = last_good.and_then(next_after).and_then(next_after);
-        self.show(BackupStatus { problem: situation.problem(unchanged_ms), last_good, too_old_at });
+        let problem = self.stall.clone().or_else(|| situation.problem(unchanged_ms));
+        let verification =
+            situation.record.verification.as_ref().map(|it| (it.run.started, it.verified));
+        self.show(BackupStatus { problem, last_good, too_old_at, verification });
         (situation, unchanged_ms)
     }
 
@@ -140,36 +193,51 @@ impl BackupService {
         }
     }
 
-    /// Runs the command for a claim that was sent at `claimed_at`, and records the result.
+    async fn remove_verification(&self, section: &BackupSection) {
+        let directory = verification::directory(&self.postgres.settings(), &section.verify);
+        if let Err(why) = verification::remove(directory).await {
+            tracing::warn!("the data of a verification were not deleted: {why}");
+        }
+    }
+
+    /// Does the work of a claim that was sent at `claimed_at`, and records the result.
     async fn execute(
         &mut self,
-        section: &BackupSection,
+        mut work: Work,
         run: BackupRun,
         is_of_primary: bool,
         claimed_at: Millis,
     ) {
-        tracing::info!("a backup begins ({})", run.reason.as_str());
+        let (noun, section, leader) =
+            (run.noun(), work.section.clone(), work.view.leader_name().cloned());
+        tracing::info!("a {noun} begins ({})", run.reason.as_str());
+        let (mut result, mut snapshots) =
+            (BackupResult::new(run.clone(), None), self.snapshots.clone());
+        let interruption =
+            async { snapshots.wait_for(|it| must_yield(it, leader.as_ref())).await.is_ok() };
         let ended = tokio::select! {
-            ended = run_tethered("backup", &section.command) => ended.map_err(|why| why.to_string()),
-            why = self.keep_claim(section, &run, claimed_at) => Err(format!("it was ended, because {why}")),
+            ended = work.run(&mut result) => Ok(ended),
+            _ = interruption, if run.is_verification() => Err(Ending::Interrupted("the cluster is changing")),
+            why = self.keep_claim(&section, &run, claimed_at) => Err(why),
         };
         let seconds = boottime().since(claimed_at) / 1_000;
-        let (failure, output) = match ended {
-            Ok(ProcessOutput { status, .. }) if status.success() => (None, None),
-            Ok(ProcessOutput { status, last_lines, .. }) => {
-                (Some(status.to_string()), find_error_line(&last_lines))
-            }
+        let is_repeated = run.is_verification() && matches!(ended, Err(Ending::Interrupted(_)));
+        (result.seconds, self.stall) = ((!is_repeated).then_some(seconds), None);
+        match ended {
+            Ok(Ok(())) => {}
+            Ok(Err(why)) => (result.failure, result.output) = (Some(why.what), why.output),
             Err(why) => {
                 // The command is still being ended, and the claim keeps the next one from beginning.
                 tokio::time::sleep(GRACE_PERIOD).await;
-                (Some(why), None)
+                (result.failure, result.backup) =
+                    (Some(format!("it was ended, because {why}")), None);
             }
-        };
-        match &failure {
-            Some(why) => tracing::warn!("the backup failed after {seconds} s: {why}"),
-            None => tracing::info!("the backup succeeded after {seconds} s"),
         }
-        let result = BackupResult { run, seconds: Some(seconds), failure, output };
+        match &result.failure {
+            Some(why) => tracing::warn!("the {noun} failed after {seconds} s: {why}"),
+            None => tracing::info!("the {noun} succeeded after {seconds} s"),
+        }
+        let is_of_primary = is_of_primary && !run.is_verification();
         let end = |record: &mut Backups, view: &ClusterView| {
             let result = if is_of_primary { result.of_primary(view) } else { result.clone() };
             let is_own = record.running.as_ref().is_some_and(|claim| claim.is_same(&result.run));
@@ -189,40 +257,70 @@ impl BackupService {
         section: &BackupSection,
         run: &BackupRun,
         claimed_at: Millis,
-    ) -> String {
+    ) -> Ending {
         let renew = |record: &mut Backups, _: &ClusterView| {
             let is_own = record.running.as_ref().is_some_and(|claim| claim.is_same(run));
             is_own.then(|| record.renewals = record.renewals.wrapping_add(1))
         };
-        let mut renewed_at = claimed_at;
+        let (mut renewed_at, mut progress_at, mut transferred) = (claimed_at, claimed_at, 0);
         loop {
             tokio::time::sleep(TICK).await;
             let view = self.snapshots.borrow().last_view.clone();
             if let Some(view) = view {
-                self.observe(section, &view);
+                let record = self.observe(section, &view).0.record;
+                self.stall = record
+                    .stall_problem(boottime().since(claimed_at), boottime().since(progress_at));
+                if record.is_cancelled && record.running.is_some_and(|claim| claim.is_same(run)) {
+                    return Ending::Cancelled;
+                }
                 if let Some(operation) = backup::running_operation(&view) {
-                    return operation.to_owned();
+                    return Ending::Interrupted(operation);
                 }
             }
             let (now, lifetime) = (boottime(), Deadline(renewed_at.plus(CLAIM_LIFETIME_MS)));
-            if now.since(claimed_at) / 1_000 >= section.timeout {
-                return format!("backup.timeout is {} s", section.timeout);
+            let timeout =
+                self.configuration.backup_section().map_or(section.timeout, |it| it.timeout);
+            if now.since(claimed_at) / 1_000 >= timeout {
+                return Ending::Timeout(timeout);
             }
             if lifetime.left().is_zero() {
-                return "the DCS did not answer".to_owned();
+                return Ending::Interrupted("the DCS did not answer");
             }
             if now.since(renewed_at) >= RENEWAL_INTERVAL_MS {
+                if let Some(bytes) = transferred_bytes(run).await
+                    && bytes.abs_diff(transferred) >= MIN_PROGRESS_BYTES
+                {
+                    (progress_at, transferred) = (now, bytes);
+                }
                 let by = Deadline::in_ms(WRITE_LIMIT_MS).earlier(lifetime);
                 match update(&*self.dcs, by, renew).await {
                     Ok(()) => renewed_at = now,
                     Err(UpdateError::Dcs(_)) => {}
                     Err(UpdateError::Gone(_) | UpdateError::Refused(_)) => {
-                        return "the DCS has lost its claim".to_owned();
+                        return Ending::Interrupted("the DCS has lost its claim");
                     }
                 }
             }
         }
     }
+}
+
+fn read_situation(
+    section: &BackupSection,
+    view: &ClusterView,
+    good_seen_at: DateTime<Utc>,
+) -> BackupSituation {
+    let now = Utc::now();
+    let mut situation =
+        BackupSituation::of(view, now, good_seen_at, |it| section.schedule.next_after(it));
+    if section.repository().is_some() {
+        let next_after = |time| section.verify.schedule.as_ref()?.next_after(time);
+        situation.is_verification_due = situation.record.is_verification_due(now, next_after);
+    } else {
+        // Nothing could end the problem of a verification from the time of a repository.
+        situation.record.verification = None;
+    }
+    situation
 }
 
 /// Changes the record by a compare-and-set. If `change` returns `None`, nothing is written, and the error is `Refused`.
@@ -236,29 +334,98 @@ async fn update<T: Send>(
         .await
 }
 
-/// Returns the last line that names an error, or else the last line, without the passwords that can be recognised.
-fn find_error_line(last_lines: &str) -> Option<String> {
-    let error = last_lines.lines().rfind(|line| line.contains("ERROR"));
-    let line = error.or(last_lines.lines().next_back())?;
-    let masked = hathi_config::masked("", &Value::from(line.trim()));
-    Some(masked.as_str()?.replace(char::is_control, " ").chars().take(MAX_OUTPUT_CHARS).collect())
+/// The work of one claim.
+struct Work {
+    section: Arc<BackupSection>,
+    settings: Arc<PostgresSettings>,
+    /// The cluster at the start.
+    view: ClusterView,
+    snapshots: watch::Receiver<Arc<Snapshot>>,
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Proves CTL-761 (the error line).
-    #[test]
-    fn the_last_error_line_is_kept() {
-        for (lines, expected) in [
-            ("", None),
-            ("one\n two\x1b", Some("two ")),
-            ("ERROR: one\nERROR: [056]: two\n  HINT: three", Some("ERROR: [056]: two")),
-            ("no login with password=dummy", Some("no login with password=***")),
-        ] {
-            assert_eq!(find_error_line(lines).as_deref(), expected);
+impl Work {
+    /// Adds to `result` what becomes known, also before a failure.
+    async fn run(&mut self, result: &mut BackupResult) -> Result<(), BackupError> {
+        let (section, mark) = (self.section.clone(), mark_of(&result.run));
+        match &section.method {
+            BackupMethod::Repository(repository) if result.run.is_verification() => {
+                self.verify(repository, result).await?;
+            }
+            BackupMethod::Repository(repository) => {
+                let (days, needs_full) =
+                    (section.retention_days, Backups::of(&self.view).needs_full(&self.view));
+                let taken = repository::take_backup(
+                    repository,
+                    &self.settings,
+                    days,
+                    needs_full,
+                    (MARK_VARIABLE, &mark),
+                );
+                result.backup = Some(taken.await?);
+            }
+            BackupMethod::Command(line) => {
+                let ended =
+                    run_tethered("backup", &format!("env {MARK_VARIABLE}={mark} {line}")).await?;
+                if !ended.status.success() {
+                    return Err(BackupError::with_output(
+                        ended.status.to_string(),
+                        &ended.last_lines,
+                    ));
+                }
+            }
         }
-        assert_eq!(find_error_line(&"ä".repeat(1_000)).unwrap().chars().count(), MAX_OUTPUT_CHARS);
+        Ok(())
     }
+
+    async fn verify(
+        &mut self,
+        repository: &Repository,
+        result: &mut BackupResult,
+    ) -> Result<(), BackupError> {
+        let (settings, verify) = (&*self.settings, &self.section.verify);
+        let mut wanted = Wanted::present(&self.view, repository::major_of(settings).await?);
+        // An older backup must not stand in for the latest one.
+        let results = Backups::of(&self.view).results;
+        wanted.backup =
+            results.into_iter().find(|it| it.failure.is_none()).and_then(|it| it.backup);
+        let range = repository::find_range(repository, &wanted).await?;
+        if range.ends_at_gap(self.view.status.archived) {
+            return Err(format!("the archive lacks {}", range.next).into());
+        }
+        let has_replayed = |it: &Arc<Snapshot>| match &it.postgres.server {
+            ServerStatus::Standby(standby) => standby.replayed >= Some(range.end),
+            _ => it.postgres.is_primary,
+        };
+        let replayed = tokio::time::timeout(REPLAY_LIMIT, self.snapshots.wait_for(has_replayed));
+        replayed.await.map_err(|_| "its standby is far behind the archive")?.map(drop)?;
+        verification::prepare(
+            verification::directory(settings, verify),
+            range.clone(),
+            settings.data_dir.clone(),
+        )
+        .await?;
+        result.backup = Some(range.backup.name.clone());
+        result.verified = Some(verification::verify(repository, &range, settings, verify).await?);
+        Ok(())
+    }
+}
+
+fn mark_of(run: &BackupRun) -> String {
+    run.started.to_rfc3339()
+}
+
+/// Returns the bytes that the processes of a backup have read and written.
+async fn transferred_bytes(run: &BackupRun) -> Option<u64> {
+    let words = [format!("{MARK_VARIABLE}={}", mark_of(run)).into()];
+    let sum = move || {
+        let processes = hathi_process::find_by_words("environ", &words);
+        processes.iter().map(|it| hathi_process::transferred_bytes(it.pid)).sum()
+    };
+    run_blocking_until(Deadline::in_ms(1_000), sum).await
+}
+
+/// True if a verification must make room for more urgent work. (HA-990)
+fn must_yield(snapshot: &Snapshot, leader: Option<&MemberName>) -> bool {
+    snapshot.status.task.is_some()
+        || snapshot.last_view.as_ref().is_none_or(|view| view.leader_name() != leader)
 }

@@ -3,8 +3,9 @@
 use crate::active_config::ActiveConfig;
 use hathi_dcs::{Dcs, Deadline, Freshness};
 use hathi_postgres::LocalPostgres;
-use hathi_secret::channel::{Invitation, Request, Response};
-use hathi_secret::{Caller, Keyring, NodeFile, Rotation, RotationStep, SecretError};
+use hathi_postgres::repository::{self, BackupError};
+use hathi_secret::channel::{Invitation, RepositoryRequest, Request, Response};
+use hathi_secret::{Caller, Keyring, NodeFile, Replacement, Rotation, RotationStep, SecretError};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -101,6 +102,9 @@ impl SecretService {
                 tracing::info!("{address} has withdrawn all tokens: [{}]", names.join(", "));
                 Ok(Response::Names(names))
             }
+            Request::SetRepository(request) => {
+                self.set_repository(file, request).await.map_err(|why| SecretError(why.into_line()))
+            }
             Request::Rotate { .. } if self.is_citus_member => {
                 let why = "its passwords are those of all Citus groups; change them by hand";
                 Err(SecretError(why.to_owned()))
@@ -126,6 +130,57 @@ impl SecretService {
             Ok(Invitation { chain: file.chain()?, configuration: file.text, members, store })
         })
         .await
+    }
+
+    async fn set_repository(
+        &self,
+        file: NodeFile,
+        request: RepositoryRequest,
+    ) -> Result<Response, BackupError> {
+        let RepositoryRequest { location, tool, shared_file, retention_days } = request;
+        let text = hathi_config::with_repository(
+            &file.text,
+            &location,
+            tool.as_deref(),
+            retention_days.unwrap_or(1),
+        );
+        let (text, path) =
+            (text.ok_or("its file cannot be edited")?, self.path.clone().unwrap_or_default());
+        let edit = move || {
+            let environment = [("PATRONI_CONFIGURATION".to_owned(), text.clone())].into();
+            let loaded = hathi_config::load(None, &environment, hathi_stores::COMPILED_STORES);
+            let in_file = |why: hathi_config::ConfigError| {
+                SecretError(
+                    why.to_string().replace("PATRONI_CONFIGURATION", &path.to_string_lossy()),
+                )
+            };
+            let (local, staged) = (loaded.map_err(in_file)?.0, Replacement::stage(&path, &text)?);
+            retention_days.map_or(Ok(()), |_| staged.commit())?;
+            Ok((local, shared_file.is_none_or(|it| it.exists())))
+        };
+        let (local, is_shared) = on_disk(edit).await?;
+        let repository = local.repository().ok_or("its file cannot be edited")?;
+        if retention_days.is_some() {
+            tracing::info!("backup.repository is now {}", repository.location);
+            self.configuration.reload().await?;
+            let by = Deadline::in_ms(LOAD_LIMIT_MS);
+            let session = self.postgres.supervisor.connect(LOAD_LIMIT_MS, by).await?;
+            let archives = session.row("SHOW archive_mode", by).await?.get(0) == Some("on");
+            return Ok(if archives {
+                Response::Done
+            } else {
+                Response::NotYet("a restart".into())
+            });
+        }
+        let view = self.dcs.load(Freshness::Latest, Deadline::in_ms(LOAD_LIMIT_MS)).await?;
+        let is_own = |id: &str| view.initialize.as_deref() == Some(id);
+        let days = repository::check(repository, &self.postgres.settings(), is_own).await?;
+        if !is_shared {
+            return Err(format!("its {location} is not the directory of this node: mount the same storage on all nodes").into());
+        }
+        Ok(Response::RetentionDays(
+            file.document["backup"]["retention_days"].as_u64().unwrap_or(days),
+        ))
     }
 
     async fn rotate(

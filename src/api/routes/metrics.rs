@@ -8,6 +8,7 @@ use crate::render::response_cache::RenderedResponses;
 use crate::render::status_document::{Positions, is_unlocked};
 use crate::routes::read_request::get;
 use hathi_dcs::{Millis, Role, State, Timeline, boottime, timestamp};
+use hathi_model::archive::ArchiveStatus;
 use hathi_model::backup::BackupStatus;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::check_armed;
@@ -32,6 +33,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         render_fast_failover(&rendered, now, &mut page);
         rendered.snapshot.agent_metrics.render(&mut page);
         render_backup(&rendered.snapshot.backup, &mut page);
+        render_archive(rendered.snapshot.archive, &mut page);
         render_certificates(&rendered.snapshot.certificate_expiries, &mut page);
         render_wraparound(rendered.snapshot.counter_ages, &mut page);
         render_problems(&rendered.snapshot.problems, &mut page);
@@ -77,6 +79,23 @@ fn render_fast_failover(rendered: &RenderedResponses, now: Millis, page: &mut Me
 
 /// Adds the age of the last good backup, by this member's wall clock. Nothing before the first one. (REST-750)
 fn render_backup(status: &BackupStatus, page: &mut MetricsPage) {
+    if let Some((started, verified)) = status.verification {
+        let age = (chrono::Utc::now() - started).num_seconds().max(0);
+        page.gauge(
+            "hathi_backup_verification_age_seconds",
+            "Time since the last verification began.",
+            age,
+        );
+        page.gauge(
+            "hathi_backup_verified",
+            "1 if the last verification has succeeded, else 0.",
+            u8::from(verified.is_some()),
+        );
+        let help = "Time that the restore and the recovery took in the last verification.";
+        verified
+            .iter()
+            .for_each(|it| page.gauge("hathi_backup_restore_seconds", help, it.restore_seconds));
+    }
     let Some(started) = status.last_good else { return };
     let age = chrono::Utc::now().signed_duration_since(started).num_seconds().max(0);
     page.gauge("hathi_backup_age_seconds", "Time since the last good backup began.", age);
@@ -85,6 +104,30 @@ fn render_backup(status: &BackupStatus, page: &mut MetricsPage) {
             "hathi_backup_max_age_seconds",
             "Age of the last good backup at which the second time of the schedule after it comes.",
             too_old_at.signed_duration_since(started).num_seconds(),
+        );
+    }
+}
+
+/// Adds what a primary knows of its archive. (HA-987, HA-988)
+fn render_archive(status: ArchiveStatus, page: &mut MetricsPage) {
+    if let Some((age, timeout)) = status.unarchived {
+        page.gauge(
+            "hathi_unarchived_age_seconds",
+            "Age of the oldest commit that is not archived; 0 if all are.",
+            age,
+        );
+        page.gauge("hathi_archive_timeout_seconds", "The primary's archive_timeout.", timeout);
+    }
+    if let Some((from, until)) = status.restorable {
+        page.gauge(
+            "hathi_restorable_from_timestamp_seconds",
+            "Start of the newest range that the repository can restore.",
+            from.timestamp(),
+        );
+        page.gauge(
+            "hathi_restorable_until_timestamp_seconds",
+            "End of that range, when the repository was last listed.",
+            until.timestamp(),
         );
     }
 }

@@ -1,6 +1,7 @@
 //! `hathi init`: writes the configuration of one node of a new cluster, and prints the commands for the other nodes; or
 //! that of a node that joins a running cluster. (PKG-040 … PKG-051)
 
+mod backup;
 mod floating_address;
 mod join;
 mod plan;
@@ -104,6 +105,11 @@ pub struct InitArgs {
     /// Take the defaults instead of asking
     #[arg(short, long)]
     yes: bool,
+    /// Do the work on a repository, for the command itself
+    #[arg(long, hide = true)]
+    pub backup_step: Option<String>,
+    #[command(flatten)]
+    backup: backup::BackupArgs,
 }
 
 fn port() -> impl clap::builder::TypedValueParser<Value = u16> {
@@ -117,6 +123,8 @@ fn port() -> impl clap::builder::TypedValueParser<Value = u16> {
 pub fn run(args: &InitArgs) -> anyhow::Result<()> {
     if args.take_over_step {
         return take_over::owner::serve();
+    } else if let Some(step) = &args.backup_step {
+        return backup::serve(step);
     }
     let runtime = crate::cli::runtime().context("the runtime cannot be started")?;
     let result = runtime.block_on(async {
@@ -124,7 +132,7 @@ pub fn run(args: &InitArgs) -> anyhow::Result<()> {
             biased;
             // Dropping a question gives the terminal its echo back.
             Ok(()) = tokio::signal::ctrl_c() => bail!("interrupted; nothing was written"),
-            result = initialize(args) => result,
+            result = async { initialize(&backup::complete(args).await?).await } => result,
         }
     });
     // A thread may still wait for an answer.
@@ -149,7 +157,12 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
         return invitation.write_witness(args).await;
     }
     let user = program::run_as()?;
-    let candidate = take_over::find(args, user.as_ref()).await?;
+    let is_restored = args.backup.from_backup.is_some();
+    let candidate = if is_restored { None } else { take_over::find(args, user.as_ref()).await? };
+    ensure!(
+        candidate.is_none() || args.backup.backup.is_none(),
+        "--backup: take the server over without it, and then run `hathi ctl backup --repository`"
+    );
     let args =
         &candidate.as_ref().map_or_else(|| args.clone(), |candidate| candidate.complete(args));
     let InitArgs { postgres_port, api_port, raft_port, .. } = args;
@@ -162,11 +175,9 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
         Some(invitation) => invitation.plan(args, directory).await?,
         None => questions::plan(args, directory, candidate.as_ref().map(|it| &it.server)).await?,
     };
-    // A server that is taken over must not wait for a majority, so its store begins with one member. (PKG-112)
-    let joining_later = match (&candidate, &invitation) {
-        (Some(_), None) => Some(std::mem::take(&mut plan.others)),
-        (Some(_), Some(_)) | (None, _) => None,
-    };
+    // A server that is taken over or restored must not wait for a majority, so its store begins with one member. (PKG-112)
+    let has_data = is_restored || candidate.is_some() && invitation.is_none();
+    let joining_later = has_data.then(|| std::mem::take(&mut plan.others));
     let file = match (&args.file, &user) {
         (Some(file), _) => std::path::absolute(file).context("--file")?,
         (None, Some(_)) => Path::new(SYSTEM_FILES).join(format!("{}.yml", plan.cluster)),
@@ -217,8 +228,13 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     }
     let owner = user.as_ref().map(|user| (user.uid, user.gid));
     // The check of the configuration reads the certificates.
+    let checked = write_companion_files(&plan, &secret, &file, &text, owner)
+        .and_then(|()| validate(&text, user.as_ref()));
+    // A restore takes long, and may be interrupted.
+    companions.iter().for_each(|path| configuration_file::remove(path));
+    checked?;
+    let text = backup::prepare(&plan, text).await?;
     let written = write_companion_files(&plan, &secret, &file, &text, owner)
-        .and_then(|()| validate(&text, user.as_ref()))
         .and_then(|()| configuration_file::write(&file, &text, false, owner))
         .and_then(|()| {
             let is_alone =
@@ -238,7 +254,7 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     if args.file.is_none() && user.is_some() {
         require_mounts(&plan, &data);
     }
-    finish(&plan, &secret, &file, user.as_ref(), &text, None)
+    finish(&plan, &secret, &file, user.as_ref(), &text, joining_later.as_deref())
 }
 
 fn check_absent<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> anyhow::Result<()> {

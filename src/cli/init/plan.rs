@@ -247,6 +247,8 @@ impl NodePlan<'_> {
             ("--clients", list(&self.clients)),
             ("--floating-address", self.floating_address.map(|address| address.to_string())),
             ("--fast-failover", is_declined.then(|| "no".to_owned())),
+            ("--backup", self.args.backup.backup.clone()),
+            ("--backup-tool", self.args.backup.backup_tool.clone()),
             // All nodes need the same major version, whatever else is installed.
             ("--bin-dir", Some(self.bin_dir.display().to_string())),
             (

@@ -1,4 +1,6 @@
-//! Asks the agents for a backup, or lists the last ones. (CTL-760, CTL-761)
+//! Asks the agents for a backup or its verification, or lists the last ones. (CTL-760, CTL-761)
+
+mod turn_on;
 
 use crate::connection::{Cluster, ClusterChanges, Context};
 use crate::console::Console;
@@ -6,66 +8,188 @@ use crate::model::copy_progress::format_duration;
 use crate::model::{dynamic_settings, schedule};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Column, Format, Table};
+use crate::reports::member_metrics::Metrics;
 use chrono::{DateTime, Utc};
+use hathi_dcs::{ClusterView, Deadline};
 use hathi_model::backup::{self, BackupResult, BackupRun, Backups, CLAIM_EXPIRY_MS};
 use hathi_model::operation::{Operations, UpdateError};
-use serde_json::Value;
+use hathi_postgres::repository::{self, BackupError, Wanted, format_time};
+use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Longest time between two reads of the DCS, if its watch reports nothing.
 const MAX_READ_INTERVAL: Duration = Duration::from_secs(2);
 
-const ADD_SECTION: &str = "add the section `backup` to the file of each node, and reload";
+const ADD_SECTION: &str =
+    "use --repository, or add the section `backup` to the file of each node, and reload";
 
 /// `backup`
 #[derive(Clone, Debug, clap::Args)]
 pub struct BackupArguments {
     /// Name of the cluster [default: scope of the configuration]
     cluster_name: Option<String>,
-    /// List the last backups, and take none
-    #[arg(long)]
+    /// Show the last backups, their verification, and what can be restored
+    #[arg(long, group = "action")]
     list: bool,
+    /// Restore the latest backup on a standby, check it, and delete it
+    #[arg(long, group = "action")]
+    verify: bool,
+    /// End the backup or the verification that runs
+    #[arg(long, group = "action")]
+    cancel: bool,
+    /// Turn backups on: a directory that all nodes share, or s3://BUCKET/PATH?region=REGION&endpoint=URL
+    #[arg(long, group = "action")]
+    repository: Option<String>,
+    /// The program that uses the repository [default: pgbackrest]
+    #[arg(long, requires = "repository", value_parser = ["pgbackrest", "barman"])]
+    tool: Option<String>,
+    /// Do not ask
+    #[arg(long)]
+    force: bool,
 }
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &BackupArguments) -> Result<Outcome, CtlError> {
     let cluster =
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
-    let (console, backups) = (context.console, Backups::of(&cluster.load_view().await?));
+    let (console, view, verifies) = (context.console, cluster.load_view().await?, arguments.verify);
     if arguments.list {
-        table(&backups).print(console, Format::Pretty);
-        console.set_json_field("backups", serde_json::to_value(&backups).unwrap_or_default());
-        return Ok(Outcome::Done);
+        return list(context, &cluster, &view).await;
+    } else if arguments.cancel {
+        return cancel(console, &cluster).await;
+    } else if let Some(location) = &arguments.repository {
+        let outcome = turn_on::run(context, &cluster, location, arguments).await?;
+        if outcome != Outcome::Done {
+            return Ok(outcome);
+        }
+    } else if let Some(local) = context.load_local() {
+        // A member with the section would have begun the first backup.
+        let backups = Backups::of(&view);
+        if backups.running.is_none() && backups.results.is_empty() && local.backup.is_none() {
+            return Err(CtlError::refused(format!("no backup is configured: {ADD_SECTION}")));
+        } else if verifies && local.repository().is_none() {
+            return Err(CtlError::refused(
+                "only the backups of backup.repository can be verified: set one with --repository",
+            ));
+        }
     }
-    // A member with the section would have begun the first backup.
-    let is_unused = backups.running.is_none() && backups.results.is_empty();
-    if is_unused && context.load_local().is_some_and(|local| local.backup.is_none()) {
-        return Err(CtlError::refused(format!("no backup is configured: {ADD_SECTION}")));
-    }
-    let result = wait(console, &cluster, request(&cluster).await?).await?;
-    console.set_json_field("backup", serde_json::to_value(&result).unwrap_or_default());
-    let member = &result.run.member;
+    let result = wait(console, &cluster, request(&cluster, verifies).await?, verifies).await?;
+    let (member, noun) = (&result.run.member, result.run.noun());
+    console.set_json_field(noun, serde_json::to_value(&result).unwrap_or_default());
     if let Some(why) = describe_failure(&result) {
+        let when = if verifies { " after the next backup" } else { "" };
         return Err(CtlError::refused(format!(
-            "the backup failed on {member}: {why}; the log of that agent has all output, and the agents try again"
+            "the {noun} failed on {member}: {why}; the log of that agent has all output, and the agents try again{when}"
         )));
     }
     console.print_line(format!(
-        "Success: backup of cluster {} on {member}, in {}",
+        "Success: {noun} of cluster {} on {member}, in {}",
         cluster.label(),
         format_duration(result.seconds.unwrap_or_default())
+    ));
+    describe_verification(&result).iter().for_each(|line| console.print_line(line));
+    Ok(Outcome::Done)
+}
+
+/// Returns the line about a verification that has succeeded.
+pub fn describe_verification(result: &BackupResult) -> Option<String> {
+    let (verified, age) = (result.verified?, (Utc::now() - result.run.started).num_seconds());
+    Some(format!(
+        "the backup {} was verified {} ago{}; its restore took {}",
+        result.backup.as_ref()?,
+        format_duration(age.max(0).unsigned_abs()),
+        if verified.has_amcheck { "" } else { ", without pg_amcheck" },
+        format_duration(verified.restore_seconds)
+    ))
+}
+
+/// Prints the record, and what the primary and the repository say now. (CTL-761, CTL-891)
+async fn list(
+    context: &Context<'_>,
+    cluster: &Cluster,
+    view: &ClusterView,
+) -> Result<Outcome, CtlError> {
+    let (console, backups) = (context.console, Backups::of(view));
+    table(&backups).print(console, Format::Pretty);
+    console.set_json_field("backups", serde_json::to_value(&backups).unwrap_or_default());
+    backups
+        .verification
+        .iter()
+        .filter_map(describe_verification)
+        .for_each(|it| console.print_line(it));
+    if let Some(leader) = view.leader_member()
+        && let Ok(metrics) = Metrics::read(context, leader).await
+        && let Some((seconds, line)) = metrics.unarchived_age()
+    {
+        console.print_line(line);
+        console.set_json_field("unarchived_age_seconds", seconds);
+    }
+    let refusal = |why: BackupError| CtlError::refused(why.into_line());
+    let Some((repository, major)) = context.load_repository(cluster).await.map_err(refusal)? else {
+        return Ok(Outcome::Done);
+    };
+    let ranges = repository::find_ranges(&repository, &Wanted::present(view, major))
+        .await
+        .map_err(refusal)?;
+    let (location, mut restorable) = (&repository.location, Vec::new());
+    for joined in ranges.chunk_by(|a, b| a.end == b.end) {
+        let Some((first, last)) = joined.first().zip(joined.last()) else { continue };
+        let (from, missing) =
+            (first.backup.ended, last.ends_at_gap(view.status.archived).then_some(&last.next));
+        let gap = missing.map(|name| format!(", and then lacks {name}")).unwrap_or_default();
+        console.print_line(format!(
+            "{location} can restore {} to {}{gap}",
+            format_time(from),
+            format_time(last.until)
+        ));
+        let names = Vec::from_iter(joined.iter().map(|it| &it.backup.name));
+        restorable
+            .push(json!({"from": from, "until": last.until, "missing": missing, "backups": names}));
+    }
+    if restorable.is_empty() {
+        console.print_line(format!("{location} can restore nothing of this cluster"));
+    }
+    console.set_json_field("restorable", restorable);
+    Ok(Outcome::Done)
+}
+
+/// Asks the member to end its run, and waits until the claim is gone. (HA-989)
+async fn cancel(console: &Console, cluster: &Cluster) -> Result<Outcome, CtlError> {
+    let asked = Operations::update(&*cluster.dcs, cluster.deadline(), |all, _| {
+        all.backups.is_cancelled = true;
+        all.backups
+            .running
+            .clone()
+            .ok_or_else(|| UpdateError::Refused("no backup and no verification runs".into()))
+    });
+    let run = asked.await.map_err(|error| CtlError::refused(error.to_string()))?;
+    let (mut changes, by) = (ClusterChanges::of([cluster]), Deadline::in_ms(2 * CLAIM_EXPIRY_MS));
+    while Backups::of(&cluster.load_view().await?).running.is_some_and(|it| it.is_same(&run)) {
+        if by.left().is_zero() {
+            return Err(CtlError::refused(format!(
+                "{} has not ended it: restart that agent",
+                run.member
+            )));
+        }
+        changes.next(Instant::now() + MAX_READ_INTERVAL).await;
+    }
+    let when = if run.is_verification() { "after the next backup" } else { "in an hour" };
+    console.print_line(format!(
+        "Success: the {} on {} has ended; the agents try again {when}",
+        run.noun(),
+        run.member
     ));
     Ok(Outcome::Done)
 }
 
 /// Writes the request, or joins one that no member has taken yet. Returns what identifies it.
-async fn request(cluster: &Cluster) -> Result<DateTime<Utc>, CtlError> {
+async fn request(cluster: &Cluster, verifies: bool) -> Result<DateTime<Utc>, CtlError> {
     let now = Utc::now();
     let requested = Operations::update(&*cluster.dcs, cluster.deadline(), |all, view| {
         match backup::obstacle(view, true) {
             Some(why) => Err(UpdateError::Refused(format!("no backup can begin, because {why}"))),
-            None => Ok(*all.backups.requested.get_or_insert(now)),
+            None => Ok(*all.backups.request_mut(verifies).get_or_insert(now)),
         }
     });
     requested.await.map_err(|error| CtlError::refused(error.to_string()))
@@ -76,15 +200,23 @@ async fn wait(
     console: &Console,
     cluster: &Cluster,
     request: DateTime<Utc>,
+    verifies: bool,
 ) -> Result<BackupResult, CtlError> {
     let (mut changes, mut printed) = (ClusterChanges::of([cluster]), String::new());
     let (mut seen, mut idle_since) = (Backups::default(), Instant::now());
+    let verb = if verifies { "verifies" } else { "takes" };
     let serves = |run: &BackupRun| run.request == Some(request);
     loop {
         let line = match cluster.load_view().await {
             Ok(view) => {
-                let backups = Backups::of(&view);
-                if let Some(result) = backups.results.iter().find(|result| serves(&result.run)) {
+                let mut backups = Backups::of(&view);
+                let requested = *backups.request_mut(verifies);
+                if let Some(result) = backups
+                    .results
+                    .iter()
+                    .chain(&backups.verification)
+                    .find(|result| serves(&result.run))
+                {
                     return Ok(result.clone());
                 }
                 // The last member has its turn after four times `loop_wait`, and notices that within one more.
@@ -100,19 +232,21 @@ async fn wait(
                             run.member
                         )));
                     }
-                    Some(run) if serves(run) => format!("{} takes the backup", run.member),
-                    _ if backups.requested != Some(request) => {
+                    Some(run) if serves(run) => format!("{} {verb} the backup", run.member),
+                    _ if requested != Some(request) => {
                         return Err(CtlError::refused(
                             "the request is no longer in the DCS: see `hathi ctl backup --list`",
                         ));
                     }
-                    Some(run) => format!("{} first completes an earlier backup", run.member),
-                    None if idle_since.elapsed() > Duration::from_millis(patience_ms)
-                        && withdraw(cluster, request).await =>
-                    {
-                        return Err(not_taken(backup::obstacle(&view, true)));
+                    Some(run) => {
+                        format!("{} first completes an earlier {}", run.member, run.noun())
                     }
-                    None => "waiting for a member to take the backup".to_owned(),
+                    None if idle_since.elapsed() > Duration::from_millis(patience_ms)
+                        && withdraw(cluster, request, verifies).await =>
+                    {
+                        return Err(not_taken(backup::obstacle(&view, true), verifies));
+                    }
+                    None => format!("waiting for a member that {verb} the backup"),
                 }
             }
             Err(error) => {
@@ -129,19 +263,20 @@ async fn wait(
 }
 
 /// Removes the request. False: a member has taken it meanwhile, or the DCS does not answer.
-async fn withdraw(cluster: &Cluster, request: DateTime<Utc>) -> bool {
+async fn withdraw(cluster: &Cluster, request: DateTime<Utc>, verifies: bool) -> bool {
     let withdrawn = Operations::update(&*cluster.dcs, cluster.deadline(), |all, _| {
-        let own = all.backups.requested.take_if(|it| *it == request);
+        let own = all.backups.request_mut(verifies).take_if(|it| *it == request);
         own.ok_or_else(|| UpdateError::Refused(String::new()))
     });
     withdrawn.await.is_ok()
 }
 
-fn not_taken(obstacle: Option<&str>) -> CtlError {
+fn not_taken(obstacle: Option<&str>, verifies: bool) -> CtlError {
     CtlError::refused(match obstacle {
         Some(why) => format!("no member has begun the backup, because {why}"),
+        None if verifies => "no member has begun the verification: it needs a standby with backup.repository that streams without a delay".into(),
         None => format!(
-            "no member has begun the backup: it needs a running primary, or backup.from_standby and a standby that streams; \
+            "no member has begun the backup: it needs a running primary without a pending restart, or backup.from_standby and a standby that streams; \
              if `hathi ctl list` shows them, {ADD_SECTION}"
         ),
     })
@@ -157,13 +292,15 @@ fn table(backups: &Backups) -> Table {
     let row = |run: &BackupRun, seconds: Option<u64>, result: String| -> Vec<Value> {
         vec![
             run.member.as_str().into(),
-            run.started.format("%Y-%m-%d %H:%M:%S+00").to_string().into(),
+            format_time(run.started).into(),
             seconds.map(format_duration).unwrap_or_default().into(),
             run.reason.as_str().into(),
             result.into(),
         ]
     };
-    let ended = backups.results.iter().rev().map(|result| {
+    let mut ended = Vec::from_iter(backups.results.iter().rev().chain(&backups.verification));
+    ended.sort_by_key(|it| it.run.started);
+    let ended = ended.into_iter().map(|result| {
         let text = describe_failure(result).map(|why| format!("failed: {why}"));
         row(&result.run, result.seconds, text.unwrap_or_else(|| "succeeded".to_owned()))
     });

@@ -90,7 +90,10 @@ async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>)
             ));
         }
         let unknown = survival.as_ref().and_then(|survival| unknown_note(view, survival));
-        for line in findings.iter().map(String::as_str).chain(note).chain(unknown.as_deref()) {
+        let verification = hathi_model::backup::Backups::of(view).verification;
+        let verified = verification.as_ref().and_then(super::backup::describe_verification);
+        let notes = note.into_iter().chain(unknown.as_deref()).chain(verified.as_deref());
+        for line in findings.iter().map(String::as_str).chain(notes) {
             console.print_line(line_about(*group, line));
         }
         if groups.is_all {

@@ -116,7 +116,7 @@ impl CtlCommand {
         let mut files = CtlFiles::default();
         match self {
             Self::Completions(_) | Self::ManPages(_) => return None,
-            Self::Doctor(_) => files.runs_postgres = true,
+            Self::Doctor(_) | Self::Backup(_) | Self::Restore(_) => files.runs_postgres = true,
             Self::EditConfig(arguments) => {
                 files.runs_postgres = true;
                 files

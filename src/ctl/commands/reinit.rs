@@ -58,6 +58,9 @@ pub async fn run(context: &Context<'_>, arguments: &ReinitArguments) -> Result<O
             return Err(CtlError::refused(format!("{answer} is not a member of cluster")));
         }
     }
+    for ((_, view), members) in groups.split(&members) {
+        crate::plan::warn_of_backup(console, view, members);
+    }
     selection::confirm(console, "reinitialize", &members, arguments.force).await?;
     let mut replies = Replies::new(console);
     let mut copies = Vec::new();

@@ -26,7 +26,7 @@ use std::time::Duration;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// `restart`
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 pub struct RestartArguments {
     #[command(flatten)]
     members: MemberArguments,
@@ -54,6 +54,14 @@ pub struct RestartArguments {
     /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
+}
+
+impl RestartArguments {
+    /// Returns `--rolling --force` for these members.
+    pub fn rolling(cluster_name: String, member_names: Vec<String>) -> Self {
+        let members = MemberArguments { cluster_name, member_names, ..Default::default() };
+        Self { members, rolling: true, force: true, ..Self::default() }
+    }
 }
 
 /// Runs the command. (CTL-150)

@@ -1,15 +1,19 @@
 //! Restores the whole cluster to a point in time. (CTL-580 … CTL-584)
 
 use crate::connection::Context;
+use crate::model::cluster_health::working_leader;
 use crate::model::consumers::DataChange;
 use crate::model::{dynamic_settings, restored_version, schedule};
 use crate::operations::driver::{Driver, OperationRequest};
 use crate::outcome::{CtlError, Outcome};
-use chrono::Utc;
+use hathi_config::REPOSITORY_METHOD;
 use hathi_dcs::{ClusterView, MemberName, State};
+use hathi_model::archive::ArchiveGap;
 use hathi_model::backup::last_good_backup_start;
+use hathi_model::cluster_history::ClusterHistory;
 use hathi_model::operation::{OperationKind, OperationStep, Operations};
 use hathi_model::restore::{Restore, RestoreCheck, RestorePositions, RestoreTarget, is_plain_word};
+use hathi_postgres::repository::{self, BackupError, Wanted, format_time};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -18,13 +22,13 @@ use std::time::Duration;
 pub struct RestoreArguments {
     /// Name of the cluster [default: scope of the configuration]
     cluster_name: Option<String>,
-    /// The point in time: 2026-08-01T12:00+00:00, 03:00, 'yesterday 03:00' or '2 hours ago'
+    /// The point in time: 2026-08-01T12:00+00:00, 03:00, 'yesterday 03:00' or '2 hours ago' [default: the end of the archive]
     #[arg(long)]
     time: Option<String>,
-    /// The section of `bootstrap` that restores a backup [default: the only one]
+    /// The section of `bootstrap` that restores a backup [default: backup.repository, or the only one]
     #[arg(long, value_name = "NAME")]
     method: Option<String>,
-    /// The backup, for a method whose command has {backup} [default: latest]
+    /// The backup to begin with; a method gets it as {backup} [default: the last one before that time]
     #[arg(long, value_name = "NAME", value_parser = parse_backup)]
     backup: Option<String>,
     /// The timeline to follow: a number, latest or current [default: the one that the cluster had at that time]
@@ -80,49 +84,50 @@ pub async fn run(context: &Context<'_>, arguments: &RestoreArguments) -> Result<
             }
             restore.id.clone()
         }
-        (Some(Restore { step: OperationStep::Failed, id, .. }), _, None) => id.clone(),
-        (_, Some(last), _) if is_requested(&last) && !arguments.again => {
-            if target.is_some() {
-                driver
-                    .console
-                    .print_line("The last restore has this target; --again would repeat it.");
-            }
+        (Some(Restore { step: OperationStep::Failed, id, .. }), _, None) => {
+            driver.console.print_line("This is the last restore; --again would begin a new one.");
+            id.clone()
+        }
+        // An earlier success says nothing of a cluster that is down now.
+        (_, Some(last), _)
+            if is_requested(&last)
+                && !arguments.again
+                && (last.step < OperationStep::Done || working_leader(&view).is_ok()) =>
+        {
+            driver.console.print_line(match target {
+                Some(_) => "The last restore has this target; --again would repeat it.",
+                None => "This is the last restore; --again would begin a new one.",
+            });
             last.id
         }
-        (_, _, Some(target)) => {
-            let request = RestoreRequest { arguments, target };
+        _ => {
+            let request = RestoreRequest { arguments, target: &target.clone().unwrap_or_default() };
+            let checked = request.check_archive(context, &driver, &view).await;
+            checked.map_err(|why| CtlError::refused(why.into_line()))?;
             let Some(id) = driver.begin(&request).await? else { return Ok(Outcome::Done) };
             id
-        }
-        (_, _, None) => {
-            return Err(CtlError::Usage(
-                "no restore is under way: name a point in time with --time, or a method with --method".into(),
-            ));
         }
     };
     watch(&driver, &id).await
 }
 
-/// `None`: the operator only wants to watch.
+/// `None`: the operator may only want to watch.
 fn requested_target(arguments: &RestoreArguments) -> Result<Option<RestoreTarget>, CtlError> {
-    let mut time = None;
-    if let Some(text) = &arguments.time {
-        let past = schedule::parse_past(text)?.map(|at| at.to_utc()).filter(|at| *at < Utc::now());
-        time = Some(past.ok_or_else(|| {
-            CtlError::refused(format!(
-                "--time {text:?} is not in the past; --method without --time restores all that is in the archive"
-            ))
-        })?);
-    }
+    let time = arguments.time.as_deref().map(schedule::parse_restore_time);
+    let time = time.transpose().map_err(CtlError::refused)?;
     let RestoreArguments { method, timeline, backup, .. } = arguments.clone();
     let target = RestoreTarget { method, time, timeline, backup };
-    Ok((target != RestoreTarget::default()).then_some(target))
+    let is_given = target != RestoreTarget::default() || arguments.again || arguments.accept_gap;
+    Ok(is_given.then_some(target))
 }
 
 fn describe(target: &RestoreTarget) -> String {
-    let point = target
-        .time_text()
-        .unwrap_or_else(|| "the method's target or the end of the archive".into());
+    let point = target.time_text().unwrap_or_else(|| {
+        format!(
+            "{}the end of the archive",
+            target.method.as_ref().map_or("", |_| "the method's target or ")
+        )
+    });
     let timeline = target.timeline.iter().map(|timeline| format!(", timeline {timeline}"));
     let backup = target.backup.iter().map(|backup| format!(", backup {backup}"));
     [point].into_iter().chain(timeline).chain(backup).collect()
@@ -131,7 +136,7 @@ fn describe(target: &RestoreTarget) -> String {
 /// Refuses a cluster in which the members would not do their parts. (CTL-581)
 fn check_cluster(view: &ClusterView) -> Result<(), String> {
     let why = if view.config.is_none() || view.system_id().is_none() {
-        "the DCS has no such cluster: check its name; bootstrap.method makes a new cluster from a backup"
+        "the DCS has no such cluster: check its name; `hathi init --from-backup` makes a new cluster from a backup"
     } else if dynamic_settings::is_paused(view) {
         "the cluster is paused: run `hathi ctl resume` first"
     } else if dynamic_settings::is_standby_cluster(view) {
@@ -203,6 +208,43 @@ struct RestoreRequest<'a> {
     target: &'a RestoreTarget,
 }
 
+impl RestoreRequest<'_> {
+    /// Refuses a target that the archive cannot give, before anything stops. (CTL-890)
+    async fn check_archive(
+        &self,
+        context: &Context<'_>,
+        driver: &Driver<'_>,
+        view: &ClusterView,
+    ) -> Result<(), BackupError> {
+        let (target, restore) = (self.target, self.new_record(String::new(), view)?);
+        let local = context.load_repository(&driver.cluster).await?;
+        let Some((repository, major)) =
+            local.filter(|_| target.method.as_ref().is_none_or(|it| it == REPOSITORY_METHOD))
+        else {
+            let gap =
+                ArchiveGap::open(view).filter(|gap| target.time.is_none_or(|it| it > gap.found_at));
+            let gap = gap.filter(|_| !self.arguments.accept_gap && target.backup.is_none());
+            let advice = "name an earlier --time or a later --backup, or add --accept-gap";
+            return gap
+                .map_or(Ok(()), |gap| Err(format!("{}; {advice}", gap.problem().what).into()));
+        };
+        let history = ClusterHistory::of(&restore, view);
+        let wanted = Wanted::for_restore(target, &history, &Operations::of(view), major);
+        let range = repository::find_range(&repository, &wanted).await?;
+        let is_present = range.backup.system_id == history.system_id
+            && wanted.timeline == Some(history.present.timeline);
+        if !self.arguments.accept_gap {
+            let may_grow = is_present && working_leader(view).is_ok();
+            range.check_target(target.time, history.archived.filter(|_| is_present), may_grow)?;
+        }
+        let (name, until) = (&range.backup.name, format_time(range.until));
+        driver.console.print_line(format!(
+            "The repository has the backup {name}, and its WAL up to {until}."
+        ));
+        Ok(())
+    }
+}
+
 impl OperationRequest for RestoreRequest<'_> {
     type Record = Restore;
 
@@ -265,19 +307,20 @@ fn is_set_aside(place: &str) -> bool {
 fn print_plan(driver: &Driver<'_>, restore: &Restore) {
     let (console, cluster, member) = (driver.console, &driver.cluster.name, &restore.member);
     let method = match restore.checks.get(member) {
-        Some(RestoreCheck::Ready { method: Some(method), .. }) => method,
-        Some(_) | None => "METHOD",
+        Some(RestoreCheck::Ready { method: Some(it), .. }) if it != REPOSITORY_METHOD => {
+            format!("with bootstrap.{it}")
+        }
+        Some(_) | None => "from the repository".to_owned(),
     };
     console.print_line(format!("Plan: restore cluster {cluster} to {}", describe(&restore.target)));
     console
         .print_line("  1. PostgreSQL stops on every member. Clients cannot connect until step 3.");
-    console.print_line(format!(
-        "  2. {member} restores a backup with bootstrap.{method}, and recovers it."
-    ));
+    console.print_line(format!("  2. {member} restores a backup {method}, and recovers it."));
     console.print_line(format!("  3. {member} leads. The dynamic configuration stays as it is."));
     console.print_line(
         "  4. The other members copy the restored data; one that is down does so when it returns.",
     );
+    console.print_line(format!("Scheduled jobs, such as pg_cron's, are disabled; the log of {member} will say how to enable them."));
     console.print_line("If step 2 fails or is cancelled, the cluster goes on with its old data.");
     console.print_line("Otherwise later commits are only in the old data, which need their space until you delete them:");
     for (name, places) in old_data(restore) {
@@ -348,6 +391,14 @@ async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
     let (console, cluster) = (driver.console, &driver.cluster);
     let result = format!("cluster {} is restored to {}", cluster.name, describe(&restore.target));
     let outcome = driver.conclude::<Restore>(id, DataChange::Return, None, &result).await?;
+    console.print_line(
+        restore
+            .positions
+            .last_commit
+            .map_or("No commit after the backup is known to be replayed.".into(), |it| {
+                format!("The last commit that was replayed is of {}.", format_time(it))
+            }),
+    );
     describe_end(&restore).iter().for_each(|it| console.print_line(it));
     restored_version::result(&restore, &view).iter().for_each(|it| console.print_line(it));
     console.print_line(match last_good_backup_start(&view) {

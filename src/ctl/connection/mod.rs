@@ -21,6 +21,7 @@ use hathi_dcs::{
     CitusGroup, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Scope, ServerStatus,
     Stored, Timing,
 };
+use hathi_postgres::{PostgresSettings, repository};
 use hathi_process::owner;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
@@ -126,6 +127,23 @@ impl<'a> Context<'a> {
     pub fn load_local_of(&self, cluster: &Cluster) -> Option<config::Local> {
         self.load_local()
             .filter(|it| it.scope.scope() == cluster.name && it.scope.group() == cluster.group)
+    }
+
+    /// Returns the repository in this node's file, with the major version of its PostgreSQL.
+    ///
+    /// # Errors
+    /// PostgreSQL's programs cannot be run.
+    pub async fn load_repository(
+        &self,
+        cluster: &Cluster,
+    ) -> Result<Option<(config::Repository, u32)>, repository::BackupError> {
+        let Some(local) = self.load_local_of(cluster) else { return Ok(None) };
+        let Some(found) = local.repository() else { return Ok(None) };
+        let settings = PostgresSettings::from_config(
+            &local,
+            &config::effective(&local, &local.first_dynamic()).0,
+        );
+        Ok(Some((found.clone(), repository::major_of(&settings).await?)))
     }
 
     /// Returns the name that a command was given, or the default of the configuration. (CTL-016)

@@ -35,6 +35,20 @@ pub fn check(backups: &Backups, members: &[MemberFacts], now: DateTime<Utc>) -> 
     })
 }
 
+/// Tells what the loss of all members would cost. (HA-988)
+pub fn check_unarchived(member: &MemberFacts) -> Option<Finding> {
+    let metrics = member.metrics.as_ref().ok()?;
+    let (seconds, what) = metrics.unarchived_age()?;
+    let timeout = metrics.sum("hathi_archive_timeout_seconds")? as u64;
+    Some(if seconds <= 2 * timeout + 60 {
+        Finding::good(Check::Archive, "archive", what)
+    } else {
+        let advice =
+            if timeout == 0 { "set archive_timeout" } else { ProblemKind::Archive.advice() };
+        Finding::warning(Check::Archive, "archive", what, advice)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::member::Metrics;

@@ -81,6 +81,7 @@ async fn check_group(context: &Context<'_>, name: &str, (group, view): &Group) -
     findings.extend(failover_slots::check_slots(view, &members));
     findings.extend(fencing::check_members(view, &members));
     findings.extend(backup::check(&Backups::of(view), &members, chrono::Utc::now()));
+    findings.extend(members.iter().filter_map(backup::check_unarchived));
     findings.extend(balancer::check_routing(view, &health_checks));
     findings.extend(of_address);
     findings.extend(certificates);

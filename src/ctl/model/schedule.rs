@@ -55,6 +55,20 @@ pub fn parse_past(text: &str) -> Result<Option<DateTime<FixedOffset>>, CtlError>
     })
 }
 
+/// Reads the value of `--time` for a restore.
+///
+/// # Errors
+/// The line for the operator.
+pub fn parse_restore_time(text: &str) -> Result<DateTime<chrono::Utc>, String> {
+    let time = parse_past(text).map_err(|why| why.to_string())?.filter(|at| *at < Local::now());
+    let future = || {
+        format!(
+            "--time {text:?} is not in the past; without --time all that is in the archive is restored"
+        )
+    };
+    time.map(|at| at.to_utc()).ok_or_else(future)
+}
+
 fn last_occurrence(text: &str, now: DateTime<Local>) -> Option<DateTime<FixedOffset>> {
     let today = now.date_naive();
     let at = parse_absolute(text, today)?;

@@ -8,13 +8,14 @@ use clap::ValueEnum;
 use hathi_dcs::{ClusterView, Member, Role};
 
 /// `-r`. (CTL-034)
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum RoleFilter {
     Leader,
     Primary,
     StandbyLeader,
     Replica,
     Standby,
+    #[default]
     Any,
 }
 
@@ -41,7 +42,7 @@ impl RoleFilter {
 }
 
 /// Arguments of a command that acts on several members of one cluster.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 pub struct MemberArguments {
     /// Name of the cluster
     pub cluster_name: String,

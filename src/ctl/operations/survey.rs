@@ -49,6 +49,7 @@ impl Driver<'_> {
         change: DataChange,
         view: &ClusterView,
     ) {
+        crate::plan::warn_of_backup(self.console, view, &view.members);
         let reports = record.replication().answers();
         let mut lines = consumers::consequences(change, &reports, view);
         lines.extend(consumers::unknown_members(&reports, view));

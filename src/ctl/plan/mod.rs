@@ -49,6 +49,35 @@ pub enum PlannedOperation<'a> {
     ClusterPromotion,
 }
 
+impl<'a> PlannedOperation<'a> {
+    fn stopped_members(self, view: &'a ClusterView) -> Vec<&'a Member> {
+        match self {
+            Self::Restart(members) => members.to_vec(),
+            // A promotion also ends the backup of that standby.
+            Self::LeaderChange(_) | Self::ClusterDemotion | Self::ClusterPromotion => {
+                view.members.iter().collect()
+            }
+        }
+    }
+}
+
+/// Names the backup that runs on one of these members, also for scripts. (CTL-891)
+pub fn warn_of_backup<'a>(
+    console: &crate::Console,
+    view: &ClusterView,
+    members: impl IntoIterator<Item = &'a Member>,
+) {
+    if let Some(run) = hathi_model::backup::Backups::of(view).running_backup()
+        && members.into_iter().any(|member| member.name == run.member)
+    {
+        console.warn(format!(
+            "{} has been taking a backup since {}; that is lost if its server stops or is promoted, and begins again",
+            run.member,
+            hathi_postgres::repository::format_time(run.started)
+        ));
+    }
+}
+
 /// Shows the plan to people and to readers of `--json`. Scripts that read `patronictl` see nothing of it: it goes to
 /// stderr, only if that is a terminal, and with `--force` only if stdout is one, too. (CTL-370)
 pub async fn print_plan(
@@ -58,6 +87,7 @@ pub async fn print_plan(
     force: bool,
 ) {
     let console = context.console;
+    warn_of_backup(console, view, operation.stopped_members(view));
     let has_reader = stderr().is_terminal() && (!force || stdout().is_terminal());
     if !console.is_json() && !has_reader {
         return;

@@ -9,6 +9,13 @@ use http::Method;
 pub struct Metrics(pub String);
 
 impl Metrics {
+    /// Returns the age in seconds of the oldest commit that a primary has not archived, and a sentence. (HA-988)
+    pub fn unarchived_age(&self) -> Option<(u64, String)> {
+        let seconds = self.sum("hathi_unarchived_age_seconds")? as u64;
+        let age = crate::model::copy_progress::format_duration(seconds);
+        Some((seconds, format!("the archive lacks the commits of the last {age}")))
+    }
+
     /// Asks the member.
     ///
     /// # Errors

@@ -257,7 +257,7 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
         return Decision::line("a member cannot run the restored data").again_at(cycle.now());
     }
     let end = end_of_recovery(cycle).await;
-    let until = cycle.ports.clock.wall();
+    let (until, last_commit) = (cycle.ports.clock.wall(), cycle.pg.storage.restore.last_commit);
     let ended = |timeline, system_id| AbandonedTimeline { timeline, until, system_id };
     // Data from the other side of a major upgrade also end a timeline of their own. (CTL-583)
     let other_id = restored_id.clone().filter(|id| *id != history.system_id);
@@ -269,6 +269,7 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
         it.abandoned.extend_from_slice(&abandoned);
         it.restored_id.clone_from(&restored_id);
         it.positions.recovered = end.as_ref().map(|end| end.switch_lsn);
+        it.positions.last_commit = last_commit;
     };
     write(cycle, restore, decide).await;
     Decision::line("the backup is recovered")

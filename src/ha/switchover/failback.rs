@@ -78,7 +78,7 @@ async fn request_if_due(cycle: &mut Cycle<'_>, name: &MemberName) -> (&'static s
         return ("HA-920", format!("due when it has been healthy for {seconds} s"));
     }
     // The time goes on, or frequent backups would prevent every failback.
-    if Backups::of(&cycle.view).running.is_some() {
+    if Backups::of(&cycle.view).running_backup().is_some() {
         return ("HA-922", "not while a backup runs".into());
     }
     cycle.loop_state.switchover.failback.on_request(name);

@@ -42,13 +42,17 @@ fn record(runs: &[(&str, bool)]) -> Backups {
     for (member, is_good) in runs {
         let run = record.begin((*member).into(), Schedule, hour(100), &plain_view());
         let failure = (!is_good).then(|| "exit status: 3".to_owned());
-        record.end(BackupResult { run, seconds: Some(1), failure, output: Some("dummy".into()) });
+        record.end(BackupResult {
+            seconds: Some(1),
+            output: Some("dummy".into()),
+            ..BackupResult::new(run, failure)
+        });
     }
     record
 }
 
 fn situation(runs: &[(&str, bool)], outdated: Option<BackupReason>) -> BackupSituation {
-    BackupSituation { record: record(runs), outdated, obstacle: None }
+    BackupSituation { record: record(runs), outdated, ..Default::default() }
 }
 
 /// Returns after how many seconds the member `a` acts, and how.
@@ -89,7 +93,7 @@ fn only_a_later_backup_of_the_leader_ends_a_gap() {
             let view = with(&backups, *found_at);
             let run = backups.begin((*member).into(), Request, hour(100), &view);
             let failure = (!is_good).then(String::new);
-            backups.end(BackupResult { run, seconds: None, failure, output: None });
+            backups.end(BackupResult::new(run, failure));
         }
         assert_eq!(archive_gap_since(&with(&backups, 2)).is_some(), is_open, "{runs:?}");
     }
@@ -295,7 +299,7 @@ fn the_backup_of_a_replaced_primary_is_no_good_one() {
         let mut record = Backups::default();
         let run =
             record.begin("a".into(), BackupReason::First, DateTime::UNIX_EPOCH, &view(Some("a")));
-        let result = BackupResult { run, seconds: Some(1), failure: None, output: None };
+        let result = BackupResult::new(run, None);
         record.end(result.of_primary(&view(leader)));
         assert_eq!(record.last_good.is_some(), is_good, "{leader:?}");
     }
@@ -323,7 +327,87 @@ fn an_unknown_value_costs_only_itself() {
         let is_same = record.running.as_ref().unwrap().is_same(&run);
         let found = (record.results.len(), record.last_good.is_some(), is_same);
         assert_eq!(found, (results, has_last_good, is_same_claim), "{pointer}");
-        let situation = BackupSituation { record, outdated: Some(Schedule), obstacle: None };
+        let situation = BackupSituation { record, outdated: Some(Schedule), ..Default::default() };
         assert_eq!(first_step(&situation, LEADER, false), Some((60, EndClaim)), "{pointer}");
     }
+}
+
+/// A record with a good backup at hour 100, and a requested verification at this hour.
+fn verified(at: i64, seconds: Option<u64>, is_good: bool) -> Backups {
+    let mut record = Backups { verification_requested: Some(hour(1)), ..record(&[("a", true)]) };
+    let run = record.begin("b".into(), Verification, hour(at), &plain_view());
+    let result = BackupResult::new(run, (!is_good).then(|| "damaged".into()));
+    record.end(BackupResult {
+        seconds,
+        backup: Some("x".into()),
+        output: Some("dummy".into()),
+        ..result
+    });
+    record
+}
+
+/// Proves HA-990 (when), and HA-985 (a full backup after a failed verification).
+#[test]
+fn a_verification_is_due_for_these_reasons() {
+    let daily = |time: DateTime<Utc>| Some(time + TimeDelta::days(1));
+    for (record, now, is_due, needs_full, has_problem) in [
+        (Backups::default(), 100, false, true, false),
+        (record(&[("a", true)]), 100, true, false, false),
+        (verified(99, Some(1), true), 122, false, false, false),
+        (verified(99, Some(1), true), 123, true, false, false),
+        (verified(101, Some(1), false), 102, false, true, true),
+        (verified(99, Some(1), false), 102, true, false, true),
+        (verified(101, None, false), 102, true, false, false),
+    ] {
+        assert_eq!(record.is_verification_due(hour(now), daily), is_due, "{record:?}");
+        assert_eq!(
+            record.is_verification_due(hour(now), |_| None),
+            record.verification_requested.is_some()
+        );
+        assert_eq!(record.needs_full(&plain_view()), needs_full, "{record:?}");
+        let mut shown = Map::from_iter([(Backups::KEY.into(), json!(record))]);
+        assert_eq!(Backups::parse(shown.get(Backups::KEY)), record);
+        hide_output(&mut shown);
+        assert!(!json!(shown).to_string().contains("dummy"));
+        assert_eq!(
+            BackupSituation { record, ..Default::default() }.problem(0).is_some(),
+            has_problem
+        );
+    }
+}
+
+/// Proves HA-990 (where).
+#[test]
+fn a_standby_verifies_when_no_backup_is_due() {
+    let alone = BackupSource::Leader { has_standbys: false };
+    for (outdated, source, expected) in [
+        (None, BackupSource::Standby, Some((0, Begin(Verification)))),
+        (None, LEADER, None),
+        (None, alone, Some((60, Begin(Verification)))),
+        (None, BackupSource::Unfit, None),
+        (Some(Schedule), BackupSource::Standby, None),
+    ] {
+        let due =
+            BackupSituation { is_verification_due: true, ..situation(&[("a", true)], outdated) };
+        assert_eq!(first_step(&due, source, false), expected, "{source:?}");
+    }
+}
+
+/// Proves HA-989 (the rules).
+#[test]
+fn a_backup_that_hangs_is_a_problem_and_waits_after_its_cancellation() {
+    for (usual, running, idle, expected) in [
+        (1, 300, 300, true),
+        (1, 9_000, 299, false),
+        (600, 1_100, 1_100, false),
+        (600, 1_300, 1_300, true),
+    ] {
+        let mut record = record(&[("a", true)]);
+        record.results[0].seconds = Some(usual);
+        record.begin("a".into(), Schedule, hour(124), &plain_view());
+        assert_eq!(record.stall_problem(running * 1_000, idle * 1_000).is_some(), expected);
+    }
+    let mut cancelled = situation(&[("a", false)], None);
+    cancelled.record.is_cancelled = true;
+    assert_eq!(first_step(&cancelled, LEADER, false), Some((3_600, Begin(Retry))));
 }

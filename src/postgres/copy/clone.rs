@@ -9,9 +9,10 @@ use crate::copy_progress::CopyStatus;
 use crate::copy_slot::{HeldWal, prepare_copy_slot};
 use crate::copy_target::{CopyTarget, OPERATION};
 use crate::delta::copier::DeltaCopier;
+use crate::repository::{self, BackupError, Wanted};
 use crate::rewind::end_earlier_rewind;
 use crate::wal_summaries::copy_summaries;
-use hathi_config::DeltaCopyMode;
+use hathi_config::{DeltaCopyMode, NEEDS_ARCHIVE_FILE, REPOSITORY_METHOD};
 use hathi_dcs::{Deadline, Role, State, boottime};
 use hathi_model::effects::{CloneMethod, PgError};
 use hathi_model::restore::Restore;
@@ -148,6 +149,15 @@ impl Cloner {
                 }
             };
             let (result, keeps_data) = match custom {
+                _ if method == REPOSITORY_METHOD && settings.repository.is_some() => {
+                    let Some(method) = self.find_backup(settings).await else { continue };
+                    let result = self.run_method(settings, &method, address.as_ref()).await;
+                    let flag = settings.data_dir.join(NEEDS_ARCHIVE_FILE);
+                    (
+                        result.and(try_blocking(OPERATION, move || std::fs::write(flag, "")).await),
+                        false,
+                    )
+                }
                 Some(custom) => {
                     let result = self.run_method(settings, custom, address.as_ref()).await;
                     (result, custom.keep_data)
@@ -206,6 +216,34 @@ impl Cloner {
             }
         }
         Err(last)
+    }
+
+    /// Returns the method that restores the repository's latest backup, if a standby could be made of that. (PG-998)
+    async fn find_backup(&self, settings: &PostgresSettings) -> Option<ReplicaMethod> {
+        let repository = settings.repository.as_ref()?;
+        let replaced_at =
+            self.server.active_settings.operations().abandoned().pop().map(|it| it.until);
+        let find = async {
+            let wanted =
+                Wanted { major: repository::major_of(settings).await?, ..Wanted::default() };
+            let range = repository::find_range(repository, &wanted).await?;
+            if range.has_later_wal || Some(range.backup.ended) < replaced_at {
+                return Err(BackupError::from(
+                    "the latest backup does not lead to the present data",
+                ));
+            }
+            Ok(repository::restore_command_line(repository, &range, &settings.data_dir))
+        };
+        let found = tokio::select! {
+            found = find => found,
+            () = self.server.cancel.wait() => return None,
+        };
+        let log = |why: BackupError| tracing::info!(target: "hathi::postgres", "no backup is used for the copy: {}", why.into_line());
+        Some(ReplicaMethod {
+            command: found.map_err(log).ok()?,
+            no_params: true,
+            ..ReplicaMethod::default()
+        })
     }
 
     /// Runs pg_basebackup, at most twice. (PG-126)

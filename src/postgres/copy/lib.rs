@@ -9,5 +9,6 @@ pub mod copy_slot;
 pub mod copy_target;
 pub mod delta;
 pub mod preserved_files;
+pub mod repository;
 pub mod rewind;
 pub mod wal_summaries;

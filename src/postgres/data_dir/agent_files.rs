@@ -18,6 +18,10 @@ pub const UNFINISHED_FILE: &str = "hathi.unfinished_copy";
 /// Directory of an unfinished bootstrap, which only its owner may enter. The server gets the relative path, so that it is
 /// never too long for a socket.
 pub const RESTORE_DIR: &str = "hathi.bootstrap";
+/// Says that `hathi init` has restored these data, so that the bootstrap goes on with them whatever its method is.
+pub const OF_INIT_FILE: &str = "hathi.bootstrap/of_init";
+/// The time of the last commit that the recovery of a backup has replayed.
+pub const LAST_COMMIT_FILE: &str = "pgsql_tmp.hathi.last_commit";
 
 pub const LAST_START_FILE: &str = "pgsql_tmp.hathi.last_start";
 pub const RECORDS_FILE: &str = "pgsql_tmp.hathi.records";

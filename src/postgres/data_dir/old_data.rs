@@ -64,8 +64,13 @@ pub fn system_id(data_dir: &Path) -> Option<hathi_dcs::SystemId> {
 
 pub fn read_marks(data_dir: &Path) -> RestoreMarks {
     let origin = fs::read_to_string(data_dir.join(ORIGIN_FILE));
+    let begun = fs::read_to_string(begun_file(data_dir)).ok().filter(|id| is_plain_word(id));
+    let last_commit = data_dir.join(crate::agent_files::LAST_COMMIT_FILE);
     RestoreMarks {
-        begun: fs::read_to_string(begun_file(data_dir)).ok().filter(|id| is_plain_word(id)),
+        last_commit: begun
+            .as_ref()
+            .and_then(|_| fs::read_to_string(last_commit).ok()?.parse().ok()),
+        begun,
         is_unreadable: origin.as_ref().is_err_and(|why| why.kind() != ErrorKind::NotFound),
         origin: origin.ok(),
     }

@@ -86,8 +86,22 @@ impl PostgresSettings {
                 && settings.synchronous.strict,
             bootstrap: local.bootstrap.clone().unwrap_or_default(),
             citus: CitusSettings::from_config(local, settings),
+            repository: local.repository().cloned(),
             server_output: None,
         }
+    }
+
+    /// Returns the command line that prepares the archive for data with a new system identifier: the operator's, or else
+    /// that of the repository. (PG-824)
+    pub fn archive_hook(&self, given: Option<&str>) -> Option<String> {
+        given.map(str::to_owned).or_else(|| {
+            let line = self.repository.as_ref()?.command(
+                config::ToolAction::AcceptUpgrade,
+                &self.data_dir,
+                None,
+            );
+            Some(shell_words::join(["/bin/sh", "-c", &line]))
+        })
     }
 }
 

@@ -83,6 +83,8 @@ pub struct PostgresSettings {
     pub bootstrap: BootstrapSection,
     /// `None`: this member belongs to no Citus group. (PG-200)
     pub citus: Option<CitusSettings>,
+    /// `backup.repository`.
+    pub repository: Option<hathi_config::Repository>,
     /// File for the output of the postmaster before its logging collector starts; `None`: the agent's own
     /// standard output and error, as in Patroni. (PG-023)
     pub server_output: Option<PathBuf>,
@@ -182,6 +184,7 @@ impl PostgresSettings {
             bootstrap: BootstrapSection::default(),
             logical_slots: Vec::new(),
             citus: None,
+            repository: None,
             server_output: None,
         }
     }

@@ -133,6 +133,11 @@ impl<'a> SubprocessOptions<'a> {
         Self { idle_limit: Some((progress, limit)), ..self }
     }
 
+    /// Must be set for a [`tethered_command`].
+    pub fn tethered(self) -> Self {
+        Self { holds_stdin: true, ..self }
+    }
+
     pub fn quiet(self) -> Self {
         Self { log_output: false, ..self }
     }
@@ -398,9 +403,12 @@ exec "$@" 3<&-"#;
 /// # Errors
 /// The shell cannot be started. A program that is missing has the exit code 127.
 pub async fn run_tethered(what: &'static str, text: &str) -> Result<ProcessOutput, PgError> {
-    let command =
-        command_line(what, &format!("/bin/sh -c {} sh {text}", shell_words::quote(TETHER)))?;
-    SubprocessOptions { holds_stdin: true, ..SubprocessOptions::new(what) }.run(command).await
+    SubprocessOptions::new(what).tethered().run(tethered_command(what, text)?).await
+}
+
+/// Returns the command that [`run_tethered`] runs.
+pub fn tethered_command(what: &'static str, text: &str) -> Result<Command, PgError> {
+    command_line(what, &format!("/bin/sh -c {} sh {text}", shell_words::quote(TETHER)))
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ impl LocalUpgrader {
         }
         let session = self.connect(None).await?;
         check.has_checksums = column(&session, "SHOW data_checksums").await? == ["on"];
-        for (applies, sql) in server_checks(upgrade, check.from, is_leader) {
+        for (applies, sql) in server_checks(upgrade, check.from, &settings) {
             if applies {
                 check.obstacles.extend(column(&session, &sql).await?);
             }
@@ -90,6 +90,7 @@ impl LocalUpgrader {
         )
         .await?;
         check.bin_dir = programs.new.display().to_string();
+        check.obstacles.extend(self.check_repository(upgrade, &programs).await);
         let new_collations = self.try_new_version(&programs, &layout, to, check).await?;
         let old_collations = indexes::collation_versions(&self.connect(None).await?).await?;
         let mut changes = indexes::library_changes(&old_collations, &new_collations);
@@ -117,6 +118,21 @@ impl LocalUpgrader {
                 .extend(on_disk(move || Ok(reports::warnings(&output, &work_dir))).await?);
         }
         Ok(())
+    }
+
+    /// Returns why the repository would not take the WAL of the new version, as when the tool is too old. (PG-999)
+    async fn check_repository(&self, upgrade: &Upgrade, programs: &Programs) -> Option<String> {
+        let mut settings = PostgresSettings::clone(&self.postgres.settings());
+        settings.bin_dir = Some(programs.new.clone());
+        let is_own = |id: &str| id == upgrade.system_id;
+        let why =
+            hathi_postgres::repository::check(settings.repository.as_ref()?, &settings, is_own)
+                .await
+                .err()?;
+        Some(format!(
+            "with the new version, {}; see whether the tool supports that version",
+            why.what
+        ))
     }
 
     /// Starts an empty cluster of the new version with this member's configuration, and adds what it lacks to `check`.
@@ -216,8 +232,8 @@ fn debian_warning(config_file: &std::path::Path) -> Option<String> {
 }
 
 /// Returns queries whose rows are obstacles, each with whether it applies to this member.
-fn server_checks(upgrade: &Upgrade, from: u32, is_leader: bool) -> [(bool, String); 6] {
-    let request = &upgrade.request;
+fn server_checks(upgrade: &Upgrade, from: u32, settings: &PostgresSettings) -> [(bool, String); 6] {
+    let (request, is_leader) = (&upgrade.request, upgrade.leader == settings.name);
     let slots = "FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary";
     [
         (
@@ -237,7 +253,7 @@ fn server_checks(upgrade: &Upgrade, from: u32, is_leader: bool) -> [(bool, Strin
             format!("SELECT format('no consumer reads the logical slot %s: start it, or drop the slot', slot_name) {slots} AND NOT active"),
         ),
         (
-            is_leader && request.archive_hook.is_none(),
+            is_leader && request.archive_hook.is_none() && settings.repository.is_none(),
             "SELECT 'the new version needs a new place in the archive: give --archive-hook with the command that makes it, \
              or with `true` if archive_command does so itself' WHERE current_setting('archive_mode') <> 'off'"
                 .into(),

@@ -232,7 +232,8 @@ impl Node for LocalUpgrader {
         Ok(())
     }
 
-    async fn run_archive_hook(&self, command: &str) -> Result<(), String> {
+    async fn run_archive_hook(&self, command: Option<&str>) -> Result<(), String> {
+        let Some(command) = &self.postgres.settings().archive_hook(command) else { return Ok(()) };
         self.postgres
             .run_hook("the archive hook", command, Deadline::in_ms(ARCHIVE_HOOK_LIMIT_MS))
             .await

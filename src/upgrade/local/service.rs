@@ -70,8 +70,9 @@ impl LocalUpgrader {
                 // The upgrade lost its first leader, or was rolled back. The other members wait for this step.
                 let is_hook_due =
                     upgrade.step == OperationStep::Starting && !upgrade.is_rolled_back;
-                let hook = upgrade.request.archive_hook.as_ref().filter(|_| is_hook_due);
-                let mut note = hook.map(|_| {
+                let hook =
+                    self.postgres.settings().archive_hook(upgrade.request.archive_hook.as_deref());
+                let mut note = hook.filter(|_| is_hook_due).map(|_| {
                     "Check that WAL is archived: the archive hook may not have run.".to_owned()
                 });
                 if upgrade.is_rolled_back {

@@ -1,4 +1,4 @@
-//! Runs the examples of docs/backups.md with the real pgBackRest and the real Barman: a standby is made from a backup,
+//! Runs the examples of docs/backup-commands.md with the real pgBackRest and the real Barman: a standby is made from a backup,
 //! and the cluster is restored to a point in time. Only addresses and paths of the page are replaced.
 //!
 //! The backup host of Barman is this machine. So a small script stands for ssh: it runs its command here.
@@ -17,12 +17,12 @@ use std::process::{Command, Stdio};
 /// The data directory of the page's examples.
 const DATA_DIR: &str = "/var/lib/postgresql/hathi-main";
 
-/// Returns the first example in this language from a section of docs/backups.md, with other values.
+/// Returns the first example in this language from a section of docs/backup-commands.md, with other values.
 fn example(section: &str, language: &str, values: &[(&str, String)]) -> String {
-    let file = crate::checkout().join("docs/backups.md");
-    let page = std::fs::read_to_string(file).expect("docs/backups.md");
+    let file = crate::checkout().join("docs/backup-commands.md");
+    let page = std::fs::read_to_string(file).expect("docs/backup-commands.md");
     let text = page.split("\n## ").find(|text| text.lines().next() == Some(section));
-    let text = text.unwrap_or_else(|| panic!("docs/backups.md has no section {section:?}"));
+    let text = text.unwrap_or_else(|| panic!("docs/backup-commands.md has no section {section:?}"));
     let (_, text) = text.split_once(&format!("```{language}\n")).expect("an example");
     let (text, _) = text.split_once("```").expect("the end of the example");
     values.iter().fold(text.to_owned(), |text, (there, here)| {
@@ -33,7 +33,7 @@ fn example(section: &str, language: &str, values: &[(&str, String)]) -> String {
 
 /// Adds an example to the file of node `i`.
 fn add_to_file(cluster: &Cluster, i: usize, text: &str) {
-    let change = hathi_config::parse_yaml("docs/backups.md", text);
+    let change = hathi_config::parse_yaml("docs/backup-commands.md", text);
     let change = change.unwrap_or_else(|problem| panic!("{problem:?}: {text}"));
     cluster.change_file(i, |file| yaml::merge(file, &change));
 }

@@ -113,16 +113,21 @@ async fn the_book_describes_the_metrics_that_members_serve() {
 
     let mut observing = super::options(Store::Raft);
     observing.dcs = json!({"fast_failover": "observe"});
-    let mut embedded = Cluster::start(observing).await;
+    let mut embedded = Cluster::prepare(observing).await;
+    let repository = super::backup_tools::make_directory(&embedded, "repository");
+    for i in 0..3 {
+        embedded.change_file(i, |file| file["backup"] = json!({"repository": repository}));
+        embedded.start_agent(i);
+    }
     let leader = embedded.healthy().await;
-    let backup = json!({"command": "true", "schedule": "@daily"});
     let authority = Certs::make(embedded.dir()).ca;
     embedded.change_file(leader, |file| {
-        file["backup"] = backup;
         file["ctl"]["cacert"] = json!(authority);
     });
     scrape(&embedded, leader, "setting=\"ctl.cacert\"").await;
     scrape(&embedded, leader, "hathi_backup_max_age_seconds{").await;
+    scrape(&embedded, leader, "hathi_backup_restore_seconds{").await;
+    scrape(&embedded, leader, "hathi_restorable_from_timestamp_seconds{").await;
     let at_risk = "ALERTS{alertname='HathiStoreAtRisk'}";
     has_results(
         &embedded,

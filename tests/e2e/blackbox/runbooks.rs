@@ -159,7 +159,8 @@ fn each_runbook_has_a_test() {
     let pages = crate::checkout().join("docs/runbooks");
     for page in std::fs::read_dir(pages).expect("the runbooks").flatten() {
         let opened = format!("open(\"runbooks/{}\")", page.file_name().display());
-        assert!(include_str!("runbooks.rs").contains(&opened), "no test has {opened}");
+        let tests = [include_str!("runbooks.rs"), include_str!("how_to/backups.rs")];
+        assert!(tests.concat().contains(&opened), "no test has {opened}");
     }
 }
 

@@ -173,7 +173,8 @@ impl Node for AgentPorts {
         moved
     }
 
-    async fn run_archive_hook(&self, _: &str) -> Result<(), String> {
+    async fn run_archive_hook(&self, command: Option<&str>) -> Result<(), String> {
+        let Some(_) = command else { return Ok(()) };
         self.try_effect("the archive hook", 100, |_, _| Ok(())).await
     }
 }

@@ -148,6 +148,7 @@ async fn print_plan(
         plan::print_plan(context, view, operation, force).await;
         return;
     }
+    plan::warn_of_backup(console, view, members.iter().copied());
     let lines = plan::lines(context, view, operation).await;
     if lines.is_empty() {
         console.print_line("  writes go on: the leader does not restart");

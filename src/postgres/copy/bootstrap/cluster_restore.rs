@@ -3,6 +3,8 @@
 //! The recovery itself is that of a custom bootstrap, in the module `restore`.
 
 use crate::bootstrap::{Bootstrapper, restore_check};
+use crate::repository::{self, BackupError, Wanted};
+use hathi_config::{REPOSITORY_METHOD, Repository, ToolAction};
 use hathi_dcs::{Deadline, Role, State};
 use hathi_disk::remove;
 use hathi_model::cluster_history::ClusterHistory;
@@ -26,6 +28,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 const OPERATION: &str = "restore";
+/// Replaces `{time}` in a restore without one. It selects the latest backup, and is no target of the recovery. (CFG-545)
+const END_OF_ARCHIVE: &str = "2099-12-31 00:00:00+00";
 
 impl Bootstrapper {
     /// Checks the directories and the room, and with a `target` also the method. Changes nothing. (PG-680)
@@ -39,7 +43,11 @@ impl Bootstrapper {
         let missing_majors = self.server.active_settings.missing_majors(by).await;
         let measure_by = Deadline::in_ms(by.left().as_millis() as u64 / 2);
         let check = run_blocking_until(by, move || {
-            let method = target.map(|target| find_method(&settings.bootstrap.methods, &target));
+            let is_own = |target: &&RestoreTarget| repository_for(&settings, target).is_none();
+            let method = target
+                .as_ref()
+                .filter(is_own)
+                .map(|it| find_method(&settings.bootstrap.methods, it));
             let method = method.transpose()?;
             method.as_ref().map(check_program).transpose()?;
             let places = old_data::check(&settings.data_dir, &id)?;
@@ -47,7 +55,7 @@ impl Bootstrapper {
             Ok(RestoreCheck::Ready {
                 old_data: places.iter().map(|place| place.display().to_string()).collect(),
                 missing_majors,
-                method: method.map(|method| method.name),
+                method: method.map(|it| it.name).or(target.map(|_| REPOSITORY_METHOD.into())),
             })
         });
         let late = || Err("its disk does not answer: run the command again".to_owned());
@@ -104,6 +112,32 @@ impl Bootstrapper {
         result
     }
 
+    async fn choose_method(
+        &self,
+        settings: &PostgresSettings,
+        target: &RestoreTarget,
+        history: &ClusterHistory,
+    ) -> Result<CustomBootstrap, BackupError> {
+        let Some(repository) = repository_for(settings, target) else {
+            let target = restore_check::target_for_method(target, history);
+            return Ok(find_method(&settings.bootstrap.methods, &target)?);
+        };
+        let (operations, major) =
+            (self.server.active_settings.operations(), repository::major_of(settings).await?);
+        let range = repository::find_range(
+            repository,
+            &Wanted::for_restore(target, history, &operations, major),
+        )
+        .await?;
+        let fetch = repository.command(ToolAction::FetchWal, &settings.data_dir, None);
+        Ok(CustomBootstrap {
+            command: repository::restore_command_line(repository, &range, &settings.data_dir),
+            no_params: true,
+            recovery_conf: Some([("restore_command".to_owned(), fetch)].into()),
+            ..CustomBootstrap::default()
+        })
+    }
+
     /// Replaces the data by a recovered backup. Steps that an earlier agent finished are not repeated. (PG-682)
     async fn recover_backup(
         &self,
@@ -112,9 +146,8 @@ impl Bootstrapper {
         target: &RestoreTarget,
         history: Box<ClusterHistory>,
     ) -> Result<(), PgError> {
-        let for_method = restore_check::target_for_method(target, &history);
-        let method = find_method(&settings.bootstrap.methods, &for_method);
-        let mut method = method.map_err(|why| PgError::failed(OPERATION, why))?;
+        let method = self.choose_method(settings, target, &history).await;
+        let mut method = method.map_err(|why| PgError::failed(OPERATION, why.into_line()))?;
         self.server.set_state(State::CustomBootstrap);
         self.server.set_role(Role::Uninitialized);
         let begun = id.clone();
@@ -166,6 +199,17 @@ fn set_aside(data_dir: &Path, id: &str) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the repository, unless the operator has named another method.
+fn repository_for<'a>(
+    settings: &'a PostgresSettings,
+    target: &RestoreTarget,
+) -> Option<&'a Repository> {
+    settings
+        .repository
+        .as_ref()
+        .filter(|_| target.method.as_ref().is_none_or(|it| it == REPOSITORY_METHOD))
+}
+
 /// Returns the method of this restore, with the target in the place of `{time}`, `{timeline}` and `{backup}`. (CFG-545)
 fn find_method(
     methods: &[CustomBootstrap],
@@ -188,9 +232,9 @@ fn find_method(
         }
     };
     for (option, value, default) in [
-        ("time", target.time_text(), None),
-        ("timeline", target.timeline.clone(), Some("latest")),
-        ("backup", target.backup.clone(), Some("latest")),
+        ("time", target.time_text(), END_OF_ARCHIVE),
+        ("timeline", target.timeline.clone(), "latest"),
+        ("backup", target.backup.clone(), "latest"),
     ] {
         let placeholder = format!("{{{option}}}");
         let arguments = method.arguments.iter_mut().map(|(_, value)| value);
@@ -203,8 +247,7 @@ fn find_method(
             ));
         }
         for text in texts {
-            let missing = || format!("bootstrap.{name} has {placeholder}: add --{option}");
-            *text = text.replace(&placeholder, value.as_deref().or(default).ok_or_else(missing)?);
+            *text = text.replace(&placeholder, value.as_deref().unwrap_or(default));
         }
     }
     Ok(method)
@@ -265,6 +308,7 @@ fn auto_conf(
         let given = recovery_parameters(settings, &given, major_version(&settings.data_dir));
         lines.extend(given.iter().map(|(name, value)| line(name, value)));
     }
+    lines.retain(|line| name(line) != "recovery_target_time" || !line.contains(END_OF_ARCHIVE));
     if let Some(time) = target.time_text() {
         // PostgreSQL refuses two kinds of targets.
         let is_other = |kind: &str| ["", "_lsn", "_name", "_time", "_xid"].contains(&kind);
@@ -304,7 +348,7 @@ mod tests {
             ),
             (&methods[..], at_noon(), "a, b: name one with --method"),
             (&methods[..], named("c"), "no section bootstrap.c"),
-            (&methods[..1], RestoreTarget::default(), "add --time"),
+            (&methods[..1], RestoreTarget::default(), END_OF_ARCHIVE),
         ] {
             let found = find_method(methods, &target).map_or_else(|why| why, |it| it.command);
             assert!(found.contains(expected), "{found}");

@@ -1,6 +1,7 @@
 //! Creates a new cluster. (PG-100 … PG-113) The module `restore` makes one from a backup.
 
 pub mod cluster_restore;
+pub(crate) mod isolation;
 pub mod recovery_log;
 pub mod restore;
 pub mod restore_check;
@@ -14,6 +15,7 @@ use hathi_model::effects::{PgError, StartOutcome};
 use hathi_model::observation::ServerStatus;
 use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
 use hathi_pgclient::session::SqlError;
+use hathi_postgres_data_dir::agent_files::OF_INIT_FILE;
 use hathi_postgres_data_dir::atomic_files::{mode_for, rename_tree, replace};
 use hathi_postgres_data_dir::blocking::{run_blocking, try_blocking};
 use hathi_postgres_data_dir::restore_progress::RestoreStep;
@@ -81,7 +83,10 @@ impl Bootstrapper {
         self.copy_target.set_preserved_bootstrap(None);
         self.copy_target.end_earlier_method(&settings.data_dir).await?;
         self.data_dir.change(OPERATION, set_unfinished_aside).await?;
-        let state = match &settings.bootstrap.method {
+        let mark = settings.data_dir.join(OF_INIT_FILE);
+        let is_of_init = try_blocking(OPERATION, move || mark.try_exists()).await?;
+        let of_init = is_of_init.then(|| BootstrapMethod::Custom(Default::default()));
+        let state = match of_init.as_ref().unwrap_or(&settings.bootstrap.method) {
             BootstrapMethod::Initdb => {
                 let data_dir = settings.data_dir.clone();
                 let step = run_blocking(move || restore_progress::unfinished(&data_dir)).await;

@@ -7,7 +7,6 @@ use crate::bootstrap::restore_check::NAME_OLDER_BACKUP;
 use hathi_model::effects::PgError;
 use hathi_postgres_data_dir::agent_files::RESTORE_DIR;
 use hathi_postgres_data_dir::blocking::run_blocking;
-use hathi_postgres_data_dir::major_version;
 use hathi_postgres_server::monitor::reasons::last_error;
 use hathi_postgres_server::sql::users::AgentUsers;
 use hathi_postgres_settings::{CustomBootstrap, PostgresSettings};
@@ -24,15 +23,14 @@ fn log_file(settings: &PostgresSettings) -> PathBuf {
     settings.data_dir.join(RESTORE_DIR).join("log")
 }
 
-/// Returns the options that make a server write to that file, in English, if these settings ask for it. Such a server
-/// archives nothing: its timeline may yet be undone, and its files wait for the real server. (PG-926)
-pub(super) fn server_options(settings: &PostgresSettings) -> Vec<String> {
-    if settings.server_output != Some(log_file(settings)) {
-        return Vec::new();
-    }
-    let options = ["--logging_collector=off", "--log_destination=stderr", "--lc_messages=C"];
-    let library = (major_version(&settings.data_dir) >= 15).then_some("--archive_library=");
-    options.into_iter().chain(["--archive_command="]).chain(library).map(str::to_owned).collect()
+/// The options that make a server write its log to the standard error, in English.
+pub(crate) const LOG_OPTIONS: [&str; 3] =
+    ["--logging_collector=off", "--log_destination=stderr", "--lc_messages=C"];
+
+/// Returns those options if these settings name that file.
+pub(super) fn server_options(settings: &PostgresSettings) -> impl Iterator<Item = String> {
+    let is_asked_for = settings.server_output == Some(log_file(settings));
+    LOG_OPTIONS.into_iter().filter(move |_| is_asked_for).map(str::to_owned)
 }
 
 impl Bootstrapper {

@@ -12,19 +12,20 @@
 //! [`RESTORE_DIR`] also records the progress of the bootstrap. A restore may have taken hours: if a later step
 //! fails, or the agent ends, the next start continues from there.
 
-use crate::bootstrap::{Bootstrapper, recovery_log, restore_check};
+use crate::bootstrap::{Bootstrapper, isolation, recovery_log, restore_check};
 use crate::copy_target::PreservedBootstrap;
 use hathi_dcs::{Deadline, State};
 use hathi_disk::remove;
 use hathi_model::effects::PgError;
 use hathi_model::observation::ControlState;
+use hathi_model::operation::Operations;
 use hathi_pgclient::Login;
 use hathi_pgclient::session::{ConnectTarget, Session, SqlError, operating_system_user};
-use hathi_postgres_data_dir::agent_files::RESTORE_DIR;
+use hathi_postgres_data_dir::agent_files::{DYNAMIC_CONFIG_FILE, RESTORE_DIR};
 use hathi_postgres_data_dir::atomic_files::replace;
 use hathi_postgres_data_dir::blocking::{run_blocking, try_blocking};
 use hathi_postgres_data_dir::cluster_notes::OperationsNote;
-use hathi_postgres_data_dir::restore_progress::{RestoreStep, socket_option};
+use hathi_postgres_data_dir::restore_progress::RestoreStep;
 use hathi_postgres_data_dir::{major_version, restore_progress, unfinished_copy};
 use hathi_postgres_server::sql::monitoring::resume_below;
 use hathi_postgres_server::sql::users::{self, AgentUsers};
@@ -79,6 +80,11 @@ impl Bootstrapper {
         };
         if step < RestoreStep::Recovered {
             self.server.set_state(State::BootstrapStarting);
+            // A restore of the cluster, which sets all users, stays with its archive.
+            if logins != AgentUsers::All {
+                let settings = settings.clone();
+                try_blocking(OPERATION, move || isolation::leave_archive(&settings)).await?;
+            }
             self.recover_restored(settings, custom, step, logins).await?;
             self.record_step(RestoreStep::Recovered).await?;
         }
@@ -114,17 +120,7 @@ impl Bootstrapper {
             return Err(PgError::failed(OPERATION, why));
         }
         let (task_settings, known) = (settings.clone(), self.server.active_settings.operations());
-        try_blocking(OPERATION, move || {
-            // This dynamic configuration and these operations are those of the cluster that was backed up.
-            remove(&task_settings.data_dir.join("patroni.dynamic.json"))?;
-            OperationsNote::new(&task_settings.scope, task_settings.name.as_str(), known)
-                .write(&task_settings.data_dir)?;
-            restore_copies(&task_settings)?;
-            remove_generated(&task_settings)?;
-            ensure_access_file(&task_settings)?;
-            remove_triggers(&task_settings)
-        })
-        .await
+        try_blocking(OPERATION, move || prepare_restored(&task_settings, known)).await
     }
 
     /// Recovers to the configured target, and sets the password of the superuser. (PG-106)
@@ -153,21 +149,8 @@ impl Bootstrapper {
             let data_dir = settings.data_dir.clone();
             try_blocking(OPERATION, move || prepare_recovery_access(&data_dir)).await?;
             let before = self.data_dir.required_limits(by).await;
-            let mut words = vec![
-                "--listen_addresses=".to_owned(),
-                socket_option(),
-                "--unix_socket_permissions=0700".to_owned(),
-                // A subscription would take changes from its publisher that the old data may still need. (PG-947)
-                "--max_logical_replication_workers=0".to_owned(),
-                format!(
-                    "--hba_file={}",
-                    settings.data_dir.join(RESTORE_DIR).join("pg_hba.conf").display()
-                ),
-                format!("--hot_standby={}", if hot_standby { "on" } else { "off" }),
-            ];
+            let mut words = isolation::server_options(&settings.data_dir, hot_standby);
             words.extend(recovery_log::server_options(settings));
-            // No worker of an extension runs. PostgreSQL refuses that limit for a hot standby. (PG-912)
-            words.extend((!hot_standby).then(|| "--max_worker_processes=0".to_owned()));
             let server = self
                 .starter
                 .launch_postmaster(settings.clone(), recovery.clone(), by, &words)
@@ -185,8 +168,8 @@ impl Bootstrapper {
                     let by = Deadline::in_ms(60_000);
                     let set = users::set_users(&session, settings, logins, by).await;
                     set.map_err(|why| PgError::failed("setting the superuser's password", why))?;
-                    if logins == AgentUsers::All {
-                        end_logical_replication(&session, by).await?;
+                    for change in isolation::isolate(settings, &session).await? {
+                        tracing::warn!(target: "hathi::postgres", "{change}");
                     }
                     drop(session);
                     return self.stop_recovered_server(server).await;
@@ -279,7 +262,7 @@ impl Bootstrapper {
             let file = PidFile::read(&settings.data_dir);
             // A login before that would write a line into the server's log each time.
             if file.is_some_and(|file| file.pid == server.id.pid && file.status == "ready") {
-                match recovery_state(settings).await {
+                match recovery_state(settings, "template1").await {
                     Ok((session, RecoveryState::Finished)) => return Ok(Some(session)),
                     // The recovery is not at its target yet. After the resume the server ends, and it starts again with
                     // larger settings.
@@ -337,8 +320,22 @@ impl Bootstrapper {
     }
 }
 
+/// Removes what a backup has of the agent of the original. `known`: the operations of this cluster. Blocks on the disk.
+pub(crate) fn prepare_restored(
+    settings: &PostgresSettings,
+    known: Arc<Operations>,
+) -> io::Result<()> {
+    remove(&settings.data_dir.join(DYNAMIC_CONFIG_FILE))?;
+    OperationsNote::new(&settings.scope, settings.name.as_str(), known)
+        .write(&settings.data_dir)?;
+    restore_copies(settings)?;
+    remove_generated(settings)?;
+    ensure_access_file(settings)?;
+    remove_triggers(settings)
+}
+
 /// Writes the pg_hba.conf for the recovery, and removes the sockets of a killed server.
-fn prepare_recovery_access(data_dir: &Path) -> io::Result<()> {
+pub(crate) fn prepare_recovery_access(data_dir: &Path) -> io::Result<()> {
     let directory = data_dir.join(RESTORE_DIR);
     for entry in std::fs::read_dir(&directory)?.flatten() {
         if entry.file_name().to_string_lossy().starts_with(".s.PGSQL.") {
@@ -348,7 +345,7 @@ fn prepare_recovery_access(data_dir: &Path) -> io::Result<()> {
     replace(&directory.join("pg_hba.conf"), b"local all all trust\n", 0o600)
 }
 
-enum RecoveryState {
+pub(crate) enum RecoveryState {
     Finished,
     Replaying,
     Paused,
@@ -361,7 +358,10 @@ fn is_locked_out(why: &SqlError) -> bool {
 
 /// Logs in as one of the superusers that the backup may have. An error that [`is_locked_out`] means that the
 /// server accepts none of them.
-async fn recovery_state(settings: &PostgresSettings) -> Result<(Session, RecoveryState), SqlError> {
+pub(crate) async fn recovery_state(
+    settings: &PostgresSettings,
+    database: &str,
+) -> Result<(Session, RecoveryState), SqlError> {
     let by = Deadline::in_ms(10_000);
     let directory = std::fs::File::open(settings.data_dir.join(RESTORE_DIR))
         .map_err(|why| SqlError::Other(why.to_string()))?;
@@ -369,13 +369,15 @@ async fn recovery_state(settings: &PostgresSettings) -> Result<(Session, Recover
     names.extend(settings.superuser.username.clone());
     let mut last: Option<SqlError> = None;
     while let Some(name) = names.pop() {
-        let target = ConnectTarget {
+        let mut target = ConnectTarget {
             // This path leads to the same directory, and is short whatever the directory's name is.
             host: format!("/proc/self/fd/{}", directory.as_raw_fd()),
-            dbname: "template1".into(),
+            dbname: database.into(),
             login: Login { username: Some(name), ..Login::default() },
             ..settings.local_target(0)
         };
+        // The owner of a database can give its sessions another role.
+        target.options += " -c role=none";
         let session = match Session::open(&target, by).await {
             Ok(session) => session,
             Err(why) => {
@@ -400,18 +402,4 @@ async fn recovery_state(settings: &PostgresSettings) -> Result<(Session, Recover
         return Ok((session, recovered));
     }
     Err(last.unwrap_or_else(|| SqlError::Other("no user to log in as".into())))
-}
-
-/// `ALTER SUBSCRIPTION` would change the same column, and needs a login to each database.
-const END_REPLICATION_QUERY: &str = "UPDATE pg_subscription SET subenabled = false WHERE subenabled; \
-     SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_type = 'logical'";
-
-/// Disables the subscriptions of a restored backup, and drops its logical slots. Both ends of a logical replication keep a
-/// position, and only this end has gone back. (PG-947)
-pub(crate) async fn end_logical_replication(
-    session: &Session,
-    by: Deadline,
-) -> Result<(), PgError> {
-    let ended = session.run(END_REPLICATION_QUERY, by).await;
-    ended.map_err(|why| PgError::failed("disabling the subscriptions", why))
 }

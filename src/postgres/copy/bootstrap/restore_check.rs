@@ -14,7 +14,7 @@ use hathi_model::effects::PgError;
 use hathi_model::restore::RestoreTarget;
 use hathi_model::upstream::TimelineEnd;
 use hathi_pgclient::session::{Session, literal};
-use hathi_postgres_data_dir::agent_files::RESTORE_DIR;
+use hathi_postgres_data_dir::agent_files::{LAST_COMMIT_FILE, RESTORE_DIR};
 use hathi_postgres_data_dir::atomic_files::{mode_for, replace};
 use hathi_postgres_data_dir::blocking::try_blocking;
 use hathi_postgres_data_dir::major_version;
@@ -193,10 +193,19 @@ fn judge(
     Ok(Expectation { time: time_text, began_before, lineage, archived })
 }
 
+/// Returns the time of the last transaction that this run of the server has replayed; `None`: it tells of none.
+pub(crate) async fn read_last_commit(session: &Session) -> Option<DateTime<Utc>> {
+    let sql = "SELECT (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000000)::bigint";
+    let row = session.row(sql, Deadline::in_ms(60_000)).await.ok()?;
+    DateTime::from_timestamp_micros(row.get(0)?.parse().ok()?)
+}
+
 /// Checks a server that has ended its recovery. A custom bootstrap has no expectation, and passes. (PG-921, PG-922)
 pub(super) async fn confirm(data_dir: &Path, session: &Session) -> Result<(), PgError> {
     let file = expectation_file(data_dir);
+    let (note, last_commit) = (data_dir.join(LAST_COMMIT_FILE), read_last_commit(session).await);
     let read = move || -> io::Result<Option<Expectation>> {
+        last_commit.map_or(Ok(()), |time| replace(&note, time.to_rfc3339().as_bytes(), 0o600))?;
         match fs::read(&file) {
             Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(None),
             bytes => Ok(Some(serde_json::from_slice(&bytes?)?)),
@@ -247,11 +256,15 @@ pub(super) async fn confirm(data_dir: &Path, session: &Session) -> Result<(), Pg
     gap.map_or(Ok(()), |why| Err(PgError::failed(OPERATION, why)))
 }
 
+/// The last record that begins in the archive may end in a segment that is not archived, so less is no gap.
+pub(crate) fn has_missed_segment(end: Lsn, archived: Lsn, segment_bytes: u64) -> bool {
+    end.0.saturating_add(segment_bytes) <= archived.0
+}
+
 /// Says that the recovery has missed a segment which was archived; `None`: it has not. PostgreSQL takes the first file that
 /// it does not get for the end of the archive. (PG-925)
 fn describe_gap(end: Lsn, archived: Lsn, segment_bytes: u64) -> Option<String> {
-    // The last record that begins in the archive may end in a segment that is not archived.
-    (end.0.saturating_add(segment_bytes) <= archived.0).then(|| {
+    has_missed_segment(end, archived, segment_bytes).then(|| {
         format!(
             "the archive has a gap, or restore_command fails: the recovery ended at {end}, and the cluster had archived \
              its WAL up to {archived}; repair that, name a later backup with --backup, or give up the later commits \

@@ -47,7 +47,9 @@ impl Bootstrapper {
                 && operations.major_of(restore.result_id()).is_some()
         });
         let hook = operations.last::<Upgrade>().and_then(|it| it.request.archive_hook.as_deref());
-        let Some(hook) = hook.filter(|_| has_crossed) else { return };
+        let Some(hook) = &self.server.settings().archive_hook(hook).filter(|_| has_crossed) else {
+            return;
+        };
         let by = Deadline::in_ms(ARCHIVE_HOOK_LIMIT_MS);
         let ran = match command_line(WHAT, hook) {
             Ok(command) => SubprocessOptions::new(WHAT).by(by).run_script(command).await,

@@ -68,7 +68,38 @@ fn text<'a>(row: &'a SimpleQueryRow, column: &str) -> Option<&'a str> {
     row.try_get(column).ok().flatten()
 }
 
+/// The snapshot changes whenever a transaction that has written ends.
+const ARCHIVE_SAMPLE: &str = "\
+SELECT md5(pg_current_snapshot()::text) AS snapshot, pg_current_wal_flush_lsn() AS flushed,
+ pg_size_bytes(current_setting('wal_segment_size')) AS segment,
+ extract(epoch FROM current_setting('archive_timeout')::interval)::bigint AS timeout,
+ (SELECT extract(epoch FROM now() - min(modification))::bigint FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready') AS waited";
+
+/// What a primary has written, for the age of what it has not archived. (HA-988)
+pub struct ArchiveSample {
+    /// It differs between two samples if a transaction has ended.
+    pub snapshot: String,
+    /// The end of the segment with the last WAL.
+    pub segment_end: Lsn,
+    /// `archive_timeout`, and how long the oldest file has waited for the archiver, in seconds.
+    pub timeout: u64,
+    pub waited: u64,
+}
+
 impl Monitor {
+    /// `None`: the server does not answer, or is no primary.
+    pub async fn archive_sample(&self) -> Option<ArchiveSample> {
+        let row = self.query_open_session(ARCHIVE_SAMPLE).await?.pop()?;
+        let number = |column| text(&row, column)?.parse::<u64>().ok();
+        let flushed = Lsn::parse(text(&row, "flushed")?)?;
+        Some(ArchiveSample {
+            snapshot: text(&row, "snapshot")?.to_owned(),
+            segment_end: Lsn(flushed.0.checked_next_multiple_of(number("segment")?)?),
+            timeout: number("timeout")?,
+            waited: number("waited").unwrap_or(0),
+        })
+    }
+
     /// Returns the commits that wait for a standby; `None`: there are none, or the server does not answer. (PG-985)
     pub async fn waiting_commits(&self) -> Option<WaitingCommits> {
         let rows = self.query_open_session(WAITING_COMMITS).await?;

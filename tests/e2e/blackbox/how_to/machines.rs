@@ -81,7 +81,9 @@ impl Machines {
     }
 
     pub async fn make_cluster(&mut self, options: &str) {
-        (1..=3).for_each(|n| self.boot(n));
+        if !self.running.contains_key(&1) {
+            (1..=3).for_each(|n| self.boot(n));
+        }
         let init = "hathi init --yes --start --address 10.0.0.1 --others 10.0.0.2,10.0.0.3 \
                     --clients 10.0.0.0/24 --bin-dir /usr/lib/postgresql/15/bin";
         let said = self.run(1, &format!("{init} {options}")).await;

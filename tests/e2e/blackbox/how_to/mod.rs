@@ -2,6 +2,7 @@
 //! The faults and corner cases of each feature have tests of their own.
 
 mod as_root;
+mod backups;
 mod everyday;
 mod generated;
 mod machines;
@@ -42,10 +43,16 @@ async fn start_etcd(machines: &mut Machines) -> String {
 #[test]
 fn each_page_has_a_test() {
     let contents = std::fs::read_to_string(crate::checkout().join("docs/SUMMARY.md")).unwrap();
-    // scripts.rs has packages, containers and Kubernetes, and consumers.rs runs the SQL of its page.
-    let elsewhere = ["install.md", "containers.md", "kubernetes.md", "consumers.md"];
-    let tests =
-        [include_str!("mod.rs"), include_str!("set_up.rs"), include_str!("everyday.rs")].concat();
+    // scripts.rs has packages, containers and Kubernetes, and consumers.rs and backup_tools.rs run the examples of their pages.
+    let elsewhere =
+        ["install.md", "containers.md", "kubernetes.md", "consumers.md", "backup-commands.md"];
+    let tests = [
+        include_str!("mod.rs"),
+        include_str!("set_up.rs"),
+        include_str!("everyday.rs"),
+        include_str!("backups.rs"),
+    ]
+    .concat();
     for title in ["Tutorial", "How to set up a cluster", "How to run a cluster"] {
         let part = contents.split("\n# ").find(|part| part.starts_with(title));
         for page in part.unwrap().split("](").skip(1).flat_map(|link| link.split(')').next()) {
@@ -216,40 +223,6 @@ async fn turn_tls_on(machines: &Machines) {
     // The standbys have connected again, and their records tell that later.
     machines.shows(1, "hathi ctl health", "survives 1 failure").await;
     machines.follow(&mut page, "Check the result", &[1]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn backups_a_restore_and_a_rebuild() {
-    let machines = Machines::with_cluster("").await;
-    let mut page = Runbook::open("backups.md");
-    for n in ALL {
-        let file = page.example("1. Configure pgBackRest", "ini");
-        machines.write(n, "/etc/pgbackrest.conf", file).await;
-    }
-    machines.edit_and_follow(&mut page, "2. Configure hathi", &ALL).await;
-    for heading in ["3. Create the stanza", "4. Restart the servers"] {
-        machines.follow(&mut page, heading, &[1]).await;
-    }
-    machines.edit_and_follow(&mut page, "5. Schedule the backups", &ALL).await;
-    machines.follow(&mut page, "6. Take a backup, and check it", &[2]).await;
-
-    // pgBackRest takes a backup only if it ended in an earlier second.
-    machines.sql(1, "SELECT pg_sleep(1)").await;
-    let moment = machines.run(1, "date -u +%FT%T.%6N+00:00").await;
-    machines.sql(1, "DROP TABLE orders").await;
-    let mut page = Runbook::open("restore.md");
-    let [restore] = steps(&mut page, "1. Run the restore");
-    machines.type_block(2, &restore.with("2026-08-01T12:00:00+00:00", moment.trim())).await;
-    machines.follow(&mut page, "2. Check the result", &[2]).await;
-    let automatic = "hathi ctl backup --list | grep 'restore or upgrade'";
-    machines.shows(2, automatic, "succeeded").await;
-    machines.follow(&mut page, "3. Take a new backup", &[1]).await;
-    machines.follow(&mut page, "4. Delete the old data", &ALL).await;
-
-    let starts = machines.server_starts().await;
-    machines.follow(&mut Runbook::open("rebuild-replica.md"), "Copy the data again", &[1]).await;
-    machines.has(3, "TABLE orders", "7").await;
-    assert_ne!(machines.server_starts().await[2], starts[2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,342 @@
+//! The options of `hathi init` for backups: `--backup` and `--from-backup`. (PKG-175, PKG-176)
+//!
+//! The backup tool and PostgreSQL run in a second process, which has become the agent's user. It gets the node's file in
+//! its environment, prints the completed file, and undoes its work when its standard input ends.
+
+use super::plan::{EMBEDDED, NodePlan};
+use super::{InitArgs, take_over};
+use anyhow::{Context, anyhow, bail, ensure};
+use chrono::{DateTime, Utc};
+use hathi_config::{BackupTool, DEFAULT_RETENTION_DAYS, RECOVERY_PARAMETERS, Repository};
+use hathi_ctl::console::{Console, escape_controls};
+use hathi_dcs::Timeline;
+use hathi_postgres::PostgresSettings;
+use hathi_postgres::data_dir::atomic_files::remove_tree;
+use hathi_postgres::repository::{self, BackupError, Range, Wanted, format_time, verification};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use std::process::Stdio;
+use tokio::signal::unix::{SignalKind, signal};
+
+const CONFIGURATION_VARIABLE: &str = "PATRONI_CONFIGURATION";
+
+#[derive(Clone, Debug, clap::Args, Serialize, Deserialize)]
+#[command(next_help_heading = "Backups")]
+pub struct BackupArgs {
+    /// Archive WAL, take backups and verify them: a directory that all nodes share, or s3://BUCKET/PATH?region=REGION&endpoint=URL
+    #[arg(long, value_name = "REPOSITORY", conflicts_with = "witness")]
+    pub backup: Option<String>,
+    /// The program that uses the repository [default: pgbackrest]
+    #[arg(long, value_name = "TOOL", value_parser = ["pgbackrest", "barman"])]
+    pub backup_tool: Option<String>,
+    /// Restore the data and the dynamic configuration from this repository; other nodes join afterwards
+    #[arg(long, value_name = "REPOSITORY", conflicts_with_all = ["join", "take_over"])]
+    pub from_backup: Option<String>,
+    /// What the restored cluster is [default: ask]
+    #[arg(long, value_enum, requires = "from_backup")]
+    purpose: Option<Purpose>,
+    /// The name of the original [default: that of this cluster, or else the only one in the repository]
+    #[arg(long, value_name = "NAME", requires = "from_backup")]
+    from_cluster: Option<String>,
+    /// The point in time: 2026-08-01T12:00+00:00, 'yesterday 03:00' or '2 hours ago' [default: the end of the archive]
+    #[arg(long, requires = "from_backup", value_parser = hathi_ctl::parse_restore_time)]
+    time: Option<DateTime<Utc>>,
+    /// The timeline to follow [default: the newest]
+    #[arg(long, requires = "from_backup")]
+    timeline: Option<u32>,
+    /// The backup to begin with [default: the last one before that time]
+    #[arg(long, value_name = "NAME", requires = "from_backup")]
+    backup_name: Option<String>,
+    /// End at a missing or damaged file of the archive, and give up the later commits
+    #[arg(long, requires = "from_backup", conflicts_with = "time")]
+    accept_gap: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
+enum Purpose {
+    /// The original is lost, and this cluster continues its archive and its backups
+    Rebuild,
+    /// The original runs on, and this cluster only reads its repository
+    Copy,
+}
+
+/// The work of the second process.
+#[derive(Serialize, Deserialize)]
+struct Step {
+    options: BackupArgs,
+    cluster: String,
+    /// The cluster may have written to its repository already.
+    is_joining: bool,
+    has_external_store: bool,
+    /// The number of the lines of `pg_hba` for `--clients`, which are the last ones.
+    clients: usize,
+}
+
+/// Returns the options with the answer to the question that has no default.
+pub async fn complete(args: &InitArgs) -> anyhow::Result<InitArgs> {
+    let mut args = args.clone();
+    let options = &mut args.backup;
+    ensure!(
+        options.backup.is_none() || !matches!(args.join, Some(Some(_))),
+        "--backup: a node that joins gets the repository of its cluster; `hathi ctl backup --repository` changes that"
+    );
+    if options.from_backup.is_some() && options.purpose.is_none() {
+        let missing = "--from-backup: add --purpose rebuild if the original is lost, or --purpose copy if it runs on";
+        ensure!(!args.yes, missing);
+        let question = "A rebuild replaces a lost cluster, and writes to its repository. A copy runs beside the original.\n\
+                        Which is this (rebuild, copy)";
+        let answer = Console::default().ask(question, None).await.unwrap_or_default();
+        options.purpose = Some(clap::ValueEnum::from_str(&answer, true).ok().context(missing)?);
+    }
+    if options.purpose == Some(Purpose::Rebuild) && options.backup.is_none() {
+        options.backup.clone_from(&options.from_backup);
+    }
+    for (option, text) in [("--from-backup", &options.from_backup), ("--backup", &options.backup)] {
+        let parsed =
+            text.as_ref().map(|it| Repository::parse(it, options.backup_tool.as_deref(), "main"));
+        parsed.transpose().map_err(|why| anyhow!("{option}: {why}"))?;
+    }
+    Ok(args)
+}
+
+/// Checks the repositories, restores the data if that is asked for, and returns the node's file with what follows.
+pub async fn prepare(plan: &NodePlan<'_>, mut text: String) -> anyhow::Result<String> {
+    let options = plan.args.backup.clone();
+    if let Some(location) = &options.backup {
+        let edited = hathi_config::with_repository(
+            &text,
+            location,
+            options.backup_tool.as_deref(),
+            DEFAULT_RETENTION_DAYS,
+        );
+        text = edited.context("--backup")?;
+    }
+    if options.from_backup.is_none() && take_over::parse(&text)?["backup"]["repository"].is_null() {
+        return Ok(text);
+    }
+    let step = Step {
+        options,
+        cluster: plan.cluster.clone(),
+        is_joining: plan.args.join.is_some(),
+        has_external_store: plan.store != EMBEDDED,
+        clients: plan.clients.len(),
+    };
+    let mut command = tokio::process::Command::new("/proc/self/exe");
+    command
+        .args(["init", "--backup-step", &serde_json::to_string(&step)?])
+        .env(CONFIGURATION_VARIABLE, text);
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).current_dir("/").spawn()?;
+    let _held = child.stdin.take();
+    let answer: Result<String, String> =
+        serde_json::from_slice(&child.wait_with_output().await?.stdout)
+            .context("the work on the repository was interrupted")?;
+    answer.map_err(|why| anyhow!("nothing was written: {}", escape_controls(&why)))
+}
+
+/// Is the second process.
+pub fn serve(step: &str) -> anyhow::Result<()> {
+    let (step, text): (Step, _) =
+        (serde_json::from_str(step)?, std::env::var(CONFIGURATION_VARIABLE)?);
+    let (local, _) =
+        hathi_config::load(None, &crate::cli::environment(), hathi_stores::COMPILED_STORES)?;
+    let settings = PostgresSettings::from_config(
+        &local,
+        &hathi_config::effective(&local, &local.first_dynamic()).0,
+    );
+    let (runtime, mut has_begun) = (crate::cli::runtime()?, false);
+    let result = runtime.block_on(async {
+        // The first process ends at these, and this one must clean up then.
+        let _caught = [SignalKind::interrupt(), SignalKind::hangup(), SignalKind::terminate()].map(signal);
+        tokio::select! {
+            done = step.perform(&settings, text, &mut has_begun) => done.map_err(BackupError::into_line),
+            _ = hathi_ctl::console::read_line(std::io::stdin()) => Err("interrupted".to_owned()),
+        }
+    });
+    runtime.shutdown_background();
+    if result.is_err() && has_begun {
+        verification::stop_server(&settings.data_dir);
+        if let Err(why) = remove_tree(&settings.data_dir) {
+            Console::default()
+                .print_notice(format!("warning: delete {}: {why}", settings.data_dir.display()));
+        }
+    }
+    // Only a first process that has ended does not read this.
+    let _ = serde_json::to_writer(std::io::stdout(), &result);
+    Ok(())
+}
+
+impl Step {
+    /// Sets `has_begun` before it writes to the data directory.
+    async fn perform(
+        &self,
+        settings: &PostgresSettings,
+        mut text: String,
+        has_begun: &mut bool,
+    ) -> Result<String, BackupError> {
+        let BackupArgs { time, timeline, backup_name: backup, accept_gap, .. } =
+            self.options.clone();
+        let (major, is_copy) =
+            (repository::major_of(settings).await?, self.options.purpose == Some(Purpose::Copy));
+        let wanted =
+            Wanted { major, time, backup, timeline: timeline.map(Timeline), system_id: None };
+        let mut source: Option<(Repository, Range)> = None;
+        if let Some(location) = &self.options.from_backup {
+            let original = self.find_original(location, major).await?;
+            source = Some((original.clone(), repository::find_range(&original, &wanted).await?));
+        }
+        if let Some(own) = &settings.repository {
+            let is_own = |id: &str| {
+                self.is_joining
+                    || !is_copy && source.as_ref().is_some_and(|it| it.1.backup.system_id == id)
+            };
+            let days = repository::check(own, settings, is_own).await?;
+            if !self.is_joining {
+                text = hathi_config::with_value(&text, &["backup"], "retention_days", days.into())
+                    .unwrap_or(text);
+            }
+        }
+        let Some((original, mut range)) = source else { return Ok(text) };
+        if range.backup.major != major {
+            let major = range.backup.major;
+            return Err(format!("the backup is of PostgreSQL {major}: install that version, and name it with --bin-dir").into());
+        }
+        let (parent, last_end) = (hathi_disk::parent(&settings.data_dir), range.end);
+        verification::check_room(parent, &range, &settings.data_dir)?;
+        if accept_gap {
+            range.end = range.backup.stop;
+        } else {
+            range.check_target(time, None, false)?;
+        }
+        let (console, until) = (Console::default(), format_time(time.unwrap_or(range.until)));
+        console.print_notice(format!(
+            "Restoring the backup {} of {}, and its WAL up to {until}.",
+            range.backup.name, original.cluster
+        ));
+        // This fails if another command has made the directory, which must not be deleted then.
+        std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700)
+            .create(&settings.data_dir)?;
+        *has_begun = true;
+        let recovered =
+            repository::restore_for_bootstrap(&original, &range, time, settings).await?;
+        if !is_copy
+            && repository::find_range(&original, &wanted).await.is_ok_and(|it| it.end > last_end)
+        {
+            return Err(
+                "the original still writes to its archive: stop it, or use --purpose copy".into()
+            );
+        }
+        let last_commit = recovered
+            .last_commit
+            .map(|it| format!("The last commit that was replayed is of {}.", format_time(it)));
+        last_commit.iter().chain(&recovered.disabled).for_each(|line| console.print_notice(line));
+        let Some(dynamic) = recovered.dynamic else {
+            console.print_notice("warning: the backup has no dynamic configuration, so the cluster gets the defaults");
+            return Ok(text);
+        };
+        let part = if is_copy {
+            "The parameters and pg_hba are those"
+        } else {
+            "The dynamic configuration is that"
+        };
+        console.print_notice(format!(
+            "{part} of {}, when the backup was taken.",
+            format_time(range.backup.ended)
+        ));
+        let mut document = take_over::parse(&text)?;
+        inherit(&mut document["bootstrap"]["dcs"], dynamic, is_copy, self.clients);
+        Ok(take_over::render(&text, &document))
+    }
+
+    async fn find_original(&self, location: &str, major: u32) -> anyhow::Result<Repository> {
+        let BackupArgs { from_cluster, backup_tool, purpose, .. } = &self.options;
+        let parse = |name: &str| {
+            Repository::parse(location, backup_tool.as_deref(), name).map_err(|why| anyhow!(why))
+        };
+        let mut original = parse(from_cluster.as_ref().unwrap_or(&self.cluster))?;
+        let all =
+            repository::list_clusters(&original).await.map_err(|why| anyhow!(why.into_line()))?;
+        let suffix =
+            if original.tool == BackupTool::Barman { format!("-{major}") } else { String::new() };
+        let location = &original.location;
+        match all.iter().filter_map(|it| it.strip_suffix(&suffix)).collect::<Vec<_>>()[..] {
+            ref names if names.contains(&original.cluster.as_str()) => {}
+            [only] if from_cluster.is_none() && *purpose == Some(Purpose::Copy) => {
+                original = parse(only)?
+            }
+            _ if all.is_empty() => {
+                bail!("{location} has no backups: check the place and --backup-tool")
+            }
+            _ => bail!(
+                "{location} has {}, and not {}{suffix}: check --cluster, --from-cluster and --bin-dir",
+                all.join(", "),
+                original.cluster
+            ),
+        }
+        ensure!(
+            !(self.has_external_store
+                && *purpose == Some(Purpose::Copy)
+                && original.cluster == self.cluster),
+            "a copy with the name of its original could join that in the store: give it another one with --cluster"
+        );
+        Ok(original)
+    }
+}
+
+/// Changes the first dynamic configuration of a new cluster to that of a backup. A copy takes nothing that names a command
+/// or another system. Both keep their last `clients` lines of `pg_hba`.
+fn inherit(own: &mut Value, mut original: Map<String, Value>, is_copy: bool, clients: usize) {
+    let lines = |it: &Value| it["pg_hba"].as_array().cloned().unwrap_or_default();
+    let mut section =
+        original.shift_remove("postgresql").filter(Value::is_object).unwrap_or(Map::new().into());
+    let (mut rules, mut added) = (lines(&section), lines(&own["postgresql"]));
+    added.drain(..if rules.is_empty() { 0 } else { added.len().saturating_sub(clients) });
+    added.retain(|line| !rules.contains(line));
+    rules.append(&mut added);
+    section["pg_hba"] = rules.into();
+    if !is_copy {
+        original.retain(|key, _| key != "pause" && key != "standby_cluster");
+        *own = original.into();
+        own["postgresql"] = section;
+        return;
+    }
+    let reaches_out = |name: &str| {
+        name.starts_with("archive_")
+            || name.contains("_standby_") && name.starts_with("sync")
+            || RECOVERY_PARAMETERS.contains(&name)
+    };
+    if let Some(Value::Object(parameters)) = section.get_mut("parameters") {
+        parameters.retain(|name, _| !reaches_out(&name.to_lowercase()));
+    }
+    for key in ["parameters", "pg_hba", "pg_ident"] {
+        section.get(key).into_iter().for_each(|value| own["postgresql"][key] = value.clone());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    /// Proves PKG-176 (the dynamic configuration).
+    #[test]
+    fn a_copy_inherits_nothing_that_reaches_out() {
+        let original = json!({"ttl": 20, "pause": true, "slots": {"s": {}}, "postgresql": {
+            "callbacks": {"on_start": "announce"}, "pg_hba": ["old"],
+            "parameters": {"work_mem": "7MB", "Archive_Command": "push", "restore_command": "fetch"},
+        }});
+        let [rebuilt, copy] = [false, true].map(|is_copy| {
+            let mut own = json!({"ttl": 30, "postgresql": {"pg_hba": ["local", "new"]}});
+            inherit(&mut own, original.as_object().unwrap().clone(), is_copy, 1);
+            own
+        });
+        assert_eq!(
+            copy,
+            json!({"ttl": 30, "postgresql": {"pg_hba": ["old", "new"], "parameters": {"work_mem": "7MB"}}})
+        );
+        let mut expected = original;
+        expected.as_object_mut().unwrap().remove("pause");
+        expected["postgresql"]["pg_hba"] = json!(["old", "new"]);
+        assert_eq!(rebuilt, expected);
+    }
+}

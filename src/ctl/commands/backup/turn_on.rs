@@ -1,0 +1,71 @@
+//! `backup --repository`: gives all members a repository, and restarts those that did not archive. (CTL-889)
+
+use super::BackupArguments;
+use crate::commands::restart::{self, RestartArguments};
+use crate::connection::{Cluster, Context, ask_member};
+use crate::model::cluster_health::{vanished_members, working_leader};
+use crate::outcome::{CtlError, Outcome};
+use hathi_config::Repository;
+use hathi_dcs::Deadline;
+use hathi_model::backup;
+use hathi_secret::channel::{RepositoryRequest, Request, Response};
+use hathi_tasks::join_all;
+
+/// Time limit in milliseconds for one step of a member.
+const STEP_LIMIT_MS: u64 = 70_000;
+
+/// Ends when all servers archive. Each step can be repeated.
+pub async fn run(
+    context: &Context<'_>,
+    cluster: &Cluster,
+    location: &str,
+    arguments: &BackupArguments,
+) -> Result<Outcome, CtlError> {
+    let unchanged = |why: String| CtlError::refused(format!("{why}; nothing was changed"));
+    let repository = Repository::parse(location, arguments.tool.as_deref(), &cluster.name);
+    let repository = repository.map_err(|why| unchanged(format!("--repository: {why}")))?;
+    let credentials = context
+        .node_file("other clusters set backup.repository in the file of each node")?
+        .credentials();
+    let view = cluster.load_view().await?;
+    working_leader(&view).map_err(unchanged)?;
+    let standby = backup::is_standby_cluster(&view).then_some("a standby cluster archives no WAL");
+    let obstacle = backup::running_operation(&view).or(standby).map(String::from);
+    obstacle.or(vanished_members(&view).pop()).map_or(Ok(()), Err).map_err(unchanged)?;
+
+    // The members say more exactly what is wrong with a directory in which this fails.
+    let mark = repository.directory().and_then(|it| tempfile::NamedTempFile::new_in(it).ok());
+    let mut request = RepositoryRequest {
+        location: location.to_owned(),
+        tool: arguments.tool.clone(),
+        shared_file: mark.as_ref().map(|it| it.path().to_owned()),
+        retention_days: None,
+    };
+    let ask_all = async |request: &RepositoryRequest| {
+        let (request, by) =
+            (Request::SetRepository(request.clone()), Deadline::in_ms(STEP_LIMIT_MS));
+        let answers =
+            join_all(view.members.iter().map(|it| ask_member(it, &credentials, &request, by)))
+                .await;
+        answers.into_iter().collect::<Result<Vec<_>, _>>()
+    };
+    let answers = ask_all(&request).await.map_err(unchanged)?;
+    drop(mark);
+    request.retention_days = answers.iter().filter_map(|it| it.retention_days()).max();
+    let question = format!(
+        "All members can use {}. It replaces any other WAL archive, and keeps {} days.\n\
+         Each server that does not archive yet is restarted, so writes stop briefly. Turn backups on?",
+        repository.location,
+        request.retention_days.unwrap_or_default()
+    );
+    context.console.require_consent(arguments.force, &question, "nothing was changed").await?;
+    let answers = ask_all(&request)
+        .await
+        .map_err(|why| CtlError::refused(format!("{why}; run this command again")))?;
+    let waiting = view.members.iter().zip(answers).filter(|(_, it)| !matches!(it, Response::Done));
+    let names = Vec::from_iter(waiting.map(|(member, _)| member.name.to_string()));
+    if names.is_empty() {
+        return Ok(Outcome::Done);
+    }
+    restart::run(context, &RestartArguments::rolling(cluster.name.clone(), names)).await
+}

@@ -1,0 +1,214 @@
+//! Proves the latest backup by restoring it beside the running server. (HA-991)
+
+use super::recovery::Recovery;
+use super::{BackupError, Range, quote, run, shell};
+use crate::bootstrap::restore::recovery_state;
+use crate::bootstrap::{isolation, restore_check};
+use hathi_config::{Repository, ToolAction, VerifySettings};
+use hathi_dcs::{Deadline, boottime};
+use hathi_disk::on_disk;
+use hathi_model::backup::Verified;
+use hathi_postgres_data_dir::agent_files::RESTORE_DIR;
+use hathi_postgres_data_dir::atomic_files::list_if_present;
+use hathi_postgres_data_dir::disk_space;
+use hathi_postgres_settings::PostgresSettings;
+use rustix::process::Signal;
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The most WAL that the recovery is expected to keep: the default of `max_wal_size`.
+const WAL_BYTES: u64 = 1 << 30;
+const ROOM_INTERVAL: Duration = Duration::from_millis(250);
+/// Time limit in milliseconds for `backup.verify_query`.
+const QUERY_LIMIT_MS: u64 = 3_600_000;
+/// Puts a shell and its children last for the processor and the disk, and first for the kernel's killer.
+const LOW_PRIORITY: &str = "{ renice -n 19 -p $$; ionice -c 3 -p $$; echo 1000 >/proc/$$/oom_score_adj; } \
+                            >/dev/null 2>&1; unset PG_OOM_ADJUST_FILE; ";
+
+/// Returns the directory in which this member verifies. All in it belongs to the verification.
+pub fn directory(settings: &PostgresSettings, verify: &VerifySettings) -> PathBuf {
+    let parent = verify.directory.as_deref().unwrap_or(hathi_disk::parent(&settings.data_dir));
+    parent.join(format!("hathi-verification.{}.{}", settings.port, settings.name.slot_name()))
+}
+
+/// Stops what still runs in such a directory, and deletes it. It follows no link.
+///
+/// # Errors
+/// Those of the disk.
+pub async fn remove(directory: PathBuf) -> Result<(), String> {
+    on_disk(move || {
+        stop_server(&directory.join("data"));
+        match fs_err::remove_dir_all(directory) {
+            Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    })
+    .await
+}
+
+/// Stops a private server at once, and waits up to ten seconds for that. Blocks.
+pub fn stop_server(data_dir: &Path) {
+    let Some(server) = hathi_process::find(data_dir) else { return };
+    hathi_process::kill(server, Signal::QUIT);
+    let by = Deadline::in_ms(10_000);
+    while server.alive().is_some() && !by.left().is_zero() {
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Checks that the restore of this range leaves no shortage in `place`. Without a size from the tool, that of the data in
+/// `data_dir` is taken. Blocks on the disk.
+///
+/// # Errors
+/// The line for the operator.
+pub fn check_room(place: &Path, range: &Range, data_dir: &Path) -> io::Result<()> {
+    let data = range.backup.bytes.unwrap_or_else(|| disk_space::copied_bytes(data_dir, &[]));
+    let needed =
+        data.saturating_add(range.end.0.saturating_sub(range.backup.start.0).min(WAL_BYTES));
+    let space = disk_space::measure(place)?;
+    let left = disk_space::DiskSpace { free: space.free.saturating_sub(needed), ..space };
+    left.describe_shortage().map_or(Ok(()), |_| {
+        Err(io::Error::other(format!(
+            "the restore needs {} MB and a reserve in {}, and {} MB are free: make room there",
+            needed >> 20,
+            place.display(),
+            space.free >> 20
+        )))
+    })
+}
+
+/// Makes the empty [`directory`], and checks its room.
+///
+/// # Errors
+/// The line for the operator. It says nothing of the backup.
+pub async fn prepare(directory: PathBuf, range: Range, data_dir: PathBuf) -> Result<(), String> {
+    remove(directory.clone()).await?;
+    let made = on_disk(move || {
+        let made = std::fs::DirBuilder::new().mode(0o700).create(&directory);
+        made.map_err(|why| {
+            io::Error::other(format!("{}: {why}; correct that", directory.display()))
+        })?;
+        check_room(hathi_disk::parent(&directory), &range, &data_dir)
+    });
+    made.await.map_err(|why| format!("{why}, or set backup.verify_directory"))
+}
+
+/// Restores, recovers and checks a range in the prepared [`directory`], which the caller removes. The server of `live` must
+/// have replayed the whole range, so that its tablespaces are known.
+///
+/// # Errors
+/// The backup is not proved.
+pub async fn verify(
+    repository: &Repository,
+    range: &Range,
+    live: &PostgresSettings,
+    verify: &VerifySettings,
+) -> Result<Verified, BackupError> {
+    let watch_room = async {
+        loop {
+            tokio::time::sleep(ROOM_INTERVAL).await;
+            let place = directory(live, verify);
+            if let Some(left) =
+                on_disk(move || disk_space::measure(&place)).await?.describe_shortage()
+            {
+                return Err(format!("it was ended, because its disk had only {left}").into());
+            }
+        }
+    };
+    tokio::select! {
+        verified = restore_and_check(repository, range, live, verify) => verified,
+        full = watch_room => full,
+    }
+}
+
+async fn restore_and_check(
+    repository: &Repository,
+    range: &Range,
+    live: &PostgresSettings,
+    verify: &VerifySettings,
+) -> Result<Verified, BackupError> {
+    let (directory, began, backup) = (directory(live, verify), boottime(), &range.backup);
+    let settings = &PostgresSettings { data_dir: directory.join("data"), ..live.clone() };
+    // A restore of pgBackRest would lock the stanza, and empty the queue of the running server.
+    let preamble = &format!(
+        "{LOW_PRIORITY}export PGBACKREST_LOCK_PATH={0} PGBACKREST_SPOOL_PATH={0}; ",
+        quote(&directory)
+    );
+    let command = |action| repository.command(action, &settings.data_dir, Some(backup.major));
+    let moved_to = directory.join("tablespaces");
+    let tablespaces = Some((backup.tablespaces.as_slice(), moved_to.as_path()));
+    let restore = command(ToolAction::Restore { backup: &backup.name, tablespaces });
+    run(shell(&format!("{preamble}{restore}"))?, "the restore has failed", None).await?;
+    let (place, live_dir) = (directory.clone(), live.data_dir.clone());
+    on_disk(move || confine(&place, &live_dir)).await?;
+    // A busy cluster archives faster than this server may replay, so the recovery gets no later segment.
+    let fetch = format!(
+        "--restore_command=f=%f; case $f in *.history) ;; *) test ${{f#????????}} '<' {};; esac && {}",
+        range.next.get(8..).unwrap_or_default(),
+        command(ToolAction::FetchWal)
+    );
+    let small = ["--shared_buffers=128MB", "--huge_pages=off", "--max_wal_size=1GB"];
+    let options = small.map(String::from).into_iter().chain([fetch]).collect();
+    let configuration = vec![live.config_file(), live.data_dir.join("postgresql.auto.conf")];
+    let _server =
+        Recovery { settings, range, time: None, configuration, options, preamble }.run().await?;
+    let restore_seconds = boottime().since(began).div_ceil(1_000);
+
+    let database = verify.database.as_ref().unwrap_or(&live.database);
+    let (session, _) = recovery_state(settings, database).await?;
+    let last_commit = restore_check::read_last_commit(&session).await;
+    isolation::isolate(settings, &session).await?;
+    let has_amcheck = backup.major >= 14;
+    if has_amcheck {
+        let program = quote(&settings.binary("pg_amcheck"));
+        let line = format!(
+            "{preamble}{program} --all --install-missing -h /proc/self/cwd -p {}",
+            live.port
+        );
+        let mut command = shell(&line)?;
+        command.current_dir(settings.data_dir.join(RESTORE_DIR));
+        command.envs(live.superuser.username.as_ref().map(|name| ("PGUSER", name)));
+        command.env("PGOPTIONS", "-c statement_timeout=0 -c default_transaction_read_only=off");
+        run(command, "pg_amcheck has failed", None).await?;
+    }
+    if let Some(query) = &verify.query {
+        let by = Deadline::in_ms(QUERY_LIMIT_MS);
+        session.run("SET search_path = public; SET default_transaction_read_only = on", by).await?;
+        let row = session.row(query, by).await;
+        let row = row.map_err(|why| {
+            BackupError::with_output("backup.verify_query has failed", &why.to_string())
+        })?;
+        if row.try_get(0).ok().flatten() != Some("t") {
+            return Err("backup.verify_query has not returned true".into());
+        }
+    }
+    Ok(Verified { restore_seconds, last_commit, has_amcheck })
+}
+
+/// Makes sure that the recovery writes only below `directory`. Blocks on the disk.
+fn confine(directory: &Path, live_dir: &Path) -> io::Result<()> {
+    let (data_dir, directory) = (directory.join("data"), directory.canonicalize()?);
+    // The first would set the links back, and the second may name any file of the running server.
+    hathi_disk::remove(&data_dir.join("tablespace_map"))?;
+    hathi_disk::remove(&data_dir.join("postgresql.auto.conf"))?;
+    // The replay of CREATE TABLESPACE uses the path in the WAL, where the running server has its files.
+    for link in list_if_present(&live_dir.join("pg_tblspc"))? {
+        if !data_dir.join("pg_tblspc").join(link.file_name()).exists() {
+            let why = "a tablespace is newer than the backup, and cannot be restored beside the server: take a backup first";
+            return Err(io::Error::other(why));
+        }
+    }
+    for entry in
+        list_if_present(&data_dir)?.iter().chain(&list_if_present(&data_dir.join("pg_tblspc"))?)
+    {
+        if entry.path().canonicalize().is_ok_and(|it| it.is_dir() && !it.starts_with(&directory)) {
+            let name = entry.file_name();
+            return Err(io::Error::other(format!(
+                "the backup's link {name:?} leads out of its directory"
+            )));
+        }
+    }
+    Ok(())
+}
