@@ -247,8 +247,10 @@ impl Repository {
             .insert("archive_command".into(), self.command(ToolAction::PushWal, data_dir, None));
         parameters.entry("archive_timeout".into()).or_insert_with(|| "60".into());
         // pg_rewind and the agent fetch to other paths, and always get an answer.
+        // After a fetch that hangs, streaming gets the next turn.
         let fetch = format!(
-            "case \"%p\" in pg_wal/RECOVERY*) test -e {NEEDS_ARCHIVE_FILE};; esac && {}",
+            "case \"%p\" in pg_wal/RECOVERY*) test -e {NEEDS_ARCHIVE_FILE};; esac && \
+             timeout --foreground 30 env {} || {{ test $? != 124 || rm -f {NEEDS_ARCHIVE_FILE}; false; }}",
             self.command(ToolAction::FetchWal, data_dir, None)
         );
         postgresql.recovery_conf.entry("restore_command".into()).or_insert(fetch);

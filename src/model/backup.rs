@@ -275,7 +275,9 @@ impl Backups {
             })
         };
         self.verification_requested.is_some()
-            || next_after(now).is_some() && self.last_good.as_ref().is_some_and(is_outdated)
+            || !self.is_cancelled
+                && next_after(now).is_some()
+                && self.last_good.as_ref().is_some_and(is_outdated)
     }
 
     /// Returns the problem of the running backup, if it has made no progress for `idle_ms`. A command that works on another
@@ -313,13 +315,13 @@ impl Backups {
         run
     }
 
-    /// Replaces the claim by its result. A verification without a duration was interrupted, and is due again.
+    /// Replaces the claim by its result. A verification without a duration was interrupted or cancelled, and has none.
     pub fn end(&mut self, result: BackupResult) {
         self.running = None;
         if result.run.is_verification() {
-            if result.seconds.is_some() || self.is_cancelled {
+            if result.seconds.is_some() {
                 self.verification = Some(result);
-            } else {
+            } else if !self.is_cancelled {
                 self.verification_requested = self.verification_requested.or(result.run.request);
             }
             return;

@@ -4,7 +4,7 @@ use super::{ActiveConfig, ActiveState};
 use hathi_config::Local;
 use hathi_model::settings::ConfigSource;
 use hathi_postgres::data_dir::agent_files::DYNAMIC_CONFIG_FILE;
-use hathi_postgres::data_dir::atomic_files::replace;
+use hathi_postgres::data_dir::atomic_files::replace_if_changed;
 use hathi_postgres::data_dir::unfinished_copy;
 use serde_json::{Map, Value};
 use std::io::ErrorKind;
@@ -43,8 +43,14 @@ pub fn document_at_start(local: &Local) -> (Map<String, Value>, Option<PathBuf>)
 
 impl ActiveConfig {
     /// Writes the cache file beside the caller, if it is outdated. The disk must not delay the HA loop.
-    pub fn update_cache(self: Arc<Self>) {
-        let is_outdated = self.state.lock().is_cache_outdated();
+    pub fn update_cache(self: Arc<Self>, has_task: bool) {
+        let mut state = self.state.lock();
+        // A copy, a rewind or a restore replaces the file, and the next backup must have the present one.
+        if std::mem::replace(&mut state.had_task, has_task) && !has_task {
+            state.cached = None;
+        }
+        let is_outdated = state.is_cache_outdated();
+        drop(state);
         if is_outdated && !self.cache_writer.is_locked() {
             tokio::task::spawn_blocking(move || self.write_cache());
         }
@@ -66,7 +72,8 @@ impl ActiveConfig {
                 state.dynamic.clone()
             };
             let path = data_dir.join(DYNAMIC_CONFIG_FILE);
-            if let Err(why) = replace(&path, Value::Object(document).to_string().as_bytes(), 0o600)
+            if let Err(why) =
+                replace_if_changed(&path, Value::Object(document).to_string().as_bytes(), 0o600)
             {
                 tracing::warn!("{}: {why}", path.display());
             }

@@ -76,6 +76,8 @@ struct ActiveState {
     settings: Arc<HaSettings>,
     /// The content of the cache file.
     cached: Option<Map<String, Value>>,
+    /// A task ran at the last update of the cache.
+    had_task: bool,
 }
 
 /// The agent's implementation of the port [`Configuration`].
@@ -123,8 +125,16 @@ impl ActiveConfig {
         let leases = LeaseLimits::of(&*consumers.dcs);
         let agent = consumers.postgres.data_dir.agent_id();
         let settings = Arc::new(ha_settings(&local, &configured, leases, source, agent));
-        let state =
-            ActiveState { local, dynamic, source, leases, configured, settings, cached: None };
+        let state = ActiveState {
+            local,
+            dynamic,
+            source,
+            leases,
+            configured,
+            settings,
+            cached: None,
+            had_task: false,
+        };
         Self {
             state: Mutex::new(state),
             cache_writer: Mutex::default(),
@@ -207,6 +217,7 @@ impl ActiveConfig {
                 configured: settings.clone(),
                 settings: for_loop.clone(),
                 cached: state.cached.take(),
+                had_task: state.had_task,
             };
             changed
         };

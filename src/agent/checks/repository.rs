@@ -53,6 +53,8 @@ impl Check for Inspection {
         let record = Backups::of(view);
         let subject = Some((repository.clone(), record.last_good.as_ref().map(|it| it.started)));
         if let ArchiveProgress::Before(archived) = snapshot.postgres.storage.archive
+            && let ServerStatus::Primary { timeline, .. } = snapshot.postgres.server
+            && view.leader_member().is_some_and(|leader| leader.data.timeline == Some(timeline))
             && (subject != self.subject || boottime() >= self.due_at)
             && record.has_present_data(view)
             && running_operation(view).is_none()
@@ -74,17 +76,26 @@ async fn inspect(
     archived: Lsn,
 ) -> Result<(), BackupError> {
     let major = repository::major_of(&parts.postgres.settings()).await?;
-    let ranges = repository::find_ranges(repository, &Wanted::present(view, major)).await?;
+    let wanted = Wanted::present(view, major);
+    let ranges = repository::find_ranges(repository, &wanted).await?;
     let first = ranges.iter().find(|it| ranges.last().is_some_and(|last| it.end == last.end));
     let restorable = first.zip(ranges.last()).map(|(first, last)| (first.backup.ended, last.until));
     parts.publisher.change_archive(|it| it.restorable = restorable);
     let by = Deadline::in_ms(WRITE_LIMIT_MS);
-    let Some(last) = ranges.last() else {
-        let lost = Backups::of(view).last_good;
+    // The record must not promise what the repository no longer has.
+    let Backups { last_good, verification, .. } = Backups::of(view);
+    let lost = last_good.filter(|_| ranges.is_empty());
+    let is_listed = |name: Option<&String>| ranges.iter().any(|it| Some(&it.backup.name) == name);
+    let void = verification.filter(|it| it.verified.is_some() && !is_listed(it.backup.as_ref()));
+    if lost.is_some() || void.is_some() {
         Operations::update(&*parts.dcs, by, |all, _| {
-            Ok(all.backups.last_good.take_if(|it| Some(&*it) == lost.as_ref()))
+            all.backups.last_good.take_if(|it| Some(&*it) == lost.as_ref());
+            all.backups.verification.take_if(|it| Some(&*it) == void.as_ref());
+            Ok(())
         })
         .await?;
+    }
+    let Some(last) = ranges.last() else {
         return Err(format!(
             "{} has no backup of this cluster that can be restored",
             repository.location
@@ -95,6 +106,15 @@ async fn inspect(
         let gap =
             ArchiveGap { found_at: Utc::now(), first: last.next.clone(), last: last.next.clone() };
         gap.record(&*parts.dcs, by).await?;
+    }
+    if Some(last.newest_timeline) > wanted.timeline {
+        let what = format!(
+            "another server has written timeline {} to {}",
+            last.newest_timeline, repository.location
+        );
+        return Err(
+            format!("{what}: stop that server, and give this cluster a new repository").into()
+        );
     }
     Ok(())
 }
@@ -133,8 +153,10 @@ impl Check for UnarchivedCommits {
 impl UnarchivedCommits {
     /// Takes over a sample, and returns the age in seconds.
     fn measure(&mut self, sample: &ArchiveSample, progress: ArchiveProgress, now: Millis) -> u64 {
+        // An earlier agent or primary may have left commits of this age.
+        let start = Millis(now.0.saturating_sub(1_000 * sample.timeout));
         let (before, since) =
-            self.last.replace((sample.snapshot.clone(), now)).unwrap_or((String::new(), now));
+            self.last.replace((sample.snapshot.clone(), now)).unwrap_or((String::new(), start));
         let is_full = self.waiting.len() >= MAX_SEGMENTS;
         match self.waiting.back_mut() {
             _ if before == sample.snapshot => {}
@@ -145,7 +167,7 @@ impl UnarchivedCommits {
             // PostgreSQL would have ended an open segment with a commit by now, so that was in the one before.
             let is_empty = *end == sample.segment_end
                 && sample.waited == 0
-                && (1..now.since(*since) / 2_000).contains(&sample.timeout);
+                && (1..now.since(*since).saturating_sub(30_000) / 2_000).contains(&sample.timeout);
             !matches!(progress, ArchiveProgress::Before(archived) if *end <= archived || is_empty)
         });
         self.waiting.front().map_or(0, |(_, since)| now.since(*since) / 1_000).max(sample.waited)
@@ -157,8 +179,8 @@ impl UnarchivedCommits {
 #[derive(Default)]
 pub(super) struct ArchiveNeed {
     behind: Delay,
-    /// Whether the file exists. `None`: a copy may have changed that.
-    is_marked: Option<bool>,
+    /// The file was removed since the server started.
+    is_removed: bool,
 }
 
 impl Check for ArchiveNeed {
@@ -181,13 +203,13 @@ impl Check for ArchiveNeed {
             ServerStatus::Down | ServerStatus::Unresponsive(_) => return Some(Vec::new()),
         };
         let is_needed = self.behind.has_passed(is_behind, boottime(), STREAMING_PATIENCE_MS);
-        if is_needed == is_behind && self.is_marked != Some(is_needed) {
+        if is_needed || !is_behind && !self.is_removed {
             let file = parts.postgres.settings().data_dir.join(NEEDS_ARCHIVE_FILE);
             let change = move || {
                 if is_needed { std::fs::write(file, "") } else { hathi_disk::remove(&file) }
             };
             run_blocking(change).await?.ok()?;
-            self.is_marked = Some(is_needed);
+            self.is_removed = !is_needed;
         }
         Some(Vec::new())
     }
@@ -219,7 +241,8 @@ mod tests {
                     (80, "b", 20, 15, 30),
                 ],
             ),
-            (60, vec![(0, "a", 10, 5, 0), (130, "a", 10, 5, 0)]),
+            (60, vec![(0, "a", 10, 5, 0), (160, "a", 10, 5, 0)]),
+            (60, vec![(900, "a", 10, 5, 60)]),
         ] {
             let mut commits = UnarchivedCommits::default();
             for (second, snapshot, end, archived, age) in samples {

@@ -37,8 +37,6 @@ const MARK_VARIABLE: &str = "HATHI_BACKUP_START";
 /// Why work was ended before it had a result.
 #[derive(Debug, thiserror::Error)]
 enum Ending {
-    #[error("an operator has cancelled it")]
-    Cancelled,
     #[error("backup.timeout is {0} s")]
     Timeout(u64),
     /// It says nothing of the work itself.
@@ -271,7 +269,7 @@ impl BackupService {
                 self.stall = record
                     .stall_problem(boottime().since(claimed_at), boottime().since(progress_at));
                 if record.is_cancelled && record.running.is_some_and(|claim| claim.is_same(run)) {
-                    return Ending::Cancelled;
+                    return Ending::Interrupted("an operator has cancelled it");
                 }
                 if let Some(operation) = backup::running_operation(&view) {
                     return Ending::Interrupted(operation);

@@ -11,14 +11,19 @@ use hathi_config::{BackupTool, DEFAULT_RETENTION_DAYS, RECOVERY_PARAMETERS, Repo
 use hathi_ctl::console::{Console, escape_controls};
 use hathi_dcs::Timeline;
 use hathi_postgres::PostgresSettings;
-use hathi_postgres::data_dir::atomic_files::remove_tree;
+use hathi_postgres::data_dir::atomic_files::linked_directories;
+use hathi_postgres::data_dir::old_data;
 use hathi_postgres::repository::{self, BackupError, Range, Wanted, format_time, verification};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use std::path::Path;
 use std::process::Stdio;
+use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 const CONFIGURATION_VARIABLE: &str = "PATRONI_CONFIGURATION";
+/// Time in which an original that still runs accepts a connection.
+const CONNECT_LIMIT: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, clap::Args, Serialize, Deserialize)]
 #[command(next_help_heading = "Backups")]
@@ -156,10 +161,13 @@ pub fn serve(step: &str) -> anyhow::Result<()> {
     runtime.shutdown_background();
     if result.is_err() && has_begun {
         verification::stop_server(&settings.data_dir);
-        if let Err(why) = remove_tree(&settings.data_dir) {
-            Console::default()
-                .print_notice(format!("warning: delete {}: {why}", settings.data_dir.display()));
-        }
+        // A link leads to a place that the backup has chosen, so nothing is deleted there.
+        let (data_dir, console) = (&settings.data_dir, Console::default());
+        let mut left = Vec::from_iter(linked_directories(data_dir).into_iter().map(|(_, to)| to));
+        left.extend(std::fs::remove_dir_all(data_dir).is_err().then(|| data_dir.clone()));
+        left.iter().for_each(|it| {
+            console.print_notice(format!("warning: restored files may remain in {}", it.display()))
+        });
     }
     // Only a first process that has ended does not read this.
     let _ = serde_json::to_writer(std::io::stdout(), &result);
@@ -197,12 +205,8 @@ impl Step {
             }
         }
         let Some((original, mut range)) = source else { return Ok(text) };
-        if range.backup.major != major {
-            let major = range.backup.major;
-            return Err(format!("the backup is of PostgreSQL {major}: install that version, and name it with --bin-dir").into());
-        }
-        let (parent, last_end) = (hathi_disk::parent(&settings.data_dir), range.end);
-        verification::check_room(parent, &range, &settings.data_dir)?;
+        let last_end = range.end;
+        check_source(&range, &wanted, &settings.data_dir)?;
         if accept_gap {
             range.end = range.backup.stop;
         } else {
@@ -219,13 +223,33 @@ impl Step {
         *has_begun = true;
         let recovered =
             repository::restore_for_bootstrap(&original, &range, time, settings).await?;
-        if !is_copy
-            && repository::find_range(&original, &wanted).await.is_ok_and(|it| it.end > last_end)
-        {
-            return Err(
-                "the original still writes to its archive: stop it, or use --purpose copy".into()
-            );
+        if settings.repository.as_ref() == Some(&original) {
+            let has_grown =
+                repository::find_range(&original, &wanted).await.is_ok_and(|it| it.end > last_end);
+            let connect =
+                async { tokio::net::TcpStream::connect(recovered.original.clone()?).await.ok() };
+            if has_grown
+                || matches!(tokio::time::timeout(CONNECT_LIMIT, connect).await, Ok(Some(_)))
+            {
+                let advice =
+                    "stop it, use --purpose copy, or name another repository with --backup";
+                return Err(format!(
+                    "the original still answers, or writes to its archive: {advice}"
+                )
+                .into());
+            }
         }
+        Ok(self.report(recovered, &range, text)?)
+    }
+
+    /// Tells what was restored, and returns the file with the dynamic configuration of the backup.
+    fn report(
+        &self,
+        recovered: repository::Recovered,
+        range: &Range,
+        text: String,
+    ) -> anyhow::Result<String> {
+        let (console, is_copy) = (Console::default(), self.options.purpose == Some(Purpose::Copy));
         let last_commit = recovered
             .last_commit
             .map(|it| format!("The last commit that was replayed is of {}.", format_time(it)));
@@ -281,6 +305,36 @@ impl Step {
         );
         Ok(original)
     }
+}
+
+/// Refuses a restore that would fail, give other data than are meant, or harm another server.
+fn check_source(range: &Range, wanted: &Wanted, data_dir: &Path) -> anyhow::Result<()> {
+    let (major, parent) = (range.backup.major, hathi_disk::parent(data_dir));
+    ensure!(
+        major == wanted.major,
+        "the backup is of PostgreSQL {major}: install that version, and name it with --bin-dir"
+    );
+    if let (Some(rival), None) = (range.rival, wanted.timeline) {
+        bail!(
+            "the archive has two histories: timeline {rival} was written {}, and {} has the highest number; name one with --timeline",
+            if wanted.time.is_some() { "at that time" } else { "last" },
+            range.timeline
+        );
+    }
+    // The replay of CREATE TABLESPACE writes to the original's path, even if that is in use.
+    let entries =
+        |it: &Path| std::fs::read_dir(it).into_iter().flatten().flatten().map(|it| it.path());
+    let running = entries(Path::new("/proc")).filter_map(|it| it.join("cwd").read_link().ok());
+    for other in entries(parent).chain(running) {
+        ensure!(
+            entries(&other.join("pg_tblspc")).next().is_none()
+                || old_data::system_id(&other)
+                    .is_some_and(|id| id.as_str() != range.backup.system_id),
+            "{} has tablespaces, which the restore would overwrite: use another machine",
+            other.display()
+        );
+    }
+    Ok(verification::check_room(parent, range, data_dir)?)
 }
 
 /// Changes the first dynamic configuration of a new cluster to that of a backup. A copy takes nothing that names a command

@@ -2,6 +2,7 @@
 
 mod turn_on;
 
+use super::restart::{self, RestartArguments};
 use crate::connection::{Cluster, ClusterChanges, Context};
 use crate::console::Console;
 use crate::model::copy_progress::format_duration;
@@ -54,15 +55,13 @@ pub async fn run(context: &Context<'_>, arguments: &BackupArguments) -> Result<O
     let cluster =
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
     let (console, view, verifies) = (context.console, cluster.load_view().await?, arguments.verify);
+    let mut restarts = Vec::new();
     if arguments.list {
         return list(context, &cluster, &view).await;
     } else if arguments.cancel {
         return cancel(console, &cluster).await;
     } else if let Some(location) = &arguments.repository {
-        let outcome = turn_on::run(context, &cluster, location, arguments).await?;
-        if outcome != Outcome::Done {
-            return Ok(outcome);
-        }
+        restarts = turn_on::run(context, &cluster, location, arguments).await?;
     } else if let Some(local) = context.load_local() {
         // A member with the section would have begun the first backup.
         let backups = Backups::of(&view);
@@ -74,7 +73,17 @@ pub async fn run(context: &Context<'_>, arguments: &BackupArguments) -> Result<O
             ));
         }
     }
-    let result = wait(console, &cluster, request(&cluster, verifies).await?, verifies).await?;
+    // The first backup begins with the leader's restart, and serves this request.
+    let request = request(&cluster, verifies).await?;
+    if !restarts.is_empty() {
+        let outcome =
+            restart::run(context, &RestartArguments::rolling(cluster.name.clone(), restarts))
+                .await?;
+        if outcome != Outcome::Done {
+            return Ok(outcome);
+        }
+    }
+    let result = wait(console, &cluster, request, verifies).await?;
     let (member, noun) = (&result.run.member, result.run.noun());
     console.set_json_field(noun, serde_json::to_value(&result).unwrap_or_default());
     if let Some(why) = describe_failure(&result) {
@@ -235,7 +244,7 @@ async fn wait(
                     Some(run) if serves(run) => format!("{} {verb} the backup", run.member),
                     _ if requested != Some(request) => {
                         return Err(CtlError::refused(
-                            "the request is no longer in the DCS: see `hathi ctl backup --list`",
+                            "the request was cancelled, or is no longer in the DCS: see `hathi ctl backup --list`",
                         ));
                     }
                     Some(run) => {
@@ -302,6 +311,7 @@ fn table(backups: &Backups) -> Table {
     ended.sort_by_key(|it| it.run.started);
     let ended = ended.into_iter().map(|result| {
         let text = describe_failure(result).map(|why| format!("failed: {why}"));
+        let text = text.or(result.backup.as_ref().map(|name| format!("succeeded: {name}")));
         row(&result.run, result.seconds, text.unwrap_or_else(|| "succeeded".to_owned()))
     });
     let running = backups.running.iter().map(|run| row(run, None, "running".to_owned()));

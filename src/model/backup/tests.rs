@@ -357,6 +357,7 @@ fn a_verification_is_due_for_these_reasons() {
         (verified(99, Some(1), true), 123, true, false, false),
         (verified(101, Some(1), false), 102, false, true, true),
         (verified(99, Some(1), false), 102, true, false, true),
+        (Backups { is_cancelled: true, ..verified(99, Some(1), true) }, 123, false, false, false),
         (verified(101, None, false), 102, true, false, false),
     ] {
         assert_eq!(record.is_verification_due(hour(now), daily), is_due, "{record:?}");

@@ -1,10 +1,9 @@
-//! `backup --repository`: gives all members a repository, and restarts those that did not archive. (CTL-889)
+//! `backup --repository`: gives all members a repository. (CTL-889)
 
 use super::BackupArguments;
-use crate::commands::restart::{self, RestartArguments};
 use crate::connection::{Cluster, Context, ask_member};
 use crate::model::cluster_health::{vanished_members, working_leader};
-use crate::outcome::{CtlError, Outcome};
+use crate::outcome::CtlError;
 use hathi_config::Repository;
 use hathi_dcs::Deadline;
 use hathi_model::backup;
@@ -14,13 +13,13 @@ use hathi_tasks::join_all;
 /// Time limit in milliseconds for one step of a member.
 const STEP_LIMIT_MS: u64 = 70_000;
 
-/// Ends when all servers archive. Each step can be repeated.
+/// Returns the members that archive only after a restart. Each step can be repeated.
 pub async fn run(
     context: &Context<'_>,
     cluster: &Cluster,
     location: &str,
     arguments: &BackupArguments,
-) -> Result<Outcome, CtlError> {
+) -> Result<Vec<String>, CtlError> {
     let unchanged = |why: String| CtlError::refused(format!("{why}; nothing was changed"));
     let repository = Repository::parse(location, arguments.tool.as_deref(), &cluster.name);
     let repository = repository.map_err(|why| unchanged(format!("--repository: {why}")))?;
@@ -63,9 +62,5 @@ pub async fn run(
         .await
         .map_err(|why| CtlError::refused(format!("{why}; run this command again")))?;
     let waiting = view.members.iter().zip(answers).filter(|(_, it)| !matches!(it, Response::Done));
-    let names = Vec::from_iter(waiting.map(|(member, _)| member.name.to_string()));
-    if names.is_empty() {
-        return Ok(Outcome::Done);
-    }
-    restart::run(context, &RestartArguments::rolling(cluster.name.clone(), names)).await
+    Ok(waiting.map(|(member, _)| member.name.to_string()).collect())
 }

@@ -44,7 +44,7 @@ pub(crate) fn server_options(data_dir: &Path, hot_standby: bool) -> Vec<String> 
 }
 
 /// Disables the subscriptions and the scheduled jobs of a recovered server, and drops its logical slots. Returns a sentence
-/// for each change, which says how it is undone.
+/// for each change, which says what to do.
 pub(crate) async fn isolate(
     settings: &PostgresSettings,
     session: &Session,
@@ -54,8 +54,8 @@ pub(crate) async fn isolate(
         let slots = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_type = 'logical'";
         query(session, slots).await?;
         let subscriptions = "UPDATE pg_subscription SET subenabled = false WHERE subenabled RETURNING format(\
-             'A subscription in the database %I is disabled, until: ALTER SUBSCRIPTION %I ENABLE', \
-             (SELECT datname FROM pg_database WHERE oid = subdbid), subname)";
+             'The subscription %I in the database %I is disabled. Do not enable it, and in a copy do not drop it: see \
+             \"What is disabled in restored data\" in the book.', subname, (SELECT datname FROM pg_database WHERE oid = subdbid))";
         let mut changes = query(session, subscriptions).await?;
         let databases = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
         for database in query(session, databases).await? {

@@ -75,7 +75,11 @@ async fn parse_json<T: DeserializeOwned + Send + 'static>(
     file: NamedTempFile,
 ) -> Result<T, String> {
     let parsed = on_disk(move || Ok(serde_json::from_reader(BufReader::new(file))?)).await;
-    parsed.map_err(|why| format!("the backup tool's answer is not understood: {why}"))
+    parsed.map_err(describe_malformed)
+}
+
+fn describe_malformed(why: impl std::fmt::Display) -> String {
+    format!("the backup tool's answer is not understood: {why}")
 }
 
 /// Returns the names of the clusters in a repository. Barman's end with their major version.
@@ -94,8 +98,11 @@ fn items(list: &Value) -> &[Value] {
 
 impl Catalog {
     pub async fn read(repository: &Repository, major: u32) -> Result<Self, BackupError> {
-        let answer: Value =
-            parse_json(ask(repository, ToolAction::ListBackups, major).await?).await?;
+        let file = ask(repository, ToolAction::ListBackups, major).await?;
+        // With a wrong key pgBackRest quotes bytes that JSON does not allow.
+        let text = String::from_utf8_lossy(&on_disk(move || std::fs::read(file)).await?)
+            .replace(char::is_control, " ");
+        let answer: Value = serde_json::from_str(&text).map_err(describe_malformed)?;
         if repository.tool == BackupTool::Barman {
             let mut backups =
                 Vec::from_iter(items(&answer["backups_list"]).iter().filter_map(of_barman));
@@ -105,11 +112,14 @@ impl Catalog {
         // The exit status is 0 also with a wrong key, or without a connection (findings/pgbackrest-info-status.sh).
         let (stanza, status) = (&answer[0], &answer[0]["repo"][0]["status"]);
         if status["code"] == 99 {
-            let line = status["message"].as_str().unwrap_or_default().lines().next();
-            return Err(BackupError::with_output(
-                describe_unreadable(repository),
-                line.unwrap_or(""),
-            ));
+            let line = status["message"].as_str().and_then(|it| it.lines().next()).unwrap_or("");
+            let advice = if ["[CryptoError]", "[FormatError]"].iter().any(|it| line.starts_with(it))
+            {
+                ", as with a wrong repo1-cipher-pass"
+            } else {
+                ""
+            };
+            return Err(BackupError::with_output(describe_unreadable(repository) + advice, line));
         }
         let databases = items(&stanza["db"]);
         let backups = items(&stanza["backup"]).iter().filter_map(|it| of_pgbackrest(it, databases));
@@ -239,6 +249,10 @@ pub struct Range {
     pub next: String,
     /// The archive goes on after that segment.
     pub has_later_wal: bool,
+    /// The highest timeline in the archive, of any history.
+    pub newest_timeline: Timeline,
+    /// The timeline whose WAL arrived at the wanted time, or last of all, if that WAL is of another history.
+    pub rival: Option<Timeline>,
 }
 
 pub fn format_time(time: DateTime<Utc>) -> String {
@@ -312,7 +326,7 @@ impl Archive {
     }
 
     /// Follows the WAL as a recovery would. `None`: the backup is of another history, or lacks some of its own WAL.
-    fn follow(&self, backup: Backup) -> Option<Range> {
+    fn follow(&self, backup: Backup, time: Option<DateTime<Utc>>) -> Option<Range> {
         let bytes = backup.segment_bytes;
         let timeline_at = |start: u64| self.timeline_before(start.saturating_add(bytes));
         let file_at = |at: u64| {
@@ -323,9 +337,17 @@ impl Archive {
             end = end.checked_add(bytes)?;
             until = until.max(DateTime::from_timestamp(stored.time, 0)?);
         }
-        let has_later_wal = self.files.range(file_at(end)..).any(|(file, _)| {
-            matches!(*file, WalFile::Segment(_, high, low) if *file == file_at((u64::from(high) << 32) | (u64::from(low) * bytes)))
+        // The timeline and the start of each segment, whether it is on the way, and when it was stored.
+        let mut segments = self.files.iter().filter_map(|(file, stored)| {
+            let WalFile::Segment(timeline, high, low) = *file else { return None };
+            let start = (u64::from(high) << 32) | (u64::from(low) * bytes);
+            Some((timeline, start, *file == file_at(start), stored.time))
         });
+        let has_later_wal = segments.clone().any(|(_, start, is_own, _)| is_own && start > end);
+        let wanted = time.map_or(i64::MAX, |it| it.timestamp());
+        let nearest = segments
+            .clone()
+            .min_by_key(|&(.., is_own, at)| (at < wanted, at.abs_diff(wanted), !is_own));
         let next = segment_name(timeline_at(end), Lsn(end), bytes);
         let is_usable =
             end >= backup.stop.0 && self.timeline_before(backup.stop.0) == backup.timeline;
@@ -336,6 +358,8 @@ impl Archive {
             until,
             next,
             has_later_wal,
+            newest_timeline: segments.next_back()?.0,
+            rival: nearest.filter(|it| !it.2).map(|it| it.0),
         })
     }
 }
@@ -377,7 +401,7 @@ impl Wanted {
     }
 }
 
-/// Returns the range of each backup that leads to the wanted timeline, the oldest first. The time is not considered.
+/// Returns the range of each backup that leads to the wanted timeline, the oldest first.
 ///
 /// # Errors
 /// The repository cannot be read.
@@ -394,8 +418,9 @@ pub async fn find_ranges(
     let Some(newest) = before.or(backups.first()).cloned() else { return Ok(Vec::new()) };
     let is_known = wanted.system_id.as_ref().is_none_or(|id| *id == newest.system_id);
     let archive = Archive::read(repository, &newest, wanted.timeline.filter(|_| is_known)).await?;
+    let time = wanted.time;
     backups.retain(|it| (&it.archive, &it.system_id) == (&newest.archive, &newest.system_id));
-    Ok(on_disk(move || Ok(backups.into_iter().filter_map(|it| archive.follow(it)).collect()))
+    Ok(on_disk(move || Ok(backups.into_iter().filter_map(|it| archive.follow(it, time)).collect()))
         .await?)
 }
 

@@ -3,7 +3,7 @@ use super::*;
 const SIZE: u64 = 1 << 24;
 
 /// Follows a backup in this segment of timeline 1. `files` are `TIMELINE/SEGMENT`, each stored at ten times its number.
-fn follow(segment: u64, files: &str, history: &str) -> Option<Range> {
+fn follow(segment: u64, files: &str, history: &str, time: Option<i64>) -> Option<Range> {
     let files = files.split(' ').map(|file| {
         let (file, suffix) = file.split_at(file.find('.').unwrap_or(file.len()));
         let (timeline, number) = file.split_once('/').unwrap();
@@ -19,7 +19,8 @@ fn follow(segment: u64, files: &str, history: &str) -> Option<Range> {
         "backup_id": "b", "status": "DONE", "systemid": "7", "version": 170_001, "end_time": "Thu Jan  1 00:00:04 1970",
         "begin_wal": name, "end_wal": name, "begin_xlog": start.to_string(), "end_xlog": stop.to_string(),
     });
-    Archive { files: files.collect(), timeline, ancestors }.follow(of_barman(&entry).unwrap())
+    Archive { files: files.collect(), timeline, ancestors }
+        .follow(of_barman(&entry).unwrap(), time.and_then(|it| DateTime::from_timestamp(it, 0)))
 }
 
 /// Proves HA-986.
@@ -40,7 +41,7 @@ fn a_range_ends_where_a_recovery_would() {
         // The leader of timeline 2 did not archive.
         (2, "1/2 1/3 3/6", "1\t0/4000080\tx\n2\t0/6000080\tx", Some((4, true))),
     ] {
-        let range = follow(backup, files, history);
+        let range = follow(backup, files, history, None);
         assert_eq!(range.map(|it| (it.end.0 / SIZE, it.has_later_wal)), expected, "{files}");
     }
 }
@@ -59,10 +60,29 @@ fn a_target_must_lie_in_the_range() {
     ] {
         let time = time.and_then(|seconds| DateTime::from_timestamp(seconds, 0));
         let result =
-            follow(2, files, "").unwrap().check_target(time, Some(Lsn(archived)), may_grow);
+            follow(2, files, "", None).unwrap().check_target(time, Some(Lsn(archived)), may_grow);
         assert!(
             result.clone().err().unwrap_or("ok".into()).contains(expected),
             "{files}: {result:?}"
+        );
+    }
+}
+
+/// Proves PKG-176 (two histories).
+#[test]
+fn another_history_at_the_wanted_time_is_a_rival() {
+    for (files, time, rival) in [
+        ("1/2 1/3 1/4 3/4", None, None),
+        ("1/2 1/3 1/5 3/4", None, Some(1)),
+        ("1/2 1/3 2/5 3/4 3/6", None, None),
+        ("1/2 1/3 2/5 3/4 3/6", Some(41), Some(2)),
+        ("1/2 1/3 2/5 3/4 3/6", Some(25), None),
+    ] {
+        let range = follow(2, files, "1\t0/4000080\tx", time).unwrap();
+        assert_eq!(
+            (range.rival, range.newest_timeline),
+            (rival.map(Timeline), Timeline(3)),
+            "{files} {time:?}"
         );
     }
 }

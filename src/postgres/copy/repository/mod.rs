@@ -184,7 +184,11 @@ pub async fn take_backup(
 /// Returns a command line without a shell's syntax, which restores the backup of this range to its own places.
 pub(crate) fn restore_command_line(repository: &Repository, range: &Range, to: &Path) -> String {
     let action = ToolAction::Restore { backup: &range.backup.name, tablespaces: None };
-    format!("env {}", repository.command(action, to, Some(range.backup.major)))
+    // A restore empties this directory, which Debian's package closes to all users but postgres.
+    let is_closed = Path::new("/var/spool/pgbackrest/archive").try_exists().is_err();
+    let spool =
+        if is_closed { format!("PGBACKREST_SPOOL_PATH={} ", quote(to)) } else { String::new() };
+    format!("env {spool}{}", repository.command(action, to, Some(range.backup.major)))
 }
 
 #[cfg(test)]

@@ -178,6 +178,8 @@ pub struct Recovered {
     pub last_commit: Option<DateTime<Utc>>,
     /// A sentence for each thing that was disabled.
     pub disabled: Vec<String>,
+    /// The address of the server that was backed up, if it listened on just one.
+    pub original: Option<(String, u16)>,
 }
 
 /// Restores and recovers a backup in the empty data directory. The agent's bootstrap then goes on with these data. (PKG-176)
@@ -213,6 +215,13 @@ pub async fn restore_for_bootstrap(
     let finish = move || {
         let text = std::fs::read(settings.data_dir.join(DYNAMIC_CONFIG_FILE)).unwrap_or_default();
         recovered.dynamic = serde_json::from_slice(&text).ok();
+        let lines = included_files::lines(&settings.data_dir.join("postgresql.conf"));
+        let value = |name: &str| {
+            let line = lines.iter().rfind(|it| included_files::name(&it.text) == name)?;
+            Some(included_files::argument(&line.text))
+        };
+        let host = value("listen_addresses").filter(|it| !it.contains(['*', ',']));
+        recovered.original = host.zip(value("port").and_then(|it| it.parse().ok()));
         prepare_restored(&settings, Default::default())?;
         replace(&settings.data_dir.join(OF_INIT_FILE), b"", 0o600).map(|()| recovered)
     };

@@ -118,13 +118,11 @@ async fn backups_a_restore_and_a_copy() {
     machines.boot(6);
     let [copy] = steps(&mut page, "Restore a copy beside the cluster");
     let said = machines.type_block(6, &copy.with("hathi init", INIT)).await;
-    assert!(
-        said.contains("ALTER SUBSCRIPTION feed ENABLE") && said.contains("jobid IN (4)"),
-        "{said}"
-    );
+    assert!(said.contains("subscription feed") && said.contains("jobid IN (4)"), "{said}");
     let outside =
         "SELECT subenabled, active, current_setting('archive_mode') FROM pg_subscription, cron.job";
     machines.has(6, outside, "f|f|off").await;
+    machines.shows(6, "hathi ctl show-config", "10.0.0.0/24").await;
 
     machines.sql(1, "INSERT INTO orders VALUES (8)").await;
     machines.run(2, "hathi ctl restore --again --force").await;
@@ -147,6 +145,7 @@ async fn damage_in_a_repository_is_found() {
         ("--backup /tmp/full", "too full"),
         ("--backup /var/lib/pgbackrest", "another cluster"),
         ("--from-backup /tmp --purpose copy", "has no backups"),
+        ("--from-backup /var/lib/pgbackrest --purpose rebuild", "original still answers"),
         ("--from-backup /var/lib/pgbackrest", "add --purpose"),
         (&format!("{copy} --backup {DIRECTORY}"), "another cluster"),
         (&format!("{copy} --time 2020-01-01T00:00+00:00"), "no time before"),
@@ -177,6 +176,8 @@ async fn damage_in_a_repository_is_found() {
     machines.sql(1, "ALTER TABLE orders SET TABLESPACE space; CREATE INDEX ON orders (n)").await;
     machines.archive_row(1).await;
     machines.refuses(1, VERIFY, "a tablespace is newer").await;
+    let beside = "--yes --address 10.0.0.1 --cluster copy --postgres-port 5433 --api-port 8009 --raft-port 2223";
+    machines.refuses(1, &format!("{INIT} {beside} {copy}"), "has tablespaces").await;
     machines
         .run(1, "hathi ctl backup; mkdir /tmp/small; mount -t tmpfs -o size=50M none /tmp/small")
         .await;
@@ -202,6 +203,8 @@ async fn damage_in_a_repository_is_found() {
         .await;
     machines.archive_row(1).await;
     machines.refuses(1, VERIFY, "pg_amcheck has failed").await;
+    machines.run(1, &format!("cd {DIRECTORY}/archive/main/15-1; mkdir 0000000900000000; touch $_/${{_}}00000001; hathi ctl backup")).await;
+    machines.shows(1, "curl -sk https://10.0.0.1:8008/patroni", "written timeline 9").await;
     machines.shows(1, "! ls -d /var/lib/postgresql/*verification*", "").await;
     assert_eq!(
         machines.run(1, "head -3 /var/lib/postgresql/hathi-main/postmaster.pid").await,
