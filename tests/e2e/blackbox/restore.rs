@@ -285,7 +285,7 @@ async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing() {
     let (standby, postmaster) = ((leader + 1) % 3, cluster.nodes[leader].postmaster());
     cluster.tag(standby, &json!({"nofailover": true})).await;
     for (arguments, expected) in [
-        (String::new(), "no restore is under way"),
+        (String::new(), "to the end of the archive"),
         ("--time 2999-01-01".to_owned(), "is not in the past"),
         ("--method other".to_owned(), "no section bootstrap.other"),
         (format!("{time} --member {}", cluster.nodes[standby].name), "forbid it to lead"),
