@@ -198,6 +198,12 @@ async fn pgbackrest_makes_a_standby_and_restores_a_point_in_time() {
     cluster.logged(1, "pgbackrest made no usable copy").await;
     let label = label_of_copy(&cluster, 1).await;
     assert!(label.contains("pg_basebackup"), "{label}");
+
+    // The same method, with its `{time}`, also restores the whole archive.
+    run(&cluster, &words(&format!("{stanza} --type=full backup")), "").await;
+    insert(&cluster, 0, 10).await;
+    run(&cluster, &command(&cluster, "--again"), "y\n").await;
+    has_rows(&cluster, 1, "1 2 9 10").await;
 }
 
 /// Proves PG-824 and PG-835 with the real pgBackRest: the hooks keep the archive going. A backup of the old version makes no

@@ -29,7 +29,8 @@ use std::sync::Arc;
 
 const OPERATION: &str = "restore";
 /// Replaces `{time}` in a restore without one. It selects the latest backup, and is no target of the recovery. (CFG-545)
-const END_OF_ARCHIVE: &str = "2099-12-31 00:00:00+00";
+/// pgBackRest 2.45 finds no backup for a much later year.
+const END_OF_ARCHIVE: &str = "2037-12-31 00:00:00+00";
 
 impl Bootstrapper {
     /// Checks the directories and the room, and with a `target` also the method. Changes nothing. (PG-680)
