@@ -382,7 +382,7 @@ impl Work {
     ) -> Result<(), BackupError> {
         let (settings, verify) = (&*self.settings, &self.section.verify);
         let mut wanted = Wanted::present(&self.view, repository::major_of(settings).await?);
-        // An older backup must not stand in for the latest one.
+        // If the latest backup is unusable, the verification must fail, and not take an older one.
         let results = Backups::of(&self.view).results;
         wanted.backup =
             results.into_iter().find(|it| it.failure.is_none()).and_then(|it| it.backup);
