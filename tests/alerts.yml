@@ -4,7 +4,7 @@ tests:
 - name: the primary stops
   input_series:
   - {series: 'patroni_primary{scope="main",name="a"}', values: 1x99}
-  - {series: 'patroni_standby_leader{scope="main",name="a"}', values: 0x99}
+  - {series: 'patroni_standby_leader{scope="main",name="a"}', values: '0x99'}
   - {series: 'patroni_postgres_running{scope="main",name="a"}', values: 1x9 0x99}
   promql_expr_test:
   - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m}
@@ -15,7 +15,7 @@ tests:
     - {labels: '{alertname="HathiPostgresDown"}', value: 1}
 - name: a standby cluster loses its leader
   input_series:
-  - {series: 'patroni_primary{scope="main",name="a"}', values: 0x99}
+  - {series: 'patroni_primary{scope="main",name="a"}', values: '0x99'}
   - {series: 'patroni_standby_leader{scope="main",name="a"}', values: 1x9 0x99}
   - {series: 'patroni_postgres_running{scope="main",name="a"}', values: 1x99}
   promql_expr_test:
@@ -67,9 +67,9 @@ tests:
 - name: a standby of a busy primary stops streaming
   input_series:
   - {series: 'patroni_xlog_location{scope="main",name="a"}', values: 2e9+1e9x99}
-  - {series: 'patroni_xlog_replayed_location{scope="main",name="a"}', values: 0x99}
-  - {series: 'patroni_replica{scope="main",name="a"}', values: 0x99}
-  - {series: 'patroni_postgres_streaming{scope="main",name="a"}', values: 0x99}
+  - {series: 'patroni_xlog_replayed_location{scope="main",name="a"}', values: '0x99'}
+  - {series: 'patroni_replica{scope="main",name="a"}', values: '0x99'}
+  - {series: 'patroni_postgres_streaming{scope="main",name="a"}', values: '0x99'}
   - {series: 'patroni_xlog_replayed_location{scope="main",name="b"}', values: 15e8+1e9x9 11e9x99}
   - {series: 'patroni_replica{scope="main",name="b"}', values: 1x99}
   - {series: 'patroni_postgres_streaming{scope="main",name="b"}', values: 1x9 0x99}
@@ -131,12 +131,12 @@ tests:
   - {series: 'hathi_failures_survived{scope="main",name="a"}', values: 1x9 0x99}
   - {series: 'patroni_version{scope="main",name="a"}', values: 40105x99}
   - {series: 'patroni_version{scope="main",name="b"}', values: 40105x99}
-  - {series: 'hathi_failures_survived{scope="single",name="a"}', values: 0x99}
+  - {series: 'hathi_failures_survived{scope="single",name="a"}', values: '0x99'}
   - {series: 'patroni_version{scope="single",name="a"}', values: 40105x99}
   - {series: 'hathi_failures_survived{scope="switches",name="a"}', values: 1x16 0x2 1x99}
   - {series: 'patroni_version{scope="switches",name="a"}', values: 40105x99}
   - {series: 'patroni_version{scope="switches",name="b"}', values: 40105x99}
-  - {series: 'hathi_failures_survived{scope="paused",name="a"}', values: 0x99}
+  - {series: 'hathi_failures_survived{scope="paused",name="a"}', values: '0x99'}
   - {series: 'patroni_version{scope="paused",name="a"}', values: 40105x99}
   - {series: 'patroni_version{scope="paused",name="b"}', values: 40105x99}
   - {series: 'patroni_is_paused{scope="paused",name="a"}', values: 1x99}

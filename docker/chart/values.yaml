@@ -47,13 +47,35 @@ spread: preferred
 spreadTopologyKey: kubernetes.io/hostname
 nodeSelector: {}
 tolerations: []
+priorityClassName: ""
+
+# Labels for the Pods and all objects of the chart, except the claims of the volumes.
+commonLabels: {}
+podLabels: {}
+podAnnotations: {}
+serviceAccount:
+  annotations: {}
+
+# The Services for writes and for reads. Each takes type (ClusterIP, NodePort or LoadBalancer), annotations,
+# loadBalancerClass, loadBalancerSourceRanges and externalTrafficPolicy.
+service: {}
+replicaService: {}
+
+# These are added to env, envFrom and volumeMounts of the container with hathi and PostgreSQL, and to the Pod's volumes.
+extraEnv: []
+extraEnvFrom: []
+extraVolumeMounts: []
+extraVolumes: []
+# Further containers. They get the securityContext of hathi's container, except for the keys that they set themselves.
+sidecars: []
 
 # Keeps the state of the cluster in Endpoints instead of ConfigMaps. It cannot be changed after the installation.
 useEndpoints: false
 
-# Creates a PodMonitor for the Prometheus Operator, with these labels.
+# Creates a PodMonitor for the Prometheus Operator, and a PrometheusRule with hathi's alerts. Both get these labels.
 monitoring:
   enabled: false
+  alerts: true
   labels: {}
 
 # Settings that are merged into the configuration file of all members; a change restarts the Pods one by one.

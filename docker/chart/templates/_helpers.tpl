@@ -14,6 +14,28 @@
 application: patroni, cluster-name: {{ include "hathi.name" . | quote }}
 {{- end }}
 
+{{/* Merges a list of mappings, as JSON. A later entry wins, and null removes one. */}}
+{{- define "hathi.merge" -}}
+{{- $merged := dict }}
+{{- range . }}
+  {{- range $key, $value := . }}
+    {{- $_ := set $merged $key $value }}
+    {{- if kindIs "invalid" $value }}{{ $_ := unset $merged $key }}{{ end }}
+  {{- end }}
+{{- end }}
+{{- toJson $merged }}
+{{- end }}
+
+{{/* The same entries, to follow others between braces. */}}
+{{- define "hathi.pairs" -}}
+{{ range $key, $value := include "hathi.merge" . | fromJson }}, {{ toJson $key }}: {{ toJson $value }}{{ end }}
+{{- end }}
+
+{{/* Selectors and the claims of volumes cannot be changed later, so they do not get these. */}}
+{{- define "hathi.objectLabels" -}}
+{{ include "hathi.labels" . }}{{ include "hathi.pairs" (list .Values.commonLabels) }}
+{{- end }}
+
 {{- define "hathi.passwordSecret" -}}
 {{ .Values.passwordSecret | default (include "hathi.name" .) }}
 {{- end }}
@@ -61,6 +83,10 @@ bootstrap:
     automatic_node_count: {{ $count }}
     postgresql:
       use_pg_rewind: true
+      {{- if gt (int .Values.replicas) 5 }}
+      {{- $limit := mul 10 (div (add .Values.replicas 4) 5) }}
+      parameters: {max_wal_senders: {{ $limit }}, max_replication_slots: {{ $limit }}}
+      {{- end }}
       pg_hba:
       - local all all peer
       - hostssl replication replicator all scram-sha-256

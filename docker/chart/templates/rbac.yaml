@@ -4,15 +4,15 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ $name }}
-  labels: { {{- include "hathi.labels" . -}} }
-  annotations: {helm.sh/resource-policy: keep}
+  labels: { {{- include "hathi.objectLabels" . -}} }
+  annotations: {helm.sh/resource-policy: keep{{ include "hathi.pairs" (list (.Values.serviceAccount).annotations) }}}
 ---
 # Exactly the rights that hathi needs. Its log names a missing one.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}
-  labels: { {{- include "hathi.labels" . -}} }
+  labels: { {{- include "hathi.objectLabels" . -}} }
   annotations: {helm.sh/resource-policy: keep}
 rules:
 # The state of the cluster.
@@ -43,7 +43,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $name }}
-  labels: { {{- include "hathi.labels" . -}} }
+  labels: { {{- include "hathi.objectLabels" . -}} }
   annotations: {helm.sh/resource-policy: keep}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
 subjects:

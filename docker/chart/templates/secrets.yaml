@@ -6,7 +6,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $name }}
-  labels: { {{- include "hathi.labels" . -}} }
+  labels: { {{- include "hathi.objectLabels" . -}} }
   annotations: {helm.sh/resource-policy: keep}
 data:
   {{- range list "superuser" "replication" "rewind" "restapi" "application" }}
@@ -25,7 +25,7 @@ kind: Secret
 type: kubernetes.io/tls
 metadata:
   name: {{ include "hathi.authoritySecret" . }}
-  labels: { {{- include "hathi.labels" . -}} }
+  labels: { {{- include "hathi.objectLabels" . -}} }
   annotations: {helm.sh/resource-policy: keep}
 data: {{- toYaml $data | nindent 2 }}
 {{- end }}

@@ -4,8 +4,14 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
-  labels: { {{- include "hathi.labels" . -}} }
+  labels: { {{- include "hathi.objectLabels" . -}} }
+  {{- with (.Values.service).annotations }}
+  annotations: {{ include "hathi.merge" (list .) }}
+  {{- end }}
 spec:
+  {{- with omit (include "hathi.merge" (list .Values.service) | fromJson) "annotations" }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
   {{- if not .Values.useEndpoints }}
   selector: { {{- include "hathi.labels" . }}, role: primary}
   # A new leader need not wait for its next readiness probe.
@@ -19,8 +25,14 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-replicas
-  labels: { {{- include "hathi.labels" . -}} }
+  labels: { {{- include "hathi.objectLabels" . -}} }
+  {{- with (.Values.replicaService).annotations }}
+  annotations: {{ include "hathi.merge" (list .) }}
+  {{- end }}
 spec:
+  {{- with omit (include "hathi.merge" (list .Values.replicaService) | fromJson) "annotations" }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
   selector: { {{- include "hathi.labels" . }}, role: replica}
   ports:
   - {name: postgresql, port: 5432, targetPort: 5432}
@@ -31,6 +43,9 @@ kind: Service
 metadata:
   name: {{ $name }}-pods
   # Without the labels of the cluster, which its Endpoints would get, too.
+  {{- with .Values.commonLabels }}
+  labels: {{ include "hathi.merge" (list .) }}
+  {{- end }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true

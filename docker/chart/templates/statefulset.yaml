@@ -9,7 +9,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
-  labels: { {{- include "hathi.labels" . -}} }
+  labels: { {{- include "hathi.objectLabels" . -}} }
   annotations: {hathi/fixed-values: {{ $fixed }}}
 spec:
   replicas: {{ .Values.replicas }}
@@ -22,11 +22,16 @@ spec:
     matchLabels: { {{- include "hathi.labels" . -}} }
   template:
     metadata:
-      labels: { {{- include "hathi.labels" . -}} }
-      {{- with .Values.config }}
-      annotations: {checksum/config: {{ toYaml . | sha256sum | quote }}}
+      labels: { {{- include "hathi.labels" . }}{{ include "hathi.pairs" (list .Values.commonLabels .Values.podLabels) -}} }
+      {{- $annotations := include "hathi.merge" (list .Values.podAnnotations) | fromJson }}
+      {{- with .Values.config }}{{ $_ := set $annotations "checksum/config" (toYaml . | sha256sum) }}{{ end }}
+      {{- with $annotations }}
+      annotations: {{ toJson . }}
       {{- end }}
     spec:
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
       serviceAccountName: {{ $name }}
       # The variables for a Service with a name like patroni-… would be read as configuration.
       enableServiceLinks: false
@@ -109,6 +114,12 @@ spec:
         - name: PATRONI_{{ upper . }}_PASSWORD
           valueFrom: {secretKeyRef: {name: {{ include "hathi.passwordSecret" $ | quote }}, key: {{ . }}-password}}
         {{- end }}
+        {{- range .Values.extraEnv }}
+        - {{ toJson . }}
+        {{- end }}
+        {{- with .Values.extraEnvFrom }}
+        envFrom: {{ toJson . }}
+        {{- end }}
         # Alive: the HA loop makes progress, whatever the state and the role of PostgreSQL. An outage of
         # the API server does not restart a Pod.
         livenessProbe:
@@ -132,6 +143,13 @@ spec:
         {{- end }}
         - {name: sockets, mountPath: /run/postgresql}
         - {name: shm, mountPath: /dev/shm}
+        {{- range .Values.extraVolumeMounts }}
+        - {{ toJson . }}
+        {{- end }}
+      {{- range .Values.sidecars }}
+      {{- $context := (include "hathi.container" $ | fromYaml).securityContext }}
+      - {{ mustMergeOverwrite (dict "securityContext" $context) . | toJson }}
+      {{- end }}
       volumes:
       - name: file
         configMap: {name: {{ $name }}-file}
@@ -146,6 +164,9 @@ spec:
       {{- range list "certificate" "sockets" "shm" }}
       - name: {{ . }}
         emptyDir: {medium: Memory}
+      {{- end }}
+      {{- range .Values.extraVolumes }}
+      - {{ toJson . }}
       {{- end }}
   volumeClaimTemplates:
   - metadata:
@@ -164,7 +185,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
-  labels: { {{- include "hathi.labels" . -}} }
+  labels: { {{- include "hathi.objectLabels" . -}} }
 spec:
   maxUnavailable: 1
   selector:
