@@ -24,7 +24,7 @@ application:
 # render the chart, such as Argo CD, cannot keep them, and need this value and the next one.
 passwordSecret: ""
 # A Secret of yours of the type kubernetes.io/tls, with a certificate authority and its key. Each Pod gets a certificate
-# from it when it starts. Without it the chart generates an authority.
+# from it when it starts. Without it the chart generates an authority. An intermediate one needs its root as ca.crt.
 authoritySecret: ""
 
 # The volume of each member. Kubernetes does not allow a change after the installation.

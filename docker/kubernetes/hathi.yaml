@@ -231,8 +231,14 @@ spec:
           openssl req -x509 -CA /run/authority/tls.crt -CAkey /run/authority/tls.key -days 1826 -subj "/CN=$POD_IP" \
               -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -keyout key.pem -out certificate.pem \
               -addext "subjectAltName=$names" -addext basicConstraints=critical,CA:FALSE -addext extendedKeyUsage=serverAuth,clientAuth
-          cat certificate.pem key.pem >node.pem
-          cat /run/authority/tls.crt >authority.pem
+          # Unlike cat, awk ends the last line of each file.
+          awk 1 certificate.pem /run/authority/tls.crt key.pem >node.pem
+          # libpq trusts an intermediate authority only together with its root.
+          for file in /run/authority/tls.crt /run/authority/ca.crt; do [ ! -e $file ] || awk 1 $file; done >authority.pem
+          openssl verify -no_check_time -trusted authority.pem certificate.pem || {
+              echo "authoritySecret: tls.crt must be a certificate authority; if it is not a root, add its root as ca.crt" >&2
+              exit 1
+          }
           rm certificate.pem key.pem
         args: [issue-certificate, main, main-replicas, $(POD_NAME).main-pods]
         env:

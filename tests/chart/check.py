@@ -105,7 +105,7 @@ class Chart(unittest.TestCase):
         }
         self.assertCountEqual({key.split(".")[0] for key in keys.split()}, [*allowed, *" ".join(refused.values()).split()])
 
-    def test_the_defaults_are_those_of_hathi_init(self):
+    def test_each_size_has_the_defaults_of_hathi_init(self):
         def settings(file):
             # Each has its own paths and addresses. Without the key, synchronous_node_count is 1.
             dynamic = {"synchronous_node_count": 1} | file["bootstrap"]["dcs"]
