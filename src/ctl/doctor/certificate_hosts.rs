@@ -56,7 +56,7 @@ async fn fetch_certificate(view: &ClusterView, member: &Member) -> Answer {
     let resolved = join_all(hosts.iter().map(|host| resolve(host))).await;
     let mut certificate = Certificate { own: Vec::new(), shared: Vec::new() };
     for (host, found) in hosts.into_iter().zip(resolved) {
-        let is_alias = !found.is_empty() && found.iter().all(|it| addresses.contains(it));
+        let is_alias = is_own_name(&member.name, &addresses, &host, &found);
         if is_alias || published.iter().any(|own| own.eq_ignore_ascii_case(&host)) {
             certificate.own.push(host)
         } else {
@@ -64,6 +64,15 @@ async fn fetch_certificate(view: &ClusterView, member: &Member) -> Answer {
         }
     }
     Ok(Some(certificate))
+}
+
+/// True if `host`, which resolves to `found`, leads to this member alone. A Pod's name in another domain than that of
+/// its Kubernetes does not resolve, but begins with the member's name.
+fn is_own_name(member: &MemberName, addresses: &[IpAddr], host: &str, found: &[IpAddr]) -> bool {
+    if found.is_empty() {
+        return host.split('.').next() == Some(member.as_str());
+    }
+    found.iter().all(|it| addresses.contains(it))
 }
 
 async fn resolve(host: &str) -> Vec<IpAddr> {
@@ -138,6 +147,20 @@ mod tests {
     use super::super::finding::Severity::{Good, Skipped, Warning};
     use super::super::finding::tests::assert_findings;
     use super::*;
+
+    /// Proves CTL-720 (a member's own names).
+    #[test]
+    fn the_addresses_of_a_name_decide_before_its_first_label() {
+        let [own, other] = [1, 2].map(|n| IpAddr::from([10, 0, 0, n]));
+        for (host, found, expected) in [
+            ("main-1.main-pods", &[][..], true),
+            ("main-10.main-pods", &[], false),
+            ("main-1.example.org", &[own, other], false),
+            ("alias", &[own], true),
+        ] {
+            assert_eq!(is_own_name(&"main-1".into(), &[own], host, found), expected, "{host}");
+        }
+    }
 
     /// Proves CTL-720.
     #[test]
