@@ -39,7 +39,6 @@ data:
           use_pg_rewind: true
         retry_timeout: 10
         synchronous_mode: quorum
-        synchronous_node_count: 1
         ttl: 30
       initdb:
       - encoding: UTF8

@@ -107,8 +107,8 @@ class Chart(unittest.TestCase):
 
     def test_each_size_has_the_defaults_of_hathi_init(self):
         def settings(file):
-            # Each has its own paths and addresses. Without the key, synchronous_node_count is 1.
-            dynamic = {"synchronous_node_count": 1} | file["bootstrap"]["dcs"]
+            # Each has its own paths and addresses.
+            dynamic = file["bootstrap"]["dcs"]
             del dynamic["postgresql"]["pg_hba"]
             parameters = {name: value for name, value in file["postgresql"]["parameters"].items() if "/" not in value}
             users = {login: it["username"] for login, it in file["postgresql"]["authentication"].items()}

@@ -31,10 +31,8 @@ fn each_compose_file_makes_a_cluster() {
 fn each_operation_on_pods_keeps_the_rows() {
     succeeds("manifests", &["--check"]);
     succeeds("docker-bases", &["--debian"]);
-    succeeds(
-        "../docker/smoke",
-        &["kubernetes", "one_patroni", "configmaps", "endpoints", "book", "values", "smoke"],
-    );
+    let arguments = "kubernetes one_patroni configmaps endpoints book values smoke api_server_away";
+    succeeds("../docker/smoke", &Vec::from_iter(arguments.split(' ')));
 }
 
 #[test]

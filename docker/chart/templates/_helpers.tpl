@@ -79,7 +79,10 @@ bootstrap:
     retry_timeout: 10
     synchronous_mode: quorum
     fast_failover: "on"
+    {{- /* A count of 1 that is written out is the operator's, and the leader would not adjust it. (CFG-606) */}}
+    {{- if gt $count 1 }}
     synchronous_node_count: {{ $count }}
+    {{- end }}
     automatic_node_count: {{ $count }}
     postgresql:
       use_pg_rewind: true

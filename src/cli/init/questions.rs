@@ -449,8 +449,6 @@ mod tests {
                 let mut bootstrap =
                     hathi_config::parse_yaml("", file).unwrap()["bootstrap"].clone();
                 bootstrap["dcs"]["postgresql"]["pg_hba"].take();
-                let count = &mut bootstrap["dcs"]["synchronous_node_count"];
-                *count = count.as_u64().unwrap_or(1).into();
                 [bootstrap["dcs"].take(), bootstrap["initdb"].take()]
             });
         assert_eq!(chart, init);
