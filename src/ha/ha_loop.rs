@@ -121,6 +121,7 @@ pub async fn run_loop(
         loop_state.detach.has_no_heartbeats = heartbeats.has_ended();
         loop_state.detach.is_ping_refused = heartbeats.is_ping_refused();
         loop_state.detach.health = heartbeats.health();
+        loop_state.failsafe.are_old_promises_void = heartbeats.are_old_promises_void();
         let urgent = std::mem::replace(&mut why.urgency, Urgency::None) == Urgency::Now;
         let urgent = urgent || command.is_some();
         let (result, recording) = recorded_cycle(&ports, &lease, &mut loop_state, urgent).await;

@@ -60,6 +60,8 @@ struct LeaseState {
     until: Option<Millis>,
     /// The end of the time that all members' failsafe promises give during a DCS outage. (HA-154)
     promised_until: Option<Millis>,
+    /// The running cycle has asked for such promises, and may still extend the lease by them. (HA-993)
+    has_asked_for_promises: bool,
     verdict: LockStatus,
     /// Time of the next renewal.
     renew_at: Millis,
@@ -102,6 +104,7 @@ pub trait LeaseAnswers: std::fmt::Debug + Send + Sync {
         status: Option<&'a Status>,
         by: Deadline,
     ) -> BoxFuture<'a, Result<(), DcsError>>;
+    fn note_failsafe_request(&self);
     fn extend_by_failsafe(&self, sent: Millis) -> bool;
     fn failsafe_until(&self, now: Millis) -> Option<Millis>;
     fn shorten(&self);
@@ -130,6 +133,7 @@ impl Default for Lease {
             state: Mutex::new(LeaseState {
                 until: None,
                 promised_until: None,
+                has_asked_for_promises: false,
                 verdict: LockStatus::None,
                 renew_at: Millis(0),
                 last_cycle: Millis(0),
@@ -188,6 +192,20 @@ impl Lease {
         self.state.lock().until.filter(|until| now < *until)
     }
 
+    /// True if this member leads, and no promise that was given before `now` can extend its lease. (HA-993)
+    pub(crate) fn needs_no_promise(&self, now: Millis) -> bool {
+        let state = self.state.lock();
+        state.until > Some(now) && state.promised_until.is_none() && !state.has_asked_for_promises
+    }
+
+    /// Notes that this cycle is about to ask for promises.
+    pub(crate) fn note_failsafe_request(&self) {
+        match &self.recorder {
+            Some(recorder) => recorder.note_failsafe_request(),
+            None => self.state.lock().has_asked_for_promises = true,
+        }
+    }
+
     /// Extends the lease because every member of `/failsafe` promised not to run for leader.
     /// `sent`: when the first of these requests was sent. The lease and the guard's deadline last
     /// as long as after a renewal sent then. False: the lease has ended, or the DCS answered
@@ -240,6 +258,7 @@ impl Lease {
         if let Some(recorder) = &self.recorder {
             return recorder.cycle_done(now);
         }
+        self.state.lock().has_asked_for_promises = false;
         let before = std::mem::replace(&mut self.state.lock().last_cycle, now);
         // The keeper may have seen an HA loop without progress, as before the end of the first
         // cycle, and sleeps for long then.

@@ -25,6 +25,8 @@ document! {
         silent_primary?: Option<String>,
         /// The ping has failed the access checks, and does not count.
         refuses_ping?: bool,
+        /// It has a lease from the DCS, and neither relies on a failsafe promise nor asks for one.
+        needs_no_promise?: bool,
     }
 }
 
@@ -53,6 +55,7 @@ impl HeartbeatDocument {
             detachment,
             silent_primary: heartbeat.silent_primary.map(|name| name.0),
             refuses_ping: heartbeat.refuses_ping,
+            needs_no_promise: heartbeat.needs_no_promise,
         }
     }
 }
@@ -85,6 +88,7 @@ pub fn parse_heartbeat(body: &[u8], scope: &str, name: &MemberName) -> Option<He
         detachment,
         silent_primary: document.silent_primary.map(MemberName),
         refuses_ping: document.refuses_ping,
+        needs_no_promise: document.needs_no_promise,
     })
 }
 
@@ -102,6 +106,7 @@ mod tests {
             detachment,
             silent_primary: Some("a".into()),
             refuses_ping: true,
+            needs_no_promise: true,
             ..Heartbeat::default()
         };
         let sent_by = |scope, name: &str| {

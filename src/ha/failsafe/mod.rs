@@ -107,6 +107,7 @@ pub async fn all_members_accept(cycle: &mut Cycle<'_>, until: Millis) -> bool {
         .unwrap_or_default(),
         ttl: Some(cycle.settings.timing.ttl),
     };
+    cycle.lease.note_failsafe_request();
     let member_count = members.len();
     let mut replies = cycle.ports.peers.failsafe(members, request, by);
     let mut accepted: BTreeMap<MemberName, Option<Lsn>> = BTreeMap::new();
@@ -188,9 +189,10 @@ pub fn failsafe_members(cycle: &Cycle<'_>) -> BTreeMap<MemberName, String> {
 /// True while a promise from before a restart of this agent may still bind. Promises are kept only
 /// in memory. Until the longest possible promise has expired, a member of `/failsafe` that does not
 /// answer counts as a running primary. That is also true if the mode was switched off meanwhile,
-/// because the primary with the promise may not know that. (HA-323)
+/// because the primary with the promise may not know that. (HA-323, HA-993)
 pub fn may_have_promised(cycle: &Cycle<'_>) -> bool {
     let since =
         cycle.loop_state.failsafe.agent_started_at.map_or(0, |began| cycle.now().since(began));
     since < promise::max_promise_duration_ms(cycle.settings.timing)
+        && !cycle.loop_state.failsafe.are_old_promises_void
 }

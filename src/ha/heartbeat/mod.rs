@@ -77,6 +77,8 @@ struct SharedState {
     last_ping_at: Option<Millis>,
     /// The last answer of the primary said that the ping of this standby does not count. (HA-700)
     is_ping_refused: bool,
+    /// Some answer of a primary said that it needs no failsafe promise. (HA-993)
+    are_old_promises_void: bool,
     /// The last result of the agent's checks for the forecasts. (HA-900, HA-902, HA-904)
     health: HealthFindings,
     /// [`run`] has ended, as by a panic.
@@ -94,6 +96,7 @@ impl Heartbeats {
     pub fn answer(&self, ping: Option<Ping>, now: Millis) -> Heartbeat {
         let (has_lease, has_handed_over) =
             (self.lease.until(now).is_some(), self.lease.has_handed_over());
+        let needs_no_promise = self.lease.needs_no_promise(now);
         let mut state = self.state.lock();
         if let Some(Ping { from, has_missed }) = ping
             && state.armed_view.as_ref().is_some_and(|view| view.member(&from).is_some())
@@ -106,6 +109,7 @@ impl Heartbeats {
         }
         Heartbeat {
             has_lease,
+            needs_no_promise,
             may_write: !state.is_read_only && !has_handed_over,
             cannot_detach: false,
             detachment: state.detachment.clone(),
@@ -164,6 +168,10 @@ impl Heartbeats {
     /// Returns the standbys that do not answer this primary, each with the rounds that it has missed. (HA-840)
     pub fn suspected_standbys(&self) -> BTreeMap<MemberName, u64> {
         self.state.lock().standby_watch.missed(SUSPECT_ROUNDS)
+    }
+
+    pub(crate) fn are_old_promises_void(&self) -> bool {
+        self.state.lock().are_old_promises_void
     }
 
     pub(crate) fn is_ping_refused(&self) -> bool {

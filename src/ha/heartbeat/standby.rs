@@ -138,6 +138,7 @@ async fn run_round(
     let (answer, (is_postgres_alive, others)) = futures::join!(agent.next(), second_opinions);
     if let Some((_, Some(heartbeat))) = &answer {
         heartbeats.set_ping_refused(heartbeat.refuses_ping, events);
+        heartbeats.state.lock().are_old_promises_void |= heartbeat.needs_no_promise;
     }
     for (name, answer) in &others {
         let rounds = silence.unanswered_by_others.entry(name.clone()).or_default();

@@ -78,6 +78,13 @@ impl LeaseAnswers for RecordedLease {
         self.call_log.log_async_call("lease.release", (status, by), real).boxed()
     }
 
+    /// The request that follows is in the recording.
+    fn note_failsafe_request(&self) {
+        if let Some((lease, _)) = &self.real {
+            lease.note_failsafe_request();
+        }
+    }
+
     fn extend_by_failsafe(&self, sent: Millis) -> bool {
         let real = self.real.as_ref().map(|(lease, ports)| lease.extend_by_failsafe(ports, sent));
         self.call_log.log_query("lease.extend_by_failsafe", sent, real, || false)

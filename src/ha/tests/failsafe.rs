@@ -385,6 +385,29 @@ fn a_restarted_agent_waits_for_silent_members() {
     assert!(off.later(31_500).cycle().did(Acquire));
 }
 
+/// Proves HA-993.
+#[test]
+fn a_leader_that_needs_no_promise_ends_the_wait_of_a_restarted_agent() {
+    let needs_none = |scene: &Scenario| scene.lease().needs_no_promise(scene.ports().clock.now());
+    assert!(!needs_none(&Scenario::replica()) && !needs_none(&cut_off(31_000)), "no lease");
+    for is_accepted in [false, true] {
+        let mut scene =
+            cut_off(12_000).set(|script| script.failsafe_replies.retain(|_, _| is_accepted));
+        assert!(needs_none(&scene));
+        scene.cycle();
+        assert!(!needs_none(&scene), "an answer may be on its way until the cycle has ended");
+        scene.lease().cycle_done(scene.ports().clock.now());
+        assert_eq!(needs_none(&scene), !is_accepted);
+    }
+    let told = || {
+        in_failsafe_mode(Scenario::leaderless())
+            .set(|script| drop(script.probes.remove("b")))
+            .remember(|state| state.failsafe.are_old_promises_void = true)
+    };
+    assert!(told().cycle().did(Acquire));
+    assert!(!promised(told()).cycle().did(Acquire), "a promise of this agent still binds");
+}
+
 /// Proves HA-323 with HA-075: an operator's request does not cancel a promise from before the restart either.
 /// (the simulator found two writers, seed 3403)
 #[test]
