@@ -18,7 +18,7 @@ use crate::services::command_handler::{self, CommandHandler};
 use crate::services::password_change::PasswordChange;
 use crate::services::replacement::{self, Replacement};
 use crate::services::secret::SecretService;
-use crate::services::{citus, removal, systemd_watchdog};
+use crate::services::{citus, mounted_secrets, removal, systemd_watchdog};
 use crate::startup_checks;
 use hathi_api::{self as api, Snapshot};
 use hathi_config::{self as config, GuardMode, Local, LogControl};
@@ -153,13 +153,17 @@ pub async fn run(
     let _ = serving.await;
     tasks.abort_all();
     let _ = hathi_tasks::spawn_blocking(move || keeper.join()).await;
-    if exit == LoopExit::Stopped && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
+    if exit == LoopExit::Stopped && is_in_pod() {
         tokio::time::sleep(POD_END_DELAY).await;
     }
     match exit {
         LoopExit::Stopped => Ok(()),
         LoopExit::Fatal(why) | LoopExit::Left(why) => Err(AgentError::Fatal(why)),
     }
+}
+
+fn is_in_pod() -> bool {
+    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
 }
 
 /// The parts of an agent, which its tasks share.
@@ -400,6 +404,11 @@ fn start_services(
             events.clone(),
         ),
     );
+    if is_in_pod() {
+        let files = config::named_paths(agent.file.as_deref(), &agent.environment).read;
+        let requests = handler.reload_requests.clone();
+        tasks.spawn("secrets", mounted_secrets::follow(files, active_config.clone(), requests));
+    }
     tasks.spawn("commands", command_handler::serve(commands, handler));
     (end_api, serving)
 }

@@ -126,7 +126,10 @@ impl KubernetesStore {
 
     /// Checks the rights once, and logs all missing ones in one line.
     async fn check_rights(&self) {
-        if self.are_rights_checked.load(Ordering::Relaxed) {
+        // A tool has no Pod, and never leads.
+        if self.are_rights_checked.load(Ordering::Relaxed)
+            || self.me.as_str() == hathi_dcs::MemberName::TOOL
+        {
             return;
         }
         let by = Deadline::in_ms(SETUP_TIMEOUT_MS);

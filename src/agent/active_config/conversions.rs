@@ -55,7 +55,9 @@ pub fn ha_settings(
             .as_ref()
             .map(|remote| remote_primary(remote, database)),
         reinitialize_without_wal: section.reinitialize_without_wal,
-        is_changing_passwords: local.restapi.previous_password.is_some(),
+        is_changing_passwords: (local.restapi.previous_password.iter())
+            .zip(&local.restapi.authentication)
+            .any(|(previous, login)| *previous != login.password),
     }
 }
 

@@ -7,6 +7,7 @@ pub mod command_handler;
 pub mod cycle_views;
 pub mod known_members_file;
 pub mod member_addresses;
+pub mod mounted_secrets;
 pub mod node_count;
 pub mod password_change;
 pub mod refused_change;
