@@ -55,6 +55,9 @@ pub struct BackupArgs {
     /// End at a missing or damaged file of the archive, and give up the later commits
     #[arg(long, requires = "from_backup", conflicts_with = "time")]
     accept_gap: bool,
+    /// Only restore the data, as this user, for the node whose --file exists already. The Helm chart uses it.
+    #[arg(long, hide = true, requires_all = ["file", "purpose"])]
+    pub data_only: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
@@ -143,19 +146,46 @@ pub async fn prepare(plan: &NodePlan<'_>, mut text: String) -> anyhow::Result<St
 pub fn serve(step: &str) -> anyhow::Result<()> {
     let (step, text): (Step, _) =
         (serde_json::from_str(step)?, std::env::var(CONFIGURATION_VARIABLE)?);
+    let result = run_step(&step, &load_settings(None)?, text, async {
+        // The first process ends at these, and this one must clean up then.
+        let _caught =
+            [SignalKind::interrupt(), SignalKind::hangup(), SignalKind::terminate()].map(signal);
+        hathi_ctl::console::read_line(std::io::stdin()).await
+    })?;
+    // Only a first process that has ended does not read this.
+    let _ = serde_json::to_writer(std::io::stdout(), &result);
+    Ok(())
+}
+
+/// Runs `--data-only`. If a signal ends it, the caller removes the data directory. (PKG-177)
+pub fn restore_data(args: &InitArgs) -> anyhow::Result<()> {
+    let settings = load_settings(args.file.as_deref())?;
+    let (options, cluster) = (args.backup.clone(), settings.scope.clone());
+    let step = Step { options, cluster, is_joining: false, has_external_store: false, clients: 0 };
+    let result = run_step(&step, &settings, String::new(), std::future::pending::<()>())?;
+    result.map(drop).map_err(|why| anyhow!("{}", escape_controls(&why)))
+}
+
+fn load_settings(file: Option<&Path>) -> anyhow::Result<PostgresSettings> {
     let (local, _) =
-        hathi_config::load(None, &crate::cli::environment(), hathi_stores::COMPILED_STORES)?;
-    let settings = PostgresSettings::from_config(
-        &local,
-        &hathi_config::effective(&local, &local.first_dynamic()).0,
-    );
+        hathi_config::load(file, &crate::cli::environment(), hathi_stores::COMPILED_STORES)?;
+    let (settings, _) = hathi_config::effective(&local, &local.first_dynamic());
+    Ok(PostgresSettings::from_config(&local, &settings))
+}
+
+/// Performs the step, and undoes it if it fails or `interruption` comes first.
+fn run_step(
+    step: &Step,
+    settings: &PostgresSettings,
+    text: String,
+    interruption: impl Future,
+) -> anyhow::Result<Result<String, String>> {
     let (runtime, mut has_begun) = (crate::cli::runtime()?, false);
     let result = runtime.block_on(async {
-        // The first process ends at these, and this one must clean up then.
-        let _caught = [SignalKind::interrupt(), SignalKind::hangup(), SignalKind::terminate()].map(signal);
         tokio::select! {
-            done = step.perform(&settings, text, &mut has_begun) => done.map_err(BackupError::into_line),
-            _ = hathi_ctl::console::read_line(std::io::stdin()) => Err("interrupted".to_owned()),
+            biased;
+            _ = interruption => Err("interrupted".to_owned()),
+            done = step.perform(settings, text, &mut has_begun) => done.map_err(BackupError::into_line),
         }
     });
     runtime.shutdown_background();
@@ -169,9 +199,7 @@ pub fn serve(step: &str) -> anyhow::Result<()> {
             console.print_notice(format!("warning: restored files may remain in {}", it.display()))
         });
     }
-    // Only a first process that has ended does not read this.
-    let _ = serde_json::to_writer(std::io::stdout(), &result);
-    Ok(())
+    Ok(result)
 }
 
 impl Step {
@@ -254,6 +282,9 @@ impl Step {
             .last_commit
             .map(|it| format!("The last commit that was replayed is of {}.", format_time(it)));
         last_commit.iter().chain(&recovered.disabled).for_each(|line| console.print_notice(line));
+        if self.options.data_only {
+            return Ok(text);
+        }
         let Some(dynamic) = recovered.dynamic else {
             console.print_notice("warning: the backup has no dynamic configuration, so the cluster gets the defaults");
             return Ok(text);

@@ -125,6 +125,8 @@ pub fn run(args: &InitArgs) -> anyhow::Result<()> {
         return take_over::owner::serve();
     } else if let Some(step) = &args.backup_step {
         return backup::serve(step);
+    } else if args.backup.data_only {
+        return backup::restore_data(args);
     }
     let runtime = crate::cli::runtime().context("the runtime cannot be started")?;
     let result = runtime.block_on(async {

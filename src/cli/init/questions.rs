@@ -449,6 +449,8 @@ mod tests {
                 let mut bootstrap =
                     hathi_config::parse_yaml("", file).unwrap()["bootstrap"].clone();
                 bootstrap["dcs"]["postgresql"]["pg_hba"].take();
+                // Only in the chart is the store something else than the members.
+                bootstrap["dcs"]["failsafe_mode"].take();
                 [bootstrap["dcs"].take(), bootstrap["initdb"].take()]
             });
         assert_eq!(chart, init);

@@ -19,7 +19,7 @@ use hathi_postgres_data_dir::agent_files::OF_INIT_FILE;
 use hathi_postgres_data_dir::atomic_files::{mode_for, rename_tree, replace};
 use hathi_postgres_data_dir::blocking::{run_blocking, try_blocking};
 use hathi_postgres_data_dir::restore_progress::RestoreStep;
-use hathi_postgres_data_dir::{major_version, restore_progress, unfinished_copy};
+use hathi_postgres_data_dir::{major_version, restore_progress, unfinished_copy, wal_link};
 use hathi_postgres_lifecycle::single_user::SingleUserMode;
 use hathi_postgres_lifecycle::start::Starter;
 use hathi_postgres_server::callbacks::CallbackRunner;
@@ -114,6 +114,7 @@ impl Bootstrapper {
                 return Err(PgError::failed(OPERATION, "bootstrap.method is none"));
             }
         };
+        self.data_dir.change(OPERATION, wal_link::link_again).await?; // PG-932
         self.server.set_role(Role::Primary);
         let by = Deadline::in_ms(u64::from(settings.pg_ctl_timeout) * 1000);
         match self.starter.start_with_recovery(RecoverySettings::Primary, state, by).await? {
