@@ -49,6 +49,7 @@ ARG PG_MAJOR=15
 COPY --from=documents /documents /usr/share/doc/hathi
 COPY --from=build /usr/local/bin/hathi /usr/local/bin/hathi
 COPY docker/entrypoint /usr/local/lib/hathi-entrypoint
+COPY docker/pod /usr/local/lib/hathi
 COPY docker/hathi.yml /etc/hathi/main.yml
 ENV PATH=/usr/lib/postgresql/$PG_MAJOR/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8
 # `hathi ctl` finds the cluster without options.

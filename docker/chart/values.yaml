@@ -8,8 +8,9 @@ replicas: 3
 image:
   # The image that scripts/image builds, in your registry.
   repository: hathi
-  # The tag decides the major version of PostgreSQL, which an upgrade of the release must not change.
   tag: pg15
+  # During a major upgrade: the tag with the old version of PostgreSQL, whose programs the Pods then have too.
+  previousTag: ""
   pullPolicy: IfNotPresent
   # The names of Secrets for the registry.
   pullSecrets: []
@@ -20,18 +21,27 @@ application:
   user: app
 
 # A Secret of yours with the keys superuser-password, replication-password, rewind-password, restapi-password and
-# application-password. Without it the chart generates the passwords, and keeps them in an upgrade. Tools that only
-# render the chart, such as Argo CD, cannot keep them, and need this value and the next one.
+# application-password. Without it a Job generates the passwords once. The running Pods follow a change of any Secret.
 passwordSecret: ""
 # A Secret of yours of the type kubernetes.io/tls, with a certificate authority and its key. Each Pod gets a certificate
-# from it when it starts. Without it the chart generates an authority. An intermediate one needs its root as ca.crt.
+# from it. Without it a Job generates an authority. An intermediate one needs its root as ca.crt.
 authoritySecret: ""
+# A Secret with a ready-made certificate for PostgreSQL, as cert-manager writes it: tls.crt, tls.key, and the root as ca.crt.
+certificateSecret: ""
+# A Secret that is mounted as /etc/pgbackrest. Its key pgbackrest.conf has the credentials for config.backup.repository.
+backupSecret: ""
 
-# The volume of each member. Kubernetes does not allow a change after the installation.
+# Creates the cluster from a backup, as `hathi init --from-backup` does. It needs repository, and purpose (rebuild or copy),
+# and takes cluster (the original's name), time, timeline, backupName, acceptGap and tool. An existing cluster ignores it.
+fromBackup: {}
+
+# The volume of each member. A larger size enlarges the existing volumes; other changes apply only to new ones.
 storage:
   size: 10Gi
   # Empty for the default class.
   className: ""
+# The same for a second volume, which holds the WAL. It cannot be added or removed after the installation.
+walStorage: {}
 
 resources:
   requests: {cpu: 100m, memory: 256Mi}
@@ -79,5 +89,5 @@ monitoring:
   labels: {}
 
 # Settings that are merged into the configuration file of all members; a change restarts the Pods one by one.
-# Those below bootstrap are read only when the cluster is created. Change them later with `hathi ctl edit-config`.
+# Those below bootstrap.dcs are written to the dynamic configuration instead, and restart only the servers that need it.
 config: {}

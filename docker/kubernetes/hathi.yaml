@@ -18,6 +18,14 @@ metadata:
   labels: {application: patroni, cluster-name: "main"}
   annotations: {helm.sh/resource-policy: keep}
 ---
+# The Pods agree here on when to use new credentials. It also has the settings that the last release has declared.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: main-state
+  labels: {application: patroni, cluster-name: "main"}
+  annotations: {helm.sh/resource-policy: keep, hathi/fixed-values: useEndpoints=false userId=999 application=app/app}
+---
 # The common configuration of all members; the rest comes from their environment.
 apiVersion: v1
 kind: ConfigMap
@@ -29,6 +37,7 @@ data:
     bootstrap:
       dcs:
         automatic_node_count: 1
+        failsafe_mode: true
         fast_failover: "on"
         loop_wait: 10
         postgresql:
@@ -45,7 +54,7 @@ data:
       - locale: C.UTF-8
       - data-checksums
       - auth: scram-sha-256
-      post_bootstrap: sh /etc/hathi/create-application app app
+      post_bootstrap: bash /usr/local/lib/hathi/application create app
     ctl:
       certfile: /run/hathi/node.pem
     kubernetes:
@@ -54,14 +63,17 @@ data:
     postgresql:
       authentication:
         replication:
+          password_file: /run/hathi/replication-password
           sslmode: verify-ca
           sslrootcert: /run/hathi/authority.pem
           username: replicator
         rewind:
+          password_file: /run/hathi/rewind-password
           sslmode: verify-ca
           sslrootcert: /run/hathi/authority.pem
           username: rewind_user
         superuser:
+          password_file: /run/hathi/superuser-password
           sslmode: verify-ca
           sslrootcert: /run/hathi/authority.pem
           username: postgres
@@ -70,23 +82,19 @@ data:
       parameters:
         password_encryption: scram-sha-256
         ssl: "on"
-        ssl_cert_file: /run/hathi/node.pem
-        ssl_key_file: /run/hathi/node.pem
+        ssl_cert_file: /run/hathi/server.pem
+        ssl_key_file: /run/hathi/server.pem
         unix_socket_directories: /run/postgresql
-      pgpass: /run/postgresql/pgpass
+      pgpass: /var/lib/postgresql/pgpass
     restapi:
+      authentication:
+        password_file: /run/hathi/restapi-password
+        previous_password_file: /run/hathi/restapi-previous-password
+        username: hathi
       cafile: /run/hathi/authority.pem
       certfile: /run/hathi/node.pem
       listen: 0.0.0.0:8008
     scope: main
-  create-application: |
-    # Creates the application's user and database in a new cluster: USER DATABASE CONNECTION.
-    exec psql -Xq -v ON_ERROR_STOP=1 -v user="$1" -v database="$2" "$3" <<'SQL'
-    \set password `cat /run/application/password`
-    SET log_min_error_statement = panic;
-    CREATE ROLE :"user" LOGIN PASSWORD :'password';
-    CREATE DATABASE :"database" OWNER :"user";
-    SQL
 ---
 # Exactly the rights that hathi needs. Its log names a missing one.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -113,6 +121,9 @@ rules:
   resources: [pods]
   resourceNames: [main-0, main-1, main-2, main-3, main-4, main-5, main-6, main-7, main-8, main-9, main-10, main-11, main-12, main-13, main-14, main-15]
   verbs: [patch]
+# These two are for the chart's scripts, which change credentials and settings.
+- {apiGroups: [""], resources: [secrets], resourceNames: [main-state], verbs: [get, patch]}
+- {apiGroups: [apps], resources: [statefulsets], resourceNames: [main], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -167,7 +178,7 @@ kind: StatefulSet
 metadata:
   name: main
   labels: {application: patroni, cluster-name: "main"}
-  annotations: {hathi/fixed-values: useEndpoints=false userId=999}
+  annotations: {hathi/volumes: '{"data":{"className":"","size":"10Gi"}}'}
 spec:
   replicas: 3
   serviceName: main-pods
@@ -180,12 +191,10 @@ spec:
   template:
     metadata:
       labels: {application: patroni, cluster-name: "main"}
+      annotations: {"kubectl.kubernetes.io/default-container":"hathi"}
     spec:
-      serviceAccountName: main
       # The variables for a Service with a name like patroni-… would be read as configuration.
       enableServiceLinks: false
-      # The time for a switchover and the stop of PostgreSQL.
-      terminationGracePeriodSeconds: 120
       securityContext:
         runAsNonRoot: true
         seccompProfile: {type: RuntimeDefault}
@@ -194,103 +203,71 @@ spec:
         fsGroup: 999
         # Otherwise the kubelet changes the mode of each file of the database before each start.
         fsGroupChangePolicy: OnRootMismatch
+      serviceAccountName: main
+      # The time for a switchover and the stop of PostgreSQL.
+      terminationGracePeriodSeconds: 120
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
           - weight: 100
             podAffinityTerm: {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {application: patroni, cluster-name: "main"}}}
       initContainers:
-      # Only this container gets the key of the authority. Its script is not in the ConfigMap, which more users may change.
-      - name: certificate
+      - name: first-secrets
+        command: [bash, /usr/local/lib/hathi/follow-secrets, start]
         image: hathi:pg15
         imagePullPolicy: IfNotPresent
-        # A container that fails shows its last lines in `kubectl describe pod`.
         terminationMessagePolicy: FallbackToLogsOnError
-        resources:
-          limits:
-            memory: 1Gi
-          requests:
-            cpu: 100m
-            memory: 256Mi
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
           capabilities: {drop: [ALL]}
-        command:
-        - sh
-        - -c
-        - |
-          # Makes the certificate of this Pod, whose address is not known before it starts. The arguments are the names of the Services.
-          set -eu
-          cd /run/hathi
-          umask 077
-          names=IP:$POD_IP,IP:127.0.0.1,DNS:localhost
-          for service; do names=$names,DNS:$service,DNS:$service.$NAMESPACE,DNS:$service.$NAMESPACE.svc,DNS:$service.$NAMESPACE.svc.cluster.local; done
-          rm -f node.pem authority.pem
-          openssl req -x509 -CA /run/authority/tls.crt -CAkey /run/authority/tls.key -days 1826 -subj "/CN=$POD_IP" \
-              -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -keyout key.pem -out certificate.pem \
-              -addext "subjectAltName=$names" -addext basicConstraints=critical,CA:FALSE -addext extendedKeyUsage=serverAuth,clientAuth
-          # Unlike cat, awk ends the last line of each file.
-          awk 1 certificate.pem /run/authority/tls.crt key.pem >node.pem
-          # libpq trusts an intermediate authority only together with its root.
-          for file in /run/authority/tls.crt /run/authority/ca.crt; do [ ! -e $file ] || awk 1 $file; done >authority.pem
-          openssl verify -no_check_time -trusted authority.pem certificate.pem || {
-              echo "authoritySecret: tls.crt must be a certificate authority; if it is not a root, add its root as ca.crt" >&2
-              exit 1
-          }
-          rm certificate.pem key.pem
-        args: [issue-certificate, main, main-replicas, $(POD_NAME).main-pods]
+        resources: {requests: {cpu: 20m}, limits: {memory: 64Mi}}
         env:
-        - name: POD_NAME
-          valueFrom: {fieldRef: {fieldPath: metadata.name}}
-        - name: NAMESPACE
-          valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-        - name: POD_IP
-          valueFrom: {fieldRef: {fieldPath: status.podIP}}
+        - {name: PATRONI_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+        - {name: PATRONI_KUBERNETES_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+        - {name: PATRONI_KUBERNETES_POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+        - {name: PATRONI_RESTAPI_CONNECT_ADDRESS, value: "$(PATRONI_KUBERNETES_POD_IP):8008"}
+        - {name: PATRONI_POSTGRESQL_CONNECT_ADDRESS, value: "$(PATRONI_KUBERNETES_POD_IP):5432"}
+        - {name: CLUSTER_NAME, value: main}
+        - {name: CLUSTER_STORE, value: configmaps}
+        - {name: APPLICATION_USER, value: "app"}
         volumeMounts:
-        - {name: authority, mountPath: /run/authority, readOnly: true}
-        - {name: certificate, mountPath: /run/hathi}
+        - {name: authority-secret, mountPath: /run/mounted/authoritySecret, readOnly: true}
+        - {name: password-secret, mountPath: /run/mounted/passwordSecret, readOnly: true}
+        - {name: state, mountPath: /run/state, readOnly: true}
+        - {name: credentials, mountPath: /run/hathi}
+        - {name: sockets, mountPath: /run/postgresql}
+        - {name: secrets-tmp, mountPath: /tmp}
       containers:
       - name: hathi
         image: hathi:pg15
         imagePullPolicy: IfNotPresent
-        # A container that fails shows its last lines in `kubectl describe pod`.
         terminationMessagePolicy: FallbackToLogsOnError
-        resources:
-          limits:
-            memory: 1Gi
-          requests:
-            cpu: 100m
-            memory: 256Mi
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
           capabilities: {drop: [ALL]}
+        resources: {"limits":{"memory":"1Gi"},"requests":{"cpu":"100m","memory":"256Mi"}}
+        env:
+        - {name: PATRONI_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+        - {name: PATRONI_KUBERNETES_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+        - {name: PATRONI_KUBERNETES_POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+        - {name: PATRONI_RESTAPI_CONNECT_ADDRESS, value: "$(PATRONI_KUBERNETES_POD_IP):8008"}
+        - {name: PATRONI_POSTGRESQL_CONNECT_ADDRESS, value: "$(PATRONI_KUBERNETES_POD_IP):5432"}
+        - {name: CLUSTER_NAME, value: main}
+        - {name: CLUSTER_STORE, value: configmaps}
+        - {name: APPLICATION_USER, value: "app"}
+        volumeMounts:
+        - {name: data, mountPath: /var/lib/postgresql}
+        - {name: file, mountPath: /etc/hathi, readOnly: true}
+        - {name: credentials, mountPath: /run/hathi, readOnly: true}
+        - {name: sockets, mountPath: /run/postgresql}
+        - {name: shm, mountPath: /dev/shm}
+        - {name: tmp, mountPath: /tmp}
         args: [/etc/hathi/main.yml]
         ports:
         - {name: postgresql, containerPort: 5432}
         - {name: rest, containerPort: 8008}
-        env:
-        - name: PATRONI_NAME
-          valueFrom: {fieldRef: {fieldPath: metadata.name}}
-        - name: PATRONI_KUBERNETES_NAMESPACE
-          valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-        - name: PATRONI_KUBERNETES_POD_IP
-          valueFrom: {fieldRef: {fieldPath: status.podIP}}
-        - name: PATRONI_RESTAPI_CONNECT_ADDRESS
-          value: $(PATRONI_KUBERNETES_POD_IP):8008
-        - name: PATRONI_POSTGRESQL_CONNECT_ADDRESS
-          value: $(PATRONI_KUBERNETES_POD_IP):5432
-        - name: PATRONI_RESTAPI_USERNAME
-          value: hathi
-        - name: PATRONI_RESTAPI_PASSWORD
-          valueFrom: {secretKeyRef: {name: "main", key: restapi-password}}
-        - name: PATRONI_SUPERUSER_PASSWORD
-          valueFrom: {secretKeyRef: {name: "main", key: superuser-password}}
-        - name: PATRONI_REPLICATION_PASSWORD
-          valueFrom: {secretKeyRef: {name: "main", key: replication-password}}
-        - name: PATRONI_REWIND_PASSWORD
-          valueFrom: {secretKeyRef: {name: "main", key: rewind-password}}
         # Alive: the HA loop makes progress, whatever the state and the role of PostgreSQL. An outage of
         # the API server does not restart a Pod.
         livenessProbe:
@@ -305,28 +282,42 @@ spec:
           periodSeconds: 5
           timeoutSeconds: 5
           failureThreshold: 3
+      - name: secrets
+        command: [bash, /usr/local/lib/hathi/follow-secrets, follow]
+        image: hathi:pg15
+        imagePullPolicy: IfNotPresent
+        terminationMessagePolicy: FallbackToLogsOnError
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          capabilities: {drop: [ALL]}
+        resources: {requests: {cpu: 20m}, limits: {memory: 64Mi}}
+        env:
+        - {name: PATRONI_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+        - {name: PATRONI_KUBERNETES_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+        - {name: PATRONI_KUBERNETES_POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+        - {name: PATRONI_RESTAPI_CONNECT_ADDRESS, value: "$(PATRONI_KUBERNETES_POD_IP):8008"}
+        - {name: PATRONI_POSTGRESQL_CONNECT_ADDRESS, value: "$(PATRONI_KUBERNETES_POD_IP):5432"}
+        - {name: CLUSTER_NAME, value: main}
+        - {name: CLUSTER_STORE, value: configmaps}
+        - {name: APPLICATION_USER, value: "app"}
         volumeMounts:
-        - {name: data, mountPath: /var/lib/postgresql}
-        - {name: file, mountPath: /etc/hathi, readOnly: true}
-        - {name: certificate, mountPath: /run/hathi, readOnly: true}
-        - {name: application, mountPath: /run/application, readOnly: true}
+        - {name: authority-secret, mountPath: /run/mounted/authoritySecret, readOnly: true}
+        - {name: password-secret, mountPath: /run/mounted/passwordSecret, readOnly: true}
+        - {name: state, mountPath: /run/state, readOnly: true}
+        - {name: credentials, mountPath: /run/hathi}
         - {name: sockets, mountPath: /run/postgresql}
-        - {name: shm, mountPath: /dev/shm}
+        - {name: secrets-tmp, mountPath: /tmp}
       volumes:
-      - name: file
-        configMap: {name: main-file}
-      - name: authority
-        secret: {secretName: "main-authority"}
-      - name: application
-        secret:
-          secretName: "main"
-          items: [{key: application-password, path: password}]
-      - name: certificate
-        emptyDir: {medium: Memory}
-      - name: sockets
-        emptyDir: {medium: Memory}
-      - name: shm
-        emptyDir: {medium: Memory}
+      - {name: file, configMap: {name: main-file}}
+      - {name: state, secret: {secretName: main-state}}
+      - {name: authority-secret, secret: {secretName: "main-authority"}}
+      - {name: password-secret, secret: {secretName: "main"}}
+      - {name: credentials, emptyDir: {medium: Memory}}
+      - {name: secrets-tmp, emptyDir: {medium: Memory}}
+      - {name: sockets, emptyDir: {medium: Memory}}
+      - {name: shm, emptyDir: {medium: Memory}}
+      - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
   - metadata:
       name: data

@@ -42,7 +42,7 @@ class Chart(unittest.TestCase):
         for kind, value in ("ServiceAccount", "serviceAccount"), ("Service", "service"):
             self.assertLessEqual(ADDITIONS[value]["annotations"].items(), objects[kind, "main"]["metadata"]["annotations"].items())
         self.assertLessEqual(ADDITIONS["replicaService"].items(), objects["Service", "main-replicas"]["spec"].items())
-        hathi, sidecar = objects["StatefulSet", "main"]["spec"]["template"]["spec"]["containers"]
+        hathi, _, sidecar = objects["StatefulSet", "main"]["spec"]["template"]["spec"]["containers"]
         self.assertEqual(sidecar["securityContext"], hathi["securityContext"] | {"readOnlyRootFilesystem": False})
 
     def test_additions_change_nothing_that_is_immutable(self):
@@ -51,8 +51,38 @@ class Chart(unittest.TestCase):
 
     def test_the_values_of_an_earlier_chart_are_enough(self):
         # `helm upgrade --reuse-values` does not read the defaults of the new chart.
-        secrets = {"passwordSecret": "a", "authoritySecret": "b"}
-        self.assertEqual(render(**secrets, **dict.fromkeys(ADDITIONS)), render(**secrets))
+        later = [*ADDITIONS, "certificateSecret", "backupSecret", "fromBackup", "walStorage"]
+        self.assertEqual(render(**dict.fromkeys(later)), render())
+
+    def test_no_secret_is_rendered(self):
+        self.assertEqual([set(it) for key, it in render().items() if key[0] == "Secret"], [{"apiVersion", "kind", "metadata"}])
+        for template in Path("docker/chart/templates").iterdir():
+            self.assertNotIn("lookup", template.read_text(), template)
+
+    def test_a_case_follows_each_task_of_the_page(self):
+        table = Path("docs/kubernetes.md").read_text().split("| Task |")[1].split("\n\n")[0]
+        cases = "".join(Path("docker/kubernetes-node", name).read_text() for name in ("tasks", "nodes"))
+        self.assertEqual(set(re.findall(r"^\| (.*?) \| `", table, re.M)), set(re.findall(r"task '(.*?)'", cases)))
+
+    def test_a_release_changes_only_what_it_or_the_last_one_declares(self):
+        slot = {"slots": {"a": {"type": "physical"}}}
+        for present, earlier, declared, expected in [
+            ({"ttl": 50, "pause": True}, {"ttl": 40}, {"ttl": 40}, {"ttl": 40, "pause": True}),
+            ({"ttl": 50}, {}, {}, {"ttl": 50}),
+            ({"ttl": 40}, {"ttl": 40}, {}, {"ttl": 30}),
+            ({"failsafe_mode": True}, {}, {"failsafe_mode": False}, {"failsafe_mode": False}),
+            ({"slots": {"a": {"type": "physical"}, "b": {}}}, slot, {}, {"slots": {"b": {}}}),
+            ({}, slot, {}, {}),
+            ({"slots": None}, {}, slot, slot),
+            ({"list": [1, 2]}, {}, {"list": [3]}, {"list": [3]}),
+        ]:
+            text = json.dumps([present, earlier, {"declared": declared, "defaults": {"ttl": 30}}])
+            self.assertEqual(json.loads(run("jq", "-f", "docker/pod/settings.jq", text=text).stdout), expected, text)
+
+    def test_a_shared_parameter_is_refused_where_it_has_no_effect(self):
+        line = re.search(r"only in the dynamic configuration:\n(.*)", Path("docs/configuration.md").read_text())[1]
+        for name in line.split("`")[1::2]:
+            self.assertIn("move it", template({"config": {"postgresql": {"parameters": {name: 1}}}}).stderr, name)
 
     def test_null_removes_an_entry_and_an_empty_text_does_not(self):
         objects = render(commonLabels={"gone": None, "team": "a"}, podLabels={"team": ""}, podAnnotations={"gone": None},
@@ -78,12 +108,20 @@ class Chart(unittest.TestCase):
             ("extraVolumeMounts", [{"name": "shm", "mountPath": "/etc/hathi/main.yml"}], "would hide"),
             ("extraEnvFrom", [{"prefix": "PATRONI_", "secretRef": {"name": "s"}}], "use the value config"),
             ("config", {"kubernetes": {"role_label": "team"}}, "must be role"),
+            ("config", {"postgresql": {"pg_hba": ["local all all peer"]}}, "add: hostssl replication"),
+            ("config", {"postgresql": {"data_dir": "/tmp/data"}}, "belongs to the chart"),
+            ("config", {"postgresql": {"parameters": {"ssl": False}}}, "belongs to the chart"),
+            ("config", {"restapi": {"verify_client": "required"}}, "probes"),
+            ("config", {"backup": {"repository": "/tmp/backups"}}, "no shared volume"),
+            ("fromBackup", {"repository": "s3://b"}, "a purpose"),
+            ("fromBackup", {"repository": "s3://b", "purpose": "rebuild"}, "no backups"),
+            ("walStorage", {"className": "fast"}, "size"),
             ("commonLabels", {"team": "a b"}, "pattern"),
             ("replicaService", {"loadBalancerSourceRanges": ["10.0.0.0/8"]}, "type LoadBalancer"),
             ("sidecars", [{"name": "postgres_exporter", "image": "i"}], "pattern"),
             ("sidecars", [{"name": "s", "image": "i", "ports": [{"containerPort": 5432}]}], "port 5432"),
             ("sidecars", [{"name": "s", "image": "i", "ports": [{"name": "rest", "containerPort": 80}]}], "port rest"),
-            ("sidecars", [{"name": "certificate", "image": "i"}], "name certificate"),
+            ("sidecars", [{"name": "secrets", "image": "i"}], "name secrets"),
             ("sidecars", [{"name": "s", "image": "i", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}], "does not exist"),
         ]:
             with self.subTest(value=value, given=given):
@@ -101,7 +139,6 @@ class Chart(unittest.TestCase):
             "a Pod lacks the rights": "floating_address watchdog",
             "the guard is the only fence of a Pod": "guard",
             "they have no effect": "thread_pool_size thread_stack_size",
-            "the image has no backup tool": "backup",
         }
         self.assertCountEqual({key.split(".")[0] for key in keys.split()}, [*allowed, *" ".join(refused.values()).split()])
 
@@ -123,6 +160,8 @@ class Chart(unittest.TestCase):
                            f"--directory={room}", f"--file={room}/main.yml")
                 self.assertEqual(done.returncode, 0, done.stderr)
                 of_chart = yaml.safe_load(render(replicas=members)["ConfigMap", "main-file"]["data"]["main.yml"])
+                # Only in the chart is the store something else than the members.
+                self.assertIs(of_chart["bootstrap"]["dcs"].pop("failsafe_mode"), True)
                 self.assertEqual(settings(of_chart), settings(load(f"{room}/main.yml")))
 
     def test_the_alerts_fire_as_on_machines_and_only_for_their_release(self):

@@ -35,6 +35,16 @@ fn each_operation_on_pods_keeps_the_rows() {
     succeeds("../docker/smoke", &Vec::from_iter(arguments.split(' ')));
 }
 
+/// Proves CFG-810, PKG-177, PKG-178, PKG-179 and PKG-180 on real Pods.
+#[test]
+fn each_operation_of_the_book_works_on_pods() {
+    succeeds("docker-bases", &["--debian"]);
+    succeeds(
+        "../docker/smoke",
+        &["kubernetes", "backups", "upgrades", "secrets", "settings", "nodes"],
+    );
+}
+
 #[test]
 fn the_files_of_the_packages_are_right() {
     succeeds("package-smoke", &["files", crate::hathi()]);

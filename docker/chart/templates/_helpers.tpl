@@ -44,16 +44,35 @@ application: patroni, cluster-name: {{ include "hathi.name" . | quote }}
 {{ .Values.authoritySecret | default (printf "%s-authority" (include "hathi.name" .)) }}
 {{- end }}
 
-{{- define "hathi.container" -}}
-image: {{ .Values.image.repository }}:{{ .Values.image.tag }}
-imagePullPolicy: {{ .Values.image.pullPolicy }}
-# A container that fails shows its last lines in `kubectl describe pod`.
-terminationMessagePolicy: FallbackToLogsOnError
-resources: {{- toYaml .Values.resources | nindent 2 }}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+{{/* The names of the Secrets that the Pods mount, by their values, as JSON. */}}
+{{- define "hathi.secrets" -}}
+{{- $names := dict "passwordSecret" (include "hathi.passwordSecret" .) "authoritySecret" (include "hathi.authoritySecret" .) }}
+{{- range $value := list "certificateSecret" "backupSecret" }}
+  {{- with get $.Values $value }}{{ $_ := set $names $value . }}{{ end }}
+{{- end }}
+{{- toJson $names }}
+{{- end }}
+
+{{/* The volumes of each member, as JSON. */}}
+{{- define "hathi.volumes" -}}
+{{- $volumes := dict }}
+{{- range $name, $value := dict "data" .Values.storage "wal" .Values.walStorage }}
+  {{- if ($value).size }}{{ $_ := set $volumes $name (dict "size" $value.size "className" ($value.className | default "")) }}{{ end }}
+{{- end }}
+{{- toJson $volumes }}
+{{- end }}
+
+{{/* With another store the members would be two clusters during the update, another user cannot read the data,
+Kubernetes adds no volume to the Pods of a StatefulSet, and the application is created only once. */}}
+{{- define "hathi.fixedValues" -}}
+useEndpoints={{ .Values.useEndpoints }} userId={{ int .Values.userId | default "auto" }}{{ if (.Values.walStorage).size }} walStorage{{ end }}
+{{- with .Values.application }}{{ if .database }} application={{ .user }}/{{ .database }}{{ end }}{{ end }}
+{{- end }}
+
+{{/* The settings that each release writes to the dynamic configuration, as JSON. A single member has no standby to wait for. */}}
+{{- define "hathi.declared" -}}
+{{- $declared := ternary (dict "synchronous_mode" "off" "fast_failover" "off") dict (eq (int .Values.replicas) 1) }}
+{{- mustMergeOverwrite $declared (include "hathi.withoutNulls" ((.Values.config).bootstrap).dcs | fromJson) | toJson }}
 {{- end }}
 
 {{/* The configuration file without the value `config`. It has the settings that `hathi init` writes. */}}
@@ -70,6 +89,10 @@ restapi:
   listen: 0.0.0.0:8008
   certfile: /run/hathi/node.pem
   cafile: /run/hathi/authority.pem
+  authentication:
+    username: hathi
+    password_file: /run/hathi/restapi-password
+    previous_password_file: /run/hathi/restapi-previous-password
 ctl:
   certfile: /run/hathi/node.pem
 bootstrap:
@@ -79,6 +102,7 @@ bootstrap:
     retry_timeout: 10
     synchronous_mode: quorum
     fast_failover: "on"
+    failsafe_mode: true
     {{- /* A count of 1 that is written out is the operator's, and the leader would not adjust it. (CFG-606) */}}
     {{- if gt $count 1 }}
     synchronous_node_count: {{ $count }}
@@ -95,6 +119,9 @@ bootstrap:
       - hostssl replication replicator all scram-sha-256
       - hostssl all all all scram-sha-256
   initdb: [{encoding: UTF8}, {locale: C.UTF-8}, data-checksums, {auth: scram-sha-256}]
+  {{- if (.Values.fromBackup).repository }}
+  permit_file: /var/lib/postgresql/data.permit
+  {{- end }}
   {{- with .Values.application }}
   {{- if and .database (or (not .user) (regexMatch "^(postgres|replicator|rewind_user|public|none|pg_.*)$" .user)) }}
   {{- fail "application.user must be the name of a new user; postgres, replicator, rewind_user, public, none and pg_* are taken" }}
@@ -103,28 +130,48 @@ bootstrap:
   {{- else if and .database (pick (dig "bootstrap" dict ($.Values.config | default dict)) "post_bootstrap" "post_init") }}
   {{- fail "config.bootstrap.post_bootstrap would replace the script that creates application.database; set that value to an empty text" }}
   {{- else if .database }}
-  post_bootstrap: sh /etc/hathi/create-application {{ .user }} {{ .database }}
+  post_bootstrap: bash /usr/local/lib/hathi/application create {{ .database }}
   {{- end }}
   {{- end }}
 postgresql:
   listen: 0.0.0.0:5432
   data_dir: /var/lib/postgresql/data
-  pgpass: /run/postgresql/pgpass
+  # The agent keeps the passwords in force beside this file, and the next Pod may need them. (PG-593)
+  pgpass: /var/lib/postgresql/pgpass
   authentication:
     {{- range $login, $user := dict "superuser" "postgres" "replication" "replicator" "rewind" "rewind_user" }}
-    {{ $login }}: {username: {{ $user }}, sslmode: verify-ca, sslrootcert: /run/hathi/authority.pem}
+    {{ $login }}: {username: {{ $user }}, password_file: /run/hathi/{{ $login }}-password, sslmode: verify-ca, sslrootcert: /run/hathi/authority.pem}
     {{- end }}
   parameters:
     unix_socket_directories: /run/postgresql
     password_encryption: scram-sha-256
     ssl: "on"
-    ssl_cert_file: /run/hathi/node.pem
-    ssl_key_file: /run/hathi/node.pem
+    ssl_cert_file: /run/hathi/server.pem
+    ssl_key_file: /run/hathi/server.pem
+{{- end }}
+
+{{/* The value `config` without the dynamic configuration, as JSON. */}}
+{{- define "hathi.localConfig" -}}
+{{- $config := omit (include "hathi.withoutNulls" .Values.config | fromJson) "bootstrap" }}
+{{- with omit (include "hathi.withoutNulls" (.Values.config).bootstrap | fromJson) "dcs" }}{{ $_ := set $config "bootstrap" . }}{{ end }}
+{{- toJson $config }}
+{{- end }}
+
+{{/* A mapping as JSON, without the keys that --set has made null. Helm removes only those that have a default. */}}
+{{- define "hathi.withoutNulls" -}}
+{{- $kept := dict }}
+{{- range $key, $value := . }}
+  {{- if kindIs "map" $value }}{{ $_ := set $kept $key (include "hathi.withoutNulls" $value | fromJson) }}
+  {{- else if not (kindIs "invalid" $value) }}{{ $_ := set $kept $key $value }}
+  {{- end }}
+{{- end }}
+{{- toJson $kept }}
 {{- end }}
 
 {{- define "hathi.file" -}}
 {{- if hasKey (.Values.config | default dict) "citus" }}
 {{- fail "config.citus is not supported, because the Role and the labels of this chart name no Citus group; remove it, or write manifests of your own" }}
 {{- end -}}
-{{ mustMergeOverwrite (include "hathi.defaults" . | fromYaml) (deepCopy (.Values.config | default dict)) | toYaml }}
+{{- $declared := dict "bootstrap" (dict "dcs" (include "hathi.declared" . | fromJson)) -}}
+{{ mustMergeOverwrite (include "hathi.defaults" . | fromYaml) $declared (include "hathi.localConfig" . | fromJson) | toYaml }}
 {{- end }}

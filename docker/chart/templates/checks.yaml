@@ -32,9 +32,45 @@ when it has already deleted a Pod. This file makes no object. */}}
     {{- end }}
   {{- end }}
 {{- end }}
+{{- $config := include "hathi.file" . | fromYaml }}
+{{- range $name, $_ := $config.postgresql.parameters }}
+  {{- if regexMatch "(?i)^(max_(connections|wal_senders|prepared_transactions|locks_per_transaction|replication_slots|worker_processes)|track_commit_timestamp|wal_(level|log_hints|keep_size))$" $name }}
+    {{- fail (printf "config.postgresql.parameters.%s has no effect, because all members must share it; move it below config.bootstrap.dcs" $name) }}
+  {{- end }}
+{{- end }}
+{{- range list "kubernetes.labels" "kubernetes.ports" "kubernetes.use_endpoints" "restapi.listen" "restapi.certfile" "restapi.authentication" "postgresql.listen" "postgresql.data_dir" "postgresql.pgpass" "postgresql.authentication.superuser.username" "postgresql.parameters.ssl" "postgresql.parameters.unix_socket_directories" }}
+  {{- $given := $.Values.config }}
+  {{- range splitList "." . }}{{ $given = get ($given | default dict) . }}{{ end }}
+  {{- if not (has (toJson $given) (list `""` "null")) }}
+    {{- fail (printf "config.%s belongs to the chart, whose Pods and Services depend on it; remove it" .) }}
+  {{- end }}
+{{- end }}
+{{- if eq (toString $config.restapi.verify_client) "required" }}
+  {{- fail "config.restapi.verify_client is required, and the probes of the Pods have no certificate; set it to optional" }}
+{{- end }}
+{{- range $value, $place := dict "config.backup" ($config.backup).repository "fromBackup" (.Values.fromBackup).repository }}
+  {{- $isReachable := not (hasPrefix "/" (toString $place)) }}
+  {{- range $.Values.extraVolumeMounts }}{{ $isReachable = or $isReachable (hasPrefix (print (clean .mountPath) "/") (print $place "/")) }}{{ end }}
+  {{- if not $isReachable }}
+    {{- fail (printf "%s.repository is %s, where no shared volume is mounted; add one to extraVolumeMounts, or name a bucket" $value $place) }}
+  {{- end }}
+{{- end }}
+{{- $rules := $config.postgresql.pg_hba | default $config.bootstrap.dcs.postgresql.pg_hba | join "\n" }}
+{{- range $pattern, $rule := dict `local\s.*\s(peer|trust)` "local all all peer" `host(ssl)?\s+\S*replication` "hostssl replication replicator all scram-sha-256" }}
+  {{- if not (regexMatch (print `(?m)^\s*` $pattern) $rules) }}
+    {{- fail (printf "config has a pg_hba, which replaces the chart's list and lacks a rule that the members need; add: %s" $rule) }}
+  {{- end }}
+{{- end }}
+{{- with include "hathi.withoutNulls" .Values.fromBackup | fromJson }}
+  {{- if not (and .repository .purpose) }}
+    {{- fail "fromBackup needs a repository and a purpose: rebuild if the original is lost, or copy if it runs on" }}
+  {{- else if and (eq .purpose "rebuild") (not ($config.backup).repository) }}
+    {{- fail "fromBackup has the purpose rebuild, and the cluster would take no backups; also set config.backup.repository" }}
+  {{- end }}
+{{- end }}
 
 {{- $pod := (include (print .Template.BasePath "/statefulset.yaml") . | fromYaml).spec.template.spec }}
-{{- $volumes := list "data" }}
+{{- $volumes := include "hathi.volumes" . | fromJson | keys }}
 {{- range $pod.volumes }}
   {{- if has .name $volumes }}
     {{- fail (printf "extraVolumes has the name %s, which another volume has; choose another name" .name) }}
@@ -56,7 +92,7 @@ when it has already deleted a Pod. This file makes no object. */}}
       {{- $ports = append $ports . }}
     {{- end }}
   {{- end }}
-  {{- $value := ternary "extraVolumeMounts" "sidecars" (eq .name "hathi") }}
+  {{- $value := ternary "extraVolumeMounts" "sidecars" (has .name (list "hathi" "data")) }}
   {{- $paths := list }}
   {{- range .volumeMounts }}
     {{- /* /var/run is a link to /run. */}}

@@ -10,4 +10,3 @@ metadata:
 data:
   main.yml: |
     {{- include "hathi.file" . | nindent 4 }}
-  {{- (.Files.Glob "files/create-application").AsConfig | nindent 2 }}

@@ -32,6 +32,9 @@ rules:
   resources: [pods]
   resourceNames: [{{ range $number := until 16 }}{{ if $number }}, {{ end }}{{ $name }}-{{ $number }}{{ end }}]
   verbs: [patch]
+# These two are for the chart's scripts, which change credentials and settings.
+- {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-state], verbs: [get, patch]}
+- {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get]}
 {{- if .Values.useEndpoints }}
 # The control plane deletes Endpoints that have no Service.
 - apiGroups: [""]

@@ -1,31 +1,7 @@
-{{- $name := include "hathi.name" . }}
-{{- /* The volumes outlive the release, and are of no use without their passwords. So Helm keeps both Secrets. */}}
-{{- if not .Values.passwordSecret }}
-{{- $old := dig "data" dict (lookup "v1" "Secret" .Release.Namespace $name) }}
+# The Pods agree here on when to use new credentials. It also has the settings that the last release has declared.
 apiVersion: v1
 kind: Secret
 metadata:
-  name: {{ $name }}
+  name: {{ include "hathi.name" . }}-state
   labels: { {{- include "hathi.objectLabels" . -}} }
-  annotations: {helm.sh/resource-policy: keep}
-data:
-  {{- range list "superuser" "replication" "rewind" "restapi" "application" }}
-  {{ . }}-password: {{ get $old (printf "%s-password" .) | default (randAlphaNum 32 | b64enc) | quote }}
-  {{- end }}
-{{- end }}
-{{- if not .Values.authoritySecret }}
-{{- $data := dig "data" dict (lookup "v1" "Secret" .Release.Namespace (include "hathi.authoritySecret" .)) }}
-{{- if not $data }}
-{{- $new := genCAWithKey (printf "hathi %s" $name) 36500 (genPrivateKey "ecdsa") }}
-{{- $data = dict "tls.crt" ($new.Cert | b64enc) "tls.key" ($new.Key | b64enc) }}
-{{- end }}
----
-apiVersion: v1
-kind: Secret
-type: kubernetes.io/tls
-metadata:
-  name: {{ include "hathi.authoritySecret" . }}
-  labels: { {{- include "hathi.objectLabels" . -}} }
-  annotations: {helm.sh/resource-policy: keep}
-data: {{- toYaml $data | nindent 2 }}
-{{- end }}
+  annotations: {helm.sh/resource-policy: keep, hathi/fixed-values: {{ include "hathi.fixedValues" . }}}

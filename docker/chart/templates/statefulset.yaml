@@ -1,16 +1,10 @@
 {{- $name := include "hathi.name" . -}}
-{{- /* With another store the members would be two clusters during the update, and another user cannot read the data. */ -}}
-{{- $fixed := printf "useEndpoints=%t userId=%v" .Values.useEndpoints (int .Values.userId | default "auto") -}}
-{{- $installed := dig "metadata" "annotations" "hathi/fixed-values" $fixed (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) -}}
-{{- if ne $installed $fixed -}}
-{{- fail (printf "the cluster was installed with %s, and these values cannot be changed" $installed) -}}
-{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: { {{- include "hathi.objectLabels" . -}} }
-  annotations: {hathi/fixed-values: {{ $fixed }}}
+  annotations: {hathi/volumes: {{ include "hathi.volumes" . | squote }}}
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-pods
@@ -23,42 +17,14 @@ spec:
   template:
     metadata:
       labels: { {{- include "hathi.labels" . }}{{ include "hathi.pairs" (list .Values.commonLabels .Values.podLabels) -}} }
-      {{- $annotations := include "hathi.merge" (list .Values.podAnnotations) | fromJson }}
-      {{- with .Values.config }}{{ $_ := set $annotations "checksum/config" (toYaml . | sha256sum) }}{{ end }}
-      {{- with $annotations }}
-      annotations: {{ toJson . }}
-      {{- end }}
+      {{- $annotations := include "hathi.merge" (list (dict "kubectl.kubernetes.io/default-container" "hathi") .Values.podAnnotations) | fromJson }}
+      {{- with include "hathi.localConfig" . | fromJson }}{{ $_ := set $annotations "checksum/config" (toYaml . | sha256sum) }}{{ end }}
+      annotations: {{ toJson $annotations }}
     spec:
-      {{- with .Values.priorityClassName }}
-      priorityClassName: {{ quote . }}
-      {{- end }}
+      {{- include "hathi.pod" . | nindent 6 }}
       serviceAccountName: {{ $name }}
-      # The variables for a Service with a name like patroni-… would be read as configuration.
-      enableServiceLinks: false
       # The time for a switchover and the stop of PostgreSQL.
       terminationGracePeriodSeconds: 120
-      securityContext:
-        runAsNonRoot: true
-        seccompProfile: {type: RuntimeDefault}
-        {{- with int .Values.userId }}
-        runAsUser: {{ . }}
-        runAsGroup: {{ . }}
-        fsGroup: {{ . }}
-        {{- end }}
-        # Otherwise the kubelet changes the mode of each file of the database before each start.
-        fsGroupChangePolicy: OnRootMismatch
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-      {{- range . }}
-      - name: {{ quote . }}
-      {{- end }}
-      {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 6 }}
-      {{- end }}
       affinity:
         podAntiAffinity:
           {{- $term := printf "{topologyKey: %s, labelSelector: {matchLabels: {%s}}}" .Values.spreadTopologyKey (include "hathi.labels" .) }}
@@ -71,55 +37,34 @@ spec:
             podAffinityTerm: {{ $term }}
           {{- end }}
       initContainers:
-      # Only this container gets the key of the authority. Its script is not in the ConfigMap, which more users may change.
-      - name: certificate
-        {{- include "hathi.container" . | nindent 8 }}
+      - name: first-secrets
+        command: [bash, /usr/local/lib/hathi/follow-secrets, start]
+        {{- include "hathi.secretsContainer" . | nindent 8 }}
+      {{- if .Values.image.previousTag }}
+      {{- include "hathi.previous" . | nindent 6 }}
+      {{- end }}
+      {{- if or (.Values.walStorage).size (.Values.fromBackup).repository }}
+      - name: data
         command:
-        - sh
-        - -c
-        - |
-          {{- .Files.Get "files/issue-certificate" | trim | nindent 10 }}
-        args: [issue-certificate, {{ $name }}, {{ $name }}-replicas, $(POD_NAME).{{ $name }}-pods]
-        env:
-        - name: POD_NAME
-          valueFrom: {fieldRef: {fieldPath: metadata.name}}
-        - name: NAMESPACE
-          valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-        - name: POD_IP
-          valueFrom: {fieldRef: {fieldPath: status.podIP}}
-        volumeMounts:
-        - {name: authority, mountPath: /run/authority, readOnly: true}
-        - {name: certificate, mountPath: /run/hathi}
+        - bash
+        - /usr/local/lib/hathi/prepare-data
+        {{- if (.Values.fromBackup).repository }}
+        {{- $options := dict "repository" "from-backup" "cluster" "from-cluster" "tool" "backup-tool" }}
+        {{- range $key, $value := .Values.fromBackup }}
+        {{- if $value }}
+        - {{ print "--" (get $options $key | default (kebabcase $key)) (ternary "" (print "=" $value) (kindIs "bool" $value)) | quote }}
+        {{- end }}
+        {{- end }}
+        {{- end }}
+        {{- include "hathi.serverContainer" . | nindent 8 }}
+      {{- end }}
       containers:
       - name: hathi
-        {{- include "hathi.container" . | nindent 8 }}
+        {{- include "hathi.serverContainer" . | nindent 8 }}
         args: [/etc/hathi/main.yml]
         ports:
         - {name: postgresql, containerPort: 5432}
         - {name: rest, containerPort: 8008}
-        env:
-        - name: PATRONI_NAME
-          valueFrom: {fieldRef: {fieldPath: metadata.name}}
-        - name: PATRONI_KUBERNETES_NAMESPACE
-          valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-        - name: PATRONI_KUBERNETES_POD_IP
-          valueFrom: {fieldRef: {fieldPath: status.podIP}}
-        - name: PATRONI_RESTAPI_CONNECT_ADDRESS
-          value: $(PATRONI_KUBERNETES_POD_IP):8008
-        - name: PATRONI_POSTGRESQL_CONNECT_ADDRESS
-          value: $(PATRONI_KUBERNETES_POD_IP):5432
-        - name: PATRONI_RESTAPI_USERNAME
-          value: hathi
-        {{- range list "restapi" "superuser" "replication" "rewind" }}
-        - name: PATRONI_{{ upper . }}_PASSWORD
-          valueFrom: {secretKeyRef: {name: {{ include "hathi.passwordSecret" $ | quote }}, key: {{ . }}-password}}
-        {{- end }}
-        {{- range .Values.extraEnv }}
-        - {{ toJson . }}
-        {{- end }}
-        {{- with .Values.extraEnvFrom }}
-        envFrom: {{ toJson . }}
-        {{- end }}
         # Alive: the HA loop makes progress, whatever the state and the role of PostgreSQL. An outage of
         # the API server does not restart a Pod.
         livenessProbe:
@@ -134,51 +79,42 @@ spec:
           periodSeconds: 5
           timeoutSeconds: 5
           failureThreshold: 3
-        volumeMounts:
-        - {name: data, mountPath: /var/lib/postgresql}
-        - {name: file, mountPath: /etc/hathi, readOnly: true}
-        - {name: certificate, mountPath: /run/hathi, readOnly: true}
-        {{- if .Values.application.database }}
-        - {name: application, mountPath: /run/application, readOnly: true}
-        {{- end }}
-        - {name: sockets, mountPath: /run/postgresql}
-        - {name: shm, mountPath: /dev/shm}
-        {{- range .Values.extraVolumeMounts }}
-        - {{ toJson . }}
-        {{- end }}
+      - name: secrets
+        command: [bash, /usr/local/lib/hathi/follow-secrets, follow]
+        {{- include "hathi.secretsContainer" . | nindent 8 }}
       {{- range .Values.sidecars }}
       {{- $context := (include "hathi.container" $ | fromYaml).securityContext }}
       - {{ mustMergeOverwrite (dict "securityContext" $context) . | toJson }}
       {{- end }}
       volumes:
-      - name: file
-        configMap: {name: {{ $name }}-file}
-      - name: authority
-        secret: {secretName: {{ include "hathi.authoritySecret" . | quote }}}
-      {{- if .Values.application.database }}
-      - name: application
-        secret:
-          secretName: {{ include "hathi.passwordSecret" . | quote }}
-          items: [{key: application-password, path: password}]
+      - {name: file, configMap: {name: {{ $name }}-file}}
+      - {name: state, secret: {secretName: {{ $name }}-state}}
+      {{- range $value, $secret := include "hathi.secrets" . | fromJson }}
+      - {name: {{ kebabcase $value }}, secret: {secretName: {{ quote $secret }}}}
       {{- end }}
-      {{- range list "certificate" "sockets" "shm" }}
-      - name: {{ . }}
-        emptyDir: {medium: Memory}
+      {{- range list "credentials" "secrets-tmp" "sockets" "shm" }}
+      - {name: {{ . }}, emptyDir: {medium: Memory}}
+      {{- end }}
+      - {name: tmp, emptyDir: {}}
+      {{- if .Values.image.previousTag }}
+      - {name: previous, emptyDir: {}}
       {{- end }}
       {{- range .Values.extraVolumes }}
       - {{ toJson . }}
       {{- end }}
   volumeClaimTemplates:
+  {{- range $volume, $claim := include "hathi.volumes" . | fromJson }}
   - metadata:
-      name: data
-      labels: { {{- include "hathi.labels" . -}} }
+      name: {{ $volume }}
+      labels: { {{- include "hathi.labels" $ -}} }
     spec:
       accessModes: [ReadWriteOnce]
-      {{- with .Values.storage.className }}
+      {{- with $claim.className }}
       storageClassName: {{ quote . }}
       {{- end }}
       resources:
-        requests: {storage: {{ .Values.storage.size }}}
+        requests: {storage: {{ $claim.size }}}
+  {{- end }}
 ---
 # A drain of nodes takes one member at a time.
 apiVersion: policy/v1
