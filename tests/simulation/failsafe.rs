@@ -20,6 +20,8 @@ pub struct GivenPromises {
     /// The last promise of each node: to which node, when, from which agent process, and for how long it
     /// binds.
     given: BTreeMap<usize, (usize, u64, u64, u64)>,
+    /// The time of the last promise of a member to each other one. A late request of a third ends none. (seed 8692)
+    given_at: BTreeMap<(usize, usize), u64>,
     mode_changed_at: u64,
     pub licences: u64,
     /// Calls that met a cut link. The network may still deliver them. Sender, receiver, time, call.
@@ -211,6 +213,7 @@ impl World {
             if let FailsafeReply::Accepted { .. } = failsafe_reply {
                 let binds = crate::patroni_failsafe::binds_us(ttl);
                 self.watched.promises.given.insert(node, (from, self.now_us, life, binds));
+                self.watched.promises.given_at.insert((node, from), self.now_us);
             }
             return Some(failsafe_reply);
         }
@@ -225,6 +228,7 @@ impl World {
         // The ttl of this moment binds, not one that is configured later.
         let binds = ttl.max(call_ttl) * MS;
         self.watched.promises.given.insert(node, (from, self.now_us, life, binds));
+        self.watched.promises.given_at.insert((node, from), self.now_us);
         self.say(node, 80, |world| format!("promises {} not to race", world.nodes[from].name));
         Some(FailsafeReply::Accepted { lsn: self.tip(node).map(|tip| Lsn(tip.lsn)) })
     }
@@ -241,8 +245,8 @@ impl World {
             if other == node || !map.0.contains_key(name.as_str()) {
                 continue;
             }
-            let given = self.watched.promises.given.get(&other);
-            if given.is_none_or(|(to, at, ..)| *to != node || *at + MS < sent_us) {
+            let given = self.watched.promises.given_at.get(&(other, node));
+            if given.is_none_or(|at| *at + MS < sent_us) {
                 let what = format!(
                     "{} goes on without store, and {name} did not promise it after {} ms",
                     self.nodes[node].name,
