@@ -93,6 +93,22 @@ pub async fn watch_primary(
     heartbeats.state.lock().silent_primary = None;
 }
 
+/// Asks the primary whether it needs a failsafe promise, until it once needs none. The answer to a ping is only one byte.
+/// (HA-993, REST-835)
+async fn ask_about_promises(
+    ports: &Ports,
+    heartbeats: &Heartbeats,
+    primary: Vec<(MemberName, String)>,
+    end: Deadline,
+) {
+    if !ports.configuration.settings().failsafe_mode || heartbeats.are_old_promises_void() {
+        return;
+    }
+    if let Some((_, Some(heartbeat))) = ports.peers.heartbeats(primary, None, end).next().await {
+        heartbeats.state.lock().are_old_promises_void |= heartbeat.needs_no_promise;
+    }
+}
+
 /// Asks the primary's agent, and after a round without an answer also its PostgreSQL and the other members. Returns whether
 /// the members agree that the primary is dead.
 async fn run_round(
@@ -138,7 +154,7 @@ async fn run_round(
     let (answer, (is_postgres_alive, others)) = futures::join!(agent.next(), second_opinions);
     if let Some((_, Some(heartbeat))) = &answer {
         heartbeats.set_ping_refused(heartbeat.refuses_ping, events);
-        heartbeats.state.lock().are_old_promises_void |= heartbeat.needs_no_promise;
+        ask_about_promises(ports, heartbeats, Vec::from_iter(address(primary)), end).await;
     }
     for (name, answer) in &others {
         let rounds = silence.unanswered_by_others.entry(name.clone()).or_default();
