@@ -242,8 +242,12 @@ impl World {
         (!agent.frozen).then(|| {
             if self.is_patroni(node) {
                 Some(Heartbeat { has_lease, cannot_detach: true, ..Heartbeat::default() })
+            } else if ping.is_some() {
+                // The real answer is one byte. (REST-835)
+                agent.heartbeats.answer(ping, self.local(node));
+                Some(Heartbeat { has_lease: true, may_write: true, ..Heartbeat::default() })
             } else {
-                Some(agent.heartbeats.answer(ping, self.local(node)))
+                Some(agent.heartbeats.answer(None, self.local(node)))
             }
         })
     }

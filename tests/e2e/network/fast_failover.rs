@@ -125,6 +125,27 @@ dead_machines! {
     a_dead_machine_in_priority_mode: Store::Raft, true;
 }
 
+/// Proves HA-993 on real servers. Otherwise each agent would wait for a ttl after its start.
+#[test]
+fn new_agents_replace_a_dead_machine_in_failsafe_mode() {
+    const TTL: Duration = Duration::from_secs(60);
+    on_machines(3, |network| async move {
+        let settings = json!({"failsafe_mode": true, "ttl": TTL.as_secs()});
+        let mut test = NetworkTest::start_on(network, ETCD, settings).await;
+        let (old, restarted) = (test.primary, Instant::now());
+        for standby in standbys(&test) {
+            test.cluster.kill_agent(standby);
+            test.cluster.start_agent(standby);
+            wait_until_armed(&test).await;
+        }
+        test.writes(Instant::now()).await;
+        test.cluster.power_off(old);
+        let new = replaced_before(&test, restarted + TTL).await;
+        test.cluster.power_on(old);
+        end_under(test, new).await;
+    });
+}
+
 /// Proves HA-861 on real servers.
 #[test]
 fn a_second_dead_machine() {
