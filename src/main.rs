@@ -18,14 +18,15 @@ fn main() -> ExitCode {
         Some(_) | None => {}
     }
     let is_linked = std::env::args_os().next().is_some_and(|name| hathi_ctl::is_called_by(&name));
-    let (config, mut command) = if is_linked {
-        (None, Some(CliCommand::Ctl(Box::new(cli::parse::<hathi_ctl::LinkedProgram>().arguments))))
+    let (config, mut command, matches) = if is_linked {
+        let (parsed, matches) = cli::parse::<hathi_ctl::LinkedProgram>();
+        (None, Some(CliCommand::Ctl(Box::new(parsed.arguments))), matches)
     } else {
-        let parsed = cli::parse::<Hathi>();
-        (parsed.config.clone(), parsed.into_command())
+        let (parsed, matches) = cli::parse::<Hathi>();
+        (parsed.config.clone(), parsed.into_command(), matches)
     };
     if let Some(CliCommand::Ctl(arguments)) = &mut command {
-        arguments.find_default_file();
+        arguments.find_default_file(&matches);
     }
     let files = CommandFiles::of(command.as_ref(), config.as_deref());
     // SAFETY: this is still the only thread.
@@ -46,10 +47,12 @@ fn main() -> ExitCode {
         (Some(CliCommand::GenerateSampleConfig(args)), None) => {
             cli::generate_sample_config::run(args)
         }
-        (Some(CliCommand::Init(args)), None) => cli::init::run(args),
-        (Some(CliCommand::RenewCertificate(args)), None) => cli::init::renew::run(args),
+        (Some(CliCommand::Init(args)), None) => args.report.finish(cli::init::run(args)),
+        (Some(CliCommand::RenewCertificate(args)), None) => {
+            args.report.finish(cli::init::renew::run(args))
+        }
         (Some(CliCommand::SetFloatingAddress(args)), None) => {
-            cli::init::set_floating_address::run(args)
+            args.report.finish(cli::init::set_floating_address::run(args))
         }
         (Some(CliCommand::Demo(args)), None) => cli::demo::run(args),
         (Some(CliCommand::Witness(args)), None) => cli::witness::run(args),

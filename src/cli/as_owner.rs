@@ -122,7 +122,10 @@ impl CommandFiles {
         let is_read_ahead = of_file.is_none()
             && self.purpose != Purpose::Serve
             && path.is_some_and(|path| !path.is_dir());
-        path.into_iter().filter(|_| is_read_ahead).for_each(owner::read_ahead);
+        path.into_iter()
+            .filter(|_| is_read_ahead)
+            .flat_map(parts_of)
+            .for_each(|it| owner::read_ahead(&it));
         self.second_configuration.iter().for_each(|file| owner::read_ahead(file));
         let Some(user) = of_file.or_else(|| self.owner_of_named_paths()) else { return Ok(()) };
         self.inputs.iter().for_each(|input| owner::read_ahead(input));
@@ -171,7 +174,9 @@ impl CommandFiles {
 
 /// Lists the paths that make up a configuration. Those of a directory include one for the files that could be added.
 fn parts_of(path: &Path) -> Vec<PathBuf> {
-    let Ok(entries) = std::fs::read_dir(path) else { return vec![path.to_owned()] };
+    let Ok(entries) = std::fs::read_dir(path) else {
+        return [path.to_owned()].into_iter().chain(hathi_config::local_file(path)).collect();
+    };
     let files = entries
         .flatten()
         .map(|entry| entry.path())

@@ -118,13 +118,14 @@ pub enum CliCommand {
 
 /// Parses the command line, or ends the process as clap does. Under the name of one of Patroni's programs the version
 /// is Patroni's, because scripts choose their keys and commands by it. (CFG-564)
-pub fn parse<P: clap::Parser>() -> P {
+pub fn parse<P: clap::Parser>() -> (P, clap::ArgMatches) {
     let program = std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
     let mut command = P::command();
     if let Some(name) = ["patroni", "patronictl"].into_iter().find(|name| program.ends_with(name)) {
         command = command.name(name).version(hathi_model::settings::EMULATED_VERSION);
     }
-    P::from_arg_matches(&command.get_matches()).unwrap_or_else(|error| error.exit())
+    let matches = command.get_matches();
+    (P::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()), matches)
 }
 
 /// Builds the runtime of a command that needs only one thread.

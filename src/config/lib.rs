@@ -89,8 +89,8 @@ pub use hathi_model::settings::{
     CrossSiteMode, StandbyCluster, SynchronousMode, WatchdogDriver, WatchdogMode,
 };
 pub use load::{
-    NamedPaths, WitnessConfig, has_yaml_extension, load, load_program, load_witness, merged,
-    named_paths,
+    NamedPaths, WitnessConfig, has_yaml_extension, load, load_program, load_witness, local_file,
+    merged, named_paths,
 };
 pub use local::{
     Authentication, BasicAuth, BootstrapMethod, BootstrapSection, Credentials, Ctl,

@@ -15,11 +15,31 @@ use super::{
 use hathi_dcs::{MemberName, Scope};
 use hathi_process::owner;
 use serde_json::{Map, Value};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// Stands in `synchronous_standby_names` for a standby that does not exist yet, so no member may have this name.
 /// (CFG-425, PG-390)
 const RESERVED_NAME: &str = "__patroni_strict_sync_replica_placeholder__";
+
+/// The keys that commands read or change in the node's file alone. (CFG-811)
+const MANAGED_KEYS: [&str; 15] = [
+    "scope",
+    "name",
+    "floating_address",
+    "backup.repository",
+    "raft.password",
+    "raft.self_addr",
+    "raft.partner_addrs",
+    "postgresql.connect_address",
+    "restapi.connect_address",
+    "restapi.certfile",
+    "restapi.authentication.password",
+    "postgresql.data_dir",
+    "postgresql.authentication.superuser.password",
+    "postgresql.authentication.replication.password",
+    "postgresql.authentication.rewind.password",
+];
 
 /// Loads the configuration of this node: from `path` (a file or a directory) if it is given and
 /// exists, otherwise from the document in `PATRONI_CONFIGURATION`, otherwise from the environment
@@ -200,6 +220,7 @@ pub(super) fn read_sources(
                     .map_err(|error| file_error(&file, format!("cannot be read: {error}")))?;
                 warnings.extend(add(&mut document, &file.display().to_string(), &text)?);
             }
+            warnings.extend(add_local_file(&mut document, path)?);
             warnings.extend(apply_environment(&mut document, environment));
         }
         (None, _, Some(text)) => {
@@ -236,6 +257,50 @@ fn read(
         return Err(ConfigIssue::error(None, "", text).into());
     }
     Ok((document, warnings))
+}
+
+/// Returns the operator's own file for this file of a node, `NAME.local.yml`, if it exists. (CFG-811)
+pub fn local_file(node_file: &Path) -> Option<PathBuf> {
+    let file = node_file.with_extension("local.yml");
+    (!node_file.is_dir() && file.symlink_metadata().is_ok()).then_some(file)
+}
+
+/// Merges the [`local_file`] over the node's file.
+fn add_local_file(
+    document: &mut Document,
+    node_file: &Path,
+) -> Result<Vec<ConfigIssue>, ConfigError> {
+    let Some(file) = local_file(node_file) else { return Ok(Vec::new()) };
+    // In a shared directory, any user could have made it.
+    let user = file.symlink_metadata().ok().map(|it| it.uid());
+    if user != Some(0) && user != node_file.metadata().ok().map(|it| it.uid()) {
+        return Err(file_error(
+            &file,
+            format!("must belong to root, or to the owner of {}", node_file.display()),
+        ));
+    }
+    let text = owner::read_to_string(&file).map_err(|why| {
+        file_error(
+            &file,
+            format!(
+                "cannot be read: {}; give it the group of the agent's user, and mode 0640",
+                why.kind()
+            ),
+        )
+    })?;
+    if yaml::parse(&text).is_ok_and(|root| value_of(&root).is_null()) {
+        return Ok(Vec::new());
+    }
+    let before = Value::Object(document.values.clone());
+    let warnings = add(document, &file.display().to_string(), &text)?;
+    let after = Value::Object(document.values.clone());
+    let is_changed = |key: &&&str| {
+        let pointer = format!("/{}", key.replace('.', "/"));
+        before.pointer(&pointer) != after.pointer(&pointer)
+    };
+    MANAGED_KEYS.iter().find(is_changed).map_or(Ok(warnings), |key| {
+        Err(file_error(&file, format!("{key} belongs in the node's own file, where hathi's commands change it; remove it here")))
+    })
 }
 
 /// True if a file of this name belongs to the configuration in its directory.

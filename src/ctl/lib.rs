@@ -23,8 +23,10 @@ mod reports;
 
 use commands::CtlCommand;
 use connection::Context;
+pub use connection::node_files;
 pub use console::Console;
 pub use model::copy_progress;
+pub use model::drivers::Driver;
 pub use model::schedule::parse_restore_time;
 use options::GlobalOptions;
 use outcome::{CtlError, Outcome};
@@ -52,10 +54,18 @@ impl CtlArguments {
 
     /// Names the default file, unless the options name one. This happens once, and for the user who started the command,
     /// so that the file that is read is the one whose owner was found. (CTL-700)
-    pub fn find_default_file(&mut self) {
+    pub fn find_default_file(&mut self, mut matches: &clap::ArgMatches) {
+        while let Some((_, inner)) = matches.subcommand() {
+            matches = inner;
+        }
+        let values = ["cluster_name", "cluster_names"]
+            .map(|id| matches.try_get_many::<String>(id).ok().flatten());
+        let clusters = Vec::from_iter(values.into_iter().flatten().flatten());
         let named = self.global.config_file.take().filter(|file| !file.as_os_str().is_empty());
         if self.command.files().is_some() {
-            self.global.config_file = named.or_else(|| connection::default_file(&self.global));
+            let reads_all = matches!(self.command, CtlCommand::Clusters(_));
+            let of_node = || node_files::choose(&self.global, &clusters).filter(|_| !reads_all);
+            self.global.config_file = named.or_else(node_files::of_user).or_else(of_node);
         }
     }
 
@@ -141,10 +151,10 @@ async fn run_command(
     let context = match (context, &arguments.command) {
         (Ok(context), _) => context,
         // For monitoring, 1 would mean that the cluster was examined.
-        (Err(error), CtlCommand::Health(_) | CtlCommand::Doctor(_)) => {
+        (Err(error), CtlCommand::Health(_) | CtlCommand::Clusters(_) | CtlCommand::Doctor(_)) => {
             console.print_notice(format!("Error: {error}"));
-            let is_health = matches!(arguments.command, CtlCommand::Health(_));
-            return Ok(Outcome::Finding(if is_health { 3 } else { 2 }));
+            let is_doctor = matches!(arguments.command, CtlCommand::Doctor(_));
+            return Ok(Outcome::Finding(if is_doctor { 2 } else { 3 }));
         }
         (Err(error), _) => return Err(error),
     };

@@ -107,6 +107,9 @@ pub enum CallError {
     Connection(#[from] io::Error),
 }
 
+/// The beginning of the refusal of [`Request::Invite`] by a cluster that runs.
+pub const JOINING_IS_BLOCKED: &str = "no node can join";
+
 /// Sends a request to the agent whose REST API is at `address`, with the first of the credentials that it accepts.
 ///
 /// # Errors

@@ -51,6 +51,23 @@ impl ClusterSecret {
         })
     }
 
+    /// Reads what an operator keeps in a vault: a result of [`Self::text`], or random characters. From those, each name of a
+    /// cluster derives another secret. (PKG-182)
+    ///
+    /// # Errors
+    /// The text is too short, or is the secret of a cluster with another name.
+    pub fn from_vault(text: &str, cluster: &str) -> Result<Self, SecretError> {
+        let text = text.trim();
+        if text.split_once('-').is_some_and(|(digits, _)| Self::try_from(digits.to_owned()).is_ok())
+        {
+            return Self::parse(text, cluster);
+        }
+        if text.len() < 32 || text.contains(char::is_whitespace) || text.starts_with("token:") {
+            return Err(SecretError("one word of at least 32 random characters is expected, as from `openssl rand -hex 16`".into()));
+        }
+        Ok(Self(HEXLOWER.encode(&derive(text, &format!("cluster {cluster}"))[..16])))
+    }
+
     /// Returns the secret with check digits.
     pub fn text(&self, cluster: &str) -> String {
         format!("{}-{:.6}", self.0, self.password(&format!("check {cluster}")))

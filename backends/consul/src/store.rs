@@ -7,12 +7,12 @@ use crate::session::Sessions;
 use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use hathi_dcs::kv::watch_cache::{self, group_views_of, view_of};
+use hathi_dcs::kv::watch_cache::{self, cluster_views_of, group_views_of, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::sections::ConsulSection;
 use hathi_dcs::{
-    CitusGroup, ClusterView, DcsError, Deadline, GroupViews, MemberName, PendingCredentials,
-    Renewable, Scope, ServerStatus, Timing,
+    CitusGroup, ClusterView, ClusterViews, DcsError, Deadline, GroupViews, MemberName,
+    PendingCredentials, Renewable, Scope, ServerStatus, Timing,
 };
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -184,6 +184,12 @@ impl KvStore for ConsulStore {
 
     fn scope(&self) -> Option<&Scope> {
         Some(&self.scope)
+    }
+
+    async fn read_clusters(&self, by: Deadline) -> Result<ClusterViews, DcsError> {
+        let prefix = self.scope.namespace_prefix();
+        let prefix = prefix.trim_start_matches('/');
+        Ok(cluster_views_of(&self.list(prefix, prefix, by).await?.1))
     }
 
     async fn read_groups(

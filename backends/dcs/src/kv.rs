@@ -21,8 +21,8 @@ pub use crate::kv::store_lease::StoreLease;
 pub use crate::kv::watch_task::WatchNotifier;
 
 use crate::{
-    CitusGroup, ClusterView, DcsError, Deadline, Expect, GroupViews, Scope, ServerStatus, Status,
-    Timing, Version,
+    CitusGroup, ClusterView, ClusterViews, DcsError, Deadline, Expect, GroupViews, Scope,
+    ServerStatus, Status, Timing, Version,
 };
 use async_trait::async_trait;
 
@@ -117,6 +117,11 @@ pub trait KvStore: LeaderKey + Records {
     /// The place of the cluster; `None` if this DCS has no Citus groups.
     fn scope(&self) -> Option<&Scope> {
         None
+    }
+
+    /// See [`Dcs::list_clusters`](crate::Dcs::list_clusters).
+    async fn read_clusters(&self, _by: Deadline) -> Result<ClusterViews, DcsError> {
+        Ok(ClusterViews::new())
     }
 
     /// See [`Dcs::load_groups`](crate::Dcs::load_groups). The answer may include groups without records.

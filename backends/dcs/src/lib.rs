@@ -86,4 +86,4 @@ pub use store::{Change, Dcs, Expect, Freshness};
 pub use switch::{is_on, is_truthy};
 pub use time::{Deadline, Millis, boottime};
 pub use timing::Timing;
-pub use view::{ClusterView, GroupViews, Leader, Member, Stored, ViewBuilder};
+pub use view::{ClusterView, ClusterViews, GroupViews, Leader, Member, Stored, ViewBuilder};

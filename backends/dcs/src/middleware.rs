@@ -2,8 +2,8 @@
 //! it. Every method that a backend may implement is forwarded to the wrapped one.
 
 use crate::{
-    Change, CitusGroup, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, GroupViews,
-    MemberName, Record, ServerStatus, Status, Timing, Version,
+    Change, CitusGroup, ClusterView, ClusterViews, Dcs, DcsError, Deadline, Expect, Freshness,
+    GroupViews, MemberName, Record, ServerStatus, Status, Timing, Version,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -73,6 +73,10 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
             Freshness::Watched => "load watched",
         };
         self.middleware.call(what, by, self.store.load(freshness, by)).await
+    }
+
+    async fn list_clusters(&self, by: Deadline) -> Result<ClusterViews, DcsError> {
+        self.middleware.call("list clusters", by, self.store.list_clusters(by)).await
     }
 
     async fn load_groups(

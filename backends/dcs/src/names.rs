@@ -126,6 +126,11 @@ impl Scope {
         self.prefix_of(self.group)
     }
 
+    /// The prefix that all clusters of the namespace share: `/service/`.
+    pub fn namespace_prefix(&self) -> String {
+        format!("/{}/", self.namespace).replace("//", "/")
+    }
+
     /// The prefix of any Citus group of this scope; with `None`, the prefix that all groups share.
     pub fn prefix_of(&self, group: Option<CitusGroup>) -> String {
         // Patroni collapses doubled slashes also in the scope, and before it adds the last one.

@@ -1,8 +1,9 @@
 //! The contract between hathi and the DCS.
 
 use crate::{
-    CitusGroup, ClusterView, DcsError, Deadline, Failover, Failsafe, GroupViews, History,
-    MemberData, MemberName, Record, ServerStatus, Status, StoreRecord, SyncState, Timing, Version,
+    CitusGroup, ClusterView, ClusterViews, DcsError, Deadline, Failover, Failsafe, GroupViews,
+    History, MemberData, MemberName, Record, ServerStatus, Status, StoreRecord, SyncState, Timing,
+    Version,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -148,6 +149,15 @@ pub trait Dcs: Send + std::marker::Sync {
         _by: Deadline,
     ) -> Result<GroupViews, DcsError> {
         Err(DcsError::groups_unsupported(self.kind()))
+    }
+
+    /// Lists all clusters in the namespace of this client, whatever its scope is. The list may have names without records.
+    /// It is empty if this DCS belongs to one cluster. (DCS-798)
+    ///
+    /// # Errors
+    /// As for [`Dcs::load`].
+    async fn list_clusters(&self, _by: Deadline) -> Result<ClusterViews, DcsError> {
+        Ok(ClusterViews::new())
     }
 
     /// Takes the leader lock for this member, only if it is free. (DCS-002)

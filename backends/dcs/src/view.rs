@@ -84,6 +84,9 @@ pub struct ClusterView {
 /// The Citus groups of one scope, each as a cluster of its own. (DCS-021)
 pub type GroupViews = BTreeMap<CitusGroup, ClusterView>;
 
+/// The clusters of one namespace, by name and Citus group. `None`: the store has told only the name. (DCS-798)
+pub type ClusterViews = BTreeMap<(String, Option<CitusGroup>), Option<ClusterView>>;
+
 impl ClusterView {
     /// The key under which the backend for Kubernetes passes on `pending_pods`, separated by commas. No store has it.
     pub const PENDING_PODS_KEY: &str = "hathi/pending-pods";

@@ -9,12 +9,15 @@ use etcd_client::{
     Compare, CompareOp, DeleteOptions, GetOptions, GetResponse, PutOptions, ResponseHeader, Txn,
     TxnOp,
 };
-use hathi_dcs::kv::watch_cache::{group_views_of, version, view_of};
+use hathi_dcs::kv::watch_cache::{cluster_views_of, group_views_of, version, view_of};
 use hathi_dcs::kv::{KvStore, OwnWrites, Records, WatchNotifier};
 use hathi_dcs::{
-    CitusGroup, ClusterView, DcsError, Deadline, Expect, GroupViews, Scope, ServerStatus, Timing,
-    Version,
+    CitusGroup, ClusterView, ClusterViews, DcsError, Deadline, Expect, GroupViews, Scope,
+    ServerStatus, Timing, Version,
 };
+
+/// Limit in bytes for one read. The keys of some hundred clusters exceed gRPC's default of 4 MiB.
+const ANSWER_LIMIT: usize = 256 << 20;
 
 impl EtcdStore {
     /// Reads every key with this prefix, as agreed by the majority.
@@ -24,7 +27,8 @@ impl EtcdStore {
             .call(by, |client| {
                 let prefix = prefix.clone();
                 let options = GetOptions::new().with_prefix();
-                async move { client.kv_client().get(prefix, Some(options)).await }
+                let mut client = client.kv_client().max_decoding_message_size(ANSWER_LIMIT);
+                async move { client.get(prefix, Some(options)).await }
             })
             .await
             .map_err(CallError::into_error)?;
@@ -221,6 +225,12 @@ impl KvStore for EtcdStore {
 
     fn scope(&self) -> Option<&Scope> {
         Some(&self.scope)
+    }
+
+    async fn read_clusters(&self, by: Deadline) -> Result<ClusterViews, DcsError> {
+        let prefix = self.scope.namespace_prefix();
+        let response = self.read_prefix(prefix.clone(), by).await?;
+        Ok(cluster_views_of(&entries(&prefix, &response)))
     }
 
     async fn read_groups(

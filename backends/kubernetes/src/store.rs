@@ -10,8 +10,8 @@ use hathi_dcs::kv::watch_cache::view_of;
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::sections::KubernetesSection;
 use hathi_dcs::{
-    CitusGroup, ClusterView, DcsError, Deadline, GroupViews, MemberName, PendingCredentials,
-    Renewable, Scope, Timing, boottime,
+    CitusGroup, ClusterView, ClusterViews, DcsError, Deadline, GroupViews, MemberName,
+    PendingCredentials, Renewable, Scope, Timing, boottime,
 };
 use http::Request;
 use kube::core::params::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams};
@@ -413,6 +413,17 @@ impl KvStore for KubernetesStore {
 
     fn scope(&self) -> Option<&Scope> {
         Some(&self.scope)
+    }
+
+    async fn read_clusters(&self, by: Deadline) -> Result<ClusterViews, DcsError> {
+        let (label, common) = (&self.config.scope_label, layout::selector(&self.config.labels));
+        let selector = format!("{common},{label}");
+        let (_, items) =
+            self.read_list(self.objects(), selector.trim_start_matches(','), by).await?;
+        let names = items
+            .into_iter()
+            .filter_map(|item| Object::of(item).ok()?.1.labels.get(label).cloned());
+        Ok(names.map(|name| ((name, None), None)).collect())
     }
 
     /// Each group gets a new cache, in which its lock counts as just renewed. (DCS-795)

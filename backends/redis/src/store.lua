@@ -37,7 +37,12 @@ local function refused(e)
   return { 0, e.v, tonumber(e.r) }
 end
 
-if op == 'load' then
+if op == 'load' and ARGV[2] == 'scan' then
+  -- One page of the search for clusters: the next cursor, and then the keys.
+  local page = redis.call('SCAN', ARGV[3], 'MATCH', '{*}*:keys', 'COUNT', 1000)
+  table.insert(page[2], 1, page[1])
+  return page[2]
+elseif op == 'load' then
   local all = { tonumber(redis.call('GET', P .. ':rev') or 0) }
   local function add(prefix, head)
     for _, name in ipairs(redis.call('SMEMBERS', prefix .. ':keys')) do

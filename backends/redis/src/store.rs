@@ -7,7 +7,7 @@ use hathi_dcs::kv::watch_cache::{self, group_views_of, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchNotifier};
 use hathi_dcs::sections::RedisSection;
 use hathi_dcs::{
-    CitusGroup, ClusterView, DcsError, Deadline, GroupViews, MemberName, Millis,
+    CitusGroup, ClusterView, ClusterViews, DcsError, Deadline, GroupViews, MemberName, Millis,
     PendingCredentials, Renewable, Scope, Timing, boottime,
 };
 use parking_lot::Mutex;
@@ -158,6 +158,26 @@ impl KvStore for RedisStore {
 
     fn scope(&self) -> Option<&Scope> {
         Some(&self.scope)
+    }
+
+    async fn read_clusters(&self, by: Deadline) -> Result<ClusterViews, DcsError> {
+        let (prefix, mut cursor) = (format!("{{{}", self.scope.namespace_prefix()), "0".to_owned());
+        let mut clusters = ClusterViews::new();
+        loop {
+            let ScriptReply::All(parts) =
+                self.servers.call(by, &["load", "scan", &cursor]).await?.reply
+            else {
+                return Err(self.servers.unreachable(0, "an invalid answer to a read"));
+            };
+            let name =
+                |key: String| Some(key.strip_prefix(&prefix)?.rsplit_once('}')?.0.to_owned());
+            clusters
+                .extend(parts.iter().map(text).filter_map(name).map(|name| ((name, None), None)));
+            match parts.first().map(text) {
+                Some(next) if next != "0" => cursor = next,
+                _ => return Ok(clusters),
+            }
+        }
     }
 
     async fn read_groups(

@@ -8,8 +8,8 @@ use hathi_dcs::kv::watch_cache::{self, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchNotifier};
 use hathi_dcs::sections::ZooKeeperSection;
 use hathi_dcs::{
-    CitusGroup, ClusterView, DcsError, Deadline, GroupViews, MemberName, PendingCredentials,
-    Renewable, Scope, Timing,
+    CitusGroup, ClusterView, ClusterViews, DcsError, Deadline, GroupViews, MemberName,
+    PendingCredentials, Renewable, Scope, Timing,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -223,6 +223,17 @@ impl KvStore for ZooKeeperStore {
 
     fn scope(&self) -> Option<&Scope> {
         Some(&self.scope)
+    }
+
+    async fn read_clusters(&self, by: Deadline) -> Result<ClusterViews, DcsError> {
+        let parent = &format!("/{}", self.scope.namespace_prefix().trim_matches('/'));
+        let list =
+            |session: Arc<Session>| async move { session.client.list_children(parent).await };
+        match self.call(by, list).await? {
+            Ok(names) => Ok(names.into_iter().map(|name| ((name, None), None)).collect()),
+            Err(Error::NoNode) => Ok(ClusterViews::new()),
+            Err(error) => Err(DcsError::unreachable(self.sessions.store(), 0, error)),
+        }
     }
 
     async fn read_groups(

@@ -117,7 +117,10 @@ impl SecretService {
         // The file has the next secrets then, which the old ones must not fetch.
         if let Some(rotation) = file.rotation() {
             let command = rotation.kind.command();
-            return Err(SecretError(format!("no node can join until `{command}` is finished")));
+            return Err(SecretError(format!(
+                "{} until `{command}` is finished",
+                hathi_secret::channel::JOINING_IS_BLOCKED
+            )));
         }
         let view = self.dcs.load(Freshness::Latest, Deadline::in_ms(LOAD_LIMIT_MS)).await;
         let view = view.map_err(|why| SecretError(why.to_string()))?;

@@ -31,6 +31,11 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         render_voters(&rendered, now, &mut page);
         render_survival(&rendered, &mut page);
         render_fast_failover(&rendered, now, &mut page);
+        page.gauge(
+            "hathi_holds_floating_address",
+            "1 while the machine of this member has the floating address.",
+            u8::from(rendered.snapshot.heartbeats.health().holds_floating_address),
+        );
         rendered.snapshot.agent_metrics.render(&mut page);
         render_backup(&rendered.snapshot.backup, &mut page);
         render_archive(rendered.snapshot.archive, &mut page);

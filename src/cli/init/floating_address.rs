@@ -63,7 +63,7 @@ pub async fn check_among(address: IpAddr, members: &[IpAddr]) -> anyhow::Result<
 /// What the router has to know of the agent on its machine. It has no secret, and comes from a file of the agent's user.
 #[derive(Serialize, Deserialize)]
 pub struct Agent {
-    scope: String,
+    pub scope: String,
     url: String,
     cacert: Option<String>,
 }
@@ -101,6 +101,16 @@ impl Agent {
     /// Writes the router's file beside that of the node. It is not given to the agent's user, who must not choose what
     /// the router does with its capabilities. (PKG-163)
     pub fn write_router_file(&self, node_file: &Path, address: IpAddr) -> anyhow::Result<()> {
+        configuration_file::write_with_mode(
+            &router_file(node_file),
+            &self.router_text(node_file, address)?,
+            true,
+            None,
+            0o644,
+        )
+    }
+
+    pub fn router_text(&self, node_file: &Path, address: IpAddr) -> anyhow::Result<String> {
         // The router itself refuses an agent on another machine. (CTL-850)
         let place = self.url.strip_prefix("https://").or(self.url.strip_prefix("http://"));
         ensure!(
@@ -113,15 +123,14 @@ impl Agent {
         let authority = self.authority(node_file)?;
         let ctl =
             authority.map(|file| format!("ctl: {{cacert: {}}}\n", json!(file.to_string_lossy())));
-        let text = format!(
+        Ok(format!(
             "# The router that gives this machine the floating address while it has the primary.\n\
              # `hathi set-floating-address` writes this file again.\n\
              scope: {}\nmembers: [{}]\n{}{KEY}: \"{address}\"\n",
             json!(self.scope),
             json!(self.url),
             ctl.unwrap_or_default(),
-        );
-        configuration_file::write_with_mode(&router_file(node_file), &text, true, None, 0o644)
+        ))
     }
 }
 
@@ -135,7 +144,7 @@ pub fn router_unit(node_file: &Path) -> String {
 }
 
 /// Prints the command that starts the router. (PKG-165)
-pub fn print_start_command(node_file: &Path, is_service: bool) {
+pub fn print_start_command(report: &super::Report, node_file: &Path, is_service: bool) {
     let command = if is_service {
         format!("systemctl enable --now --no-block {}", router_unit(node_file))
     } else {
@@ -151,8 +160,7 @@ pub fn print_start_command(node_file: &Path, is_service: bool) {
             shell_words::quote(&router_file(node_file).to_string_lossy())
         )
     };
-    Console::default()
-        .print_line(format!("\nStart the router of the floating address, as root:\n  {command}"));
+    report.print_line(format!("\nStart the router of the floating address, as root:\n  {command}"));
 }
 
 #[cfg(test)]

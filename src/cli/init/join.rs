@@ -1,7 +1,7 @@
 //! `hathi init --join ADDRESS`: makes the file of a new node from that of a running member. (PKG-049, PKG-051)
 
-use super::plan::{self, EMBEDDED, NodePlan, TlsFiles, with_port};
-use super::{InitArgs, SYSTEM_FILES, floating_address, questions, take_over};
+use super::plan::{EMBEDDED, NodePlan, TlsFiles, with_port};
+use super::{InitArgs, floating_address, questions, take_over};
 use crate::cli::configuration_file;
 use crate::cli::demo::program;
 use anyhow::{Context, bail, ensure};
@@ -51,13 +51,15 @@ const FOREIGN_SETTINGS: [(&str, &str); 11] = [
 
 /// What a running member has told.
 pub struct Invitation {
-    document: Value,
+    pub document: Value,
     /// The servers of the embedded store; with another store, the members with the addresses of their REST APIs.
     nodes: Vec<StoreServer>,
+    /// `raft.partner_addrs`, if the operator has named the nodes.
+    named_partners: Option<Value>,
     shared_hosts: Vec<String>,
     chain: String,
     pub secret: ClusterSecret,
-    cluster: String,
+    pub cluster: String,
     /// Its host, as the operator named it.
     host: String,
 }
@@ -65,27 +67,62 @@ pub struct Invitation {
 impl Invitation {
     /// Asks for the secret or a token, and then asks the member.
     pub async fn fetch(member: &str, args: &InitArgs) -> anyhow::Result<Self> {
-        let address = Address::parse(member, Some(args.api_port)).with_context(|| {
+        let address = Address::parse(member, Some(args.api_port())).with_context(|| {
             format!(
                 "--join: {member:?} is not an address of a member, such as 10.0.0.1 or db1:8008"
             )
         })?;
-        let options = [
-            &args.cluster,
-            &args.others,
-            &args.store,
-            &args.store_hosts,
-            &args.tls,
-            &args.clients,
-            &args.fast_failover,
-        ];
         ensure!(
-            options.iter().all(|option| option.is_none()),
-            "--join {member}: the name of the cluster, its nodes, its store, TLS, the clients and fast failover come from that member; leave out those options"
+            [&args.others, &args.clients, &args.fast_failover]
+                .iter()
+                .all(|option| option.is_none()),
+            "--join {member}: the nodes, the clients and fast failover come from that member; leave out those options"
         );
-        let credential = questions::secret("Secret of the cluster, or a token").await?;
+        let credentials = match &args.secret {
+            // Only random characters need the name of the cluster.
+            Some(text) => {
+                let cluster = args.cluster()?;
+                let derived = args.secret_of(&cluster).ok().flatten().map(|it| it.text(&cluster));
+                [derived.unwrap_or_else(|| text.expose().trim().to_owned())]
+            }
+            None => [questions::secret("Secret of the cluster, or a token").await?],
+        };
         let by = Deadline::in_ms(ANSWER_LIMIT_MS);
-        let answer = match channel::call(&address, &[credential], &Request::Invite, by).await {
+        let answer = channel::call(&address, &credentials, &Request::Invite, by).await;
+        Self::read(address, answer).await
+    }
+
+    /// With `--secret-file`, asks the other nodes whether the cluster runs already. `None`: this node takes part in the
+    /// first start, in which the store still keeps it from beginning a second cluster. (PKG-182)
+    pub async fn find(args: &InitArgs) -> anyhow::Result<Option<Self>> {
+        let (Some(_), Some(nodes), None) = (&args.secret, &args.others, &args.backup.from_backup)
+        else {
+            return Ok(None);
+        };
+        ensure!(args.yes, "--secret-file with --nodes asks no questions; add --yes");
+        let (cluster, by) = (args.cluster()?, Deadline::in_ms(ANSWER_LIMIT_MS));
+        let credentials = &Vec::from_iter(args.secret_of(&cluster)?.map(|it| it.text(&cluster)));
+        let others = questions::parse_others(nodes, &questions::own_address(args).await?)?;
+        let answers = hathi_tasks::join_all(others.iter().map(|host| async move {
+            let address = Address { host: host.clone(), port: args.api_port() };
+            let answer = channel::call(&address, credentials, &Request::Invite, by).await;
+            (address, answer)
+        }));
+        let rank = |answer: &Result<Response, CallError>| match answer {
+            Ok(Response::Invitation(_)) => 2,
+            // An agent also refuses while its store waits for this node.
+            Ok(Response::Refused(why)) if why.starts_with(channel::JOINING_IS_BLOCKED) => 1,
+            Err(CallError::NotAccepted) => 1,
+            _ => 0,
+        };
+        let best = answers.await.into_iter().max_by_key(|it| rank(&it.1));
+        let Some((address, answer)) = best.filter(|it| rank(&it.1) > 0) else { return Ok(None) };
+        let partners = others.iter().map(|host| with_port(host, args.raft_port())).collect();
+        Ok(Some(Self { named_partners: Some(partners), ..Self::read(address, answer).await? }))
+    }
+
+    async fn read(address: Address, answer: Result<Response, CallError>) -> anyhow::Result<Self> {
+        let answer = match answer {
             Ok(Response::Invitation(answer)) => answer,
             Ok(Response::Refused(why)) => bail!("{address}: {}", escape_controls(&why)),
             Ok(_) => bail!(
@@ -99,7 +136,7 @@ impl Invitation {
                 "{address}: {why}; name the REST API of a member that runs, and is no witness"
             ),
         };
-        let file = NodeFile::parse(Path::new(member), answer.configuration)?;
+        let file = NodeFile::parse(Path::new(&address.host), answer.configuration)?;
         let cluster = questions::parse_cluster(&file.cluster)?;
         let apis: Vec<_> =
             answer.members.iter().filter_map(|(_, api)| Address::parse(api, None)).collect();
@@ -118,6 +155,7 @@ impl Invitation {
         Ok(Self {
             document,
             nodes,
+            named_partners: None,
             shared_hosts,
             chain: answer.chain,
             secret,
@@ -126,31 +164,21 @@ impl Invitation {
         })
     }
 
-    /// Returns the name of the store's section.
-    fn store(&self) -> &'static str {
-        ["etcd3", "etcd", "consul", "zookeeper", "redis"]
-            .into_iter()
-            .find(|name| self.document.get(name).is_some())
-            .unwrap_or(EMBEDDED)
-    }
-
     fn text(&self, pointer: &str) -> Option<&str> {
         self.document.pointer(pointer)?.as_str()
     }
 
-    /// Returns the port of an option if it was given, and otherwise the member's.
-    fn port(&self, pointer: &str, option: u16, default: u16) -> u16 {
-        let of_member =
-            self.text(pointer).and_then(|address| address.rsplit_once(':')?.1.parse().ok());
-        of_member.filter(|_| option == default).unwrap_or(option)
+    fn port(&self, pointer: &str) -> Option<u16> {
+        self.text(pointer)?.rsplit_once(':')?.1.parse().ok()
     }
 
     /// Returns the options with the member's ports, and with its programs, so that the major version is the same.
     pub fn complete(&self, args: &InitArgs) -> InitArgs {
         InitArgs {
-            postgres_port: self.port("/postgresql/listen", args.postgres_port, plan::POSTGRES_PORT),
-            api_port: self.port("/restapi/listen", args.api_port, plan::API_PORT),
-            raft_port: self.port("/raft/self_addr", args.raft_port, plan::RAFT_PORT),
+            postgres_port: args.postgres_port.or(self.port("/postgresql/listen")),
+            api_port: args.api_port.or(self.port("/restapi/listen")),
+            raft_port: args.raft_port.or(self.port("/raft/self_addr")),
+            join: Some(Some(self.host.clone())),
             bin_dir: args
                 .bin_dir
                 .clone()
@@ -166,7 +194,7 @@ impl Invitation {
         questions::check_same_network("--join", &self.host, &address)?;
         let own = with_port(
             &address,
-            if self.store() == EMBEDDED { args.raft_port } else { args.api_port },
+            if store_of(&self.document) == EMBEDDED { args.raft_port() } else { args.api_port() },
         );
         let at_address = self.nodes.iter().find(|server| server.address == own);
         let name = at_address.filter(|_| args.name.is_none()).map(|server| server.name.clone());
@@ -253,7 +281,7 @@ impl Invitation {
             address,
             floating_address: floating,
             clients: Vec::new(),
-            store: self.store().to_owned(),
+            store: store_of(&self.document).to_owned(),
             shared_hosts: self.shared_hosts.clone(),
             chain: self.chain.clone(),
             store_hosts: Vec::new(),
@@ -268,6 +296,9 @@ impl Invitation {
     }
 
     fn partners(&self, own: &Value) -> Value {
+        if let Some(named) = &self.named_partners {
+            return named.clone();
+        }
         self.nodes
             .iter()
             .map(|server| json!(server.address))
@@ -316,31 +347,24 @@ impl Invitation {
     /// Writes the file of a witness, which gets the store's password and no other.
     pub async fn write_witness(&self, args: &InitArgs) -> anyhow::Result<()> {
         ensure!(
-            self.store() == EMBEDDED,
+            store_of(&self.document) == EMBEDDED,
             "--witness: a witness votes in the built-in store, and this cluster has {}, which needs none",
-            self.store()
+            store_of(&self.document)
         );
         let (address, name) = self.identify(args).await?;
         let password = self
             .text("/raft/password")
             .context("the member's file has no raft.password, which a witness needs")?;
         let is_system = rustix::process::geteuid().is_root() && args.directory.is_none();
-        let (data_dir, default_file) = if is_system {
-            (
-                Path::new(WITNESS_DATA).join(&self.cluster),
-                Path::new(SYSTEM_FILES).join(format!("{}.yml", self.cluster)),
-            )
+        let data_dir = if is_system {
+            Path::new(WITNESS_DATA).join(&self.cluster)
         } else {
-            let directory = super::directory(args, None)?;
-            (
-                directory.join(format!("hathi-{}.raft", self.cluster)),
-                directory.join(format!("hathi-{}.yml", self.cluster)),
-            )
+            super::directory(args, None)?.join(format!("hathi-{}.raft", self.cluster))
         };
-        let file =
-            std::path::absolute(args.file.as_ref().unwrap_or(&default_file)).context("--file")?;
+        let file = args.file_of(&self.cluster)?;
+        args.report.set_json_field("file", file.to_string_lossy().into());
         super::check_absent([&file, &data_dir])?;
-        let own = json!(with_port(&address, args.raft_port));
+        let own = json!(with_port(&address, args.raft_port()));
         let namespace = self.text("/namespace").unwrap_or("service");
         let text = format!(
             "# A witness, written by `hathi init`. It votes in the store, and has no PostgreSQL.\n\
@@ -353,24 +377,34 @@ impl Invitation {
             json!(password),
         );
         let starts_service = questions::starts_service(args).await?;
-        super::validate(&text, None)?;
-        configuration_file::write(&file, &text, false, None)?;
-        let (console, unit) = (Console::default(), format!("hathi-witness@{}", self.cluster));
-        let shown = shell_words::quote(&file.to_string_lossy()).into_owned();
-        console.print_line(format!("Wrote {shown}."));
+        super::neighbours::check(&take_over::parse(&text)?, &file)?;
+        super::validate_copy(&file, None, |_| Ok(text.clone()))?;
+        let (report, unit) = (&args.report, format!("hathi-witness@{}", self.cluster));
+        let shown = shell_word(file.display());
+        report.change(super::WRITE, format!("{shown}."), || {
+            configuration_file::write(&file, &text, false, None)
+        })?;
         if starts_service {
-            super::start_service(&unit, &file)?;
+            report.start_service(&unit)?;
         } else {
             let start = if super::can_start(args) {
                 format!("systemctl enable --now {unit}")
             } else {
                 format!("hathi witness {shown}")
             };
-            console.print_line(format!("\nStart this node:\n  {start}"));
+            report.print_line(format!("\nStart this node:\n  {start}"));
         }
-        console.print_line(format!("\nIts health check:\n  hathi witness --check {shown}"));
+        report.print_line(format!("\nIts health check:\n  hathi witness --check {shown}"));
         Ok(())
     }
+}
+
+/// Returns the name of the store's section.
+pub fn store_of(document: &Value) -> &'static str {
+    ["etcd3", "etcd", "consul", "zookeeper", "redis"]
+        .into_iter()
+        .find(|name| document.get(name).is_some())
+        .unwrap_or(EMBEDDED)
 }
 
 /// Returns the names in the members' certificates, other than their own addresses. (PKG-149)

@@ -1,12 +1,15 @@
 //! `hathi init`: writes the configuration of one node of a new cluster, and prints the commands for the other nodes; or
-//! that of a node that joins a running cluster. (PKG-040 … PKG-051)
+//! that of a node that joins a running cluster. A node that exists already goes to [`converge`]. (PKG-040 … PKG-051)
 
 mod backup;
+mod converge;
 mod floating_address;
 mod join;
+mod neighbours;
 mod plan;
 mod questions;
 pub mod renew;
+mod report;
 pub mod set_floating_address;
 mod take_over;
 
@@ -14,15 +17,16 @@ use super::configuration_file;
 use super::demo::program;
 use anyhow::{Context, bail, ensure};
 use hathi_ctl::console::Console;
-use hathi_process::owner::User;
+use hathi_ctl::node_files::DIRECTORY as SYSTEM_FILES;
+use hathi_process::owner::{self, User};
 use hathi_secret::{Authority, ClusterSecret, DEFAULT_DAYS};
 use plan::{NodePlan, TlsFiles};
+use report::{Report, WRITE};
 use std::io::IsTerminal;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-/// The directory in which `hathi@.service` expects its file.
-const SYSTEM_FILES: &str = "/etc/hathi";
 /// The directory of the units that an administrator has added or changed.
 const SYSTEM_UNITS: &str = "/etc/systemd/system";
 /// The directory in which the distributions' psql looks for sockets.
@@ -42,8 +46,8 @@ pub struct InitArgs {
     /// Address at which the other nodes reach this one [default: that of the host name]
     #[arg(long, value_name = "HOST")]
     address: Option<String>,
-    /// Addresses of the other nodes
-    #[arg(long, value_name = "HOST,...")]
+    /// Addresses of the other nodes; the list may include this one, so that it is the same on all
+    #[arg(long, visible_alias = "nodes", value_name = "HOST,...")]
     others: Option<String>,
     /// raft (built in), etcd3, consul, zookeeper or redis [default: raft]
     #[arg(long)]
@@ -75,20 +79,27 @@ pub struct InitArgs {
     /// File to write [default: /etc/hathi/NAME.yml for root, else DIR/hathi-NAME.yml]
     #[arg(long)]
     file: Option<PathBuf>,
-    /// Port of PostgreSQL on each node
-    #[arg(long, value_name = "PORT", default_value_t = plan::POSTGRES_PORT, value_parser = port())]
-    postgres_port: u16,
-    /// Port of the REST API on each node
-    #[arg(long, value_name = "PORT", default_value_t = plan::API_PORT, value_parser = port())]
-    api_port: u16,
-    /// Port of the built-in store on each node
-    #[arg(long, value_name = "PORT", default_value_t = plan::RAFT_PORT, value_parser = port())]
-    raft_port: u16,
+    /// Port of PostgreSQL on each node [default: 5432]
+    #[arg(long, value_name = "PORT", value_parser = port())]
+    postgres_port: Option<u16>,
+    /// Port of the REST API on each node [default: 8008]
+    #[arg(long, value_name = "PORT", value_parser = port())]
+    api_port: Option<u16>,
+    /// Port of the built-in store on each node [default: 2222]
+    #[arg(long, value_name = "PORT", value_parser = port())]
+    raft_port: Option<u16>,
     /// Join a running cluster through the REST API of this member, with the cluster's secret or a token from `hathi ctl dcs token`.
     /// Without a member: take part in the first start, with the first node's secret. Either is read from the terminal
     /// or the standard input
     #[arg(long, value_name = "MEMBER[:PORT]")]
     join: Option<Option<String>>,
+    /// Read the secret, or at least 32 random characters, from this file; - for the standard input. The same command then
+    /// sets up each of --nodes, in any order, and joins the cluster if that runs already
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+    /// The content of that file.
+    #[arg(skip)]
+    secret: Option<hathi_config::Secret>,
     /// Join as a witness, which votes in the built-in store and needs no PostgreSQL
     #[arg(long)]
     witness: bool,
@@ -109,7 +120,66 @@ pub struct InitArgs {
     #[arg(long, hide = true)]
     pub backup_step: Option<String>,
     #[command(flatten)]
+    pub report: Report,
+    #[command(flatten)]
     backup: backup::BackupArgs,
+}
+
+impl InitArgs {
+    fn postgres_port(&self) -> u16 {
+        self.postgres_port.unwrap_or(plan::POSTGRES_PORT)
+    }
+
+    fn api_port(&self) -> u16 {
+        self.api_port.unwrap_or(plan::API_PORT)
+    }
+
+    fn raft_port(&self) -> u16 {
+        self.raft_port.unwrap_or(plan::RAFT_PORT)
+    }
+
+    fn cluster(&self) -> anyhow::Result<String> {
+        questions::parse_cluster(self.cluster.as_deref().unwrap_or("main"))
+    }
+
+    /// Returns the options with the content of `--secret-file`.
+    fn with_secret(&self) -> anyhow::Result<Self> {
+        let read = |file: &PathBuf| {
+            let text = if file == Path::new("-") {
+                std::io::read_to_string(std::io::stdin())
+            } else {
+                owner::read_to_string(file)
+            };
+            text.with_context(|| format!("--secret-file: {}", file.display()))
+        };
+        let secret =
+            self.secret_file.as_ref().map(read).transpose()?.map(hathi_config::Secret::new);
+        Ok(Self { secret, yes: self.yes || self.report.json, ..self.clone() })
+    }
+
+    fn is_token(&self) -> bool {
+        matches!(self.join, Some(Some(_)))
+            && self.secret.as_ref().is_some_and(|it| it.expose().starts_with("token:"))
+    }
+
+    fn secret_of(&self, cluster: &str) -> anyhow::Result<Option<ClusterSecret>> {
+        self.secret
+            .as_ref()
+            .map(|it| ClusterSecret::from_vault(it.expose(), cluster))
+            .transpose()
+            .context("--secret-file")
+    }
+
+    /// Returns the place of the node's file.
+    fn file_of(&self, cluster: &str) -> anyhow::Result<PathBuf> {
+        Ok(match &self.file {
+            Some(file) => std::path::absolute(file).context("--file")?,
+            None if owner::is_root() && !(self.witness && self.directory.is_some()) => {
+                Path::new(SYSTEM_FILES).join(format!("{cluster}.yml"))
+            }
+            None => directory(self, None)?.join(format!("hathi-{cluster}.yml")),
+        })
+    }
 }
 
 fn port() -> impl clap::builder::TypedValueParser<Value = u16> {
@@ -128,6 +198,7 @@ pub fn run(args: &InitArgs) -> anyhow::Result<()> {
     } else if args.backup.data_only {
         return backup::restore_data(args);
     }
+    let args = &args.with_secret()?;
     let runtime = crate::cli::runtime().context("the runtime cannot be started")?;
     let result = runtime.block_on(async {
         tokio::select! {
@@ -147,10 +218,29 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
         !args.start || can_start(args),
         "--start needs root, systemd, the package's hathi@.service, no --file, and a --directory outside of /home, /usr and /etc; leave it out, and start the agent yourself"
     );
+    let file = args.file_of(&args.cluster()?)?;
+    let is_named = args.cluster.is_some() || args.file.is_some();
     let invitation = match &args.join {
+        _ if is_named && converge::is_set_up(&file) => return converge::run(args, &file).await,
         Some(Some(member)) => Some(join::Invitation::fetch(member, args).await?),
-        Some(None) | None => None,
+        _ if args.yes && converge::is_set_up(&file) => return converge::run(args, &file).await,
+        _ => join::Invitation::find(args).await?,
     };
+    if let Some(invitation) = &invitation {
+        let file = args.file_of(&invitation.cluster)?;
+        if converge::is_set_up(&file) {
+            let secret = hathi_config::Secret::new(invitation.secret.text(&invitation.cluster));
+            return converge::run(&InitArgs { secret: Some(secret), ..args.clone() }, &file).await;
+        }
+        converge::check_cluster(args, &invitation.document, &file)?;
+        if args.clients.is_some() || args.fast_failover.is_some() {
+            args.report.print_line("The cluster runs already, and keeps its settings for --clients and --fast-failover.");
+        }
+    }
+    create_node(args, invitation).await
+}
+
+async fn create_node(args: &InitArgs, invitation: Option<join::Invitation>) -> anyhow::Result<()> {
     let args =
         &invitation.as_ref().map_or_else(|| args.clone(), |invitation| invitation.complete(args));
     if args.witness {
@@ -167,7 +257,8 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     );
     let args =
         &candidate.as_ref().map_or_else(|| args.clone(), |candidate| candidate.complete(args));
-    let InitArgs { postgres_port, api_port, raft_port, .. } = args;
+    let (postgres_port, api_port, raft_port) =
+        (args.postgres_port(), args.api_port(), args.raft_port());
     ensure!(
         postgres_port != api_port && api_port != raft_port && raft_port != postgres_port,
         "--postgres-port, --api-port and --raft-port must differ"
@@ -180,11 +271,8 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     // A server that is taken over or restored must not wait for a majority, so its store begins with one member. (PKG-112)
     let has_data = is_restored || candidate.is_some() && invitation.is_none();
     let joining_later = has_data.then(|| std::mem::take(&mut plan.others));
-    let file = match (&args.file, &user) {
-        (Some(file), _) => std::path::absolute(file).context("--file")?,
-        (None, Some(_)) => Path::new(SYSTEM_FILES).join(format!("{}.yml", plan.cluster)),
-        (None, None) => plan.path(".yml"),
-    };
+    let file = args.file_of(&plan.cluster)?;
+    args.report.set_json_field("file", file.to_string_lossy().into());
     // New passwords would not fit old data, and an old file may have the only copy of its passwords. (PKG-045)
     let data = [plan.path(""), plan.path(".raft")];
     let tls = plan.has_tls.then(|| TlsFiles::beside(&file));
@@ -196,8 +284,12 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
             None
         }
     };
-    let secret = match (&invitation, &args.join) {
-        (Some(invitation), _) => invitation.secret.clone(),
+    let given = match &invitation {
+        Some(invitation) => Some(invitation.secret.clone()),
+        None => args.secret_of(&plan.cluster)?,
+    };
+    let secret = match (given, &args.join) {
+        (Some(secret), _) => secret,
         (None, Some(_)) => {
             ClusterSecret::parse(&questions::secret("Secret of the cluster").await?, &plan.cluster)?
         }
@@ -212,6 +304,7 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     if let Some(invitation) = &invitation {
         text = invitation.configuration(&text, tls.as_ref())?;
     }
+    neighbours::check(&take_over::parse(&text)?, &file)?;
     check_reachable(&file, user.as_ref())?;
     if let Some(candidate) = &candidate {
         let text = candidate.take_over(&plan, &secret, &file, &text).await?;
@@ -229,13 +322,14 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
         }
     }
     let owner = user.as_ref().map(|user| (user.uid, user.gid));
-    // The check of the configuration reads the certificates.
-    let checked = write_companion_files(&plan, &secret, &file, &text, owner)
-        .and_then(|()| validate(&text, user.as_ref()));
-    // A restore takes long, and may be interrupted.
-    companions.iter().for_each(|path| configuration_file::remove(path));
-    checked?;
-    let text = backup::prepare(&plan, text).await?;
+    validate(&plan, &secret, &file, &text, owner)?;
+    if args.report.dry_run {
+        return finish(&plan, &secret, &file, user.as_ref(), &text, None);
+    }
+    let mut text = backup::prepare(&plan, text).await?;
+    text.extend(
+        args.backup.from_backup.iter().map(|it| format!("{}{it:?}\n", converge::RESTORED_LINE)),
+    );
     let written = write_companion_files(&plan, &secret, &file, &text, owner)
         .and_then(|()| configuration_file::write(&file, &text, false, owner))
         .and_then(|()| {
@@ -281,7 +375,7 @@ fn require_mounts(plan: &NodePlan<'_>, data: &[PathBuf]) {
         std::fs::create_dir_all(folder).and_then(|()| std::fs::write(&file, mounts_drop_in(data)));
     if let Err(why) = written {
         let file = file.display();
-        Console::default().print_line(format!(
+        plan.args.report.print_line(format!(
             "{file}: {why}; add RequiresMountsFor for the data directory to the service yourself"
         ));
     }
@@ -297,16 +391,6 @@ fn mounts_drop_in(directories: &[PathBuf]) -> String {
         "# Written by `hathi init`.\n[Unit]\n{}",
         directories.iter().map(line).collect::<String>()
     )
-}
-
-fn start_service(unit: &str, file: &Path) -> anyhow::Result<()> {
-    // The agent is not ready before the other members of the embedded store run.
-    systemctl(&["enable", "--now", "--no-block", unit]).with_context(|| {
-        format!("{} is written, but its service is not started", file.display())
-    })?;
-    Console::default()
-        .print_line(format!("\nStarted the service {unit}, which also starts at boot."));
-    Ok(())
 }
 
 /// Lists the files that belong beside the node's file: its certificates, and that of its router.
@@ -390,26 +474,73 @@ fn systemctl(words: &[&str]) -> anyhow::Result<()> {
     ensure_success(&Command::new("systemctl").args(words).output().context("systemctl")?)
 }
 
-/// Runs `validate-config` as the user of the agent, for whom the permissions have to be right. Only that user and root
-/// can read the environment of the process. (PKG-044)
-fn validate(text: &str, user: Option<&User>) -> anyhow::Result<()> {
-    let mut command = Command::new("/proc/self/exe");
-    command.arg("validate-config").env("PATRONI_CONFIGURATION", text).current_dir("/");
-    let output = program::become_user(&mut command, user).output().context("validate-config")?;
-    // Drops the line number, because the operator has not seen the text. The message still names the key.
-    let without_line = |why: anyhow::Error| {
-        let why = why.to_string();
+/// Checks a new node's files in a temporary directory, together with the operator's file. (PKG-044)
+fn validate(
+    plan: &NodePlan<'_>,
+    secret: &ClusterSecret,
+    file: &Path,
+    text: &str,
+    owner: Option<(u32, u32)>,
+) -> anyhow::Result<()> {
+    validate_copy(file, owner, |copy| {
+        let [real, copied] = [file, copy].map(TlsFiles::beside);
+        let moved = |text: &str, from: &Path, to: &Path| {
+            text.replace(&*from.to_string_lossy(), &to.to_string_lossy())
+        };
+        let text =
+            moved(&moved(text, &real.node, &copied.node), &real.authority, &copied.authority);
+        write_companion_files(plan, secret, copy, &text, owner).map(|()| text)
+    })
+}
+
+/// `prepare` gets the place of the copy, and returns its text.
+fn validate_copy(
+    file: &Path,
+    owner: Option<(u32, u32)>,
+    prepare: impl FnOnce(&Path) -> anyhow::Result<String>,
+) -> anyhow::Result<()> {
+    let parent = file.ancestors().skip(1).find(|it| it.exists()).unwrap_or(file);
+    let may_write = rustix::fs::access(parent, rustix::fs::Access::WRITE_OK).is_ok();
+    ensure!(
+        may_write,
+        "this user may not write to {}; name a file in another directory",
+        parent.display()
+    );
+    // Root's TMPDIR may be closed to the agent's user.
+    let directory = tempfile::tempdir_in("/tmp").or_else(|_| tempfile::tempdir())?;
+    std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o711))?;
+    let (copy, link) = (directory.path().join("new.yml"), directory.path().join("new.local.yml"));
+    configuration_file::write(&copy, &prepare(&copy)?, false, owner)?;
+    let local = hathi_config::local_file(file);
+    local.iter().try_for_each(|local| std::os::unix::fs::symlink(local, &link))?;
+    validate_file(&copy, &[]).map_err(|why| {
+        let why = why
+            .to_string()
+            .replace(&*link.to_string_lossy(), &local.unwrap_or_default().to_string_lossy());
+        // The operator has not seen the text, so its line number is dropped. The message still names the key.
         let located =
-            why.strip_prefix("PATRONI_CONFIGURATION").and_then(|rest| rest.split_once(": "));
-        anyhow::Error::msg(located.map_or(why.as_str(), |(_, problem)| problem).to_owned())
-    };
-    ensure_success(&output).map_err(without_line).context("nothing was written")
+            why.strip_prefix(&*copy.to_string_lossy()).and_then(|rest| rest.split_once(": "));
+        anyhow::anyhow!(
+            "nothing was written: {}",
+            located.map_or(why.as_str(), |(_, problem)| problem)
+        )
+    })
+}
+
+/// Runs `validate-config`, which becomes the owner of the file. The service will not have the operator's variables.
+fn validate_file(file: &Path, options: &[&str]) -> anyhow::Result<()> {
+    let mut command = Command::new("/proc/self/exe");
+    let is_kept = |name: &str| name == "LANG" || !owner::is_root() && !name.starts_with("PATRONI_");
+    command.env_clear().env("PATH", take_over::owner::SERVICE_PATH);
+    command.envs(super::environment().into_iter().filter(|(name, _)| is_kept(name)));
+    command.arg("validate-config").args(options).arg(file).current_dir("/");
+    ensure_success(&command.output().context("validate-config")?)
 }
 
 /// Checks that the user of the agent may enter the directories of the file that exist already. (PKG-044)
 fn check_reachable(file: &Path, user: Option<&User>) -> anyhow::Result<()> {
     let (Some(name), Some(directory)) =
-        (user.map(|user| &user.name), file.ancestors().find(|path| path.exists()))
+        (user.map(|user| &user.name), file.ancestors().skip(1).find(|path| path.exists()))
     else {
         return Ok(());
     };
@@ -429,7 +560,10 @@ fn ensure_success(output: &Output) -> anyhow::Result<()> {
     let problem = stderr.lines().find(|line| !line.starts_with("warning: "));
     ensure!(
         output.status.success(),
-        problem.map_or_else(|| output.status.to_string(), str::to_owned)
+        problem.map_or_else(
+            || output.status.to_string(),
+            |it| hathi_ctl::console::escape_controls(it).into_owned()
+        )
     );
     Ok(())
 }
@@ -444,18 +578,41 @@ fn finish(
     text: &str,
     joining_later: Option<&[String]>,
 ) -> anyhow::Result<()> {
-    let document = take_over::parse(text)?;
-    let console = Console::default();
+    let (report, file) = (&plan.args.report, hathi_ctl::console::shell_word(path.display()));
+    report.change(
+        WRITE,
+        format!("{file}, with the passwords. PostgreSQL: {}", plan.bin_dir.display()),
+        || Ok(()),
+    )?;
+    if !report.dry_run {
+        print_next_steps(plan, secret, path, user, &take_over::parse(text)?, joining_later);
+    } else if plan.args.backup.backup.is_some() || plan.args.backup.from_backup.is_some() {
+        report.print_line("The repository was not tried, because that writes to it.");
+    }
+    if plan.starts_service {
+        report.start_service(&format!("hathi@{}", plan.cluster))?;
+        if plan.floating_address.is_some() {
+            report.start_service(&floating_address::router_unit(path))?;
+        }
+    }
+    Ok(())
+}
+
+fn print_next_steps(
+    plan: &NodePlan<'_>,
+    secret: &ClusterSecret,
+    path: &Path,
+    user: Option<&User>,
+    document: &serde_json::Value,
+    joining_later: Option<&[String]>,
+) {
+    let (report, console) = (&plan.args.report, Console::default());
     let tls = TlsFiles::beside(path);
     let authority = &tls.authority;
     let file = path.to_string_lossy();
     let file = shell_words::quote(&file);
-    console.print_line(format!(
-        "Wrote {file}, with the passwords. PostgreSQL: {}",
-        plan.bin_dir.display()
-    ));
     if plan.has_tls {
-        console.print_line(format!(
+        report.print_line(format!(
             "Clients and balancers verify each node with {}. The certificate is valid for five years; \
              `hathi renew-certificate {file}` replaces it.",
             authority.display()
@@ -463,15 +620,16 @@ fn finish(
     }
     if plan.store != plan::EMBEDDED && !matches!(plan.args.join, Some(Some(_))) {
         console.print_notice(format!(
-            "warning: add a login and TLS for {} to the file of each node",
-            plan.store
+            "warning: add a login and TLS for {} to {} on each node",
+            plan.store,
+            path.with_extension("local.yml").display()
         ));
     }
     if plan.store == plan::EMBEDDED && plan.others.len() == 1 {
         console.print_notice(format!(
             "warning: with two voters the built-in store stops when either one fails; when both run, add a third \
              machine, with or without --witness: hathi init --join {}",
-            plan::with_port(&plan.address, plan.args.api_port)
+            plan::with_port(&plan.address, plan.args.api_port())
         ));
     }
     if !plan.starts_service {
@@ -482,53 +640,49 @@ fn finish(
             Some(user) => format!("runuser -u {} -- hathi {file}", user.name),
             None => format!("hathi {file}"),
         };
-        console.print_line(format!("\nStart this node:\n  {start}"));
+        report.print_line(format!("\nStart this node:\n  {start}"));
         if plan.floating_address.is_some() {
-            floating_address::print_start_command(path, can_start(plan.args));
+            floating_address::print_start_command(report, path, can_start(plan.args));
         }
     }
     if plan.others.is_empty() && joining_later.is_none_or(<[_]>::is_empty) {
-        console.print_line(format!("\nTo add a node later, run there:\n  {}", plan.join_command()));
+        report.print_line(format!("\nTo add a node later, run there:\n  {}", plan.join_command()));
     }
     let others = joining_later.unwrap_or(&plan.others);
-    if plan.args.join.is_none() && !others.is_empty() {
+    if plan.args.join.is_none()
+        && (plan.args.secret.is_none() || joining_later.is_some())
+        && !others.is_empty()
+    {
         let as_root = if user.is_some() { ", as root" } else { "" };
         for other in others {
             let command = match joining_later {
                 Some(_) => format!("{} --yes --address {other}", plan.join_command()),
                 None => plan.command_for(other),
             };
-            console.print_line(format!("\nOn {other}{as_root}:\n  {command}"));
+            report.print_line(format!("\nOn {other}{as_root}:\n  {command}"));
         }
         // Other output may end in a log. (PKG-042)
-        console.print_line(if std::io::stdout().is_terminal() {
+        report.print_line(if std::io::stdout().is_terminal() && !report.json {
             format!("\nThat command asks for this secret:\n  {}", secret.text(&plan.cluster))
         } else {
             format!("\nThat command reads a secret, which this one prints:\n  sed -n 's/^# secret: //p' {file}")
         });
     }
-    console.print_line(format!("\nWhen all nodes run:\n  hathi ctl -c {file} list"));
+    report.print_line(format!("\nWhen all nodes run:\n  hathi ctl -c {file} list"));
     // A server that was taken over has another superuser, and may have kept its certificate. (PKG-113, PKG-114)
     let superuser = &document["postgresql"]["authentication"]["superuser"];
     let is_verified = plan.has_tls && superuser["sslmode"] != "require";
     let name = superuser["username"].as_str().unwrap_or("postgres");
     let uri = plan.connection_string(name, is_verified.then_some(&tls));
-    console.print_line(format!(
+    report.print_line(format!(
         "\nThis connects to the primary; the password is that of the superuser in {file}:\n  psql {}",
         shell_words::quote(&uri)
     ));
     if plan.clients.is_empty() && plan.args.join.is_none() && joining_later.is_none() {
-        console.print_line(format!(
+        report.print_line(format!(
             "\nOnly the nodes may log in so far. To admit applications, add their network to postgresql.pg_hba:\n  hathi ctl -c {file} edit-config"
         ));
     }
-    if plan.starts_service {
-        start_service(&format!("hathi@{}", plan.cluster), path)?;
-        if plan.floating_address.is_some() {
-            start_service(&floating_address::router_unit(path), path)?;
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

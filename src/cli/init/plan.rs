@@ -5,7 +5,6 @@ use super::InitArgs;
 use super::floating_address::{ALL_ADDRESSES, KEY};
 use hathi_config::Address;
 use hathi_secret::ClusterSecret;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -17,8 +16,6 @@ pub const API_PORT: u16 = 8008;
 pub const RAFT_PORT: u16 = 2222;
 /// The smallest number of nodes that gets fast failover. With two, the only standby delays commits when it fails.
 pub const FAST_FAILOVER_NODES: usize = 3;
-/// The characters that are encoded in a part of a URI.
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
 /// The lines of `bootstrap.dcs` for fast failover. Without its quotes, `on` is a boolean in YAML 1.1.
 const FAST_FAILOVER: &str = r#"
     # Each commit waits for one standby, or for more in a cluster of five or more nodes.
@@ -107,9 +104,9 @@ impl NodePlan<'_> {
             secret = secret.text(&self.cluster),
             scope = json!(self.cluster),
             name = json!(self.name),
-            api = with_port(&self.address, self.args.api_port),
-            postgres = with_port(&self.address, self.args.postgres_port),
-            postgres_listen = with_port(listen_host, self.args.postgres_port),
+            api = with_port(&self.address, self.args.api_port()),
+            postgres = with_port(&self.address, self.args.postgres_port()),
+            postgres_listen = with_port(listen_host, self.args.postgres_port()),
             floating_address = floating_address.unwrap_or_default(),
             store = self.store_section(secret, &store_tls),
             api_tls = with_tls(format!(
@@ -174,7 +171,7 @@ impl NodePlan<'_> {
         } else {
             ""
         };
-        let member = |address: &String| with_port(address, self.args.raft_port);
+        let member = |address: &String| with_port(address, self.args.raft_port());
         format!(
             "raft:\n  self_addr: {}\n  partner_addrs: {}\n  data_dir: {}\n  password: {}{state}{tls}",
             json!(member(&self.address)),
@@ -203,31 +200,20 @@ impl NodePlan<'_> {
 
     /// Returns a URI for libpq that finds the primary, and gives up a session with a dead machine. (PKG-050, PKG-130)
     pub fn connection_string(&self, superuser: &str, tls: Option<&TlsFiles>) -> String {
-        // Keepalives cover the wait for a result, and only `tcp_user_timeout` covers a statement that is on its way. It is
-        // long because Linux also applies it to a server that does not read, as in a COPY that waits for a lock.
-        const TIMEOUTS: &str =
-            "connect_timeout=2&tcp_user_timeout=15000&keepalives_idle=1&keepalives_interval=1";
-        // The name may come from a file of the agent's user, and root runs the command. (PKG-174)
-        let superuser = utf8_percent_encode(superuser, RESERVED);
-        let port = self.args.postgres_port;
+        let port = self.args.postgres_port();
         let hosts: Vec<_> = match self.floating_address {
             Some(address) => vec![with_port(&address.to_string(), port)],
             None => self.nodes().map(|host| with_port(host, port)).collect(),
         };
-        let tls = tls
-            .map(|files| format!("&sslmode=verify-full&sslrootcert={}", files.authority.display()));
-        format!(
-            "postgresql://{superuser}@{}/postgres?target_session_attrs=read-write{}&{TIMEOUTS}",
-            hosts.join(","),
-            tls.unwrap_or_default()
-        )
+        let authority = tls.map(|files| files.authority.to_string_lossy());
+        hathi_ctl::Driver::Libpq.connection_string(Some(superuser), &hosts, authority.as_deref())
     }
 
     /// Returns the command with which another node joins through this one, when its agent runs. (PKG-121)
     pub fn join_command(&self) -> String {
         let start = if self.starts_service { " --start" } else { "" };
         let floating = self.floating_address.map(|it| format!(" --floating-address {it}"));
-        let member = with_port(&self.address, self.args.api_port);
+        let member = with_port(&self.address, self.args.api_port());
         format!("hathi init --join {member}{start}{}", floating.unwrap_or_default())
     }
 
@@ -255,9 +241,9 @@ impl NodePlan<'_> {
                 "--directory",
                 self.args.directory.as_ref().map(|_| self.directory.display().to_string()),
             ),
-            ("--postgres-port", port(self.args.postgres_port, POSTGRES_PORT)),
-            ("--api-port", port(self.args.api_port, API_PORT)),
-            ("--raft-port", port(self.args.raft_port, RAFT_PORT)),
+            ("--postgres-port", port(self.args.postgres_port(), POSTGRES_PORT)),
+            ("--api-port", port(self.args.api_port(), API_PORT)),
+            ("--raft-port", port(self.args.raft_port(), RAFT_PORT)),
         ];
         let mut words = vec!["hathi", "init", "--join", "--yes"];
         words.extend(self.starts_service.then_some("--start"));

@@ -219,14 +219,18 @@ async fn option_or_prompt<T>(
 pub fn parse_cluster(name: &str) -> anyhow::Result<String> {
     let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
     ensure!(
+        !["example", "route"].contains(&name),
+        "--cluster: {name}.yml is a file of the package; choose another name"
+    );
+    ensure!(
         is_plain && name.len() <= 63 && name.starts_with(|c: char| c.is_ascii_alphanumeric()),
         "--cluster: {name:?} cannot be used; take up to 63 letters, digits, - and _"
     );
     Ok(name.to_owned())
 }
 
-fn parse_others(list: &str, own: &str) -> anyhow::Result<Vec<String>> {
-    let mut seen = vec![resolve("--address", own)?];
+pub fn parse_others(list: &str, own: &str) -> anyhow::Result<Vec<String>> {
+    let (own_ip, mut seen, mut others) = (resolve("--address", own)?, Vec::new(), Vec::new());
     for other in split_list(list) {
         let address = resolve("--others", &other)?;
         ensure!(
@@ -235,8 +239,14 @@ fn parse_others(list: &str, own: &str) -> anyhow::Result<Vec<String>> {
         );
         check_same_network("--others", &other, own)?;
         seen.push(address);
+        // The members of the embedded store know each other by these texts.
+        ensure!(
+            address != own_ip || other == own,
+            "--others: {other} is this node; write it in the same way as --address {own}"
+        );
+        others.extend((other != own).then_some(other));
     }
-    Ok(split_list(list))
+    Ok(others)
 }
 
 pub fn check_same_network(option: &str, other: &str, own: &str) -> anyhow::Result<()> {
@@ -260,7 +270,7 @@ fn parse_clients(list: &str) -> anyhow::Result<Vec<String>> {
     Ok(networks)
 }
 
-fn parse_yes_or_no(option: &str, answer: &str) -> anyhow::Result<bool> {
+pub fn parse_yes_or_no(option: &str, answer: &str) -> anyhow::Result<bool> {
     let answer = answer.to_ascii_lowercase();
     ensure!(
         ["yes", "y", "no", "n"].contains(&answer.as_str()),
@@ -285,7 +295,7 @@ fn parse_tls(answer: &str, bin_dir: &Path) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-fn parse_store(name: &str) -> anyhow::Result<String> {
+pub fn parse_store(name: &str) -> anyhow::Result<String> {
     let name = if name == "etcd" { "etcd3" } else { name };
     ensure!(STORES.contains(&name), "--store: {name:?} is none of {}", STORES.join(", "));
     Ok(name.to_owned())
@@ -300,7 +310,7 @@ pub async fn secret(question: &str) -> anyhow::Result<String> {
     })
 }
 
-fn split_list(list: &str) -> Vec<String> {
+pub fn split_list(list: &str) -> Vec<String> {
     list.split([',', ' ']).filter(|item| !["", NONE].contains(item)).map(str::to_owned).collect()
 }
 

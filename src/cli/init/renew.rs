@@ -1,6 +1,7 @@
 //! `hathi renew-certificate`: replaces the certificate that `hathi init` made for this node. (PKG-048)
 
 use super::plan::TlsFiles;
+use super::{Report, WRITE};
 use crate::cli::configuration_file;
 use crate::cli::environment;
 use anyhow::{Context, bail, ensure};
@@ -9,6 +10,7 @@ use hathi_ctl::console::shell_word;
 use hathi_dcs::Deadline;
 use hathi_rest::client::HttpClient;
 use hathi_secret::{Authority, DEFAULT_DAYS, NodeFile, Replacement};
+use std::collections::HashSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -26,6 +28,11 @@ pub struct RenewArgs {
     /// Days for which the certificate is valid
     #[arg(long, default_value_t = DEFAULT_DAYS, value_parser = clap::value_parser!(u32).range(1..=36_500))]
     pub(super) days: u32,
+    /// Keep a certificate that has these hosts and is valid for more than 30 days, or that another authority made
+    #[arg(long)]
+    pub(super) if_needed: bool,
+    #[command(flatten)]
+    pub report: Report,
 }
 
 fn parse_host(text: &str) -> Result<String, &'static str> {
@@ -69,38 +76,73 @@ pub fn run(args: &RenewArgs) -> anyhow::Result<()> {
             file.display()
         ),
     };
+    let hosts =
+        list_hosts(&local, args.hosts.clone().or_else(|| old.as_deref().map(hathi_tls::hosts)));
+    let is_own = old.as_ref().is_none_or(|old| authority.has_signed(old));
+    if args.if_needed
+        && (!is_own || !is_blank(cafile) && old.as_ref().is_some_and(|old| is_current(old, &hosts)))
+    {
+        args.report.print_unchanged(file);
+        return Ok(());
+    }
     ensure!(
-        old.as_ref().is_none_or(|old| authority.has_signed(old)),
+        is_own,
         "{}: another authority made it, and it is left alone; get a new one from there",
         file.display()
     );
+    let usual = TlsFiles::beside(&std::path::absolute(&args.config).context("FILE")?);
+    // In a dry run the file may still have the former floating address.
+    let names =
+        if args.report.dry_run { String::new() } else { format!(", for {}", hosts.join(", ")) };
+    let what = format!("{}{names}, valid for {} days.", file.display(), args.days);
+    args.report.change(WRITE, what, || {
+        if is_blank(cafile) {
+            write(cafile, &usual.authority, &authority.certificate()?, 0o644)?;
+        }
+        let chain = if old.is_some() { node.chain()? } else { String::new() };
+        write(file, &usual.node, &authority.issue(&hosts, args.days, &chain)?, 0o600)
+    })?;
+    reload(&args.report, &local);
+    Ok(())
+}
 
-    let mut hosts =
-        vec![local.postgresql.connect_address.host.clone(), api.connect_address.host.clone()];
+/// Returns the node's own addresses and the further ones, each once.
+fn list_hosts(local: &hathi_config::Local, further: Option<Vec<String>>) -> Vec<String> {
+    let mut hosts = vec![
+        local.postgresql.connect_address.host.clone(),
+        local.restapi.connect_address.host.clone(),
+    ];
     if let DcsSection::Raft(raft) = &local.dcs {
         hosts.push(raft.self_addr.host.clone());
     }
     hosts.extend(local.floating_address.map(|address| address.to_string()));
-    hosts.extend(
-        args.hosts.clone().or_else(|| old.as_deref().map(hathi_tls::hosts)).unwrap_or_default(),
-    );
-    let mut seen = std::collections::HashSet::new();
+    hosts.extend(further.unwrap_or_default());
+    let mut seen = HashSet::new();
     hosts.retain(|host| seen.insert(host.clone()));
-    let usual = TlsFiles::beside(&std::path::absolute(&args.config).context("FILE")?);
-    if is_blank(cafile) {
-        write(cafile, &usual.authority, &authority.certificate()?, 0o644)?;
+    hosts
+}
+
+fn is_current(certificate: &openssl::x509::X509Ref, hosts: &[String]) -> bool {
+    let plain = |host: &String| {
+        host.parse::<std::net::IpAddr>().map_or(host.to_lowercase(), |it| it.to_string())
+    };
+    let [present, wanted] = [&hathi_tls::hosts(certificate), hosts]
+        .map(|it| it.iter().map(plain).collect::<HashSet<_>>());
+    let now = chrono::Utc::now().timestamp().unsigned_abs();
+    present == wanted
+        && hathi_tls::validity(certificate).is_ok_and(|it| !hathi_config::is_expiring(&it, now))
+}
+
+/// Asks the agent to reload, and says what came of that.
+pub(super) fn reload(report: &Report, local: &hathi_config::Local) {
+    match (!report.dry_run).then(|| request_reload(local)) {
+        None => {}
+        Some(Ok(())) => report.print_line("The agent and PostgreSQL are reloading."),
+        Some(Err(why)) => report.print_line(format!(
+            "The agent was not told ({why}). It uses the change after its next reload: systemctl reload hathi@{}",
+            shell_word(local.scope.scope())
+        )),
     }
-    let chain = if old.is_some() { node.chain()? } else { String::new() };
-    write(file, &usual.node, &authority.issue(&hosts, args.days, &chain)?, 0o600)?;
-    println!("Wrote {}, for {}, valid for {} days.", file.display(), hosts.join(", "), args.days);
-    match request_reload(&local) {
-        Ok(()) => println!("The agent and PostgreSQL are reloading."),
-        Err(why) => println!(
-            "The agent was not told ({why}). It uses the certificate after its next reload: systemctl reload hathi@{}",
-            shell_word(cluster)
-        ),
-    }
-    Ok(())
 }
 
 /// True if the file is missing, or is an empty one that was made for this command to fill.
@@ -126,7 +168,7 @@ fn write(file: &Path, usual: &Path, content: &str, mode: u32) -> anyhow::Result<
     })
 }
 
-pub(super) fn request_reload(local: &hathi_config::Local) -> anyhow::Result<()> {
+fn request_reload(local: &hathi_config::Local) -> anyhow::Result<()> {
     let settings = hathi_rest::client::ClientSettings::for_agent(&local.ctl);
     let url =
         hathi_rest::client::endpoint(&local.api_url(), "reload").context("it has no address")?;

@@ -11,11 +11,10 @@
 use super::floating_address::{self, ALL_ADDRESSES, Agent, KEY};
 use super::questions::NONE;
 use super::renew::{self, RenewArgs};
-use super::{SYSTEM_FILES, ensure_success, has_unit, start_service, systemctl, take_over};
+use super::{Report, SYSTEM_FILES, WRITE, has_unit, neighbours, systemctl, take_over};
 use crate::cli::environment;
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use hathi_config::{Listen, Local};
-use hathi_ctl::console::{Console, escape_controls};
 use hathi_dcs::Deadline;
 use hathi_process::owner;
 use hathi_rest::client::{ClientSettings, HttpClient, endpoint};
@@ -23,7 +22,6 @@ use hathi_secret::{Authority, DEFAULT_DAYS, NodeFile, Replacement};
 use serde_json::{Value, json};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 /// Time limit in milliseconds for the answer of this node's agent.
 const ANSWER_LIMIT_MS: u64 = 10_000;
@@ -42,6 +40,8 @@ pub struct SetFloatingAddressArgs {
     /// Perform one step as the owner of the file, for the command itself
     #[arg(long, hide = true)]
     pub step: Option<Step>,
+    #[command(flatten)]
+    pub report: Report,
 }
 
 /// What the owner of the node's file does.
@@ -63,72 +63,74 @@ pub fn run(args: &SetFloatingAddressArgs) -> anyhow::Result<()> {
     let address = floating_address::parse(&args.address)?;
     let file = std::path::absolute(&args.config).context("FILE")?;
     if let Some(step) = args.step {
-        return perform(step, &file, address);
+        return perform(&args.report, step, &file, address);
     }
+    let runtime = crate::cli::runtime().context("the runtime cannot be started")?;
+    runtime.block_on(apply(&args.report, &file, address, args.start))?;
+    args.report.print_unchanged(&file);
+    Ok(())
+}
+
+/// Does the work of the command, also for `hathi init`.
+pub(super) async fn apply(
+    report: &Report,
+    file: &Path,
+    address: Option<IpAddr>,
+    starts: bool,
+) -> anyhow::Result<()> {
     let is_service = file.parent() == Some(Path::new(SYSTEM_FILES))
         && file.extension().is_some_and(|extension| extension == "yml")
         && has_unit("hathi-route@.service");
     ensure!(
-        !args.start || is_service,
+        !starts || is_service,
         "--start needs root, systemd, the package's hathi-route@.service, and a file {SYSTEM_FILES}/NAME.yml; leave it out, and start the router yourself"
     );
-    let as_owner = |step: &str| run_step(step, &file, address);
-    let agent: Agent =
-        serde_json::from_str(&as_owner("check")?).context("the check of the file")?;
-    let (router, unit) =
-        (floating_address::router_file(&file), floating_address::router_unit(&file));
-    let had_router = router.symlink_metadata().is_ok();
-    let console = Console::default();
+    let word = address.map_or_else(|| NONE.to_owned(), |address| address.to_string());
+    let as_owner =
+        |step: &str| report.run_as_owner("set-floating-address", file, &[&word, "--step", step]);
+    let agent: Agent = serde_json::from_value(as_owner("check")?["agent"].clone())
+        .context("the check of the file")?;
+    let (router, unit) = (floating_address::router_file(file), floating_address::router_unit(file));
+    let (present, shown) = (owner::read_to_string(&router).ok(), router.display());
+    let wanted = address.map(|it| agent.router_text(file, it)).transpose()?;
     match address {
+        _ if wanted == present => {}
         Some(address) => {
-            let is_known = || as_owner("is-known").is_ok();
-            let runtime = crate::cli::runtime().context("the runtime cannot be started")?;
-            runtime.block_on(floating_address::check(address, Some(&is_known)))?;
-            agent.write_router_file(&file, address)?;
-            console.print_line(format!("Wrote {}.", router.display()));
+            neighbours::check(&json!({"scope": agent.scope, KEY: address}), file)?;
+            floating_address::check(address, Some(&|| as_owner("is-known").is_ok())).await?;
+            report.change(WRITE, format!("{shown}."), || {
+                agent.write_router_file(file, address)?;
+                // A router that runs may have another address. Its restart drops no session.
+                if is_service { systemctl(&["try-restart", "--no-block", &unit]) } else { Ok(()) }
+            })?;
         }
-        None if had_router => {
+        None => report.change(("Removed", "remove"), format!("{shown}."), || {
             if is_service {
-                systemctl(&["disable", "--now", unit.as_str()]).context("nothing was changed")?;
+                systemctl(&["disable", "--now", &unit]).context("nothing was changed")?;
             }
             owner::act_as_owner_of(hathi_disk::parent(&router), || std::fs::remove_file(&router))
-                .with_context(|| router.display().to_string())?;
-            let rest = if is_service { "its service is stopped" } else { "stop its router" };
-            console.print_line(format!("Removed {}; {rest}.", router.display()));
-        }
-        None => {}
+                .with_context(|| shown.to_string())
+        })?,
     }
-    let again = "the change is not complete; remove the cause, and run this command again";
-    console.print_line(as_owner("change").context(again)?.trim_end());
-    if address.is_none() {
-        return Ok(());
+    as_owner("change")
+        .context("the change is not complete; remove the cause, and run this command again")?;
+    if present.is_some() && wanted != present && !is_service {
+        report.print_line("\nIf a router runs with the former file, stop it.");
     }
-    // A router that runs may have another address. Its restart drops no session.
-    if had_router && is_service {
-        systemctl(&["try-restart", "--no-block", unit.as_str()]).context(again)?;
-    } else if had_router {
-        console.print_line("\nIf the router runs with another address, stop it.");
+    if address.is_some() && starts {
+        report.start_service(&unit)?;
+    } else if address.is_some() && wanted != present {
+        floating_address::print_start_command(report, file, is_service);
     }
-    if args.start {
-        return start_service(&unit, &router);
-    }
-    floating_address::print_start_command(&file, is_service);
     Ok(())
 }
 
-/// Runs a step in a process of its own, and returns what it has printed. (PKG-171)
-fn run_step(step: &str, file: &Path, address: Option<IpAddr>) -> anyhow::Result<String> {
-    let mut command = Command::new("/proc/self/exe");
-    command.args(["set-floating-address", "--step", step]).arg(file).stdin(Stdio::null());
-    command.arg(address.map_or_else(|| NONE.to_owned(), |address| address.to_string()));
-    let output = command.output().context("set-floating-address")?;
-    ensure_success(&output).map_err(|why| {
-        anyhow!("{}", escape_controls(why.to_string().trim_start_matches("hathi: ")))
-    })?;
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
-fn perform(step: Step, file: &Path, address: Option<IpAddr>) -> anyhow::Result<()> {
+fn perform(
+    report: &Report,
+    step: Step,
+    file: &Path,
+    address: Option<IpAddr>,
+) -> anyhow::Result<()> {
     let shown = || file.display().to_string();
     crate::cli::undo_unfinished_changes(file);
     let (local, _) = hathi_config::load(Some(file), &environment(), hathi_stores::COMPILED_STORES)?;
@@ -143,15 +145,15 @@ fn perform(step: Step, file: &Path, address: Option<IpAddr>) -> anyhow::Result<(
     let edited = edit(&text, listen, address).with_context(shown)?;
     let replacement = (edited != text).then(|| Replacement::stage(file, &edited)).transpose()?;
     match step {
-        Step::Check => println!("{}", json!(Agent::of(&document))),
+        Step::Check => report.set_json_field("agent", json!(Agent::of(&document))),
         Step::IsKnown => ensure!(
             local.floating_address == address || is_known_to_a_member(&local, address)?,
             "no member has this address"
         ),
         Step::Change => {
+            let is_edited = replacement.is_some();
             if let Some(replacement) = replacement {
-                replacement.commit()?;
-                println!("Wrote {}.", shown());
+                report.change(WRITE, format!("{}.", shown()), || Ok(replacement.commit()?))?;
             }
             let hosts = node.as_ref().and_then(hosts_of_own_certificate);
             let served = &document["postgresql"]["parameters"]["ssl_cert_file"];
@@ -160,26 +162,31 @@ fn perform(step: Step, file: &Path, address: Option<IpAddr>) -> anyhow::Result<(
                 Some(mut hosts) => {
                     let former = local.floating_address.map(|former| former.to_string());
                     hosts.retain(|host| Some(host) != former.as_ref());
-                    let (config, hosts) = (file.to_owned(), Some(hosts));
-                    renew::run(&RenewArgs { config, hosts, days: DEFAULT_DAYS })?;
+                    hosts.extend(address.map(|it| it.to_string()));
+                    let (config, hosts, report) = (file.to_owned(), Some(hosts), report.clone());
+                    renew::run(&RenewArgs {
+                        config,
+                        hosts,
+                        days: DEFAULT_DAYS,
+                        if_needed: !is_edited,
+                        report,
+                    })?;
                 }
-                None => match renew::request_reload(&local) {
-                    Ok(()) => println!("The agent is reloading."),
-                    Err(why) => println!("The agent was not told ({why}). If it runs, reload it."),
-                },
+                None if is_edited => renew::reload(report, &local),
+                None => {}
             }
-            if let Some(address) = address.filter(|_| !is_served) {
-                println!(
+            if let Some(address) = address.filter(|_| is_edited && !is_served) {
+                report.print_line(format!(
                     "If clients verify a certificate of PostgreSQL from another authority, get one that has {address}."
-                );
+                ));
             }
             if address.is_some_and(|address| !includes(listen, address)) {
-                println!(
+                report.print_line(format!(
                     "\nPostgreSQL listens on the floating address only after a restart. When all nodes have the address, run once:\n  \
                      hathi ctl -c {} restart {} --rolling --switchover",
                     shell_words::quote(&shown()),
                     shell_words::quote(local.scope.scope()),
-                );
+                ));
             }
         }
     }
@@ -187,7 +194,7 @@ fn perform(step: Step, file: &Path, address: Option<IpAddr>) -> anyhow::Result<(
 }
 
 /// True if a server with these hosts accepts connections to an address that the machine gets later.
-fn includes(listen: &Listen, address: IpAddr) -> bool {
+pub(super) fn includes(listen: &Listen, address: IpAddr) -> bool {
     let of_family = if address.is_ipv4() { "0.0.0.0" } else { "::" };
     listen.hosts.iter().any(|host| host == ALL_ADDRESSES || host == of_family)
 }

@@ -45,6 +45,9 @@ pub struct EditConfigArguments {
     /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
+    /// Show and check the change, and store nothing
+    #[arg(long, conflicts_with = "force")]
+    dry_run: bool,
 }
 
 /// Runs the command.
@@ -72,15 +75,14 @@ pub async fn run(
             Ok(false) | Err(CtlError::Aborted) if is_merged && after != before => {
                 return Err(conflict_error());
             }
-            Ok(false) => {
-                context.console.set_json_field("changed", false);
-                context.console.set_json_field("config", before);
-                return Ok(Outcome::Done);
-            }
+            Ok(false) => return Ok(report_result(context, false, before)),
             Err(error) => return Err(error),
         }
         // Scripts need `--force` to avoid the question, so it does not overrule this.
         dangers::check_config(context, &view, &after).await?;
+        if arguments.dry_run {
+            return Ok(report_result(context, true, after));
+        }
         let mut outcome = write_config(&cluster, &stored, &after).await?;
         // On Kubernetes the version also changes with `/operation`, which a running backup writes every few seconds.
         if let WriteOutcome::Conflict(now) = &outcome
@@ -92,9 +94,7 @@ pub async fn run(
             WriteOutcome::Stored => {
                 context.console.print_line("Configuration changed");
                 warn_of_overrides(context, &view, &changes::patch(&before, &after)).await;
-                context.console.set_json_field("changed", true);
-                context.console.set_json_field("config", after);
-                return Ok(Outcome::Done);
+                return Ok(report_result(context, true, after));
             }
             WriteOutcome::Unknown(error) => {
                 context.console.print_notice(format!(
@@ -111,6 +111,12 @@ pub async fn run(
             }
         }
     }
+}
+
+fn report_result(context: &Context<'_>, is_changed: bool, config: Map<String, Value>) -> Outcome {
+    context.console.set_json_field("changed", is_changed);
+    context.console.set_json_field("config", config);
+    Outcome::Done
 }
 
 /// Names the changed parameters that have no effect on the leader. The change is stored, so a late answer is not awaited.
@@ -181,6 +187,9 @@ async fn confirm_change(
         return Err(CtlError::refused(format!(
             "{why}\nNothing is stored; --force stores it as it is"
         )));
+    }
+    if arguments.dry_run {
+        return Ok(true);
     }
     if [&arguments.apply, &arguments.replace].iter().any(|file| file.as_deref() == Some("-")) {
         // The standard input has no answer to a question any more.

@@ -24,7 +24,9 @@ pub struct HealthArguments {
 }
 
 /// How a cluster is; the worst is the greatest. The exit codes are those that monitoring knows: OK, warning, critical, unknown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Health {
     Healthy,
@@ -39,12 +41,12 @@ pub(super) enum Health {
 }
 
 impl Health {
-    fn exit_code(self) -> u8 {
+    pub(super) fn outcome(self) -> Outcome {
         match self {
-            Self::Healthy => 0,
-            Self::Degraded => 1,
-            Self::NoLeader | Self::NoWrites => 2,
-            Self::Unknown => 3,
+            Self::Healthy => Outcome::Done,
+            Self::Degraded => Outcome::Finding(1),
+            Self::NoLeader | Self::NoWrites => Outcome::Finding(2),
+            Self::Unknown => Outcome::Finding(3),
         }
     }
 }
@@ -67,12 +69,7 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
     };
     console.set_json_field("health", json!(health));
     console.set_json_field("findings", findings);
-    Ok(match health {
-        Health::Healthy => Outcome::Done,
-        Health::Degraded | Health::NoLeader | Health::NoWrites | Health::Unknown => {
-            Outcome::Finding(health.exit_code())
-        }
-    })
+    Ok(health.outcome())
 }
 
 /// Prints how each group is. Returns the worst state, and the findings of all groups. (CTL-884)
@@ -126,7 +123,7 @@ fn healthy_line(name: &str, survival: Option<&str>, view: &ClusterView) -> Strin
 }
 
 /// Judges one group by its records and by the answers of its members. The failures that it survives may be unknown.
-async fn examine(
+pub(super) async fn examine(
     context: &Context<'_>,
     view: &ClusterView,
 ) -> (Health, Vec<String>, Option<SurvivalDocument>) {
@@ -233,7 +230,7 @@ mod tests {
             let (health, findings) =
                 assess_health(&cluster(&changes), &SurvivalDocument::default());
             assert_eq!(
-                (health.exit_code(), findings.len()),
+                (health.outcome().exit_code(), findings.len()),
                 (code, count),
                 "{changes:?}: {findings:?}"
             );

@@ -127,12 +127,13 @@ pub async fn print_clusters(
     interval: Option<Duration>,
 ) -> Result<Outcome, CtlError> {
     let console = context.console;
+    context.check_unambiguous()?;
     let mut names = names.to_vec();
     if names.is_empty() {
         let Ok(name) = context.cluster_name(None) else {
             console.warn(format!(
                 "Listing members: No cluster names were provided{}",
-                crate::connection::node_files_hint()
+                crate::connection::node_files::hint()
             ));
             return Ok(Outcome::Done);
         };

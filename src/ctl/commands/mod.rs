@@ -2,6 +2,7 @@
 
 mod accept_loss;
 mod backup;
+mod clusters;
 mod completions;
 mod dcs;
 mod diff;
@@ -41,9 +42,11 @@ use std::path::PathBuf;
 pub enum CtlCommand {
     /// Show the members of a cluster
     List(list::ListArguments),
+    /// Show one line for each cluster of this machine or of a store, the worst first
+    Clusters(clusters::ClustersArguments),
     /// Show which member streams from which
     Topology(topology::TopologyArguments),
-    /// Print host and port of a member, by default of the leader
+    /// Print host and port of a member, by default of the leader, or a driver's connection string
     Dsn(dsn::DsnArguments),
     /// Run SQL on a member, by default on the leader
     Query(query::QueryArguments),
@@ -163,6 +166,7 @@ impl CtlCommand {
         }
         let result = match self {
             Self::List(arguments) => list::run(context, arguments).await,
+            Self::Clusters(arguments) => Ok(clusters::run(context, arguments).await),
             Self::Topology(arguments) => topology::run(context, arguments).await,
             Self::Dsn(arguments) => dsn::run(context, arguments).await,
             Self::Query(arguments) => query::run(context, arguments).await,

@@ -51,6 +51,14 @@ pub async fn run(
     if !pause && !force {
         check_resume(context, &view).await?;
     }
+    if let Some(address) =
+        view.members.iter().find_map(|it| it.data.floating_address).filter(|_| pause)
+    {
+        context.console.print_notice(format!(
+            "Warning: leave the primary's agent running; without it, the floating address {address} is removed within {} s",
+            dynamic_settings::timing(&view).ttl
+        ));
+    }
     let document = json!({ "pause": if pause { Value::Bool(true) } else { Value::Null } });
     let mut may_have_acted = false;
     for member in selection::leader_first(&view) {

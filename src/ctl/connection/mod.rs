@@ -3,6 +3,7 @@
 mod api_url;
 mod changes;
 mod members;
+pub mod node_files;
 mod rest_store;
 mod secret_channel;
 mod server_probe;
@@ -25,7 +26,7 @@ use hathi_postgres::{PostgresSettings, repository};
 use hathi_process::owner;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -33,9 +34,6 @@ use tokio::time::Instant;
 
 /// The stores that a configuration may name, as `patronictl` lists them. (CTL-015)
 const STORES: &str = "consul, etcd, etcd3, kubernetes, raft, redis, zookeeper";
-
-/// The directory in which `hathi init` writes the file of a node.
-const NODE_FILES: &str = "/etc/hathi";
 
 /// What to do if the DCS does not answer.
 const CHECK_DCS: &str = "check that the DCS runs and that its address is right";
@@ -61,7 +59,7 @@ pub struct Context<'a> {
     /// `--group`.
     named_group: Option<CitusGroup>,
     /// Time limit of one request to the DCS.
-    limit: Duration,
+    pub limit: Duration,
 }
 
 impl<'a> Context<'a> {
@@ -117,6 +115,15 @@ impl<'a> Context<'a> {
         Self { console, ..self.clone() }
     }
 
+    /// Returns the same context for the other clusters of the store, which need not have Citus.
+    pub fn without_group(&self) -> Self {
+        Self {
+            config: CtlConfig { citus: None, ..self.config.clone() },
+            named_group: None,
+            ..self.clone()
+        }
+    }
+
     /// Reads the configuration as that of a node. `None`: an agent would not start with it.
     pub fn load_local(&self) -> Option<config::Local> {
         let file = self.config_file.as_deref();
@@ -146,11 +153,37 @@ impl<'a> Context<'a> {
         Ok(Some((found.clone(), repository::major_of(&settings).await?)))
     }
 
+    /// True if a file, an option or a variable tells how to reach a cluster.
+    pub fn has_store(&self) -> bool {
+        self.config.dcs.is_some() || self.api_url.is_some()
+    }
+
+    /// Checks that the command is not left to guess among the clusters of this machine. (CTL-893)
+    ///
+    /// # Errors
+    /// It has no store, and the machine has several files of nodes.
+    pub fn check_unambiguous(&self) -> Result<(), CtlError> {
+        let files = if self.has_store() {
+            Vec::new()
+        } else {
+            node_files::list(node_files::DIRECTORY.as_ref())
+        };
+        if files.len() < 2 {
+            return Ok(());
+        }
+        Err(CtlError::Usage(format!(
+            "this machine has the clusters {}; name exactly one of them, or its file, as in -c {}",
+            Vec::from_iter(files.iter().map(|it| node_files::cluster_of(it))).join(", "),
+            files[0].display()
+        )))
+    }
+
     /// Returns the name that a command was given, or the default of the configuration. (CTL-016)
     ///
     /// # Errors
     /// There is neither.
     pub fn cluster_name(&self, argument: Option<&str>) -> Result<String, CtlError> {
+        self.check_unambiguous()?;
         let name = argument.or(self.config.scope.as_deref()).map(str::to_owned);
         match (name, &self.api_url) {
             (Some(name), _) => Ok(name),
@@ -206,11 +239,12 @@ impl<'a> Context<'a> {
             }
             return Ok(self.cluster(member_scope, None, Arc::new(store), None));
         }
+        self.check_unambiguous()?;
         let Some(section) = &self.config.dcs else {
             return Err(CtlError::refused(format!(
                 "Can not find suitable configuration of distributed configuration store\n\
                  Available implementations: {STORES}{}",
-                node_files_hint()
+                node_files::hint()
             )));
         };
         self.connect_to(section, &self.config.namespace, name)
@@ -280,47 +314,6 @@ pub fn check_config_file(options: &GlobalOptions) -> Result<(), CtlError> {
             "Provided config file {} not existing or no read rights. Check the -c/--config-file parameter",
             file.display()
         ))),
-    }
-}
-
-/// Returns the file to read if none is named: the user's own, or the only one of a node. Opens neither. (CTL-010, CTL-578)
-pub fn default_file(options: &GlobalOptions) -> Option<PathBuf> {
-    let home =
-        std::env::var_os("XDG_CONFIG_HOME").filter(|home| !home.is_empty()).map(PathBuf::from);
-    let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".config")));
-    let file = home.map(|home| home.join("patroni").join("patronictl.yaml"));
-    let names_cluster = options.dcs_url.iter().chain(&options.api_url).any(|url| !url.is_empty());
-    let of_node = || match node_files(Path::new(NODE_FILES)).as_slice() {
-        [only] if !names_cluster && access(only, Access::READ_OK).is_ok() => Some(only.clone()),
-        _ => None,
-    };
-    file.filter(|file| file.exists()).or_else(of_node)
-}
-
-/// Lists the files of nodes in a directory. The package's example and the routers' files are none.
-fn node_files(directory: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let is_of_node = |name: &str| {
-        name.ends_with(".yml")
-            && !name.ends_with(".route.yml")
-            && !["example.yml", "route.yml"].contains(&name)
-    };
-    let mut files: Vec<_> = entries
-        .filter(|entry| is_of_node(&entry.file_name().to_string_lossy()))
-        .map(|entry| entry.path())
-        .collect();
-    files.sort();
-    files
-}
-
-/// Returns the end of a message about a missing configuration: why no file of this machine was taken.
-pub fn node_files_hint() -> String {
-    match node_files(Path::new(NODE_FILES)).as_slice() {
-        [] => String::new(),
-        [only] => format!("; run this command as a user who can read {}", only.display()),
-        [first, ..] => {
-            format!("; name one of the files in {NODE_FILES}, as in -c {}", first.display())
-        }
     }
 }
 
@@ -420,7 +413,7 @@ impl Cluster {
     }
 
     /// Waits for a read, unless all servers of the DCS refuse connections.
-    async fn read<T>(
+    pub async fn read<T>(
         &self,
         read: impl Future<Output = Result<T, DcsError>>,
     ) -> Result<T, CtlError> {
@@ -512,23 +505,5 @@ mod tests {
             let error = DcsError::unreachable(store, tried_ms, "closed");
             assert_eq!(CtlError::from(error), CtlError::refused(expected));
         }
-    }
-
-    /// Proves CTL-578.
-    #[test]
-    fn only_files_of_nodes_count() {
-        let dir = tempfile::tempdir().unwrap();
-        for name in [
-            "main.yml",
-            "main.ca.crt",
-            "main.yml.bak",
-            "main.route.yml",
-            "example.yml",
-            "route.yml",
-        ] {
-            std::fs::write(dir.path().join(name), "").unwrap();
-        }
-        assert_eq!(node_files(dir.path()), [dir.path().join("main.yml")]);
-        assert!(node_files(&dir.path().join("missing")).is_empty());
     }
 }

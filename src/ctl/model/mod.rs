@@ -3,6 +3,7 @@
 pub mod cluster_health;
 pub mod consumers;
 pub mod copy_progress;
+pub mod drivers;
 pub mod dynamic_settings;
 pub mod groups;
 pub mod protection;

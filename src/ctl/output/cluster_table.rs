@@ -324,7 +324,7 @@ fn footer(view: &ClusterView, document: &ClusterDocument) -> String {
 }
 
 /// Returns a line with the holders of each floating address, after an end of line. (CTL-870)
-fn floating_address_lines(view: &ClusterView, members: &[MemberDocument]) -> String {
+pub fn floating_address_lines(view: &ClusterView, members: &[MemberDocument]) -> String {
     let mut holders: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for member in members {
         if let Some(address) = member.floating_address.as_deref() {
@@ -340,6 +340,9 @@ fn floating_address_lines(view: &ClusterView, members: &[MemberDocument]) -> Str
     for (address, names) in holders {
         let names = if names.is_empty() { none.to_owned() } else { names.join(", ") };
         lines.push_str(&format!("\n Floating address {address}: held by {names}"));
+    }
+    if !lines.is_empty() && crate::model::dynamic_settings::is_paused(view) {
+        lines.push_str("; it is removed if the primary's agent stops");
     }
     lines
 }

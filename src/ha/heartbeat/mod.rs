@@ -197,7 +197,7 @@ impl Heartbeats {
         }
     }
 
-    pub(crate) fn health(&self) -> HealthFindings {
+    pub fn health(&self) -> HealthFindings {
         self.state.lock().health.clone()
     }
 

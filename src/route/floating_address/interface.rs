@@ -2,13 +2,16 @@
 
 use super::AddressError;
 use super::neighbours::HardwareAddress;
-use futures::TryStreamExt;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
 use ipnet::IpNet;
 use nix::sys::socket::LinkAddr;
-use rtnetlink::Handle;
+use rtnetlink::packet_core::NetlinkPayload;
+use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo,
 };
+use rtnetlink::{Handle, MulticastGroup};
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -140,6 +143,30 @@ pub async fn release(address: IpAddr) -> io::Result<bool> {
         Err(why) if why.kind() == io::ErrorKind::AddrNotAvailable => Ok(true),
         result => result.map(|()| true),
     }
+}
+
+/// Returns a stream with an item for each removal of the address, whoever has caused it. The kernel drops its notices
+/// when they come too fast, so the caller must renew the address in any case. (CTL-892)
+pub fn watch_removals(address: IpAddr) -> BoxStream<'static, ()> {
+    let group =
+        if address.is_ipv4() { MulticastGroup::Ipv4Ifaddr } else { MulticastGroup::Ipv6Ifaddr };
+    let (connection, _, notices) = match rtnetlink::new_multicast_connection(&[group]) {
+        Ok(parts) => parts,
+        Err(why) => {
+            tracing::warn!(
+                "a removal of {address} will be noticed only at its next renewal: {why}"
+            );
+            return stream::empty().boxed();
+        }
+    };
+    let removals = notices.take_until(connection).filter_map(move |(notice, _)| async move {
+        let NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelAddress(message)) = notice.payload
+        else {
+            return None;
+        };
+        LocalAddress::of(&message)?.is_floating(address).then_some(())
+    });
+    removals.fuse().boxed()
 }
 
 /// Makes one request on a connection of its own, so that no answer is left for the next one.

@@ -17,6 +17,7 @@ mod status_socket;
 use crate::api_url::ApiUrl;
 use crate::member::{LocalAgent, MemberFollower, MemberUpdate};
 use crate::members::new_client;
+use futures::StreamExt;
 use futures::future::BoxFuture;
 use hathi_config::Ctl;
 use hathi_dcs::{BoottimeTimer, boottime};
@@ -147,6 +148,7 @@ pub(crate) async fn drive(settings: FloatingSettings, mut shutdown: watch::Recei
     let mut status_socket = StatusSocket::open(settings.address);
     let mut holder = Holder { address: settings.address, neighbours: None, error: None };
     let mut plan = Plan::default();
+    let mut removals = interface::watch_removals(settings.address);
     let (sender, mut updates) = mpsc::channel(1);
     let mut file_times = modification_times(&settings.ctl);
     let mut follower = follow(&settings, sender.clone());
@@ -179,6 +181,15 @@ pub(crate) async fn drive(settings: FloatingSettings, mut shutdown: watch::Recei
                 grant.map(|grant| plan.record_grant(grant, heard_at)).unwrap_or_default()
             }
             () = timer.at(due_at) => plan.take_due_steps(boottime()),
+            Some(()) = removals.next() => {
+                if plan.record_removal(boottime()) {
+                    tracing::warn!(
+                        "the floating address {} was removed, probably by a manager of the network; adding it again",
+                        settings.address
+                    );
+                }
+                continue;
+            }
             rival = holder.hear_rival() => {
                 plan.record_rival(rival, boottime());
                 continue;

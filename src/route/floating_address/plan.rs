@@ -23,6 +23,8 @@ const SETTLED_INTERVAL_MS: u64 = 10_000;
 /// Delay in milliseconds of each announcement but the first. A router that was frozen reads its agent's news in this
 /// time, and so does not take the neighbours from a successor.
 const ANNOUNCEMENT_DELAY_MS: u64 = 100;
+/// Delay in milliseconds before a removed address is added again. It bounds the work beside a program that insists.
+const REPAIR_DELAY_MS: u64 = 50;
 /// Time in milliseconds after which a silent agent may have a successor. It confirms its report every 5 s.
 const CONFIRMATION_VALID_MS: u64 = 6_000;
 
@@ -170,6 +172,16 @@ impl Plan {
         }
     }
 
+    /// Notes that the machine has lost the address. Returns whether it will be added again. (CTL-892)
+    pub fn record_removal(&mut self, now: Millis) -> bool {
+        let due_at = now.plus(REPAIR_DELAY_MS);
+        let is_running =
+            |it: &&mut Tenure| due_at < it.release_at && lifetime(it.lease_until, due_at).is_some();
+        let Some(tenure) = self.tenure.as_mut().filter(is_running) else { return false };
+        tenure.renew_at = tenure.renew_at.min(due_at);
+        true
+    }
+
     /// Notes that a step has failed. All steps are repeated soon, because the neighbours may have heard nothing.
     pub fn record_failure(&mut self, now: Millis) {
         if let Some(tenure) = &mut self.tenure {
@@ -189,7 +201,7 @@ impl Plan {
             return vec![Step::Release];
         }
         let mut steps = Vec::new();
-        // The address is also renewed with each probe, because a manager of the network may have removed it.
+        // The address is also renewed with each probe, because the notice of a removal can be lost.
         if now >= tenure.renew_at.min(tenure.probe_at) {
             tenure.renew_at = renewal_time(tenure.lease_until, now);
             steps.push(Step::Hold { lease_until: tenure.lease_until });

@@ -169,3 +169,13 @@ fn an_agent_without_a_view_changes_nothing() {
         assert_eq!(Grant::of(&crate::report::from_event(&event).unwrap(), Millis(0)), expected);
     }
 }
+
+/// Proves CTL-892: a removed address comes back, but not after the kernel has fenced it.
+#[test]
+fn a_removal_is_repaired_within_the_lease() {
+    let mut plan = settled();
+    assert!(plan.record_removal(Millis(40_000)));
+    assert_eq!(times_of(hold(600_000), &mut plan, 41_000), [40_050]);
+    assert!(!holding().record_removal(Millis(27_500)));
+    assert!(!Plan::default().record_removal(Millis(0)));
+}

@@ -4,8 +4,10 @@
 use crate::measure::percent_of_core;
 use crate::table::median;
 use crate::{CONTENDERS, hathi_binary, options};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use hathi_test_support::cluster::patroni_bin;
 use hathi_test_support::process::Process;
+use hathi_test_support::yaml::SCOPE;
 use hathi_test_support::{Agent, Cluster, Store, osuser, sql};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -69,6 +71,50 @@ pub async fn compare(rounds: usize) {
         println!("{line:44}{:>14.1}", median(&times));
     }
     println!("{:44}{:>14.2}", "top, % of a core", percent_of_top(&cluster).await);
+}
+
+/// Measures `clusters` beside `patronictl list`, on copies of the records of a real cluster.
+pub async fn compare_clusters(rounds: usize) {
+    const COUNT: usize = 200;
+    let is_ours = |one: &&crate::Contender| one.agent == Agent::Hathi && one.store != Store::Raft;
+    let cluster = Cluster::start(options(
+        *CONTENDERS.iter().find(is_ours).expect("hathi on etcd"),
+        &hathi_binary(),
+    ))
+    .await;
+    let etcd = cluster.etcd.as_ref().expect("etcd");
+    let mut names = vec![SCOPE.to_owned()];
+    names.extend((1..COUNT).map(|n| format!("copy{n}")));
+    let members = cluster.nodes.iter().map(|node| format!("members/{}", node.name));
+    for key in members
+        .chain(["leader", "initialize", "config", "status", "sync", "history"].map(String::from))
+    {
+        let Some(value) = etcd.value(&format!("/service/{SCOPE}/{key}")) else { continue };
+        for name in &names[1..] {
+            let [key, value] =
+                [&format!("/service/{name}/{key}"), &value].map(|it| BASE64_STANDARD.encode(it));
+            etcd.gateway("kv/put", &serde_json::json!({"key": key, "value": value}))
+                .await
+                .expect("a copy");
+        }
+    }
+    let (_, said) = cluster.run_ctl(0, "clusters").await;
+    assert_eq!(said.matches(" healthy ").count(), COUNT, "{said}");
+    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    for _ in 0..rounds {
+        ours.push(milliseconds(&cluster, cluster.hathi(), Some("ctl"), "clusters"));
+        theirs.push(milliseconds(
+            &cluster,
+            &patroni_bin("patronictl"),
+            None,
+            &format!("list {}", names.join(" ")),
+        ));
+    }
+    let (ours, theirs) = (median(&ours), median(&theirs));
+    println!(
+        "{COUNT} clusters, medians: hathi ctl {ours:.0} ms, patronictl {theirs:.0} ms, ratio {:.1}",
+        theirs / ours
+    );
 }
 
 /// Runs `top` in a terminal of `script`, and measures it after its first picture.

@@ -89,6 +89,9 @@ async fn main() {
     if wanted("ctl") {
         ctl::compare(rounds).await;
     }
+    if wanted("clusters") {
+        ctl::compare_clusters(rounds).await;
+    }
     if wanted("restart") {
         restart::compare(rounds).await;
     }

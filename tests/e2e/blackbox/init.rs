@@ -1,5 +1,6 @@
 //! `hathi init` as an ordinary user, with a home directory and a loopback address for each machine.
 
+mod converge;
 mod old_store;
 mod rotation;
 
@@ -389,7 +390,7 @@ fn a_mistake_is_one_line_and_writes_nothing() {
     let init = |options: &str| format!("{} --address 127.0.0.1 {options}", machines.init);
     machines.run(1, &init("-y"), "").unwrap();
     let secret = machines.run(1, "sed -n 's/^# secret: //p' hathi-main.yml", "").unwrap();
-    assert!(machines.run(1, &init("-y"), "").unwrap_err().contains("exists already"));
+    assert!(machines.run(1, &init("-y"), "").unwrap().contains("unchanged"));
     std::fs::create_dir(machines.home(2).join("hathi-main")).unwrap();
     assert!(machines.run(2, &init("-y"), "").unwrap_err().contains("exists already"));
 
@@ -402,7 +403,7 @@ fn a_mistake_is_one_line_and_writes_nothing() {
         ("", "", "--yes"),
         ("-y --cluster ../x", "", "letters"),
         ("-y --others db2", "", "neither an IP address"),
-        ("-y --others 127.0.0.1", "", "twice"),
+        ("-y --others 127.0.0.2,127.0.0.2", "", "twice"),
         ("-y --others 192.0.2.1", "", "loopback"),
         ("-y --others ::1", "", "IPv4 for all"),
         ("-y --name ''", "", "written: name"),

@@ -57,6 +57,8 @@ async fn remove(cluster: &Cluster) {
         if code == 0 { Ok(()) } else { Err(said) }
     };
     cluster.wait("a healthy cluster of two", is_healthy).await;
+    // Proves CTL-894 and DCS-798 with each store.
+    ctl(cluster, "clusters", 0, "their problems.\nhathi-test  healthy  ").await;
     sql::query(cluster.nodes[0].pg(), "CREATE TABLE t (); DROP TABLE t").await.unwrap();
 }
 

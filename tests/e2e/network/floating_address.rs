@@ -464,6 +464,41 @@ fn maintenance_moves_no_address_and_drops_no_session() {
     });
 }
 
+/// Proves CTL-892 and CTL-897.
+#[test]
+fn a_removed_address_comes_back() {
+    for (address, bits) in [(ADDRESS, 32), (ADDRESS_V6, 128)] {
+        on_machines(3, move |network| async move {
+            network.add_ipv6();
+            let mut test = FloatingTest::start(network.clone(), address, json!({})).await;
+            let primary = test.primary;
+            for count in 1..=3 {
+                network.machine(primary).ip(&format!("addr del {address}/{bits} dev eth0"));
+                test.until(&format!("repair {count}"), || test.has_address(primary)).await;
+            }
+            test.until("a line in the log", || {
+                tail(test.routers[primary].log(), 9).contains("adding it again")
+            })
+            .await;
+            test.settles_on(primary).await;
+            for (node, expected) in [(primary, 1.0), (test.replica(), 0.0)] {
+                let probe = || async {
+                    let value =
+                        metric(&test.cluster, node, "hathi_holds_floating_address", "").await?;
+                    if value == expected { Ok(()) } else { Err(value.to_string()) }
+                };
+                test.wait("the metric of the holder", probe).await;
+            }
+            let (_, said) = test.cluster.run_ctl(primary, "pause").await;
+            assert!(
+                said.contains(&format!("the floating address {address} is removed within 30 s")),
+                "{said}"
+            );
+            test.end().await;
+        });
+    }
+}
+
 /// Proves CTL-855, CTL-857, in a cluster that gets its address later. The stranger's machine then joins, and gets it too.
 #[test]
 fn an_existing_cluster_gets_an_address_a_stranger_and_a_node() {

@@ -8,6 +8,7 @@ mod citus;
 mod clocks;
 mod control;
 mod cuts;
+mod drivers;
 mod election;
 mod false_alarms;
 mod fast_failover;

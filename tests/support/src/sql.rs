@@ -63,6 +63,20 @@ pub async fn connect_verified(
     log_in(socket_for(place), place, &config, tls, within).await
 }
 
+/// Connects as the superuser with this string, and with no other time limit.
+///
+/// # Errors
+/// That of tokio-postgres.
+pub async fn connect_by_string(text: &str) -> Result<Session, tokio_postgres::Error> {
+    let mut config: tokio_postgres::Config = text.parse()?;
+    let (client, connection) = config
+        .user(SUPERUSER)
+        .password(SUPERUSER_PASSWORD)
+        .connect(tls::IfOffered::default())
+        .await?;
+    Ok(Session { client, driver: hathi_tasks::spawn(async { drop(connection.await) }) })
+}
+
 fn socket_for(place: SocketAddr) -> std::io::Result<TcpSocket> {
     if place.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
 }

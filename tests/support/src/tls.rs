@@ -17,14 +17,18 @@ static CONTEXT: LazyLock<SslContext> =
     LazyLock::new(|| SslContext::builder(SslMethod::tls_client()).expect("OpenSSL").build());
 
 /// An encrypted connection.
-pub struct Encrypted(SslStream<TcpStream>);
+pub struct Encrypted<S = TcpStream>(SslStream<S>);
+
+/// What can be encrypted.
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
 
 /// Makes the client's handshake.
 pub async fn encrypt(stream: TcpStream) -> io::Result<Encrypted> {
     handshake(stream, None).await
 }
 
-async fn handshake(stream: TcpStream, settings: Option<Ssl>) -> io::Result<Encrypted> {
+async fn handshake<S: Stream>(stream: S, settings: Option<Ssl>) -> io::Result<Encrypted<S>> {
     let settings = settings.map_or_else(|| Ssl::new(&CONTEXT), Ok)?;
     let mut stream = SslStream::new(settings, stream)?;
     Pin::new(&mut stream).connect().await.map_err(io::Error::other)?;
@@ -47,23 +51,33 @@ impl IfOffered {
     }
 }
 
-impl TlsConnect<TcpStream> for IfOffered {
-    type Stream = Encrypted;
+impl<S: Stream> tokio_postgres::tls::MakeTlsConnect<S> for IfOffered {
+    type Stream = Encrypted<S>;
+    type TlsConnect = Self;
     type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Encrypted>> + Send>>;
 
-    fn connect(self, stream: TcpStream) -> Self::Future {
+    fn make_tls_connect(&mut self, _: &str) -> io::Result<Self> {
+        Ok(Self::default())
+    }
+}
+
+impl<S: Stream> TlsConnect<S> for IfOffered {
+    type Stream = Encrypted<S>;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<Encrypted<S>>> + Send>>;
+
+    fn connect(self, stream: S) -> Self::Future {
         Box::pin(handshake(stream, self.0))
     }
 }
 
-impl TlsStream for Encrypted {
+impl<S: Stream> TlsStream for Encrypted<S> {
     fn channel_binding(&self) -> ChannelBinding {
         ChannelBinding::none()
     }
 }
 
-impl AsyncRead for Encrypted {
+impl<S: Stream> AsyncRead for Encrypted<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -73,7 +87,7 @@ impl AsyncRead for Encrypted {
     }
 }
 
-impl AsyncWrite for Encrypted {
+impl<S: Stream> AsyncWrite for Encrypted<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -38,6 +38,10 @@ pub async fn every_client_reads_every_group(harness: &dyn Harness) -> Outcome {
         assert_eq!(read_groups(&**client, Some(1)).await, one);
         assert_eq!(read_groups(&**client, Some(2)).await, GroupViews::new());
     }
+    let listed = clients[0].list_clusters(soon()).await.expect("a healthy store");
+    let is_ours =
+        |view: &Option<_>| view.as_ref().is_none_or(|it| *it == expected[&CitusGroup(10)]);
+    assert!(listed.values().any(is_ours), "{listed:?}");
     let own = clients[0].load(Freshness::Watched, soon()).await.expect("a healthy store");
     assert_eq!((own.leader_name(), own.members.len()), (Some(&"b".into()), 1));
     Ok(())

@@ -3,8 +3,9 @@
 use crate::kv::watch_task::WatchTask;
 use crate::kv::{KvStore, UNKNOWN_REVISION};
 use crate::{
-    Change, CitusGroup, ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, GroupViews,
-    History, PendingCredentials, Record, Renewable, ServerStatus, Status, Timing, Version,
+    Change, CitusGroup, ClusterView, ClusterViews, Dcs, DcsError, Deadline, Expect, Freshness,
+    GroupViews, History, PendingCredentials, Record, Renewable, ServerStatus, Status, Timing,
+    Version,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -111,6 +112,10 @@ impl<S: KvStore> Dcs for KvDcs<S> {
             }
         }
         self.store.read(by).await
+    }
+
+    async fn list_clusters(&self, by: Deadline) -> Result<ClusterViews, DcsError> {
+        self.store.read_clusters(by).await
     }
 
     async fn load_groups(

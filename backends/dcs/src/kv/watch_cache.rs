@@ -3,7 +3,9 @@
 //! The copy is used only while the watch lives, and only once it has every write of this process.
 //! In every other case the DCS is asked. (DCS-084, [`crate::Freshness::Watched`])
 
-use crate::{Change, CitusGroup, ClusterView, Deadline, GroupViews, Version, ViewBuilder};
+use crate::{
+    Change, CitusGroup, ClusterView, ClusterViews, Deadline, GroupViews, Version, ViewBuilder,
+};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -142,6 +144,23 @@ pub fn group_views_of<L>(keys: &BTreeMap<String, KeyValue<L>>) -> GroupViews {
         }
     }
     builders.into_iter().map(|(group, builder)| (group, builder.build())).collect()
+}
+
+/// Builds the view of each cluster from keys such as `shop/leader` and `demo/1/leader`. (DCS-798)
+pub fn cluster_views_of<L>(keys: &BTreeMap<String, KeyValue<L>>) -> ClusterViews {
+    let mut builders = BTreeMap::<_, ViewBuilder>::new();
+    for (key, entry) in keys {
+        let Some((scope, rest)) = key.split_once('/') else { continue };
+        let in_group =
+            rest.split_once('/').and_then(|(group, name)| Some((Some(group.parse().ok()?), name)));
+        let (group, name) = in_group.unwrap_or((None, rest));
+        builders.entry((scope.to_owned(), group)).or_default().put(
+            name,
+            &entry.value,
+            version(entry.version),
+        );
+    }
+    builders.into_iter().map(|(cluster, builder)| (cluster, Some(builder.build()))).collect()
 }
 
 /// The records that differ, each once.

@@ -16,8 +16,8 @@ use hathi_dcs::kv::watch_cache::{KeyValue, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchNotifier};
 use hathi_dcs::sections::EtcdSection;
 use hathi_dcs::{
-    CitusGroup, ClusterView, DcsError, Deadline, GroupViews, MemberName, PendingCredentials,
-    Renewable, Scope, Timing,
+    CitusGroup, ClusterView, ClusterViews, DcsError, Deadline, GroupViews, MemberName,
+    PendingCredentials, Renewable, Scope, Timing,
 };
 use parking_lot::Mutex;
 use request::{Answer, KeyRequest, Node};
@@ -138,6 +138,14 @@ impl KvStore for EtcdV2Store {
 
     fn scope(&self) -> Option<&Scope> {
         Some(&self.scope)
+    }
+
+    async fn read_clusters(&self, by: Deadline) -> Result<ClusterViews, DcsError> {
+        let (prefix, mut keys) =
+            (request::clean_directory(&self.scope.namespace_prefix()), Keys::new());
+        let answer = self.endpoints.call_v2(&KeyRequest::read(&prefix), by).await?;
+        answer.node.iter().for_each(|node| apply(&prefix, node, &mut keys));
+        Ok(hathi_dcs::kv::watch_cache::cluster_views_of(&keys))
     }
 
     async fn read_groups(

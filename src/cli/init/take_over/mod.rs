@@ -18,7 +18,7 @@ use crate::cli::configuration_file;
 use crate::cli::generate_config::connection::MissingPassword;
 use crate::cli::generate_config::systemd_unit;
 use anyhow::{Context, anyhow, bail, ensure};
-use hathi_ctl::console::{Console, escape_controls};
+use hathi_ctl::console::escape_controls;
 use hathi_postgres::RunningServer;
 use hathi_postgres::take_over::SAVED_SUFFIX;
 use hathi_process::owner::User;
@@ -43,7 +43,7 @@ pub struct Candidate {
 /// # Errors
 /// One line. Nothing was changed.
 pub async fn find(args: &InitArgs, user: Option<&User>) -> anyhow::Result<Option<Candidate>> {
-    let (port, is_asked_for) = (args.postgres_port, args.take_over.is_some());
+    let (port, is_asked_for) = (args.postgres_port(), args.take_over.is_some());
     let data_dir = match args.take_over.clone().flatten() {
         Some(answer) if answer == Path::new("no") => return Ok(None),
         Some(data_dir) => Some(std::path::absolute(data_dir).context("--take-over")?),
@@ -125,7 +125,7 @@ impl Candidate {
     /// Returns the options with the port and the programs of the server.
     pub fn complete(&self, args: &InitArgs) -> InitArgs {
         let bin_dir = Some(self.server.bin_dir.clone());
-        InitArgs { postgres_port: self.server.port, bin_dir, ..args.clone() }
+        InitArgs { postgres_port: Some(self.server.port), bin_dir, ..args.clone() }
     }
 
     /// Returns the secret of an unfinished take-over of this server, which has written `file`. (PKG-120)
@@ -180,7 +180,12 @@ impl Candidate {
         let adapted = settings::adapt(parse(new_file)?, server, &plan.address, &plan.clients)?;
         let text = render(new_file, &adapted.document);
         let unit = user.and_then(|user| old_unit(server.pid, user));
-        self.show(&adapted.changes, unit.as_deref());
+        super::validate(plan, secret, file, &text, user.map(|user| (user.uid, user.gid)))?;
+        let report = &plan.args.report;
+        self.show(report, &adapted.changes, unit.as_deref());
+        if report.dry_run {
+            return Ok(text);
+        }
         ensure!(questions::agrees(plan.args, "Go on").await?, "nothing was changed");
 
         // Nothing below awaits, so Ctrl-C does not end the command between two steps.
@@ -215,23 +220,27 @@ impl Candidate {
             ),
             None => again(),
         })?;
-        let console = Console::default();
-        console.print_line("\nPostgreSQL was restarted, and accepts connections.");
+        self.print_result(plan);
+        Ok(text)
+    }
+
+    fn print_result(&self, plan: &NodePlan<'_>) {
+        let (server, report) = (&self.server, &plan.args.report);
+        report.print_line("\nPostgreSQL was restarted, and accepts connections.");
         let slot = server.parameters.get("primary_slot_name").filter(|_| server.is_standby);
         let own_slot = hathi_dcs::MemberName::from(plan.name.as_str()).slot_name();
         if let Some(slot) = slot.filter(|slot| !slot.is_empty() && **slot != own_slot) {
-            console.print_line(format!(
+            report.print_line(format!(
                 "Its former slot will keep WAL indefinitely. When this node streams as a member, run on the server that it followed:\n  \
                  SELECT pg_drop_replication_slot('{slot}')"
             ));
         }
-        Ok(text)
     }
 
-    fn show(&self, changes: &[String], unit: Option<&str>) {
-        let (server, console) = (&self.server, Console::default());
+    fn show(&self, report: &super::Report, changes: &[String], unit: Option<&str>) {
+        let server = &self.server;
         let (major, data_dir) = (server.major, server.data_dir.display());
-        console.print_line(format!("Taking over PostgreSQL {major} in {data_dir}:"));
+        report.print_line(format!("Taking over PostgreSQL {major} in {data_dir}:"));
         let mut lines = changes.to_vec();
         lines.push(format!(
             "the agent manages the settings from now on, also those of ALTER SYSTEM; a file that is replaced is kept as NAME{SAVED_SUFFIX}"
@@ -246,11 +255,11 @@ impl Candidate {
         });
         lines.push("PostgreSQL is restarted once, now, which ends all sessions".to_owned());
         for line in lines {
-            console.print_line(format!("- {line}"));
+            report.print_line(format!("- {line}"));
         }
     }
 
-    /// Writes the file and its companions, if the configuration is valid.
+    /// Writes the file and its companions.
     fn write_files(
         &self,
         plan: &NodePlan<'_>,
@@ -263,7 +272,6 @@ impl Candidate {
         // After an interrupted run the server may be using the certificate.
         let is_repeated = file.symlink_metadata().is_ok();
         let written = super::write_companion_files(plan, secret, file, text, owner)
-            .and_then(|()| Step::Validate(text.to_owned()).run::<()>(user))
             .and_then(|()| configuration_file::write(file, text, is_repeated, owner));
         if written.is_err() && !is_repeated {
             super::companion_files(plan, file)

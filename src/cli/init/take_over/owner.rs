@@ -26,7 +26,7 @@ use std::process::{Command, Stdio};
 /// Time limit for the statements of one step, in milliseconds.
 const STATEMENTS_LIMIT_MS: u64 = 60_000;
 /// The `PATH` that systemd gives to a service.
-const SERVICE_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+pub const SERVICE_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Finds a rule with which the server would not start again.
 const BROKEN_RULE: &str =
     "SELECT error FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL LIMIT 1";
@@ -50,8 +50,6 @@ pub enum Step {
     IsMember { access: Access, configuration: String },
     /// `Option<String>`: the secret of this file, if an earlier take-over of this server has written it.
     EarlierSecret { file: PathBuf, data_dir: PathBuf },
-    /// `()`: `validate-config` accepts this configuration.
-    Validate(String),
     /// `()`: creates the users of this configuration, and the directory of a new embedded store.
     Prepare { access: Access, configuration: String, store: Option<PathBuf> },
     /// `()`: see [`take_over::restart`].
@@ -116,10 +114,6 @@ impl Step {
                         .filter(is_same)
                         .map(|file| file.secret.text(&file.cluster))
                 )
-            }
-            Self::Validate(configuration) => {
-                super::super::validate(&configuration, None)?;
-                Value::Null
             }
             Self::Prepare { access, configuration, store } => {
                 let session = log_in(&access).await?;

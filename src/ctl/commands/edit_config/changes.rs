@@ -211,6 +211,7 @@ mod tests {
         };
         let arguments = EditConfigArguments {
             cluster_name: None,
+            dry_run: false,
             quiet: false,
             set: vec!["ttl=20".into()],
             pg: vec!["work_mem=4MB".into()],

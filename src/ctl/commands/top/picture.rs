@@ -4,6 +4,8 @@ use super::lag_history::{COLUMN_SECONDS, MAX_COLUMNS};
 use super::state::{MemberRow, TopEvent, TopState};
 use crate::commands::health::{self, Health};
 use crate::model::dynamic_settings;
+use crate::output::cluster_document::api_document;
+use crate::output::cluster_table::floating_address_lines;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style, Stylize};
@@ -28,6 +30,12 @@ pub fn draw(frame: &mut Frame<'_>, state: &TopState) {
     // A promise from an old view may be false. (CTL-784)
     let note = health::survival_note(health, &state.survival).filter(|_| state.outdated.is_none());
     header.extend(note.into_iter().flat_map(|text| wrap_text(text, width)).map(Line::from));
+    if state.outdated.is_none() {
+        let holders = floating_address_lines(&state.view, &api_document("", &state.view).members);
+        header.extend(
+            holders.lines().skip(1).flat_map(|text| wrap_text(text.trim(), width)).map(Line::from),
+        );
+    }
     // Each part but the first and the last has a line above it.
     let parts = [header.len(), state.rows.len() + 2, attention.len() + 1, foot.len()];
     let [head, members, notes, events, bottom] = areas(area, parts);

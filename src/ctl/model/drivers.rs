@@ -1,0 +1,79 @@
+//! The connection strings of the common drivers, which give the same words different meanings. (CTL-895)
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+/// The characters that are encoded in a part of a URI.
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
+const RESERVED_IN_PATH: &AsciiSet = &RESERVED.remove(b'/');
+
+/// A library with which applications connect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Driver {
+    Libpq,
+    Pgjdbc,
+    Pgx,
+    Asyncpg,
+    TokioPostgres,
+}
+
+impl Driver {
+    /// Returns a URI that finds the primary among `servers`, each of which is `HOST:PORT`. `authority` is the file with
+    /// which the client verifies them. (PKG-050, PKG-130)
+    pub fn connection_string(
+        self,
+        user: Option<&str>,
+        servers: &[String],
+        authority: Option<&str>,
+    ) -> String {
+        // Keepalives cover the wait for a result, and only `tcp_user_timeout` covers a statement that is on its way. It is
+        // long because Linux also applies it to a server that does not read, as in a COPY that waits for a lock.
+        let timeouts = match self {
+            Self::Libpq => {
+                "&connect_timeout=2&tcp_user_timeout=15000&keepalives_idle=1&keepalives_interval=1"
+            }
+            // It counts seconds.
+            Self::TokioPostgres => {
+                "&connect_timeout=2&tcp_user_timeout=15&keepalives_idle=1&keepalives_interval=1"
+            }
+            Self::Pgjdbc => "&connectTimeout=2&socketTimeout=60&hostRecheckSeconds=1",
+            // These two send each option that they do not know to the server.
+            Self::Pgx => "&connect_timeout=2",
+            Self::Asyncpg => "",
+        };
+        let tls = match authority.map(|it| utf8_percent_encode(it, RESERVED_IN_PATH)) {
+            None => String::new(),
+            Some(_) if self == Self::TokioPostgres => "&sslmode=require".to_owned(),
+            Some(file) => format!("&sslmode=verify-full&sslrootcert={file}"),
+        };
+        let (scheme, target) = match self {
+            Self::Pgjdbc => ("jdbc:postgresql", "targetServerType=primary"),
+            _ => ("postgresql", "target_session_attrs=read-write"),
+        };
+        // The name may come from a file of the agent's user, and root runs the command. (PKG-174)
+        let user =
+            user.map(|it| format!("{}@", utf8_percent_encode(it, RESERVED))).unwrap_or_default();
+        format!("{scheme}://{user}{}/postgres?{target}{tls}{timeouts}", servers.join(","))
+    }
+
+    /// Returns what the string cannot do. `is_list`: it has several servers.
+    pub(crate) fn limitation(self, is_list: bool) -> Option<&'static str> {
+        Some(match self {
+            Self::Libpq => return None,
+            Self::Pgjdbc => {
+                "socketTimeout also ends a query that is silent for 60 s; set it above your longest one."
+            }
+            Self::Pgx => {
+                "No option of pgx ends a session with a dead machine: give each query a context with a deadline, or use a balancer with the router."
+            }
+            Self::Asyncpg if is_list => {
+                "asyncpg does not get past a dead machine in this list: only a floating address or a balancer with the router helps there."
+            }
+            Self::Asyncpg => {
+                "Pass timeout and command_timeout to asyncpg, or it waits for the answer of a dead machine."
+            }
+            Self::TokioPostgres => {
+                "tokio-postgres reads no certificate from the string: with TLS, give the authority to its connector."
+            }
+        })
+    }
+}
