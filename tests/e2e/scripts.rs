@@ -60,6 +60,12 @@ fn the_packages_are_installed_by_rpm() {
     succeeds("package-smoke", &["rpm", crate::hathi(), &crate::earlier_hathi().to_string_lossy()]);
 }
 
+/// Proves PKG-185, PKG-186 and CTL-893, and PKG-182 to PKG-184 under systemd.
+#[test]
+fn the_packages_are_installed_by_ansible() {
+    succeeds("ansible-smoke", &[crate::hathi()]);
+}
+
 /// Proves PKG-008.
 #[test]
 fn a_release_needs_a_clean_checkout_and_a_changelog() {
