@@ -16,7 +16,8 @@ use std::time::Duration;
 const DRIVERS: [&str; 5] = ["asyncpg", "libpq", "pgjdbc", "pgx", "tokio-postgres"];
 
 async fn start_client(cluster: &Cluster, driver: &str) -> Option<Process> {
-    let (code, said) = cluster.run_ctl(0, &format!("dsn --driver {driver}")).await;
+    // The string names a file of that node, and the death of a node ends each process that does so.
+    let (code, said) = cluster.run_ctl(2, &format!("dsn --driver {driver}")).await;
     assert!(code == 0 && said.contains("sslmode="), "{said}");
     let dsn = said.lines().next().unwrap().to_owned();
     let (insert, built) =

@@ -44,8 +44,16 @@ async fn start_etcd(machines: &mut Machines) -> String {
 fn each_page_has_a_test() {
     let contents = std::fs::read_to_string(crate::checkout().join("docs/SUMMARY.md")).unwrap();
     // scripts.rs has packages, containers and Kubernetes, and consumers.rs and backup_tools.rs run the examples of their pages.
-    let elsewhere =
-        ["install.md", "containers.md", "kubernetes.md", "consumers.md", "backup-commands.md"];
+    // scripts/ansible-smoke and init/converge.rs perform the tasks of the last two.
+    let elsewhere = [
+        "install.md",
+        "containers.md",
+        "kubernetes.md",
+        "consumers.md",
+        "backup-commands.md",
+        "ansible.md",
+        "many-clusters.md",
+    ];
     let tests = [
         include_str!("mod.rs"),
         include_str!("set_up.rs"),
