@@ -420,7 +420,8 @@ async fn init_makes_a_cluster_of_a_server() {
     let list = "hathi ctl -c hathi-main.yml list";
     machine.shows(list, &server, "Leader").await;
     machine.shows("cat data/pg_hba.conf", &server, "Do not edit").await;
-    refuses(&machine, &format!("{init} --take-over=data"), "manages");
+    assert!(machine.run(&format!("{init} --take-over=data"), &server).contains("unchanged"));
+    refuses(&machine, &format!("{init} --take-over=data --cluster other"), "manages");
 
     let join = said.lines().find(|line| line.contains("hathi init --join")).expect("a command");
     machine.run(&format!("mkdir two; {secret} | {join} --directory two"), &server);
