@@ -145,7 +145,7 @@ pub async fn release(address: IpAddr) -> io::Result<bool> {
     }
 }
 
-/// Returns a stream with an item for each removal of the address, whoever has caused it. The kernel drops its notices
+/// Returns a stream with an item for each removal of the address, whatever its cause is. The kernel drops its notices
 /// when they come too fast, so the caller must renew the address in any case. (CTL-892)
 pub fn watch_removals(address: IpAddr) -> BoxStream<'static, ()> {
     let group =
