@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 const FILE: &str = "/etc/hathi/main.yml";
 /// A block of these commands changes nothing. It is repeated until it prints what the page shows, as a reader would do.
-const READING: [&str; 14] = [
+const READING: [&str; 15] = [
     "systemctl status",
+    "hathi ctl clusters",
     "hathi ctl wait",
     "hathi ctl list",
     "hathi ctl health",

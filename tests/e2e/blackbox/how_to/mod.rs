@@ -44,7 +44,7 @@ async fn start_etcd(machines: &mut Machines) -> String {
 fn each_page_has_a_test() {
     let contents = std::fs::read_to_string(crate::checkout().join("docs/SUMMARY.md")).unwrap();
     // scripts.rs has packages, containers and Kubernetes, and consumers.rs and backup_tools.rs run the examples of their pages.
-    // scripts/ansible-smoke and init/converge.rs perform the tasks of the last two.
+    // scripts/ansible-smoke performs the tasks of the last one.
     let elsewhere = [
         "install.md",
         "containers.md",
@@ -52,7 +52,6 @@ fn each_page_has_a_test() {
         "consumers.md",
         "backup-commands.md",
         "ansible.md",
-        "many-clusters.md",
     ];
     let tests = [
         include_str!("mod.rs"),
@@ -250,7 +249,8 @@ async fn upgrades_and_sites() {
     let mut page = Runbook::open("sites.md");
     let first = "1. Name the site of each node";
     for (n, site) in (1..).zip(["frankfurt", "dublin", "paris"]) {
-        machines.edit(n, &page.example(first, "yaml").replace("frankfurt", site)).await;
+        let keys = page.example(first, "yaml").replace("frankfurt", site);
+        machines.write(n, "/etc/hathi/main.local.yml", &keys).await;
         machines.follow(&mut page, first, &[n]).await;
     }
     for heading in

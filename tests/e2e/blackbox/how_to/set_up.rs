@@ -359,3 +359,36 @@ async fn enter_at_each_question() {
     assert!(join.is_some_and(|line| line.contains("--start")), "{said}");
     machines.shows(1, "hathi ctl list", "Leader").await;
 }
+
+/// Proves PKG-182, PKG-184 and CTL-893, with machines that are set up at the same time.
+#[tokio::test(flavor = "multi_thread")]
+async fn two_clusters_on_three_machines() {
+    let mut machines = Machines::new();
+    let mut page = Runbook::open("many-clusters.md");
+    for n in ALL {
+        machines.boot(n);
+        machines.run(n, "touch /mnt/secret; printf 'dummy%.0s' {1..7} >/run/hathi-secret").await;
+    }
+    let [shop] = steps(&mut page, "One command for all machines");
+    let [billing] = steps(&mut page, "Several clusters on one machine");
+    let unnamed = shop.commands[0].replace("--cluster shop", "");
+    for (name, block) in [("shop", shop), ("billing", billing.with("hathi init", &unnamed))] {
+        let blocks =
+            ALL.map(|n| (n, block.with("address 10.0.0.1", &format!("address 10.0.0.{n}"))));
+        hathi_tasks::join_all(blocks.iter().map(|(n, it)| machines.type_block(*n, it))).await;
+        machines.shows(1, &format!("hathi ctl health {name}"), "2 replicas stream").await;
+        assert_eq!(
+            machines.type_block(1, &block).await,
+            format!("/etc/hathi/{name}.yml: unchanged\n")
+        );
+    }
+    let said = machines.run(1, &format!("{unnamed} --cluster third # exit status 1")).await;
+    assert!(said.contains("--postgres-port 5434"), "{said}");
+    let said = machines.run(1, "! hathi ctl pause").await;
+    assert!(said.contains("has the clusters billing, shop"), "{said}");
+
+    machines.run(1, "hathi ctl pause shop --wait").await;
+    // removal.rs runs the second form, on each store.
+    let [of_machine, _] = steps(&mut page, "See all clusters");
+    machines.type_block(2, &of_machine.with("clusters", "clusters # exit status 1")).await;
+}
