@@ -60,7 +60,7 @@ impl Driver {
         Some(match self {
             Self::Libpq => return None,
             Self::Pgjdbc => {
-                "socketTimeout also ends a query that is silent for 60 s; set it above your longest one."
+                "socketTimeout also ends a query that is silent for 60 s; set it above your longest one. With TLS 1.3, the error comes only after twice that time."
             }
             Self::Pgx => {
                 "No option of pgx ends a session with a dead machine: give each query a context with a deadline, or use a balancer with the router."
