@@ -102,7 +102,14 @@ impl Invitation {
         ensure!(args.yes, "--secret-file with --nodes asks no questions; add --yes");
         let (cluster, by) = (args.cluster()?, Deadline::in_ms(ANSWER_LIMIT_MS));
         let credentials = &Vec::from_iter(args.secret_of(&cluster)?.map(|it| it.text(&cluster)));
-        let others = questions::parse_others(nodes, &questions::own_address(args).await?)?;
+        let own = questions::own_address(args).await?;
+        let api =
+            json!({"scope": cluster, "restapi": {"listen": with_port(&own, args.api_port())}});
+        // The agents of another cluster would answer, and blame the secret. The check of the whole file names free ports.
+        if !args.witness && super::neighbours::check(&api, &args.file_of(&cluster)?).is_err() {
+            return Ok(None);
+        }
+        let others = questions::parse_others(nodes, &own)?;
         let answers = hathi_tasks::join_all(others.iter().map(|host| async move {
             let address = Address { host: host.clone(), port: args.api_port() };
             let answer = channel::call(&address, credentials, &Request::Invite, by).await;
