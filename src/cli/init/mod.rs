@@ -1,5 +1,5 @@
 //! `hathi init`: writes the configuration of one node of a new cluster, and prints the commands for the other nodes; or
-//! that of a node that joins a running cluster. A node that exists already goes to [`converge`]. (PKG-040 … PKG-051)
+//! that of a node that joins a running cluster. A node that exists already goes to `converge`. (PKG-040 … PKG-051)
 
 mod backup;
 mod converge;
