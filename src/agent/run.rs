@@ -387,7 +387,6 @@ fn start_services(
         secrets: Arc::new(SecretService {
             path: agent.file.clone(),
             environment: agent.environment.clone(),
-            is_citus_member: agent.local.citus.is_some(),
             keyring: agent.keyring.clone(),
             dcs: ports.dcs.clone(),
             postgres: postgres.clone(),
@@ -517,7 +516,6 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
     tasks.spawn("backups", backups.run());
     let password_change = PasswordChange {
         me: local.name.clone(),
-        is_citus_member: local.citus.is_some(),
         postgres: postgres.clone(),
         dcs: dcs.clone(),
         peers: peers.clone(),
@@ -526,7 +524,11 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
     tasks.spawn("password change", password_change.serve());
     tasks.spawn(
         "member addresses",
-        crate::services::member_addresses::follow(dcs.clone(), active_config.clone()),
+        crate::services::member_addresses::follow(
+            dcs.clone(),
+            active_config.clone(),
+            local.scope.group(),
+        ),
     );
     tasks.spawn("signals", signals.serve(events.clone(), active_config.clone()));
     tasks.spawn(

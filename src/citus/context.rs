@@ -1,13 +1,14 @@
 //! What the tasks of this crate get from the agent, and what they share.
 
+use crate::findings::Finding;
 use async_trait::async_trait;
-use hathi_dcs::{CitusGroup, Dcs, Deadline, GroupViews};
+use hathi_dcs::{Address, CitusGroup, Dcs, Deadline, GroupViews};
 use hathi_model::problem::Problem;
 use hathi_pgclient::session::Session;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// The state of this member, and its timing in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,9 +23,20 @@ pub struct LocalState {
 /// The agent, as this crate needs it.
 #[async_trait]
 pub trait CitusHost: Send + Sync {
-    /// Opens a session of the superuser in this database of the local server, or else in the Citus database. Its commits
+    /// Opens a session of the superuser on a server and in a database, by default the local Citus database. Its commits
     /// wait for standbys as those of clients do, because they decide distributed transactions. The error is one line.
-    async fn open_session(&self, database: Option<&str>, by: Deadline) -> Result<Session, String>;
+    async fn open_session(
+        &self,
+        server: Option<&Address>,
+        database: Option<&str>,
+        by: Deadline,
+    ) -> Result<Session, String>;
+
+    /// Returns the address at which the other groups reach the local server.
+    fn address(&self) -> Option<Address>;
+
+    /// True if `backup.repository` is set.
+    fn has_repository(&self) -> bool;
 
     /// Takes the result of each successful read of all groups.
     fn show_groups(&self, groups: &GroupViews);
@@ -42,6 +54,10 @@ pub(crate) struct Context {
     pub paused: Mutex<BTreeSet<CitusGroup>>,
     /// The last failure, for the text of the problem.
     pub last_error: Mutex<Option<String>>,
+    /// Present while no restore point can be made.
+    pub restore_point_finding: Mutex<Option<Finding>>,
+    /// Notified when a group has a new backup, which is of no use before the next restore point.
+    pub new_backup: Notify,
 }
 
 impl Context {
@@ -50,7 +66,15 @@ impl Context {
         host: Arc<dyn CitusHost>,
         state: watch::Receiver<LocalState>,
     ) -> Self {
-        Self { dcs, host, state, paused: Mutex::default(), last_error: Mutex::default() }
+        Self {
+            dcs,
+            host,
+            state,
+            paused: Mutex::default(),
+            last_error: Mutex::default(),
+            restore_point_finding: Mutex::default(),
+            new_backup: Notify::new(),
+        }
     }
 
     pub fn state(&self) -> LocalState {

@@ -12,6 +12,7 @@ const PROBLEM_KINDS: &[ProblemKind] = &[
     ProblemKind::CitusMetadata,
     ProblemKind::CitusPrepared,
     ProblemKind::CitusSynchronous,
+    ProblemKind::Backup,
 ];
 
 /// Milliseconds for which a finding is no problem, and a stopped secondary keeps its row.
@@ -121,7 +122,7 @@ mod tests {
         let nodes = vec![node("b", Wanted::Primary), node("c", Wanted::Secondary)];
         let found = find(&facts, Some(&Formation::from([(group, nodes)])), true);
         let reported = problems(&found, Some("no answer"));
-        assert_eq!(reported.iter().map(|it| it.kind).collect::<Vec<_>>(), PROBLEM_KINDS);
+        assert_eq!(reported.iter().map(|it| it.kind).collect::<Vec<_>>(), PROBLEM_KINDS[..4]);
         assert_eq!(
             reported[0].what,
             "the primary of group 1 is b:1, but pg_dist_node has a:1 (and 1 more); the last error: no answer"

@@ -6,7 +6,8 @@
 //!               ├── plan::upkeep ──► one call at a time: rows are added and removed
 //!               ▼
 //!  events ──► router, one for each group ── pause::decide, plan::move_primary ──► the pause, the primary's row
-//!  timer ──► recovery, on each primary ── a confirmed commit ──► Citus finishes the group's prepared transactions
+//!  timer, NOTIFY ──► recovery, on each primary ── a confirmed commit ──► Citus finishes the group's prepared transactions
+//!  timer ──► restore_points, on the coordinator ──► one name in the WAL of all groups
 //! ```
 //! The monitor takes no lock that Citus's calls conflict with, and each router has a session of its own. So a call that
 //! waits delays neither the report of it nor the task of another group. `plan` and `pause` are pure functions.
@@ -24,6 +25,7 @@ mod pause;
 mod plan;
 mod ports;
 mod recovery;
+mod restore_points;
 mod router;
 mod sql;
 
@@ -57,6 +59,7 @@ pub fn service(
             let has_changed = tokio::select! {
                 () = monitor.run() => false,
                 () = recovery::run(&context), if is_primary => false,
+                () = restore_points::run(&context), if is_primary && group.is_coordinator() => false,
                 has_changed = change => has_changed,
             };
             queues.close();

@@ -9,7 +9,9 @@ use crate::ports::Ports;
 use crate::router::Router;
 use crate::sql::ServerFacts;
 use crate::{members, sql};
+use chrono::{DateTime, Utc};
 use hathi_dcs::{CitusGroup, Deadline, Millis, boottime};
+use hathi_model::backup::last_good_backup_start;
 use hathi_model::problem::ProblemKind;
 use hathi_pgclient::session::Session;
 use std::sync::Arc;
@@ -45,6 +47,8 @@ pub(crate) struct Monitor {
     /// The addresses of the members that do not run.
     stopped: Ages<String>,
     ports: Ports,
+    /// The start of the last good backup of each group.
+    backups: Vec<DateTime<Utc>>,
 }
 
 impl Monitor {
@@ -68,6 +72,7 @@ impl Monitor {
             findings: Ages::new(),
             stopped: Ages::new(),
             ports: Ports::default(),
+            backups: Vec::new(),
         }
     }
 
@@ -114,7 +119,9 @@ impl Monitor {
             self.start_work(&facts.rows, formation);
         }
         let closed = self.ports.check(&facts.rows, self.group, self.context.state().loop_wait_ms);
-        Ok([findings::find(&facts, formation.as_ref(), self.do_commits_wait), closed].concat())
+        let of_points = Vec::from_iter(self.context.restore_point_finding.lock().clone());
+        Ok([findings::find(&facts, formation.as_ref(), self.do_commits_wait), closed, of_points]
+            .concat())
     }
 
     async fn read_server(&mut self) -> Result<ServerFacts, String> {
@@ -122,7 +129,7 @@ impl Monitor {
         let explain = |why: String| format!("cannot read the Citus database: {why}");
         let session = match self.session.take().filter(|session| !session.is_closed()) {
             Some(session) => session,
-            None => self.context.host.open_session(None, by).await.map_err(explain)?,
+            None => self.context.host.open_session(None, None, by).await.map_err(explain)?,
         };
         let facts = sql::read_facts(&session, by).await.map_err(explain)?;
         self.session = Some(session);
@@ -134,6 +141,10 @@ impl Monitor {
         let views = views.map_err(|error| format!("cannot read the groups: {error}"))?;
         self.context.host.show_groups(&views);
         self.do_commits_wait = views.get(&self.group).is_some_and(|it| it.status.do_commits_wait());
+        let backups = Vec::from_iter(views.values().filter_map(last_good_backup_start));
+        if std::mem::replace(&mut self.backups, backups) != self.backups {
+            self.context.new_backup.notify_one();
+        }
         let mut formation = Formation::new();
         for (group, view) in &views {
             // The coordinator's leader is this member.
@@ -182,7 +193,7 @@ async fn make_call(context: Arc<Context>, call: Call) -> bool {
     let by = Deadline::in_ms(if adds_primary { ADD_PRIMARY_TIMEOUT_MS } else { CALL_TIMEOUT_MS });
     let statement = sql::call(&call, SHORT_COOLDOWN_MS);
     let result = async {
-        let session = context.host.open_session(None, context.deadline()).await?;
+        let session = context.host.open_session(None, None, context.deadline()).await?;
         sql::limit(&session, by).await?;
         // Writes to reference tables wait behind a call that waits for its lock.
         sql::run(&session, "SET lock_timeout = 1000", by).await?;

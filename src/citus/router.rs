@@ -3,7 +3,7 @@
 use crate::announcements::Request;
 use crate::context::Context;
 use crate::pause::{self, FAILOVER_COOLDOWN_MS, Facts, Pause, SHORT_COOLDOWN_MS, Step};
-use crate::{plan, sql};
+use crate::{plan, recovery, sql};
 use hathi_dcs::{Address, CitusGroup, ClusterView, Deadline, boottime};
 use hathi_pgclient::session::Session;
 use hathi_rest::citus::{CitusEvent, CitusEventKind};
@@ -132,7 +132,7 @@ impl Router {
         let session = match self.session.take() {
             Some(session) => session,
             None => {
-                let session = self.context.host.open_session(None, by).await?;
+                let session = self.context.host.open_session(None, None, by).await?;
                 // The writers must not wait for the coordinator's standby: its successor repairs the row. (HA-947)
                 sql::run(&session, "BEGIN; SET LOCAL synchronous_commit = local", by).await?;
                 session
@@ -187,6 +187,8 @@ impl Router {
         {
             statements = vec![sql::without_shard_locks(primary, &statements)];
         }
+        // A worker with Patroni does not ask for it. (HA-994)
+        statements.push(format!("NOTIFY {}", recovery::CHANNEL));
         for statement in &statements {
             sql::run(&session, statement, by).await?;
         }

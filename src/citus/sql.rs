@@ -7,7 +7,7 @@ use crate::plan::{Call, Row};
 use hathi_dcs::{Address, Deadline};
 use hathi_pgclient::session::{Session, literal};
 
-/// Age in seconds from which a prepared transaction is old. Citus looks for forgotten ones once a minute.
+/// Age in seconds from which a prepared transaction is old. A recovery runs at least once a minute.
 pub(crate) const OLD_TRANSACTION_SECONDS: u32 = 90;
 
 /// What a primary tells about itself.
@@ -20,7 +20,11 @@ pub(crate) struct ServerFacts {
 }
 
 /// Returns the values of each row as text. Null is the empty text.
-async fn query(session: &Session, sql: &str, by: Deadline) -> Result<Vec<Vec<String>>, String> {
+pub(crate) async fn query(
+    session: &Session,
+    sql: &str,
+    by: Deadline,
+) -> Result<Vec<Vec<String>>, String> {
     let mut table: Vec<Vec<String>> = Vec::new();
     for row in session.rows(sql, by).await.map_err(|error| error.to_string())? {
         table.push((0..row.len()).map(|at| row.get(at).unwrap_or_default().to_owned()).collect());
@@ -98,6 +102,26 @@ pub(crate) async fn read_other_databases(
     let sql = "SELECT DISTINCT datname FROM pg_catalog.pg_stat_activity WHERE datname <> current_database() \
                AND application_name = 'Citus Maintenance Daemon' AND backend_type <> 'client backend'";
     Ok(query(session, sql, by).await?.concat())
+}
+
+/// Lets Citus run a statement, with its own login, on the active primaries whose rows meet `condition`. `statement` is an
+/// expression on the row. Returns each address with its answer, which is empty after a failure.
+///
+/// The statement runs as the superuser with the database's `search_path`, so it must qualify each name and each operator.
+pub(crate) async fn run_on_primaries(
+    session: &Session,
+    condition: &str,
+    statement: &str,
+    by: Deadline,
+) -> Result<Vec<(String, String)>, String> {
+    let sql = format!(
+        "SELECT node_name || ':' || node_port, CASE WHEN success THEN result END \
+         FROM (SELECT array_agg(nodename), array_agg(nodeport), array_agg({statement}::text) FROM pg_dist_node \
+         WHERE noderole = 'primary' AND isactive AND {condition} HAVING count(*) > 0) AS nodes (hosts, ports, statements), \
+         master_run_on_worker(hosts, ports, statements, true) ORDER BY 1"
+    );
+    let rows = query(session, &sql, by).await?.into_iter();
+    Ok(rows.filter_map(|row| Some(<[String; 2]>::try_from(row).ok()?.into())).collect())
 }
 
 /// Returns the statement that holds the writes to the shards of this primary until the transaction ends. Unlike an

@@ -6,6 +6,7 @@ use super::reader::Reader;
 use super::{BaseUnit, Repository};
 use chrono::{DateTime, Utc};
 use croner::Cron;
+use hathi_dcs::CitusGroup;
 use serde_json::{Map, Value};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -80,8 +81,12 @@ impl Schedule {
 }
 
 /// Reads the section. A mistake is an error, because a cluster must not go without backups after a mere warning.
-/// `cluster`: the name under which the repository has this cluster.
-pub(super) fn read(root: &Reader<'_>, cluster: &str) -> Option<Arc<BackupSection>> {
+pub(super) fn read(
+    root: &Reader<'_>,
+    scope: &str,
+    group: Option<CitusGroup>,
+) -> Option<Arc<BackupSection>> {
+    let cluster = &Repository::name_of(scope, group);
     let section = root.get("backup");
     let [command, schedule, repository, tool, standby, verify] =
         ["command", "schedule", "repository", "tool", "from_standby", "verify_schedule"]

@@ -392,8 +392,8 @@ fn read_local(
     let postgresql = if section.is_map() { postgresql::local(&section, environment) } else { None };
     let watchdog = services::watchdog(&root.get("watchdog"));
     let guard = services::guard(&root.get("guard"));
-    let group = citus.as_ref().map(|it| format!("-{}", it.group)).unwrap_or_default();
-    let backup = backup::read(root, &format!("{}{group}", scope.as_deref().unwrap_or("main")));
+    let group = citus.as_ref().map(|it| it.group);
+    let backup = backup::read(root, scope.as_deref().unwrap_or("main"), group);
     let tags = services::tags(&root.get("tags"));
     let log = services::log(&root.get("log"));
     let site = root.get("site").text();

@@ -3,6 +3,7 @@
 //! No command has a credential. Each tool reads those from its own files.
 
 use super::Postgresql;
+use hathi_dcs::CitusGroup;
 use std::path::Path;
 
 /// The name of the repository among the methods for a new standby, and among those of a restore.
@@ -62,6 +63,8 @@ pub enum ToolAction<'a> {
     ListWal(&'a str),
     /// Prints a history file.
     ReadHistory { archive: &'a str, name: &'a str },
+    /// Writes a segment under its name into the directory, which need not be a data directory.
+    CopySegment { archive: &'a str, name: &'a str },
     /// Writes something under the cluster's name, and deletes all of that name.
     TestWrite,
     /// Takes a backup, and deletes those that have expired.
@@ -122,6 +125,16 @@ impl Repository {
         Ok(Self { tool, location, cluster, bucket: bucket.map(Into::into), path, endpoint, region })
     }
 
+    /// Returns the name under which a repository has a cluster, or one of its Citus groups.
+    pub fn name_of(scope: &str, group: Option<CitusGroup>) -> String {
+        group.map_or(scope.to_owned(), |group| format!("{scope}-{group}"))
+    }
+
+    /// Returns the place of another group in the same repository. `scope` is that of this one.
+    pub fn of_group(&self, scope: &str, group: Option<CitusGroup>) -> Self {
+        Self { cluster: Self::name_of(scope, group), ..self.clone() }
+    }
+
     /// Returns the directory; `None` for a bucket.
     pub fn directory(&self) -> Option<&Path> {
         self.bucket.is_none().then(|| Path::new(&self.location))
@@ -169,6 +182,12 @@ impl Repository {
             ToolAction::ReadHistory { archive, name } => {
                 format!("{read} repo-get archive/{cluster}/{archive}/{name}")
             }
+            // archive-get needs the control file of the cluster, and repo-get does not decompress.
+            ToolAction::CopySegment { archive, name } => format!(
+                "d=archive/{cluster}/{archive}/{name:.16} && f=$({read} --filter=^{name}- repo-ls $d) && \
+                 {read} repo-get \"$d/$f\" >{data_dir}/stored && case $f in *.gz) gzip -dc;; *.bz2) bzip2 -dc;; \
+                 *.lz4) lz4 -dc;; *.zst) zstd -dc;; *) cat;; esac <{data_dir}/stored >{data_dir}/{name}"
+            ),
             ToolAction::TestWrite => format!(
                 "export PGBACKREST_LOCK_PATH={data_dir}; {local} --io-timeout=10 --no-online stanza-create && \
                  pgbackrest --stanza={cluster} --log-level-file=off stop && {local} --repo=1 stanza-delete"
@@ -220,6 +239,9 @@ impl Repository {
             ToolAction::ListWal(_) => script("files", &format!("{name}/wals/")),
             ToolAction::ReadHistory { name, .. } => {
                 format!("{} {name} /dev/stdout", tool("wal-restore"))
+            }
+            ToolAction::CopySegment { name, .. } => {
+                format!("{} {name} {data_dir}/{name}", tool("wal-restore"))
             }
             ToolAction::TestWrite => script("write", &format!("{name}/")),
             // Each backup is a full one. Older releases list their times in the session's zone, and do not name it.

@@ -2,8 +2,8 @@
 
 use crate::operation::replication::ReplicationSurvey;
 use crate::operation::{Operation, OperationKind, OperationRecord, OperationStep};
-use chrono::{DateTime, Utc};
-use hathi_dcs::{ClusterView, Lsn, MemberName, Timeline};
+use chrono::{DateTime, NaiveDateTime, Utc};
+use hathi_dcs::{CitusGroup, ClusterView, GroupViews, Lsn, MemberName, Timeline};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -40,6 +40,82 @@ pub struct Restore {
     /// Why the backup was not recovered, in the step `failed`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
+    /// Present if this is one group's part in the restore of a Citus formation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub formation: Option<FormationPart>,
+}
+
+/// One group's part in the restore of a Citus formation. Either all groups keep the restored data, or none does. (HA-997)
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormationPart {
+    /// The same in all groups.
+    pub id: String,
+    pub group: CitusGroup,
+    /// All groups but the coordinator.
+    pub workers: Vec<CitusGroup>,
+    /// This group has recovered its backup, and from now on follows the decision of the coordinator.
+    pub is_recovered: bool,
+}
+
+impl FormationPart {
+    /// Returns the record of this restore in the records of any group.
+    pub fn find(&self, view: &ClusterView) -> Option<Restore> {
+        let mut records = Restore::pending(view).into_iter().chain(Restore::last(view));
+        records.find(|it| it.formation.as_ref().is_some_and(|part| part.id == self.id))
+    }
+
+    /// True if this group may keep its recovered data: the coordinator when all workers have recovered theirs, and a worker
+    /// when the coordinator has decided. False: it has to ask again.
+    ///
+    /// # Errors
+    /// Why this group has to put its old data back.
+    pub fn may_decide(&self, views: &GroupViews) -> Result<bool, String> {
+        let is_coordinator = self.group.is_coordinator();
+        let mut is_ready = self.is_recovered;
+        for group in if is_coordinator { &self.workers[..] } else { &[CitusGroup::COORDINATOR] } {
+            let other = views.get(group).and_then(|view| self.find(view));
+            let other = other.ok_or_else(|| format!("it was cancelled in group {group}"))?;
+            is_ready &= match other.step {
+                OperationStep::Failed => {
+                    return Err(format!("group {group}: {}", other.failure.unwrap_or_default()));
+                }
+                OperationStep::Checking if self.is_recovered => {
+                    return Err(format!("the command has ended before it began in group {group}"));
+                }
+                step => {
+                    step.is_decided()
+                        || is_coordinator && other.formation.is_some_and(|it| it.is_recovered)
+                }
+            };
+        }
+        Ok(is_ready)
+    }
+}
+
+/// A restore point that all groups of a Citus formation share: a whole second, by the coordinator's clock. (HA-996)
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RestorePoint(pub DateTime<Utc>);
+
+impl RestorePoint {
+    const FORMAT: &str = "hathi_%Y%m%dT%H%M%SZ";
+
+    /// Returns its name in the WAL of each group.
+    pub fn name(self) -> String {
+        self.0.format(Self::FORMAT).to_string()
+    }
+
+    /// Returns the name by which the coordinator's WAL says that so many groups have got this point.
+    pub fn confirmation(self, groups: usize) -> String {
+        format!("{}_in_{groups}", self.name())
+    }
+
+    /// Reads either name, the second with its number of groups. `None`: it is not from hathi.
+    pub fn parse(name: &str) -> Option<(Self, Option<usize>)> {
+        let (time, rest) = NaiveDateTime::parse_and_remainder(name, Self::FORMAT).ok()?;
+        let groups =
+            if rest.is_empty() { None } else { Some(rest.strip_prefix("_in_")?.parse().ok()?) };
+        Some((Self(time.and_utc()), groups))
+    }
 }
 
 /// Where the WAL of the old data and that of the recovery end. (PG-925)
@@ -77,9 +153,18 @@ pub struct RestoreTarget {
     /// The name of a backup, for the method's command.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<String>,
+    /// The recovery ends at this point, and `time` only chooses the backup and the timeline.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub point: Option<RestorePoint>,
 }
 
 impl RestoreTarget {
+    /// Returns the parameter that ends the recovery, with its value.
+    pub fn parameter(&self) -> Option<(&'static str, String)> {
+        let of_point = self.point.map(|it| ("recovery_target_name", it.name()));
+        of_point.or(self.time_text().map(|it| ("recovery_target_time", it)))
+    }
+
     /// The time as PostgreSQL and the backup tools read it.
     pub fn time_text(&self) -> Option<String> {
         self.time.map(|time| time.format("%Y-%m-%d %H:%M:%S%.f+00").to_string())
@@ -197,4 +282,52 @@ pub struct RestoreMarks {
     /// The last commit that the restore `begun` has replayed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_commit: Option<DateTime<Utc>>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hathi_dcs::{Version, ViewBuilder};
+    use serde_json::json;
+
+    fn part(group: u32, state: &str) -> FormationPart {
+        let id = if state == "done" { "earlier" } else { "this" }.into();
+        FormationPart {
+            id,
+            group: CitusGroup(group),
+            workers: [1, 2].map(CitusGroup).into(),
+            is_recovered: state == "recovered",
+        }
+    }
+
+    /// Proves HA-997.
+    #[test]
+    fn all_groups_follow_one_decision() {
+        for (states, own, expected) in [
+            (["recovered", "recovered", "recovered"], 0, Some(true)),
+            (["recovered", "recovered", "running"], 0, Some(false)),
+            (["running", "recovered", "recovered"], 0, Some(false)),
+            (["running", "checking", "checking"], 0, Some(false)),
+            (["recovered", "recovered", "checking"], 0, None),
+            (["running", "running", "failed"], 0, None),
+            (["recovered", "done", "recovered"], 0, None),
+            (["recovered", "recovered", "recovered"], 1, Some(false)),
+            (["starting", "recovered", "recovered"], 1, Some(true)),
+            (["failed", "recovered", "recovered"], 1, None),
+            (["done", "recovered", "recovered"], 1, None),
+        ] {
+            let views = (0..).zip(states).map(|(group, state)| {
+                let step = state.replace("recovered", "running");
+                let record = json!({"id": "x", "step": step, "member": "a", "system_id": "1", "formation": part(group, state)});
+                let mut view = ViewBuilder::default();
+                view.put("operation", &json!({"restore": record, "restored": record}).to_string(), Version(1));
+                (CitusGroup(group), view.build())
+            });
+            assert_eq!(
+                part(own, states[own as usize]).may_decide(&views.collect()).ok(),
+                expected,
+                "{own} of {states:?}"
+            );
+        }
+    }
 }

@@ -11,11 +11,13 @@ use crate::tls::{Connector, TlsOptions};
 use crate::wire::{KEEPALIVE_COUNT, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, within};
 use futures::FutureExt;
 use hathi_dcs::Deadline;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
+use tokio_postgres::{AsyncMessage, Client, SimpleQueryMessage, SimpleQueryRow};
 
 /// Reason why a query has no result. The variants are the cases that callers distinguish.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -121,6 +123,7 @@ pub struct Session {
     tls: Connector,
     /// `None` only while the session is being closed.
     driver: Option<JoinHandle<()>>,
+    notification: Arc<Notify>,
     /// What this login went past, and the error of the login before it.
     bypassed: Option<(LoginObstacle, SqlError)>,
     /// The last query has no answer, and was not cancelled.
@@ -199,6 +202,11 @@ impl Session {
         opened
     }
 
+    /// Returns when a channel of `LISTEN` has been notified since the last call. The caller limits the time.
+    pub async fn wait_for_notification(&self) {
+        self.notification.notified().await;
+    }
+
     async fn open_with_password(target: &ConnectTarget, by: Deadline) -> Result<Self, SqlError> {
         let error = match Self::log_in(target, by).await {
             Ok(session) => return Ok(session),
@@ -245,16 +253,25 @@ impl Session {
             kind.wait_for_turn().await;
             Ok(kind.run(async move { config.connect(connector).await }.boxed()).await?)
         };
-        let (client, connection) = within(by, connect).await?;
+        let (client, mut connection) = within(by, connect).await?;
         let lift_limits = without_time_limits(connection.parameter("server_version"));
+        let notification = Arc::new(Notify::new());
+        let listener = notification.clone();
         let driver = hathi_tasks::spawn(async move {
             // The next query reports the error.
-            let _ = connection.await;
+            while let Some(Ok(message)) =
+                std::future::poll_fn(|it| connection.poll_message(it)).await
+            {
+                if matches!(message, AsyncMessage::Notification(_)) {
+                    listener.notify_one();
+                }
+            }
         });
         let session = Self {
             client,
             tls: tls.connector,
             driver: Some(driver),
+            notification,
             bypassed: None,
             is_busy: AtomicBool::new(false),
             unanswered_ms: AtomicU64::new(0),

@@ -94,6 +94,9 @@ pub struct Invitation {
     pub members: Vec<(String, String)>,
     /// The members of the embedded store; `None` with another store.
     pub store: Option<StoreRecord>,
+    /// The Citus groups that have or have had data, each with its `members`; `None` if the store does not know it.
+    #[serde(default)]
+    pub groups: std::collections::BTreeMap<hathi_dcs::CitusGroup, Option<Vec<(String, String)>>>,
 }
 
 /// Why a request has no answer.

@@ -12,7 +12,7 @@ use crate::ports::publisher::Publisher;
 use async_trait::async_trait;
 use hathi_api::Snapshot;
 use hathi_citus::{Announcements, CitusHost, LocalState};
-use hathi_dcs::{CitusGroup, Dcs, Deadline, GroupViews, Millis, boottime};
+use hathi_dcs::{Address, CitusGroup, Dcs, Deadline, GroupViews, Millis, boottime};
 use hathi_model::problem::Problem;
 use hathi_pgclient::session::Session;
 use hathi_postgres::LocalPostgres;
@@ -29,12 +29,25 @@ pub struct AgentHost {
 
 #[async_trait]
 impl CitusHost for AgentHost {
-    async fn open_session(&self, database: Option<&str>, by: Deadline) -> Result<Session, String> {
+    async fn open_session(
+        &self,
+        server: Option<&Address>,
+        database: Option<&str>,
+        by: Deadline,
+    ) -> Result<Session, String> {
         self.postgres
             .supervisor
-            .open_citus_session(database, by)
+            .open_citus_session(server, database, by)
             .await
             .map_err(|why| why.to_string())
+    }
+
+    fn address(&self) -> Option<Address> {
+        self.postgres.settings().citus.as_ref().map(|it| it.address.clone())
+    }
+
+    fn has_repository(&self) -> bool {
+        self.postgres.settings().repository.is_some()
     }
 
     fn show_groups(&self, groups: &GroupViews) {

@@ -6,7 +6,9 @@
 use crate::active_config::ActiveConfig;
 use futures::StreamExt;
 use hathi_config::Address;
-use hathi_dcs::{Change, ClusterView, Dcs, Deadline, Freshness, MemberName, Millis, boottime};
+use hathi_dcs::{
+    Change, CitusGroup, ClusterView, Dcs, Deadline, Freshness, MemberName, Millis, boottime,
+};
 use hathi_tasks::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,6 +21,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 const RETENTION_MS: u64 = 30 * 60 * 1_000;
 /// Interval at which names are resolved again, and old addresses are dropped.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval at which the other groups of Citus are read, which no watch covers.
+const GROUPS_INTERVAL: Duration = Duration::from_secs(5);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Each admitted address, with its member if that is known, and when it was last seen.
@@ -71,16 +75,41 @@ async fn resolve(hosts: &BTreeSet<(MemberName, String)>) -> Vec<(MemberName, IpA
     join_all(lookups).await.concat()
 }
 
+/// Reads the hosts and the removed members, with Citus those of all groups. `None`: the DCS does not answer. (CFG-812)
+async fn read_members(
+    dcs: &dyn Dcs,
+    group: Option<CitusGroup>,
+) -> Option<(BTreeSet<(MemberName, String)>, Vec<MemberName>)> {
+    if group.is_none() {
+        let view = dcs.load(Freshness::Watched, Deadline::in_ms(2_000)).await.ok()?;
+        return Some((hosts_of(&view), view.removed_members()));
+    }
+    let (mut hosts, mut removed) = (BTreeSet::new(), Vec::new());
+    for (group, view) in dcs.load_groups(None, Deadline::in_ms(10_000)).await.ok()? {
+        // A name is unique only within its group.
+        let qualify = |name: MemberName| MemberName::from(format!("{group}_{name}").as_str());
+        hosts.extend(hosts_of(&view).into_iter().map(|(name, host)| (qualify(name), host)));
+        removed.extend(view.removed_members().into_iter().map(qualify));
+    }
+    Some((hosts, removed))
+}
+
 /// Runs until the task is aborted.
-pub async fn follow(dcs: Arc<dyn Dcs>, configuration: Arc<ActiveConfig>) {
+pub async fn follow(
+    dcs: Arc<dyn Dcs>,
+    configuration: Arc<ActiveConfig>,
+    group: Option<CitusGroup>,
+) {
     let at_start = configuration.member_addresses().into_iter();
     let mut admitted = Admitted(at_start.map(|address| (address, (None, boottime()))).collect());
     let (mut changes, mut hosts, mut refresh_at) = (dcs.watch(), BTreeSet::new(), Instant::now());
-    let mut removed = Vec::new();
+    let (mut removed, mut polls) = (Vec::new(), tokio::time::interval(GROUPS_INTERVAL));
+    polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let next = async {
             tokio::select! {
                 change = changes.next() => change,
+                _ = polls.tick(), if group.is_some() => Some(Change::Everything),
                 () = configuration.member_lines_changed.notified() => Some(Change::Everything),
             }
         };
@@ -100,9 +129,9 @@ pub async fn follow(dcs: Arc<dyn Dcs>, configuration: Arc<ActiveConfig>) {
             continue;
         }
         // While the DCS does not answer, no address is dropped.
-        let Ok(view) = dcs.load(Freshness::Watched, Deadline::in_ms(2_000)).await else { continue };
-        let before = std::mem::replace(&mut hosts, hosts_of(&view));
-        let removed_before = std::mem::replace(&mut removed, view.removed_members());
+        let Some((present, gone)) = read_members(&*dcs, group).await else { continue };
+        let before = std::mem::replace(&mut hosts, present);
+        let removed_before = std::mem::replace(&mut removed, gone);
         if is_due || hosts != before || removed != removed_before {
             let seen =
                 resolve(&hosts).await.into_iter().filter(|(name, _)| !is_among(&removed, name));

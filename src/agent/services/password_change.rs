@@ -7,6 +7,7 @@
 use crate::ports::peers::{HttpPeers, MemberPasswords};
 use crate::ports::publisher::Publisher;
 use hathi_dcs::{Dcs, Deadline, Freshness, Member, MemberName};
+use hathi_postgres::settings::citus;
 use hathi_postgres::{AgentUser, LocalPostgres};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +23,6 @@ const CHANGE_LIMIT_MS: u64 = 30_000;
 /// Puts changed passwords in force.
 pub struct PasswordChange {
     pub me: MemberName,
-    /// The roles belong to all groups of a Citus cluster, so no leader may change them by itself. (PG-590)
-    pub is_citus_member: bool,
     pub postgres: LocalPostgres,
     pub dcs: Arc<dyn Dcs>,
     pub peers: Arc<HttpPeers>,
@@ -68,7 +67,7 @@ impl PasswordChange {
             return None;
         }
         let users_text = keys(&users).join(", ");
-        if self.is_citus_member {
+        if citus::needs_passwords(&self.postgres.settings()) {
             return Some(format!(
                 "the new password of {users_text} is not in force, because the agent changes no role of a Citus \
                  cluster. When the members of all groups have the password, run ALTER ROLE in the Citus database of \

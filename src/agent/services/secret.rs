@@ -1,11 +1,13 @@
 //! Answers the requests that need the cluster's secret or a token. (PKG-141 … PKG-145)
 
 use crate::active_config::ActiveConfig;
-use hathi_dcs::{Dcs, Deadline, Freshness};
+use hathi_dcs::{CitusGroup, ClusterView, Dcs, Deadline, Freshness};
 use hathi_postgres::LocalPostgres;
 use hathi_postgres::repository::{self, BackupError};
+use hathi_postgres::settings::citus;
 use hathi_secret::channel::{Invitation, RepositoryRequest, Request, Response};
 use hathi_secret::{Caller, Keyring, NodeFile, Replacement, Rotation, RotationStep, SecretError};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,7 +32,6 @@ pub struct SecretService {
     /// The agent's configuration file.
     pub path: Option<PathBuf>,
     pub environment: hathi_config::Environment,
-    pub is_citus_member: bool,
     pub keyring: Arc<Keyring>,
     pub dcs: Arc<dyn Dcs>,
     pub postgres: LocalPostgres,
@@ -43,6 +44,14 @@ async fn on_disk<T: Send + 'static>(
 ) -> Result<T, SecretError> {
     let done = tokio::time::timeout(DISK_LIMIT, hathi_tasks::spawn_blocking(work)).await;
     done.ok().and_then(Result::ok).ok_or(SecretError("its disk does not answer".to_owned()))?
+}
+
+fn list_members(view: &ClusterView) -> Vec<(String, String)> {
+    let members = view.members.iter().filter_map(|member| {
+        let address = hathi_rest::client::address_of(member.data.api_url.as_deref()?)?;
+        Some((member.name.to_string(), address.to_string()))
+    });
+    members.collect()
 }
 
 impl SecretService {
@@ -105,8 +114,8 @@ impl SecretService {
             Request::SetRepository(request) => {
                 self.set_repository(file, request).await.map_err(|why| SecretError(why.into_line()))
             }
-            Request::Rotate { .. } if self.is_citus_member => {
-                let why = "its passwords are those of all Citus groups; change them by hand";
+            Request::Rotate { .. } if citus::needs_passwords(&self.postgres.settings()) => {
+                let why = "its Citus groups log in to each other with passwords; change those by hand (docs/citus.md)";
                 Err(SecretError(why.to_owned()))
             }
             Request::Rotate { rotation, step } => self.rotate(file, rotation, step, address).await,
@@ -124,15 +133,42 @@ impl SecretService {
         }
         let view = self.dcs.load(Freshness::Latest, Deadline::in_ms(LOAD_LIMIT_MS)).await;
         let view = view.map_err(|why| SecretError(why.to_string()))?;
-        let members = view.members.iter().filter_map(|member| {
-            let address = hathi_rest::client::address_of(member.data.api_url.as_deref()?)?;
-            Some((member.name.to_string(), address.to_string()))
-        });
-        let (members, store) = (members.collect(), view.store.clone());
+        let (members, store) = (list_members(&view), view.store.clone());
+        let groups = self.list_groups().await.map_err(|why| {
+            SecretError(format!(
+                "it cannot list the Citus groups; try again when its PostgreSQL runs: {}",
+                why.into_line()
+            ))
+        })?;
         on_disk(move || {
-            Ok(Invitation { chain: file.chain()?, configuration: file.text, members, store })
+            Ok(Invitation {
+                chain: file.chain()?,
+                configuration: file.text,
+                members,
+                store,
+                groups,
+            })
         })
         .await
+    }
+
+    /// Returns the Citus groups that have or have had data, with their members. (PKG-187)
+    async fn list_groups(
+        &self,
+    ) -> Result<BTreeMap<CitusGroup, Option<Vec<(String, String)>>>, BackupError> {
+        if self.postgres.settings().citus.is_none() {
+            return Ok(BTreeMap::new());
+        }
+        let by = Deadline::in_ms(LOAD_LIMIT_MS);
+        // After a rebuild, or the loss of the store, only Citus knows that a group has shards.
+        let session = self.postgres.supervisor.open_citus_session(None, None, by).await?;
+        let rows = session.rows("SELECT groupid FROM pg_catalog.pg_dist_node", by).await?;
+        let known = rows.iter().filter_map(|row| Some((row.get(0)?.parse().ok()?, None)));
+        let mut groups = BTreeMap::from_iter(known);
+        let views = self.dcs.load_groups(None, by).await?;
+        let created = views.iter().filter(|(_, view)| view.system_id().is_some());
+        groups.extend(created.map(|(group, view)| (*group, Some(list_members(view)))));
+        Ok(groups)
     }
 
     async fn set_repository(

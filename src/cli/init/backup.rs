@@ -4,16 +4,19 @@
 //! its environment, prints the completed file, and undoes its work when its standard input ends.
 
 use super::plan::{EMBEDDED, NodePlan};
-use super::{InitArgs, take_over};
+use super::{InitArgs, citus, take_over};
 use anyhow::{Context, anyhow, bail, ensure};
 use chrono::{DateTime, Utc};
 use hathi_config::{BackupTool, DEFAULT_RETENTION_DAYS, RECOVERY_PARAMETERS, Repository};
 use hathi_ctl::console::{Console, escape_controls};
-use hathi_dcs::Timeline;
+use hathi_dcs::{CitusGroup, Timeline};
+use hathi_model::restore::{RestorePoint, RestoreTarget};
 use hathi_postgres::PostgresSettings;
 use hathi_postgres::data_dir::atomic_files::linked_directories;
 use hathi_postgres::data_dir::old_data;
-use hathi_postgres::repository::{self, BackupError, Range, Wanted, format_time, verification};
+use hathi_postgres::repository::{
+    self, BackupError, Range, SharedPoint, Wanted, format_time, verification,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::path::Path;
@@ -35,7 +38,7 @@ pub struct BackupArgs {
     #[arg(long, value_name = "TOOL", value_parser = ["pgbackrest", "barman"])]
     pub backup_tool: Option<String>,
     /// Restore the data and the dynamic configuration from this repository; other nodes join afterwards
-    #[arg(long, value_name = "REPOSITORY", conflicts_with_all = ["join", "take_over"])]
+    #[arg(long, value_name = "REPOSITORY", conflicts_with = "take_over")]
     pub from_backup: Option<String>,
     /// What the restored cluster is [default: ask]
     #[arg(long, value_enum, requires = "from_backup")]
@@ -58,6 +61,15 @@ pub struct BackupArgs {
     /// Only restore the data, as this user, for the node whose --file exists already. The Helm chart uses it.
     #[arg(long, hide = true, requires_all = ["file", "purpose"])]
     pub data_only: bool,
+    /// For a worker of Citus: the point to which its coordinator was restored.
+    #[arg(skip)]
+    point: Option<RestorePoint>,
+}
+
+impl BackupArgs {
+    pub fn with_point(&self, point: Option<RestorePoint>) -> Self {
+        Self { point, time: point.map(|it| it.0).or(self.time), ..self.clone() }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
@@ -73,6 +85,7 @@ enum Purpose {
 struct Step {
     options: BackupArgs,
     cluster: String,
+    group: Option<CitusGroup>,
     /// The cluster may have written to its repository already.
     is_joining: bool,
     has_external_store: bool,
@@ -88,6 +101,10 @@ pub async fn complete(args: &InitArgs) -> anyhow::Result<InitArgs> {
         options.backup.is_none() || !matches!(args.join, Some(Some(_))),
         "--backup: a node that joins gets the repository of its cluster; `hathi ctl backup --repository` changes that"
     );
+    ensure!(
+        options.time.is_none() || args.join.is_none(),
+        "--time: a worker is restored to the point of its coordinator; leave the option out"
+    );
     if options.from_backup.is_some() && options.purpose.is_none() {
         let missing = "--from-backup: add --purpose rebuild if the original is lost, or --purpose copy if it runs on";
         ensure!(!args.yes, missing);
@@ -96,7 +113,12 @@ pub async fn complete(args: &InitArgs) -> anyhow::Result<InitArgs> {
         let answer = Console::default().ask(question, None).await.unwrap_or_default();
         options.purpose = Some(clap::ValueEnum::from_str(&answer, true).ok().context(missing)?);
     }
-    if options.purpose == Some(Purpose::Rebuild) && options.backup.is_none() {
+    ensure!(
+        args.citus_group.is_none() || options.purpose != Some(Purpose::Copy),
+        "--purpose copy: a copy of a Citus group could act on the original's workers; `hathi ctl backup --verify` tests a backup"
+    );
+    if options.purpose == Some(Purpose::Rebuild) && options.backup.is_none() && args.join.is_none()
+    {
         options.backup.clone_from(&options.from_backup);
     }
     for (option, text) in [("--from-backup", &options.from_backup), ("--backup", &options.backup)] {
@@ -108,7 +130,11 @@ pub async fn complete(args: &InitArgs) -> anyhow::Result<InitArgs> {
 }
 
 /// Checks the repositories, restores the data if that is asked for, and returns the node's file with what follows.
-pub async fn prepare(plan: &NodePlan<'_>, mut text: String) -> anyhow::Result<String> {
+pub async fn prepare(
+    plan: &NodePlan<'_>,
+    mut text: String,
+    is_joining: bool,
+) -> anyhow::Result<String> {
     let options = plan.args.backup.clone();
     if let Some(location) = &options.backup {
         let edited = hathi_config::with_repository(
@@ -125,7 +151,8 @@ pub async fn prepare(plan: &NodePlan<'_>, mut text: String) -> anyhow::Result<St
     let step = Step {
         options,
         cluster: plan.cluster.clone(),
-        is_joining: plan.args.join.is_some(),
+        group: plan.args.citus_group,
+        is_joining,
         has_external_store: plan.store != EMBEDDED,
         clients: plan.clients.len(),
     };
@@ -161,7 +188,14 @@ pub fn serve(step: &str) -> anyhow::Result<()> {
 pub fn restore_data(args: &InitArgs) -> anyhow::Result<()> {
     let settings = load_settings(args.file.as_deref())?;
     let (options, cluster) = (args.backup.clone(), settings.scope.clone());
-    let step = Step { options, cluster, is_joining: false, has_external_store: false, clients: 0 };
+    let step = Step {
+        options,
+        cluster,
+        group: None,
+        is_joining: false,
+        has_external_store: false,
+        clients: 0,
+    };
     let result = run_step(&step, &settings, String::new(), std::future::pending::<()>())?;
     result.map(drop).map_err(|why| anyhow!("{}", escape_controls(&why)))
 }
@@ -210,15 +244,18 @@ impl Step {
         mut text: String,
         has_begun: &mut bool,
     ) -> Result<String, BackupError> {
-        let BackupArgs { time, timeline, backup_name: backup, accept_gap, .. } =
+        let BackupArgs { time, timeline, backup_name: backup, accept_gap, mut point, .. } =
             self.options.clone();
         let (major, is_copy) =
             (repository::major_of(settings).await?, self.options.purpose == Some(Purpose::Copy));
-        let wanted =
+        let mut wanted =
             Wanted { major, time, backup, timeline: timeline.map(Timeline), system_id: None };
         let mut source: Option<(Repository, Range)> = None;
         if let Some(location) = &self.options.from_backup {
-            let original = self.find_original(location, major).await?;
+            let (original, workers) = self.find_original(location, major).await?;
+            if self.group.is_some() && point.is_none() {
+                point = Some(choose_point(&original, workers, &mut wanted, settings).await?);
+            }
             source = Some((original.clone(), repository::find_range(&original, &wanted).await?));
         }
         if let Some(own) = &settings.repository {
@@ -233,11 +270,11 @@ impl Step {
             }
         }
         let Some((original, mut range)) = source else { return Ok(text) };
-        let last_end = range.end;
+        let (last_end, time) = (range.end, wanted.time);
         check_source(&range, &wanted, &settings.data_dir)?;
         if accept_gap {
             range.end = range.backup.stop;
-        } else {
+        } else if point.is_none() {
             range.check_target(time, None, false)?;
         }
         let (console, until) = (Console::default(), format_time(time.unwrap_or(range.until)));
@@ -249,25 +286,19 @@ impl Step {
         std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700)
             .create(&settings.data_dir)?;
         *has_begun = true;
-        let recovered =
-            repository::restore_for_bootstrap(&original, &range, time, settings).await?;
+        let recovered = repository::restore_for_bootstrap(
+            &original,
+            &range,
+            &RestoreTarget { time, point, ..Default::default() },
+            settings,
+        )
+        .await?;
         if settings.repository.as_ref() == Some(&original) {
-            let has_grown =
-                repository::find_range(&original, &wanted).await.is_ok_and(|it| it.end > last_end);
-            let connect =
-                async { tokio::net::TcpStream::connect(recovered.original.clone()?).await.ok() };
-            if has_grown
-                || matches!(tokio::time::timeout(CONNECT_LIMIT, connect).await, Ok(Some(_)))
-            {
-                let advice =
-                    "stop it, use --purpose copy, or name another repository with --backup";
-                return Err(format!(
-                    "the original still answers, or writes to its archive: {advice}"
-                )
-                .into());
-            }
+            check_lost(&original, &wanted, last_end, recovered.original.clone()).await?;
         }
-        Ok(self.report(recovered, &range, text)?)
+        let text = citus::with_database(text, &recovered.citus_databases)?;
+        let comment = point.map(|it| format!("{}{}\n", citus::POINT_LINE, it.0.to_rfc3339()));
+        Ok(self.report(recovered, &range, text)? + &comment.unwrap_or_default())
     }
 
     /// Tells what was restored, and returns the file with the dynamic configuration of the backup.
@@ -303,7 +334,12 @@ impl Step {
         Ok(take_over::render(&text, &document))
     }
 
-    async fn find_original(&self, location: &str, major: u32) -> anyhow::Result<Repository> {
+    /// Returns the place of the original, and with Citus those of all workers that its formation has had.
+    async fn find_original(
+        &self,
+        location: &str,
+        major: u32,
+    ) -> anyhow::Result<(Repository, Vec<Repository>)> {
         let BackupArgs { from_cluster, backup_tool, purpose, .. } = &self.options;
         let parse = |name: &str| {
             Repository::parse(location, backup_tool.as_deref(), name).map_err(|why| anyhow!(why))
@@ -313,8 +349,9 @@ impl Step {
             repository::list_clusters(&original).await.map_err(|why| anyhow!(why.into_line()))?;
         let suffix =
             if original.tool == BackupTool::Barman { format!("-{major}") } else { String::new() };
-        let location = &original.location;
-        match all.iter().filter_map(|it| it.strip_suffix(&suffix)).collect::<Vec<_>>()[..] {
+        let (location, group) = (&original.location, Repository::name_of("", self.group));
+        let names = Vec::from_iter(all.iter().filter_map(|it| it.strip_suffix(&suffix)));
+        match names.iter().filter_map(|it| it.strip_suffix(&group)).collect::<Vec<_>>()[..] {
             ref names if names.contains(&original.cluster.as_str()) => {}
             [only] if from_cluster.is_none() && *purpose == Some(Purpose::Copy) => {
                 original = parse(only)?
@@ -323,7 +360,7 @@ impl Step {
                 bail!("{location} has no backups: check the place and --backup-tool")
             }
             _ => bail!(
-                "{location} has {}, and not {}{suffix}: check --cluster, --from-cluster and --bin-dir",
+                "{location} has {}, and not {}{group}{suffix}: check --cluster, --from-cluster, --citus-group and --bin-dir",
                 all.join(", "),
                 original.cluster
             ),
@@ -334,8 +371,62 @@ impl Step {
                 && original.cluster == self.cluster),
             "a copy with the name of its original could join that in the store: give it another one with --cluster"
         );
-        Ok(original)
+        let scope = &original.cluster;
+        let groups = names
+            .iter()
+            .filter_map(|it| it.strip_prefix(scope)?.strip_prefix('-')?.parse::<CitusGroup>().ok());
+        let workers =
+            groups.filter(|it| !it.is_coordinator()).map(|it| original.of_group(scope, Some(it)));
+        Ok((original.of_group(scope, self.group), workers.collect()))
     }
+}
+
+/// Chooses the restore point of a formation, and makes it the time that is `wanted` of its coordinator. (PKG-188)
+async fn choose_point(
+    coordinator: &Repository,
+    workers: Vec<Repository>,
+    wanted: &mut Wanted,
+    settings: &PostgresSettings,
+) -> Result<RestorePoint, BackupError> {
+    let mut groups = vec![(coordinator.clone(), wanted.clone())];
+    groups.extend(
+        workers
+            .into_iter()
+            .map(|it| (it, Wanted { backup: None, timeline: None, ..wanted.clone() })),
+    );
+    let found = SharedPoint::require(
+        repository::find_restore_point(&groups, settings).await?,
+        wanted.time,
+    )?;
+    let names = groups
+        .iter()
+        .zip(&found.ranges)
+        .filter(|it| it.1.is_some())
+        .map(|(it, _)| it.0.cluster.as_str());
+    Console::default().print_notice(format!(
+        "The groups {} share the restore point of {}.",
+        Vec::from_iter(names).join(", "),
+        format_time(found.point.0)
+    ));
+    wanted.time = Some(found.point.0);
+    Ok(found.point)
+}
+
+/// Refuses a rebuild beside its original, whose archive ended at `last_end` before the restore.
+async fn check_lost(
+    original: &Repository,
+    wanted: &Wanted,
+    last_end: hathi_dcs::Lsn,
+    address: Option<(String, u16)>,
+) -> anyhow::Result<()> {
+    let has_grown =
+        repository::find_range(original, wanted).await.is_ok_and(|it| it.end > last_end);
+    let connect = async { tokio::net::TcpStream::connect(address?).await.ok() };
+    ensure!(
+        !has_grown && !matches!(tokio::time::timeout(CONNECT_LIMIT, connect).await, Ok(Some(_))),
+        "the original still answers, or writes to its archive: stop it, use --purpose copy, or name another repository with --backup"
+    );
+    Ok(())
 }
 
 /// Refuses a restore that would fail, give other data than are meant, or harm another server.

@@ -116,6 +116,12 @@ pub fn check_cluster(args: &InitArgs, document: &Value, file: &Path) -> anyhow::
         python_text(&document["scope"]),
         "a cluster cannot be renamed",
     )?;
+    check_same(
+        "--citus-group",
+        args.citus_group.map(|it| it.0),
+        document["citus"]["group"].clone(),
+        REPLACE_NODE,
+    )?;
     let (store, advice) =
         (super::join::store_of(document), format!("run `{ctl} dcs move` (docs/change-store.md)"));
     check_same(

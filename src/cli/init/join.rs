@@ -1,13 +1,14 @@
 //! `hathi init --join ADDRESS`: makes the file of a new node from that of a running member. (PKG-049, PKG-051)
 
 use super::plan::{EMBEDDED, NodePlan, TlsFiles, with_port};
-use super::{InitArgs, floating_address, questions, take_over};
+use super::{InitArgs, citus, floating_address, questions, take_over};
 use crate::cli::configuration_file;
 use crate::cli::demo::program;
 use anyhow::{Context, bail, ensure};
 use hathi_config::Address;
 use hathi_ctl::console::{Console, escape_controls, shell_word};
 use hathi_dcs::{Deadline, StoreServer};
+use hathi_model::restore::RestorePoint;
 use hathi_secret::channel::{self, CallError, Request, Response};
 use hathi_secret::{ClusterSecret, NodeFile};
 use serde_json::{Value, json};
@@ -54,6 +55,12 @@ pub struct Invitation {
     pub document: Value,
     /// The servers of the embedded store; with another store, the members with the addresses of their REST APIs.
     nodes: Vec<StoreServer>,
+    /// The node is one of the first of a Citus group, and may create its data.
+    pub is_new_group: bool,
+    /// The coordinator has shards in the group, and the store does not know it.
+    pub is_lost_group: bool,
+    /// With `--from-backup`: the point to which the member was restored.
+    point: Option<RestorePoint>,
     /// `raft.partner_addrs`, if the operator has named the nodes.
     named_partners: Option<Value>,
     shared_hosts: Vec<String>,
@@ -89,7 +96,7 @@ impl Invitation {
         };
         let by = Deadline::in_ms(ANSWER_LIMIT_MS);
         let answer = channel::call(&address, &credentials, &Request::Invite, by).await;
-        Self::read(address, answer).await
+        Self::read(address, answer, args).await
     }
 
     /// With `--secret-file`, asks the other nodes whether the cluster runs already. `None`: this node takes part in the
@@ -125,11 +132,18 @@ impl Invitation {
         let best = answers.await.into_iter().max_by_key(|it| rank(&it.1));
         let Some((address, answer)) = best.filter(|it| rank(&it.1) > 0) else { return Ok(None) };
         let partners = others.iter().map(|host| with_port(host, args.raft_port())).collect();
-        Ok(Some(Self { named_partners: Some(partners), ..Self::read(address, answer).await? }))
+        Ok(Some(Self {
+            named_partners: Some(partners),
+            ..Self::read(address, answer, args).await?
+        }))
     }
 
-    async fn read(address: Address, answer: Result<Response, CallError>) -> anyhow::Result<Self> {
-        let answer = match answer {
+    async fn read(
+        address: Address,
+        answer: Result<Response, CallError>,
+        args: &InitArgs,
+    ) -> anyhow::Result<Self> {
+        let mut answer = match answer {
             Ok(Response::Invitation(answer)) => answer,
             Ok(Response::Refused(why)) => bail!("{address}: {}", escape_controls(&why)),
             Ok(_) => bail!(
@@ -143,7 +157,19 @@ impl Invitation {
                 "{address}: {why}; name the REST API of a member that runs, and is no witness"
             ),
         };
-        let file = NodeFile::parse(Path::new(&address.host), answer.configuration)?;
+        let mut file = NodeFile::parse(Path::new(&address.host), answer.configuration)?;
+        let other_group = citus::change_group(&mut file.document, args.citus_group)?;
+        let is_new_group = other_group.is_some_and(|it| !answer.groups.contains_key(&it));
+        let is_lost_group = other_group.is_some_and(|it| answer.groups.get(&it) == Some(&None));
+        if let Some(group) = other_group {
+            ensure!(
+                !answer.groups.is_empty(),
+                "{address}: it lists no Citus groups; update its agent first"
+            );
+            answer.members = answer.groups.remove(&group).flatten().unwrap_or_default();
+        }
+        let point =
+            args.backup.from_backup.as_ref().map(|_| citus::read_point(&file.text)).transpose()?;
         let cluster = questions::parse_cluster(&file.cluster)?;
         let apis: Vec<_> =
             answer.members.iter().filter_map(|(_, api)| Address::parse(api, None)).collect();
@@ -162,6 +188,9 @@ impl Invitation {
         Ok(Self {
             document,
             nodes,
+            is_new_group,
+            is_lost_group,
+            point,
             named_partners: None,
             shared_hosts,
             chain: answer.chain,
@@ -186,6 +215,7 @@ impl Invitation {
             api_port: args.api_port.or(self.port("/restapi/listen")),
             raft_port: args.raft_port.or(self.port("/raft/self_addr")),
             join: Some(Some(self.host.clone())),
+            backup: args.backup.with_point(self.point),
             bin_dir: args
                 .bin_dir
                 .clone()

@@ -2,6 +2,7 @@
 //! that of a node that joins a running cluster. A node that exists already goes to `converge`. (PKG-040 … PKG-051)
 
 mod backup;
+mod citus;
 mod converge;
 mod floating_address;
 mod join;
@@ -100,6 +101,9 @@ pub struct InitArgs {
     /// The content of that file.
     #[arg(skip)]
     secret: Option<hathi_config::Secret>,
+    /// Group of this node in a Citus formation: 0 for the coordinator; a worker also names a running member with --join
+    #[arg(long, value_name = "N", conflicts_with = "witness")]
+    citus_group: Option<hathi_dcs::CitusGroup>,
     /// Join as a witness, which votes in the built-in store and needs no PostgreSQL
     #[arg(long)]
     witness: bool,
@@ -198,6 +202,7 @@ pub fn run(args: &InitArgs) -> anyhow::Result<()> {
     } else if args.backup.data_only {
         return backup::restore_data(args);
     }
+    citus::check_options(args)?;
     let args = &args.with_secret()?;
     let runtime = crate::cli::runtime().context("the runtime cannot be started")?;
     let result = runtime.block_on(async {
@@ -232,6 +237,10 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
             let secret = hathi_config::Secret::new(invitation.secret.text(&invitation.cluster));
             return converge::run(&InitArgs { secret: Some(secret), ..args.clone() }, &file).await;
         }
+        ensure!(
+            args.backup.from_backup.is_none() || invitation.is_lost_group,
+            "--from-backup: the store has this group already, or it had no part in the restored formation; leave the option out"
+        );
         converge::check_cluster(args, &invitation.document, &file)?;
         if args.clients.is_some() || args.fast_failover.is_some() {
             args.report.print_line("The cluster runs already, and keeps its settings for --clients and --fast-failover.");
@@ -250,7 +259,11 @@ async fn create_node(args: &InitArgs, invitation: Option<join::Invitation>) -> a
     }
     let user = program::run_as()?;
     let is_restored = args.backup.from_backup.is_some();
-    let candidate = if is_restored { None } else { take_over::find(args, user.as_ref()).await? };
+    let candidate = if is_restored || args.citus_group.is_some() {
+        None
+    } else {
+        take_over::find(args, user.as_ref()).await?
+    };
     ensure!(
         candidate.is_none() || args.backup.backup.is_none(),
         "--backup: take the server over without it, and then run `hathi ctl backup --repository`"
@@ -268,6 +281,7 @@ async fn create_node(args: &InitArgs, invitation: Option<join::Invitation>) -> a
         Some(invitation) => invitation.plan(args, directory).await?,
         None => questions::plan(args, directory, candidate.as_ref().map(|it| &it.server)).await?,
     };
+    citus::check_plan(&plan)?;
     // A server that is taken over or restored must not wait for a majority, so its store begins with one member. (PKG-112)
     let has_data = is_restored || candidate.is_some() && invitation.is_none();
     let joining_later = has_data.then(|| std::mem::take(&mut plan.others));
@@ -326,7 +340,10 @@ async fn create_node(args: &InitArgs, invitation: Option<join::Invitation>) -> a
     if args.report.dry_run {
         return finish(&plan, &secret, &file, user.as_ref(), &text, None);
     }
-    let mut text = backup::prepare(&plan, text).await?;
+    let may_create = is_restored || invitation.as_ref().is_none_or(|it| it.is_new_group);
+    let mut text =
+        backup::prepare(&plan, text, args.join.is_some() && !(may_create && invitation.is_some()))
+            .await?;
     text.extend(
         args.backup.from_backup.iter().map(|it| format!("{}{it:?}\n", converge::RESTORED_LINE)),
     );
@@ -339,8 +356,8 @@ async fn create_node(args: &InitArgs, invitation: Option<join::Invitation>) -> a
                 if is_alone { hathi_stores::prepare_first_member(&data[1], owner) } else { Ok(()) };
             // A node that joins a running cluster never creates one. (CFG-601)
             let permit = || match invitation {
-                Some(_) => Ok(()),
-                None => configuration_file::write(&plan.permit_file(), PERMIT_TEXT, true, owner),
+                Some(_) if !may_create => Ok(()),
+                _ => configuration_file::write(&plan.permit_file(), PERMIT_TEXT, true, owner),
             };
             (prepared.with_context(|| data[1].display().to_string()))
                 .and_then(|()| permit())
@@ -669,6 +686,9 @@ fn print_next_steps(
         });
     }
     report.print_line(format!("\nWhen all nodes run:\n  hathi ctl -c {file} list"));
+    if plan.args.citus_group.is_some() {
+        return report.print_line("\nApplications connect to the database citus of group 0; docs/citus.md goes on with the workers.");
+    }
     // A server that was taken over has another superuser, and may have kept its certificate. (PKG-113, PKG-114)
     let superuser = &document["postgresql"]["authentication"]["superuser"];
     let is_verified = plan.has_tls && superuser["sslmode"] != "require";

@@ -2,10 +2,12 @@
 //! other nodes.
 
 use super::InitArgs;
+use super::citus::DATABASE;
 use super::floating_address::{ALL_ADDRESSES, KEY};
 use hathi_config::Address;
+use hathi_postgres::settings::citus::CERTIFICATE_METHOD;
 use hathi_secret::ClusterSecret;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -99,6 +101,8 @@ impl NodePlan<'_> {
         });
         let listen_host =
             if floating_address.is_some() { ALL_ADDRESSES } else { self.address.as_str() };
+        let [citus, citus_login, citus_authority, citus_rule] =
+            self.citus_lines(&node, &authority).unwrap_or_default();
         format!(
             include_str!("node.yml.in"),
             secret = secret.text(&self.cluster),
@@ -132,7 +136,28 @@ impl NodePlan<'_> {
             rewind_password = secret.password("rewind"),
             pg_hba = self.pg_hba(host).join("\n      - "),
             host = host,
+            citus = citus,
+            citus_login = citus_login,
+            citus_authority = citus_authority,
+            citus_rule = citus_rule,
         )
+    }
+
+    /// Returns the section `citus`, and the three settings by which the groups admit each other. (CFG-812)
+    fn citus_lines(&self, node: &Value, authority: &Value) -> Option<[String; 4]> {
+        Some([
+            format!(
+                "\n\n# Group 0 is the coordinator.\ncitus:\n  group: {}\n  database: {DATABASE}",
+                self.args.citus_group?
+            ),
+            format!("\n      sslcert: {node}\n      sslkey: {node}"),
+            format!(
+                "\n    # Add no other authority: its certificates would pass for those of the members.\n    ssl_ca_file: {authority}"
+            ),
+            format!(
+                "\n  # Citus acts for each role, and proves itself by the node's certificate.\n  - hostssl {DATABASE} all {{address}} {CERTIFICATE_METHOD}"
+            ),
+        ])
     }
 
     /// Returns the lines of `bootstrap.dcs` for the number of standbys that confirm a commit. A cluster that is
@@ -214,7 +239,9 @@ impl NodePlan<'_> {
         let start = if self.starts_service { " --start" } else { "" };
         let floating = self.floating_address.map(|it| format!(" --floating-address {it}"));
         let member = with_port(&self.address, self.args.api_port());
-        format!("hathi init --join {member}{start}{}", floating.unwrap_or_default())
+        let group =
+            self.args.citus_group.map(|it| format!(" --citus-group {it}")).unwrap_or_default();
+        format!("hathi init --join {member}{group}{start}{}", floating.unwrap_or_default())
     }
 
     /// Returns the command that makes `node` a member of the same cluster. It contains no secret. (PKG-043)
@@ -227,6 +254,7 @@ impl NodePlan<'_> {
             ("--cluster", Some(self.cluster.clone())),
             ("--address", Some(node.to_string())),
             ("--others", list(&others)),
+            ("--citus-group", self.args.citus_group.map(|it| it.to_string())),
             ("--store", (self.store != EMBEDDED).then(|| self.store.clone())),
             ("--store-hosts", list(&self.store_hosts)),
             ("--tls", (!self.has_tls).then(|| "no".to_owned())),

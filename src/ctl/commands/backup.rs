@@ -6,11 +6,13 @@ use super::restart::{self, RestartArguments};
 use crate::connection::{Cluster, ClusterChanges, Context};
 use crate::console::Console;
 use crate::model::copy_progress::format_duration;
+use crate::model::groups::Groups;
 use crate::model::{dynamic_settings, schedule};
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Column, Format, Table};
 use crate::reports::member_metrics::Metrics;
 use chrono::{DateTime, Utc};
+use futures::future::try_join_all;
 use hathi_dcs::{ClusterView, Deadline};
 use hathi_model::backup::{self, BackupResult, BackupRun, Backups, CLAIM_EXPIRY_MS};
 use hathi_model::operation::{Operations, UpdateError};
@@ -21,6 +23,9 @@ use tokio::time::Instant;
 
 /// Longest time between two reads of the DCS, if its watch reports nothing.
 const MAX_READ_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Time limit in milliseconds, beyond one `loop_wait`, for the restore point after the backups of a formation.
+const RESTORE_POINT_LIMIT_MS: u64 = 90_000;
 
 const ADD_SECTION: &str =
     "use --repository, or add the section `backup` to the file of each node, and reload";
@@ -54,17 +59,28 @@ pub struct BackupArguments {
 pub async fn run(context: &Context<'_>, arguments: &BackupArguments) -> Result<Outcome, CtlError> {
     let cluster =
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
-    let (console, view, verifies) = (context.console, cluster.load_view().await?, arguments.verify);
+    let (console, groups, verifies) =
+        (context.console, cluster.load_groups().await?, arguments.verify);
+    let clusters = context.connect_to_groups(&cluster, &groups)?;
+    let parts = clusters.iter().zip(groups.views.iter().map(|it| &it.1));
     let mut restarts = Vec::new();
     if arguments.list {
-        return list(context, &cluster, &view).await;
+        for (cluster, view) in parts {
+            list(context, cluster, view).await?;
+        }
+        return show_restore_point(context, &cluster, &groups, &[]).await;
     } else if arguments.cancel {
-        return cancel(console, &cluster).await;
+        let busy =
+            Vec::from_iter(parts.filter(|it| Backups::of(it.1).running.is_some()).map(|it| it.0));
+        for cluster in if busy.is_empty() { vec![&cluster] } else { busy } {
+            cancel(console, cluster).await?;
+        }
+        return Ok(Outcome::Done);
     } else if let Some(location) = &arguments.repository {
-        restarts = turn_on::run(context, &cluster, location, arguments).await?;
+        restarts = turn_on::run(context, &groups, location, arguments).await?;
     } else if let Some(local) = context.load_local() {
         // A member with the section would have begun the first backup.
-        let backups = Backups::of(&view);
+        let backups = Backups::of(&groups.first().1);
         if backups.running.is_none() && backups.results.is_empty() && local.backup.is_none() {
             return Err(CtlError::refused(format!("no backup is configured: {ADD_SECTION}")));
         } else if verifies && local.repository().is_none() {
@@ -74,20 +90,71 @@ pub async fn run(context: &Context<'_>, arguments: &BackupArguments) -> Result<O
         }
     }
     // The first backup begins with the leader's restart, and serves this request.
-    let request = request(&cluster, verifies).await?;
-    if !restarts.is_empty() {
-        let outcome =
-            restart::run(context, &RestartArguments::rolling(cluster.name.clone(), restarts))
-                .await?;
+    let requests = try_join_all(clusters.iter().map(|it| request(it, verifies))).await?;
+    for (group, members) in restarts {
+        let arguments = RestartArguments::rolling(cluster.name.clone(), members);
+        let outcome = restart::run(&context.with_group(group), &arguments).await?;
         if outcome != Outcome::Done {
             return Ok(outcome);
         }
     }
-    let result = wait(console, &cluster, request, verifies).await?;
+    let mut taken = Vec::new();
+    for (cluster, request) in clusters.iter().zip(requests) {
+        let result = wait(console, cluster, request, verifies).await?;
+        report(console, cluster, &result)?;
+        taken.extend(result.backup.filter(|_| groups.is_all && !verifies));
+    }
+    if taken.is_empty() {
+        return Ok(Outcome::Done);
+    }
+    show_restore_point(context, &cluster, &cluster.load_groups().await?, &taken).await
+}
+
+/// Prints the last restore point of a Citus formation. With the names of the backups that its groups have just `taken`, it
+/// waits for a point that those can reach. (CTL-898)
+async fn show_restore_point(
+    context: &Context<'_>,
+    cluster: &Cluster,
+    groups: &Groups,
+    taken: &[String],
+) -> Result<Outcome, CtlError> {
+    let refusal = |why: BackupError| CtlError::refused(why.into_line());
+    let local =
+        if groups.is_all { context.load_repository(cluster).await.map_err(refusal)? } else { None };
+    let Some((repository, major, settings)) = local else { return Ok(Outcome::Done) };
+    let sources = Vec::from_iter(groups.views.iter().enumerate().map(|(at, (group, view))| {
+        (
+            repository.of_group(&cluster.name, *group),
+            Wanted { backup: taken.get(at).cloned(), ..Wanted::present(view, major) },
+        )
+    }));
+    let by = Deadline::in_ms(
+        dynamic_settings::timing(&groups.first().1).loop_wait_ms() + RESTORE_POINT_LIMIT_MS,
+    );
+    let time = loop {
+        let found = repository::find_restore_point(&sources, &settings).await.map_err(refusal)?;
+        let found = found.filter(|it| it.ranges.iter().all(Option::is_some));
+        if found.is_some() || taken.is_empty() || by.left().is_zero() {
+            break found.map(|it| it.point.0);
+        }
+        tokio::time::sleep(MAX_READ_INTERVAL).await;
+    };
+    context.console.set_json_field("restore_point", json!(time));
+    context.console.print_line(match time {
+        Some(time) => format!("The last restore point of all groups is of {}.", format_time(time)),
+        None => "Warning: the groups share no recent restore point; the coordinator's leader must run hathi, and its log says more".into(),
+    });
+    Ok(if time.is_some() || taken.is_empty() { Outcome::Done } else { Outcome::Failed })
+}
+
+fn report(console: &Console, cluster: &Cluster, result: &BackupResult) -> Result<(), CtlError> {
     let (member, noun) = (&result.run.member, result.run.noun());
-    console.set_json_field(noun, serde_json::to_value(&result).unwrap_or_default());
-    if let Some(why) = describe_failure(&result) {
-        let when = if verifies { " after the next backup" } else { "" };
+    console.set_json_field(
+        &cluster.json_field(noun),
+        serde_json::to_value(result).unwrap_or_default(),
+    );
+    if let Some(why) = describe_failure(result) {
+        let when = if result.run.is_verification() { " after the next backup" } else { "" };
         return Err(CtlError::refused(format!(
             "the {noun} failed on {member}: {why}; the log of that agent has all output, and the agents try again{when}"
         )));
@@ -97,8 +164,8 @@ pub async fn run(context: &Context<'_>, arguments: &BackupArguments) -> Result<O
         cluster.label(),
         format_duration(result.seconds.unwrap_or_default())
     ));
-    describe_verification(&result).iter().for_each(|line| console.print_line(line));
-    Ok(Outcome::Done)
+    describe_verification(result).iter().for_each(|line| console.print_line(line));
+    Ok(())
 }
 
 /// Returns the line about a verification that has succeeded.
@@ -120,8 +187,12 @@ async fn list(
     view: &ClusterView,
 ) -> Result<Outcome, CtlError> {
     let (console, backups) = (context.console, Backups::of(view));
-    table(&backups).print(console, Format::Pretty);
-    console.set_json_field("backups", serde_json::to_value(&backups).unwrap_or_default());
+    Table { title: cluster.group.map(|_| cluster.label()), ..table(&backups) }
+        .print(console, Format::Pretty);
+    console.set_json_field(
+        &cluster.json_field("backups"),
+        serde_json::to_value(&backups).unwrap_or_default(),
+    );
     backups
         .verification
         .iter()
@@ -132,10 +203,11 @@ async fn list(
         && let Some((seconds, line)) = metrics.unarchived_age()
     {
         console.print_line(line);
-        console.set_json_field("unarchived_age_seconds", seconds);
+        console.set_json_field(&cluster.json_field("unarchived_age_seconds"), seconds);
     }
     let refusal = |why: BackupError| CtlError::refused(why.into_line());
-    let Some((repository, major)) = context.load_repository(cluster).await.map_err(refusal)? else {
+    let Some((repository, major, _)) = context.load_repository(cluster).await.map_err(refusal)?
+    else {
         return Ok(Outcome::Done);
     };
     let ranges = repository::find_ranges(&repository, &Wanted::present(view, major))
@@ -159,7 +231,7 @@ async fn list(
     if restorable.is_empty() {
         console.print_line(format!("{location} can restore nothing of this cluster"));
     }
-    console.set_json_field("restorable", restorable);
+    console.set_json_field(&cluster.json_field("restorable"), restorable);
     Ok(Outcome::Done)
 }
 

@@ -144,15 +144,12 @@ impl CtlCommand {
     /// Returns the refusal of a command that would have to act on all Citus groups at once. (CTL-886)
     fn refusal_with_citus(&self) -> Option<CtlError> {
         let (command, instead) = match self {
-            Self::Upgrade(_) => ("upgrade", "upgrade them"),
-            Self::Restore(_) => ("restore", "restore them"),
-            Self::Dcs(dcs::DcsCommand::Move(_)) => ("dcs move", "move them"),
-            Self::ChangePasswords(_) => ("change-passwords", "change their passwords"),
-            Self::RotateSecret(_) => ("rotate-secret", "replace their credentials"),
+            Self::Upgrade(_) => ("upgrade", "follow docs/citus-by-hand.md"),
+            Self::Dcs(dcs::DcsCommand::Move(_)) => ("dcs move", "move them by hand"),
             _ => return None,
         };
         Some(CtlError::refused(format!(
-            "`{command}` does not support a Citus cluster, because it would have to act on all groups at once: {instead} by hand"
+            "`{command}` does not support a Citus cluster, because it would have to act on all groups at once: {instead}"
         )))
     }
 

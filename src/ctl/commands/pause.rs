@@ -2,7 +2,7 @@
 
 use crate::connection::{Cluster, Context, MemberError};
 use crate::model::cluster_health::vanished_names;
-use crate::model::dynamic_settings;
+use crate::model::{dynamic_settings, groups};
 use crate::operations::{dangers, replies, selection};
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::member_status::fetch_status;
@@ -46,7 +46,7 @@ pub async fn run(
     let view = cluster.load_view().await?;
     if dynamic_settings::is_paused(&view) == pause {
         let text = if pause { "Cluster is already paused" } else { "Cluster is not paused" };
-        return Err(CtlError::refused(text));
+        return Err(CtlError::refused(groups::line_about(cluster.group, text)));
     }
     if !pause && !force {
         check_resume(context, &view).await?;

@@ -42,19 +42,20 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
     cluster_table::print(console, &cluster.with_view(&view), arguments.format);
     // The pause is among the records.
     dangers::check_no_unmanaged_primary(context, &view, "").await?;
+    let label = cluster.label();
     if arguments.force {
         if let Some(leader) = view.leader_name() {
             return Err(CtlError::refused(format!(
-                "cluster {name} has a leader, {leader}: stop its agents first, or leave out --force and confirm"
+                "cluster {label} has a leader, {leader}: stop its agents first, or leave out --force and confirm"
             )));
         }
     } else {
-        confirm_removal(console, name, &cluster.label(), view.leader_name()).await?;
+        confirm_removal(console, name, &label, view.leader_name()).await?;
         // The answers took time.
         let leader = cluster.load_view().await?.leader;
         if let Some(leader) = leader.filter(|leader| Some(&leader.name) != view.leader_name()) {
             return Err(CtlError::refused(format!(
-                "cluster {name} has another leader since you were asked, {}: nothing is removed",
+                "cluster {label} has another leader since you were asked, {}: nothing is removed",
                 leader.name
             )));
         }
@@ -68,6 +69,10 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
     match remove.await {
         Ok(()) => {
             console.set_json_field("removed", name.as_str());
+            if let Some(group) = cluster.group {
+                console
+                    .print_line(format!("Success: group {group} only is removed from the store"));
+            }
             Ok(Outcome::Done)
         }
         Err(error @ DcsError::Unreachable { .. }) => {

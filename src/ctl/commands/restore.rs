@@ -1,5 +1,7 @@
 //! Restores the whole cluster to a point in time. (CTL-580 … CTL-584)
 
+mod formation;
+
 use crate::connection::Context;
 use crate::model::cluster_health::working_leader;
 use crate::model::consumers::DataChange;
@@ -12,7 +14,9 @@ use hathi_model::archive::ArchiveGap;
 use hathi_model::backup::last_good_backup_start;
 use hathi_model::cluster_history::ClusterHistory;
 use hathi_model::operation::{OperationKind, OperationStep, Operations};
-use hathi_model::restore::{Restore, RestoreCheck, RestorePositions, RestoreTarget, is_plain_word};
+use hathi_model::restore::{
+    FormationPart, Restore, RestoreCheck, RestorePositions, RestoreTarget, is_plain_word,
+};
 use hathi_postgres::repository::{self, BackupError, Wanted, format_time};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -68,7 +72,10 @@ pub async fn run(context: &Context<'_>, arguments: &RestoreArguments) -> Result<
     let target = requested_target(arguments)?;
     let name = arguments.cluster_name.as_deref();
     let driver = Driver::connect(context, OperationKind::Restore, name, arguments.force).await?;
-    let view = driver.cluster.load_view().await?;
+    let groups = driver.cluster.load_groups().await?;
+    let (None, view) = groups.first().clone() else {
+        return formation::run(context, &driver, &groups, arguments, target).await;
+    };
     if arguments.cancel {
         return cancel(&driver, &view).await;
     }
@@ -101,7 +108,11 @@ pub async fn run(context: &Context<'_>, arguments: &RestoreArguments) -> Result<
             last.id
         }
         _ => {
-            let request = RestoreRequest { arguments, target: &target.clone().unwrap_or_default() };
+            let request = RestoreRequest {
+                arguments,
+                target: target.clone().unwrap_or_default(),
+                formation: None,
+            };
             let checked = request.check_archive(context, &driver, &view).await;
             checked.map_err(|why| CtlError::refused(why.into_line()))?;
             let Some(id) = driver.begin(&request).await? else { return Ok(Outcome::Done) };
@@ -116,7 +127,7 @@ fn requested_target(arguments: &RestoreArguments) -> Result<Option<RestoreTarget
     let time = arguments.time.as_deref().map(schedule::parse_restore_time);
     let time = time.transpose().map_err(CtlError::refused)?;
     let RestoreArguments { method, timeline, backup, .. } = arguments.clone();
-    let target = RestoreTarget { method, time, timeline, backup };
+    let target = RestoreTarget { method, time, timeline, backup, point: None };
     let is_given = target != RestoreTarget::default() || arguments.again || arguments.accept_gap;
     Ok(is_given.then_some(target))
 }
@@ -182,6 +193,7 @@ fn new_restore(
         replication: Default::default(),
         abandoned,
         failure: None,
+        formation: None,
     })
 }
 
@@ -205,7 +217,8 @@ fn check_ready(restore: &Restore, view: &ClusterView) -> Result<(), String> {
 /// The request for a new restore. (CTL-580)
 struct RestoreRequest<'a> {
     arguments: &'a RestoreArguments,
-    target: &'a RestoreTarget,
+    target: RestoreTarget,
+    formation: Option<FormationPart>,
 }
 
 impl RestoreRequest<'_> {
@@ -216,9 +229,9 @@ impl RestoreRequest<'_> {
         driver: &Driver<'_>,
         view: &ClusterView,
     ) -> Result<(), BackupError> {
-        let (target, restore) = (self.target, self.new_record(String::new(), view)?);
+        let (target, restore) = (&self.target, self.new_record(String::new(), view)?);
         let local = context.load_repository(&driver.cluster).await?;
-        let Some((repository, major)) =
+        let Some((repository, major, _)) =
             local.filter(|_| target.method.as_ref().is_none_or(|it| it == REPOSITORY_METHOD))
         else {
             let gap =
@@ -253,6 +266,7 @@ impl OperationRequest for RestoreRequest<'_> {
         let member = self.arguments.member.as_deref();
         let mut restore = new_restore(id, view, member, self.target.clone())?;
         restore.positions.archived = view.status.archived.filter(|_| !self.arguments.accept_gap);
+        restore.formation.clone_from(&self.formation);
         Ok(restore)
     }
 
@@ -270,6 +284,13 @@ impl OperationRequest for RestoreRequest<'_> {
         view: &ClusterView,
     ) -> Result<bool, CtlError> {
         check_ready(restore, view).map_err(CtlError::refused)?;
+        // An agent drops the fields that it does not know when it answers.
+        if restore.formation != self.formation {
+            return Err(CtlError::refused(format!(
+                "{} has an older hathi, which cannot restore a formation: update its agents",
+                driver.cluster.label()
+            )));
+        }
         print_plan(driver, restore);
         restored_version::plan(restore, view).iter().for_each(|it| driver.console.print_line(it));
         driver.print_consequences(restore, DataChange::Return, view);
@@ -305,7 +326,14 @@ fn is_set_aside(place: &str) -> bool {
 }
 
 fn print_plan(driver: &Driver<'_>, restore: &Restore) {
-    let (console, cluster, member) = (driver.console, &driver.cluster.name, &restore.member);
+    let (console, cluster, member) = (driver.console, driver.cluster.label(), &restore.member);
+    if let Some(group) = driver.cluster.group.filter(|it| !it.is_coordinator()) {
+        console.print_line(format!(
+            "At the same time, {member} does the same for group {group}, whose old data will be:"
+        ));
+        return old_data(restore)
+            .for_each(|(name, places)| console.print_line(format!("  {name}: {places}")));
+    }
     let method = match restore.checks.get(member) {
         Some(RestoreCheck::Ready { method: Some(it), .. }) if it != REPOSITORY_METHOD => {
             format!("with bootstrap.{it}")
@@ -357,6 +385,9 @@ fn progress(restore: &Restore, view: &ClusterView) -> Option<String> {
             format!("the agent of {name} does not run: start it, or restore on another member")
         }
         (OperationStep::Starting, _) => format!("{name} starts the restored server"),
+        _ if restore.formation.as_ref().is_some_and(|it| it.is_recovered) => {
+            format!("{name} waits for the other groups")
+        }
         (_, Some(Some(State::CustomBootstrap))) => format!("{name} restores the backup"),
         (_, Some(Some(State::BootstrapStarting))) => format!("{name} replays the WAL"),
         (_, _) if awake.is_empty() => {
@@ -389,7 +420,8 @@ async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
         )));
     }
     let (console, cluster) = (driver.console, &driver.cluster);
-    let result = format!("cluster {} is restored to {}", cluster.name, describe(&restore.target));
+    let result =
+        format!("cluster {} is restored to {}", cluster.label(), describe(&restore.target));
     let outcome = driver.conclude::<Restore>(id, DataChange::Return, None, &result).await?;
     console.print_line(
         restore
@@ -409,7 +441,10 @@ async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
     for (name, places) in old_data(&restore) {
         console.print_line(format!("  on {name}: rm -r {places}"));
     }
-    console.set_json_field("restore", serde_json::to_value(&restore).unwrap_or_default());
+    console.set_json_field(
+        &cluster.json_field("restore"),
+        serde_json::to_value(&restore).unwrap_or_default(),
+    );
     Ok(outcome)
 }
 

@@ -5,6 +5,7 @@
 
 use crate::connection::{Cluster, Context, ask_member};
 use crate::console::shell_word;
+use crate::model::groups::{Groups, line_about};
 use crate::operations::ongoing_operation::OngoingOperation;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::{DcsSection, RaftSection, Secret};
@@ -36,6 +37,7 @@ pub async fn run(
     let (console, path) = (context.console, context.config_file.clone().unwrap_or_default());
     let read_file =
         || context.node_file("other clusters change their passwords by hand, as the book shows");
+    context.refuse_named_group("all groups share their passwords and their secret")?;
     let file = read_file()?;
     let mut view = rotate(context, &file, kind, arguments.force).await?;
     // A machine that was removed in the meantime knows the secret that was prepared, or may even have chosen it.
@@ -86,7 +88,8 @@ async fn rotate(
     force: bool,
 ) -> Result<ClusterView, CtlError> {
     let cluster = context.connect(&file.cluster).await?;
-    let view = cluster.load_view().await?;
+    let groups = cluster.load_groups().await?;
+    let view = groups.first().1.clone();
     let rotation = match file.rotation() {
         Some(begun) if begun.kind == kind => begun.clone(),
         Some(begun) => {
@@ -101,7 +104,7 @@ async fn rotate(
             changes_roles: !crate::model::dynamic_settings::is_standby_cluster(&view),
         },
     };
-    let run = RotationRun { context, cluster: &cluster, first: &view, file, rotation };
+    let run = RotationRun { context, cluster: &cluster, first: &groups, file, rotation };
     let nothing_changed = |why| match file.rotation() {
         Some(_) => CtlError::refused(format!(
             "{why}; the interrupted run stays unfinished until every node takes part or is removed"
@@ -110,7 +113,8 @@ async fn rotate(
     };
     run.take_step(RotationStep::Check).await.map_err(nothing_changed)?;
 
-    let members = view.members.iter().map(|member| member.name.as_str());
+    let members =
+        groups.views.iter().flat_map(|it| &it.1.members).map(|member| member.name.as_str());
     let nodes: Vec<_> = members.chain(witnesses(&view).iter().map(|it| it.name.as_str())).collect();
     let question = format!(
         "Give {} {}? Any other node will have to join again.",
@@ -133,12 +137,31 @@ fn witnesses(view: &ClusterView) -> Vec<&StoreServer> {
     view.store.iter().flat_map(|store| &store.servers).filter(|it| it.is_witness).collect()
 }
 
+/// Checks that a group has a leader, and that its voters and the members with these names run.
+fn check_group<'a>(
+    view: &'a ClusterView,
+    names: impl Iterator<Item = &'a str>,
+) -> Result<(), String> {
+    let servers = view.store.iter().flat_map(|store| &store.servers);
+    let voters = servers.filter(|server| !server.is_witness).map(|server| server.name.as_str());
+    let has_no_record = |name: &&str| view.members.iter().all(|it| it.name.as_str() != *name);
+    if let Some(name) = voters.chain(names).find(has_no_record) {
+        return Err(format!(
+            "{name} does not run; start it, or remove it with `hathi ctl dcs remove {}`",
+            shell_word(name)
+        ));
+    }
+    view.leader_name()
+        .map(drop)
+        .ok_or_else(|| "the cluster has no leader, which must change the roles".to_owned())
+}
+
 /// One run of the command.
 struct RotationRun<'a> {
     context: &'a Context<'a>,
     cluster: &'a Cluster,
     /// The cluster at the beginning of the run. An external store forgets a member whose agent stops.
-    first: &'a ClusterView,
+    first: &'a Groups,
     /// This node's file, as it was before the run.
     file: &'a NodeFile,
     rotation: Rotation,
@@ -166,40 +189,34 @@ impl RotationRun<'_> {
     /// Has each node take the step, one after the other. The nodes are looked up again for each step, so that one that
     /// has come or gone in the meantime stops the run.
     async fn take_step(&self, step: RotationStep) -> Result<(), String> {
-        let view = self.cluster.load_view().await.map_err(|why| why.to_string())?;
-        let own = hathi_config::python_text(&self.file.document["name"]);
-        let servers = view.store.iter().flat_map(|store| &store.servers);
-        let voters = servers.filter(|server| !server.is_witness).map(|server| server.name.as_str());
-        let first = self.first.members.iter().map(|member| member.name.as_str());
-        let has_no_record = |name: &&str| view.members.iter().all(|it| it.name.as_str() != *name);
-        if let Some(name) = voters.chain(first).chain([own.as_str()]).find(has_no_record) {
-            return Err(format!(
-                "{name} does not run; start it, or remove it with `hathi ctl dcs remove {}`",
-                shell_word(name)
-            ));
+        let groups = self.cluster.load_groups().await.map_err(|why| why.to_string())?;
+        let (own, mut members) =
+            (hathi_config::python_text(&self.file.document["name"]), Vec::new());
+        for (group, view) in &groups.views {
+            let own = (*group == self.cluster.group).then_some(own.as_str());
+            let first = self.first.view(*group).into_iter().flat_map(|it| &it.members);
+            check_group(view, first.map(|it| it.name.as_str()).chain(own))
+                .map_err(|why| line_about(*group, &why))?;
+            members.extend(view.members.iter().map(|it| {
+                (it, view.leader_name() == Some(&it.name), own == Some(it.name.as_str()))
+            }));
         }
-        if view.leader_name().is_none() {
-            return Err("the cluster has no leader, which must change the roles".to_owned());
-        }
-        let mut members: Vec<_> = view.members.iter().collect();
-        members.sort_by_key(|member| match step {
-            RotationStep::Confirm => view.leader_name() != Some(&member.name),
-            RotationStep::Finish => member.name.as_str() == own,
-            RotationStep::Check | RotationStep::Prepare | RotationStep::Switch => {
-                member.name.as_str() != own
-            }
+        members.sort_by_key(|&(_, is_leader, is_own)| match step {
+            RotationStep::Confirm => !is_leader,
+            RotationStep::Finish => is_own,
+            RotationStep::Check | RotationStep::Prepare | RotationStep::Switch => !is_own,
         });
 
         // A witness must have finished before this node has, like every other node.
-        let witnesses = witnesses(&view);
+        let witnesses = witnesses(&groups.first().1);
         if step == RotationStep::Finish {
             self.tell_witnesses(&witnesses, step).await?;
         }
         let mut credentials = self.file.credentials();
         credentials.push(self.rotation.seed.text(&self.file.cluster));
         let request = Request::Rotate { rotation: self.rotation.clone(), step };
-        for member in members {
-            let (name, is_leader) = (&member.name, view.leader_name() == Some(&member.name));
+        for (member, is_leader, _) in members {
+            let name = &member.name;
             let end = Deadline::in_ms(if is_leader { STEP_LIMIT_MS } else { REPLAY_LIMIT_MS });
             let ask = || ask_member(member, &credentials, &request, Deadline::in_ms(STEP_LIMIT_MS));
             while let Response::NotYet(why) = ask().await? {

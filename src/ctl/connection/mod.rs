@@ -124,6 +124,20 @@ impl<'a> Context<'a> {
         }
     }
 
+    /// Returns the same context as if `--group` named this group.
+    pub fn with_group(&self, group: Option<CitusGroup>) -> Self {
+        Self { named_group: group, ..self.clone() }
+    }
+
+    /// Refuses `--group` for a command that acts on all groups, for this reason. (CTL-898)
+    ///
+    /// # Errors
+    /// The option was given.
+    pub fn refuse_named_group(&self, why: &str) -> Result<(), CtlError> {
+        self.named_group
+            .map_or(Ok(()), |_| Err(CtlError::refused(format!("{why}: leave out --group"))))
+    }
+
     /// Reads the configuration as that of a node. `None`: an agent would not start with it.
     pub fn load_local(&self) -> Option<config::Local> {
         let file = self.config_file.as_deref();
@@ -136,21 +150,28 @@ impl<'a> Context<'a> {
             .filter(|it| it.scope.scope() == cluster.name && it.scope.group() == cluster.group)
     }
 
-    /// Returns the repository in this node's file, with the major version of its PostgreSQL.
+    /// Returns the repository in this node's file, as the group of `cluster` has it, with the major version and the
+    /// settings of this node's PostgreSQL.
     ///
     /// # Errors
     /// PostgreSQL's programs cannot be run.
     pub async fn load_repository(
         &self,
         cluster: &Cluster,
-    ) -> Result<Option<(config::Repository, u32)>, repository::BackupError> {
-        let Some(local) = self.load_local_of(cluster) else { return Ok(None) };
+    ) -> Result<Option<(config::Repository, u32, PostgresSettings)>, repository::BackupError> {
+        let Some(local) = self.load_local().filter(|it| it.scope.scope() == cluster.name) else {
+            return Ok(None);
+        };
         let Some(found) = local.repository() else { return Ok(None) };
         let settings = PostgresSettings::from_config(
             &local,
             &config::effective(&local, &local.first_dynamic()).0,
         );
-        Ok(Some((found.clone(), repository::major_of(&settings).await?)))
+        Ok(Some((
+            found.of_group(&cluster.name, cluster.group),
+            repository::major_of(&settings).await?,
+            settings,
+        )))
     }
 
     /// True if a file, an option or a variable tells how to reach a cluster.
@@ -281,6 +302,18 @@ impl<'a> Context<'a> {
         }
     }
 
+    /// Connects to each of these groups of a cluster, in their order.
+    ///
+    /// # Errors
+    /// A client cannot be made.
+    pub fn connect_to_groups(
+        &self,
+        cluster: &Cluster,
+        groups: &Groups,
+    ) -> Result<Vec<Cluster>, CtlError> {
+        groups.views.iter().map(|(group, _)| self.connect_to_group(cluster, *group)).collect()
+    }
+
     fn open(&self, section: &DcsSection, scope: Scope) -> Result<Cluster, CtlError> {
         let (name, group) = (scope.scope().to_owned(), scope.group());
         let dcs = hathi_stores::client(section, scope, Timing::default());
@@ -338,6 +371,12 @@ impl Cluster {
     /// Returns the name for a sentence, with the group if there is one.
     pub fn label(&self) -> String {
         groups::label(&self.name, self.group)
+    }
+
+    /// Returns the name of a field of `--json`. In a command on all Citus groups, that of a worker ends with its group.
+    pub fn json_field(&self, name: &str) -> String {
+        let worker = self.group.filter(|it| !it.is_coordinator() && !self.is_group_named);
+        worker.map_or(name.to_owned(), |group| format!("{name}_of_group_{group}"))
     }
 
     /// Returns a view of [`Self::load_view`] in the form in which tables and selections take it.

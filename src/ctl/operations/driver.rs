@@ -77,51 +77,74 @@ impl<'a> Driver<'a> {
         &self,
         request: &R,
     ) -> Result<Option<String>, CtlError> {
-        let time = Utc::now().format("%Y%m%dT%H%M%S%3f").to_string();
-        let requested =
-            Operations::update(&*self.cluster.dcs, self.cluster.deadline(), |all, view| {
-                let id = all.next_id(time.clone());
-                let record = request.new_record(id.clone(), view).map_err(UpdateError::Refused)?;
-                all.begin(record).map(|()| id)
-            });
-        let id = requested.await.map_err(|error| self.to_error(error))?;
-        let started = self.check_and_start(request, &id).await;
+        Ok(self.begin_all(&[(self, request)]).await?.pop())
+    }
+
+    /// Returns the driver of another Citus group.
+    pub fn with_cluster(&self, cluster: Cluster) -> Self {
+        Self { cluster, ..*self }
+    }
+
+    /// As [`Self::begin`], for several Citus groups, of which none starts before all are checked. Returns their ids.
+    pub async fn begin_all<R: OperationRequest>(
+        &self,
+        parts: &[(&Self, &R)],
+    ) -> Result<Vec<String>, CtlError> {
+        let mut ids = Vec::new();
+        let started = self.check_and_start(parts, &mut ids).await;
         if !matches!(started, Ok(true)) {
-            // A check that stays behind has no effect.
-            let _ = self.withdraw(&id, OperationStep::Checking).await;
-            return started.map(|_| None);
+            for ((driver, _), id) in parts.iter().zip(&ids) {
+                // A check that stays behind has no effect.
+                let _ = driver.withdraw(id, OperationStep::Checking).await;
+            }
+            return started.map(|_| Vec::new());
         }
         self.console.print_line(format!(
             "The {0} has begun. It goes on if this command ends; `hathi ctl {0}` watches it.",
             self.kind.name()
         ));
-        Ok(Some(id))
+        Ok(ids)
     }
 
+    /// Adds the id of each record that it writes to `ids`.
     async fn check_and_start<R: OperationRequest>(
         &self,
-        request: &R,
-        id: &str,
+        parts: &[(&Self, &R)],
+        ids: &mut Vec<String>,
     ) -> Result<bool, CtlError> {
-        let began = Instant::now();
+        let time = Utc::now().format("%Y%m%dT%H%M%S%3f").to_string();
+        for (Self { cluster, .. }, request) in parts {
+            let requested = Operations::update(&*cluster.dcs, cluster.deadline(), |all, view| {
+                let id = all.next_id(time.clone());
+                let record = request.new_record(id.clone(), view).map_err(UpdateError::Refused)?;
+                all.begin(record).map(|()| id)
+            });
+            ids.push(requested.await.map_err(|error| self.to_error(error))?);
+        }
+        let (began, parts) = (Instant::now(), parts.iter().zip(&*ids));
         let awaited = |record: &R::Record, view: &ClusterView| {
             R::awaited_checks(record, view, began.elapsed())
         };
-        self.wait(id, awaited).await?;
-        let (record, view) = self.survey::<R::Record>(id).await?;
-        if !request.show_plan(self, &record, &view)? {
-            return Ok(false);
+        for ((driver, request), id) in parts.clone() {
+            driver.wait(id, awaited).await?;
+            let (record, view) = driver.survey::<R::Record>(id).await?;
+            if !request.show_plan(driver, &record, &view)? {
+                return Ok(false);
+            }
         }
         self.confirm(&format!("Are you sure you want to {} the cluster?", self.kind.name()))
             .await?;
-        if !self.is_forced {
-            // The operator may have taken hours.
-            self.survey::<R::Record>(id).await?;
+        // The operator may have taken hours.
+        for ((driver, _), id) in parts.clone().filter(|_| !self.is_forced) {
+            driver.survey::<R::Record>(id).await?;
         }
         let start = |record: &mut R::Record, view: &ClusterView| {
             R::start(record, view).map(|()| record.replication_mut().begin(view))
         };
-        self.update(id, start).await.map(|()| true)
+        for ((driver, _), id) in parts {
+            driver.update(id, start).await?;
+        }
+        Ok(true)
     }
 
     /// Asks the operator, unless the command is forced.

@@ -27,6 +27,8 @@ use hathi_model::upstream::TimelineEnd;
 
 /// Time limit in milliseconds for the check of the directories.
 const CHECK_LIMIT_MS: u64 = 2_000;
+/// Milliseconds between two reads of the other groups of Citus, which no watch covers.
+const FORMATION_POLL_MS: u64 = 1_000;
 
 /// The part of this member. PostgreSQL must be down for each.
 #[derive(Debug)]
@@ -94,6 +96,9 @@ pub async fn find_part(cycle: &mut Cycle<'_>) -> Option<Part> {
     let recovers = matches!(part, Some(Part::Recover(_)));
     if !recovers {
         cycle.loop_state.restore.failure = None;
+    } else if let Some(running) = running.filter(|_| has_restore_task) {
+        // The failure of another group ends this recovery, which may take hours.
+        follow_formation(cycle, running).await;
     }
     // A member answers only when it has undone an earlier attempt.
     if let Some(pending) = pending.as_ref().filter(|_| !has_begun) {
@@ -256,6 +261,13 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
         cycle.loop_state.restore.failure = Some(why);
         return Decision::line("a member cannot run the restored data").again_at(cycle.now());
     }
+    if restore.formation.as_ref().is_some_and(|it| !it.is_recovered) {
+        write(cycle, restore, |it| it.formation.iter_mut().for_each(|it| it.is_recovered = true))
+            .await;
+    }
+    if !follow_formation(cycle, restore).await {
+        return Decision::line("waiting for the other Citus groups to recover their backups");
+    }
     let end = end_of_recovery(cycle).await;
     let (until, last_commit) = (cycle.ports.clock.wall(), cycle.pg.storage.restore.last_commit);
     let ended = |timeline, system_id| AbandonedTimeline { timeline, until, system_id };
@@ -273,6 +285,29 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
     };
     write(cycle, restore, decide).await;
     Decision::line("the backup is recovered")
+}
+
+/// True if no other group of Citus keeps this one from deciding. Ends the restore if it has ended in another group. (HA-997)
+async fn follow_formation(cycle: &mut Cycle<'_>, restore: &Restore) -> bool {
+    let Some(part) = &restore.formation else { return true };
+    cycle.wake_at(cycle.now().plus(FORMATION_POLL_MS));
+    match cycle
+        .ports
+        .dcs
+        .load_groups(None, cycle.dcs_deadline())
+        .await
+        .map(|it| part.may_decide(&it))
+    {
+        Ok(Ok(may_decide)) => return may_decide,
+        Ok(Err(why)) => {
+            write(cycle, restore, |it| {
+                (it.step, it.failure) = (OperationStep::Failed, Some(why.clone()))
+            })
+            .await
+        }
+        Err(error) => cycle.add_reason("HA-997", format!("the groups were not read: {error}")),
+    }
+    false
 }
 
 /// Returns the last line in the history of the recovered data; `None`: it was not read in time.

@@ -3,7 +3,7 @@
 
 use crate::sql::users::{QUIET_SESSION, quiet_session};
 use crate::supervisor::Supervisor;
-use hathi_dcs::Deadline;
+use hathi_dcs::{Address, Deadline};
 use hathi_model::effects::PgError;
 use hathi_model::slots::Slot;
 use hathi_pgclient::Login;
@@ -23,13 +23,14 @@ const SHARD_SLOTS: [(&str, &str); 2] =
     [("citus_shard_move_slot_", "pgoutput"), ("citus_shard_split_slot_", "citus")];
 
 impl Supervisor {
-    /// Opens a session of the superuser in this database, or else in the Citus database. The server puts no time limit on
-    /// it, so the caller needs a deadline for each statement. Its commits wait for synchronous standbys. (CFG-805)
+    /// Opens a session of the superuser on a server and in a database, by default the local Citus database. It has no time
+    /// limit, so the caller needs a deadline for each statement. Its commits wait for synchronous standbys. (CFG-805)
     ///
     /// # Errors
     /// This member belongs to no group, or the login failed.
     pub async fn open_citus_session(
         &self,
+        server: Option<&Address>,
         database: Option<&str>,
         by: Deadline,
     ) -> Result<Session, PgError> {
@@ -40,7 +41,10 @@ impl Supervisor {
         };
         let dbname = database.unwrap_or(&citus.section.database).to_owned();
         let options = UPKEEP_OPTIONS.to_owned();
-        let target = ConnectTarget { dbname, options, ..settings.local_target(0) };
+        let mut target = ConnectTarget { dbname, options, ..settings.local_target(0) };
+        if let Some(server) = server {
+            (target.host, target.port) = (server.host.clone(), server.port);
+        }
         let failed = |why: SqlError| PgError::failed(OPERATION, why);
         let session = Session::open(&target, by).await.map_err(failed)?;
         session.run("SET application_name = 'hathi citus'", by).await.map_err(failed)?;
@@ -78,7 +82,7 @@ fn creation_statements(superuser: &Login, citus: &CitusSettings) -> Vec<String> 
     for key in ["sslcert", "sslkey"] {
         login.set(key, superuser.options.get(key).map_or("", String::as_str));
     }
-    if !login.0.is_empty() {
+    if !login.0.is_empty() && !citus.admits_by_certificate {
         // Node 0 stands for all nodes. Every major version knows the keys.
         statements.push(format!(
             "INSERT INTO pg_dist_authinfo VALUES (0, current_user, {}) ON CONFLICT DO NOTHING",
@@ -111,7 +115,7 @@ pub(crate) fn is_shard_slot(slot: &Slot, database: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hathi_config::{Address, CitusSection};
+    use hathi_config::CitusSection;
     use hathi_dcs::CitusGroup;
     use hathi_model::slots::LogicalSlot;
 
@@ -122,6 +126,7 @@ mod tests {
             section: CitusSection { group: CitusGroup(number), database: "app".into() },
             address: Address { host: "fd00::1".into(), port: 5433 },
             tcp_timeout_ms: 1000,
+            admits_by_certificate: false,
         };
         let extension = "CREATE EXTENSION IF NOT EXISTS citus";
         assert_eq!(creation_statements(&Login::default(), &group(1)), [extension]);
@@ -138,6 +143,8 @@ mod tests {
             "SELECT citus_set_coordinator_host('fd00::1', 5433, 'primary', 'default')",
         ];
         assert_eq!(creation_statements(&superuser, &group(0)), expected);
+        let by_certificate = CitusSettings { admits_by_certificate: true, ..group(1) };
+        assert_eq!(creation_statements(&superuser, &by_certificate), [extension]);
     }
 
     /// Proves PG-268 (the slots of Citus).

@@ -3,6 +3,7 @@
 use crate::{PostgresSettings, auto_conf};
 use hathi_config::{Address, CitusSection, Local, Settings};
 use hathi_model::settings::FastFailoverMode;
+use hathi_pgclient::conninfo::Conninfo;
 use hathi_postgres_formats::included_files;
 use std::collections::BTreeMap;
 
@@ -13,6 +14,9 @@ const DEFAULT_CONNINFO: &str = "sslmode=require";
 /// little, and would end connections that lose a few packets, or whose worker reads nothing for a moment.
 const TCP_TIMEOUT_MS: u64 = 10_000;
 
+/// The method of the line of `pg_hba_members` by which the groups admit each other in every role.
+pub const CERTIFICATE_METHOD: &str = "trust clientcert=verify-ca";
+
 /// What the server of a Citus group needs to know.
 #[derive(Clone, Debug)]
 pub struct CitusSettings {
@@ -21,6 +25,8 @@ pub struct CitusSettings {
     pub address: Address,
     /// Milliseconds without an answer of TCP after which Citus gives up a connection.
     pub tcp_timeout_ms: u64,
+    /// The groups admit each other by the superuser's certificate, and so need no password of any role. (CFG-812)
+    pub admits_by_certificate: bool,
 }
 
 impl CitusSettings {
@@ -29,6 +35,8 @@ impl CitusSettings {
         Some(Self {
             section: local.citus.clone()?,
             address: local.postgresql.connect_address.clone(),
+            admits_by_certificate: (settings.postgresql.pg_hba_members.iter())
+                .any(|line| line.contains(CERTIFICATE_METHOD)),
             tcp_timeout_ms: match settings.fast_failover {
                 // The operator has said that a primary which is silent for this long counts as dead.
                 FastFailoverMode::On => settings.fast_failover_timeout_ms,
@@ -38,15 +46,16 @@ impl CitusSettings {
     }
 }
 
-/// Adds TCP timeouts to `citus.node_conninfo`. Without them, a session that waits for a dead machine keeps its locks
+/// Adds the certificate and TCP timeouts to `citus.node_conninfo`. Without the timeouts, a session that waits for a dead machine keeps its locks
 /// for minutes, and the row of that group in `pg_dist_node` cannot change. Blocks on the disk.
 ///
 /// Returns a warning if the user's value is in force, has no timeouts, and cannot get them.
-pub fn add_tcp_timeouts(
+pub fn complete_node_conninfo(
     settings: &PostgresSettings,
     parameters: &mut BTreeMap<String, String>,
 ) -> Option<String> {
-    let timeout_ms = settings.citus.as_ref()?.tcp_timeout_ms;
+    let CitusSettings { tcp_timeout_ms: timeout_ms, admits_by_certificate, .. } =
+        *settings.citus.as_ref()?;
     let warning = |value: &str, place: &str| {
         (!has_timeouts(value)).then(|| {
             format!(
@@ -64,17 +73,26 @@ pub fn add_tcp_timeouts(
     };
     let mut lines = included_files::lines(&own_file).into_iter();
     let included = lines.rfind(|line| included_files::name(&line.text) == NODE_CONNINFO);
-    let given = match (parameters.get(NODE_CONNINFO), included) {
+    let mut given = match (parameters.get(NODE_CONNINFO), included) {
         (Some(value), _) => value.clone(),
         // Only the beginning of a value with escapes would be read.
         (None, Some(line)) if line.text.contains("''") || line.text.contains('\\') => {
             return overridden.or(warning(&line.text, &line.file.display().to_string()));
         }
         (None, Some(line)) => included_files::argument(&line.text),
+        (None, None) if admits_by_certificate => String::new(),
         (None, None) => DEFAULT_CONNINFO.to_owned(),
     };
     if given.contains("://") {
         return overridden.or(warning(&given, "the form of a URL"));
+    }
+    if admits_by_certificate {
+        let mut tls = Conninfo::default();
+        for key in ["sslmode", "sslrootcert", "sslcert", "sslkey"] {
+            tls.set(key, settings.superuser.options.get(key).map_or("", String::as_str));
+        }
+        given = format!("{} {given}", tls.to_text(u32::MAX)).trim_end().to_owned();
+        parameters.insert(NODE_CONNINFO.into(), given.clone());
     }
     if !has_timeouts(&given) {
         // The keepalives end the wait for an answer to a query that has arrived. The user's text comes last, because
@@ -86,6 +104,11 @@ pub fn add_tcp_timeouts(
         parameters.insert(NODE_CONNINFO.into(), value);
     }
     overridden
+}
+
+/// True if Citus logs in with stored passwords, so that no group may change a role without the others. (PG-590)
+pub fn needs_passwords(settings: &PostgresSettings) -> bool {
+    settings.citus.as_ref().is_some_and(|it| !it.admits_by_certificate)
 }
 
 /// True if the user has set any of the timeouts. They depend on each other, so the agent adds all or none.
@@ -115,7 +138,7 @@ mod tests {
     /// Returns the value that the agent writes, and whether it warns.
     fn written(settings: &PostgresSettings) -> (Option<String>, bool) {
         let mut parameters = settings.effective_parameters();
-        let warning = add_tcp_timeouts(settings, &mut parameters);
+        let warning = complete_node_conninfo(settings, &mut parameters);
         (parameters.remove(NODE_CONNINFO), warning.is_some())
     }
 
@@ -138,6 +161,20 @@ mod tests {
         let plain = PostgresSettings::new("a", "s", dir.path(), 5432);
         assert_eq!(written(&plain), (None, false));
         assert!(!plain.effective_parameters().contains_key("citus.local_hostname"));
+    }
+
+    /// Proves CFG-812 (an own timeout does not cost the certificate).
+    #[test]
+    fn the_certificate_is_added_to_any_value() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut settings = member(
+            dir.path(),
+            &json!({"postgresql": {"parameters": {NODE_CONNINFO: "tcp_user_timeout=5"}}}),
+        );
+        settings.superuser.options.insert("sslcert".into(), "/node.pem".into());
+        assert_eq!(written(&settings).0.unwrap(), "tcp_user_timeout=5");
+        settings.citus.as_mut().unwrap().admits_by_certificate = true;
+        assert_eq!(written(&settings).0.unwrap(), "sslcert=/node.pem tcp_user_timeout=5");
     }
 
     /// Proves CFG-804 (the user's value is kept, wherever it is).

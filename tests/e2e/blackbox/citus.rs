@@ -163,29 +163,12 @@ async fn start_with_patroni() -> Formation {
     start(ClusterOptions { agent: Agent::Patroni, ..options(ETCD) }, &[2, 2]).await
 }
 
-/// Replaces the agent of the standby and switches over to it, twice.
-async fn move_from_patroni(formation: &mut Formation, group: usize) {
-    for standby in formation.groups[group].clone().rev() {
-        formation.cluster.stop_agent(standby).await;
-        formation.cluster.nodes[standby].agent = Agent::Hathi;
-        formation.cluster.start_agent(standby);
-        formation.ready().await;
-        if group == 0 {
-            formation.switch_over(0).await;
-            formation.ready().await;
-        } else {
-            formation.switch_over_unnoticed(group).await;
-        }
-        assert_eq!(formation.leader(group).await, standby);
-    }
-}
-
 /// Proves REST-833: Patroni's coordinator holds and releases the writes for hathi's workers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_formation_moves_from_patroni_with_the_worker_first() {
     let mut formation = start_with_patroni().await;
-    move_from_patroni(&mut formation, 1).await;
-    move_from_patroni(&mut formation, 0).await;
+    formation.move_from_patroni(1).await;
+    formation.move_from_patroni(0).await;
     formation.switch_over_unnoticed(1).await;
 }
 
@@ -193,12 +176,12 @@ async fn a_formation_moves_from_patroni_with_the_worker_first() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_formation_moves_from_patroni_with_the_coordinator_first() {
     let mut formation = start_with_patroni().await;
-    move_from_patroni(&mut formation, 0).await;
+    formation.move_from_patroni(0).await;
     // To and fro, because the move begins with the first node as the leader.
     for _ in 0..2 {
         formation.switch_over_unnoticed(1).await;
     }
-    move_from_patroni(&mut formation, 1).await;
+    formation.move_from_patroni(1).await;
 }
 
 /// Proves DCS-021 with agents: the coordinator finds the worker, and the worker the coordinator.

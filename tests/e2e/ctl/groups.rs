@@ -47,12 +47,17 @@ async fn commands_cover_all_groups_or_ask_for_one() {
     for variables in [CITUS, &[]] {
         worst_group_counts(cluster, variables).await;
         let move_line = "dcs move --to etcd3://127.0.0.1:9 --force";
-        for line in ["upgrade --cancel", "restore --cancel", move_line] {
+        for line in ["upgrade --cancel", move_line] {
             assert_refused(&call(cluster, variables, line).await, "on all groups at once");
         }
     }
-    for line in ["change-passwords --force", "rotate-secret --force"] {
-        assert_refused(&call(cluster, CITUS, line).await, "on all groups at once");
+    for line in
+        ["change-passwords --force", "rotate-secret --force", "restore", "backup --repository /r"]
+    {
+        assert_refused(
+            &call(cluster, CITUS, &format!("{line} --group 1")).await,
+            "leave out --group",
+        );
     }
     let output = call(cluster, CITUS, "demote-cluster --host 10.0.0.9 --force").await;
     assert_refused(&output, "the --group must");

@@ -12,7 +12,7 @@ use hathi_postgres::settings::citus::CitusSettings;
 async fn the_session_and_the_slots_of_a_group() {
     const SLOT: &str = "citus_shard_move_slot_2_10_7";
     let node = Node::primary("alpha").await;
-    assert!(node.pg.supervisor.open_citus_session(None, soon()).await.is_err(), "no group");
+    assert!(node.pg.supervisor.open_citus_session(None, None, soon()).await.is_err(), "no group");
     node.sql("CREATE DATABASE app").await;
     node.sql("ALTER DATABASE app SET statement_timeout = '1min'").await;
     node.sql("ALTER DATABASE app SET synchronous_commit = remote_write").await;
@@ -23,11 +23,12 @@ async fn the_session_and_the_slots_of_a_group() {
             section: CitusSection { group: CitusGroup(1), database: "app".into() },
             address: Address { host: "127.0.0.1".into(), port: settings.port },
             tcp_timeout_ms: 1000,
+            admits_by_certificate: false,
         });
     });
     node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
 
-    let session = node.pg.supervisor.open_citus_session(None, soon()).await.unwrap();
+    let session = node.pg.supervisor.open_citus_session(None, None, soon()).await.unwrap();
     for (name, expected) in [
         ("application_name", "hathi citus"),
         ("statement_timeout", "0"),

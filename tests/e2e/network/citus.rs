@@ -4,7 +4,8 @@
 
 use super::network_test::options;
 use super::on_machines;
-use hathi_test_support::Store;
+use hathi_test_support::{Agent, ClusterOptions, Store, sql, wait};
+
 use hathi_test_support::citus::{Extension, Formation, installations};
 use hathi_test_support::network::Traffic;
 use hathi_test_support::writers::Pace;
@@ -56,12 +57,16 @@ fn a_primary_that_is_cut_off_stops_before_its_successor_serves() {
 
 /// Runs a scenario on groups of these sizes, with each installation of Citus.
 fn on_real_citus(sizes: &[usize], scenario: impl AsyncFn(Formation)) {
+    with_agent(Agent::Hathi, sizes, scenario);
+}
+
+fn with_agent(agent: Agent, sizes: &[usize], scenario: impl AsyncFn(Formation)) {
     let installations = installations();
     assert!(!installations.is_empty(), "HATHI_CITUS_BIN names no PostgreSQL with Citus");
     let scenario = &scenario;
     for programs in installations {
         on_machines(sizes.iter().sum(), |network| async move {
-            let options = options(&network, ETCD);
+            let options = ClusterOptions { agent, ..options(&network, ETCD) };
             let formation = Formation::start(options, Extension::Real(programs), sizes).await;
             let versions = formation.execute(0, "SELECT citus_version(), version()").await;
             println!("{versions:?}");
@@ -117,5 +122,65 @@ fn real_citus_outlives_the_machine_of_the_coordinator() {
         formation.switch_over(0).await;
         formation.ready().await;
         survives_a_death(&mut formation, 0).await;
+    });
+}
+
+/// Each kind of coordinator hides the switchover of each kind of worker.
+#[test]
+fn real_citus_is_mixed_with_patroni() {
+    with_agent(Agent::Patroni, &[2, 2, 2], async |mut formation| {
+        formation.move_from_patroni(1).await;
+        formation.move_from_patroni(0).await;
+        formation.switch_over_unnoticed(2).await;
+        formation.switch_over_unnoticed(1).await;
+    });
+}
+
+/// Leaves a transaction prepared in the group `holder`, as if the group `origin` had committed it and lost the connection.
+async fn leave_transaction(formation: &Formation, origin: usize, holder: usize, number: usize) {
+    let name = format!("citus_{origin}_1_{}_0", 1_000_000 + number);
+    let place = formation.cluster.nodes[formation.leader(origin).await].pg();
+    let session = sql::connect(place, wait::PATIENCE).await.unwrap();
+    let record = format!(
+        "BEGIN; LOCK pg_dist_transaction; INSERT INTO pg_dist_transaction VALUES ({holder}, '{name}')"
+    );
+    session.client.batch_execute(&record).await.unwrap();
+    let prepare = format!("BEGIN; CREATE TABLE left_{number} (); PREPARE TRANSACTION '{name}'");
+    formation.execute(formation.leader(holder).await, &prepare).await;
+    session.client.batch_execute("COMMIT").await.unwrap();
+}
+
+async fn is_committed(formation: &Formation, holder: usize, number: usize) {
+    let (leader, query) = (formation.leader(holder).await, format!("TABLE left_{number}"));
+    formation.cluster.wait("the commit", || formation.query(leader, &query)).await;
+}
+
+/// Proves HA-994 and HA-995.
+#[test]
+fn real_citus_finishes_what_is_left_and_forgets_no_commit() {
+    on_real_citus(&[1, 2, 1], async |formation| {
+        // Recoveries by the timer alone would need four minutes.
+        let rounds = async {
+            for (number, origin) in [0, 2].repeat(5).into_iter().enumerate() {
+                leave_transaction(&formation, origin, 1, number).await;
+                is_committed(&formation, 1, number).await;
+            }
+        };
+        tokio::time::timeout(wait::PATIENCE, rounds).await.expect("recoveries on request");
+
+        // The copy of a worker is as it would be if it had missed a switchover.
+        let exchange = "SET LOCAL session_replication_role = replica; \
+            UPDATE pg_dist_node SET noderole = CASE noderole WHEN 'primary' THEN 'secondary' ELSE 'primary' END::noderole WHERE groupid = 1; \
+            RESET session_replication_role; UPDATE pg_dist_node SET noderack = noderack WHERE groupid = 0";
+        formation.execute(3, exchange).await;
+        leave_transaction(&formation, 2, 1, 10).await;
+        // The second of these shows that the recovery of the first has ended.
+        for number in [11, 12] {
+            leave_transaction(&formation, 2, 0, number).await;
+            is_committed(&formation, 0, number).await;
+        }
+        assert_eq!(formation.execute(1, "SELECT count(*) FROM pg_prepared_xacts").await, ["1"]);
+        formation.execute(3, exchange).await;
+        is_committed(&formation, 1, 10).await;
     });
 }

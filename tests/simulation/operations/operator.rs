@@ -195,6 +195,7 @@ impl World {
                     replication: Default::default(),
                     abandoned: Vec::new(),
                     failure: None,
+                    formation: None,
                 }),
                 OperationKind::Upgrade => {
                     let archive_hook = Some("true".to_owned());

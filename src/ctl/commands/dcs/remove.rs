@@ -6,6 +6,7 @@
 use super::{confirm, members, poll};
 use crate::connection::{Cluster, Context};
 use crate::model::dynamic_settings;
+use crate::model::groups::line_about;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::{DcsSection, node_count};
 use hathi_dcs::{ClusterView, Member, MemberName, Removal, Role, State, timestamp};
@@ -103,7 +104,18 @@ async fn remove_by_record(
         console.print_line(format!("{name} is removed already"));
         return Ok(Outcome::Done);
     }
-    let member = check_removal(&view, &name, arguments.absent).map_err(CtlError::refused)?;
+    if cluster.group.is_some()
+        && view.member(&name).is_none()
+        && let Some(other) = cluster.load_groups().await?.with_member(name.as_str()).first()
+    {
+        return Err(CtlError::refused(format!(
+            "{name} is no member of {}: add --group {other}",
+            cluster.label()
+        )));
+    }
+    let place = cluster.group.map(|group| format!(" from group {group}")).unwrap_or_default();
+    let member = check_removal(&view, &name, arguments.absent)
+        .map_err(|why| CtlError::refused(line_about(cluster.group, &why)))?;
     let name = member.map_or(name, |member| member.name.clone());
     let mut running = None;
     if let Some(member) = member {
@@ -114,7 +126,7 @@ async fn remove_by_record(
         (None, None) => "If it comes back, it will stop; its data stay",
         (None, Some(_)) => "It loses its replication slot; its volume stays",
     };
-    confirm(context, arguments.force, &format!("{effect}. Remove {name}?")).await?;
+    confirm(context, arguments.force, &format!("{effect}. Remove {name}{place}?")).await?;
     let at = timestamp::utc(chrono::Utc::now().timestamp());
     let change = change_removals(cluster, |all, view| {
         // The answer took time.
@@ -135,7 +147,7 @@ async fn remove_by_record(
         ));
         return Ok(Outcome::Unknown);
     }
-    console.print_line(format!("{name} is removed.{}", describe_leftovers(&view)));
+    console.print_line(format!("{name} is removed{place}.{}", describe_leftovers(&view)));
     console.set_json_field("removed", name.as_str());
     Ok(Outcome::Done)
 }
@@ -193,8 +205,7 @@ fn check_removal<'a>(
         None => {
             let names: Vec<_> = view.members.iter().map(|member| member.name.as_str()).collect();
             Err(format!(
-                "the cluster has no member {name}; it has {}. If {name} has been down for a long time, add --absent; \
-                 if it is in another Citus group, add --group",
+                "the cluster has no member {name}; it has {}. If {name} has been down for a long time, add --absent",
                 names.join(", ")
             ))
         }

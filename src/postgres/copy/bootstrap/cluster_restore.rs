@@ -310,11 +310,11 @@ fn auto_conf(
         lines.extend(given.iter().map(|(name, value)| line(name, value)));
     }
     lines.retain(|line| name(line) != "recovery_target_time" || !line.contains(END_OF_ARCHIVE));
-    if let Some(time) = target.time_text() {
+    if let Some((parameter, value)) = target.parameter() {
         // PostgreSQL refuses two kinds of targets.
         let is_other = |kind: &str| ["", "_lsn", "_name", "_time", "_xid"].contains(&kind);
         lines.retain(|line| !name(line).strip_prefix("recovery_target").is_some_and(is_other));
-        lines.push(line("recovery_target_time", &time));
+        lines.push(line(parameter, &value));
     }
     lines.extend(target.timeline.iter().map(|timeline| line("recovery_target_timeline", timeline)));
     lines.push(line("recovery_target_action", "promote"));

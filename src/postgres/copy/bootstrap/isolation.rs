@@ -16,6 +16,7 @@ use std::path::Path;
 
 /// Time limit in milliseconds for one statement.
 const LIMIT_MS: u64 = 60_000;
+const DATABASES: &str = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
 /// The jobs of pg_cron, pgAgent, pg_timetable and TimescaleDB: the table, its key, and the column that enables a job.
 const JOB_TABLES: [(&str, &str, &str); 5] = [
     ("cron.job", "jobid", "active"),
@@ -34,6 +35,11 @@ pub(crate) fn server_options(data_dir: &Path, hot_standby: bool) -> Vec<String> 
         "--max_logical_replication_workers=0",
         "--archive_command=",
         "--archive_cleanup_command=",
+        // Citus has the addresses of the running groups, and would pass statements on. This file verifies no server.
+        "--citus.node_conninfo=sslmode=verify-full sslrootcert=/dev/null",
+        "--citus.enable_ddl_propagation=off",
+        // Otherwise pg_amcheck would not see the shards.
+        "--citus.show_shards_for_app_name_prefixes=*",
     ];
     options.extend((major_version(data_dir) >= 15).then_some("--archive_library="));
     options.push(if hot_standby { "--hot_standby=on" } else { "--hot_standby=off" });
@@ -57,14 +63,26 @@ pub(crate) async fn isolate(
              'The subscription %I in the database %I is disabled. Do not enable it, and in a copy do not drop it: see \
              \"What is disabled in restored data\" in the book.', subname, (SELECT datname FROM pg_database WHERE oid = subdbid))";
         let mut changes = query(session, subscriptions).await?;
-        let databases = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
-        for database in query(session, databases).await? {
+        for database in query(session, DATABASES).await? {
             changes.extend(disable_jobs(&recovery_state(settings, &database).await?.0).await?);
         }
         Ok(changes)
     };
     work.await
         .map_err(|why: SqlError| PgError::failed("disabling the subscriptions and the jobs", why))
+}
+
+/// Returns the databases of a recovered server that have the extension Citus.
+pub(crate) async fn list_citus_databases(
+    settings: &PostgresSettings,
+    session: &Session,
+) -> Result<Vec<String>, SqlError> {
+    let (sql, mut found) =
+        ("SELECT current_database() FROM pg_extension WHERE extname = 'citus'", Vec::new());
+    for database in query(session, DATABASES).await? {
+        found.extend(query(&recovery_state(settings, &database).await?.0, sql).await?);
+    }
+    Ok(found)
 }
 
 /// Returns the first column. The triggers of the schedulers are off, because they may need a library that is not loaded.

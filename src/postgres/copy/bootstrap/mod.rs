@@ -233,6 +233,10 @@ impl Bootstrapper {
         // A restored backup has the extension, and the metadata of its formation. (PG-111)
         if let (Some(citus), BootstrapMethod::Initdb) =
             (&settings.citus, &settings.bootstrap.method)
+            && !matches!(
+                self.copy_target.preserved_bootstrap(),
+                Some(PreservedBootstrap::Restored(_))
+            )
         {
             let created = create_group(settings, citus, Deadline::in_ms(CITUS_LIMIT_MS)).await;
             created.map_err(|why| PgError::failed("creating the Citus database", why))?;

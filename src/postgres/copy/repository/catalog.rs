@@ -67,7 +67,7 @@ async fn ask(
     run(shell(&line)?, &describe_unreadable(repository), Some(by)).await.map(|()| file)
 }
 
-fn describe_unreadable(repository: &Repository) -> String {
+pub(super) fn describe_unreadable(repository: &Repository) -> String {
     format!("the repository {} cannot be read", repository.location)
 }
 
@@ -231,7 +231,7 @@ struct Stored {
 }
 
 /// The files of an archive, and the way to one of its timelines.
-struct Archive {
+pub(super) struct Archive {
     files: BTreeMap<WalFile, Stored>,
     timeline: Timeline,
     ancestors: Vec<TimelineEnd>,
@@ -325,6 +325,16 @@ impl Archive {
         later.last().map_or(self.timeline, |end| end.timeline)
     }
 
+    /// Lists the segments of a range after the end of its backup: the start, the name, and the Unix time of its storage.
+    pub fn list_segments(&self, range: &Range) -> impl Iterator<Item = (Lsn, String, i64)> {
+        let bytes = range.backup.segment_bytes;
+        (range.backup.stop.0.div_ceil(bytes)..range.end.0 / bytes).filter_map(move |number| {
+            let start = Lsn(number * bytes);
+            let name = segment_name(self.timeline_before(start.0 + bytes), start, bytes);
+            Some((start, name.clone(), self.files.get(&name.into())?.time))
+        })
+    }
+
     /// Follows the WAL as a recovery would. `None`: the backup is of another history, or lacks some of its own WAL.
     fn follow(&self, backup: Backup, time: Option<DateTime<Utc>>) -> Option<Range> {
         let bytes = backup.segment_bytes;
@@ -409,19 +419,29 @@ pub async fn find_ranges(
     repository: &Repository,
     wanted: &Wanted,
 ) -> Result<Vec<Range>, BackupError> {
+    Ok(read_archive(repository, wanted).await?.map(|it| it.0).unwrap_or_default())
+}
+
+/// As [`find_ranges`], with the archive. `None`: there is no backup.
+pub(super) async fn read_archive(
+    repository: &Repository,
+    wanted: &Wanted,
+) -> Result<Option<(Vec<Range>, Archive)>, BackupError> {
     let mut backups = Catalog::read(repository, wanted.major).await?.backups;
     backups.retain(|it| match (&wanted.backup, &wanted.system_id) {
         (Some(name), _) => it.name == *name,
         (None, id) => id.as_ref().is_none_or(|id| *id == it.system_id),
     });
     let before = backups.iter().rfind(|it| wanted.time.is_none_or(|time| it.ended <= time));
-    let Some(newest) = before.or(backups.first()).cloned() else { return Ok(Vec::new()) };
+    let Some(newest) = before.or(backups.first()).cloned() else { return Ok(None) };
     let is_known = wanted.system_id.as_ref().is_none_or(|id| *id == newest.system_id);
     let archive = Archive::read(repository, &newest, wanted.timeline.filter(|_| is_known)).await?;
     let time = wanted.time;
     backups.retain(|it| (&it.archive, &it.system_id) == (&newest.archive, &newest.system_id));
-    Ok(on_disk(move || Ok(backups.into_iter().filter_map(|it| archive.follow(it, time)).collect()))
-        .await?)
+    Ok(on_disk(move || {
+        Ok(Some((backups.into_iter().filter_map(|it| archive.follow(it, time)).collect(), archive)))
+    })
+    .await?)
 }
 
 /// Returns the range of the newest backup that has ended before the wanted time. (PG-998)

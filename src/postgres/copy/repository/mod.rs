@@ -8,10 +8,12 @@
 
 mod catalog;
 mod recovery;
+mod restore_points;
 pub mod verification;
 
 pub use catalog::{Range, Wanted, find_range, find_ranges, format_time, list_clusters};
 pub use recovery::{Recovered, restore_for_bootstrap};
+pub use restore_points::{SharedPoint, find_restore_point};
 
 use catalog::Catalog;
 use chrono::{TimeDelta, Utc};

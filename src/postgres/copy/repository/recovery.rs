@@ -7,6 +7,7 @@ use crate::bootstrap::{isolation, recovery_log, restore_check};
 use chrono::{DateTime, Utc};
 use hathi_config::{Repository, ToolAction};
 use hathi_disk::on_disk;
+use hathi_model::restore::RestoreTarget;
 use hathi_postgres_data_dir::agent_files::{DYNAMIC_CONFIG_FILE, OF_INIT_FILE, RESTORE_DIR};
 use hathi_postgres_data_dir::atomic_files::{list_if_present, replace};
 use hathi_postgres_data_dir::restore_progress::{self, RestoreStep};
@@ -40,8 +41,8 @@ pub(super) struct Recovery<'a> {
     /// Its `data_dir` has the restored backup.
     pub settings: &'a PostgresSettings,
     pub range: &'a Range,
-    /// `None`: the recovery must reach the end of the range.
-    pub time: Option<DateTime<Utc>>,
+    /// See [`RestoreTarget::parameter`]. `None`: the recovery must reach the end of the range.
+    pub target: Option<(&'static str, String)>,
     /// The files with the original's parameters; the last one counts most.
     pub configuration: Vec<PathBuf>,
     /// Further options of the server, with its `restore_command`.
@@ -101,7 +102,8 @@ impl Recovery<'_> {
             // The start is repeated only if the WAL has raised a limit.
             let options = on_disk(prepare).await?;
             if options == tried {
-                let advice = self.time.map_or("", |_| ", which needs a commit after --time,");
+                let time = self.target.as_ref().filter(|it| it.0.ends_with("_time"));
+                let advice = time.map_or("", |_| ", which needs a commit after --time,");
                 return Err(self.explain(format!("the recovery{advice} has failed")).await);
             }
             let mut server = self.start(&options)?;
@@ -129,8 +131,8 @@ impl Recovery<'_> {
         let later = (range.timeline != range.backup.timeline).then(|| range.timeline.to_string());
         command
             .arg(format!("--recovery_target_timeline={}", later.as_deref().unwrap_or("current")));
-        let time = self.time.map(|it| it.format("--recovery_target_time=%F %T%.f+00").to_string());
-        command.args(time).arg("--recovery_target_action=promote").args(&self.options);
+        let target = self.target.as_ref().map(|(name, value)| format!("--{name}={value}"));
+        command.args(target).arg("--recovery_target_action=promote").args(&self.options);
         command.current_dir(&settings.data_dir).stdin(Stdio::null()).process_group(0);
         // SAFETY: the closure makes one system call.
         unsafe {
@@ -151,7 +153,7 @@ impl Recovery<'_> {
         };
         let end = timeline_history::parse(&on_disk(read).await?).pop().map(|it| it.switch_lsn);
         let (end, Range { end: expected, backup, .. }) = (end.unwrap_or_default(), self.range);
-        if self.time.is_some()
+        if self.target.is_some()
             || !restore_check::has_missed_segment(end, *expected, backup.segment_bytes)
         {
             return Ok(());
@@ -178,6 +180,8 @@ pub struct Recovered {
     pub last_commit: Option<DateTime<Utc>>,
     /// A sentence for each thing that was disabled.
     pub disabled: Vec<String>,
+    /// The databases that have the extension, if the node is in a Citus group.
+    pub citus_databases: Vec<String>,
     /// The address of the server that was backed up, if it listened on just one.
     pub original: Option<(String, u16)>,
 }
@@ -189,7 +193,7 @@ pub struct Recovered {
 pub async fn restore_for_bootstrap(
     repository: &Repository,
     range: &Range,
-    time: Option<DateTime<Utc>>,
+    target: &RestoreTarget,
     settings: &PostgresSettings,
 ) -> Result<Recovered, BackupError> {
     let data_dir = &settings.data_dir;
@@ -201,13 +205,22 @@ pub async fn restore_for_bootstrap(
     let fetch = repository.command(ToolAction::FetchWal, data_dir, None);
     let options = vec![format!("--restore_command={fetch}"), format!("--archive_mode={mode}")];
     let files = ["postgresql.conf.backup", "postgresql.conf"].map(|name| data_dir.join(name));
-    let recovery =
-        Recovery { settings, range, time, configuration: files.into(), options, preamble: "" };
+    let recovery = Recovery {
+        settings,
+        range,
+        target: target.parameter(),
+        configuration: files.into(),
+        options,
+        preamble: "",
+    };
     let (mut server, mut recovered) = (recovery.run().await?, Recovered::default());
     // The agent also gets into a backup with another superuser, and isolates it then.
     if let Ok((session, _)) = recovery_state(settings, "template1").await {
         recovered.last_commit = restore_check::read_last_commit(&session).await;
         recovered.disabled = isolation::isolate(settings, &session).await?;
+        if settings.citus.is_some() {
+            recovered.citus_databases = isolation::list_citus_databases(settings, &session).await?;
+        }
     }
     server.signal(Signal::INT);
     server.0.wait().await?;

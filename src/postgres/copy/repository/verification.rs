@@ -153,7 +153,7 @@ async fn restore_and_check(
     let options = small.map(String::from).into_iter().chain([fetch]).collect();
     let configuration = vec![live.config_file(), live.data_dir.join("postgresql.auto.conf")];
     let _server =
-        Recovery { settings, range, time: None, configuration, options, preamble }.run().await?;
+        Recovery { settings, range, target: None, configuration, options, preamble }.run().await?;
     let restore_seconds = boottime().since(began).div_ceil(1_000);
 
     let database = verify.database.as_ref().unwrap_or(&live.database);

@@ -273,7 +273,7 @@ impl ConfigFiles {
         let is_locked_out = self.has_client_lockout.load(Ordering::Acquire);
         let server = self.server.clone();
         let work = run_blocking(move || {
-            if let Some(warning) = citus::add_tcp_timeouts(&settings, &mut parameters) {
+            if let Some(warning) = citus::complete_node_conninfo(&settings, &mut parameters) {
                 server.warn_once(warning);
             }
             let was_locked_out = client_lockout::set(&settings, false)

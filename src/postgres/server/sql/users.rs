@@ -8,10 +8,12 @@ use hathi_postgres_settings::PostgresSettings;
 
 const OPERATION: &str = "creating the users";
 
-/// Keeps passwords out of the server's log, and synchronous standbys out of the way. (PG-109)
+/// Keeps passwords out of the server's log, and synchronous standbys out of the way. Each group of Citus changes its own
+/// roles. (PG-109)
 pub const QUIET_SESSION: &str = "SET log_statement TO none; SET log_min_duration_statement TO -1; \
  SET log_min_error_statement TO log; SET pg_stat_statements.track_utility TO off; \
- SET pgaudit.log TO none; SET synchronous_commit TO local; SET default_transaction_read_only TO off";
+ SET pgaudit.log TO none; SET synchronous_commit TO local; SET default_transaction_read_only TO off; \
+ SET citus.enable_alter_role_propagation TO off";
 
 /// Creates the superuser, if both name and password are configured.
 pub async fn create_superuser(settings: &PostgresSettings, by: Deadline) -> Result<(), PgError> {

@@ -13,12 +13,12 @@ const COUNT: &str = "SELECT count(*) FROM orders";
 
 impl Machines {
     /// Runs a command that must fail with these words.
-    async fn refuses(&self, n: usize, line: &str, words: &str) {
+    pub(super) async fn refuses(&self, n: usize, line: &str, words: &str) {
         let said = self.run(n, &format!("{line} # exit status 1")).await;
         assert!(said.lines().last().unwrap().contains(words), "{line}: {said}");
     }
 
-    async fn refuses_init(&self, n: usize, options: &str, words: &str) {
+    pub(super) async fn refuses_init(&self, n: usize, options: &str, words: &str) {
         self.refuses(n, &format!("{INIT} --yes --address 10.0.0.{n} {options}"), words).await;
         assert_eq!(self.run(n, "find /etc/hathi /var/lib/postgresql -name '*main*'").await, "");
     }

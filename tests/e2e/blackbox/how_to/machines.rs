@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 const FILE: &str = "/etc/hathi/main.yml";
 /// A block of these commands changes nothing. It is repeated until it prints what the page shows, as a reader would do.
-const READING: [&str; 15] = [
+const READING: [&str; 16] = [
     "systemctl status",
     "hathi ctl clusters",
     "hathi ctl wait",
@@ -21,6 +21,7 @@ const READING: [&str; 15] = [
     "hathi ctl show-config",
     "hathi ctl dcs status",
     "hathi witness --check",
+    "su - postgres -c 'psql citus -c \"SELECT groupid, ",
     "curl -sS",
     "curl -fsS -o /dev/null",
     "openssl s_client",
@@ -33,7 +34,8 @@ pub struct Machines {
     running: BTreeMap<usize, Child>,
     network: Arc<Network>,
     _owner: leftovers::Owner,
-    dir: tempfile::TempDir,
+    /// The machines see it as `/mnt`.
+    pub dir: tempfile::TempDir,
 }
 
 impl Machines {
@@ -48,7 +50,7 @@ impl Machines {
         leftovers::clean("hathi-how-to-");
         let dir = osuser::server_dir("hathi-how-to-");
         let owner = leftovers::Owner::of(dir.path()).unwrap();
-        Self { running: BTreeMap::new(), network: Network::lay(6).unwrap(), _owner: owner, dir }
+        Self { running: BTreeMap::new(), network: Network::lay(8).unwrap(), _owner: owner, dir }
     }
 
     pub fn boot(&mut self, n: usize) {

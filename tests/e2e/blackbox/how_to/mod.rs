@@ -3,6 +3,7 @@
 
 mod as_root;
 mod backups;
+mod citus;
 mod everyday;
 mod generated;
 mod machines;
@@ -22,20 +23,24 @@ fn steps<const N: usize>(page: &mut Runbook, heading: &str) -> [Block; N] {
 
 /// Starts three members of etcd on a fourth machine, and returns their addresses.
 async fn start_etcd(machines: &mut Machines) -> String {
-    machines.boot(4);
+    start_etcd_on(machines, 4).await
+}
+
+async fn start_etcd_on(machines: &mut Machines, n: usize) -> String {
+    machines.boot(n);
     let hosts = ["10.0.0.21", "10.0.0.22", "10.0.0.23"];
     let members = hosts.map(|host| format!("{host}=http://{host}:2380")).join(",");
     for host in hosts {
         let line = format!(
             "ip address add {host}/24 dev eth0; {} --name {host} --data-dir /tmp/{host} --initial-cluster {members} \
              --listen-peer-urls http://{host}:2380 --initial-advertise-peer-urls http://{host}:2380 \
-             --listen-client-urls http://{host}:2379 --advertise-client-urls http://{host}:2379 &>>/mnt/db4.log &",
+             --listen-client-urls http://{host}:2379 --advertise-client-urls http://{host}:2379 &>>/mnt/db{n}.log &",
             EtcdVersion::V35.binary().display()
         );
-        machines.run(4, &line).await;
+        machines.run(n, &line).await;
     }
     for host in hosts {
-        machines.shows(4, &format!("curl -sS http://{host}:2379/health"), "\"true\"").await;
+        machines.shows(n, &format!("curl -sS http://{host}:2379/health"), "\"true\"").await;
     }
     hosts.map(|host| format!("{host}:2379")).join(",")
 }
@@ -58,6 +63,7 @@ fn each_page_has_a_test() {
         include_str!("set_up.rs"),
         include_str!("everyday.rs"),
         include_str!("backups.rs"),
+        include_str!("citus.rs"),
     ]
     .concat();
     for title in ["Tutorial", "How to set up a cluster", "How to run a cluster"] {

@@ -2,7 +2,6 @@
 
 use super::machines::Machines;
 use super::{ALL, Runbook, start_etcd, steps};
-use hathi_test_support::citus::installations;
 use hathi_test_support::cluster::patroni_bin;
 use hathi_test_support::etcd::cache_dir;
 use serde_json::json;
@@ -249,53 +248,6 @@ async fn from_patroni() {
     }
     machines.type_block(1, &resume).await;
     machines.is_healthy_under(1).await;
-}
-
-/// The machines have empty directories `/tmp` and `/root`, so the installations must lie elsewhere.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_formation_on_real_citus() {
-    let installations = installations();
-    assert!(!installations.is_empty(), "HATHI_CITUS_BIN names no PostgreSQL with Citus");
-    for programs in installations {
-        set_up_citus(&programs.display().to_string()).await;
-    }
-}
-
-async fn set_up_citus(programs: &str) {
-    let mut page = Runbook::open("citus.md");
-    let mut machines = Machines::new();
-    start_etcd(&mut machines).await;
-    [1, 2, 3, 5, 6].into_iter().for_each(|n| machines.boot(n));
-    let [init] = steps(&mut page, "1. Write the files");
-    machines.write(1, "/mnt/secret", "").await;
-    let said = machines.type_block(1, &init.with("/usr/lib/postgresql/17/bin", programs)).await;
-    machines.run(1, "sed -n 's/^# secret: //p' /etc/hathi/main.yml >/mnt/secret").await;
-    for (n, line) in (2..).zip(said.lines().filter(|line| line.contains("hathi init --join"))) {
-        machines.run(n, &format!("{line} </mnt/secret")).await;
-    }
-
-    let heading = "2. Name the groups, and start the agents";
-    for nodes in [[1, 3, 5], [2, 4, 6]] {
-        for (group, n) in nodes.into_iter().enumerate() {
-            let keys =
-                page.example(heading, "yaml").replace("group: 0", &format!("group: {group}"));
-            machines.edit(n, &keys).await;
-            machines.follow(&mut page, heading, &[n]).await;
-        }
-        machines.shows(1, "hathi ctl list | grep -c 'Leader *| running'", "3").await;
-    }
-
-    let has = async |query: &str, value: &str| {
-        let line = format!("echo \"<$(su - postgres -c 'psql citus -XAtc \"{query}\"')>\"");
-        machines.shows(1, &line, &format!("<{value}>")).await;
-    };
-    has("SELECT count(*), count(nullif(metadatasynced, false)) >= 3 FROM pg_dist_node", "6|t")
-        .await;
-    machines.follow(&mut page, "3. Check the result", &[1]).await;
-    machines.follow(&mut page, "4. Distribute a table", &[1]).await;
-    machines.follow(&mut page, "Switch a worker over", &[1]).await;
-    machines.has(4, "SELECT pg_is_in_recovery()", "f").await;
-    has("SELECT count(*) FROM orders", "100").await;
 }
 
 /// Starts Debian's server 15/main, after `fill` has run on its stopped cluster. The machine has no real systemd, so

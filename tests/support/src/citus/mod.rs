@@ -1,12 +1,12 @@
 //! A formation of Citus: several groups under one scope in one store, on the real extension or on a stand-in.
 
-mod stand_in;
+pub mod stand_in;
 
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::fast_failover::metric;
 use crate::wait::PATIENCE;
 use crate::writers::{Pace, TABLE, Writers, Written};
-use crate::{sql, yaml};
+use crate::{Agent, sql, yaml};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -286,6 +286,23 @@ impl Formation {
         let written = writers.stop().await;
         self.cluster.wait("all rows, and whole", || self.looks_consistent(&written)).await;
         written
+    }
+
+    /// Replaces the agent of the standby and switches over to it, twice.
+    pub async fn move_from_patroni(&mut self, group: usize) {
+        for standby in self.groups[group].clone().rev() {
+            self.cluster.stop_agent(standby).await;
+            self.cluster.nodes[standby].agent = Agent::Hathi;
+            self.cluster.start_agent(standby);
+            self.ready().await;
+            if group == 0 {
+                self.switch_over(0).await;
+                self.ready().await;
+            } else {
+                self.switch_over_unnoticed(group).await;
+            }
+            assert_eq!(self.leader(group).await, standby);
+        }
     }
 
     /// Restarts the primary of a worker while a client writes at the coordinator, which must get no error.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Makes the copy in the new directory `root`, and returns the directory of its programs.
-pub(super) fn install(root: &Path) -> PathBuf {
+pub fn install(root: &Path) -> PathBuf {
     std::fs::create_dir(root).expect("a directory");
     // PostgreSQL looks for its other files relative to the real place of its program, so only those can be links.
     let programs = copy(root, "--bindir", "--dereference");

@@ -60,3 +60,11 @@ CREATE SEQUENCE citus_recoveries;
 CREATE FUNCTION recover_prepared_transactions() RETURNS int LANGUAGE sql AS $$
     SELECT 0 * nextval('pg_catalog.citus_recoveries')::int
 $$;
+
+-- No server answers.
+CREATE FUNCTION master_run_on_worker(hosts text[], ports int[], statements text[], is_parallel bool)
+RETURNS TABLE (node_name text, node_port int, success bool, result text) LANGUAGE sql AS $$
+    SELECT *, false, '' FROM unnest(hosts, ports)
+$$;
+
+CREATE TABLE pg_dist_transaction (groupid int, gid text);
