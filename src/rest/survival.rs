@@ -16,7 +16,7 @@ document! {
         failures: usize,
         /// A failover in one of those cases may lose confirmed commits.
         may_lose_commits?: bool,
-        /// The cluster accepts no writes, or it has several nodes and survives no failure. A store with a single server on a machine of its own does not set this.
+        /// The cluster accepts no writes, or it has several members and survives no failure. A store with a single server on a machine of its own does not set this.
         is_at_risk?: bool,
         /// The voters of an external store are unknown, so the result assumes that the store keeps working.
         omits_store?: bool,

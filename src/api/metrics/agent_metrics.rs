@@ -176,7 +176,7 @@ impl AgentMetrics {
 
         let name = "hathi_fast_failover_events_total";
         let help =
-            "What this node did, or would have done, about a silent primary or silent standbys.";
+            "What this member did, or would have done, about a silent primary or silent standbys.";
         page.header("counter", name, help);
         for event in HEARTBEAT_EVENTS {
             let count = self.heartbeat_events.lock().get(event).copied().unwrap_or(0);
@@ -185,7 +185,7 @@ impl AgentMetrics {
 
         let name = "hathi_switchover_step_seconds";
         let help =
-            "Duration of each step of the planned changes of the leader that this node began.";
+            "Duration of each step of the planned changes of the leader that this member began.";
         page.header("summary", name, help);
         for (step, times) in HandoverStep::ALL.into_iter().zip(self.handovers.lock().iter()) {
             summary(page, name, &format!(",step=\"{}\"", step.as_str()), times);

@@ -376,7 +376,7 @@ fn epoch(text: Option<&str>) -> String {
 fn render_lease(rendered: &RenderedResponses, now: Millis, page: &mut MetricsPage) {
     let left = rendered.snapshot.leader_until.map_or(0, |until| until.since(now));
     let left = format!("{}.{:03}", left / 1000, left % 1000);
-    page.gauge("hathi_lease_seconds_left", "Seconds for which this node may still lead.", left);
+    page.gauge("hathi_lease_seconds_left", "Seconds for which this member may still lead.", left);
     let ttl = rendered.snapshot.settings.timing.ttl;
     page.gauge("hathi_ttl_seconds", "The ttl in force, at most what the DCS supports.", ttl);
 }

@@ -148,7 +148,7 @@ settings! {
             "maximum_lag_on_failover" = 1_048_576 =>
                 "bytes, without a unit | | at once | A standby that is further behind the leader's last published \
                  position is not promoted automatically. In the synchronous modes the limit does not apply to a \
-                 standby that has every acknowledged commit.";
+                 standby that has every confirmed commit.";
         }
         /// A member on an older timeline than the cluster's takes part in no leader race. (CFG-272)
         check_timeline: bool = flag {
@@ -244,7 +244,7 @@ settings! {
             "failback_after" = 0 =>
                 "seconds, or a time such as `2h` | | at once | The time for which a member with a higher \
                  `failover_priority` must be healthy before the leader \
-                 [switches over to it](../switchover.md#go-back-to-a-preferred-node). With 0 the leader stays. | no \
+                 [switches over to it](../switchover.md#go-back-to-a-preferred-member). With 0 the leader stays. | no \
                  such key.";
         }
         /// The number of timelines kept in `history`; 0: all. (CFG-265)
@@ -263,18 +263,18 @@ settings! {
         automatic_node_count: Option<u32> = synchronous {
             "synchronous_mode" = false =>
                 "boolean, or `quorum` | | at once | Makes commits wait for standbys, and promotes only a standby that \
-                 has every acknowledged commit. With `quorum` any `synchronous_node_count` standbys may confirm a \
+                 has every confirmed commit. With `quorum` any `synchronous_node_count` standbys may confirm a \
                  commit. An unreadable value is on. | an unreadable value is off.";
             "synchronous_mode_strict" = false =>
                 "boolean | | at once | Makes commits wait while there is no standby. Without this key, the primary \
-                 then acknowledges commits alone.";
+                 then confirms commits alone.";
             "synchronous_node_count" = 1 =>
                 "number | | at once | The number of standbys that must confirm a commit, at least 1. | with 0 no \
                  standby is synchronous, unless the mode is strict.";
             "automatic_node_count" =>
                 "number | | at once | The value of `synchronous_node_count` that hathi chose last; `hathi init` \
                  writes it. While this key is present, the leader [adjusts the count to the number of \
-                 nodes](../nodes.md#how-many-standbys-confirm-a-commit), unless you have set another count. | no such \
+                 members](../nodes.md#how-many-standbys-confirm-a-commit), unless you have set another count. | no such \
                  key.";
             "synchronous_cross_site" = "any" =>
                 "`any`, `local_only`, `remote_only`, `prefer_local`, `prefer_remote` or `balanced` | | at once | The \

@@ -309,7 +309,7 @@ fn a_lost_majority() {
         assert!(said.contains("`hathi ctl failover --candidate node3`"), "{said}");
         let (code, said) = cluster.run_ctl(2, "dcs recover").await;
         assert!(code == 1 && said.contains("will be lost. Promote node3?"), "{said}");
-        book.run(&mut cluster, 2, "Go on with one node").await;
+        book.run(&mut cluster, 2, "Go on with one member").await;
         assert!(cluster.run_ctl(2, "dcs recover").await.1.contains("a store of one already"));
         shows(&cluster, 2, "SELECT pg_is_in_recovery()", "f").await;
         shows(&cluster, 2, "SHOW synchronous_standby_names", "").await;
@@ -323,7 +323,7 @@ fn a_lost_majority() {
             assert_eq!(cluster.nodes[i].postmaster(), None);
         }
         for i in 0..2 {
-            book.run(&mut cluster, i, "Bring an old node back").await;
+            book.run(&mut cluster, i, "Bring an old member back").await;
             shows(&cluster, i, "TABLE later", "8").await;
         }
         assert_eq!(whole(&cluster).await, 2);

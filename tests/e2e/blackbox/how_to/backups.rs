@@ -65,13 +65,13 @@ async fn a_lost_cluster_is_rebuilt() {
 
     (4..=6).for_each(|n| machines.boot(n));
     let mut page = Runbook::open("runbooks/lost-cluster.md");
-    let [restore] = steps(&mut page, "1. Restore the first node");
+    let [restore] = steps(&mut page, "1. Restore the first member");
     machines.type_block(4, &restore.with("hathi init", &format!("env {INIT}"))).await;
     machines.has(4, COUNT, "2").await;
     machines.shows(4, "hathi ctl show-config", "work_mem: 7MB").await;
     machines.has(4, "SHOW max_connections", "120").await;
     machines.run(4, "sed -n 's/^# secret: //p' /etc/hathi/main.yml >/mnt/secret").await;
-    let [join] = steps(&mut page, "2. Add the other nodes");
+    let [join] = steps(&mut page, "2. Add the other members");
     for n in [5, 6] {
         machines.type_block(n, &join.with("10.0.0.5", &format!("10.0.0.{n}"))).await;
     }

@@ -86,25 +86,25 @@ async fn passwords_and_nodes() {
     let mut page = Runbook::open("nodes.md");
     machines.follow(&mut page, "Before you begin", &[1]).await;
     (4..=6).for_each(|n| machines.boot(n));
-    let [secret, join, check] = steps(&mut page, "Add a node");
+    let [secret, join, check] = steps(&mut page, "Add a member");
     machines.write(1, "/mnt/secret", &machines.type_block(2, &secret).await).await;
     machines.type_block(4, &join).await;
     machines.has(4, "TABLE orders", "7").await;
     machines.type_block(1, &check).await;
     machines.run(1, "grep 'raft: refused 10.0.0.4' /mnt/db?.log # exit status 1").await;
 
-    for (n, block) in [1, 4, 1].into_iter().zip(steps::<3>(&mut page, "Remove a node")) {
+    for (n, block) in [1, 4, 1].into_iter().zip(steps::<3>(&mut page, "Remove a member")) {
         machines.type_block(n, &block).await;
     }
     machines.shows(1, "hathi ctl dcs status", "3 of 3 voters").await;
 
     machines.destroy(3);
-    for (n, block) in [1, 1, 6, 1].into_iter().zip(steps::<4>(&mut page, "Replace a node")) {
+    for (n, block) in [1, 1, 6, 1].into_iter().zip(steps::<4>(&mut page, "Replace a member")) {
         machines.type_block(n, &block).await;
     }
     machines.has(6, "TABLE orders", "7").await;
 
-    let [stop, change, check] = steps(&mut page, "Change the address of a node");
+    let [stop, change, check] = steps(&mut page, "Change the address of a member");
     machines.type_block(2, &stop).await;
     machines.run(2, "ip address flush dev eth0; ip address add 10.0.0.12/24 dev eth0").await;
     machines.type_block(2, &change).await;
@@ -179,7 +179,7 @@ async fn tls_failover_and_the_store() {
     let mut page = Runbook::open("fast-failover.md");
     machines.follow(&mut page, "Turn on fast failover", &[1]).await;
     let mut page = Runbook::open("upgrade-hathi.md");
-    machines.follow(&mut page, "Upgrade one node at a time", &ALL).await;
+    machines.follow(&mut page, "Upgrade one member at a time", &ALL).await;
 
     let mut page = Runbook::open("embedded-store.md");
     let [save, restore, check] = steps(&mut page, "Save and restore");
@@ -199,7 +199,7 @@ async fn tls_failover_and_the_store() {
             .await;
         for n in ALL {
             machines.edit(n, "raft: null").await;
-            machines.edit_and_follow(&mut page, "2. Switch each node to the new store", &[n]).await;
+            machines.edit_and_follow(&mut page, "2. Switch each member to the new store", &[n]).await;
         }
     };
     tokio::join!(machines.type_block(1, &begin), second_terminal);
@@ -253,7 +253,7 @@ async fn upgrades_and_sites() {
     have_version_17(&machines).await;
 
     let mut page = Runbook::open("sites.md");
-    let first = "1. Name the site of each node";
+    let first = "1. Name the site of each member";
     for (n, site) in (1..).zip(["frankfurt", "dublin", "paris"]) {
         let keys = page.example(first, "yaml").replace("frankfurt", site);
         machines.write(n, "/etc/hathi/main.local.yml", &keys).await;

@@ -219,7 +219,7 @@ async fn from_patroni() {
     let hosts = start_etcd(&mut machines).await;
     start_patroni(&mut machines, |_| json!({"etcd3": {"hosts": hosts}})).await;
     machines.type_block(1, &validate.with("hathi ", "cd /; runuser -u postgres -- hathi ")).await;
-    let [replace, switch] = steps(&mut page, "Move one node at a time");
+    let [replace, switch] = steps(&mut page, "Move one member at a time");
     for n in ALL {
         if n == 1 {
             machines.type_block(2, &switch.with("hathi", r"printf '\ndb2\n\ny\n' | hathi")).await;
