@@ -2,8 +2,10 @@
 
 use crate::plan::{self, Formation};
 use crate::sql::{OLD_TRANSACTION_SECONDS, ServerFacts};
-use hathi_dcs::Millis;
+use hathi_dcs::{CitusGroup, GroupViews, Millis};
+use hathi_model::operation::OperationStep;
 use hathi_model::problem::{Problem, ProblemKind};
+use hathi_model::restore::Restore;
 use std::collections::BTreeMap;
 
 /// The kinds of the problems that this crate reports.
@@ -12,6 +14,7 @@ const PROBLEM_KINDS: &[ProblemKind] = &[
     ProblemKind::CitusMetadata,
     ProblemKind::CitusPrepared,
     ProblemKind::CitusSynchronous,
+    ProblemKind::CitusRestore,
     ProblemKind::Backup,
 ];
 
@@ -65,6 +68,25 @@ pub(crate) fn find(
     found
 }
 
+/// Finds the workers that have gone on with their old data after the coordinator has kept its restored ones. (HA-998)
+pub(crate) fn find_unrestored_workers(views: &GroupViews) -> Vec<Finding> {
+    let last = views.get(&CitusGroup::COORDINATOR).and_then(Restore::last);
+    let Some((part, time)) = last.and_then(|it| it.formation.zip(it.target.time)) else {
+        return Vec::new();
+    };
+    let is_left_out = |group: &&CitusGroup| {
+        let record = views.get(group).map(|view| part.find(view));
+        record.is_some_and(|it| it.is_none_or(|it| it.step == OperationStep::Failed))
+    };
+    let describe =
+        |group| format!("group {group} was not restored to {} with the others", time.to_rfc3339());
+    part.workers
+        .iter()
+        .filter(is_left_out)
+        .map(|it| (ProblemKind::CitusRestore, describe(it)))
+        .collect()
+}
+
 /// Makes one problem of each kind that has findings.
 pub(crate) fn problems(lasting: &[Finding], last_error: Option<&str>) -> Vec<Problem> {
     let problem = |&kind: &ProblemKind| {
@@ -86,7 +108,39 @@ pub(crate) fn problems(lasting: &[Finding], last_error: Option<&str>) -> Vec<Pro
 mod tests {
     use super::*;
     use crate::plan::{Node, Row, Wanted};
-    use hathi_dcs::{Address, CitusGroup};
+    use hathi_dcs::{Address, Version, ViewBuilder};
+
+    /// Proves HA-998.
+    #[test]
+    fn a_worker_that_a_restore_has_left_out_is_found() {
+        let view = |field: &str, id: &str, step: &str| {
+            let part =
+                format!(r#"{{"id": "{id}", "group": 0, "workers": [1, 2], "is_recovered": true}}"#);
+            let record = format!(
+                r#"{{"{field}": {{"id": "x", "step": "{step}", "member": "a", "system_id": "1",
+                    "time": "2027-01-02T19:05:12Z", "formation": {part}}}}}"#
+            );
+            let mut builder = ViewBuilder::default();
+            builder.put("initialize", "1", Version(1));
+            builder.put("operation", &record, Version(1));
+            builder.build()
+        };
+        // Group 2 has been removed.
+        for (worker, is_found) in [
+            (view("restored", "last", "done"), false),
+            (view("restore", "last", "running"), false),
+            (view("restore", "last", "failed"), true),
+            (view("restored", "earlier", "done"), true),
+            (ViewBuilder::default().build(), true),
+        ] {
+            let coordinator = view("restored", "last", "done");
+            let views =
+                GroupViews::from_iter([(CitusGroup(0), coordinator), (CitusGroup(1), worker)]);
+            let what = "group 1 was not restored to 2027-01-02T19:05:12+00:00 with the others";
+            let expected = is_found.then(|| (ProblemKind::CitusRestore, what.to_owned()));
+            assert_eq!(find_unrestored_workers(&views), Vec::from_iter(expected));
+        }
+    }
 
     /// Proves HA-944 (the time), and the grace period of HA-960.
     #[test]

@@ -5,7 +5,7 @@ use crate::context::Context;
 use crate::findings::{self, Ages, Finding};
 use crate::pause::SHORT_COOLDOWN_MS;
 use crate::plan::{self, Call, Difference, Formation, Row, Wanted};
-use crate::ports::Ports;
+use crate::ports::{Ports, find_refusing_primaries};
 use crate::router::Router;
 use crate::sql::ServerFacts;
 use crate::{members, sql};
@@ -49,6 +49,8 @@ pub(crate) struct Monitor {
     ports: Ports,
     /// The start of the last good backup of each group.
     backups: Vec<DateTime<Utc>>,
+    /// The workers that the last restore has left out, by the last read of the groups.
+    left_out: Vec<Finding>,
 }
 
 impl Monitor {
@@ -73,6 +75,7 @@ impl Monitor {
             stopped: Ages::new(),
             ports: Ports::default(),
             backups: Vec::new(),
+            left_out: Vec::new(),
         }
     }
 
@@ -118,10 +121,12 @@ impl Monitor {
         if let Some(formation) = &formation {
             self.start_work(&facts.rows, formation);
         }
-        let closed = self.ports.check(&facts.rows, self.group, self.context.state().loop_wait_ms);
+        let logins = find_refusing_primaries(self.context.clone(), self.group);
+        let closed =
+            self.ports.check(&facts.rows, self.group, self.context.state().loop_wait_ms, logins);
         let of_points = Vec::from_iter(self.context.restore_point_finding.lock().clone());
-        Ok([findings::find(&facts, formation.as_ref(), self.do_commits_wait), closed, of_points]
-            .concat())
+        let of_server = findings::find(&facts, formation.as_ref(), self.do_commits_wait);
+        Ok([of_server, closed, of_points, self.left_out.clone()].concat())
     }
 
     async fn read_server(&mut self) -> Result<ServerFacts, String> {
@@ -141,6 +146,7 @@ impl Monitor {
         let views = views.map_err(|error| format!("cannot read the groups: {error}"))?;
         self.context.host.show_groups(&views);
         self.do_commits_wait = views.get(&self.group).is_some_and(|it| it.status.do_commits_wait());
+        self.left_out = findings::find_unrestored_workers(&views);
         let backups = Vec::from_iter(views.values().filter_map(last_good_backup_start));
         if std::mem::replace(&mut self.backups, backups) != self.backups {
             self.context.new_backup.notify_one();

@@ -128,7 +128,7 @@ fn open_store(dcs: &DcsSection) -> Option<Door> {
     (!has_login && !has_certificate && !is_local).then(|| (dcs.name().to_owned(), text))
 }
 
-/// Finds the lines of `pg_hba` that trust other machines.
+/// Finds the lines of `pg_hba` that trust other machines without a certificate. The groups of Citus show one.
 fn trusting_rules(values: &Value) -> impl Iterator<Item = Door> {
     let mut doors = Vec::new();
     visit("", values, &mut |path, value| {
@@ -141,6 +141,7 @@ fn trusting_rules(values: &Value) -> impl Iterator<Item = Door> {
             if let [kind, _, _, network, rest @ ..] = words.as_slice()
                 && kind.starts_with("host")
                 && rest.contains(&"trust")
+                && !rest.iter().any(|word| word.starts_with("clientcert=verify-"))
                 && *network != "samehost"
                 && (network.ends_with("/0")
                     || !is_this_machine(network.split('/').next().unwrap_or_default()))
@@ -218,6 +219,16 @@ mod tests {
                 json!({"postgresql": {"pg_hba": ["host all all 0.0.0.0/0 trust"]}}),
                 0o600,
                 "postgresql.pg_hba",
+            ),
+            (
+                json!({"postgresql": {"pg_hba": ["hostssl all all 10.0.0.0/8 trust clientcert=0"]}}),
+                0o600,
+                "postgresql.pg_hba",
+            ),
+            (
+                json!({"postgresql": {"pg_hba": ["hostssl citus all 10.0.0.1/32 trust clientcert=verify-ca"]}}),
+                0o600,
+                "",
             ),
             (
                 json!({"postgresql": {"pg_hba": ["local all all trust", "host all all ::1/128 trust"]}}),

@@ -190,6 +190,9 @@ problem_kinds! {
     CitusPrepared = "citus_prepared", "it keeps its locks, and holds VACUUM back" =>
         "bring up the primary of every group, and run SELECT recover_prepared_transactions() on each; do not \
          commit or roll back a transaction of Citus by hand",
+    /// A worker has gone on with its old data after the other groups were restored.
+    CitusRestore = "citus_restore", "distributed transactions may be half committed" =>
+        "stop the applications, and run `hathi ctl restore --again --time` with that time; it removes all later commits",
     /// Citus's coordinator commits without a synchronous standby.
     CitusSynchronous = "citus_synchronous", "the groups may disagree after a failover" =>
         "start a standby in group 0, set synchronous_mode there, and leave synchronous_commit on; \

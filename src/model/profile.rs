@@ -117,6 +117,10 @@ fn find_harm(name: &str, leader: &str, own: &str, do_both_archive: bool) -> Opti
         "ssl" | "ssl_ca_file" | "valid_pg_hba" | "login" | "floating_address" => {
             (Harm::Logins, is_lost)
         }
+        // The groups of Citus admit each other by that certificate.
+        "citus.node_conninfo" => {
+            (Harm::Logins, leader.contains("sslcert") && !own.contains("sslcert"))
+        }
         "ssl_min_protocol_version" => (Harm::Logins, own > leader),
         "pg_hba" | "pg_ident" => (Harm::Logins, !has_rules(own, leader)),
         "archive_mode" | "program" | "backup" => (Harm::Archiving, is_lost),
@@ -212,6 +216,8 @@ mod tests {
             ("extension:postgis", "3.4", MISSING, Some(Writes), None),
             ("shared_preload_libraries", "a,b", "\"$libdir/b\", a.so", None, None),
             ("shared_preload_libraries", "a", "", Some(Writes), None),
+            ("citus.node_conninfo", "sslcert=a", "sslmode=require", Some(Logins), None),
+            ("citus.node_conninfo", "sslcert=a", "sslcert=b", None, None),
             ("archive_mode", "on", "always", None, None),
             ("archive_mode", "always", "off", Some(Archiving), None),
             ("archive_command", "push %p", "true", Some(Archiving), Some(Archiving)),

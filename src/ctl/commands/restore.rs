@@ -381,8 +381,16 @@ fn progress(restore: &Restore, view: &ClusterView) -> Option<String> {
     let awake: Vec<&str> = awake.map(|member| member.name.as_str()).collect();
     Some(match (restore.step, state) {
         (OperationStep::Failed | OperationStep::Done, _) => return None,
-        (_, None) => {
-            format!("the agent of {name} does not run: start it, or restore on another member")
+        (_, None) => match &restore.formation {
+            Some(FormationPart { group, .. }) => format!(
+                "the agent of {name} does not run: start it, or run `hathi ctl restore --cancel --group {group}`"
+            ),
+            None => {
+                format!("the agent of {name} does not run: start it, or restore on another member")
+            }
+        },
+        (OperationStep::Starting, _) if dynamic_settings::is_paused(view) => {
+            format!("{name} starts no server in a pause: run `hathi ctl resume` on its machine")
         }
         (OperationStep::Starting, _) => format!("{name} starts the restored server"),
         _ if restore.formation.as_ref().is_some_and(|it| it.is_recovered) => {
@@ -471,6 +479,17 @@ mod tests {
         builder.put("members/a", r#"{"tags":{"nofailover":true}}"#, Version(1));
         builder.put("members/b", "{}", Version(1));
         builder.build()
+    }
+
+    /// A pause is refused only before a restore, and one that begins later holds up the start.
+    #[test]
+    fn a_pause_that_holds_up_the_start_is_named() {
+        for (is_paused, expected) in [(false, "starts the restored"), (true, "hathi ctl resume")] {
+            let record = json!({"id": "x", "step": "starting", "member": "b", "system_id": "1"});
+            let view = view(&json!({"pause": is_paused}), &json!({"restored": record}));
+            let line = progress(&Restore::last(&view).unwrap(), &view).unwrap();
+            assert!(line.contains(expected), "{line}");
+        }
     }
 
     /// Proves CTL-581. A member that runs Patroni is one that does not answer.

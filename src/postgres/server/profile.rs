@@ -208,8 +208,11 @@ async fn read_parameters(
         let shown = masked(name, &value.as_str().into());
         let shown = shown.as_str().filter(|_| is_of_extension != "t").unwrap_or(MASK);
         let is_plain = shown == value || value.is_empty();
+        // The comparison needs to know whether Citus shows a certificate. (HA-975)
+        let has_certificate = name == "citus.node_conninfo" && value.contains("sslcert");
+        let key = if has_certificate { "sslcert=" } else { "" };
         let value =
-            if is_plain { value } else { format!("{shown} ({:04x})", digest(&value) >> 16) };
+            if is_plain { value } else { format!("{key}{shown} ({:04x})", digest(&value) >> 16) };
         profile.values.insert(name.to_owned(), value);
         profile.altered.extend((is_altered == "t").then(|| name.to_owned()));
     }

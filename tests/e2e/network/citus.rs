@@ -136,6 +136,16 @@ fn real_citus_is_mixed_with_patroni() {
     });
 }
 
+/// Proves HA-978 (the login): the port is open and the agents' own logins work, but no distributed query does.
+#[test]
+fn real_citus_reports_a_login_that_fails() {
+    on_real_citus(&[1, 1], async |formation| {
+        let spoil = "UPDATE pg_dist_authinfo SET authinfo = 'password=wrong'";
+        formation.execute(0, spoil).await;
+        formation.cluster.logged(0, "problem (citus_nodes): Citus cannot log in to group 1").await;
+    });
+}
+
 /// Leaves a transaction prepared in the group `holder`, as if the group `origin` had committed it and lost the connection.
 async fn leave_transaction(formation: &Formation, origin: usize, holder: usize, number: usize) {
     let name = format!("citus_{origin}_1_{}_0", 1_000_000 + number);

@@ -61,7 +61,10 @@ pub async fn run(
     let mut outcome = Outcome::Done;
     for (driver, id) in drivers.iter().zip(ids) {
         let id = id.ok_or_else(|| {
-            CtlError::refused(format!("{} has had no part in that restore", driver.cluster.label()))
+            CtlError::refused(format!(
+                "{} has had no part in that restore: restore all groups with --again and --time",
+                driver.cluster.label()
+            ))
         })?;
         outcome = outcome.worst(watch(driver, &id).await?);
     }

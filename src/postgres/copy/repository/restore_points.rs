@@ -60,7 +60,11 @@ impl GroupArchive<'_> {
         );
         run(
             shell(&line)?,
-            &describe_unreadable(self.repository),
+            &format!(
+                "{} at the WAL file {name} of {}",
+                describe_unreadable(self.repository),
+                self.repository.cluster
+            ),
             Some(Deadline::in_ms(READ_LIMIT_MS)),
         )
         .await?;
@@ -160,8 +164,8 @@ impl SharedPoint {
     /// There is none, or it would give up more commits than the operator expects.
     pub fn require(found: Option<Self>, time: Option<DateTime<Utc>>) -> Result<Self, String> {
         let found = found.ok_or(
-            "the repository has no restore point in the hour before the target that all groups can reach: name another \
-             --time, or see `hathi ctl backup --list`",
+            "the repository has no restore point in the hour before the target that all groups can reach: name a \
+             later --time, or rebuild the formation if a group was removed since (docs/citus-backups.md)",
         )?;
         let wanted =
             time.or(found.ranges.iter().flatten().map(|it| it.until).max()).unwrap_or_default();

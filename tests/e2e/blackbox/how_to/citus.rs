@@ -146,6 +146,8 @@ async fn a_formation_is_made_and_restored() {
     ] {
         machines.refuses_init(3, options, words).await;
     }
+    let said = machines.run(2, "hathi ctl doctor # exit status 0, 1 or 2").await;
+    assert!(said.contains("ok: ") && !said.contains("trusts the clients"), "{said}");
     machines.refuses(1, "hathi ctl dcs remove db2 --force", "add --group 1").await;
     machines.run(2, "hathi ctl backup | grep 'last restore point'").await;
     for n in [1, 2] {
@@ -202,6 +204,12 @@ async fn a_formation_grows_on_real_citus() {
                 "no password supplied",
             )
             .await;
+
+        machines.sql(2, "ALTER SYSTEM SET citus.node_conninfo = 'sslmode=require'").await;
+        machines.sql(2, "SELECT pg_reload_conf()").await;
+        machines.shows(1, "hathi ctl health # exit status 1", "citus.node_conninfo").await;
+        machines.sql(2, "ALTER SYSTEM RESET citus.node_conninfo").await;
+        machines.sql(2, "SELECT pg_reload_conf()").await;
 
         // Each transfer has a new session, and so needs new logins between the groups.
         machines.start_transfers(&["10.0.0.1"], "--connect --rate 3").await;

@@ -64,7 +64,7 @@ $$;
 -- No server answers.
 CREATE FUNCTION master_run_on_worker(hosts text[], ports int[], statements text[], is_parallel bool)
 RETURNS TABLE (node_name text, node_port int, success bool, result text) LANGUAGE sql AS $$
-    SELECT *, false, '' FROM unnest(hosts, ports)
+    SELECT *, statements[1] = 'SELECT 1', '1' FROM unnest(hosts, ports)
 $$;
 
 CREATE TABLE pg_dist_transaction (groupid int, gid text);
