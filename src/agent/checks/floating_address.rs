@@ -185,7 +185,8 @@ impl AddressCheck {
                           from the configuration of the network or the program that has added it";
             return Some(Problem::with_advice(KIND, &what, advice));
         }
-        if let Some(stranger) = router.and_then(|it| it.stranger.as_ref()) {
+        // The router of a former leader whose agent was killed takes the successor for a stranger.
+        if let Some(stranger) = router.and_then(|it| it.stranger.as_ref()).filter(|_| may_hold) {
             let what = format!(
                 "another machine ({stranger}) answers for the floating address {address} too"
             );
@@ -336,6 +337,7 @@ mod tests {
             ("stopping", Some(&holding), true, None),
             ("stopping", Some(&idle), false, None),
             ("isolated", Some(&idle), false, None),
+            ("isolated", Some(&opposed), false, None),
             ("standby leader", Some(&idle), false, None),
             ("standby", Some(&idle), false, None),
             ("standby", None, false, Some((late, "`systemctl restart hathi-route@main`"))),
