@@ -3,6 +3,7 @@
 use crate::cluster::Cluster;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::PathBuf;
 
 /// The beginning of a problem.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,9 +30,9 @@ impl fmt::Display for RaisedProblem {
     }
 }
 
-/// Follows the logs of a cluster: how many bytes of each node's log were read.
+/// Follows the logs of a cluster: the file of each node, and how many of its bytes were read.
 #[derive(Debug)]
-pub struct ProblemLog(BTreeMap<String, usize>);
+pub struct ProblemLog(BTreeMap<String, (PathBuf, usize)>);
 
 impl ProblemLog {
     /// Begins at the present end of the logs. While a cluster starts, its members rightly miss each other.
@@ -41,16 +42,29 @@ impl ProblemLog {
         log
     }
 
-    /// Returns the problems that have begun since the last call.
+    /// Begins at the start of these files, each with the name of its node.
+    pub fn of_files(files: impl Iterator<Item = (String, PathBuf)>) -> Self {
+        Self(files.map(|(node, file)| (node, (file, 0))).collect())
+    }
+
+    /// Returns the problems that have begun since the last call, also those of nodes that are new.
     pub fn read_new(&mut self, cluster: &Cluster) -> Vec<RaisedProblem> {
-        let mut raised = Vec::new();
         for node in &cluster.nodes {
-            let log = std::fs::read(node.log()).unwrap_or_default();
+            self.0.entry(node.name.clone()).or_default().0 = node.log();
+        }
+        self.read_files()
+    }
+
+    /// Returns the problems that have begun since the last call.
+    pub fn read_files(&mut self) -> Vec<RaisedProblem> {
+        let mut raised = Vec::new();
+        for (node, (file, read)) in &mut self.0 {
+            let log = std::fs::read(file).unwrap_or_default();
             // The last line may be incomplete.
             let end = log.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-            let start = self.0.insert(node.name.clone(), end).filter(|start| *start <= end);
+            let start = Some(std::mem::replace(read, end)).filter(|start| *start <= end);
             let new = String::from_utf8_lossy(&log[start.unwrap_or(0)..end]);
-            raised.extend(new.lines().filter_map(|line| RaisedProblem::parse(&node.name, line)));
+            raised.extend(new.lines().filter_map(|line| RaisedProblem::parse(node, line)));
         }
         raised
     }

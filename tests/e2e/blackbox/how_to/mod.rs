@@ -8,6 +8,7 @@ mod everyday;
 mod generated;
 mod machines;
 mod set_up;
+mod soak;
 
 use super::book::{Block, Runbook};
 use hathi_test_support::EtcdVersion;
@@ -67,8 +68,9 @@ fn each_page_has_a_test() {
     ]
     .concat();
     for title in ["Tutorial", "How to set up a cluster", "How to run a cluster"] {
-        let part = contents.split("\n# ").find(|part| part.starts_with(title));
-        for page in part.unwrap().split("](").skip(1).flat_map(|link| link.split(')').next()) {
+        let parts = String::from_iter(contents.split("\n# ").filter(|it| it.starts_with(title)));
+        assert!(!parts.is_empty(), "{title}");
+        for page in parts.split("](").skip(1).flat_map(|link| link.split(')').next()) {
             let is_opened = tests.contains(&format!("open(\"{page}\")"));
             assert!(is_opened != elsewhere.contains(&page), "no test opens {page}");
         }
@@ -199,7 +201,9 @@ async fn tls_failover_and_the_store() {
             .await;
         for n in ALL {
             machines.edit(n, "raft: null").await;
-            machines.edit_and_follow(&mut page, "2. Switch each member to the new store", &[n]).await;
+            machines
+                .edit_and_follow(&mut page, "2. Switch each member to the new store", &[n])
+                .await;
         }
     };
     tokio::join!(machines.type_block(1, &begin), second_terminal);

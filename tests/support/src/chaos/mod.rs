@@ -19,6 +19,8 @@ mod table;
 mod verdict;
 
 pub use defects::{DEFECTS, Defect, OTHER_C_LIBRARY, own_installation};
+pub use excuses::Excuses;
+pub use faults::Roles;
 pub use forecast::{find_defects, try_forecast};
 pub use run::{Options, Outcome, run};
 pub use schedule::{Fault, Schedule, Step};
