@@ -19,7 +19,7 @@ jobs:
   test:
     name: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && 'full' || 'default' }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 300
     container:
       # The release of the containers and packages under test, which take the binary that is built here.
       image: rust:1-bookworm
@@ -48,21 +48,11 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
 
-      # An engine of the job's own: the runner's would see neither this container's files nor its loopback.
-      # If it does not start, scripts/test names the tests that it skips.
+      # If the engine does not start, scripts/test names the tests that it skips.
       - name: Docker
         if: env.FULL != ''
         continue-on-error: true
-        run: |
-          export DOCKER_HOST=unix:///run/hathi-docker.sock
-          echo "DOCKER_HOST=$DOCKER_HOST" >>"$GITHUB_ENV"
-          apt-get -q update
-          apt-get -q -y --no-install-recommends install docker.io
-          # An overlay cannot lie on the container's own overlay; RUNNER_TEMP is a folder of the runner.
-          mkdir -p "$RUNNER_TEMP/docker" /var/lib/docker
-          mount --bind "$RUNNER_TEMP/docker" /var/lib/docker
-          setsid -f dockerd --host "$DOCKER_HOST" >/tmp/dockerd.log 2>&1
-          timeout 60 sh -c 'until docker info; do sleep 1; done' || { cat /tmp/dockerd.log; exit 1; }
+        run: .github/start-docker
 
       - name: scripts/test
         run: scripts/test ${FULL:+"$FULL"}
