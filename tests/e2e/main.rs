@@ -14,6 +14,7 @@ mod guard_memory;
 mod interop;
 mod layers;
 mod local_postgres;
+mod neighbours;
 mod network;
 mod program_exit;
 mod rest;

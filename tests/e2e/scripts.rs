@@ -1,10 +1,17 @@
 //! The checks that are shell scripts: the book, the containers and the packages.
 
+use crate::neighbours::{check_row, version};
 use std::process::Command;
 
 /// Runs a program of `scripts/`. It inherits `HATHI_BINARY`.
 fn succeeds(script: &str, arguments: &[&str]) {
+    succeeds_on("bookworm", script, arguments);
+}
+
+/// The same with containers of this release of Debian.
+fn succeeds_on(debian: &str, script: &str, arguments: &[&str]) {
     let mut command = Command::new(crate::checkout().join("scripts").join(script));
+    command.env("DEBIAN", debian);
     // The tests' directory in memory cannot hold the devices of a root file system.
     let status = command.args(arguments).env_remove("TMPDIR").status().expect("the script starts");
     assert!(status.success(), "{command:?}: {status}");
@@ -53,6 +60,25 @@ fn the_files_of_the_packages_are_right() {
 #[test]
 fn the_packages_are_installed_by_dpkg() {
     succeeds("package-smoke", &["deb", crate::hathi(), &crate::earlier_hathi().to_string_lossy()]);
+}
+
+#[test]
+fn the_packages_are_installed_on_debian_13() {
+    let earlier = crate::earlier_hathi();
+    succeeds_on("trixie", "package-smoke", &["deb", crate::hathi(), &earlier.to_string_lossy()]);
+    let ask = "docker run --rm --network none hathi-systemd:trixie";
+    let [systemd, openssl] = ["systemctl --version", "openssl version"]
+        .map(|command| version(&format!("{ask} {command}")));
+    let oldest = version("apt-cache policy systemd | grep Candidate");
+    let newest = format!("13, with systemd {systemd} and OpenSSL {openssl}");
+    let oldest = format!("12, with systemd {}", oldest.split('.').next().unwrap_or_default());
+    check_row("Debian", &oldest, &newest, "[other systems](install.md#what-has-been-tested)");
+}
+
+/// Proves PKG-189.
+#[test]
+fn the_packages_are_installed_from_a_signed_repository() {
+    succeeds("repository-smoke", &[crate::hathi()]);
 }
 
 #[test]

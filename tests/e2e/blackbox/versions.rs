@@ -96,7 +96,7 @@ async fn life_of_a_cluster(major: u32) -> Vec<TableCell> {
     let (leader, standby) = (life.leader, life.standby());
     life.limit(80, &[leader, standby]).await;
     life.limit(50, &[standby, leader, standby]).await;
-    done("`max_connections` is raised and lowered, whichever node restarts first");
+    done("`max_connections` is raised and lowered, whichever member restarts first");
     life.reinitialize().await;
     done("A standby is copied again (`reinitialize`)");
     for (subject, query) in BY_ITSELF {

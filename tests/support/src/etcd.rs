@@ -2,6 +2,7 @@
 
 use crate::certs::Certs;
 use crate::leftovers::{self, Owner};
+use crate::neighbours::ETCD;
 use crate::network::{self, Machine, Network};
 use crate::ports::free_ports;
 use crate::process::{Process, tail};
@@ -16,6 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Version of etcd: Debian bookworm's own, or the one scripts/setup unpacked from trixie.
+///
+/// `HATHI_ETCD` replaces 3.5, except in the tests of the v2 API, which later versions lack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EtcdVersion {
     V34,
@@ -30,7 +33,7 @@ impl EtcdVersion {
                 let unpacked = cache_dir().join("bookworm/usr/bin/etcd");
                 if unpacked.exists() { unpacked } else { PathBuf::from("/usr/bin/etcd") }
             }
-            Self::V35 => cache_dir().join("trixie/usr/bin/etcd"),
+            Self::V35 => ETCD.path(),
         }
     }
 }
@@ -282,7 +285,10 @@ seated!(Etcd);
 
 impl StoreServers for Etcd {
     fn start_all(&mut self) {
-        let binary = self.options.version.binary();
+        let binary = match self.options.version {
+            EtcdVersion::V35 if self.options.v2 => ETCD.usual_path(),
+            version => version.binary(),
+        };
         assert!(binary.exists(), "{} is not there: run scripts/setup", binary.display());
         let initial: Vec<String> =
             self.members.iter().map(|m| format!("{}={}", m.name, self.peer_url(m))).collect();

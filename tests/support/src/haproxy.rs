@@ -1,4 +1,4 @@
-//! A real HAProxy: Debian's own package, with a section for clients that write and one for those that read.
+//! A real HAProxy, with a section for clients that write and one for those that read.
 
 use crate::leftovers::{self, Owner};
 use crate::network::Machine;
@@ -14,8 +14,6 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-
-const BINARY: &str = "/usr/sbin/haproxy";
 
 /// The names of the two sections.
 pub const WRITES: &str = "writes";
@@ -102,7 +100,7 @@ impl Haproxy {
     }
 
     fn spawn(machine: Option<&Machine>, dir: &Path) -> Process {
-        let mut command = Command::new(BINARY);
+        let mut command = Command::new(crate::neighbours::HAPROXY.path());
         command.arg("-W").arg("-f").arg(dir.join("haproxy.cfg")).current_dir(dir);
         Process::start_on(machine, command, &dir.join("log"))
     }

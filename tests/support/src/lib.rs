@@ -20,6 +20,7 @@ mod flood;
 pub mod haproxy;
 pub mod kubernetes;
 pub mod leftovers;
+pub mod neighbours;
 pub mod network;
 pub mod osuser;
 pub mod pgbouncer;

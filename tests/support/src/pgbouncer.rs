@@ -1,4 +1,4 @@
-//! A real PgBouncer: Debian's own package, with a file of databases that the router writes.
+//! A real PgBouncer, with a file of databases that the router writes.
 
 use crate::leftovers::{self, Owner};
 use crate::osuser;
@@ -10,8 +10,6 @@ use rustix::process::Signal;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
-
-const BINARY: &str = "/usr/sbin/pgbouncer";
 
 /// How PgBouncer is configured.
 #[derive(Clone, Debug)]
@@ -64,7 +62,7 @@ impl Pgbouncer {
     }
 
     fn spawn(dir: &Path) -> Process {
-        let mut command = Command::new(BINARY);
+        let mut command = Command::new(crate::neighbours::PGBOUNCER.path());
         command.arg(dir.join("pgbouncer.ini")).current_dir(dir);
         Process::start(command, &dir.join("log"))
     }

@@ -1,4 +1,4 @@
-//! A real Redis server on loopback: Debian's own package.
+//! A real Redis server on loopback.
 
 use crate::certs::Certs;
 use crate::ports::free_port;
@@ -11,7 +11,6 @@ use std::net::{Shutdown, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
-const BINARY: &str = "/usr/bin/redis-server";
 /// Time limit for an answer.
 const READ_LIMIT: Duration = Duration::from_secs(20);
 
@@ -83,7 +82,7 @@ impl Redis {
             );
             std::fs::write(&file, text).expect("a file can be written");
             osuser::give(&file);
-            let mut command = Command::new(BINARY);
+            let mut command = Command::new(crate::neighbours::REDIS.path());
             command.arg(&file).arg("--sentinel");
             let log = self.dir.path().join(format!("s{i}.log"));
             self.sentinels[i].1 = Some(Process::start(command, &log));
@@ -182,7 +181,7 @@ impl StoreServers for Redis {
             std::fs::create_dir_all(&dir).expect("a directory can be made");
             osuser::give(&dir);
             let port = self.ports[i].to_string();
-            let mut command = Command::new(BINARY);
+            let mut command = Command::new(crate::neighbours::REDIS.path());
             command.args(["--bind", "127.0.0.1", "--save", "", "--dir"]).arg(&dir);
             // Clients on a machine of a test's network do not have a loopback address.
             command.args(["--protected-mode", "no"]);

@@ -1,4 +1,4 @@
-//! Real ZooKeeper servers on loopback: Debian's own package.
+//! Real ZooKeeper servers on loopback.
 
 use crate::certs::Certs;
 use crate::ports::free_ports;
@@ -12,8 +12,6 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
-
-const JAR: &str = "/usr/share/java/zookeeper.jar";
 
 /// Options of the servers.
 #[derive(Clone, Debug)]
@@ -182,7 +180,9 @@ seated!(ZooKeeper);
 
 impl StoreServers for ZooKeeper {
     fn start_all(&mut self) {
-        assert!(Path::new(JAR).exists(), "{JAR} is not there: run scripts/setup");
+        let jars = crate::neighbours::ZOOKEEPER.path();
+        let jar = jars.join("zookeeper.jar");
+        assert!(jar.exists(), "{} is not there: run scripts/setup", jar.display());
         if let Some(certs) = &self.certs {
             let both = certs.cert.with_file_name("leaf.pem");
             let parts = [&certs.key, &certs.cert].map(|file| std::fs::read(file).expect("a file"));
@@ -201,10 +201,13 @@ impl StoreServers for ZooKeeper {
             for path in [dir.clone(), file.clone(), dir.join("myid")] {
                 osuser::give(&path);
             }
-            let classes = if self.options.tls {
-                format!("/etc/zookeeper/conf:{JAR}:/usr/share/java/*")
-            } else {
-                format!("/etc/zookeeper/conf:{JAR}")
+            // The archive names the system's libraries, which are enough only for the system's server without TLS.
+            let classes = match (jars.starts_with("/usr"), self.options.tls) {
+                (true, false) => format!("/etc/zookeeper/conf:{}", jar.display()),
+                (true, true) => {
+                    format!("/etc/zookeeper/conf:{}:{}/*", jar.display(), jars.display())
+                }
+                (false, _) => format!("/etc/zookeeper/conf:{}/*", jars.display()),
             };
             let mut command = Command::new("java");
             command.args(["-Xmx96m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]);

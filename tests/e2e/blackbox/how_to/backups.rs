@@ -254,7 +254,7 @@ async fn machines_with_s3(newest: bool) -> Machines {
                 .await;
         }
         if newest {
-            machines.run(n, &format!("ls {cache}/pgbackrest/usr/bin/* {cache}/barman/bin/barman* | xargs ln -st /usr/local/bin")).await;
+            machines.run(n, &format!("ls {cache}/pgbackrest/usr/bin/* {cache}/barman-newest/bin/barman* | xargs ln -st /usr/local/bin")).await;
         }
     }
     machines.shows(1, "curl -fsk https://s3.test:9000/minio/health/cluster", "").await;
