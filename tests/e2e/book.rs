@@ -101,6 +101,49 @@ fn pages_for_operators_use_their_words() {
     assert!(faults.is_empty(), "\n{}", faults.join("\n"));
 }
 
+/// Returns the words of a page outside its code, and outside the targets of its links.
+fn prose(page: &str) -> Vec<String> {
+    let outside = |text: &str, mark| Vec::from_iter(text.split(mark).step_by(2)).join(" ");
+    // The descriptions of these metrics are Patroni's.
+    let text = visible(page);
+    let lines = Vec::from_iter(text.lines().filter(|line| !line.starts_with("| `patroni_")));
+    let text = outside(&outside(&lines.join("\n"), "```"), "`").replace("Kubernetes node", "");
+    let (first, links) = text.split_once("](").unwrap_or((&text, ""));
+    let parts = links.split("](").map(|part| part.split_once(')').map_or(part, |it| it.1));
+    let words = parts.chain([first]).flat_map(|it| it.split(|c: char| !c.is_alphanumeric()));
+    words.map(str::to_lowercase).collect()
+}
+
+#[test]
+fn one_thing_has_one_word() {
+    let mut faults = Vec::new();
+    let others = ["README.md", "CHANGELOG.md", "docs/SUMMARY.md"].map(str::to_owned);
+    for page in pages_under(&[""]).into_iter().chain(others) {
+        for word in prose(&page) {
+            if word == "node" || word == "nodes" {
+                faults.push(format!("{page}: write member, machine or Kubernetes node for {word}"));
+            } else if word.starts_with("acknowledg") {
+                faults.push(format!("{page}: write confirm for {word}"));
+            }
+        }
+    }
+    assert!(faults.is_empty(), "\n{}", faults.join("\n"));
+}
+
+/// A new page takes the place of older text. The book's limit includes the pages for contributors, but not `spec`.
+#[test]
+fn the_readme_and_the_book_stay_short() {
+    let count = |page: &Path| read(page).split_whitespace().count();
+    let folders = ["docs", "docs/reference", "docs/runbooks"].map(|it| crate::checkout().join(it));
+    let files = folders.iter().flat_map(|it| std::fs::read_dir(it).expect("a directory")).flatten();
+    let pages = files.map(|it| it.path()).filter(|it| it.extension().is_some_and(|it| it == "md"));
+    let (readme, book) = (count(Path::new("README.md")), pages.map(|it| count(&it)).sum::<usize>());
+    assert!(
+        readme <= 1_100 && book <= 114_700,
+        "the README has {readme} words, and the book {book}"
+    );
+}
+
 #[test]
 fn each_how_to_begins_with_when_to_use_it() {
     let mut pages = pages_under(&["How to set up", "How to run"]);

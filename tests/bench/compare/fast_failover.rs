@@ -1,5 +1,12 @@
-//! The death of the primary's machine with the files of `hathi init`, beside Patroni in quorum mode. docs/speed.md
-//! describes the parts.
+//! The death of the primary's machine with the files of `hathi init`, beside Patroni in quorum mode.
+//!
+//! | `--part` | Case |
+//! |---|---|
+//! | `fast` | There are three members, each with a client. The store's own leader is on a machine that survives. |
+//! | `fast-haproxy` | One client connects through HAProxy, which is configured by `hathi route` or from Patroni's template. |
+//! | `fast-store` | The leader of etcd dies together with the primary. |
+//! | `fast-nine` | There are nine members. Only hathi is measured. |
+//! | `fast-idle` | Nothing fails. This part measures the CPU time of idle agents with fast failover off and on. |
 
 use crate::balancers::{RETRIES, switch_over};
 use crate::measure::{agents_of, percent_of_core};

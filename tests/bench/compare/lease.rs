@@ -1,5 +1,5 @@
 //! Short leases on each store: what they cost, how soon they replace a dead primary, and which stalls they survive.
-//! It prints the tables of docs/short-lease.md. The clusters of all stores run at the same time.
+//! docs/short-lease.md sums its tables up. The clusters of all stores run at the same time.
 
 use crate::hathi_binary;
 use crate::measure::{agents_of, first_write_elsewhere, percent_of_core, writing};

@@ -1,4 +1,29 @@
-//! Switchovers and failovers of a cluster at work: the files of `hathi init`, on a disk. docs/speed.md describes the rows.
+//! Switchovers and failovers of a cluster at work: the files of `hathi init`, on a disk.
+//!
+//! | `--part` | Case |
+//! |---|---|
+//! | `busy-switchover` | A switchover without other work. |
+//! | `busy-report` | A switchover while a query on each standby holds a lock that the replay needs. |
+//! | `busy-consumer` | A switchover while a logical consumer that reads 1 MB a second is 150,000 rows behind. |
+//! | `busy-pgbench` | A switchover after eight clients of pgbench have run for ten seconds at scale 20. |
+//! | `busy-backlog` | A switchover when both standbys begin to replay an update of 700,000 rows. |
+//! | `busy-archiver` | A switchover between two members in strict mode, while the archiver is 16 seconds behind. |
+//! | `busy-death` | The primary's machine dies, and the store's leader is on another one. |
+//! | `busy-death-store` | The primary's machine dies while it leads the store. |
+//! | `busy-death-report` | The primary's machine dies while a query on each standby holds a lock that the replay needs. |
+//! | `busy-death-reports` | The primary's machine dies while the snapshots of fifty queries on each standby hold the replay. |
+//! | `busy-death-backlog` | The primary's machine dies while the standby that does not take over replays a backlog slowly. |
+//! | `busy-death-distant` | The primary's machine dies, with a round trip of 80 ms between any two machines. |
+//! | `busy-death-second` | The primary's machine dies and comes back, and the next primary's machine dies within a `ttl` of the failover. |
+//! | `busy-standby` | In a cluster of two members and a third vote in the store, the standby's machine dies. |
+//! | `busy-warm` | A switchover with `pg_prewarm` installed, to a candidate that has nothing in its buffers or in the kernel's cache. |
+//!
+//! `busy-warm` runs a pgbench that fits into `shared_buffers` and writes in one of a hundred transactions.
+//! Its figure is the time from the new primary's first commit until pgbench has 90 % of its former rate for half a second.
+//! A virtual machine's host may still have the files in its own cache, which makes that time shorter.
+//!
+//! The switchovers share a cluster where they can, and each death gets a new one.
+//! A second table divides each time by that of `--baseline PROGRAM`, of `busy-switchover` or of `busy-death` in the same run, and shows the ratio that is aimed at.
 
 mod deaths;
 pub mod floating;
