@@ -102,9 +102,16 @@ pub fn line_about(group: Option<CitusGroup>, line: &str) -> String {
     }
 }
 
+/// The commands that act on all groups, and refuse `--group`.
+const FORMATION_COMMANDS: [&str; 4] =
+    ["restore", "backup --repository", "change-passwords", "rotate-secret"];
+
 /// Adds `--group` to the commands in an advice, which would otherwise act on the group of the reader's file. (CTL-884)
 pub fn with_group_option(group: CitusGroup, advice: &str) -> String {
-    advice.replace("hathi ctl ", &format!("hathi ctl --group {group} "))
+    let option = format!("hathi ctl --group {group} ");
+    FORMATION_COMMANDS.iter().fold(advice.replace("hathi ctl ", &option), |text, command| {
+        text.replace(&format!("{option}{command}"), &format!("hathi ctl {command}"))
+    })
 }
 
 #[cfg(test)]
@@ -152,6 +159,10 @@ pub(crate) mod tests {
         assert_eq!(
             line_about(Some(CitusGroup(2)), line),
             "group 2: it is paused; run `hathi ctl --group 2 resume`"
+        );
+        assert_eq!(
+            with_group_option(CitusGroup(2), "`hathi ctl restore --again`, `hathi ctl backup`"),
+            "`hathi ctl restore --again`, `hathi ctl --group 2 backup`"
         );
     }
 }
