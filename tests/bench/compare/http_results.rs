@@ -1,4 +1,4 @@
-//! The measurements of the REST API, as a table for people and as the tables of docs/speed.md.
+//! The measurements of the REST API, as a table for people and as tables in Markdown.
 
 use crate::load::{LATE_AFTER, Outcome};
 use std::time::Duration;
