@@ -54,7 +54,7 @@ impl Run {
             world.base.synchronous.node_count = 1;
             world.base.fast_failover = FastFailoverMode::On;
             change(&mut world.base);
-            for name in ["a", "b", "c"].into_iter().take(size) {
+            for name in ["a", "b", "c", "d", "e"].into_iter().take(size) {
                 let node = world.add_node(name, 1_000, 0);
                 world.at(node as u64 * SECOND, move |world| world.start_agent(node));
             }
@@ -169,6 +169,27 @@ fn a_primary_that_is_cut_from_all_standbys_keeps_its_voters() {
         let is_missed = keeps_voters(1, Quorum);
         set_mutation(None);
         assert!(!is_missed, "{mutation:?} is not found");
+    }
+}
+
+/// Proves HA-464 (further standbys): at no moment after a failover does an election need the old or the new primary.
+#[test]
+fn five_members_could_elect_at_any_moment_after_a_failover() {
+    for seed in 1..=4 * SEEDS {
+        let mut run = Run::start_with(seed, 5, Quorum, |base| base.synchronous.node_count = 2);
+        let (primary, dead) = (run.primary, run.record.leader.clone());
+        run.strike("the primary's machine dies", move |world| {
+            world.crash_agent_silently(primary, 100 * SECOND);
+            world.pg_die(primary, "power");
+            world.nodes[primary].fence = None;
+        });
+        for ms in 1..10_000 {
+            run.executor.run_until(run.began + ms * MS);
+            let record = run.executor.world.lock().unwrap().record().cloned().unwrap_or_default();
+            let living = record.voters.iter().filter(|voter| Some(*voter) != dead.as_ref());
+            assert!(living.count() as u64 > record.quorum, "seed {seed}, at {ms} ms: {record:?}");
+        }
+        assert_ne!(run.after(10).record.leader, dead, "seed {seed}");
     }
 }
 

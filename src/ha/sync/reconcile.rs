@@ -6,7 +6,7 @@ use crate::context::Cycle;
 use crate::freshness;
 use crate::loop_state::sync::SyncTracking;
 use crate::rules::sync::{is_configured, is_excluded_by_site, is_requested, is_same_name};
-use crate::sync::quorum::QuorumState;
+use crate::sync::quorum::{QuorumState, may_keep_voters};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::{PLACEHOLDER, StandbyNames};
 use crate::sync::{absent_standbys, candidates, detachment, proof, unknown_standbys};
@@ -18,6 +18,8 @@ use hathi_model::observation::ServerStatus;
 const NAMES_LIMIT_MS: u64 = 3_000;
 /// More changes than any state needs. If the standbys change meanwhile, the next cycle goes on.
 const MAX_CHANGES: u32 = 12;
+/// Time in milliseconds after a promotion or a start in which a primary that has some standbys waits for the others.
+const FURTHER_STANDBYS_MS: u64 = 3_000;
 
 /// Runs one pass of a primary that owns the leader lock. Returns when the next cycle should begin,
 /// if there is something to wait for.
@@ -140,13 +142,23 @@ async fn awaits_standbys_after_promotion(cycle: &mut Cycle<'_>, snapshot: &SyncS
     let now = cycle.now();
     let loop_wait = cycle.settings.timing.loop_wait_ms();
     let began_at = cycle.loop_state.sync.promoted_at.unwrap_or_default().max(cycle.pg.state_since);
-    if now.since(began_at) >= loop_wait || !snapshot.facts.active.is_empty() {
+    let (state, facts) = (snapshot.state, snapshot.facts);
+    let limit = match facts.active.len() {
+        0 => loop_wait,
+        // The count can only fall under a `/sync` that needs more votes. If the former leader is dead, one of them is that
+        // of this primary, and its death would leave the cluster without a leader.
+        connected if connected < state.num.min(facts.wanted) && may_keep_voters(state, facts) => {
+            loop_wait.min(FURTHER_STANDBYS_MS)
+        }
+        _ => 0,
+    };
+    if now.since(began_at) >= limit {
         cycle.loop_state.sync.not_awaited.clear();
         cycle.loop_state.sync.replay_samples.clear();
         return false;
     }
     let expected = expected_standbys(cycle, snapshot);
-    if snapshot.state.leader != snapshot.state.me || expected.is_empty() {
+    if state.leader != state.me || expected.is_empty() {
         return false;
     }
     if !cycle.settings.synchronous.strict && absent_standbys::are_all_late(cycle, &expected).await {
@@ -177,8 +189,10 @@ fn expected_standbys(cycle: &Cycle<'_>, snapshot: &SyncSnapshot) -> Vec<MemberNa
             expected.push(name.clone());
         }
     }
-    let silent = tracking.silent_standbys();
-    expected.retain(|name| !has(&tracking.not_awaited, name) && !has(&silent, name));
+    let (silent, active) =
+        (tracking.silent_standbys(), snapshot.directory.names(snapshot.facts.active));
+    expected
+        .retain(|name| ![&tracking.not_awaited, &silent, &active].iter().any(|it| has(it, name)));
     expected
         .retain(|name| view.member(name).and_then(|it| it.data.state).is_none_or(may_connect_soon));
     expected

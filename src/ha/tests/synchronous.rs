@@ -5,7 +5,7 @@
 
 use crate::sync::standby_names::PLACEHOLDER;
 use crate::tests::effect::*;
-use crate::tests::harness::{CycleOutcome, Scenario, member, replica_at};
+use crate::tests::harness::{CycleOutcome, Scenario, member, replica_at, running};
 use hathi_dcs::{Expect, Failover, Leader, Lsn, Stored, SyncState, Timeline, Version};
 use hathi_model::observation::{ServerStatus, WalSender};
 use hathi_model::settings::SynchronousMode;
@@ -109,6 +109,32 @@ fn the_passes_go_on_after_a_promotion() {
         (Some(recorded("a", &["b", "c"], 1, 0).value), "ANY 1 (b,c)".into())
     );
     assert!(scene.now().since(now) < 10_000, "all of it within loop_wait: {came:?}");
+}
+
+/// Proves HA-464 (further standbys). a has replaced the dead e. Under `ANY 1 (b)` an election would need all four voters.
+#[test]
+fn a_new_primary_keeps_the_count_while_further_standbys_connect() {
+    let (now, all) = (Scenario::leader().now(), "ANY 2 (b,c,d,e)");
+    for (connected, lost, after_ms, names) in [
+        (&[("b", 1000)][..], &["e"][..], 500, all),
+        (&[("b", 1000), ("c", 1000)], &["e"], 500, "ANY 2 (b,c)"),
+        (&[("b", 1000)], &["e"], 3_000, "ANY 1 (b)"),
+        (&[("b", 1000)], &["c", "d", "e"], 500, "ANY 1 (b)"),
+    ] {
+        let scene = leader(Quorum, connected).set(|script| {
+            script.settings.synchronous.node_count = 2;
+            script.view.members.push(running("d", "replica"));
+            script.view.sync = Some(recorded("a", &["b", "c", "d", "e"], 2, 7));
+            script.pg.replication.names = all.into();
+        });
+        let scene = scene.remember(|state| {
+            state.sync.promoted_at = Some(now);
+            state.sync.not_awaited = lost.iter().map(|name| (*name).into()).collect();
+        });
+        let mut scene = scene.later(after_ms);
+        let came = scene.cycle();
+        assert_eq!(records(&scene).1, names, "{connected:?} {lost:?} {after_ms}: {came:?}");
+    }
 }
 
 /// Proves HA-800.

@@ -232,8 +232,6 @@ impl Soak {
             Failure::SecondDeath => {
                 self.cut_power(leader, leader).await;
                 let next = self.commit().await;
-                // In the seconds before, `/sync` may need the vote of the new leader, and its death ends the service.
-                self.machines.shows(next, "hathi ctl list", "survives 1").await;
                 began = Instant::now();
                 self.cut_power(next, next).await;
                 self.commit().await;
