@@ -83,6 +83,13 @@ pub const INTENDED: &[(&str, Difference)] = {
                 ours: "management is paused in group 1 only\n",
             },
         ),
+        (
+            "CTL-201",
+            Text {
+                theirs: "Error: Cluster is already paused",
+                ours: "Error: group 10: Cluster is already paused",
+            },
+        ),
         ("CTL-360", Line(" - WARNING - no_such_key: unknown key, ignored")),
         // The end of the request, and the cluster as it is then.
         ("CTL-366", Line(" Switchover scheduled\n")),
