@@ -109,8 +109,8 @@ impl Candidate {
                 "the PostgreSQL in {shown} is a standby; run hathi init on its primary first, and then hathi init --join here"
             ),
             (false, true) => bail!(
-                "the PostgreSQL in {shown} has port {} and is no standby; stop it and keep it from starting, or choose another \
-                 port with --postgres-port",
+                "the PostgreSQL in {shown} has port {} and is no standby; stop it and keep it from starting at boot (on Debian, \
+                 write manual into its start.conf, or delete it with pg_dropcluster --stop), or choose another port with --postgres-port",
                 server.port
             ),
             (true, true) | (false, false) => {}
