@@ -182,6 +182,12 @@ fn five_members_could_elect_at_any_moment_after_a_failover() {
             world.crash_agent_silently(primary, 100 * SECOND);
             world.pg_die(primary, "power");
             world.nodes[primary].fence = None;
+            // A standby connects only at the end of its WAL, so they come one after the other.
+            for node in 0..world.members() {
+                world.server(node).replay_lag = 1;
+                let delay = 2 * SECOND + node as u64 * 500 * MS;
+                world.after(delay, move |world| world.server(node).replay_lag = 0);
+            }
         });
         for ms in 1..10_000 {
             run.executor.run_until(run.began + ms * MS);
