@@ -59,6 +59,8 @@ struct Soak {
     machines: Machines,
     problems: ProblemLog,
     excuses: Excuses,
+    /// The leader under each failure that has stopped its server.
+    stopped: Vec<usize>,
     /// The problems with a cause, and those without one.
     excused: usize,
     false_alarms: Vec<String>,
@@ -114,6 +116,7 @@ impl Soak {
             machines,
             problems,
             excuses,
+            stopped: Vec::new(),
             excused: 0,
             false_alarms: Vec::new(),
             waits: BTreeMap::new(),
@@ -165,7 +168,11 @@ impl Soak {
 
     fn count_problems(&mut self) {
         for problem in self.problems.read_files() {
-            if self.excuses.cover(&problem) {
+            // The end of a primary also ends its backup, and the problem lasts until the next one, beyond this failure.
+            let failed_on =
+                |n| problem.what.starts_with(&format!("the last backup failed on db{n}"));
+            let was_interrupted = self.stopped.iter().rev().take(3).any(failed_on);
+            if was_interrupted || self.excuses.cover(&problem) {
                 self.excused += 1;
             } else {
                 println!("without a cause: {problem}");
@@ -226,12 +233,16 @@ impl Soak {
         let leader = self.whole_under().await;
         let standby = (leader + turn % 4) % 5 + 1;
         println!("{failure:?} under db{leader}");
+        let spares_leader = failure == Failure::StandbysDeath
+            || (failure == Failure::LostSite && !SECOND_SITE.contains(&leader));
+        self.stopped.extend((!spares_leader).then_some(leader));
         let (mut dead, mut began) = (Vec::new(), Instant::now());
         match failure {
             Failure::Death => dead.push(leader),
             Failure::SecondDeath => {
                 self.cut_power(leader, leader).await;
                 let next = self.commit().await;
+                self.stopped.push(next);
                 began = Instant::now();
                 self.cut_power(next, next).await;
                 self.commit().await;
@@ -299,7 +310,7 @@ impl Soak {
         for n in MEMBERS {
             self.machines.has(n, ask, &format!("{rows}|t")).await;
         }
-        self.machines.run(2, "hathi ctl backup --verify").await;
+        self.machines.run(2, "hathi ctl backup; hathi ctl backup --verify").await;
         rows
     }
 }
