@@ -144,11 +144,12 @@ impl Soak {
         soak
     }
 
-    /// Waits until all machines are back and the cluster survives two failures again, and returns the leader.
+    /// Waits until all machines are back and the cluster survives two failures again, and returns the leader. Each
+    /// standby may then be the candidate of a switchover.
     async fn whole_under(&self) -> usize {
         self.machines.shows(WITNESS, "hathi witness --check /etc/hathi/main.yml", "6 of 6").await;
         let ask = "health=$(hathi ctl health); [[ $health == *'4 replicas stream'* ]]; list=$(hathi ctl list); echo \"$list\"; \
-                   [[ $list == *'on, armed'*'survives 2'* ]]";
+                   [[ $list == *'on, armed'*'survives 2'* && $(grep -c 'Quorum Standby' <<<\"$list\") = 4 ]]";
         let list = self.machines.shows(2, ask, "held by db").await;
         let leader = list.lines().find(|line| line.contains("Leader")).unwrap();
         MEMBERS.into_iter().find(|n| leader.contains(&format!("db{n}"))).unwrap()
