@@ -230,7 +230,7 @@ impl StopWatcher {
             }
             StopPhase::Rest => is_sender(&process.title) || is_archiver(&process.title),
         };
-        remaining.iter().filter(holds).collect()
+        remaining.iter().filter(|process| holds(process) || is_stalled_login(process)).collect()
     }
 
     /// True if this sender, according to its title, has sent all WAL that existed when the stop began, and
@@ -248,6 +248,9 @@ impl StopWatcher {
     ) -> bool {
         if self.phase == StopPhase::Clients {
             return true; // The stop has already signalled it.
+        }
+        if is_stalled_login(process) {
+            return true; // The server would refuse it.
         }
         if is_archiver(&process.title) {
             return self.restarts && waited_ms >= ARCHIVER_LIMIT_MS;
@@ -305,6 +308,7 @@ impl StopWatcher {
             }
             Some(user) => format!("the client {} (pid {pid})", user.text),
             None if is_archiver(&process.title) => format!("the archiver: {title} (pid {pid})"),
+            None if is_stalled_login(process) => format!("an unfinished login (pid {pid})"),
             None => format!("{title} (pid {pid})"),
         }
     }
@@ -321,6 +325,14 @@ fn is_sender(title: &str) -> bool {
 
 fn is_archiver(title: &str) -> bool {
     is_one_of(title, &["archiver"])
+}
+
+/// True for a process that has kept the postmaster's command line, because its client has not named a user yet. That
+/// client is gone if it came through a floating address that has moved since. (PG-521)
+fn is_stalled_login(process: &RemainingProcess) -> bool {
+    // A process that has exited has no command line.
+    let is_untitled = !process.title.is_empty() && !process.title.starts_with("postgres: ");
+    is_untitled && process.unchanged_ms >= TOLERATED_DELAY_MS
 }
 
 /// Returns the position of a standby's WAL sender from its title: `… streaming 0/4079158`.
@@ -521,6 +533,27 @@ mod tests {
         );
         let archiver = "the archiver: demo: archiver archiving 000000010000000000000004 (pid 9)";
         assert_eq!(stop.describe_process(&clients[1]), archiver);
+    }
+
+    /// Proves PG-520 and PG-521: a login that does not finish is named and ended, and no other process with it.
+    #[test]
+    fn a_stop_ends_a_stalled_login() {
+        let login = "/usr/lib/postgresql/15/bin/postgres -D /var/lib/postgresql/demo";
+        let remaining =
+            [(login, 2_000), (login, 1_999), ("", 9_000), ("postgres: demo: logger", 9_000)];
+        let remaining = Vec::from_iter((5..).zip(remaining).map(|(pid, (title, unchanged_ms))| {
+            RemainingProcess { title: title.into(), ..remaining_process(pid, "", unchanged_ms) }
+        }));
+        // A standby writes no shutdown checkpoint, so its stop ends in the phase `Senders`.
+        for (receivers, phase) in [
+            (WalReceivers::Successors(vec!["node2".into()]), StopPhase::Rest),
+            (WalReceivers::All, StopPhase::Rest),
+            (WalReceivers::None, StopPhase::Senders),
+        ] {
+            let stop = stop(receivers, false, phase);
+            assert_eq!(ended(&stop, &remaining, 9_000), [5]);
+            assert_eq!(stop.describe_process(&remaining[0]), "an unfinished login (pid 5)");
+        }
     }
 
     /// Proves HA-983 and HA-984 (the senders).
