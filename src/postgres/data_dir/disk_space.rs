@@ -73,7 +73,8 @@ pub fn find_read_only(postmaster_pid: i32) -> Option<&'static str> {
         let status = statvfs(format!("/proc/{postmaster_pid}/cwd/{entry}"));
         status.is_ok_and(|status| status.f_flag.contains(StatVfsMountFlags::RDONLY))
     };
-    let directories = [(".", "the data directory"), ("pg_wal", "pg_wal")];
+    // A postmaster that has only just started is still in another directory, which lacks both entries.
+    let directories = [("PG_VERSION", "the data directory"), ("pg_wal", "pg_wal")];
     directories.into_iter().find(|(entry, _)| is_read_only(entry)).map(|(_, name)| name)
 }
 

@@ -326,7 +326,7 @@ async fn a_primary_lets_no_new_session_in() {
     assert_eq!(recovers(&cluster).await, 1);
 }
 
-/// Proves PG-964: the mounts of the process count, and not those of the agent.
+/// Proves PG-964: the mounts of the process count, and not those of the agent, nor the directory in which it was started.
 #[test]
 fn a_read_only_file_system_is_found() {
     use hathi_postgres::data_dir::disk_space::find_read_only;
@@ -334,15 +334,17 @@ fn a_read_only_file_system_is_found() {
     use std::process::Stdio;
 
     let dir = tempfile::tempdir().expect("a directory");
-    fs::create_dir(dir.path().join("pg_wal")).expect("a directory");
-    for (mode, place, expected) in [
-        ("rw", ".", None),
-        ("ro", ".", Some("the data directory")),
-        ("ro", "pg_wal", Some("pg_wal")),
+    fs::create_dir_all(dir.path().join("data/pg_wal")).expect("a directory");
+    fs::write(dir.path().join("data/PG_VERSION"), "15\n").expect("a file");
+    for (mode, place, cwd, expected) in [
+        ("rw", "data", "data", None),
+        ("ro", "data", "data", Some("the data directory")),
+        ("ro", "data/pg_wal", "data", Some("pg_wal")),
+        ("ro", ".", ".", None),
     ] {
-        let script = r#"mount -t tmpfs -o "$1" tmpfs "$0/$2" && cd "$0" && echo && exec cat"#;
+        let script = r#"mount --bind -o "$1" "$0/$2" "$0/$2" && cd "$0/$3" && echo && exec cat"#;
         let mut command = Command::new("unshare");
-        command.args(["--mount", "sh", "-c", script]).arg(dir.path()).args([mode, place]);
+        command.args(["--mount", "sh", "-c", script]).arg(dir.path()).args([mode, place, cwd]);
         let mut process =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("unshare");
         let ready = process.stdout.as_mut().expect("a pipe").read_exact(&mut [0]);
@@ -350,7 +352,7 @@ fn a_read_only_file_system_is_found() {
         // The wait closes its input.
         process.wait().expect("its end");
         ready.expect("this test needs root");
-        assert_eq!(found, expected, "{mode} at {place}");
+        assert_eq!(found, expected, "{mode} at {place}, seen from {cwd}");
     }
 }
 
