@@ -6,7 +6,7 @@
 use crate::atomic_files::list_if_present;
 use hathi_dcs::{Lsn, Timeline};
 use hathi_model::upstream::TimelineEnd;
-use hathi_postgres_formats::timeline_history::history_name;
+use hathi_postgres_formats::timeline_history::{history_name, parse};
 use hathi_postgres_formats::wal_record::{is_segment_name, segment_name};
 use std::fs::File;
 use std::io;
@@ -37,6 +37,14 @@ pub struct PrimaryWal {
 }
 
 impl PrimaryWal {
+    /// Returns the ends of the earlier timelines. Data from a backup may lack the file, and have no earlier WAL either.
+    pub fn read_history(&self) -> io::Result<Vec<TimelineEnd>> {
+        match fs_err::read_to_string(self.path.join(history_name(self.timeline))) {
+            Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            text => Ok(parse(&text?)),
+        }
+    }
+
     pub fn segment_start(&self, at: Lsn) -> Lsn {
         Lsn(at.0 - at.0 % self.segment_bytes)
     }
@@ -97,6 +105,7 @@ impl PrimaryWal {
         history: &[TimelineEnd],
         from: Option<Lsn>,
     ) -> io::Result<Vec<InheritedFile>> {
+        self.mark_replaced_done(history)?;
         let mut files = Vec::new();
         for name in from.map(|from| self.needed_files(history, from)).unwrap_or_default() {
             let is_local = self.has(&name);
@@ -122,6 +131,22 @@ impl PrimaryWal {
     fn is_earlier(&self, name: &str) -> bool {
         let timeline = name.get(..8).and_then(|digits| u32::from_str_radix(digits, 16).ok());
         timeline.is_some_and(|timeline| timeline < self.timeline.0) && !name.ends_with(".partial")
+    }
+
+    /// Keeps the segments that a later timeline has replaced from the archive. No recovery to the present timeline reads
+    /// them, and their unused bytes differ from member to member, so an archive that has one copy refuses the others.
+    pub fn mark_replaced_done(&self, history: &[TimelineEnd]) -> io::Result<()> {
+        for entry in list_if_present(&self.path)? {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let is_replaced = |at| self.earlier_segment(history, at).as_ref() != Some(&name);
+            if !history.is_empty()
+                && self.is_earlier(&name)
+                && self.start_of(&name).is_some_and(is_replaced)
+            {
+                self.mark_done(&name)?;
+            }
+        }
+        Ok(())
     }
 
     fn mark(&self, name: &str, state: &str) -> PathBuf {
@@ -195,7 +220,6 @@ impl PrimaryWal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hathi_postgres_formats::timeline_history::parse;
 
     const SIZE: u64 = 1 << 24;
     /// Timeline 1 ends within segment 4, and timeline 2 exactly before segment 7.
@@ -231,10 +255,13 @@ mod tests {
             (1, 1, 1, "done"),
             (1, 2, 2, "ready"),
             (1, 3, 3, "none"),
+            (1, 4, 4, "none"),
             (2, 5, 1, "done"),
             (2, 6, 6, "done"),
+            (2, 7, 7, "ready"),
             (3, 7, 7, "ready"),
             (3, 8, 8, "ready"),
+            (3, 9, 9, "none"),
         ] {
             let header = [0, content * SIZE].map(u64::to_ne_bytes).concat();
             std::fs::write(dir.path().join(name(timeline, number)), header).unwrap();
@@ -250,6 +277,8 @@ mod tests {
         ];
         assert_eq!(wal.retain(&history, Some(Lsn(5 * SIZE))).unwrap(), expected);
         assert!(wal.is_done(&name(1, 1)) && !wal.is_done(&name(2, 6)));
+        let names = [name(1, 3), name(1, 4), name(2, 7), name(3, 9)];
+        assert_eq!(names.map(|it| wal.is_done(&it)), [false, true, true, false]);
         wal.mark_ready(&name(2, 6)).unwrap();
         assert!(wal.withdraw_earlier(&name(2, 6)).unwrap());
         assert!(wal.is_ready(&name(2, 6)) && !wal.is_ready(&name(1, 2)));

@@ -78,7 +78,7 @@ pub fn segment_name(timeline: Timeline, at: Lsn, segment_bytes: u64) -> String {
 
 /// Returns the size of the segments, from 1 MiB to 1 GiB. It determines the name of the segment with this position, and
 /// stands in its first page.
-pub(crate) fn segment_bytes(wal: &Path, timeline: Timeline, at: Lsn) -> Option<u64> {
+pub fn segment_bytes(wal: &Path, timeline: Timeline, at: Lsn) -> Option<u64> {
     (20..=30).map(|bits| 1_u64 << bits).find(|size| {
         let mut header = [0_u8; 40];
         let file = File::open(wal.join(segment_name(timeline, at, *size)));

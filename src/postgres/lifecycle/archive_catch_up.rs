@@ -12,7 +12,7 @@ use hathi_pgclient::session::{Session, SqlError, literal};
 use hathi_postgres_data_dir::agent_files::FETCHED_FILE;
 use hathi_postgres_data_dir::blocking::{run_blocking, try_blocking};
 use hathi_postgres_data_dir::inherited_wal::{InheritedFile, PrimaryWal};
-use hathi_postgres_formats::timeline_history::{self, history_name};
+use hathi_postgres_formats::timeline_history::history_name;
 use hathi_postgres_formats::wal_record::{is_segment_name, segment_name};
 use hathi_postgres_server::monitor::Monitor;
 use hathi_postgres_server::sql::remote::connect_to_member;
@@ -126,12 +126,7 @@ impl ArchiveCatchUp {
             return Ok(Vec::new());
         }
         let retain = move |wal: &PrimaryWal| {
-            let text = match fs_err::read_to_string(wal.path.join(history_name(wal.timeline))) {
-                // Data from a backup may lack the file, and have no earlier WAL either.
-                Err(why) if why.kind() == std::io::ErrorKind::NotFound => String::new(),
-                text => text?,
-            };
-            let history = timeline_history::parse(&text);
+            let history = wal.read_history()?;
             let from = first_position(wal, &history, predecessor);
             wal.retain(&history, from)
         };
@@ -457,7 +452,7 @@ mod tests {
         std::fs::write(dir.path().join("000000010000000000000004"), header).unwrap();
         let wal =
             PrimaryWal { path: dir.path().into(), timeline: Timeline(2), segment_bytes: SIZE };
-        let history = timeline_history::parse("1\t0/5000100\tx\n");
+        let history = hathi_postgres_formats::timeline_history::parse("1\t0/5000100\tx\n");
         for (predecessor, expected) in [
             (Predecessor::Published(None), None),
             (Predecessor::Published(Some(Lsn(SIZE + 64))), Some(Lsn(SIZE))),

@@ -121,12 +121,69 @@ async fn a_switchover_archives_nothing_twice() {
     mark(&cluster, 0, "a").await;
     let current = "SELECT pg_walfile_name(pg_current_wal_lsn())";
     let last = sql::value(cluster.nodes[0].pg(), current).await.expect("a segment");
-    let order = json!({"leader": cluster.nodes[0].name});
-    let answer = cluster.send(0, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
-    leads(&cluster, 1).await;
-    publishes_no_backlog(&cluster, 1).await;
+    switch_over(&cluster, 0, 1).await;
     is_archived(&cluster, &last).await;
     let failures = sql::value(cluster.nodes[1].pg(), "SELECT failed_count FROM pg_stat_archiver");
     assert_eq!(failures.await.as_deref(), Ok("0"), "{}", cluster.report());
+}
+
+async fn switch_over(cluster: &Cluster, old: usize, new: usize) {
+    let order = json!({"leader": cluster.nodes[old].name});
+    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
+    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
+    publishes_no_backlog(cluster, new).await;
+}
+
+/// Lets node 0 lead again on the third timeline, and returns the name of the unfinished segment in which the first one has
+/// ended. That segment is then beyond `wal_keep_size`, so the next checkpoint comes to it.
+async fn leave_unfinished_segment(cluster: &mut Cluster) -> String {
+    start(cluster).await;
+    switch_over(cluster, 0, 1).await;
+    let wal = cluster.nodes[0].data().join("pg_wal");
+    let names = fs::read_dir(&wal).expect("pg_wal").flatten();
+    let names = names.filter_map(|entry| entry.file_name().into_string().ok());
+    let name = names.filter(|name| name.len() == 24 && name.starts_with("00000001")).max();
+    let name = name.expect("a segment of the first timeline");
+    // A crash recovery removes all marks. (PG-132)
+    fs::remove_file(wal.join(format!("archive_status/{name}.done"))).expect("a mark");
+    switch_over(cluster, 1, 0).await;
+    for n in 0..10 {
+        is_archived(cluster, &finish_segment(cluster, 0, "a").await).await;
+        if n == 3 {
+            // After a crash, the standby's slot holds the WAL from its position at the last checkpoint.
+            sql::query(cluster.nodes[0].pg(), "CHECKPOINT").await.expect("a checkpoint");
+        }
+    }
+    assert!(wal.join(&name).exists(), "{name} was removed too early");
+    name
+}
+
+/// Proves PG-950 (a replaced segment) on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replaced_segment_does_not_stop_the_archiver() {
+    let mut cluster = with_strict_archive(false).await;
+    let name = leave_unfinished_segment(&mut cluster).await;
+    // Patroni archives its copy before a rewind.
+    put(&cluster.dir().join("archive").join(&name), b"another copy");
+    let file = cluster.nodes[0].data().join("pg_wal").join(&name);
+    let is_removed = || async {
+        sql::query(cluster.nodes[0].pg(), "CHECKPOINT").await?;
+        if file.exists() { Err(format!("{name} is still there")) } else { Ok(()) }
+    };
+    cluster.wait("a checkpoint removes the segment", is_removed).await;
+    is_archived(&cluster, &finish_segment(&cluster, 0, "b").await).await;
+}
+
+/// Proves PG-132 (a replaced segment).
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replaced_segment_is_not_archived_before_a_rewind() {
+    let mut cluster = with_strict_archive(false).await;
+    let name = leave_unfinished_segment(&mut cluster).await;
+    lose(&mut cluster, &[0]).await;
+    leads(&cluster, 1).await;
+    cluster.start_agent(0);
+    cluster.logged(0, "running pg_rewind").await;
+    assert_eq!(cluster.healthy().await, 1, "{}", cluster.report());
+    assert!(!cluster.dir().join("archive").join(&name).exists(), "{}", cluster.report());
 }
