@@ -693,7 +693,8 @@ fn print_next_steps(
     let superuser = &document["postgresql"]["authentication"]["superuser"];
     let is_verified = plan.has_tls && superuser["sslmode"] != "require";
     let name = superuser["username"].as_str().unwrap_or("postgres");
-    let uri = plan.connection_string(name, is_verified.then_some(&tls));
+    let later = joining_later.unwrap_or_default();
+    let uri = plan.connection_string(name, is_verified.then_some(&tls), later);
     report.print_line(format!(
         "\nThis connects to the primary; the password is that of the superuser in {file}:\n  psql {}",
         shell_words::quote(&uri)

@@ -223,12 +223,18 @@ impl NodePlan<'_> {
         std::iter::once(&self.address).chain(&self.shared_hosts).cloned().chain(floating).collect()
     }
 
-    /// Returns a URI for libpq that finds the primary, and gives up a session with a dead machine. (PKG-050, PKG-130)
-    pub fn connection_string(&self, superuser: &str, tls: Option<&TlsFiles>) -> String {
+    /// Returns a URI for libpq that finds the primary, and gives up a session with a dead machine. It also names the nodes
+    /// in `joining_later`, because each may become the primary. (PKG-050, PKG-130)
+    pub fn connection_string(
+        &self,
+        superuser: &str,
+        tls: Option<&TlsFiles>,
+        joining_later: &[String],
+    ) -> String {
         let port = self.args.postgres_port();
         let hosts: Vec<_> = match self.floating_address {
             Some(address) => vec![with_port(&address.to_string(), port)],
-            None => self.nodes().map(|host| with_port(host, port)).collect(),
+            None => self.nodes().chain(joining_later).map(|host| with_port(host, port)).collect(),
         };
         let authority = tls.map(|files| files.authority.to_string_lossy());
         hathi_ctl::Driver::Libpq.connection_string(Some(superuser), &hosts, authority.as_deref())

@@ -403,7 +403,8 @@ mod tests {
         assert_eq!(document["postgresql"]["connect_address"], "10.0.0.1:5432");
         assert!(plan.command_for("10.0.0.2").contains(" --floating-address fd00::9 "));
         assert!(plan.join_command().ends_with(" --floating-address fd00::9"));
-        assert!(plan.connection_string("postgres", None).contains("//postgres@[fd00::9]:5432/"));
+        let uri = plan.connection_string("postgres", None, &["10.0.0.4".into()]);
+        assert!(uri.contains("//postgres@[fd00::9]:5432/"), "{uri}");
         assert_eq!(plan.certificate_hosts(), ["10.0.0.1", "fd00::9"]);
         plan.shared_hosts = vec!["fd00::9".into()];
         assert_eq!(plan.certificate_hosts(), ["10.0.0.1", "fd00::9"]);
@@ -413,7 +414,7 @@ mod tests {
     #[tokio::test]
     async fn the_name_of_the_superuser_adds_nothing_to_the_uri() {
         let args = arguments(&[]);
-        let uri = first_node(&args, 1).await.unwrap().connection_string("a@b/c?d=e f", None);
+        let uri = first_node(&args, 1).await.unwrap().connection_string("a@b/c?d=e f", None, &[]);
         assert!(uri.starts_with("postgresql://a%40b%2Fc%3Fd%3De%20f@10.0.0.1:5432/"), "{uri}");
     }
 

@@ -375,7 +375,7 @@ async fn mistakes_cost_no_server() {
     assert_eq!(look(&machine), before, "{}", machine.logs());
 }
 
-/// Proves PKG-110, PKG-111, PKG-112, PKG-113, PKG-115, PKG-120: a server with settings, a password and rules of its own
+/// Proves PKG-050, PKG-110, PKG-111, PKG-112, PKG-113, PKG-115, PKG-120: a server with settings, a password and rules of its own
 /// becomes a cluster with TLS and quorum commit, after some attempts that must leave it alone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn init_makes_a_cluster_of_a_server() {
@@ -415,6 +415,7 @@ async fn init_makes_a_cluster_of_a_server() {
     let first_secret = machine.run(secret, &server);
     let said = machine.run(&take_over, &server);
     assert_eq!(machine.run(secret, &server), first_secret);
+    assert!(said.contains(&format!("@127.0.0.1:{0},127.0.0.2:{0}/", server.port)), "{said}");
     let restarted = machine.sql(&server, POSTMASTER);
     machine.start_agent("hathi hathi-main.yml", &server);
     let list = "hathi ctl -c hathi-main.yml list";

@@ -30,6 +30,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+/// The advice about a server that has this node's port, and is not taken over.
+const FREE_THE_PORT: &str = "stop it and keep it from starting at boot (on Debian, write manual into its start.conf, \
+                             or delete it with pg_dropcluster --stop), or choose another port with --postgres-port";
+
 /// A server that the operator wants to take over.
 pub struct Candidate {
     pub server: RunningServer,
@@ -58,16 +62,15 @@ pub async fn find(args: &InitArgs, user: Option<&User>) -> anyhow::Result<Option
     };
     let shown = data_dir.to_string_lossy();
     let runs = format!("PostgreSQL runs in {} on port {port}", escape_controls(&shown));
-    let otherwise = "stop it, or choose another port with --postgres-port";
     ensure!(
         args.join != Some(None),
-        "{runs}; if it is a standby of a running cluster, name a member with --join; otherwise {otherwise}"
+        "{runs}; if it is a standby of a running cluster, give --join the address of a member; otherwise {FREE_THE_PORT}"
     );
     // A joining node takes over nothing but a standby of its own cluster.
     if !is_asked_for && args.join.is_none() {
         ensure!(
             !args.yes,
-            "{runs}; to make a cluster of it, add --take-over; otherwise {otherwise}"
+            "{runs}; to make a cluster of it, add --take-over; otherwise {FREE_THE_PORT}"
         );
         if !questions::agrees(args, &format!("{runs}.\nTake it over, with its data")).await? {
             return Ok(None);
@@ -109,8 +112,7 @@ impl Candidate {
                 "the PostgreSQL in {shown} is a standby; run hathi init on its primary first, and then hathi init --join here"
             ),
             (false, true) => bail!(
-                "the PostgreSQL in {shown} has port {} and is no standby; stop it and keep it from starting at boot (on Debian, \
-                 write manual into its start.conf, or delete it with pg_dropcluster --stop), or choose another port with --postgres-port",
+                "the PostgreSQL in {shown} has port {} and is no standby; {FREE_THE_PORT}",
                 server.port
             ),
             (true, true) | (false, false) => {}
