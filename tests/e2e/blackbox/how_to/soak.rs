@@ -64,7 +64,8 @@ struct Soak {
     /// The problems with a cause, and those without one.
     excused: usize,
     false_alarms: Vec<String>,
-    /// Seconds from each failure until the next commit through the floating address.
+    /// Seconds from each failure until the next commit through the floating address. In a switchover that commit is
+    /// tried after the command has ended, which can be much later than the clients write again.
     waits: BTreeMap<Failure, Vec<f64>>,
 }
 
