@@ -442,8 +442,7 @@ async fn a_switchover_without_the_archive_leaves_no_gap_in_it() {
     shows(&cluster, 1 - old, &format!("SELECT pg_last_wal_receive_lsn() >= '{end}'"), "t").await;
     let names = (&cluster.nodes[old].name, &cluster.nodes[1 - old].name);
     let order = json!({"leader": names.0, "candidate": names.1});
-    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    cluster.switch_over(old, order).await;
     assert_eq!(cluster.healthy().await, 1 - old, "{}", cluster.report());
     let missing = |name: &&String| !archive.join(name).exists();
     assert_eq!(segments.iter().filter(missing).count(), 3, "{segments:?}");

@@ -143,9 +143,7 @@ async fn settings_follow_the_role() {
         uses(&cluster, leader, "work_mem", "9MB").await;
         uses(&cluster, 1 - leader, "work_mem", "3MB").await;
         let switchover = json!({"leader": cluster.nodes[leader].name});
-        let answer = cluster.send(leader, "POST", "/switchover", switchover).await;
-        let answer = answer.expect("an answer");
-        assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+        cluster.switch_over(leader, switchover).await;
     }
     let refused = json!({"postgresql": {"parameters_replica": {"max_connections": 40}}});
     let answer = cluster.send(0, "PATCH", "/config", refused).await.expect("an answer");
@@ -239,8 +237,7 @@ async fn no_document_keeps_a_member_down() {
     cluster.start_agent(1 - old);
     cluster.healthy().await;
     let switchover = json!({"leader": cluster.nodes[old].name});
-    let answer = cluster.send(old, "POST", "/switchover", switchover).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    cluster.switch_over(old, switchover).await;
     assert_eq!(cluster.healthy().await, 1 - old);
     for node in 0..2 {
         cluster.logged(node, "restore_command. The reason").await;

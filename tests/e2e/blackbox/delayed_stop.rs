@@ -113,8 +113,7 @@ async fn hanging_processes_do_not_delay_a_planned_stop() {
         })
         .await;
     let order = json!({"leader": cluster.nodes[old].name, "candidate": cluster.nodes[new].name});
-    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    cluster.switch_over(old, order).await;
     let again = writers.accepts_after(Instant::now()).await;
     assert_eq!(again.map(|accepted| accepted.node), Ok(new), "{}", cluster.report());
     Frozen::signal(standby, "-CONT");

@@ -153,8 +153,7 @@ async fn follow_consumer(major: u32, switchovers: usize) {
         end += 100;
         let names = (&cluster.nodes[leader].name, &cluster.nodes[standby].name);
         let order = json!({"leader": names.0, "candidate": names.1});
-        let answer = cluster.send(leader, "POST", "/switchover", order).await.expect("an answer");
-        assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+        let answer = cluster.switch_over(leader, order).await;
         assert_eq!(answer.warnings, Vec::<String>::new(), "no slot is lost");
         leader = cluster.healthy().await;
         assert_eq!(leader, standby, "{}", cluster.report());
@@ -197,8 +196,7 @@ async fn follow_consumer(major: u32, switchovers: usize) {
     end += 50;
     let names = (&cluster.nodes[leader].name, &cluster.nodes[old].name);
     let order = json!({"leader": names.0, "candidate": names.1});
-    let answer = cluster.send(leader, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    cluster.switch_over(leader, order).await;
     leader = cluster.healthy().await;
     assert_eq!(leader, old, "{}", cluster.report());
     read(&cluster, leader, &mut told).await;
@@ -326,8 +324,7 @@ async fn a_declared_slot_is_synchronized() {
     insert(&cluster, leader, 50..100).await;
     let names = (&cluster.nodes[leader].name, &cluster.nodes[standby].name);
     let order = json!({"leader": names.0, "candidate": names.1});
-    let answer = cluster.send(leader, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    cluster.switch_over(leader, order).await;
     assert_eq!(cluster.healthy().await, standby, "{}", cluster.report());
     read(&cluster, standby, &mut told).await;
     has_all(&cluster, &told, 0..100, "after the switchover");
@@ -352,8 +349,7 @@ async fn a_slot_that_is_not_copied_is_named() {
     create_slot(&cluster, old).await;
     list_is(&cluster, old, &cluster.nodes[1 - old].name).await;
     let order = json!({"leader": cluster.nodes[old].name});
-    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{answer:?}");
+    let answer = cluster.switch_over(old, order).await;
     // The answer has the warning only if the new leader tells its slots within two seconds.
     let decisions = cluster.get(old, "/decisions?limit=1000").await.expect("an answer").body;
     assert!(decisions.contains("lacks the failover slots cdc"), "{answer:?}\n{decisions}");

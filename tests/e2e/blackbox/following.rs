@@ -19,8 +19,7 @@ async fn the_replication_login_is_enough_to_follow() {
     (0..3).for_each(|i| reject(&cluster, i, "all rewind_user"));
     start(&mut cluster).await;
     let order = json!({"leader": "node1", "candidate": "node3"});
-    let answer = cluster.send(0, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    cluster.switch_over(0, order).await;
     assert_eq!(cluster.healthy().await, 2, "{}", cluster.report());
     mark(&cluster, 2, "later").await;
     for i in [0, 1] {

@@ -158,8 +158,7 @@ pub async fn only_a_named_candidate_in_pause(store: Store) {
     let anyone = cluster.send(old, "POST", "/switchover", json!({"leader": name(old)})).await;
     assert_eq!(anyone.expect("an answer").status, 400);
     let order = json!({"leader": name(old), "candidate": name(new)});
-    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    cluster.switch_over(old, order).await;
     assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
     set_pause(&cluster, new, false).await;
     assert_eq!(cluster.healthy().await, new, "{}", cluster.report());

@@ -78,8 +78,7 @@ pub async fn switchover_to_and_fro(store: Store) {
 async fn switch(cluster: &Cluster, from: usize, to: usize) {
     let (leader, candidate) = (&cluster.nodes[from].name, &cluster.nodes[to].name);
     let order = json!({"leader": leader, "candidate": candidate});
-    let answer = cluster.send(from, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    let answer = cluster.switch_over(from, order).await;
     assert!(answer.body.contains(candidate.as_str()), "{}", answer.body);
 }
 

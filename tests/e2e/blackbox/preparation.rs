@@ -31,8 +31,7 @@ async fn strict_pair(parameters: Value) -> Cluster {
 
 async fn switch_over(cluster: &Cluster) {
     let order = json!({"leader": cluster.nodes[0].name, "candidate": cluster.nodes[1].name});
-    let answer = cluster.send(0, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    cluster.switch_over(0, order).await;
     leads(cluster, 1).await;
 }
 

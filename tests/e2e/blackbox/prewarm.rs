@@ -10,8 +10,7 @@ const BUFFERED: &str = "SELECT count(*) FROM pg_buffercache \
 
 async fn switch_over(cluster: &Cluster, old: usize, new: usize) {
     let order = json!({"leader": cluster.nodes[old].name, "candidate": cluster.nodes[new].name});
-    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}", answer.body);
+    cluster.switch_over(old, order).await;
     assert_eq!(cluster.healthy().await, new);
 }
 

@@ -42,8 +42,7 @@ async fn the_steps_of_a_switchover_are_logged() {
     let old = cluster.healthy().await;
     let (new, other) = ((old + 1) % 3, (old + 2) % 3);
     let order = json!({"leader": cluster.nodes[old].name, "candidate": cluster.nodes[new].name});
-    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}", answer.body);
+    cluster.switch_over(old, order).await;
     for (node, step) in [
         (old, "the signal to stop is sent"),
         (new, "DCS: acquire leader took "),

@@ -47,8 +47,7 @@ async fn versions_and_slots_of_members() {
     assert!(retained(&cluster), "{:?}", value(&cluster, "status"));
     let names = (&cluster.nodes[leader].name, &cluster.nodes[next].name);
     let order = json!({"leader": names.0, "candidate": names.1});
-    let answer = cluster.send(leader, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}", answer.body);
+    cluster.switch_over(leader, order).await;
     cluster.wait("the other one leads", || async { cluster.looks_healthy(1).await }).await;
     let count = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{slot}'");
     let port = cluster.nodes[next].pg_port;

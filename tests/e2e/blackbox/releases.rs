@@ -41,8 +41,7 @@ async fn parameters_of_other_releases_stop_no_member() {
     for (from, to) in [(first, second), (second, first)] {
         let names = (&cluster.nodes[from].name, &cluster.nodes[to].name);
         let order = json!({"leader": names.0, "candidate": names.1});
-        let answer = cluster.send(from, "POST", "/switchover", order).await.expect("an answer");
-        assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+        cluster.switch_over(from, order).await;
         assert_eq!(cluster.healthy().await, to, "{}", cluster.report());
     }
 }

@@ -141,8 +141,7 @@ async fn a_reader_of_changes_misses_nothing() {
         if round == 0 {
             let names = |i: usize| cluster.nodes[i].name.clone();
             let order = json!({"leader": names(old), "candidate": names(standbys[0])});
-            let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
-            assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+            cluster.switch_over(old, order).await;
         } else {
             cluster.kill_node(old);
         }
@@ -192,8 +191,7 @@ async fn a_slot_older_than_the_standbys_is_whole() {
     run(&cluster, old, "CREATE TABLE told (n int PRIMARY KEY)").await;
     run(&cluster, old, "INSERT INTO told SELECT generate_series(0, 99)").await;
     let order = json!({"leader": cluster.nodes[old].name});
-    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    cluster.switch_over(old, order).await;
     let leader = cluster.another_leader(old).await;
     let mut rows = BTreeSet::new();
     read(&cluster, leader, &mut rows).await;
@@ -229,8 +227,7 @@ async fn the_consumer_of_a_copied_slot_waits_for_the_standby() {
     cluster.healthy().await;
 
     let order = json!({"leader": cluster.nodes[old].name});
-    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    cluster.switch_over(old, order).await;
     assert_eq!(cluster.healthy().await, new);
     let listed = "SELECT active_pid FROM pg_replication_slots \
                   WHERE active AND slot_name = current_setting('synchronized_standby_slots')";

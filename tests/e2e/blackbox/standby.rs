@@ -136,8 +136,7 @@ async fn standby_cluster_follows_fails_over_and_is_promoted() {
     assert_eq!(led(&cluster, None).await, second);
     let names = (&cluster.nodes[second].name, &cluster.nodes[first].name);
     let order = json!({"leader": names.0, "candidate": names.1});
-    let answer = cluster.send(second, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    cluster.switch_over(second, order).await;
     assert_eq!(led(&cluster, None).await, first, "{}", cluster.report());
     no_node_is_writable(&cluster).await;
 
@@ -194,8 +193,7 @@ async fn standby_cluster_with_a_real_patroni() {
     let first = led(&cluster, None).await;
     let (leader, candidate) = (cluster.nodes[first].name.clone(), if first == 2 { 0 } else { 2 });
     let order = json!({"leader": leader, "candidate": cluster.nodes[candidate].name});
-    let answer = cluster.send(first, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    cluster.switch_over(first, order).await;
     assert_eq!(led(&cluster, None).await, candidate, "{}", cluster.report());
     cluster.kill_node(candidate);
     let second = led(&cluster, Some(candidate)).await;

@@ -172,9 +172,7 @@ pub async fn switchover_goes_to_the_synchronous_standby(store: Store) {
                 if standbys == [to] { Ok(()) } else { Err(format!("{standbys:?}")) }
             })
             .await;
-        let answer = cluster.send(from, "POST", "/switchover", order(from, to)).await;
-        let answer = answer.expect("an answer");
-        assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+        cluster.switch_over(from, order(from, to)).await;
         assert_eq!(accepts(&cluster, &writers, Instant::now()).await, to, "{}", cluster.report());
         assert_eq!(cluster.healthy().await, to, "{}", cluster.report());
         if to == standby {

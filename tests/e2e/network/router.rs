@@ -60,8 +60,7 @@ pub async fn a_router_cut_from_the_cluster(network: Arc<Network>, store: Store) 
     let new = (old + 1) % cluster.nodes.len();
     let (leader, candidate) = (&cluster.nodes[old].name, &cluster.nodes[new].name);
     let order = json!({"leader": leader, "candidate": candidate});
-    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    cluster.switch_over(old, order).await;
     haproxy.has_up(WRITES, &[candidate]).await;
     let stays = wait::holds("the new primary has the clients", PAST_THE_LAST_REPORT, || async {
         let up = haproxy.up(WRITES)?;

@@ -42,8 +42,7 @@ async fn the_page_shows_the_cluster() {
     let new = (old + 1) % 3;
     let names: Vec<&str> = cluster.nodes.iter().map(|node| node.name.as_str()).collect();
     let order = json!({"leader": names[old], "candidate": names[new]});
-    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}", answer.body);
+    cluster.switch_over(old, order).await;
     assert_eq!(cluster.healthy().await, new);
     let work = tempfile::tempdir().expect("a directory");
     let page = cluster.nodes[new].rest();

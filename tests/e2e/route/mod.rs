@@ -28,8 +28,7 @@ async fn switch_over(cluster: &Cluster) -> usize {
     let to = (from + 1) % cluster.nodes.len();
     let (leader, candidate) = (&cluster.nodes[from].name, &cluster.nodes[to].name);
     let order = json!({"leader": leader, "candidate": candidate});
-    let answer = cluster.send(from, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    cluster.switch_over(from, order).await;
     to
 }
 

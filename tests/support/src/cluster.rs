@@ -651,6 +651,15 @@ impl Cluster {
         rest::request(method, self.nodes[i].api(), path, Some(&body), wait::PATIENCE).await
     }
 
+    /// Orders a switchover through the agent of node `i`. A refusal fails the test with its reasons, which are only in
+    /// the headers of the answer.
+    pub async fn switch_over(&self, i: usize, order: Value) -> Answer {
+        match self.send(i, "POST", "/switchover", order).await {
+            Ok(answer) if answer.status == 200 => answer,
+            refusal => panic!("{refusal:?}\n{}", self.report()),
+        }
+    }
+
     /// Waits until the last decision of node `i` was made in a pause, or outside of one. `/patroni` shows a pause
     /// earlier, when the guard may still be armed.
     pub async fn decides_in_pause(&self, i: usize, paused: bool) {
