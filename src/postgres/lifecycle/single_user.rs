@@ -4,11 +4,8 @@
 use crate::archiver::Archiver;
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
-use hathi_model::observation::ControlData;
 use hathi_pgclient::session::{identifier, operating_system_user};
 use hathi_postgres_data_dir::blocking::{run_blocking, try_blocking};
-use hathi_postgres_data_dir::inherited_wal::PrimaryWal;
-use hathi_postgres_formats::wal_record::segment_bytes;
 use hathi_postgres_server::config_files::ConfigFiles;
 use hathi_postgres_server::directory::DataDirectory;
 use hathi_postgres_server::state::ServerState;
@@ -19,7 +16,7 @@ use hathi_postgres_settings::parameter_check::read_parameter;
 use hathi_postgres_settings::postgresql_conf::RecoverySettings;
 use hathi_postgres_settings::spawn::{dead_postmaster_variable, parse_options};
 use hathi_postgres_settings::subprocess::SubprocessOptions;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use tokio::process::Command;
 
@@ -47,10 +44,7 @@ impl SingleUserMode {
         try_blocking(OPERATION, move || empty_directory(&status)).await?;
         let command = self.single_user_command(&settings).await?;
         SubprocessOptions::new(OPERATION).cancel(&self.server.cancel).run_checked(command).await?;
-        if let Some(control) = self.data_dir.control_data(Deadline::in_ms(2000)).await {
-            let path = settings.data_dir.join("pg_wal");
-            try_blocking(OPERATION, move || unmark_replaced_segments(path, &control)).await?;
-        }
+        self.archiver.mark_replaced_done(&settings).await;
         // The recovery has marked its WAL for an archiver. Without one, the marks would raise a false alarm. (PG-620)
         if read_parameter(&self.server.cancel, &settings, "archive_mode")
             .await
@@ -106,16 +100,6 @@ impl SingleUserMode {
         command.envs(dead_postmaster_variable(settings));
         Ok(command)
     }
-}
-
-/// Takes back the marks that the recovery has given to the unfinished segments of earlier timelines. (PG-132)
-fn unmark_replaced_segments(path: PathBuf, control: &ControlData) -> std::io::Result<()> {
-    let timeline = control.checkpoint_timeline;
-    let Some(segment_bytes) = segment_bytes(&path, timeline, control.checkpoint) else {
-        return Ok(());
-    };
-    let wal = PrimaryWal { path, timeline, segment_bytes };
-    wal.mark_replaced_done(&wal.read_history()?)
 }
 
 /// Removes the files of a directory.

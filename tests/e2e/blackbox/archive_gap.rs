@@ -129,8 +129,7 @@ async fn a_switchover_archives_nothing_twice() {
 
 async fn switch_over(cluster: &Cluster, old: usize, new: usize) {
     let order = json!({"leader": cluster.nodes[old].name});
-    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
+    cluster.switch_over(old, order).await;
     assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
     publishes_no_backlog(cluster, new).await;
 }
@@ -175,15 +174,21 @@ async fn a_replaced_segment_does_not_stop_the_archiver() {
     is_archived(&cluster, &finish_segment(&cluster, 0, "b").await).await;
 }
 
-/// Proves PG-132 (a replaced segment).
+/// Proves PG-132 and PG-950 (a replaced segment before and after a rewind).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replaced_segment_is_not_archived_before_a_rewind() {
     let mut cluster = with_strict_archive(false).await;
     let name = leave_unfinished_segment(&mut cluster).await;
+    let current = "SELECT pg_walfile_name(pg_current_wal_insert_lsn())";
+    let last = sql::value(cluster.nodes[0].pg(), current).await.expect("a segment");
     lose(&mut cluster, &[0]).await;
     leads(&cluster, 1).await;
     cluster.start_agent(0);
     cluster.logged(0, "running pg_rewind").await;
     assert_eq!(cluster.healthy().await, 1, "{}", cluster.report());
     assert!(!cluster.dir().join("archive").join(&name).exists(), "{}", cluster.report());
+    // Without a mark, the checkpoint of the next promotion could give the segment to the archiver.
+    let wal = cluster.nodes[0].data().join("pg_wal");
+    assert!(wal.join(&last).exists(), "pg_rewind has removed {last}");
+    assert!(wal.join(format!("archive_status/{last}.done")).exists(), "{last} has no mark");
 }

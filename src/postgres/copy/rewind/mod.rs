@@ -101,6 +101,7 @@ impl Rewinder {
             self.data_dir.clear_rewind_mark().await?;
         }
         result?;
+        self.archiver.mark_replaced_done(&settings).await;
         request_wal_record(&self.server.settings(), source, Deadline::in_ms(3000)).await; // PG-522
         Ok(())
     }

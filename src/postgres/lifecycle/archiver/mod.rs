@@ -10,7 +10,8 @@ use hathi_dcs::{Deadline, Role, Timeline};
 use hathi_model::effects::PgError;
 use hathi_postgres_data_dir::atomic_files::list_if_present;
 use hathi_postgres_data_dir::blocking::run_blocking;
-use hathi_postgres_formats::wal_record::{is_segment_name, segment_name};
+use hathi_postgres_data_dir::inherited_wal::PrimaryWal;
+use hathi_postgres_formats::wal_record::{is_segment_name, segment_bytes, segment_name};
 use hathi_postgres_server::directory::DataDirectory;
 use hathi_postgres_server::monitor::Monitor;
 use hathi_postgres_server::state::ServerState;
@@ -187,6 +188,24 @@ impl Archiver {
             }
         }
         Ok(())
+    }
+
+    /// Keeps the segments that a later timeline has replaced from the archive, after a crash recovery or a rewind has
+    /// removed their marks. The server must be down. A failure is only logged, because the data are sound, and a new
+    /// primary sets the marks again. (PG-950)
+    pub async fn mark_replaced_done(&self, settings: &PostgresSettings) {
+        let Some(control) = self.data_dir.control_data(Deadline::in_ms(2000)).await else { return };
+        let (path, timeline) = (settings.data_dir.join("pg_wal"), control.checkpoint_timeline);
+        let marked = run_blocking(move || {
+            let Some(segment_bytes) = segment_bytes(&path, timeline, control.checkpoint) else {
+                return Ok(());
+            };
+            let wal = PrimaryWal { path, timeline, segment_bytes };
+            wal.mark_replaced_done(&wal.read_history()?)
+        });
+        if let Some(Err(why)) = marked.await {
+            tracing::warn!(target: "hathi::postgres", "replaced WAL cannot be marked as archived: {why}");
+        }
     }
 
     /// Returns the command with which this server archives its WAL; `None` if it does not archive.
