@@ -71,6 +71,7 @@ fn configured(
             ),
             primary_start_timeout: seconds("primary_start_timeout", settings.primary_start_timeout),
             failsafe_mode: truth("failsafe_mode", settings.failsafe_mode),
+            check_timeline: truth("check_timeline", settings.check_timeline),
             pause: truth("pause", false),
             ..settings.cluster.clone()
         },

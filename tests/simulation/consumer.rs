@@ -4,14 +4,12 @@
 
 use crate::random::Random;
 use crate::slots::CONSUMERS_SLOT;
-use crate::wal::Tip;
+use crate::wal::{RECORDS_WITHOUT_ROWS, Tip};
 use crate::world::{MS, SECOND, World};
 use hathi_dcs::{Lsn, MemberName};
 use hathi_model::slot_conditions::SlotCondition;
 use std::collections::BTreeSet;
 
-/// Bytes of WAL without rows that a shutdown or a promotion writes.
-const RECORDS_WITHOUT_ROWS: u64 = 0x200;
 /// Bytes that the consumer may lack without waiting: about a second of writing.
 const USUAL_LAG: u64 = 20_000;
 
@@ -187,7 +185,10 @@ impl World {
 
     /// True if commits wait for members that are gone. So do consumers. (PG-570)
     fn keeps_only_gone_voters(&self) -> bool {
-        let is_gone = |voter| !self.store.members.contains_key(voter);
+        let is_gone = |voter| {
+            !self.store.members.contains_key(voter)
+                || self.node_of(voter).is_some_and(|it| !self.nodes[it].server.streaming)
+        };
         self.base.synchronous.strict
             && self.record().is_some_and(|record| record.voters.iter().all(is_gone))
     }
@@ -252,8 +253,10 @@ impl World {
 
     /// Notes that the cluster has to report this consumer, which is ahead. A position has no timeline, so it must lie after
     /// the last promotion. An agent that has just started cannot know whether the consumer has read here before.
+    /// Nor does a primary know what the consumer has read from a second one, which an operator ran beside it.
     fn expect_report(&mut self, node: usize, tip: Tip, have: Tip) {
         let is_visible = self.wal.fork_of(tip).is_some_and(|fork| have.lsn > fork.lsn)
+            && !self.watched.pause.branches.contains(&have.branch)
             && self.is_healthy(node, self.longest_wait_us());
         let is_new = self.slots.consumer.reported != Some(have)
             && self.slot_condition() == Some(SlotCondition::Kept);

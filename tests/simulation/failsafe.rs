@@ -239,7 +239,10 @@ impl World {
         let Some(agent) = &self.nodes[node].agent else { return };
         let sent = until.minus(lease_duration_ms(agent.settings.timing));
         let sent_us = self.true_at(node, sent);
-        let map = self.store.failsafe.clone().unwrap_or_default();
+        // A primary that an operator has started in a pause takes the free lock, and writes a map of its own.
+        let owner = self.store.leader.as_ref().and_then(|held| self.node_of(&held.name));
+        let is_own_map = owner.is_none_or(|it| it == node || !self.in_hands(it));
+        let map = self.store.failsafe.clone().filter(|_| is_own_map).unwrap_or_default();
         for other in 0..self.members() {
             let name = &self.nodes[other].name;
             if other == node || !map.0.contains_key(name.as_str()) {

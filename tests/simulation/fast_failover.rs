@@ -155,7 +155,11 @@ impl World {
             })
         };
         let owner = self.store.leader.as_ref().and_then(|held| self.node_of(&held.name));
-        if self.has_old_lock() || owner.is_some_and(|it| self.in_hands(it) && is_behind(it)) {
+        let is_by_hand = self.any_in_operators_hands() && owner.is_some_and(is_behind);
+        if is_by_hand {
+            self.excuse_second_primary();
+        }
+        if self.has_old_lock() || is_by_hand {
             return self.count("old leader locks deleted");
         }
         self.count("leader locks revoked by a standby");

@@ -1,7 +1,7 @@
 //! The invariants, checked against the true state that only the simulated world knows. (section 21 of
 //! ha-loop.md)
 
-use crate::judge::{KEPT_DATA, NO_LEADER, TWINS};
+use crate::judge::{KEPT_DATA, LOST_ALL_DATA, NO_LEADER, TWINS};
 use crate::wal::Tip;
 use crate::world::{MS, Process, SECOND, World};
 use hathi_dcs::{Lsn, Timeline};
@@ -291,11 +291,20 @@ impl World {
         let standby = self.nodes[node].server.recovering;
         if let Some(peer) = &agent.saw_primary
             && standby
+            // A switchover does not wait for the answer of a member outside `/sync`. (HA-862)
+            && self.node_of(peer).is_none_or(|it| self.may_be_elected(it) || !self.in_hands(it))
         {
             let what =
                 format!("{} races although {peer} said that it is a primary", self.name(node));
             self.violation_by(node, "INV-14", what);
         }
+    }
+
+    /// True if the member that gets the leader lock now may have read an operator's request. The request can be removed
+    /// between that read and the write of the lock.
+    pub fn is_election_requested(&self) -> bool {
+        self.store.failover.as_ref().is_some_and(|(request, _)| !request.is_empty())
+            || self.watched.request_removed_at.is_some_and(|at| at + SECOND / 10 > self.now_us)
     }
 
     /// Checks that the new owner of the leader lock was eligible. (INV-8, INV-13, INV-14, INV-17)
@@ -331,7 +340,7 @@ impl World {
             self.violation_by(node, "INV-13", what);
             return;
         }
-        let manual = self.store.failover.as_ref().is_some_and(|(request, _)| !request.is_empty());
+        let manual = self.is_election_requested();
         let behind = self.store.status.optime.0.saturating_sub(tip.lsn);
         let most = agent.settings.maximum_lag_on_failover;
         // Under `/sync` no confirmed commit may be missing, which INV-6 and INV-7 check. (HA-461)
@@ -697,7 +706,7 @@ impl World {
 
     /// Takes a member that keeps its data out of the last checks, because only an operator may discard them. That is right only
     /// if the leader lacks some of that WAL. (HA-382)
-    fn set_aside_if_data_are_kept(&mut self, node: usize, leader: usize) {
+    pub fn set_aside_if_data_are_kept(&mut self, node: usize, leader: usize) {
         let data = self.nodes[node].server.data.as_ref();
         let Some(kept) = data.filter(|data| data.kept.is_some()).map(|data| data.tip) else {
             return;
@@ -715,6 +724,9 @@ impl World {
     pub fn check_end(&mut self) {
         self.check_nobody_is_silent();
         if !self.has_leader() {
+            if self.has_lost_all_data() {
+                return self.count(LOST_ALL_DATA);
+            }
             // Not by `violation`, which is silent after a Patroni member has broken a rule.
             let what =
                 format!("no leader long after the last fault; {}", self.describe_obstacles());

@@ -5,6 +5,7 @@
 //!
 //! ```text
 //!  no leader ─┬─ a member may lead ──► the seed fails
+//!             ├─ no member has usable data ──► that is counted, because only a backup or a new copy helps
 //!             └─ none may ──► the operator follows docs/runbooks/no-leader.md ─► still no leader: the seed fails
 //! ```
 
@@ -13,35 +14,19 @@ use crate::world::{SECOND, World};
 use hathi_dcs::{Expect, Failover, SyncState};
 use hathi_model::settings::SynchronousMode;
 
-/// The seeds that may end without a leader, each with the reason.
-pub const SEEDS_WITHOUT_LEADER: &[(u64, &str)] = &[
-    (3584, LOST_ALL_DATA),
-    (4309, LEFT_THE_REMOTE),
-    (6085, LEFT_THE_REMOTE),
-    (6297, LOST_THE_TIMELINE),
-    (7378, PATRONI_LEFT_NO_HISTORY),
-    (7896, LOST_THE_TIMELINE),
-    (8342, LEFT_THE_REMOTE),
-    (9258, LEFT_THE_REMOTE),
-];
-const LEFT_THE_REMOTE: &str = "all members of a standby cluster have left the history of the remote primary, and need a new copy";
-const LOST_ALL_DATA: &str =
-    "the disk of the leader was replaced while each standby had only half of a copy or of a rewind";
-const PATRONI_LEFT_NO_HISTORY: &str = "Patroni was promoted and handed over before it wrote /history; our member distrusts that timeline (HA-512) and Patroni waits for our member, so a failover must name the leader";
-const LOST_THE_TIMELINE: &str = "no member has the last timeline of /history any more, and check_timeline forbids even a requested failover";
-
 /// The rule that a run breaks if it ends without a leader.
 pub const NO_LEADER: &str = "INV-33, no leader";
 
 pub const CHOSEN_LEADER: &str = "runs in which no member might lead until the operator chose one";
 pub const KEPT_DATA: &str = "runs that end with WAL on a member that only an operator may discard";
+pub const LOST_ALL_DATA: &str = "runs that end without usable data on any member";
 pub const TWINS: &str = "runs in which a standby got a new copy, because two timelines were alike";
 pub const PATRONI_BROKE: &str = "runs in which a member of Patroni's broke a rule by its own";
 
 /// Why a member must not lead unless an operator asks for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
-    /// It has no complete data directory of this cluster.
+    /// It has no complete data directory of this cluster, or one that no rewind can bring back to the remote primary.
     NoData,
     /// The watchdog is required, and its machine has none.
     NoWatchdog,
@@ -62,11 +47,23 @@ pub enum Obstacle {
 }
 
 impl World {
-    /// The end of the WAL of a member that has a complete data directory of this cluster.
+    /// The end of the WAL of a member that does not have the obstacle `NoData`.
     fn usable_tip(&self, node: usize) -> Option<Tip> {
         let machine = &self.nodes[node];
         let data = machine.server.data.as_ref()?;
-        (!machine.foreign && data.half_written.is_none()).then_some(data.tip)
+        (!machine.foreign && data.half_written.is_none() && !self.has_left_the_remote(data.tip))
+            .then_some(data.tip)
+    }
+
+    /// True if only a backup or a new copy from the remote primary can give the cluster a leader.
+    pub fn has_lost_all_data(&self) -> bool {
+        self.store.initialize.as_ref().is_some_and(|(system_id, _)| !system_id.is_empty())
+            && (0..self.members()).all(|node| self.usable_tip(node).is_none())
+    }
+
+    /// True if `/history` has not reached this timeline.
+    fn is_unrecorded(&self, tip: Tip) -> bool {
+        self.wal.timeline(tip) > self.store.history.cluster_timeline().map_or(1, |it| it.0)
     }
 
     fn other_tips(&self, node: usize) -> impl Iterator<Item = (usize, Tip)> + '_ {
@@ -101,7 +98,12 @@ impl World {
         };
         let has_leader = record.leader.as_ref().is_some_and(|it| named.contains(&it));
         // If `/status` is far ahead, the leader of the record has lost WAL, and its position shows nothing.
-        let is_leader_whole = has_leader && !self.lags(tip);
+        // Another member believes it only if it has reached `/status`. (HA-460)
+        let is_short = self.other_tips(node).any(|(peer, theirs)| {
+            record.leader.as_ref() == Some(&self.nodes[peer].name)
+                && theirs.lsn < self.store.status.optime.0
+        });
+        let is_leader_whole = has_leader && !self.lags(tip) && !is_short;
         is_leader_whole || (named.len() - usize::from(has_leader)) as u64 > quorum
     }
 
@@ -110,6 +112,17 @@ impl World {
     fn is_held_by_patroni(&self, node: usize, tip: Tip) -> bool {
         let place = |tip: Tip| (self.wal.timeline(tip), tip.lsn);
         let mut rivals = self.other_tips(node).filter(|(peer, _)| !self.nodes[*peer].nofailover);
+        // Patroni reserves no timeline. If it has stopped before it wrote `/history`, our members distrust that timeline
+        // (HA-512), and Patroni may wait for them.
+        let is_distrusted = |it: usize| {
+            !self.is_patroni(it) && self.usable_tip(it).is_some_and(|it| self.is_unrecorded(it))
+        };
+        if self.is_mixed()
+            && self.store.status.reservation.is_none()
+            && (0..self.members()).any(is_distrusted)
+        {
+            return true;
+        }
         if self.is_patroni(node) {
             rivals.any(|(_, theirs)| theirs.lsn > tip.lsn)
         } else {
@@ -117,6 +130,13 @@ impl World {
                 self.is_patroni(peer) && !self.lags(theirs) && place(theirs) > place(tip)
             })
         }
+    }
+
+    /// True if `check_timeline` forbids even a requested failover to the node.
+    fn is_behind_history(&self, node: usize) -> bool {
+        self.base.check_timeline
+            && !self.follows_another_cluster()
+            && self.store.history.cluster_timeline().is_some_and(|it| self.timeline(node) < it.0)
     }
 
     /// Returns the first reason why the node must not lead by itself. `None`: the cluster must not stay without a leader.
@@ -131,9 +151,6 @@ impl World {
                 || (theirs.branch != tip.branch && self.wal.timeline(theirs) >= timeline);
             is_later && !self.accidents.is_mistake(theirs.branch)
         });
-        let is_behind_history = self.base.check_timeline
-            && !is_standby_cluster
-            && self.store.history.cluster_timeline().is_some_and(|cluster| timeline < cluster.0);
         let record = self.record().filter(|_| self.is_synchronous() && !is_standby_cluster);
         let is_unproved = record.is_some_and(|record| !self.can_show_commits(node, tip, record));
         let do_votes_decide = record.is_some() && self.store.status.do_commits_wait();
@@ -142,7 +159,7 @@ impl World {
             (self.is_outside_the_map(node), Obstacle::OutsideFailsafe),
             (self.nodes[node].nofailover, Obstacle::Nofailover),
             (self.is_by_hand(tip), Obstacle::ForeignTimeline),
-            (is_outdated || is_behind_history, Obstacle::OldTimeline),
+            (is_outdated || self.is_behind_history(node), Obstacle::OldTimeline),
             (
                 record.is_some() && self.lacks_confirmed_commits(node),
                 Obstacle::LacksConfirmedCommits,
@@ -173,8 +190,8 @@ impl World {
     }
 
     /// Follows the runbook, if the cluster has no leader and no member may lead. The operator takes the member with the newest
-    /// data, gives it a watchdog, removes its tag `nofailover`, turns failsafe mode off if that excludes the member, and requests
-    /// a failover to it. False: the operator does nothing.
+    /// data, gives it a watchdog, removes its tag `nofailover`, turns `failsafe_mode` and `check_timeline` off if they exclude the
+    /// member, and requests a failover to it. False: the operator does nothing.
     pub fn call_operator(&mut self) -> bool {
         let members = 0..self.members();
         if self.has_leader() || members.clone().any(|node| self.obstacle(node).is_none()) {
@@ -190,6 +207,13 @@ impl World {
         self.watchdogs.devices[node].missing = false;
         if self.is_outside_the_map(node) {
             self.set_failsafe_mode(false);
+        }
+        if self.is_behind_history(node)
+            && let Some((mut config, _)) = self.store.config.clone()
+        {
+            self.base.check_timeline = false;
+            config.insert("check_timeline".into(), false.into());
+            let _ = self.op_config(config, Expect::Anything);
         }
         self.kill_agent(node);
         self.start_agent(node);

@@ -1,21 +1,17 @@
 //! Runs many seeds on a few threads and sums up their results.
 
-use crate::judge::{
-    CHOSEN_LEADER, KEPT_DATA, NO_LEADER, PATRONI_BROKE, SEEDS_WITHOUT_LEADER, TWINS,
-};
+use crate::judge::{CHOSEN_LEADER, KEPT_DATA, LOST_ALL_DATA, PATRONI_BROKE, TWINS};
 use crate::plan::Case;
 use crate::{Run, number, old_store, operations, run_seed, shrink, single_faults};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Events that the model justifies one by one, and after which a cluster still has to get a leader. If they become more frequent,
-/// the agents lead the cluster there. The number is the usual count in 10,000 runs. Half of the kept data are those of servers
+/// Events that the model justifies one by one. If they become more frequent, the agents lead the cluster there.
+/// The number is the usual count in 10,000 runs. Half of the kept data are those of servers
 /// that were promoted by hand, or of members whose leader has promotions without a time in `/history`. (HA-512, HA-513)
-const RARE_EVENTS: [(&str, u64); 4] =
-    [(CHOSEN_LEADER, 25), (KEPT_DATA, 90), (TWINS, 25), (PATRONI_BROKE, 40)];
-
-const STALE_PIN: &str = "it has a leader now, so remove it from SEEDS_WITHOUT_LEADER";
+const RARE_EVENTS: [(&str, u64); 5] =
+    [(CHOSEN_LEADER, 25), (KEPT_DATA, 90), (TWINS, 25), (PATRONI_BROKE, 40), (LOST_ALL_DATA, 6)];
 
 /// Sums over all seeds.
 #[derive(Default)]
@@ -39,16 +35,10 @@ impl Total {
                 *self.counted.entry(what).or_default() += times;
             }
         }
-        let is_pinned = SEEDS_WITHOUT_LEADER.iter().any(|(pinned, _)| *pinned == seed);
-        let failure = match run.failed {
-            Some((rule, _)) if is_pinned && rule == NO_LEADER => None,
-            None if is_pinned => Some((STALE_PIN.to_owned(), String::new())),
-            failure => failure,
-        };
-        if let Some((rule, what)) = &failure {
+        if let Some((rule, what)) = &run.failed {
             println!("seed {seed}: {rule}: {what}");
         }
-        self.failed.extend(failure.map(|why| (seed, why)));
+        self.failed.extend(run.failed.map(|why| (seed, why)));
     }
 
     fn print(&self, count: u64) {

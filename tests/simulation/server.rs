@@ -546,14 +546,15 @@ impl World {
         self.check_tick();
     }
 
-    /// Runs the guard: a process of its own, with the deadline that the agent set last.
+    /// Runs the guard: a process of its own, with the deadline that the agent set last. A deadline that has passed stays, and
+    /// ends each further server too.
     pub fn fence_tick(&mut self, node: usize) {
         let Some(until) = self.nodes[node].fence else { return };
         if self.nodes[node].suspended || self.local(node) < until {
             return;
         }
-        self.nodes[node].fence = None;
         if self.is_patroni(node) {
+            self.nodes[node].fence = None;
             return self.reset_patroni(node);
         }
         if self.nodes[node].server.alive() {

@@ -106,6 +106,13 @@ impl World {
         self.remote.is_some_and(|remote| remote.wanted)
     }
 
+    /// True if this WAL shares only the number of its timeline with that of the remote primary. A new copy across sites is
+    /// the operator's decision. (PG-147, HA-047)
+    pub fn has_left_the_remote(&self, tip: Tip) -> bool {
+        let far = self.remote.filter(|remote| remote.wanted).and_then(|it| self.tip(it.node));
+        far.is_some_and(|far| self.wal.only_share_the_number(far, tip))
+    }
+
     /// Clients write to the remote primary too.
     pub fn remote_writes(&mut self) {
         let Some(Remote { node, down: false, .. }) = self.remote else { return };
@@ -285,6 +292,7 @@ impl World {
         // The leader is checked first: if it cannot follow, the members behind it cannot either.
         let others = (0..self.members()).filter(|node| *node != leader);
         for node in std::iter::once(leader).chain(others) {
+            self.set_aside_if_data_are_kept(node, remote);
             let machine = &self.nodes[node];
             let name: MemberName = machine.name.clone();
             if machine.foreign {
@@ -300,8 +308,7 @@ impl World {
             let (Some(mine), Some(far)) = (self.tip(node), self.tip(remote)) else {
                 return self.violation("INV-35", format!("{name} has no data"));
             };
-            if self.wal.only_share_the_number(far, mine) {
-                // A new copy across sites is the operator's decision. (PG-147, HA-047)
+            if self.has_left_the_remote(mine) {
                 self.count("members of standby clusters that are left to the operator");
                 if node == leader {
                     return;

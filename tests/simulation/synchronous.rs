@@ -4,7 +4,7 @@
 use crate::agent::AgentPorts;
 use crate::asynchronous_commits::{AsynchronousCommits, OptOut};
 use crate::random::Random;
-use crate::wal::Tip;
+use crate::wal::{RECORDS_WITHOUT_ROWS, Tip};
 use crate::world::{SECOND, World};
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -355,10 +355,8 @@ impl World {
             self.watched.confirmed.forget();
             self.note_led_by_hand(node);
         }
-        let asked = self.store.failover.as_ref().is_some_and(|(request, _)| !request.is_empty());
-        // A request can be removed between the member's read of it and its write of the leader lock.
-        let recent = self.watched.request_at.is_some_and(|at| at + 5 * SECOND > self.now_us)
-            || self.watched.request_removed_at.is_some_and(|at| at + SECOND / 10 > self.now_us);
+        let asked = self.is_election_requested();
+        let recent = self.watched.request_at.is_some_and(|at| at + 5 * SECOND > self.now_us);
         self.watched.confirmed.manual =
             asked || recent || self.any_in_operators_hands() || self.has_accepted_copy(node);
         if (asked || recent) && !self.may_be_elected(node) {
@@ -373,7 +371,9 @@ impl World {
         let has_proof = !self.is_patroni(node)
             && (0..self.members()).filter(|peer| self.may_be_elected(*peer)).any(|peer| {
                 self.tip(node).zip(self.tip(peer)).is_some_and(|(mine, theirs)| {
-                    self.wal.holds(mine, theirs) || self.timeline(peer) < self.timeline(node)
+                    // A crash recovery may have ended since the answer.
+                    theirs.lsn <= self.wal.shared(mine, theirs).lsn + RECORDS_WITHOUT_ROWS
+                        || self.timeline(peer) < self.timeline(node)
                 })
             });
         if priority && !has_proof && self.record().is_some_and(|record| !record.names(&name)) {

@@ -4,6 +4,9 @@
 use hathi_dcs::{Lsn, Timeline};
 use hathi_model::upstream::TimelineEnd;
 
+/// Bytes of WAL without rows that a shutdown or a promotion writes.
+pub const RECORDS_WITHOUT_ROWS: u64 = 0x200;
+
 /// A place in the tree: the branch, and the WAL position on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tip {
