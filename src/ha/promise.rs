@@ -4,7 +4,10 @@
 //! A promise and a candidacy exclude each other, and the first one wins. The REST API gives
 //! promises, the election runs in a cycle, and both take the same lock.
 
-use hathi_dcs::{ClusterView, Leader, Member, MemberData, MemberName, Millis, Timing, Version};
+use futures::stream::StreamExt;
+use hathi_dcs::{
+    ClusterView, Deadline, Leader, Member, MemberData, MemberName, Millis, Timing, Version,
+};
 use hathi_model::peers::{FailsafeRequest, Promise};
 use hathi_model::ports::{Ports, Promises};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -30,6 +33,8 @@ pub fn max_promise_duration_ms(timing: Timing) -> u64 {
 #[derive(Debug, Default)]
 struct PromiseState {
     promise: Option<Promise>,
+    /// The end of what was promised to others than the last caller, who cannot waive that. (HA-999)
+    others_until: Millis,
     /// This member asks for the leader lock, owns it, or may own it unknowingly: no other member
     /// may rely on it.
     claims: bool,
@@ -57,10 +62,13 @@ impl PromiseGuard {
         }
         let caller_ttl_ms = u64::from(call.ttl.unwrap_or(MIN_PATRONI_TTL)).min(86_400) * 1000;
         let until = now.plus(promise_duration_ms(ttl_ms.max(caller_ttl_ms)));
-        let until = match &state.promise {
-            Some(before) => before.until.max(until),
-            None => until,
-        };
+        let before = state.promise.take();
+        let until = before.as_ref().map_or(until, |before| before.until.max(until));
+        if let Some(before) =
+            before.filter(|it| it.call.name != call.name || it.call.api_url != call.api_url)
+        {
+            state.others_until = before.until;
+        }
         state.promise = Some(Promise { call, at: now, until });
         Ok(())
     }
@@ -92,6 +100,26 @@ impl Promises for PromiseGuard {
 
     fn forget_promise(&self) {
         self.0.lock().promise = None;
+    }
+
+    fn end_promise(&self, waived: &Promise) {
+        let PromiseState { promise, others_until, .. } = &mut *self.0.lock();
+        if let Some(promise) = promise.as_mut().filter(|it| *it == waived) {
+            promise.until = *others_until;
+        }
+    }
+}
+
+/// Asks the member that has this promise whether it still needs it, and ends the promise if it does not. Otherwise no member
+/// could take over for a ttl after each outage of the DCS, not even in a switchover. (HA-999)
+pub async fn end_if_waived(ports: &Ports, promise: &Promise, view: &ClusterView, by: Deadline) {
+    let FailsafeRequest { name, api_url, .. } = &promise.call;
+    let mut answers = ports.peers.heartbeats(vec![(name.clone(), api_url.clone())], None, by);
+    let Some((_, Some(heartbeat))) = answers.next().await else { return };
+    // A view from before that member got its lock back would start an election.
+    let is_view_old = heartbeat.has_lease && view.is_unlocked();
+    if heartbeat.needs_no_promise && !is_view_old || is_mutated(Mutation::EndsNeededPromise) {
+        ports.promises.end_promise(promise);
     }
 }
 

@@ -17,7 +17,8 @@ pub struct Ping {
 pub struct Heartbeat {
     /// It acts as the owner of the leader lock.
     pub has_lease: bool,
-    /// It has a lease from the DCS, and neither relies on a failsafe promise nor asks for one. (HA-993)
+    /// It has released the leader lock, or it has a lease from the DCS and neither relies on a failsafe promise nor asks for one.
+    /// (HA-993, HA-999)
     #[serde(default)]
     pub needs_no_promise: bool,
     /// Its PostgreSQL is a primary, or may be one in a moment.

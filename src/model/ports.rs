@@ -222,6 +222,10 @@ pub trait Promises: Send + Sync {
 
     /// Cancels the promise: this member is the leader, and the DCS confirms it. (HA-018)
     fn forget_promise(&self);
+
+    /// Ends a promise that its member does not need any more. A promise that was given since [`Self::current_promise`]
+    /// returned this one stays, and so does an earlier one to another member. (HA-999)
+    fn end_promise(&self, waived: &Promise);
 }
 
 /// The local PostgreSQL: observation and operations.

@@ -584,6 +584,13 @@ impl Promises for AgentPorts {
         self.promise_guard().resume_promises();
     }
 
+    fn end_promise(&self, waived: &Promise) {
+        self.promise_guard().end_promise(waived);
+        if self.current_promise(self.local_now()).is_none() {
+            self.world().check_waived_promise(self.process.node);
+        }
+    }
+
     fn forget_promise(&self) {
         self.promise_guard().forget_promise();
     }

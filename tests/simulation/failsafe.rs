@@ -326,6 +326,17 @@ impl World {
         }
     }
 
+    /// INV-15: a promise ends early only if no primary relies on it. Nor may one count it later (INV-16).
+    pub fn check_waived_promise(&mut self, node: usize) {
+        let Some((to, ..)) = self.watched.promises.given.remove(&node) else { return };
+        self.watched.promises.given_at.remove(&(node, to));
+        self.say(node, 80, |world| format!("ends its promise to {}", world.nodes[to].name));
+        if self.goes_on_without_store(node) == Some(to) && !self.is_outside_the_map(node) {
+            let (name, primary) = (&self.nodes[node].name, &self.nodes[to].name);
+            self.violation("INV-15", format!("{name} ends a promise on which {primary} relies"));
+        }
+    }
+
     /// HA-154: no primary stops for an outage during which every member would promise.
     pub fn check_failsafe_held(&mut self, node: usize) {
         let Some(agent) = &self.nodes[node].agent else { return };

@@ -60,6 +60,7 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::RestartIgnoresTheLoss, true, 75),
     (Mutation::PromiseWhileRacing, true, 226),
     (Mutation::RaceDespitePromise, true, 92),
+    (Mutation::EndsNeededPromise, true, 3),
     (Mutation::PauseDemotes, true, 102),
     (Mutation::PauseStarts, true, 18),
     (Mutation::StandbyClusterPromotes, true, 6),

@@ -73,6 +73,7 @@ fn cluster(shared: &Shared, executor: &mut Executor, words: &[&str]) -> Result<u
             "postgresql" => world.turn_slots_on(LogicalSlots::Synchronized),
             "maximum_lag_on_failover" => world.base.maximum_lag_on_failover = value.into(),
             "synchronous_mode" => world.base.synchronous.mode = SynchronousMode::Priority,
+            "failsafe_mode" => world.base.failsafe_mode = true,
             "quorum_commit" => world.base.synchronous.mode = SynchronousMode::Quorum,
             other => return Err(format!("unknown option {other}")),
         }

@@ -34,11 +34,11 @@ use crate::cycle::decide::Findings;
 use crate::cycle::perform::Outcome;
 use crate::cycle::situation::Situation;
 use crate::decision::Decision;
-use crate::lease::Lease;
+use crate::lease::{Lease, min_step_ms};
 use crate::loop_state::LoopState;
 use crate::rules::{fencing, progress, slots, timeline_origin};
 use crate::switchover::preparation;
-use crate::{commands, freshness, member_record};
+use crate::{commands, freshness, member_record, promise};
 use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, Role, State};
 use hathi_model::command::CommandReply;
 use hathi_model::decision::{Lock, ObservedAt, Reason};
@@ -156,7 +156,11 @@ async fn run_with_view(
     let now = ports.clock.now();
     loop_state.failsafe.on_view(&view, settings.failsafe_mode, now);
     slots::record_wanted_slots(&settings, &view, &mut loop_state.slots, now);
-    let promise = view.leader.is_none().then(|| crate::promise::describe_promise(ports)).flatten();
+    if let Some(promise) = ports.promises.current_promise(now) {
+        let by = bounded_deadline(lease, &settings, now, min_step_ms(settings.timing));
+        promise::end_if_waived(ports, &promise, &view, by).await;
+    }
+    let promise = view.leader.is_none().then(|| promise::describe_promise(ports)).flatten();
     let view = apply_failsafe_promise(ports, view, &settings.me);
     let lock = Lock::Free;
     let wake = None;

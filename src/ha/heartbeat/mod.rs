@@ -96,7 +96,7 @@ impl Heartbeats {
     pub fn answer(&self, ping: Option<Ping>, now: Millis) -> Heartbeat {
         let (has_lease, has_handed_over) =
             (self.lease.until(now).is_some(), self.lease.has_handed_over());
-        let needs_no_promise = self.lease.needs_no_promise(now);
+        let needs_no_promise = has_handed_over || self.lease.needs_no_promise(now);
         let mut state = self.state.lock();
         if let Some(Ping { from, has_missed }) = ping
             && state.armed_view.as_ref().is_some_and(|view| view.member(&from).is_some())

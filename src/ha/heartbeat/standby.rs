@@ -105,7 +105,8 @@ async fn ask_about_promises(
         return;
     }
     if let Some((_, Some(heartbeat))) = ports.peers.heartbeats(primary, None, end).next().await {
-        heartbeats.state.lock().are_old_promises_void |= heartbeat.needs_no_promise;
+        heartbeats.state.lock().are_old_promises_void |=
+            heartbeat.has_lease && heartbeat.needs_no_promise;
     }
 }
 

@@ -256,6 +256,7 @@ recorded_port! {
     done {
         resume_promises();
         forget_promise();
+        end_promise(waived: &Promise);
     }
 }
 

@@ -9,6 +9,7 @@ use hathi_dcs::{
     DcsError, Failover, Failsafe, Leader, Lsn, MemberName, Millis, Stored, Timeline, Timing,
     Version,
 };
+use hathi_model::heartbeat::Heartbeat;
 use hathi_model::observation::ServerStatus;
 use hathi_model::peers::PeerStatus;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest};
@@ -406,6 +407,53 @@ fn a_leader_that_needs_no_promise_ends_the_wait_of_a_restarted_agent() {
     };
     assert!(told().cycle().did(Acquire));
     assert!(!promised(told()).cycle().did(Acquire), "a promise of this agent still binds");
+}
+
+/// Proves HA-999.
+#[test]
+fn a_promise_ends_when_its_member_waives_it() {
+    for (why, is_locked, answer, ends) in [
+        ("b has handed over", false, Some((false, true)), true),
+        ("b leads with the DCS again", true, Some((true, true)), true),
+        ("the view lacks the lock that b has got back", false, Some((true, true)), false),
+        ("b relies on it", true, Some((true, false)), false),
+        ("a new agent of b knows of nothing", false, Some((false, false)), false),
+        ("b is silent", false, None, false),
+    ] {
+        let scene = if is_locked { Scenario::replica() } else { Scenario::leaderless() };
+        let mut scene = promised(in_failsafe_mode(scene)).set(|script| match answer {
+            Some((has_lease, needs_no_promise)) => {
+                let heartbeat = Heartbeat { has_lease, needs_no_promise, ..Heartbeat::default() };
+                script.heartbeats.insert("b", heartbeat);
+            }
+            None => script.probes.clear(),
+        });
+        assert_eq!(scene.cycle().did(Acquire), ends && !is_locked, "{why}");
+        assert_eq!(scene.promise_guard().current_promise(scene.now()).is_none(), ends, "{why}");
+    }
+}
+
+/// Proves HA-999 (the promises that stay).
+#[test]
+fn a_member_waives_only_its_own_earlier_promise() {
+    let namesake = FailsafeRequest { name: "b".into(), ..call("c") };
+    for (before, after, until) in [
+        (call("b"), None, None),
+        (call("b"), Some(call("b")), Some(34_500)),
+        (call("c"), None, Some(31_500)),
+        (namesake, None, Some(31_500)),
+    ] {
+        let guard = PromiseGuard::default();
+        for (call, at) in [(before, 0), (call("b"), 1_000), (call("b"), 2_000)] {
+            guard.accept(call, 30_000, Millis(at)).unwrap();
+        }
+        let waived = guard.current_promise(Millis(2_000)).unwrap();
+        if let Some(call) = after {
+            guard.accept(call, 30_000, Millis(3_000)).unwrap();
+        }
+        guard.end_promise(&waived);
+        assert_eq!(guard.current_promise(Millis(4_000)).map(|it| it.until.0), until);
+    }
 }
 
 /// Proves HA-323 with HA-075: an operator's request does not cancel a promise from before the restart either.

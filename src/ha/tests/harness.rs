@@ -862,6 +862,10 @@ impl Promises for TestPorts {
         self.with(|script| script.promise_guard.clone()).resume_promises();
     }
 
+    fn end_promise(&self, waived: &Promise) {
+        self.with(|script| script.promise_guard.clone()).end_promise(waived);
+    }
+
     fn forget_promise(&self) {
         self.with(|script| script.promise_guard.clone()).forget_promise();
     }

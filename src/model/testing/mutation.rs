@@ -62,6 +62,8 @@ pub enum Mutation {
     OneRefusalIsEnough,
     /// Runs for leader despite a failsafe promise. (INV-15)
     RaceDespitePromise,
+    /// Ends a failsafe promise on which the primary relies. (INV-15)
+    EndsNeededPromise,
     /// Gives a failsafe promise while it asks for the leader lock itself. (INV-15)
     PromiseWhileRacing,
     /// Counts the members' failsafe promises from their answers, and for longer. (HA-154)
