@@ -129,11 +129,11 @@ pub use switchover::request::{OTHER_SITE, is_in_site, longest_preparation_ms, ov
 // Serves the simulator's checks and its model of Patroni.
 pub use freshness::max_age_ms as max_observation_age_ms;
 pub use promise::with_promised_leader;
+pub use rules::standby_names::StandbyNames;
 pub use rules::timeline_history::{
     HistorySource, is_stale as is_history_stale, merge as merge_history,
 };
 pub use switchover::request::is_manual_failover;
-pub use sync::standby_names::StandbyNames;
 
 #[cfg(test)]
 mod tests;

@@ -6,6 +6,7 @@
 //! the standbys that `synchronized_standby_slots` lists have them. A listed standby that is gone
 //! holds up every consumer.
 
+use crate::rules::standby_names::{StandbyNames, member_of};
 use crate::rules::sync;
 use hathi_dcs::{ClusterView, Member, MemberName};
 use hathi_model::ha_settings::HaSettings;
@@ -17,7 +18,8 @@ use std::collections::BTreeSet;
 /// the agent's. (PG-570)
 ///
 /// It lists the slots of the members that may take over: with synchronous replication those that
-/// `/sync` names, otherwise those that stream. It leaves out the `unwanted` slots, which are about to be dropped. Without
+/// `/sync` names or is about to name, otherwise those that stream.
+/// It leaves out the `unwanted` slots, which are about to be dropped. Without
 /// failover slots the list is empty. A standby needs none: its configuration is written without the parameter.
 pub fn wanted_synchronized_slots(
     settings: &HaSettings,
@@ -34,12 +36,42 @@ pub fn wanted_synchronized_slots(
         BTreeSet::new()
     } else {
         let stays = |slot: &String| is_usable(pg, slot) && !unwanted.contains(slot);
-        slots_of_successors(settings, view, pg).into_iter().filter(stays).collect()
+        let successors = slots_of_successors(settings, view, pg).into_iter();
+        successors.chain(slots_of_named_standbys(settings, pg)).filter(stays).collect()
     };
     let in_force: BTreeSet<String> = failover.waits_for.iter().cloned().collect();
     let wanted =
         if is_mutated(Mutation::AbsentStandbyStaysListed) { &wanted | &in_force } else { wanted };
     (wanted != in_force).then_some(wanted)
+}
+
+/// Returns the list in force with the slots of the standbys that commits wait for; `None`: it has them, or needs none.
+/// Such a standby enters `/sync` without a further change of the list. (PG-570)
+pub fn extended_synchronized_slots(
+    settings: &HaSettings,
+    view: &ClusterView,
+    pg: &Observation,
+) -> Option<BTreeSet<String>> {
+    let named = &wanted_synchronized_slots(settings, view, pg, &[])?
+        & &slots_of_named_standbys(settings, pg);
+    let in_force = pg
+        .replication
+        .failover
+        .waits_for
+        .iter()
+        .filter(|slot| is_usable(pg, slot))
+        .cloned()
+        .collect();
+    (!named.is_subset(&in_force)).then(|| &named | &in_force)
+}
+
+/// Returns the slots of the members that the agent has put into `synchronous_standby_names`.
+fn slots_of_named_standbys(settings: &HaSettings, pg: &Observation) -> BTreeSet<String> {
+    let StandbyNames::List { names, .. } = StandbyNames::parse(&pg.replication.names) else {
+        return BTreeSet::new();
+    };
+    let named = names.iter().filter(|_| sync::is_requested(settings));
+    named.map(|name| member_of(name).slot_name()).collect()
 }
 
 /// Returns the slots that `synchronized_standby_slots` should list when this standby is promoted, whether or not they

@@ -27,6 +27,7 @@ pub mod slot_copies;
 pub mod slot_loss;
 pub mod slots;
 pub mod stall;
+pub mod standby_names;
 pub mod sync;
 pub mod target_timeline;
 pub mod timeline_history;

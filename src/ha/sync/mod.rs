@@ -12,7 +12,6 @@
 //! candidates        the standbys that the primary would choose now
 //! absent_standbys   those for which commits would wait in vain: silent ones, and those with a backlog
 //! priority, quorum  the next single change, for every state: pure functions
-//! standby_names     the text of synchronous_standby_names
 //! proof             what may be written while commits may not wait for the names
 //! commits           whether synchronous_commit lets all commits wait, for /status
 //! promotion         /sync, before a standby becomes a primary
@@ -32,7 +31,6 @@ mod proof;
 mod quorum;
 pub mod reconcile;
 mod snapshot;
-pub mod standby_names;
 pub mod succession;
 pub mod unknown_standbys;
 

@@ -5,14 +5,16 @@
 use crate::context::Cycle;
 use crate::freshness;
 use crate::loop_state::sync::SyncTracking;
+use crate::rules::failover_slots::extended_synchronized_slots;
+use crate::rules::standby_names::{PLACEHOLDER, StandbyNames};
 use crate::rules::sync::{is_configured, is_excluded_by_site, is_requested, is_same_name};
 use crate::sync::quorum::{QuorumState, may_keep_voters};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
-use crate::sync::standby_names::{PLACEHOLDER, StandbyNames};
 use crate::sync::{absent_standbys, candidates, detachment, proof, unknown_standbys};
 use hathi_dcs::{DcsError, Expect, Lsn, Member, MemberName, Millis, State, SyncState};
 use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::ServerStatus;
+use hathi_model::slots::SlotPlan;
 
 /// Time limit for one change of the names to be in force.
 const NAMES_LIMIT_MS: u64 = 3_000;
@@ -274,6 +276,7 @@ pub(super) async fn apply_names(cycle: &mut Cycle<'_>, text: &str) -> bool {
         return false;
     }
     cycle.observe_again().await;
+    hold_back_consumers(cycle).await;
     let in_force = match &cycle.pg.server {
         ServerStatus::Primary { .. } => cycle.pg.replication.names == text,
         ServerStatus::Standby(_) => true,
@@ -285,6 +288,20 @@ pub(super) async fn apply_names(cycle: &mut Cycle<'_>, text: &str) -> bool {
         cycle.loop_state.sync.names = None;
     }
     in_force
+}
+
+/// Makes the consumers of failover slots wait for a newly named standby too. The standby enters `/sync` when it has the WAL
+/// up to the next observation, and so with all that a consumer has received without it. A failure must not keep commits
+/// waiting for a dead standby, so it is left to the end of the cycle. (PG-570)
+async fn hold_back_consumers(cycle: &mut Cycle<'_>) {
+    let Some(slots) = extended_synchronized_slots(&cycle.settings, &cycle.view, &cycle.pg) else {
+        return;
+    };
+    let plan = SlotPlan { synchronized: Some(slots), ..SlotPlan::default() };
+    if let Err(error) = cycle.ports.postgres.set_slots(&plan, cycle.deadline(1_000)).await {
+        cycle.add_reason("PG-570", format!("synchronized_standby_slots was not set: {error}"));
+    }
+    cycle.observe_again().await;
 }
 
 /// Turns synchronous mode off. First `/sync` is deleted, from which moment every member may be

@@ -1,9 +1,9 @@
 //! Both settings and the standbys, as sets of members.
 
+use crate::rules::standby_names::{StandbyNames, member_of};
 use crate::rules::sync::{is_excluded_by_site, is_same_name};
 use crate::sync::member_set::{MemberIndex, MemberSet, TooManyMembers};
 use crate::sync::quorum::{QuorumFacts, QuorumState, QuorumStep};
-use crate::sync::standby_names::StandbyNames;
 use crate::sync::{candidates, priority, quorum};
 use hathi_dcs::{ClusterView, Lsn, MemberName, SyncState};
 use hathi_model::ha_settings::HaSettings;
@@ -137,9 +137,4 @@ impl SyncSnapshot {
             named => named,
         }
     }
-}
-
-/// The member with this name or alias.
-fn member_of(name: &MemberName) -> MemberName {
-    name.as_str().strip_prefix(ALIAS_PREFIX).map_or_else(|| name.clone(), MemberName::from)
 }

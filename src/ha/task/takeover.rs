@@ -3,9 +3,9 @@
 
 use crate::events::Events;
 use crate::loop_state::switchover::SwitchoverState;
+use crate::rules::standby_names::StandbyNames;
 use crate::rules::sync::is_requested;
 use crate::switchover::handover_progress::HandoverProgress;
-use crate::sync::standby_names::StandbyNames;
 use futures::FutureExt;
 use hathi_dcs::{Deadline, HandoverPart, Millis};
 use hathi_model::event::Event;

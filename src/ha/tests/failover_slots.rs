@@ -133,6 +133,29 @@ fn consumers_wait_for_possible_successors() {
     assert!(!came.did(like!(ConsumersWaitFor(_))), "without failover slots: {came:?}");
 }
 
+/// Proves PG-570 (a new voter). The cycle may never end after its write of `/sync`. (the simulator, seeds 15796, 20960)
+#[test]
+fn consumers_wait_for_a_standby_before_it_may_take_over() {
+    for mode in [SynchronousMode::Priority, SynchronousMode::Quorum] {
+        let alone = || {
+            with_consumer(Scenario::leader()).set(|script| {
+                script.settings.synchronous.mode = mode;
+                script.view.sync = Some(super::synchronous::recorded("a", &[], 0, 7));
+                script.pg.replication.senders.remove(1);
+            })
+        };
+        let done = alone().cycle().done.only(like!(ConsumersWaitFor(_) | WriteSync(..)));
+        assert!(matches!(done[..], [ConsumersWaitFor(["b"]), WriteSync(..), ..]), "{done:?}");
+        // The answer to that write may be lost, and the standby may be gone.
+        let scene = alone().set(|script| {
+            script.pg.replication.names = r#""/c""#.into();
+            script.pg.replication.failover.waits_for = strings(&["c"]);
+        });
+        let (settings, pg) = scene.facts();
+        assert_eq!(wanted_synchronized_slots(&settings, &scene.view(), &pg, &[]), None);
+    }
+}
+
 /// Proves PG-570 (the first list): the slots exist and are listed before a consumer can connect.
 #[test]
 fn the_first_list_precedes_the_promotion() {

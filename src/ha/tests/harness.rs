@@ -1094,10 +1094,10 @@ impl Postgres for TestPorts {
             if let ServerStatus::Primary { .. } = script.pg.server {
                 script.pg.replication.names = names.unwrap_or_default().to_owned();
                 let listed =
-                    crate::sync::standby_names::StandbyNames::parse(&script.pg.replication.names);
+                    crate::rules::standby_names::StandbyNames::parse(&script.pg.replication.names);
                 for sender in &mut script.pg.replication.senders {
                     sender.sync_state = match &listed {
-                        crate::sync::standby_names::StandbyNames::List { any, names, .. }
+                        crate::rules::standby_names::StandbyNames::List { any, names, .. }
                             if names.contains(&sender.name) =>
                         {
                             if *any {

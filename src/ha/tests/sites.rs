@@ -1,7 +1,7 @@
 //! Sites in the HA loop: elections, switchovers, copies and synchronous standbys. (HA-404 … HA-407)
 
+use crate::rules::standby_names::PLACEHOLDER;
 use crate::switchover::request::{has_caught_up_member, submit, successors};
-use crate::sync::standby_names::PLACEHOLDER;
 use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, down, replica_at};
 use crate::tests::synchronous::{leader, recorded, records};

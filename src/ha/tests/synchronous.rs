@@ -3,7 +3,7 @@
 //! `sync/exhaustive.rs` tests which change comes next. The tests here are about when a cycle makes it, when
 //! it stops, and what a refused write means.
 
-use crate::sync::standby_names::PLACEHOLDER;
+use crate::rules::standby_names::PLACEHOLDER;
 use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, member, replica_at, running};
 use hathi_dcs::{Expect, Failover, Leader, Lsn, Stored, SyncState, Timeline, Version};

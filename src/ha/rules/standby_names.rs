@@ -1,11 +1,17 @@
 //! The text of `synchronous_standby_names`. (PG-281, PG-286)
 
 use hathi_dcs::MemberName;
+use hathi_model::observation::ALIAS_PREFIX;
 
 /// The name that strict mode writes while no standby can be named. No server bears it, so commits wait. `*` would
 /// let every receiver confirm them: a `pg_basebackup` or `pg_receivewal` that no member can be promoted from. The
 /// name is that of Patroni's next release, which reads it in a mixed cluster. (PG-390)
 pub const PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder__";
+
+/// The member with this name or alias.
+pub fn member_of(name: &MemberName) -> MemberName {
+    name.as_str().strip_prefix(ALIAS_PREFIX).map_or_else(|| name.clone(), MemberName::from)
+}
 
 /// The standbys that commits wait for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
