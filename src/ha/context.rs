@@ -436,9 +436,17 @@ pub fn bounded_deadline(
         Some(until) => {
             let at = fencing::first_action_at(settings, until);
             let step_end = now.plus(min_step_ms(settings.timing));
-            // Two late steps must not use up the time for an immediate stop. (The simulator, seed 8943)
-            let immediate_at = until.minus(DemotionMargins::of(settings.timing).immediate);
-            let step_end = if now < immediate_at { step_end.min(immediate_at) } else { step_end };
+            // Late steps must not use up the time for an immediate stop, however many they are. (The simulator, seeds 8943, 13803)
+            let margins = DemotionMargins::of(settings.timing);
+            let (immediate_at, guard_at) =
+                (until.minus(margins.immediate), until.minus(margins.guard));
+            let step_end = if now < immediate_at {
+                step_end.min(immediate_at)
+            } else if now < guard_at {
+                step_end.min(now.plus(guard_at.since(now) / 2))
+            } else {
+                step_end
+            };
             by.earlier(Deadline(at.max(step_end)))
         }
         None => by,

@@ -318,3 +318,25 @@ fn a_lock_that_comes_back_late_is_released() {
     let came = Scenario::leader().later(40_000).cycle();
     assert!(!came.fired("HA-326") && came.did(Renew), "{came:?}");
 }
+
+/// Proves HA-304 and INV-5: a step of a cycle that begins before the guard's deadline also ends before it.
+#[test]
+fn late_steps_end_before_the_guard_acts() {
+    for ttl in [3, 5, 30] {
+        let scene = Scenario::leader().set(|script| script.settings.timing.ttl = ttl);
+        scene.hold_lease();
+        let (settings, _) = scene.facts();
+        let until = scene.lease().until(scene.now()).unwrap();
+        let guard_at =
+            until.minus(crate::rules::fencing::DemotionMargins::of(settings.timing).guard);
+        for before_ms in 1..2_000 {
+            let by = crate::context::bounded_deadline(
+                scene.lease(),
+                &settings,
+                guard_at.minus(before_ms),
+                10_000,
+            );
+            assert!(by.0 < guard_at, "ttl {ttl}, {before_ms} ms before");
+        }
+    }
+}
