@@ -9,8 +9,12 @@ use std::time::Instant;
 
 /// A cluster in failsafe mode in which every member knows the map.
 async fn cluster(store: Store) -> Cluster {
+    cluster_with(store, json!({"failsafe_mode": true})).await
+}
+
+async fn cluster_with(store: Store, dcs: serde_json::Value) -> Cluster {
     let mut options = options(store);
-    options.dcs = json!({"failsafe_mode": true});
+    options.dcs = dcs;
     let cluster = Cluster::start(options).await;
     cluster
         .wait("every member knows /failsafe", || async {
@@ -28,6 +32,32 @@ async fn cluster(store: Store) -> Cluster {
     cluster
 }
 
+async fn await_promises(cluster: &Cluster) {
+    cluster
+        .wait("failsafe mode is active everywhere", || async {
+            for i in 0..cluster.nodes.len() {
+                let status = cluster.get(i, "/patroni").await?.json();
+                if status["failsafe_mode_is_active"] != true {
+                    return Err(format!("{}: {status}", cluster.nodes[i].name));
+                }
+            }
+            Ok(())
+        })
+        .await;
+}
+
+/// Proves HA-999 on real servers. With this ttl, a promise that ran its time would outlast the switchover's own limit.
+pub async fn a_switchover_follows_a_dcs_outage(store: Store) {
+    let cluster = cluster_with(store, json!({"failsafe_mode": true, "ttl": 45})).await;
+    let leader = cluster.healthy().await;
+    cluster.pause_store();
+    await_promises(&cluster).await;
+    cluster.resume_store();
+    assert_eq!(cluster.healthy().await, leader);
+    cluster.switch_over(leader, json!({"leader": cluster.nodes[leader].name})).await;
+    assert_ne!(cluster.healthy().await, leader);
+}
+
 /// The DCS hangs for twice the lease: the primary continues to accept writes, there is no other leader, and
 /// PostgreSQL is not restarted, neither then nor after the outage. Old information is reported with its age.
 ///
@@ -43,17 +73,7 @@ pub async fn the_primary_outlives_a_dcs_outage(store: Store) {
     let map = cluster.get(leader, "/failsafe").await.expect("an answer").json();
     let (cut, wall) = (Instant::now(), unix_time());
     cluster.pause_store();
-    cluster
-        .wait("failsafe mode is active everywhere", || async {
-            for i in 0..cluster.nodes.len() {
-                let status = cluster.get(i, "/patroni").await?.json();
-                if status["failsafe_mode_is_active"] != true {
-                    return Err(format!("{}: {status}", cluster.nodes[i].name));
-                }
-            }
-            Ok(())
-        })
-        .await;
+    await_promises(&cluster).await;
     let long_after = writers.accepts_after(cut + 2 * TTL).await;
     let long_after = long_after.unwrap_or_else(|e| panic!("{e}\n{}", cluster.report()));
     assert_eq!(long_after.node, leader, "{}", cluster.report());

@@ -241,6 +241,11 @@ async fn the_primary_outlives_a_dcs_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_switchover_follows_a_dcs_outage() {
+    failsafe::a_switchover_follows_a_dcs_outage(Store::Etcd { members: 1 }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_restarted_agent_knows_the_primary() {
     failsafe::a_restarted_agent_knows_the_primary(Store::Etcd { members: 1 }).await;
 }
