@@ -7,7 +7,6 @@
 //! Each file collects the facts of one subject and judges them. All requests run at the same time, each with a time
 //! limit. Never in here: a change of anything. A check that needs a login to the databases is left to `query`.
 
-mod archive;
 mod backup;
 mod balancer;
 mod certificate;
@@ -104,7 +103,6 @@ async fn check_this_node(
     };
     let view = view.filter(|_| local.scope.scope() == name);
     findings.extend(view.and_then(|view| node::missing_record(&local, view)));
-    let leads = view.is_some_and(|view| view.leader_name() == Some(&local.name));
     let data_dir = local.postgresql.data_dir.clone();
     let postmaster_dir = data_dir.clone();
     let node_config = local.clone();
@@ -112,13 +110,7 @@ async fn check_this_node(
         certificates,
         node::check(&local, view),
         run_blocking(Check::Fencing, move || fencing::check_node(&node_config)),
-        run_blocking(Check::Disk, move || {
-            let mut findings = disk::check(&data_dir);
-            if leads {
-                findings.extend(archive::check(&data_dir, std::time::SystemTime::now()));
-            }
-            findings
-        }),
+        run_blocking(Check::Disk, move || disk::check(&data_dir)),
         run_blocking(Check::Memory, move || memory::check(&postmaster_dir)),
     );
     let (certificates, node, fencing, disk, memory) = all;

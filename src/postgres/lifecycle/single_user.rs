@@ -45,7 +45,7 @@ impl SingleUserMode {
         let command = self.single_user_command(&settings).await?;
         SubprocessOptions::new(OPERATION).cancel(&self.server.cancel).run_checked(command).await?;
         self.archiver.mark_replaced_done(&settings).await;
-        // The recovery has marked its WAL for an archiver. Without one, the marks would raise a false alarm. (PG-620)
+        // The recovery has marked its WAL for an archiver. Without one, tools that count the marks would raise a false alarm.
         if read_parameter(&self.server.cancel, &settings, "archive_mode")
             .await
             .is_ok_and(|mode| mode == "off")

@@ -68,9 +68,9 @@ impl LocalPostgres {
     /// Returns the problems of the free space and of the archive. Blocks on the disk.
     pub fn disk_problems(&self) -> Vec<Problem> {
         let data_dir = &self.server.settings().data_dir;
-        // A standby may keep marks from its time as the primary, on which no archiver works.
-        let backlog =
-            self.monitor.is_primary().then(|| archive_backlog::read(data_dir, SystemTime::now()));
+        // A standby or a server without an archive may have marks too, on which no archiver works.
+        let has_archiver = self.monitor.is_primary() && self.monitor.archives() == Some(true);
+        let backlog = has_archiver.then(|| archive_backlog::read(data_dir, SystemTime::now()));
         let what = backlog.and_then(|backlog| match backlog {
             Ok(backlog) => backlog.is_late().then(|| format!("the archive lags: {backlog}")),
             Err(why) => describe_unchecked("pg_wal/archive_status", &why),

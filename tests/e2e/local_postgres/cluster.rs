@@ -145,6 +145,19 @@ async fn a_candidate_is_prepared_over_the_open_session() {
     assert_eq!(beta.sql("SHOW synchronous_standby_names").await, "alpha");
 }
 
+/// Proves PG-620 (no archive). A promotion that passes over a timeline leaves a mark, which only an archiver removes.
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_waits_for_an_archive_that_is_off() {
+    let (_alpha, beta) = Node::pair().await;
+    beta.pg.promote(&[Timeline(2)], soon()).await.unwrap();
+    let mark = beta.pg.settings().data_dir.join("pg_wal/archive_status/00000002.history.ready");
+    eventually("the mark", async || mark.exists()).await;
+    std::fs::File::open(mark).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    assert!(beta.observe().await.is_primary);
+    let problems = beta.pg.disk_problems();
+    assert!(problems.iter().all(|it| it.kind.as_str() != "archive"), "{problems:?}");
+}
+
 /// Proves PG-131, PG-132, PG-144 … PG-146, PG-153, PG-155, PG-156, PG-158: a diverged primary
 /// comes back as a standby of the new one. Proves PG-522: at once, although the new one has nothing to write
 /// after the end of a segment. Proves PG-573: with its slots. Proves PG-333 and PG-464: each login has its own passfile.

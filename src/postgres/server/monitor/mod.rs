@@ -257,16 +257,18 @@ impl Monitor {
         self.last_known.lock().archived = Some((wal, before));
     }
 
+    /// Returns whether `archive_mode` is on; `None` if the server has not answered since its start.
+    pub fn archives(&self) -> Option<bool> {
+        self.last_known.lock().row.as_ref().map(|row| row.archive_mode != "off")
+    }
+
     /// Returns how far the server that has given this answer has archived its WAL. It reads the disk only while a
     /// finished segment is not known to be archived. (HA-740)
     pub async fn archive_progress(&self, server: &ServerStatus, by: Deadline) -> ArchiveProgress {
-        let archived = {
-            let known = self.last_known.lock();
-            if known.row.as_ref().is_some_and(|row| row.archive_mode == "off") {
-                return ArchiveProgress::Off;
-            }
-            known.archived.clone()
-        };
+        if self.archives() == Some(false) {
+            return ArchiveProgress::Off;
+        }
+        let archived = self.last_known.lock().archived.clone();
         let (&ServerStatus::Primary { timeline, lsn }, Some((wal, mut before))) =
             (server, archived)
         else {
