@@ -314,3 +314,28 @@ impl AgentPorts {
         self.exchange(to, by, |world, to| Some(world.nodes[to].server.alive()))
     }
 }
+
+/// Proves INV-27 for the heartbeats: the cycle that has read the pause waits for the DCS, and ends late. (seed 33791)
+#[test]
+fn a_primary_that_has_read_a_pause_does_not_step_down() {
+    let mut run = crate::absent_standbys::Run::start_with(
+        1,
+        3,
+        hathi_model::settings::SynchronousMode::Quorum,
+        |_| {},
+    );
+    let (primary, world) = (run.primary, run.executor.world.clone());
+    run.strike("an operator pauses", |world| world.switch_pause(true));
+    let paused_at = (1..1_000).map(|ms| run.began + ms * MS).find(|at| {
+        run.executor.run_until(*at);
+        world.lock().unwrap().is_paused(primary)
+    });
+    world.lock().unwrap().after(0, move |world| {
+        world.cut_from_members(primary, 60 * SECOND);
+        world.cut_store(primary, true, 60 * SECOND);
+    });
+    run.executor.run_until(paused_at.expect("the watch shows the pause") + 50 * SECOND);
+    let world = world.lock().unwrap();
+    assert_eq!(world.failed, None);
+    assert!(world.nodes[primary].server.writable());
+}

@@ -92,6 +92,8 @@ pub async fn watch_standbys(
             continue;
         }
         let silence_ms = match settings.fast_failover {
+            // The cycle that has read a pause ends this watch, but it may first wait long for the DCS. (INV-27)
+            FastFailoverMode::On if ports.configuration.settings().pause => 0,
             FastFailoverMode::On => (unheard_rounds + SILENT_ROUNDS) * round_ms,
             FastFailoverMode::Observe | FastFailoverMode::Off => 0,
         };
