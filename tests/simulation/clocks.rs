@@ -94,6 +94,7 @@ impl World {
     /// Resumes PostgreSQL, unless the whole machine is suspended.
     pub fn thaw_postgres(&mut self, node: usize) {
         self.nodes[node].server.frozen &= self.nodes[node].suspended;
+        self.nodes[node].thawed_at = Some(self.now_us);
         self.answer_waiting_login(node);
         self.check_writers();
     }

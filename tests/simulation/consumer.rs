@@ -185,12 +185,11 @@ impl World {
 
     /// True if commits wait for members that are gone. So do consumers. (PG-570)
     fn keeps_only_gone_voters(&self) -> bool {
-        let is_gone = |voter| {
-            !self.store.members.contains_key(voter)
-                || self.node_of(voter).is_some_and(|it| !self.nodes[it].server.streaming)
-        };
+        let is_gone = |voter| !self.store.members.contains_key(voter);
+        let has_no_standby = self.nodes.iter().all(|it| it.nosync || !it.server.streaming);
         self.base.synchronous.strict
-            && self.record().is_some_and(|record| record.voters.iter().all(is_gone))
+            && (has_no_standby
+                || self.record().is_some_and(|record| record.voters.iter().all(is_gone)))
     }
 
     /// Says what the consumer has, for the end of a transcript; `None`: there is none.

@@ -292,7 +292,10 @@ impl World {
             }
             return self.violation("INV-15", what);
         }
-        if self.is_outside_the_map(node) && self.nodes[node].server.recovering {
+        // A standby leader takes its lock back in a pause, and writes a new map. (HA-131)
+        let is_former_leader = self.is_paused(node) && self.follows_another_cluster();
+        if self.is_outside_the_map(node) && self.nodes[node].server.recovering && !is_former_leader
+        {
             // The node may have used an old map. It reads the map again before the promotion.
             self.watched.unfit = Some((node, "in /failsafe"));
         }

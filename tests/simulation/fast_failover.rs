@@ -151,11 +151,13 @@ impl World {
         // A leader that was started by hand on a lower timeline writes records that look like old ones. (HA-452)
         let is_behind = |owner: usize| {
             (0..self.members()).any(|it| {
-                self.nodes[it].server.writable() && self.timeline(it) > self.timeline(owner)
+                self.nodes[it].server.writable()
+                    && self.timeline(it) > self.timeline(owner)
+                    && (self.in_hands(it) || self.in_hands(owner))
             })
         };
         let owner = self.store.leader.as_ref().and_then(|held| self.node_of(&held.name));
-        let is_by_hand = self.any_in_operators_hands() && owner.is_some_and(is_behind);
+        let is_by_hand = owner.is_some_and(is_behind);
         if is_by_hand {
             self.excuse_second_primary();
         }

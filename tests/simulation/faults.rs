@@ -314,6 +314,7 @@ impl World {
     pub fn replace_disk(&mut self, node: usize) {
         self.crash_agent_silently(node, 3 * SECOND);
         self.pg_die(node, "its disk was replaced");
+        self.watched.has_lost_disk = true;
         self.nodes[node].server.data = None;
         // Whatever cluster the old data belonged to, the new copy comes from this one. (seeds 17247, 17812)
         self.nodes[node].foreign = false;
@@ -328,6 +329,7 @@ impl World {
         self.fault("another cluster's data directory");
         self.crash_agent_silently(node, 3 * SECOND);
         self.pg_die(node, "its disk was replaced");
+        self.watched.has_lost_disk = true;
         let foreign: Data = self.fresh_data();
         self.nodes[node].server.data = Some(foreign);
         self.nodes[node].foreign = true;

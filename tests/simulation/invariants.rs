@@ -4,7 +4,7 @@
 use crate::judge::{KEPT_DATA, LOST_ALL_DATA, NO_LEADER, TWINS};
 use crate::wal::Tip;
 use crate::world::{MS, Process, SECOND, World};
-use hathi_dcs::{Lsn, Timeline};
+use hathi_dcs::{Lsn, State, Timeline};
 use hathi_model::effects::{StopMode, StopRequest};
 use hathi_model::event::LoopExit;
 use std::collections::BTreeMap;
@@ -25,6 +25,9 @@ pub struct InvariantState {
     acknowledged: BTreeMap<usize, (u64, u64, usize)>,
     pub commits: u64,
     pub promotions: u64,
+    pub last_promoted: Option<usize>,
+    /// A fault has destroyed a data directory.
+    pub has_lost_disk: bool,
     /// Cycles are recorded and replayed.
     pub recorded: bool,
     pub replayed: u64,
@@ -230,6 +233,7 @@ impl World {
     pub fn check_promoted(&mut self, node: usize, at: Tip) {
         self.end_promise_of(node);
         self.watched.promotions += 1;
+        self.watched.last_promoted = Some(node);
         if self.remote.is_some_and(|remote| remote.demoted) {
             self.watched.confirmed.forget();
         }
@@ -394,7 +398,10 @@ impl World {
                 .tip(peer)
                 .is_some_and(|theirs| theirs.branch == tip.branch && theirs.lsn > tip.lsn + 20_000);
             // The node does not wait for a peer that `/sync` or `/failsafe` keeps from winning. (8.2, HA-092)
-            let may_win = self.may_be_elected(peer) && !self.is_outside_the_map(peer);
+            // The map binds for a while after the mode was switched off.
+            let is_excluded =
+                self.store.failsafe.as_ref().is_some_and(|map| map.excludes(&other.name));
+            let may_win = self.may_be_elected(peer) && !is_excluded;
             // Nor does it wait for a peer that is stopping: its REST API answers that no PostgreSQL runs
             // there.
             let answers = other.server.recovering && other.server.clients;
@@ -490,8 +497,11 @@ impl World {
                     is_primary || self.timeline(other) > self.timeline(node)
                 };
                 let outdated = self.any_in_operators_hands() && (0..self.members()).any(is_rival);
-                // So does a primary whose disk hangs. (HA-314)
-                let dead_disk = self.nodes[node].disk_hangs_since.is_some();
+                // So does a primary whose disk hangs, or that hung in an observation that is still fresh. (HA-314, HA-325, HA-470)
+                let dead_disk = self.nodes[node].disk_hangs_since.is_some()
+                    || self.nodes[node]
+                        .thawed_at
+                        .is_some_and(|at| at + self.ttl_us(node) / 6 > self.now_us);
                 // So does one whose planned stop holds up an operator's failover. (HA-471)
                 let is_failed_over = self
                     .store
@@ -525,7 +535,7 @@ impl World {
         }
     }
 
-    fn runs(&self, node: usize, task: &'static str) -> bool {
+    pub fn runs(&self, node: usize, task: &'static str) -> bool {
         self.nodes[node].agent.as_ref().is_some_and(|agent| agent.tasks.contains(&task))
     }
 
@@ -618,7 +628,9 @@ impl World {
         let busy: Vec<String> = others
             .filter(|other| {
                 let agent = self.nodes[*other].agent.as_ref();
-                agent.is_some_and(|agent| agent.tasks.contains(&"bootstrap"))
+                // One that has given up may still wait for the answer to its deletion of the key. (HA-032)
+                agent
+                    .is_some_and(|it| it.tasks.contains(&"bootstrap") && it.state != State::Stopped)
             })
             .map(|other| self.name(other))
             .collect();
@@ -760,7 +772,7 @@ impl World {
             let what = format!("history is at {cluster}, the leader at {timeline}");
             return self.violation("INV-35", what);
         }
-        if self.store.failover.as_ref().is_some_and(|(request, _)| !request.is_empty()) {
+        if self.has_unanswered_request(leader) {
             return self.violation("INV-24", "a request was never answered");
         }
         for node in 0..self.members() {

@@ -55,9 +55,14 @@ impl World {
             .then_some(data.tip)
     }
 
-    /// True if only a backup or a new copy from the remote primary can give the cluster a leader.
+    /// True if only a backup or a new copy from the remote primary can give the cluster a leader, and the agents alone
+    /// have not caused that.
     pub fn has_lost_all_data(&self) -> bool {
         self.store.initialize.as_ref().is_some_and(|(system_id, _)| !system_id.is_empty())
+            && (self.watched.has_lost_disk
+                || (0..self.members())
+                    .filter_map(|it| self.tip(it))
+                    .any(|it| self.has_left_the_remote(it)))
             && (0..self.members()).all(|node| self.usable_tip(node).is_none())
     }
 
@@ -117,8 +122,7 @@ impl World {
         let is_distrusted = |it: usize| {
             !self.is_patroni(it) && self.usable_tip(it).is_some_and(|it| self.is_unrecorded(it))
         };
-        if self.is_mixed()
-            && self.store.status.reservation.is_none()
+        if self.watched.last_promoted.is_some_and(|it| self.is_patroni(it))
             && (0..self.members()).any(is_distrusted)
         {
             return true;

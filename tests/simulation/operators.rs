@@ -172,6 +172,7 @@ impl World {
         self.fault("bootstrapping machine lost");
         self.kill_agent(node);
         self.pg_die(node, "its machine is gone");
+        self.watched.has_lost_disk = true;
         self.nodes[node].server.data = None;
         self.after(back, move |world| world.start_agent(node));
     }
@@ -215,6 +216,7 @@ impl World {
                 }
                 (MemberCommand::ScheduleRestart { at, .. }, Some(status)) => {
                     let now = world.life_of_server(node);
+                    let (shown, window) = (world.wall_of(node, 0), world.window_us(node));
                     let plans = world.watched.orders.planned.entry(key).or_default();
                     let found = plans.iter().position(|plan| plan.at == since_epoch(*at));
                     match found {
@@ -226,7 +228,10 @@ impl World {
                             let mut plan = plans.remove(found);
                             plan.accepted = true;
                             plan.epoch = plan.epoch.filter(|then| Some(*then) == now);
-                            plans.retain(|other| !other.accepted);
+                            // A restart that is due may still wait for a standby. (HA-828)
+                            plans.retain(|it| {
+                                !it.accepted || shown.is_some_and(|ms| is_due(it.at, ms, window))
+                            });
                             plans.push(plan);
                         }
                         Some(found) => drop(plans.remove(found)),
@@ -298,6 +303,17 @@ impl World {
             );
             self.violation("INV-24", what);
         }
+    }
+
+    /// True if `/failover` has a request that is due by the clock of this leader, which may have been set back.
+    pub fn has_unanswered_request(&self, leader: usize) -> bool {
+        let is_later = |at| {
+            self.wall_of(leader, 0).is_some_and(|now| now < (since_epoch(at) / MS).cast_signed())
+        };
+        self.store
+            .failover
+            .as_ref()
+            .is_some_and(|(it, _)| !it.is_empty() && !it.scheduled_at.is_some_and(is_later))
     }
 
     fn life_of_server(&self, node: usize) -> Option<u64> {

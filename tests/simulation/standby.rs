@@ -286,7 +286,7 @@ impl World {
         let Some(Remote { node: remote, .. }) = self.remote else { return };
         let holder = self.store.leader.as_ref().and_then(|held| self.node_of(&held.name));
         let Some(leader) = holder else { return };
-        if self.store.failover.as_ref().is_some_and(|(request, _)| !request.is_empty()) {
+        if self.has_unanswered_request(leader) {
             return self.violation("INV-24", "a request was never answered");
         }
         // The leader is checked first: if it cannot follow, the members behind it cannot either.

@@ -136,7 +136,7 @@ impl World {
     fn check_sign_of_life(&mut self, node: usize, resets_at: u64) {
         let kept_its_promise = self.store_kept_its_promise();
         let created = self.store.initialize.as_ref().is_some_and(|(value, _)| !value.is_empty());
-        if !created || !kept_its_promise {
+        if !created || self.runs(node, "bootstrap") || !kept_its_promise {
             return;
         }
         let mine =

@@ -142,6 +142,8 @@ pub struct Node {
     pub failing: u64,
     /// Time since which writes to its disk hang.
     pub disk_hangs_since: Option<u64>,
+    /// Time at which its PostgreSQL last ceased to hang, for that or another reason.
+    pub thawed_at: Option<u64>,
     /// Lead of its wall clock over true time, and the time at which the clock was last set. (clocks.rs)
     pub wall_ahead_ms: i64,
     pub wall_set_at: u64,
@@ -282,6 +284,7 @@ impl World {
             slow: 1,
             failing: 0,
             disk_hangs_since: None,
+            thawed_at: None,
             wall_ahead_ms: 0,
             wall_set_at: 0,
             suspended: false,

@@ -183,7 +183,11 @@ pub fn heal(cluster: &mut Cluster, network: &Network, remedy: &Remedy) {
         }
         Remedy::Join(node) => {
             cluster.kill_node(*node);
-            std::fs::remove_dir_all(cluster.nodes[*node].store_data()).expect("the node's store");
+            // The last fault may have been healed so recently that the agent has not made a new store yet.
+            let store = cluster.nodes[*node].store_data();
+            if store.exists() {
+                std::fs::remove_dir_all(store).expect("the node's store");
+            }
             cluster.start_agent(*node);
         }
         Remedy::Clock(node, ahead_secs) => cluster.machine(*node).set_wall_clock(*ahead_secs),
