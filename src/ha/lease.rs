@@ -75,6 +75,8 @@ struct LeaseState {
     /// This member released or lost the lock, and has not asked for it since. If the DCS shows its
     /// name now, a delayed request wrote it. (HA-326)
     is_released: bool,
+    /// The last operation on the lock was a release, which comes only after the writes have ended.
+    has_handed_over: bool,
 }
 
 impl LeaseState {
@@ -140,6 +142,7 @@ impl Default for Lease {
                 closed: false,
                 read_only: false,
                 is_released: false,
+                has_handed_over: false,
             }),
             operation_lock: futures::lock::Mutex::new(()),
             wakeup: Mutex::new(wakeup),
@@ -336,7 +339,7 @@ impl Lease {
     /// True if this member released the lock itself, which it does only when nothing can be written here. (INV-23)
     pub(crate) fn has_handed_over(&self) -> bool {
         let state = self.state.lock();
-        state.is_released && state.verdict == LockStatus::None
+        state.is_released && state.has_handed_over
     }
 
     /// Releases the leader lock. The lease ends before the request is sent: whatever the DCS
@@ -352,8 +355,7 @@ impl Lease {
         }
         let now = ports.clock.now();
         let has_run_out = self.state.lock().end().is_some_and(|until| until <= now);
-        self.end_locally();
-        self.state.lock().is_released = true;
+        self.note_release();
         if has_run_out {
             // The DCS compares only the name, and a namesake may own the lock by now. The next cycle finds out whose it
             // is. (HA-326, HA-441)
@@ -361,9 +363,14 @@ impl Lease {
         }
         let _operation = self.lock_operations(ports, by).await?;
         // A renewal that was under way may have been confirmed in between.
-        self.end_locally();
-        self.state.lock().is_released = true;
+        self.note_release();
         ports.dcs.release_leader(status, by).await
+    }
+
+    fn note_release(&self) {
+        self.end_locally();
+        let mut state = self.state.lock();
+        (state.is_released, state.has_handed_over) = (true, true);
     }
 
     /// Shortens the lease to a ttl that was just reduced. The next request makes the lock in the
@@ -443,6 +450,7 @@ impl Lease {
         // (INV-28)
         let timing = if settings.timing.ttl < timing.ttl { settings.timing } else { timing };
         let mut state = self.state.lock();
+        state.has_handed_over = false;
         match &outcome {
             Ok(()) => {
                 let until = lease_end(ports, sent, timing);

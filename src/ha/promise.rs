@@ -110,6 +110,9 @@ impl Promises for PromiseGuard {
     }
 }
 
+/// Time in milliseconds after which a leader that still needs a promise is asked again.
+pub const WAIVER_POLL_MS: u64 = 500;
+
 /// Asks the member that has this promise whether it still needs it, and ends the promise if it does not. Otherwise no member
 /// could take over for a ttl after each outage of the DCS, not even in a switchover. (HA-999)
 pub async fn end_if_waived(ports: &Ports, promise: &Promise, view: &ClusterView, by: Deadline) {

@@ -160,10 +160,12 @@ async fn run_with_view(
         let by = bounded_deadline(lease, &settings, now, min_step_ms(settings.timing));
         promise::end_if_waived(ports, &promise, &view, by).await;
     }
+    // No event tells of the renewal after which the leader waives the promise.
+    let may_be_waived = !view.is_unlocked() && ports.promises.current_promise(now).is_some();
+    let wake = may_be_waived.then(|| ports.clock.now().plus(promise::WAIVER_POLL_MS));
     let promise = view.leader.is_none().then(|| promise::describe_promise(ports)).flatten();
     let view = apply_failsafe_promise(ports, view, &settings.me);
     let lock = Lock::Free;
-    let wake = None;
     let observed_role = pg.role;
     let mut cycle =
         Cycle { ports, lease, loop_state, settings, view, pg, lock, reasons, wake, observed_at };

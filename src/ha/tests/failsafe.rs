@@ -428,9 +428,30 @@ fn a_promise_ends_when_its_member_waives_it() {
             }
             None => script.probes.clear(),
         });
-        assert_eq!(scene.cycle().did(Acquire), ends && !is_locked, "{why}");
+        let came = scene.cycle();
+        assert_eq!(came.did(Acquire), ends && !is_locked, "{why}");
+        let asks_soon = came.again_at.is_some_and(|at| at <= scene.now().plus(500));
+        assert!(!is_locked || asks_soon != ends, "{why}: {came:?}");
         assert_eq!(scene.promise_guard().current_promise(scene.now()).is_none(), ends, "{why}");
     }
+}
+
+/// Proves HA-999 and HA-411 (the word of the former primary): after a lost lock, the server may still run.
+#[test]
+fn only_a_release_is_a_handover() {
+    let scene =
+        Scenario::leader().set(|script| script.renew = Err(DcsError::NotOwner { holder: None }));
+    let (ports, lease, by) =
+        (scene.ports(), scene.lease(), hathi_dcs::Deadline(scene.now().plus(1_000)));
+    let lose = || {
+        assert!(futures::executor::block_on(lease.renew(&ports, by)).is_err());
+        lease.end_locally();
+        assert!(!lease.has_handed_over());
+    };
+    lose();
+    futures::executor::block_on(lease.release(&ports, None, by)).unwrap();
+    assert!(lease.has_handed_over());
+    lose();
 }
 
 /// Proves HA-999 (the promises that stay).
