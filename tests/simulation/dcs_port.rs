@@ -282,7 +282,13 @@ impl Dcs for AgentPorts {
             }
             Record::History(history) => {
                 let history = history.clone();
-                self.ask(by, "history", move |world, _| world.op_history(&history)).await
+                self.ask(by, "history", move |world, process| {
+                    if history.cluster_timeline() < world.store.history.cluster_timeline() {
+                        world.check_record_writer(process.node);
+                    }
+                    world.op_history(&history)
+                })
+                .await
             }
         };
         unversioned.map(|()| Version(0))

@@ -194,7 +194,7 @@ impl World {
         self.watched.revoked_leases.contains_key(&node) && (0..self.members()).any(is_successor)
     }
 
-    /// INV-44: a deposed primary does not take `/sync` back while its successor has commits that it lacks.
+    /// INV-44: a deposed primary does not take `/sync` or `/history` back while its successor has commits that it lacks.
     pub fn check_record_writer(&mut self, node: usize) {
         let was_deposed = self.watched.revoked_leases.contains_key(&node);
         if was_deposed
@@ -205,7 +205,10 @@ impl World {
             self.violation_by(
                 node,
                 "INV-44",
-                format!("{} writes /sync, and lacks confirmed commits", self.nodes[node].name),
+                format!(
+                    "{} writes /sync or /history, and lacks confirmed commits",
+                    self.nodes[node].name
+                ),
             );
         }
     }

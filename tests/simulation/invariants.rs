@@ -116,16 +116,19 @@ impl World {
 
     /// INV-2: at most one node accepts writes.
     pub fn check_writers(&mut self) {
-        let writers: Vec<String> = (0..self.members())
+        let writers: Vec<usize> = (0..self.members())
             .filter(|node| self.nodes[*node].server.writable() && !self.in_hands(*node))
-            .map(|node| self.name(node))
             .collect();
         let excused = self.now_us < self.watched.apart_until;
         if writers.len() > 1 && !excused && (!self.watched.fence_broken || self.watchdogs.fences())
         {
-            self.violation(
+            let names: Vec<String> = writers.iter().map(|node| self.name(*node)).collect();
+            // It is Patroni's fault only if none of our members is among them.
+            let culprit = *writers.iter().find(|it| !self.is_patroni(**it)).unwrap_or(&writers[0]);
+            self.violation_by(
+                culprit,
                 "INV-2",
-                format!("{} accept writes at the same time", writers.join(" and ")),
+                format!("{} accept writes at the same time", names.join(" and ")),
             );
         }
     }

@@ -201,6 +201,10 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
             // The promotion by an operator may be older than the lock, so each cycle asks. (HA-795)
             cycle.ports.postgres.report_role_change();
             let again = sync::reconcile::run(cycle).await;
+            if sync::detachment::is_deposed(cycle) {
+                return Decision::line("looking again: another member has taken over")
+                    .again_at(cycle.now());
+            }
             if !cycle.is_lease_running_out() {
                 write_history(cycle, timeline).await;
             }
@@ -389,6 +393,13 @@ pub async fn is_promotion_overdue(cycle: &mut Cycle<'_>) -> bool {
 async fn abandon_slow_promotion(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if !is_promotion_overdue(cycle).await {
         return None;
+    }
+    // The promotion may have ended while the members were asked.
+    cycle.observe_again().await;
+    if matches!(cycle.pg.server, ServerStatus::Primary { .. }) {
+        return Some(
+            Decision::line("looking again: the promotion has ended").again_at(cycle.now()),
+        );
     }
     cycle.add_reason("HA-387", "my promotion makes no progress, and another member can take over");
     let line = "demoting self because the promotion takes too long";

@@ -310,6 +310,8 @@ pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRef
         let reporters = answers.iter().filter(|(name, _)| is_reporter(name));
         let timelines = reporters.filter_map(|(_, probe)| probe.status()?.timeline);
         note.timeline = timelines.max().max(note.timeline);
+        // The last leader would have seen the newest records itself. (The simulator, seed 36631)
+        note.was_leader = false;
     }
     let verdict = outdated_records::check_candidate(me, &note, &answers);
     if let Some(outdated) = &mut cycle.loop_state.records.outdated {

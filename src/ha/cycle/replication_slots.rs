@@ -7,6 +7,7 @@ use crate::rules::failover_slots::{first_synchronized_slots, is_usable};
 use crate::rules::slot_copies::{self, CopyTurn};
 use crate::rules::{retained_rows, slot_loss, slots};
 use crate::switchover::failover_slots;
+use crate::sync::detachment::is_deposed;
 use hathi_dcs::{State, Timeline};
 use hathi_model::effects::PgError;
 use hathi_model::observation::ServerStatus;
@@ -23,7 +24,8 @@ impl Cycle<'_> {
     /// outage. (HA-016)
     pub(super) async fn maintain_slots(&mut self, has_dcs: bool) -> Option<Task> {
         let announced = std::mem::take(&mut self.loop_state.slot_maintenance.announces_copy);
-        if self.pg.state != State::Running {
+        // A member's slot at the position of another primary would let the consumers read what only this one has.
+        if self.pg.state != State::Running || is_deposed(self) {
             return None;
         }
         let postmaster_start =

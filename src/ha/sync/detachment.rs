@@ -202,6 +202,13 @@ pub fn withdraw_if_over(cycle: &mut Cycle<'_>) {
     cycle.wake_at(cycle.now());
 }
 
+/// True if the view shows another leader than this primary. A read in the middle of a leader's cycle may have brought that
+/// view, and the rest of the cycle must not take its `/history` and `/status` for those of this primary. (HA-414)
+pub fn is_deposed(cycle: &Cycle<'_>) -> bool {
+    let has_other_leader = cycle.view.leader_name().is_some_and(|name| name != cycle.my_name());
+    cycle.pg.is_primary && has_other_leader || successor(cycle).is_some()
+}
+
 /// Returns the member that has written `/sync` after the lock of this primary was revoked. That member may have confirmed
 /// commits, and may have lost the lock since, which a renewal then takes back. (HA-414)
 pub fn successor(cycle: &Cycle<'_>) -> Option<MemberName> {

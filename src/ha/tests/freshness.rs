@@ -340,3 +340,27 @@ fn late_steps_end_before_the_guard_acts() {
         }
     }
 }
+
+/// Proves HA-387: a promotion that ends while the members are asked is not given up. (the simulator, seed 35615)
+#[test]
+fn a_late_promotion_is_not_stopped_after_its_end() {
+    let overdue = || {
+        let scene = Scenario::leaderless().set(|script| {
+            script.view.leader = Some(Leader { name: "a".into(), version: Version(1) });
+            script.settings.primary_start_timeout = 5;
+        });
+        scene.hold_lease();
+        let now = scene.now();
+        scene.later(6_000).remember(|state| {
+            state.gate.is_admitted = true;
+            state.progress.promotion_stall_ms(now);
+        })
+    };
+    let came = overdue().cycle();
+    assert!(matches!(came.task, Some(Task::Demote(_))), "{came:?}");
+    let mut scene = overdue().meanwhile(like!(ProbePeers), |script| {
+        script.pg.server = ServerStatus::Primary { timeline: Timeline(2), lsn: Lsn(1000) };
+        script.pg.is_primary = true;
+    });
+    assert_eq!(scene.cycle().task, None);
+}

@@ -147,3 +147,18 @@ fn a_member_that_has_seen_data_creates_a_cluster_only_when_asked() {
     let came = scene.set(|script| script.pg.storage.creation.has_permit = true).cycle();
     assert!(came.did(like!(WriteInitialize(..))), "{came:?}");
 }
+
+/// Proves HA-454 (the word of others). A deposed leader's note is as old as the records. (the simulator, seed 36631)
+#[test]
+fn a_former_leader_waits_for_members_that_have_seen_more() {
+    let mut scene = after_failover(Scenario::replica())
+        .remember(|state| state.records.note.as_mut().unwrap().was_leader = true)
+        .set(|script| {
+            script.view.leader = None;
+            script.view.members[2].data.outdated_records = true;
+            script.probes.clear();
+        });
+    scene.cycle();
+    let came = scene.later(31_000).cycle();
+    assert!(!came.did(Acquire) && came.line.contains("no answer from b, c"), "{came:?}");
+}

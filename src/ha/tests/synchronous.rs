@@ -446,3 +446,33 @@ fn a_kept_voter_keeps_its_alias() {
     let came = scene.cycle();
     assert!(written(&came).is_empty(), "{came:?}");
 }
+
+/// Proves HA-414 for a cycle that learns of the successor from a refused write of `/sync`. (the simulator, seeds 34653, 36631)
+#[test]
+fn a_deposed_primary_leaves_history_and_slots_alone() {
+    for owner in [Some("a"), Some("b"), None] {
+        let mut scene = leader(Priority, &[]).set(|script| {
+            script.settings.use_slots = true;
+            script.view.sync = Some(recorded("a", &["b"], 0, 7));
+            script.pg.replication.names = "b".into();
+        });
+        scene = scene.meanwhile(like!(WriteStatus(_)), |script| {
+            script.sync_conflicts = 1;
+            script.view.sync = Some(recorded("b", &["c"], 0, 8));
+            script.view.history = hathi_dcs::History::parse(r#"[[1,500,"why","when","b"]]"#);
+        });
+        let mut scene = scene.meanwhile(
+            like!(WriteSync(..)),
+            match owner {
+                Some("a") => |_| {},
+                Some(_) => {
+                    |it| it.view.leader = Some(Leader { name: "b".into(), version: Version(9) })
+                }
+                None => |it| it.view.leader = None,
+            },
+        );
+        let came = scene.cycle();
+        assert!(came.did(like!(WriteSync(..))), "{owner:?}: {came:?}");
+        assert_eq!(came.done.only(like!(WriteHistory(_) | SetSlots(_))), [], "{owner:?}");
+    }
+}
