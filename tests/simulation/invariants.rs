@@ -359,6 +359,13 @@ impl World {
             self.check_asynchronous_commits(node, tip, most);
         }
         if behind > most && !manual && !is_bound {
+            // A known limit, which INV-8 names.
+            let record = self.store.members.get(&self.nodes[node].name);
+            if self.remote.is_some_and(|it| it.demoted)
+                && record.is_some_and(|it| it.0.outdated_records)
+            {
+                return self.count("leaders that had missed the demotion of their cluster");
+            }
             let what = format!(
                 "{} gets the key {behind} bytes behind the leader's last position; {most} are allowed",
                 self.name(node)
