@@ -197,6 +197,10 @@ impl World {
     /// INV-44: a deposed primary does not take `/sync` or `/history` back while its successor has commits that it lacks.
     pub fn check_record_writer(&mut self, node: usize) {
         let was_deposed = self.watched.revoked_leases.contains_key(&node);
+        // A pause stops no primary, so the successor only keeps those commits for the operator. (HA-382, HA-414)
+        if was_deposed && self.is_paused(node) && self.lacks_confirmed_commits(node) {
+            self.watched.confirmed.forget();
+        }
         if was_deposed
             && self.nodes[node].server.writable()
             && !self.in_hands(node)

@@ -118,6 +118,8 @@ impl World {
     pub fn check_writers(&mut self) {
         let writers: Vec<usize> = (0..self.members())
             .filter(|node| self.nodes[*node].server.writable() && !self.in_hands(*node))
+            // The server of a bootstrap is not the cluster's before it has the lock. (HA-032)
+            .filter(|node| self.holds_key(*node) || !self.runs(*node, "bootstrap"))
             .collect();
         let excused = self.now_us < self.watched.apart_until;
         if writers.len() > 1 && !excused && (!self.watched.fence_broken || self.watchdogs.fences())
@@ -360,11 +362,9 @@ impl World {
         }
         if behind > most && !manual && !is_bound {
             // A known limit, which INV-8 names.
-            let record = self.store.members.get(&self.nodes[node].name);
-            if self.remote.is_some_and(|it| it.demoted)
-                && record.is_some_and(|it| it.0.outdated_records)
-            {
-                return self.count("leaders that had missed the demotion of their cluster");
+            let was_set_back = self.remote.is_some_and(|it| it.demoted) || self.is_by_hand(tip);
+            if was_set_back && self.is_unrecorded(tip) {
+                return self.count("leaders that had missed a return to an earlier timeline");
             }
             let what = format!(
                 "{} gets the key {behind} bytes behind the leader's last position; {most} are allowed",

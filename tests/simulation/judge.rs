@@ -67,7 +67,7 @@ impl World {
     }
 
     /// True if `/history` has not reached this timeline.
-    fn is_unrecorded(&self, tip: Tip) -> bool {
+    pub fn is_unrecorded(&self, tip: Tip) -> bool {
         self.wal.timeline(tip) > self.store.history.cluster_timeline().map_or(1, |it| it.0)
     }
 
@@ -77,7 +77,7 @@ impl World {
     }
 
     /// True if this timeline was begun by hand, and has never been the leader's.
-    fn is_by_hand(&self, tip: Tip) -> bool {
+    pub fn is_by_hand(&self, tip: Tip) -> bool {
         self.watched.pause.branches.contains(&tip.branch) || self.accidents.is_mistake(tip.branch)
     }
 

@@ -252,8 +252,9 @@ impl World {
 
     fn note_absence(&mut self, node: usize) {
         if !self.store.members.contains_key(&self.nodes[node].name) {
-            let now = self.now_us;
-            self.slots.gone_since.entry(node).or_insert(now);
+            // An agent counts from its last read of the record, which may be a ttl old.
+            let seen_at = self.now_us.saturating_sub(self.ttl_us(node));
+            self.slots.gone_since.entry(node).or_insert(seen_at);
         } else if self.nodes[node].server.streaming {
             self.slots.gone_since.remove(&node);
         }

@@ -345,7 +345,7 @@ pub async fn check_manual_race(
                 withdraw_candidacy(cycle).await;
                 return Err(("HA-075", why));
             }
-            if !cycle.settings.pause {
+            if !cycle.settings.pause || request.leader.is_some() {
                 check_last_leader_demoted(cycle).await?;
             }
             // A switchover promises that no commit is lost, also in a pause.
@@ -445,7 +445,7 @@ async fn withdraw_candidacy(cycle: &mut Cycle<'_>) {
 }
 
 /// Asks the last leader whether it still runs as a primary, because a DCS can take the lock from a
-/// living primary. A candidate that an operator chose asks as well. In a pause the operator is
+/// living primary. A candidate that an operator chose asks as well. For a failover in a pause the operator is
 /// responsible. (HA-075, INV-2)
 async fn check_last_leader_demoted(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
     let Some(view) = cycle.loop_state.last_leader_view.clone() else { return Ok(()) };

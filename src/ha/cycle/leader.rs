@@ -4,7 +4,6 @@
 use crate::context::Cycle;
 use crate::cycle::{gate, hang, standby_cluster};
 use crate::decision::{Decision, DemotionCause, ReleaseCause};
-use crate::failsafe;
 use crate::fitness::is_disk_dead;
 use crate::loop_state::RunningTask;
 use crate::loop_state::leader::PromotionCheckpoint;
@@ -18,6 +17,7 @@ use crate::rules::{
 use crate::switchover::{failback, on_leader};
 use crate::sync;
 use crate::task::stop::{fast_stop_within_lease, immediate_stop};
+use crate::{failsafe, freshness};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hathi_dcs::{DcsError, Expect, MemberName, Reservation, Role, Status, Timeline};
@@ -94,6 +94,15 @@ async fn demote_on_dead_disk(cycle: &mut Cycle<'_>) -> Option<Decision> {
     cycle.add_reason("HA-314", why);
     if !on_leader::can_any_member_take_over(cycle).await {
         return None;
+    }
+    // Only the disk is checked again: this demotion must not wait for the DCS.
+    if freshness::is_server_observation_old(cycle) {
+        cycle.observe_again().await;
+        if !is_disk_dead(&cycle.settings, cycle.pg.disk_stalls_ms) {
+            return Some(
+                Decision::line("looking again: the disk has answered").again_at(cycle.now()),
+            );
+        }
     }
     let line = "demoting self because the disk of the data directory does not answer";
     Some(Decision::demote(line, DemotionCause::DiskUnresponsive))

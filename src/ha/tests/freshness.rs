@@ -364,3 +364,16 @@ fn a_late_promotion_is_not_stopped_after_its_end() {
     });
     assert_eq!(scene.cycle().task, None);
 }
+
+/// Proves HA-314 with HA-325: a disk that has returned during a slow cycle costs no primary. (the simulator, seed 54220)
+#[test]
+fn a_disk_is_not_judged_by_an_old_observation() {
+    let slow = || {
+        Scenario::leader()
+            .set(|it| (it.settings.primary_disk_timeout_ms, it.pg.disk_stalls_ms) = (9, 10))
+            .takes(like!(WriteStatus(_)), 6_000)
+    };
+    assert!(matches!(slow().cycle().task, Some(Task::Demote(_))));
+    let mut returns = slow().meanwhile(like!(WriteStatus(_)), |it| it.pg.disk_stalls_ms = 0);
+    assert_eq!(returns.cycle().task, None);
+}

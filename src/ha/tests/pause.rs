@@ -473,3 +473,27 @@ fn a_resume_demotes_a_silent_primary() {
     assert_eq!(resumed(ControlState::InArchiveRecovery, true), None);
     assert_eq!(resumed(ControlState::InProduction, true), None, "a new copy of a primary");
 }
+
+/// Proves HA-075 in a pause: a leader that is cut off from the DCS has never read the request, and goes on without its lock.
+/// (the simulator, seed 51825)
+#[test]
+fn a_switchover_in_a_pause_makes_no_second_primary() {
+    for (leader, is_primary, acquires) in
+        [(Some("b"), true, false), (Some("b"), false, true), (None, true, true)]
+    {
+        let mut scene = Scenario::replica().set(|script| script.settings.pause = true);
+        scene.cycle();
+        let mut scene = scene.set(|script| {
+            let value = Failover {
+                leader: leader.map(Into::into),
+                candidate: Some("a".into()),
+                ..Failover::default()
+            };
+            script.view.failover = Some(Stored { value, version: Version(7) });
+            script.view.leader = None;
+            script.probes.entry("b").or_default().in_recovery = !is_primary;
+        });
+        let came = scene.cycle();
+        assert_eq!(came.did(Acquire), acquires, "{leader:?}, {is_primary}: {came:?}");
+    }
+}
