@@ -48,6 +48,8 @@ impl World {
     fn strike_primary(&mut self, random: &mut Random) {
         let leader = self.store.leader.as_ref().and_then(|held| self.node_of(&held.name));
         let Some(primary) = leader.filter(|_| !self.quiet) else { return };
+        // Two faults may have one time.
+        (self.fast_failover.cut_from_standbys, self.fast_failover.cut_off) = (None, None);
         let is_calm = self.active_faults == 0
             && self.last_fault_at + self.ttl_us(primary) + 5 * SECOND < self.now_us
             && self.base.fast_failover == FastFailoverMode::On

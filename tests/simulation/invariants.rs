@@ -200,7 +200,9 @@ impl World {
             && self.sees_store(node)
             && self.store.lose_requests + self.store.lose_answers + self.store.slow_ms == 0
             && self.last_fault_at + calm_us < now;
-        let guarded = !self.watched.fence_broken;
+        // A revoked lease keeps its length if the ttl is lowered afterwards.
+        let is_in_lease = self.watched.revoked_leases.get(&node).is_some_and(|until| now < *until);
+        let guarded = !self.watched.fence_broken && !is_in_lease;
         if (guarded && alone > self.ttl_us(node) + 3 * SECOND) || (may_know && alone > 12 * SECOND)
         {
             let what = format!(
@@ -506,7 +508,9 @@ impl World {
                     let is_primary = other != node && self.nodes[other].server.writable();
                     is_primary || self.timeline(other) > self.timeline(node)
                 };
-                let outdated = self.any_in_operators_hands() && (0..self.members()).any(is_rival);
+                let outdated = self.any_in_operators_hands() && (0..self.members()).any(is_rival)
+// So does one that was promoted by hand, and has not written `/history` in the pause. (HA-512)
+|| self.in_hands(node) && self.tip(node).is_some_and(|tip| self.is_unrecorded(tip));
                 // So does a primary whose disk hangs, or that hung in an observation that is still fresh. (HA-314, HA-325, HA-470)
                 let dead_disk = self.nodes[node].disk_hangs_since.is_some()
                     || self.nodes[node]

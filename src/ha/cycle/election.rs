@@ -13,7 +13,7 @@ use crate::rules::schedule::ScheduleState;
 use crate::rules::sites::SitePreference;
 use crate::rules::sync::active_record;
 use crate::rules::timeline_history::{SWITCHOVER, election_cause};
-use crate::rules::{backlog, config_source, eligibility, race_backoff, timeline_origin};
+use crate::rules::{backlog, config_source, eligibility, lineage, race_backoff, timeline_origin};
 use crate::switchover::request;
 use crate::sync::{detachment, succession};
 use crate::{failsafe, peers};
@@ -755,6 +755,10 @@ async fn check_votes(
     constraint: &SyncConstraint,
     count: &VoteCount,
 ) -> Result<Proof, RaceRefusal> {
+    if !constraint.record.names(cycle.my_name()) && may_have_remote_twin(cycle) {
+        let why = "I am not among the synchronous members, and my timeline may be that of the remote cluster";
+        return Err(("HA-460", why.into()));
+    }
     let why = match constraint.verdict(count) {
         Ok(proof) => return Ok(proof),
         Err(why) => why,
@@ -767,6 +771,17 @@ async fn check_votes(
     } else {
         Err(("HA-094", format!("I am not among the synchronous members, with {why}")))
     }
+}
+
+/// True if these data have followed no leader since this was a standby cluster, and yet have the number of the cluster's own
+/// timeline. Their position then says nothing about its commits.
+fn may_have_remote_twin(cycle: &Cycle<'_>) -> bool {
+    let led = cycle.loop_state.records.note.as_ref().and_then(|note| note.led_timeline);
+    led == Some(lineage::ANY_TIMELINE)
+        && cycle
+            .pg
+            .wal_end()
+            .is_some_and(|end| Some(end.timeline) == cycle.view.history.cluster_timeline())
 }
 
 /// Checks that the candidate of a switchover has every confirmed commit. As one voter of a quorum it may lack some, if its

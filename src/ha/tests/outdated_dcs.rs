@@ -162,3 +162,19 @@ fn a_former_leader_waits_for_members_that_have_seen_more() {
     let came = scene.later(31_000).cycle();
     assert!(!came.did(Acquire) && came.line.contains("no answer from b, c"), "{came:?}");
 }
+
+/// Proves HA-460 for a member that has missed the promotion of its standby cluster. The remote cluster may have begun a
+/// timeline of the same number. (the simulator, seed 58151)
+#[test]
+fn wal_of_the_remote_cluster_gets_no_votes() {
+    for (led, acquires) in [(Timeline(2), true), (crate::rules::lineage::ANY_TIMELINE, false)] {
+        let mut scene = after_failover(Scenario::replica())
+            .remember(|state| state.records.note.as_mut().unwrap().led_timeline = Some(led))
+            .set(|script| {
+                script.view.leader = None;
+                script.settings.synchronous.mode = SynchronousMode::Quorum;
+            });
+        let came = [scene.cycle(), scene.later(31_000).cycle()];
+        assert_eq!(came.iter().any(|it| it.did(Acquire)), acquires, "{led}: {came:?}");
+    }
+}
