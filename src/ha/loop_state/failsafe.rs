@@ -11,7 +11,10 @@ pub struct FailsafeState {
     pub last_read: Option<Failsafe>,
     /// Entries that were written since, but not yet seen in a view: they may be in force.
     pub unconfirmed: BTreeMap<String, String>,
-    /// Last time at which the mode was on.
+    /// Whether the mode was on in the last view.
+    #[serde(default)]
+    was_enabled: Option<bool>,
+    /// Last time at which the mode may have been on.
     pub last_enabled_at: Option<Millis>,
     /// Start of this agent's first cycle.
     pub agent_started_at: Option<Millis>,
@@ -28,9 +31,13 @@ impl FailsafeState {
 
     /// Notes the map of a new view, and whether the mode is on.
     pub fn on_view(&mut self, view: &ClusterView, is_enabled: bool, now: Millis) {
-        self.last_read.clone_from(&view.failsafe);
-        if is_enabled {
+        // The last view may be old, and the mode may have ended only now. A leader writes members into the map only while
+        // the mode is on.
+        let was_enabled_between = (self.was_enabled.replace(is_enabled))
+            .is_some_and(|was_enabled| was_enabled || self.last_read != view.failsafe);
+        if is_enabled || was_enabled_between {
             self.last_enabled_at = Some(now);
         }
+        self.last_read.clone_from(&view.failsafe);
     }
 }

@@ -368,6 +368,28 @@ fn no_member_outside_the_map_races() {
     assert!(off.later(31_600).cycle().did(Acquire));
 }
 
+/// Proves HA-092: an agent that has not read the DCS for long cannot tell when the mode was switched off.
+#[test]
+fn the_map_binds_from_the_first_view_without_the_mode() {
+    let without_me = r#"{"b":"http://b:8008/patroni"}"#;
+    for (was_on, map_before, waits) in
+        [(true, without_me, true), (false, "{}", true), (false, without_me, false)]
+    {
+        let mut scene = Scenario::replica().set(|script| {
+            script.settings.failsafe_mode = was_on;
+            script.view.failsafe = Failsafe::parse(map_before);
+        });
+        scene.cycle();
+        let mut scene = scene.later(100_000).set(|script| {
+            script.settings.failsafe_mode = false;
+            script.view.failsafe = Failsafe::parse(without_me);
+            script.view.leader = None;
+        });
+        assert_eq!(scene.cycle().fired("HA-092"), waits, "{was_on} {map_before}");
+        assert!(!scene.later(31_600).cycle().fired("HA-092"));
+    }
+}
+
 /// Proves HA-323: an agent that started recently does not know what it promised before the restart.
 #[test]
 fn a_restarted_agent_waits_for_silent_members() {
