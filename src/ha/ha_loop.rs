@@ -2,6 +2,7 @@
 //! asks for. (section 2 of docs/design.md, section 19 of docs/spec/ha-loop.md)
 
 use crate::commands::restart;
+use crate::context::bounded_deadline;
 use crate::cycle::CycleResult;
 use crate::cycle::perform::Outcome;
 use crate::events::Events;
@@ -17,7 +18,7 @@ use crate::rules::{fencing, timeline_origin};
 use crate::switchover::handover_progress::HandoverProgress;
 use crate::task::context::TaskContext;
 use crate::task::takeover;
-use crate::{shutdown, task};
+use crate::{freshness, member_record, shutdown, task};
 use futures::FutureExt;
 use futures::channel::{mpsc, oneshot};
 use futures::stream::{FusedStream, StreamExt};
@@ -144,6 +145,9 @@ pub async fn run_loop(
                 task,
                 &mut outcome,
             );
+            if let Some(due) = outcome.again_at.filter(|_| loop_state.task.is_none()) {
+                publish_during_backoff(&ports, &lease, &mut loop_state, &pg, due).await;
+            }
         }
         background.refuse_abandoned_restart(&loop_state, &mut outcome);
         if loop_state.leader.checkpoint == PromotionCheckpoint::Running
@@ -443,7 +447,7 @@ pub(super) fn start_task(
         let due = backoff.next_allowed_at(1);
         if now < due {
             outcome.line.push_str(" (waiting: it was done a moment ago, and did not help)");
-            outcome.again_at = Some(outcome.again_at.map_or(due, |at| at.min(due)));
+            outcome.again_at = Some(due);
             return;
         }
         backoff.record_attempt(now);
@@ -461,6 +465,24 @@ pub(super) fn start_task(
         .spawn
         .spawn(task.name(), async move { reporter.send(task::run(task, context).await) }.boxed());
     background.task = Some(report);
+}
+
+/// Writes the member record while a task is held back until `due`. A cycle that asks for a task leaves the record to the
+/// next cycle, which would ask again, and so on until the record has expired. (HA-317)
+async fn publish_during_backoff(
+    ports: &Ports,
+    lease: &Lease,
+    loop_state: &mut LoopState,
+    pg: &Observation,
+    due: Millis,
+) {
+    let (settings, now) = (ports.configuration.settings(), ports.clock.now());
+    let wait_ms = due.since(now);
+    if wait_ms > freshness::max_age_ms(settings.timing) {
+        let limit_ms = wait_ms.min(settings.timing.retry_timeout_ms());
+        let by = bounded_deadline(lease, &settings, now, limit_ms);
+        member_record::publish(ports, loop_state, &settings, pg, true, by).await;
+    }
 }
 
 /// Sends the report of a task. A task that ends without one, as by a panic, has failed as what it was. (HA-432)

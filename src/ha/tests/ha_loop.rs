@@ -209,3 +209,18 @@ fn useless_repetitions_become_rare() {
         assert_eq!(&begun[..5], expected, "{task:?}");
     }
 }
+
+/// Proves HA-317: the member stays in the DCS while each new copy fails.
+#[test]
+fn the_record_is_written_while_a_task_is_held_back() {
+    let scene = Scenario::replica().set(|script| {
+        crate::tests::harness::down(&mut script.pg);
+        script.pg.data_dir = hathi_model::observation::DataDirContent::Empty;
+        script.sleeps =
+            Some(|script| script.sleeps = script.sleeps.filter(|_| script.now.0 < 1_120_000));
+    });
+    let (events, queue) = Events::new();
+    ha_loop::run_loop(scene.ports(), scene.shared_lease(), Default::default(), events, queue)
+        .now_or_never();
+    assert!(scene.done().member_records().len() >= 4, "{:?}", scene.done());
+}
