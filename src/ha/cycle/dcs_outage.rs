@@ -5,7 +5,7 @@ use crate::context::Cycle;
 use crate::cycle::leader::{self, OnLockLoss, effect_of_lock_loss};
 use crate::decision::{Decision, DemotionCause};
 use crate::failsafe;
-use crate::rules::fencing::DemotionMargins;
+use crate::rules::fencing::{self, DemotionMargins};
 use hathi_model::decision::Lock;
 use hathi_model::observation::ServerStatus;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -48,6 +48,10 @@ pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
     }
     if !cycle.pg.may_become_primary() {
         cycle.add_reason("HA-152", "a standby waits for the DCS");
+        // It is armed if a promotion was postponed, and the next attempt arms it again.
+        if fencing::cannot_write(&cycle.pg.server) {
+            cycle.ports.watchdog.disable();
+        }
         if cycle.settings.failsafe_mode {
             advance_slots_from_promise(cycle).await;
         }

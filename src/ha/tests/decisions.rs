@@ -859,6 +859,12 @@ fn a_dcs_outage() {
     };
     let healthy = silent(Scenario::leader()).cycle();
     assert!(healthy.task.is_none(), "the lease lives: {healthy:?}");
+    for (role, disarms) in [(Role::Replica, true), (Role::Promoted, false)] {
+        let mut elected = silent(Scenario::leader()).set(|script| {
+            (script.pg.server, script.pg.is_primary, script.pg.role) = (standby(1000), false, role);
+        });
+        assert_eq!(elected.cycle().did(WatchdogOff), disarms, "{role:?}");
+    }
     // With a ttl of 30 s the lease is trusted for 28.5 s, and the last sixth of the ttl (5 s) is for
     // stopping.
     let before = silent(Scenario::leader().later(23_400)).cycle();
