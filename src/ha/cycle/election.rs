@@ -797,6 +797,8 @@ async fn check_switchover_votes(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal
     let by = cycle.probe_deadline();
     let mut answers = peers::probe_members(cycle.ports, &cycle.view, named, by);
     while let Some((peer, probe)) = answers.next().await {
+        eligibility::check_not_primary(&peer, &probe)
+            .map_err(|ineligible| (ineligible.rule(), ineligible.to_string()))?;
         constraint.add(&mut count, &me, &peer, &probe);
         if constraint.verdict(&count).is_ok() {
             return Ok(());

@@ -22,7 +22,7 @@ mod recovery;
 mod replication_slots;
 mod restore;
 mod restore_undo;
-mod rewind;
+pub mod rewind;
 mod situation;
 mod standby_cluster;
 mod startup;
@@ -126,10 +126,10 @@ async fn observe_postgres(
 }
 
 /// Accepts the copy that a watch of the DCS keeps up to date while the cluster has a leader and
-/// nothing happened.
+/// nothing happened. A stalled watch would make the record of a namesake look abandoned. (HA-441)
 fn required_freshness(loop_state: &LoopState, urgent: bool) -> Freshness {
     let has_leader = loop_state.view.as_ref().is_some_and(|(view, _)| !view.is_unlocked());
-    if has_leader && !urgent && !loop_state.needs_latest_view {
+    if has_leader && !urgent && !loop_state.needs_latest_view && loop_state.name.other.is_none() {
         Freshness::Watched
     } else {
         Freshness::Latest

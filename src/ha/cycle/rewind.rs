@@ -365,6 +365,24 @@ fn judge_leader(
     true
 }
 
+/// True if a source with the number of this server's timeline has the same history, too. False also if it does not answer.
+/// (PG-147)
+pub async fn shares_timeline(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
+    if cycle.pg.wal_end().is_some_and(|end| end.timeline.0 == 1) {
+        return true;
+    }
+    let Some(local) = cycle.ports.postgres.local_end(cycle.deadline(3_000)).await else {
+        return false;
+    };
+    let Some(history) = fetch_source_history(cycle, source, false).await else { return false };
+    let is_twin =
+        has_other_switch_points(&local, read_history(cycle, &local).await.as_deref(), &history);
+    if is_twin {
+        cycle.add_failure("PG-147", format!("the timeline of {} has another history", source.name));
+    }
+    !is_twin
+}
+
 /// Reads the history file of the local timeline. `None`: it cannot be read.
 async fn read_history(cycle: &Cycle<'_>, local: &LocalEnd) -> Option<Vec<TimelineEnd>> {
     cycle.ports.postgres.local_history(local.timeline, cycle.deadline(1_000)).await

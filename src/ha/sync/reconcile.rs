@@ -96,6 +96,15 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
             };
             change = allowed;
         }
+        // The next reload must not bring names for which the new record does not hold. (HA-430)
+        if matches!(&change, SyncChange::Record(record) if !record.voters.is_empty())
+            && !cycle.loop_state.sync.has_applied_names
+        {
+            if !apply_names(cycle, &cycle.pg.replication.names.clone()).await {
+                return Some(cycle.now().plus(500));
+            }
+            continue;
+        }
         match change {
             SyncChange::Record(record) => match write_record(cycle, &record).await {
                 Ok(()) => {}
@@ -284,6 +293,7 @@ pub(super) async fn apply_names(cycle: &mut Cycle<'_>, text: &str) -> bool {
     };
     if in_force {
         cycle.loop_state.sync.is_change_pending = false;
+        cycle.loop_state.sync.has_applied_names = true;
         // The names are reset even if their text is unchanged: the commits confirmed before end here.
         cycle.loop_state.sync.names = None;
     }

@@ -1,6 +1,7 @@
 //! Help for a successor from members of `/sync` that do not lead themselves. (HA-462, HA-465)
 
 use crate::context::{Cycle, PROBE_LIMIT_MS};
+use crate::cycle::rewind;
 use crate::peers;
 use crate::rules::eligibility;
 use crate::rules::sync::{active_record, is_same_name};
@@ -25,7 +26,9 @@ pub async fn catch_up(cycle: &mut Cycle<'_>, source: &MemberName) {
     let by = cycle.deadline(STEP_LIMIT_MS);
     match cycle.ports.postgres.follow_change(Some(&upstream), by).await {
         FollowChange::Nothing | FollowChange::Restart => {}
+        FollowChange::Reload if !rewind::shares_timeline(cycle, &upstream).await => {}
         FollowChange::Reload => {
+            let by = cycle.deadline(STEP_LIMIT_MS);
             let result = cycle.ports.postgres.follow_by_reload(Some(&upstream), by).await;
             let failure = result.err().map(|error| format!(": {error}")).unwrap_or_default();
             cycle.add_reason("HA-462", format!("fetching the last WAL from {source}{failure}"));

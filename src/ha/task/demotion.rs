@@ -1,6 +1,7 @@
 //! Demotes the primary: stops PostgreSQL, and releases the leader lock when nothing can be written
 //! here any more. (HA-105, HA-140)
 
+use crate::rules::sync::{active_record, is_same_name};
 use crate::switchover::request;
 use crate::task::announcement::{self, HandoverReason};
 use crate::task::cluster_demotion;
@@ -219,6 +220,11 @@ async fn read_final_lsn(ports: &Ports) -> Option<Lsn> {
 }
 
 async fn release_lock_at(context: &TaskContext, optime: Option<Lsn>) -> Result<(), String> {
+    // A renewal may have taken the lock back after a successor has left. `/status` is then that of the successor, which would
+    // seem to have lost WAL. (HA-414, INV-29)
+    let settings = context.ports.configuration.settings();
+    let leader = active_record(&settings, &context.view).and_then(|it| it.value.leader.as_ref());
+    let optime = optime.filter(|_| leader.is_none_or(|leader| is_same_name(leader, &settings.me)));
     let status = optime.map(|optime| Status { optime, ..context.view.status.clone() });
     if let Some(why) = release_lock(context, status.as_ref()).await.failure() {
         return Err(why.to_owned());

@@ -390,7 +390,8 @@ impl Scenario {
             sleeps_yield: false,
             done: Vec::new(),
         };
-        let loop_state = LoopState { has_joined: true, ..LoopState::default() };
+        let mut loop_state = LoopState { has_joined: true, ..LoopState::default() };
+        loop_state.sync.has_applied_names = true;
         let ports = TestPorts(Arc::new(Mutex::new(script)));
         Self { test_ports: ports, lease: Arc::default(), loop_state, recording: None }
     }

@@ -158,8 +158,10 @@ fn a_switchover_to_a_voter_depends_on_votes_and_not_on_the_lag() {
         view.status.synchronous_commits = Some(Partial);
         assert!(candidate_criteria(&settings, &view, Some(&name), Lsn(0)).maximum_lag < u64::MAX);
     }
-    for (lsn, leads) in [(1000, true), (1001, false)] {
+    for (lsn, in_recovery, leads) in [(1000, true, true), (1001, true, false), (1000, false, false)]
+    {
         let mut scene = after_death(Quorum, &["a", "c"], 1, lsn).set(|script| {
+            script.probes.insert("c", PeerStatus { in_recovery, ..replica_at(lsn) });
             let (leader, candidate) = (Some("b".into()), Some("a".into()));
             let value = Failover { leader, candidate, ..Failover::default() };
             script.view.failover = Some(Stored { value, version: Version(3) });
@@ -180,6 +182,65 @@ fn a_candidate_fetches_what_a_voter_has_more() {
     assert!(came.fired("HA-462") && !came.did(Acquire), "{came:?}");
     let mut scene = scene.set(|script| script.pg.server = crate::tests::harness::standby(1200));
     assert!(scene.cycle().did(Acquire));
+}
+
+/// Proves HA-462 (another timeline with the same number). The local timeline 2 begins at 100.
+#[test]
+fn a_candidate_fetches_no_wal_of_another_history() {
+    use hathi_model::upstream::{FollowChange, TimelineEnd};
+    for (switch_lsn, fetches) in [(Lsn(100), true), (Lsn(90), false)] {
+        let mut scene = after_death(Priority, &["c"], 0, 1200).set(forbid_c).set(|script| {
+            script.follow = FollowChange::Reload;
+            script.view.history = hathi_dcs::History::parse(r#"[[1,100,"r","t","b"]]"#);
+            if let ServerStatus::Standby(standby) = &mut script.pg.server {
+                standby.timeline = Timeline(2);
+            }
+            script.local_end.as_mut().unwrap().timeline = Timeline(2);
+            script.probes.get_mut("c").unwrap().timeline = Some(Timeline(2));
+            let source = script.source.as_mut().unwrap();
+            let end =
+                TimelineEnd { timeline: Timeline(1), switch_lsn, reason: String::new(), at: None };
+            (source.timeline, source.ends) = (Timeline(2), vec![end]);
+        });
+        let came = race(&mut scene);
+        assert_eq!(came.fired("HA-462"), fetches, "{came:?}");
+    }
+}
+
+/// Proves HA-430 (names that the agent before this one has written and not reloaded).
+#[test]
+fn a_new_agent_writes_the_names_before_it_adds_a_voter() {
+    let mut scene = leader(Priority, &[("b", 1000)])
+        .remember(|state| state.sync.has_applied_names = false)
+        .set(|script| {
+            script.view.sync = Some(recorded("a", &[], 0, 7));
+            script.pg.replication.names = "b".into();
+            script.pg.replication.senders[0].sync_state = "sync".into();
+        });
+    let came = scene.cycle();
+    assert!(
+        came.done.has_in_order(&[like!(SetSyncNames(Some("b"))), like!(WriteSync(..))]),
+        "{came:?}"
+    );
+}
+
+/// Proves HA-414 and INV-29 (the agent of a deposed primary is stopped).
+#[test]
+fn a_deposed_primary_leaves_the_status_of_its_successor() {
+    for (leader_of_sync, writes) in [("a", true), ("b", false)] {
+        let scene = leader(Priority, &[]).set(|script| {
+            script.view.sync = Some(recorded(leader_of_sync, &[], 0, 7));
+            script.view.members.retain(|member| member.name.as_str() == "a");
+            script.control.as_mut().unwrap().state =
+                hathi_model::observation::ControlState::ShutDown;
+        });
+        let mut state = crate::loop_state::LoopState::default();
+        state.on_view(&scene.view().into(), scene.now());
+        let (ports, lease) = (scene.ports(), scene.shared_lease());
+        futures::executor::block_on(crate::shutdown::stop(&ports, &lease, &mut state, None));
+        assert!(scene.done().has(like!(Release)));
+        scene.set(|script| assert_eq!(script.released.is_some(), writes, "{leader_of_sync}"));
+    }
 }
 
 /// Proves HA-464.
