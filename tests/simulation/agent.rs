@@ -586,7 +586,8 @@ impl Promises for AgentPorts {
 
     fn end_promise(&self, waived: &Promise) {
         self.promise_guard().end_promise(waived);
-        if self.current_promise(self.local_now()).is_none() {
+        // What was promised to another member goes on, to its earlier end.
+        if self.current_promise(self.local_now()).is_none_or(|it| it.until < waived.until) {
             self.world().check_waived_promise(self.process.node);
         }
     }
@@ -658,6 +659,7 @@ impl Peers for AgentPorts {
                     }
                     if let Probe::Answered(PeerStatus { in_recovery: false, .. }) = &answer
                         && answer != stranger()
+                        && !sender.is_closed()
                         && !world.nodes[to].foreign
                         && let Some(agent) = world.agent_mut(from)
                     {

@@ -191,8 +191,11 @@ impl Dcs for AgentPorts {
         {
             let mut world = self.world();
             world.check_race(self.process);
-            world.check_freshness(self.process, "the race");
             let now = world.now_us;
+            // A request that has waited for a renewal is like one that the network delays: the DCS is read again after it.
+            if world.agent(self.process).is_none_or(|agent| agent.observed.renewed < now) {
+                world.check_freshness(self.process, "the race");
+            }
             if let Some(agent) = world.agent_mut(self.process) {
                 agent.observed.raced = now;
             }
@@ -207,7 +210,13 @@ impl Dcs for AgentPorts {
 
     async fn renew_leader(&self, by: Deadline) -> Result<(), DcsError> {
         self.world().hold_up_a_copy(self.process);
-        self.ask_again(by, "renew", |world, me| world.op_renew(me)).await
+        let result = self.ask_again(by, "renew", |world, me| world.op_renew(me)).await;
+        let mut world = self.world();
+        let now = world.now_us;
+        if let Some(agent) = world.agent_mut(self.process) {
+            agent.observed.renewed = now;
+        }
+        result
     }
 
     async fn rewrite_leader(&self, by: Deadline) -> Result<(), DcsError> {

@@ -61,8 +61,13 @@ impl World {
         self.store.members.get(&self.nodes[node].name).map(|member| &member.0)
     }
 
-    /// Notes which standbys the leader of `/sync` could choose.
+    /// Notes which standbys the leader of `/sync` could choose, and which make a new copy.
     pub fn note_fit_standbys(&mut self) {
+        for node in 0..self.members() {
+            if self.member_record(node).is_some_and(|it| it.state == Some(State::CreatingReplica)) {
+                self.watched.copying_at.insert(node, self.now_us);
+            }
+        }
         let leader = self.store.sync.as_ref().and_then(|(record, _)| record.leader.as_ref());
         let primary = leader.and_then(|name| self.node_of(name));
         let pairs = primary.into_iter().flat_map(|it| (0..self.members()).map(move |n| (it, n)));
@@ -83,8 +88,8 @@ impl World {
         });
         // Safety comes first: the old record must be true, and stay so. (HA-201, HA-463)
         let is_copying = |voter| {
-            let record = self.node_of(voter).and_then(|voter| self.member_record(voter));
-            record.is_some_and(|record| record.state == Some(State::CreatingReplica))
+            let seen_at = self.node_of(voter).and_then(|it| self.watched.copying_at.get(&it));
+            seen_at.is_some_and(|at| at + NOTICE_US > self.now_us)
         };
         let is_old_true = self.holds_record(old, node)
             && !self.has_old_sync()

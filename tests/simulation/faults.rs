@@ -356,7 +356,9 @@ impl World {
             let machine = &mut self.nodes[node];
             machine.slow = 1;
             machine.failing = 0;
-            machine.wall_ahead_ms = 0;
+            if std::mem::take(&mut machine.wall_ahead_ms) != 0 {
+                machine.wall_set_at = self.now_us;
+            }
             machine.to_store = true;
             machine.from_store = true;
             self.store_link_changed(node);

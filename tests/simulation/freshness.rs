@@ -13,6 +13,8 @@ pub struct ObservationTimes {
     pub postgres: u64,
     /// Time of the last request for the leader lock.
     pub raced: u64,
+    /// Time at which the last renewal of the lock ended, with or without an answer.
+    pub renewed: u64,
 }
 
 /// Delayed requests: the network delivers a copy of a renewal after requests that were sent later.
@@ -134,7 +136,9 @@ impl World {
         let hears = self.sees_store(node) && self.is_healthy(node, RELEASE_LIMIT);
         // An agent that has requested the lock meanwhile may keep it.
         let unwanted = self.agent(process).is_some_and(|agent| agent.observed.raced < since);
-        if there && calm && hears && unwanted {
+        // So may one whose server an operator has started as a primary.
+        let is_needed = self.in_hands(node) && self.nodes[node].server.writable();
+        if there && calm && hears && unwanted && !is_needed {
             let what = format!("{} keeps a leader key that it had given up", self.nodes[node].name);
             self.violation_by(node, "INV-39", what);
         }

@@ -47,6 +47,8 @@ pub struct InvariantState {
     pub promises: crate::failsafe::GivenPromises,
     pub confirmed: crate::synchronous::Confirmed,
     pub fit_standbys: crate::electable::FitStandbys,
+    /// The last time at which the record of each node said that it makes a new copy.
+    pub copying_at: BTreeMap<usize, u64>,
     pub pause: crate::pause::Pause,
     pub timelines: crate::timelines::Timelines,
     /// The last owner of the leader lock, if it should not have got it. It is not promoted yet.
@@ -503,14 +505,18 @@ impl World {
                     .is_some_and(|agent| agent.tasks.contains(&"bootstrap"));
                 // A primary that an operator promoted without its watchdog has to stop. (HA-100)
                 let unwatched = self.in_hands(node) && self.watchdog_failed(node);
-                // So does one that finds its lock again beside the work of an operator. (HA-372)
+                // So does one that finds its lock again beside the work of an operator, or whose new agent finds a deposed
+                // primary. (HA-372)
                 let is_rival = |other: usize| {
                     let is_primary = other != node && self.nodes[other].server.writable();
                     is_primary || self.timeline(other) > self.timeline(node)
                 };
-                let outdated = self.any_in_operators_hands() && (0..self.members()).any(is_rival)
-// So does one that was promoted by hand, and has not written `/history` in the pause. (HA-512)
-|| self.in_hands(node) && self.tip(node).is_some_and(|tip| self.is_unrecorded(tip));
+                let may_have_rival =
+                    self.any_in_operators_hands() || !self.is_healthy(node, SECOND);
+                // So does one that was promoted by hand, and has not written `/history` in the pause. (HA-512)
+                let outdated = may_have_rival && (0..self.members()).any(is_rival)
+                    || self.in_hands(node)
+                        && self.tip(node).is_some_and(|tip| self.is_unrecorded(tip));
                 // So does a primary whose disk hangs, or that hung in an observation that is still fresh. (HA-314, HA-325, HA-470)
                 let dead_disk = self.nodes[node].disk_hangs_since.is_some()
                     || self.nodes[node]
@@ -561,7 +567,10 @@ impl World {
         let server = &self.nodes[node].server;
         let hands_over = server.stopping && !self.runs(node, "restart");
         let writes = server.writable() || server.starts_as_primary();
-        if self.is_healthy(node, self.ttl_us(node)) && writes && !hands_over {
+        // A server that was frozen at its immediate stop gets the next signal only a second later.
+        let was_frozen = server.stopping
+            && self.nodes[node].thawed_at.is_some_and(|at| at + SECOND > self.now_us);
+        if self.is_healthy(node, self.ttl_us(node)) && writes && !hands_over && !was_frozen {
             let what = format!("the guard of {} had to act for a healthy agent", self.name(node));
             self.violation("INV-5", what);
         }

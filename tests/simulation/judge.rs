@@ -128,7 +128,14 @@ impl World {
             return true;
         }
         if self.is_patroni(node) {
-            rivals.any(|(_, theirs)| theirs.lsn > tip.lsn)
+            // It also leaves the lock to a preferred or requested peer, although `/failsafe` excludes that one.
+            let is_preferred = |peer: usize| {
+                self.nodes[peer].priority > self.nodes[node].priority
+                    || self.is_election_requested()
+            };
+            rivals.any(|(peer, theirs)| {
+                theirs.lsn > tip.lsn || self.is_outside_the_map(peer) && is_preferred(peer)
+            })
         } else {
             rivals.any(|(peer, theirs)| {
                 self.is_patroni(peer) && !self.lags(theirs) && place(theirs) > place(tip)
@@ -156,7 +163,13 @@ impl World {
             is_later && !self.accidents.is_mistake(theirs.branch)
         });
         let record = self.record().filter(|_| self.is_synchronous() && !is_standby_cluster);
-        let is_unproved = record.is_some_and(|record| !self.can_show_commits(node, tip, record));
+        // A member that has missed the demotion of its cluster takes the records for outdated, and then the members
+        // without data are missing as witnesses. (HA-454, INV-8)
+        let lacks_witnesses = self.remote.is_some_and(|it| it.demoted)
+            && self.other_tips(node).any(|(_, theirs)| self.is_unrecorded(theirs))
+            && self.other_tips(node).count() + 1 < self.members();
+        let is_unproved = lacks_witnesses
+            || record.is_some_and(|record| !self.can_show_commits(node, tip, record));
         let do_votes_decide = record.is_some() && self.store.status.do_commits_wait();
         [
             (self.watchdog_failed(node), Obstacle::NoWatchdog),
@@ -213,7 +226,8 @@ impl World {
             self.set_failsafe_mode(false);
         }
         if self.is_behind_history(node)
-            && let Some((mut config, _)) = self.store.config.clone()
+            && let Some(mut config) =
+                self.store.config.clone().map(|it| it.0).or_else(|| self.nodes[node].cached.clone())
         {
             self.base.check_timeline = false;
             config.insert("check_timeline".into(), false.into());

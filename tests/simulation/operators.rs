@@ -290,7 +290,8 @@ impl World {
 
     fn check_switchover(&mut self, node: usize) {
         let Some((request, _)) = &self.store.failover else { return };
-        let Some(at) = request.scheduled_at.map(since_epoch) else { return };
+        // A wrong clock may name a time before the run, which cannot be compared.
+        let Some(at) = request.scheduled_at.map(since_epoch).filter(|at| *at > 0) else { return };
         let window = self.window_us(node);
         // A request may be written while another one is carried out. It is not the one to compare with.
         let settled = self.watched.requested_at + 10 * SECOND < self.now_us;

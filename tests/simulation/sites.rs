@@ -98,6 +98,7 @@ impl World {
             || self.store.initialize.as_ref().is_none_or(|(id, _)| id.is_empty())
             || settings.cross_site != CrossSiteMode::RemoteOnly
             || self.nodes[node].server.by_hand
+            || self.in_hands(node) && self.nodes[node].server.stopping
         {
             return;
         }

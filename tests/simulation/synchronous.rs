@@ -359,7 +359,9 @@ impl World {
         let recent = self.watched.request_at.is_some_and(|at| at + 5 * SECOND > self.now_us);
         self.watched.confirmed.manual =
             asked || recent || self.any_in_operators_hands() || self.has_accepted_copy(node);
-        if (asked || recent) && !self.may_be_elected(node) {
+        let has_diverged =
+            self.nodes[node].server.data.as_ref().is_some_and(|it| it.kept.is_some());
+        if (asked || recent) && (has_diverged || !self.may_be_elected(node)) {
             self.slots.consumer.note_forced_failover();
         }
         if !self.is_synchronous() || self.watched.confirmed.manual {
