@@ -359,8 +359,10 @@ impl World {
         let recent = self.watched.request_at.is_some_and(|at| at + 5 * SECOND > self.now_us);
         self.watched.confirmed.manual =
             asked || recent || self.any_in_operators_hands() || self.has_accepted_copy(node);
+        // A voter that waits for a rewind stays in the `/sync` of a strict cluster.
+        let last = self.watched.last_promoted.and_then(|it| self.tip(it));
         let has_diverged =
-            self.nodes[node].server.data.as_ref().is_some_and(|it| it.kept.is_some());
+            last.zip(self.tip(node)).is_some_and(|(last, mine)| !self.wal.holds(last, mine));
         if (asked || recent) && (has_diverged || !self.may_be_elected(node)) {
             self.slots.consumer.note_forced_failover();
         }
