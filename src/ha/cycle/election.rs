@@ -3,7 +3,7 @@
 
 use crate::context::Cycle;
 use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary};
-use crate::cycle::{gate, restore_undo, standby_cluster};
+use crate::cycle::{gate, restore_undo, rewind, standby_cluster};
 use crate::decision::{Decision, DemotionCause};
 use crate::freshness;
 use crate::rules::election_votes::{Proof, SyncConstraint, VoteCount};
@@ -15,7 +15,7 @@ use crate::rules::sync::active_record;
 use crate::rules::timeline_history::{SWITCHOVER, election_cause};
 use crate::rules::{backlog, config_source, eligibility, lineage, race_backoff, timeline_origin};
 use crate::switchover::request;
-use crate::sync::{detachment, succession};
+use crate::sync::detachment;
 use crate::{failsafe, peers};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -29,8 +29,12 @@ use hathi_model::observation::ServerStatus;
 use hathi_model::peers::Probe;
 use hathi_model::task::Task;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
+use hathi_model::upstream::{FollowChange, Upstream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// Time limit in milliseconds for a change of the upstream.
+const FOLLOW_LIMIT_MS: u64 = 2_000;
 
 /// Acquires the leader lock if this member is the healthiest. PostgreSQL runs here, and no member
 /// owns the lock. (section 8)
@@ -764,12 +768,32 @@ async fn check_votes(
         Err(why) => why,
     };
     if let Some(source) = &count.wal_source {
-        succession::catch_up(cycle, source).await;
+        catch_up(cycle, source).await;
     }
     if constraint.record.names(cycle.my_name()) {
         Err(("HA-095", why))
     } else {
         Err(("HA-094", format!("I am not among the synchronous members, with {why}")))
+    }
+}
+
+/// Streams from a standby that may have confirmed commits which this candidate lacks. That confirms nothing to a primary, so
+/// a detachment still holds. (HA-462)
+async fn catch_up(cycle: &mut Cycle<'_>, source: &MemberName) {
+    let settings = &cycle.settings;
+    let may_stream = !settings.pause && !settings.nostream && settings.standby_cluster.is_none();
+    let Some(upstream) = cycle.upstream(source).filter(|_| may_stream) else { return };
+    let upstream = Upstream { lacks_slot: true, ..upstream };
+    let by = cycle.deadline(FOLLOW_LIMIT_MS);
+    match cycle.ports.postgres.follow_change(Some(&upstream), by).await {
+        FollowChange::Nothing | FollowChange::Restart => {}
+        FollowChange::Reload if !rewind::shares_timeline(cycle, &upstream).await => {}
+        FollowChange::Reload => {
+            let by = cycle.deadline(FOLLOW_LIMIT_MS);
+            let result = cycle.ports.postgres.follow_by_reload(Some(&upstream), by).await;
+            let failure = result.err().map(|error| format!(": {error}")).unwrap_or_default();
+            cycle.add_reason("HA-462", format!("fetching the last WAL from {source}{failure}"));
+        }
     }
 }
 

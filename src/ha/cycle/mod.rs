@@ -22,7 +22,7 @@ mod recovery;
 mod replication_slots;
 mod restore;
 mod restore_undo;
-pub mod rewind;
+mod rewind;
 mod situation;
 mod standby_cluster;
 mod startup;

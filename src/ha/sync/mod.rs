@@ -15,7 +15,7 @@
 //! proof             what may be written while commits may not wait for the names
 //! commits           whether synchronous_commit lets all commits wait, for /status
 //! promotion         /sync, before a standby becomes a primary
-//! succession        members that may not lead send a candidate their WAL, or tell it where their WAL ends
+//! succession        the agent of a stopped leader tells a candidate where its WAL ends
 //! detachment        the standbys detach from a primary that may still run, before another member is promoted
 //! unknown_standbys  connections under a member's name that are not the member's
 //! ```

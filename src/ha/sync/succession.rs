@@ -1,40 +1,18 @@
-//! Help for a successor from members of `/sync` that do not lead themselves. (HA-462, HA-465)
+//! Help for a successor from the leader that has stopped. (HA-465)
 
-use crate::context::{Cycle, PROBE_LIMIT_MS};
-use crate::cycle::rewind;
+use crate::context::PROBE_LIMIT_MS;
 use crate::peers;
 use crate::rules::eligibility;
 use crate::rules::sync::{active_record, is_same_name};
 use futures::stream::StreamExt;
-use hathi_dcs::{ClusterView, Deadline, Freshness, MemberName};
+use hathi_dcs::{ClusterView, Deadline, Freshness};
 use hathi_model::observation::WalEnd;
 use hathi_model::ports::Ports;
-use hathi_model::upstream::{FollowChange, Upstream};
 
-/// Time limit in milliseconds for a change of the upstream, and for one read of the DCS.
-const STEP_LIMIT_MS: u64 = 2_000;
+/// Time limit in milliseconds for one read of the DCS.
+const READ_LIMIT_MS: u64 = 2_000;
 /// Time between two looks for a successor, in milliseconds.
 const POLL_INTERVAL_MS: u64 = 100;
-
-/// Streams from a standby that may have confirmed commits which this candidate lacks. That confirms nothing to a primary, so
-/// a detachment still holds. (HA-462)
-pub async fn catch_up(cycle: &mut Cycle<'_>, source: &MemberName) {
-    let settings = &cycle.settings;
-    let may_stream = !settings.pause && !settings.nostream && settings.standby_cluster.is_none();
-    let Some(upstream) = cycle.upstream(source).filter(|_| may_stream) else { return };
-    let upstream = Upstream { lacks_slot: true, ..upstream };
-    let by = cycle.deadline(STEP_LIMIT_MS);
-    match cycle.ports.postgres.follow_change(Some(&upstream), by).await {
-        FollowChange::Nothing | FollowChange::Restart => {}
-        FollowChange::Reload if !rewind::shares_timeline(cycle, &upstream).await => {}
-        FollowChange::Reload => {
-            let by = cycle.deadline(STEP_LIMIT_MS);
-            let result = cycle.ports.postgres.follow_by_reload(Some(&upstream), by).await;
-            let failure = result.err().map(|error| format!(": {error}")).unwrap_or_default();
-            cycle.add_reason("HA-462", format!("fetching the last WAL from {source}{failure}"));
-        }
-    }
-}
 
 /// Keeps the agent of a stopped leader alive until another member has taken over `/sync`, for at most half a ttl. Its answers
 /// show where the WAL ends, so a successor needs no voter, which may be stopping as well. (HA-465)
@@ -58,7 +36,7 @@ pub async fn wait_for_successor(ports: &Ports, mut view: ClusterView, end: WalEn
         }
         ports.clock.sleep_until(deadline(POLL_INTERVAL_MS).0).await;
         // The embedded store may be choosing a leader, because other members stop, too.
-        if let Ok(newer) = ports.dcs.load(Freshness::Latest, deadline(STEP_LIMIT_MS)).await {
+        if let Ok(newer) = ports.dcs.load(Freshness::Latest, deadline(READ_LIMIT_MS)).await {
             view = newer;
         }
     }
