@@ -298,7 +298,11 @@ pub async fn at_rest(cluster: &Cluster) -> Result<(), String> {
         member["state"] == "streaming" && lags.into_iter().all(|lag| lag == 0)
     };
     let (leaders, others): (Vec<_>, Vec<_>) = members.iter().partition(|member| leads(member));
-    let is_one_timeline = members.iter().all(|member| member["timeline"] == members[0]["timeline"]);
+    // Just after a promotion all records may still agree on the former timeline.
+    let leader = leaders.first().ok_or_else(|| view.to_string())?;
+    let leader = cluster.nodes.iter().position(|node| leader["name"] == node.name.as_str());
+    let status = cluster.get(leader.expect("a member of this cluster"), "/patroni").await?.json();
+    let is_one_timeline = members.iter().all(|member| member["timeline"] == status["timeline"]);
     let is_at_rest = leaders.len() == 1
         && leaders
             .iter()
