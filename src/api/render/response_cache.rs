@@ -34,6 +34,8 @@ const MAX_POSITION_AGE_MS: u64 = 1000;
 pub struct RenderedResponses {
     pub snapshot: Arc<Snapshot>,
     pub pg_status: PostgresStatus,
+    /// See [`PostgresStatus::for_health_checks`].
+    pub health_status: PostgresStatus,
     /// The status document.
     pub document: Bytes,
     /// `/cluster`, rendered for its first request; `None` inside: no valid view.
@@ -58,6 +60,7 @@ impl RenderedResponses {
         let document =
             Bytes::from(python_json::text(&status_document::render(&snapshot, &pg_status, now)));
         Self {
+            health_status: PostgresStatus::for_health_checks(&snapshot, now),
             snapshot,
             pg_status,
             document,

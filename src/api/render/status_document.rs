@@ -10,7 +10,7 @@ use hathi_rest::status::{
 };
 use serde_json::Value;
 
-/// PostgreSQL as the document shows it. The health checks use the same values. (REST-040)
+/// PostgreSQL as the document shows it, or as the health checks judge it. (REST-040)
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PostgresStatus {
     /// `None` is written `unknown`.
@@ -40,8 +40,25 @@ pub enum Positions {
 }
 
 impl PostgresStatus {
-    /// Derives the values from a snapshot as of `now`.
+    /// Derives the values of the document from a snapshot as of `now`.
     pub fn of(snapshot: &Snapshot, now: Millis) -> Self {
+        Self::with_server(snapshot, &snapshot.postgres.server, now)
+    }
+
+    /// Derives the values by which the health checks and the routers judge. An observation on request has little time,
+    /// because an election waits for it. If it fails, the server may only be busy, and a 503 would close the sessions of
+    /// its clients. So the answer that the HA loop got counts, until the loop gets none either, or the server admits
+    /// no session. (REST-040)
+    pub fn for_health_checks(snapshot: &Snapshot, now: Millis) -> Self {
+        let (newest, of_cycle) = (&snapshot.postgres, &snapshot.status.postgres);
+        let may_be_busy = matches!(newest.server, ServerStatus::Unresponsive(_))
+            && !newest.admits_no_session()
+            && (newest.state_since, newest.is_primary)
+                == (of_cycle.state_since, of_cycle.is_primary);
+        Self::with_server(snapshot, &if may_be_busy { of_cycle } else { newest }.server, now)
+    }
+
+    fn with_server(snapshot: &Snapshot, server: &ServerStatus, now: Millis) -> Self {
         let observation = &snapshot.postgres;
         let is_stale = is_stale_primary(snapshot, now);
         let answers = observation.state.can_report_lsn() && !is_stale;
@@ -54,7 +71,7 @@ impl PostgresStatus {
             sync_standby: false,
             quorum_standby: false,
         };
-        match &observation.server {
+        match server {
             ServerStatus::Primary { timeline, lsn } if answers => {
                 pg_status.role = Role::Primary;
                 pg_status.timeline = Some(*timeline);

@@ -186,7 +186,7 @@ impl<'a> HealthInput<'a> {
         Self {
             query: &request.query,
             snapshot: &responses.snapshot,
-            pg_status: &responses.pg_status,
+            pg_status: &responses.health_status,
             now,
             http_metrics: &context.http_metrics,
         }

@@ -97,7 +97,7 @@ fn document_without_lag(
     now: Millis,
     context: &ApiContext,
 ) -> TrafficDocument {
-    let (snapshot, pg_status) = (&rendered.snapshot, &rendered.pg_status);
+    let (snapshot, pg_status) = (&rendered.snapshot, &rendered.health_status);
     let query = Query::default();
     let http_metrics = &context.http_metrics;
     let input = HealthInput { query: &query, snapshot, pg_status, now, http_metrics };
@@ -143,7 +143,7 @@ fn primary_until(input: &HealthInput<'_>, writes: bool) -> Option<Millis> {
 
 /// The replay lag of a standby in bytes; `None`: unknown, or no standby.
 fn replay_lag(rendered: &RenderedResponses, now: Millis) -> Option<u64> {
-    let Positions::Standby { replayed, .. } = rendered.pg_status.positions else { return None };
+    let Positions::Standby { replayed, .. } = rendered.health_status.positions else { return None };
     let leader = rendered.snapshot.leader_lsn(now);
     (leader > Lsn(0)).then(|| leader.0.saturating_sub(replayed.0))
 }

@@ -1,5 +1,6 @@
 //! Age of the answers about PostgreSQL, and the requests that wait for a new observation.
 
+use super::events::EventClient;
 use super::{Served, observation, primary, replica, standby};
 use crate::{AgentCommand, Snapshot};
 use hathi_dcs::{Lsn, Role, Timeline, boottime};
@@ -215,6 +216,44 @@ async fn only_the_first_request_waits_for_a_silent_postgresql() {
     };
     let answered = tokio::time::timeout(super::WAIT_LIMIT, requests).await;
     answered.expect("no request waits for the observation of another");
+}
+
+/// Proves REST-040: a server that answers the HA loop, and not an observation on request, stays in the balancer.
+#[tokio::test]
+async fn one_slow_query_fails_no_health_check() {
+    let slow = |mut snapshot: Snapshot| {
+        snapshot.status_mut().postgres = snapshot.postgres.clone();
+        snapshot.postgres.server = ServerStatus::Unresponsive("no answer in time".to_owned());
+        snapshot
+    };
+    let busy_replica = |change: fn(&mut Snapshot)| {
+        let mut snapshot = slow(replica());
+        change(&mut snapshot);
+        snapshot
+    };
+    let silent = [503; 5];
+    for (case, snapshot, expected) in [
+        ("a primary", slow(primary()), [200, 503, 200, 503, 200]),
+        ("a standby", slow(replica()), [200; 5]),
+        ("the HA loop got no answer either", slow(slow(replica())), silent),
+        ("it ignores logins", busy_replica(|it| it.postgres.hang.ignores_logins = true), silent),
+        ("it refuses sessions", busy_replica(|it| it.postgres.refuses_sessions = true), silent),
+        ("it was promoted since", busy_replica(|it| it.postgres.is_primary = true), silent),
+        ("it was restarted since", busy_replica(|it| it.postgres.state_since = boottime()), silent),
+        ("it has ended", busy_replica(|it| it.postgres.server = ServerStatus::Down), silent),
+    ] {
+        let served = Served::new(snapshot).await;
+        let mut codes = Vec::new();
+        for path in ["/health", "/replica", "/read-only", "/async", "/readiness"] {
+            codes.push(served.get(path).await.status);
+        }
+        assert_eq!(codes, expected, "{case}");
+        let mut router = EventClient::asks(&served, "/events?select=traffic", "").await;
+        assert_eq!(router.hears_event("traffic").await["reads"], expected[1] == 200, "{case}");
+        // An old position must not be taken for a new one.
+        let document = served.get("/patroni").await.json();
+        assert_eq!(document["state"], "unknown", "{case}");
+    }
 }
 
 /// Proves REST-452: an observation from before PostgreSQL's death that is published afterwards is ignored.

@@ -30,7 +30,7 @@ const COLUMNS: [&str; 13] = [
 fn code(snapshot: &Snapshot, path: &str, query: &str) -> u16 {
     let (now, http_metrics, query) =
         (boottime(), crate::routes::http_metrics(), Query::parse(query));
-    let pg_status = &PostgresStatus::of(snapshot, now);
+    let pg_status = &PostgresStatus::for_health_checks(snapshot, now);
     let input =
         HealthInput { query: &query, snapshot, pg_status, now, http_metrics: &http_metrics };
     let yes = match path {
@@ -351,7 +351,6 @@ fn primary_means_that_writes_are_served() {
     frozen.postgres.server = ServerStatus::Unresponsive("no answer".to_owned());
     frozen.postgres.is_primary = true;
     assert_eq!(both(&frozen), (200, 200), "one slow query says nothing against the primary");
-    assert_eq!(code(&frozen, "/health", ""), 503);
     frozen.postgres.hang.ignores_logins = true;
     assert_eq!(both(&frozen), (503, 200), "REST-585");
 }

@@ -176,7 +176,7 @@ proptest! {
         snapshot.view = Some((view(&[("leader", "a"), ("config", config)]), Millis(read)));
         let (query, http_metrics) = (Query::default(), crate::routes::http_metrics());
         let served = |now: Millis| {
-            let pg_status = PostgresStatus::of(&snapshot, now);
+            let pg_status = PostgresStatus::for_health_checks(&snapshot, now);
             let input = HealthInput {
                 query: &query, snapshot: &snapshot, pg_status: &pg_status, now, http_metrics: &http_metrics,
             };
