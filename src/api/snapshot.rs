@@ -18,7 +18,7 @@ use hathi_model::backup::BackupStatus;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::ha_settings::HaSettings;
 use hathi_model::handover::AnnouncedHandover;
-use hathi_model::observation::Observation;
+use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::problem::Problem;
 use hathi_model::status::LoopStatus;
 use hathi_model::wraparound::CounterAge;
@@ -59,6 +59,8 @@ pub struct Snapshot {
     /// Time at which that observation began, or a later event (the exit of the postmaster) was noticed.
     /// Observations that began before this moment are not shown any more.
     pub observed_at: Millis,
+    /// While observations fail, the last one that did not.
+    pub last_answer: Option<Arc<Observation>>,
     /// End of the time for which this node may act as the leader; a value in the past counts as none.
     pub leader_until: Option<Millis>,
     /// Time at which the last stop of PostgreSQL began to disconnect its clients. (REST-455)
@@ -103,6 +105,10 @@ pub struct Snapshot {
     pub agent_metrics: Arc<AgentMetrics>,
 }
 
+fn has_failed(observation: &Observation) -> bool {
+    matches!(observation.server, ServerStatus::Unresponsive(_))
+}
+
 impl Snapshot {
     /// The snapshot before the first cycle: no view, and `postgres` as the agent knows it. The DCS
     /// counts as never read, so every leader check answers 503. The first cycle is due now.
@@ -120,6 +126,7 @@ impl Snapshot {
             dcs_last_seen: 0,
             postgres,
             observed_at: Millis(0),
+            last_answer: None,
             leader_until: None,
             stopping_at: None,
             promise_guard: Arc::default(),
@@ -219,9 +226,26 @@ impl Snapshot {
     /// Takes over an observation that began at `began_at`, unless a newer one is known.
     pub fn set_postgres(&mut self, observation: &Observation, began_at: Millis) {
         if self.observed_at <= began_at {
-            self.postgres = observation.clone();
+            let before = std::mem::replace(&mut self.postgres, observation.clone());
             self.observed_at = began_at;
+            if !has_failed(observation) {
+                self.last_answer = None;
+            } else if !has_failed(&before) {
+                self.last_answer = Some(Arc::new(before));
+            }
         }
+    }
+
+    /// Returns the observation by which the health checks judge. One on request has little time, because an election
+    /// waits for it. If it fails, the server may only be busy, and a 503 would close the sessions of its clients. So
+    /// the last answer counts, until the HA loop gets none either, or the server admits no session. (REST-040)
+    pub fn health_observation(&self) -> &Observation {
+        let newest = &self.postgres;
+        let may_be_busy = !has_failed(&self.status.postgres) && !newest.admits_no_session();
+        let is_unchanged = |answer: &&Observation| {
+            (answer.state_since, answer.is_primary) == (newest.state_since, newest.is_primary)
+        };
+        self.last_answer.as_deref().filter(|_| may_be_busy).filter(is_unchanged).unwrap_or(newest)
     }
 
     /// The view, as long as it is not older than the ttl.
@@ -297,6 +321,6 @@ impl Snapshot {
 
     /// The leader's WAL position as last reported to the local WAL receiver. (REST-041)
     pub fn latest_end_lsn(&self) -> Option<Lsn> {
-        self.postgres.details.as_ref().and_then(|details| details.latest_end_lsn)
+        self.health_observation().details.as_ref().and_then(|details| details.latest_end_lsn)
     }
 }

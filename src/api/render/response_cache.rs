@@ -183,8 +183,7 @@ impl ResponseCache {
         match &*self.newest_observation.lock() {
             Some((observation, at)) if *at > published.observed_at => {
                 let mut snapshot = Snapshot::clone(published);
-                snapshot.postgres = observation.clone();
-                snapshot.observed_at = *at;
+                snapshot.set_postgres(observation, *at);
                 Arc::new(snapshot)
             }
             Some(_) | None => published.clone(),

@@ -3,7 +3,7 @@
 
 use crate::snapshot::Snapshot;
 use hathi_dcs::{Lsn, Millis, Role, State, Timeline, Unfit, timestamp};
-use hathi_model::observation::{ServerStatus, StandbyStatus};
+use hathi_model::observation::{Observation, ServerStatus, StandbyStatus};
 use hathi_model::settings::{EMULATED_VERSION, SynchronousMode};
 use hathi_rest::status::{
     AgentIdentity, ProblemDocument, StatusDocument, WalEnd, WalPositions, pending_restart_reason,
@@ -42,24 +42,15 @@ pub enum Positions {
 impl PostgresStatus {
     /// Derives the values of the document from a snapshot as of `now`.
     pub fn of(snapshot: &Snapshot, now: Millis) -> Self {
-        Self::with_server(snapshot, &snapshot.postgres.server, now)
+        Self::from_observation(snapshot, &snapshot.postgres, now)
     }
 
-    /// Derives the values by which the health checks and the routers judge. An observation on request has little time,
-    /// because an election waits for it. If it fails, the server may only be busy, and a 503 would close the sessions of
-    /// its clients. So the answer that the HA loop got counts, until the loop gets none either, or the server admits
-    /// no session. (REST-040)
+    /// Derives the values by which the health checks and the routers judge. (REST-040)
     pub fn for_health_checks(snapshot: &Snapshot, now: Millis) -> Self {
-        let (newest, of_cycle) = (&snapshot.postgres, &snapshot.status.postgres);
-        let may_be_busy = matches!(newest.server, ServerStatus::Unresponsive(_))
-            && !newest.admits_no_session()
-            && (newest.state_since, newest.is_primary)
-                == (of_cycle.state_since, of_cycle.is_primary);
-        Self::with_server(snapshot, &if may_be_busy { of_cycle } else { newest }.server, now)
+        Self::from_observation(snapshot, snapshot.health_observation(), now)
     }
 
-    fn with_server(snapshot: &Snapshot, server: &ServerStatus, now: Millis) -> Self {
-        let observation = &snapshot.postgres;
+    fn from_observation(snapshot: &Snapshot, observation: &Observation, now: Millis) -> Self {
         let is_stale = is_stale_primary(snapshot, now);
         let answers = observation.state.can_report_lsn() && !is_stale;
         let mut pg_status = Self {
@@ -71,7 +62,7 @@ impl PostgresStatus {
             sync_standby: false,
             quorum_standby: false,
         };
-        match server {
+        match &observation.server {
             ServerStatus::Primary { timeline, lsn } if answers => {
                 pg_status.role = Role::Primary;
                 pg_status.timeline = Some(*timeline);

@@ -218,41 +218,55 @@ async fn only_the_first_request_waits_for_a_silent_postgresql() {
     answered.expect("no request waits for the observation of another");
 }
 
-/// Proves REST-040: a server that answers the HA loop, and not an observation on request, stays in the balancer.
+/// Proves REST-040: a server that fails only the observations on request is judged by its last answer.
 #[tokio::test]
-async fn one_slow_query_fails_no_health_check() {
-    let slow = |mut snapshot: Snapshot| {
-        snapshot.status_mut().postgres = snapshot.postgres.clone();
-        snapshot.postgres.server = ServerStatus::Unresponsive("no answer in time".to_owned());
+async fn a_slow_query_changes_no_health_check() {
+    let then = |mut snapshot: Snapshot, seen: Observation| {
+        snapshot.set_postgres(&seen, boottime());
         snapshot
     };
-    let busy_replica = |change: fn(&mut Snapshot)| {
+    // As the agent makes it: without details, and with the role that the last cycle knew.
+    let failed = |role| Observation {
+        is_primary: role == Role::Primary,
+        ..observation(role, ServerStatus::Unresponsive("no answer in time".to_owned()))
+    };
+    let slow = |snapshot| then(snapshot, failed(Role::Replica));
+    let slow_and = |change: fn(&mut Snapshot)| {
         let mut snapshot = slow(replica());
         change(&mut snapshot);
         snapshot
     };
-    let silent = [503; 5];
+    let promoted = observation(Role::Replica, primary().postgres.server);
+    let mut lagging = replica().postgres;
+    lagging.details.as_mut().expect("details").latest_end_lsn = Some(Lsn(5_000_000));
+    let out = [503; 5];
     for (case, snapshot, expected) in [
-        ("a primary", slow(primary()), [200, 503, 200, 503, 200]),
+        ("a primary", then(primary(), failed(Role::Primary)), [200, 503, 200, 503, 200]),
         ("a standby", slow(replica()), [200; 5]),
-        ("the HA loop got no answer either", slow(slow(replica())), silent),
-        ("it ignores logins", busy_replica(|it| it.postgres.hang.ignores_logins = true), silent),
-        ("it refuses sessions", busy_replica(|it| it.postgres.refuses_sessions = true), silent),
-        ("it was promoted since", busy_replica(|it| it.postgres.is_primary = true), silent),
-        ("it was restarted since", busy_replica(|it| it.postgres.state_since = boottime()), silent),
-        ("it has ended", busy_replica(|it| it.postgres.server = ServerStatus::Down), silent),
+        ("twice", slow(slow(replica())), [200; 5]),
+        ("it lags", slow(then(replica(), lagging)), [200, 200, 200, 503, 503]),
+        ("it was promoted by hand", slow(then(replica(), promoted)), out),
+        ("the agent has promoted it", then(replica(), failed(Role::Primary)), out),
+        ("a cycle failed too", slow_and(|it| it.status_mut().postgres = it.postgres.clone()), out),
+        ("it ignores logins", slow_and(|it| it.postgres.hang.ignores_logins = true), out),
+        ("it refuses sessions", slow_and(|it| it.postgres.refuses_sessions = true), out),
+        ("it was restarted", slow_and(|it| it.postgres.state_since = boottime()), out),
+        (
+            "it has ended",
+            then(slow(replica()), observation(Role::Replica, ServerStatus::Down)),
+            out,
+        ),
     ] {
         let served = Served::new(snapshot).await;
         let mut codes = Vec::new();
-        for path in ["/health", "/replica", "/read-only", "/async", "/readiness"] {
+        for path in ["/health", "/replica", "/read-only", "/replica?lag=1MB", "/readiness"] {
             codes.push(served.get(path).await.status);
         }
         assert_eq!(codes, expected, "{case}");
         let mut router = EventClient::asks(&served, "/events?select=traffic", "").await;
         assert_eq!(router.hears_event("traffic").await["reads"], expected[1] == 200, "{case}");
-        // An old position must not be taken for a new one.
-        let document = served.get("/patroni").await.json();
-        assert_eq!(document["state"], "unknown", "{case}");
+        // A member in an election must not take an old position for a new one.
+        assert_eq!(served.get("/patroni").await.json()["state"], "unknown", "{case}");
     }
 }
 
