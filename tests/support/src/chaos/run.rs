@@ -20,6 +20,8 @@ use std::time::{Duration, Instant};
 const PAUSE: Duration = Duration::from_millis(20);
 /// Time within which the cluster must be healthy again. After that it has not survived.
 const SETTLED: Duration = Duration::from_secs(600);
+/// The greatest lag of a standby in a cluster that is healthy again.
+const SETTLED_LAG: Duration = Duration::from_secs(2);
 /// Time for which a healed fault can still raise a problem: so many leases, but at least a minute. A wait is reported after
 /// one lease or 20 s, and a member that does not answer after two leases or 30 s.
 const AFTERMATH_TTLS: u32 = 3;
@@ -115,8 +117,10 @@ struct Run<'a> {
     writers: Writers,
     table: Table,
     windows: Vec<Loss>,
-    /// Time since which the primary is being lost; `None` when the cluster is healthy.
+    /// Time since which rows may be lost with the primary; `None` when the cluster is healthy.
     losing: Option<Instant>,
+    /// Time at which all standbys were last seen to have caught up. Any fault since then may have left one behind.
+    settled_at: Instant,
     problems: ProblemLog,
     excuses: Excuses,
     /// Time for which a healed fault excuses problems, unless the cluster is whole sooner.
@@ -146,6 +150,7 @@ pub async fn run(network: Arc<Network>, options: &Options, say: &(dyn Fn(&str) +
         table,
         windows,
         losing: None,
+        settled_at: Instant::now(),
         problems,
         excuses,
         aftermath: MIN_AFTERMATH.max(ttl * AFTERMATH_TTLS),
@@ -193,7 +198,7 @@ impl Run<'_> {
         let name = step.fault.name();
         (self.say)(&format!("{number}: {name} for {:?} ({:?})", step.hold, roles));
         if step.fault.may_lose() {
-            self.losing.get_or_insert(Loss::just_before(start).from);
+            self.losing.get_or_insert(Loss::just_before(self.settled_at).from);
         }
         self.count_problems();
         self.excuses.begin(step.fault, roles);
@@ -253,11 +258,28 @@ impl Run<'_> {
             // Without this wait most faults would fall into the ttl after a failover, in which the lease decides.
             self.survives(async |run: &Self| looks_armed(&run.cluster).await).await?;
         }
+        self.survives(Self::have_all_caught_up).await?;
+        self.settled_at = Instant::now();
         if let Some(from) = self.losing.take() {
-            self.windows.push(Loss { from, to: Instant::now() });
+            self.windows.push(Loss { from, to: self.settled_at });
         }
         self.count_problems();
         self.excuses.clear();
+        Ok(())
+    }
+
+    /// Succeeds if each node has a recent row. After a cut, a stream counts as one long before TCP sends again.
+    async fn have_all_caught_up(&self) -> Result<(), String> {
+        let row = self.writers.with_rows(|rows| {
+            rows.iter().rev().find(|row| row.acked.elapsed() > SETTLED_LAG).map(|row| row.id)
+        });
+        let id = row.ok_or("no row is old enough")?;
+        for node in &self.cluster.nodes {
+            let count = format!("SELECT count(*) FROM {TABLE} WHERE id = {id}");
+            if sql::value(node.pg(), &count).await? == "0" {
+                return Err(format!("{} lacks the row {id}", node.name));
+            }
+        }
         Ok(())
     }
 
