@@ -4,7 +4,7 @@
 //! A standby logs in to the next leader as soon as that member has the lock. It streams only after the promotion,
 //! because only the history of a primary shows whether it may. (HA-880)
 
-use crate::context::Cycle;
+use crate::context::{Cycle, OBSERVATION_LIMIT_MS};
 use crate::cycle::follower;
 use crate::decision::{Decision, ReleaseCause};
 use crate::freshness;
@@ -275,15 +275,7 @@ async fn check_divergence(
     match divergence {
         Divergence::None => {
             cycle.add_reason(rule, format!("no rewind needed, according to {}", source.name));
-            // A standby that lags in its replay has the WAL that it received.
-            let local_lsn = match &cycle.pg.server {
-                ServerStatus::Standby(standby) if standby.timeline == local.timeline => {
-                    standby.lsn().max(local.lsn)
-                }
-                _ => local.lsn,
-            };
-            cycle.loop_state.follower.wal_is_gone =
-                history.oldest.is_some_and(|oldest| local_lsn < oldest);
+            cycle.loop_state.follower.wal_is_gone = is_wal_gone(cycle, &local, &history).await;
             cycle.loop_state.rewind = RewindState::NotNeeded;
             cycle.loop_state.leader.has_handed_over_lock = false;
             timeline_origin::expect_timeline(
@@ -309,6 +301,25 @@ async fn check_divergence(
             true
         }
         Divergence::Ahead => true,
+    }
+}
+
+/// True if the source has removed WAL that this member has not received. A copy may follow from that, so an unknown
+/// position counts as false, and the next check asks again. (HA-316)
+async fn is_wal_gone(cycle: &Cycle<'_>, local: &LocalEnd, history: &SourceHistory) -> bool {
+    let Some(oldest) = history.oldest.filter(|oldest| local.lsn < *oldest) else { return false };
+    // A standby that lags in its replay has the WAL that it received.
+    match &cycle.pg.server {
+        ServerStatus::Standby(standby) if standby.lsn() >= oldest => false,
+        // The source may remove WAL as soon as it is received, so only a position from after its answer proves a gap.
+        ServerStatus::Standby(_) => {
+            let later = cycle.ports.postgres.observe(cycle.deadline(OBSERVATION_LIMIT_MS)).await;
+            matches!(later.server, ServerStatus::Standby(standby) if standby.lsn() < oldest)
+        }
+        ServerStatus::Primary { .. }
+        | ServerStatus::Down
+        | ServerStatus::Starting
+        | ServerStatus::Unresponsive(_) => true,
     }
 }
 

@@ -2,9 +2,9 @@
 
 use crate::loop_state::rewind::RewindState;
 use crate::tests::effect::*;
-use crate::tests::harness::Scenario;
+use crate::tests::harness::{Scenario, TestWorld, WorldChange};
 use crate::tests::rules::at;
-use hathi_dcs::{Lsn, Millis};
+use hathi_dcs::{Lsn, Millis, Timeline};
 use hathi_model::command::MemberCommand;
 use hathi_model::delta_copy::{DeltaRefusal, PendingStep};
 use hathi_model::observation::{DataDirContent, ServerStatus, StandbyStatus};
@@ -37,6 +37,39 @@ fn only_a_standby_that_cannot_go_on_is_copied() {
             other => panic!("{other:?}"),
         });
         assert_eq!(has_fallback, expected, "{standby:?}");
+    }
+}
+
+/// Proves HA-316: the leader may remove WAL that the standby has received since the cycle began. Neither kind of copy
+/// follows from that.
+#[test]
+fn wal_that_has_arrived_meanwhile_is_not_gone() {
+    fn receives(script: &mut TestWorld, later_timelines: u32, lsn: u64) {
+        let (timeline, received) = (Timeline(at(0).timeline.0 + later_timelines), Some(Lsn(lsn)));
+        let standby = StandbyStatus { timeline, received, streaming: false, ..at(1_000) };
+        script.pg.server = ServerStatus::Standby(standby);
+    }
+    let cases: [(&str, WorldChange, bool); 5] = [
+        ("nothing has arrived", |_| {}, true),
+        ("too little has arrived", |it| receives(it, 0, 1_999), true),
+        ("it has arrived", |it| receives(it, 0, 2_000), false),
+        ("the receiver is on the next timeline", |it| receives(it, 1, 2_000), false),
+        ("no answer", |it| it.pg.server = ServerStatus::Unresponsive("busy".to_owned()), false),
+    ];
+    for (case, change, is_copied) in cases {
+        for tries_delta_copy in [false, true] {
+            let scene = Scenario::replica().set(|script| {
+                receives(script, 0, 1_000);
+                script.pg.tries_delta_copy = tries_delta_copy;
+                script.settings.reinitialize_without_wal = true;
+                script.source.as_mut().unwrap().oldest = Some(Lsn(2_000));
+            });
+            let came = scene
+                .meanwhile(like!(AskHistory(_)), change)
+                .remember(|loop_state| loop_state.rewind = RewindState::Check)
+                .cycle();
+            assert_eq!(came.task.is_some(), is_copied, "{case}: {came:?}");
+        }
     }
 }
 
