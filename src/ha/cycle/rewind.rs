@@ -316,10 +316,10 @@ async fn is_wal_gone(cycle: &Cycle<'_>, local: &LocalEnd, history: &SourceHistor
             let later = cycle.ports.postgres.observe(cycle.deadline(OBSERVATION_LIMIT_MS)).await;
             matches!(later.server, ServerStatus::Standby(standby) if standby.lsn() < oldest)
         }
-        ServerStatus::Primary { .. }
-        | ServerStatus::Down
-        | ServerStatus::Starting
-        | ServerStatus::Unresponsive(_) => true,
+        // A start that is stuck has replayed all that it has.
+        ServerStatus::Starting => cycle.pg.is_start_stuck(),
+        // A stopped standby may have much more WAL than its control file shows, and is judged after its start.
+        ServerStatus::Primary { .. } | ServerStatus::Down | ServerStatus::Unresponsive(_) => false,
     }
 }
 

@@ -2,12 +2,12 @@
 
 use crate::loop_state::rewind::RewindState;
 use crate::tests::effect::*;
-use crate::tests::harness::{Scenario, TestWorld, WorldChange};
+use crate::tests::harness::{Scenario, TestWorld, WorldChange, control, down};
 use crate::tests::rules::at;
 use hathi_dcs::{Lsn, Millis, Timeline};
 use hathi_model::command::MemberCommand;
 use hathi_model::delta_copy::{DeltaRefusal, PendingStep};
-use hathi_model::observation::{DataDirContent, ServerStatus, StandbyStatus};
+use hathi_model::observation::{ControlState, DataDirContent, ServerStatus, StandbyStatus, WalEnd};
 use hathi_model::task::{ReinitReason, Task, TaskOutcome};
 use hathi_model::upstream::Upstream;
 
@@ -71,6 +71,30 @@ fn wal_that_has_arrived_meanwhile_is_not_gone() {
             assert_eq!(came.task.is_some(), is_copied, "{case}: {came:?}");
         }
     }
+}
+
+/// Proves HA-316: the control file of a stopped standby shows how far it has replayed. One whose replay is delayed has much
+/// more WAL, and keeps its data after the start.
+#[test]
+fn the_control_file_does_not_prove_that_wal_is_gone() {
+    let waiting = |script: &mut TestWorld| {
+        let on_disk = Some(WalEnd { lsn: Lsn(2_000), ..script.pg.wal_end().unwrap() });
+        let standby = StandbyStatus { received: None, on_disk, streaming: false, ..at(1_000) };
+        script.pg.server = ServerStatus::Standby(standby);
+        script.settings.reinitialize_without_wal = true;
+        script.source.as_mut().unwrap().oldest = Some(Lsn(2_000));
+    };
+    let mut scene = Scenario::replica().set(waiting);
+    assert!(scene.cycle().task.is_none());
+    let (_, running) = scene.facts();
+    let mut scene = scene.set(|script| {
+        down(&mut script.pg);
+        script.control = Some(control(ControlState::ShutDownInRecovery));
+    });
+    let came = scene.cycle();
+    assert!(came.fired("PG-147") && matches!(came.task, Some(Task::Follow { .. })), "{came:?}");
+    let came = scene.set(|script| script.pg = running).cycle();
+    assert!(came.task.is_none() && !came.fired("HA-316"), "{came:?}");
 }
 
 /// Proves HA-360 (`full`) and PG-639 (a member that lags far behind is no source).
