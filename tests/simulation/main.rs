@@ -92,6 +92,9 @@ fn run(case: &Case, tracing: bool) -> Run {
     let mut executor = executor::Executor::new(world.clone());
     executor.run_until(plan::RUN_LENGTH);
     let has_failed = || world.lock().unwrap().failed.is_some();
+    if !has_failed() && world.lock().unwrap().is_replacing_lost_slot() {
+        executor.run_until(plan::RUN_LENGTH + 5 * world::SECOND);
+    }
     if !has_failed() && world.lock().unwrap().call_operator() {
         executor.run_until(plan::RUN_LENGTH + plan::QUIET_TIME);
     }

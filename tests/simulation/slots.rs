@@ -199,6 +199,13 @@ impl World {
         slot_conditions::parse(value.get(slot_conditions::FIELD)).get(CONSUMERS_SLOT).copied()
     }
 
+    /// True while a standby restarts for a logical slot that a small limit may have invalidated. That needs no fault, so
+    /// it can happen at the very end of a run.
+    pub fn is_replacing_lost_slot(&self) -> bool {
+        self.slots.limit.is_some()
+            && (0..self.members()).any(|node| self.runs(node, "copy_logical_slots"))
+    }
+
     /// Runs `hathi ctl accept-loss` as soon as the slot is lost.
     fn accept_lost_slot(&mut self) {
         if !self.slot_condition().is_some_and(SlotCondition::is_lost) {
