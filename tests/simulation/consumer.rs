@@ -210,7 +210,7 @@ impl World {
             // The server sends nothing that the consumer seems to have already.
             self.slots.consumer.missed = true;
             self.check_lead(node, have, shared);
-            self.expect_report(node, tip, have);
+            self.expect_report(node, tip, begin, have);
             // The consumer goes back, and the copies do not.
             self.slots.consumer.copies.clear();
             // It passes over the WAL up to here, whatever the standbys have. No row of that was sent.
@@ -252,9 +252,13 @@ impl World {
 
     /// Notes that the cluster has to report this consumer, which is ahead. A position has no timeline, so it must lie after
     /// the last promotion. An agent that has just started cannot know whether the consumer has read here before.
-    /// Nor does a primary know what the consumer has read from a second one, which an operator ran beside it.
-    fn expect_report(&mut self, node: usize, tip: Tip, have: Tip) {
-        let is_visible = self.wal.fork_of(tip).is_some_and(|fork| have.lsn > fork.lsn)
+    /// Nor does a primary know what the consumer has read from a second one, which an operator ran beside it. A slot that
+    /// was created after the promotion, because the operator had accepted a loss, shows nothing of an earlier consumer.
+    fn expect_report(&mut self, node: usize, tip: Tip, begin: u64, have: Tip) {
+        let is_created_after =
+            |fork: u64| begin >= fork && begin == self.slots.consumer.accepted_gap_end;
+        let fork = self.wal.fork_of(tip);
+        let is_visible = fork.is_some_and(|it| have.lsn > it.lsn && !is_created_after(it.lsn))
             && !self.watched.pause.branches.contains(&have.branch)
             && self.is_healthy(node, self.longest_wait_us());
         let is_new = self.slots.consumer.reported != Some(have)
