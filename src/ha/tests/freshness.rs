@@ -8,6 +8,7 @@ use hathi_dcs::{DcsError, Failover, Leader, Lsn, MemberName, Role, Stored, Timel
 use hathi_model::command::MemberCommand;
 use hathi_model::command::RestartConditions;
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
+use hathi_model::settings::SynchronousMode;
 use hathi_model::task::{ReinitReason, Task, TaskKind};
 use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd};
 
@@ -223,6 +224,28 @@ fn acquiring_the_lock_needs_a_recent_observation() {
     assert!(!came.did(Acquire) && came.fired("HA-325"), "{came:?}");
     let came = paused(|script| script.load = Err(crate::tests::harness::unreachable()));
     assert!(!came.did(Acquire) && came.fired("HA-325"), "{came:?}");
+}
+
+/// Proves HA-325 and INV-12: a primary that stood still while it acquired the lock leaves `/sync` to a later leader. (the
+/// simulator, seed 44222)
+#[test]
+fn a_primary_does_not_act_on_a_lock_that_has_ended_since_it_was_acquired() {
+    let has_successor: fn(&mut TestWorld) =
+        |script| script.view.leader = Scenario::replica().view().leader;
+    for (takes_ms, change, is_leader) in [
+        (OLD_AGE_MS, (|_| ()) as fn(&mut TestWorld), true),
+        (OLD_AGE_MS, has_successor, false),
+        (60_000, has_successor, false),
+        (60_000, |_| (), false),
+    ] {
+        let scene = Scenario::leaderless().set(is_up).set(|script| {
+            script.settings.pause = true;
+            script.settings.synchronous.mode = SynchronousMode::Quorum;
+        });
+        let came = scene.takes(like!(Acquire), takes_ms).meanwhile(like!(Acquire), change).cycle();
+        assert!(came.did(Acquire), "{came:?}");
+        assert_eq!(came.did(ANY_SYNC), is_leader, "{takes_ms} ms: {came:?}");
+    }
 }
 
 /// Proves HA-325: the lock of a dead PostgreSQL is released only while PostgreSQL is dead. (INV-23)
