@@ -142,6 +142,8 @@ impl World {
         };
         let Some(tip) = self.tip(node) else { return };
         let Some(begin) = self.usable_slot(node) else {
+            // PostgreSQL ends the WAL sender of a slot that it invalidates.
+            self.slots.consumer.at = None;
             return self.consumer_waits(node, "its slot is not there");
         };
         let is_new_server = self.slots.consumer.at.replace(node) != Some(node);
