@@ -115,6 +115,13 @@ impl Cycle<'_> {
         }
     }
 
+    /// True if the lease has ended, or the view shows another leader. A process may stand still between two steps, so a
+    /// view that is read in the middle of a leader's cycle may hold the records of its successor. (INV-12)
+    pub fn has_lock_ended(&self) -> bool {
+        self.view.leader_name().is_some_and(|name| name != self.my_name())
+            || self.lease.until(self.now()).is_none()
+    }
+
     /// Concludes from the view and the own lease who owns the leader lock. Where the two differ,
     /// the DCS is asked again before either is trusted. (HA-063, HA-305, DCS-305)
     pub async fn resolve_lock(&mut self) -> Lock {

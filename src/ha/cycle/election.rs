@@ -176,8 +176,7 @@ async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
     }
     if cycle.pg.is_primary {
         // A promotion confirms the lock first, and a running primary would write the records of its successor. (INV-12)
-        let has_successor = cycle.view.leader_name().is_some_and(|name| name != cycle.my_name());
-        if has_successor || cycle.lease.until(cycle.now()).is_none() {
+        if cycle.has_lock_ended() {
             cycle.add_reason("HA-305", "the lock has ended since it was acquired");
             cycle.lock = Lock::Unseen { until: None };
             return Decision::line("looking again: the leader lock has ended")

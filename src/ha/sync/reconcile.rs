@@ -250,11 +250,15 @@ fn wait_for_standby(cycle: &mut Cycle<'_>, snapshot: &SyncSnapshot) -> Millis {
     now.plus((now.since(since) / 2).clamp(100, 2_000))
 }
 
-/// Writes `/sync`, if it is still the one that was read. (HA-310)
+/// Writes `/sync`, if it is still the one that was read, and was read under this member's lock. (HA-310, INV-12)
 pub(crate) async fn write_record(
     cycle: &mut Cycle<'_>,
     record: &SyncState,
 ) -> Result<(), DcsError> {
+    if cycle.has_lock_ended() {
+        let holder = cycle.view.leader_name().filter(|name| *name != cycle.my_name()).cloned();
+        return Err(DcsError::NotOwner { holder });
+    }
     let expect = match &cycle.view.sync {
         Some(stored) => Expect::Version(stored.version),
         None => Expect::Absent,

@@ -79,6 +79,31 @@ fn the_primary_takes_its_lock_back_and_replaces_the_records() {
     assert_eq!(scene.later(5_000).cycle().task, Some(Task::Demote(Demotion::LostLock)));
 }
 
+/// Proves HA-453 and INV-12: a primary that stood still between its two writes leaves `/sync` to a later leader.
+#[test]
+fn the_records_of_a_successor_are_not_replaced() {
+    let has_successor: fn(&mut TestWorld) = |script| {
+        script.view.leader = Some(Leader { name: "b".into(), version: Version(20) });
+        script.view.sync = sync("b", "c", 21);
+    };
+    let has_led: fn(&mut TestWorld) = |script| script.view.sync = sync("b", "c", 21);
+    for (takes_ms, change, is_leader) in [
+        (0, (|_| ()) as fn(&mut TestWorld), true),
+        (0, has_successor, false),
+        (60_000, has_led, false),
+    ] {
+        let scene = after_failover(Scenario::leader()).set(restore(None, "c")).set(|script| {
+            let value = Failover { candidate: Some("b".into()), ..Failover::default() };
+            script.view.failover = Some(Stored { value, version: Version(3) });
+        });
+        scene.lease().end_locally();
+        let clears = like!(WriteFailover(_));
+        let came = scene.takes(clears, takes_ms).meanwhile(clears, change).cycle();
+        assert!(came.did(clears), "{came:?}");
+        assert_eq!(came.did(ANY_SYNC), is_leader, "{takes_ms} ms: {came:?}");
+    }
+}
+
 /// Proves HA-452: a higher timeline is no licence.
 #[test]
 fn a_standby_that_was_promoted_by_hand_takes_no_lock() {
