@@ -148,6 +148,7 @@ impl World {
 fn only_timelines_of_leaders_lead_and_none_comes_twice() {
     let seeds = FIRST_SEED..FIRST_SEED + (crate::number("SIM_SEEDS", 0) / 10).max(60);
     let failed = |seed| Some((seed, crate::run(&Case::of(seed), false).failed?));
-    let failures: Vec<_> = seeds.filter_map(failed).collect();
+    // In this one the copy answers the former primary before it has judged its own timeline.
+    let failures: Vec<_> = seeds.chain([FIRST_SEED + 4592]).filter_map(failed).collect();
     assert!(failures.is_empty(), "{failures:#?}");
 }

@@ -228,7 +228,7 @@ fn wal_loss_in_dcs(view: &ClusterView, me: &MemberName, end: WalEnd) -> Option<S
 #[derive(Default)]
 struct PeerEvidence {
     /// A member has more WAL of this member's timeline.
-    lost_wal: Option<String>,
+    lost_wal: Option<WalLoss>,
     /// A member is a primary, or on a newer timeline.
     newer_primary: Option<String>,
 }
@@ -247,10 +247,11 @@ async fn probe_members(cycle: &mut Cycle<'_>) -> PeerEvidence {
             let status = if is_primary { probe.running().ok() } else { probe.status() };
             let status = status.filter(|status| !status.is_diverged && status.in_recovery)?;
             (status.timeline == Some(end.timeline) && status.lsn > end.max_sent_lsn).then(|| {
-                format!(
+                let evidence = format!(
                     "{peer} has timeline {} up to {}, and my WAL ends at {}",
                     end.timeline, status.lsn, end.lsn
-                )
+                );
+                WalLoss { end, evidence, standby: Some(peer.clone()) }
             })
         });
         let newer_primary = answers.iter().find_map(|(peer, probe)| {
@@ -283,7 +284,27 @@ pub async fn check_running_server(cycle: &mut Cycle<'_>) -> Option<String> {
     } else {
         cycle.loop_state.gate.ineligible.clone()
     };
-    evidence.newer_primary.or(own.or(evidence.lost_wal).filter(|_| is_in_force(cycle)))
+    let loss = own.or(evidence.lost_wal.map(|loss| loss.evidence));
+    evidence.newer_primary.or(loss.filter(|_| is_in_force(cycle)))
+}
+
+/// Forgets a loss of WAL if the standby that showed it has since found that it has diverged. Its timeline had only the
+/// number of this one. (HA-373; the simulator, seed 3000004592)
+async fn recheck_wal_loss(cycle: &mut Cycle<'_>) {
+    let standby = cycle.loop_state.gate.lost_wal.as_ref().and_then(|loss| loss.standby.as_ref());
+    let address = standby.and_then(|name| peers::known_members(cycle).remove_entry(name));
+    if address.is_none() || is_led_by_another(cycle) {
+        return;
+    }
+    let mut answers =
+        peers::probe_members(cycle.ports, &cycle.view, address, cycle.probe_deadline());
+    if answers
+        .next()
+        .await
+        .is_some_and(|(_, probe)| probe.status().is_some_and(|it| it.is_diverged))
+    {
+        cycle.loop_state.gate.lost_wal = None;
+    }
 }
 
 /// Checks a member whose PostgreSQL runs, and that has found the leader lock in its name without an election. `None`: it
@@ -351,19 +372,23 @@ pub async fn check_before_start(
     }
     let end = cycle.pg.storage.wal_end?;
     let mut evidence = PeerEvidence::default();
-    let mut loss = cycle.loop_state.gate.lost_wal.take().map(|loss| loss.evidence);
-    loss = loss.or_else(|| wal_loss_in_dcs(&cycle.view, cycle.my_name(), end));
-    loss = loss.or_else(|| hidden_wal_reason(cycle));
+    recheck_wal_loss(cycle).await;
     let served = cycle.loop_state.gate.cluster_timeline;
-    loss = loss.or_else(|| old_control_file_reason(control?, end, served?));
+    let mut loss = cycle.loop_state.gate.lost_wal.take().or_else(|| {
+        let evidence = wal_loss_in_dcs(&cycle.view, cycle.my_name(), end)
+            .or_else(|| hidden_wal_reason(cycle))
+            .or_else(|| old_control_file_reason(control?, end, served?))?;
+        Some(WalLoss { end, evidence, standby: None })
+    });
     // After the crash recovery the members are asked again at the promotion.
     let is_needless = cycle.loop_state.recovery.ran_single_user || has_kept_lock(cycle, control);
     if loss.is_none() && !is_led_by_another(cycle) && !is_needless {
         evidence = probe_members(cycle).await;
         loss = evidence.lost_wal;
     }
-    if let Some(why) = loss {
-        cycle.loop_state.gate.lost_wal = Some(WalLoss { end, evidence: why.clone() });
+    if let Some(loss) = loss {
+        let why = loss.evidence.clone();
+        cycle.loop_state.gate.lost_wal = Some(WalLoss { end, ..loss });
         if is_led_by_another(cycle) {
             return None;
         }

@@ -1,7 +1,7 @@
 //! The evidence for and against this member's own data.
 
 use crate::rules::divergence::Divergence;
-use hathi_dcs::Timeline;
+use hathi_dcs::{MemberName, Timeline};
 use hathi_model::observation::{DivergedData, WalEnd};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::{LocalEnd, SourceHistory, Upstream};
@@ -14,6 +14,8 @@ pub struct WalLoss {
     pub end: WalEnd,
     /// The sentence for the operator.
     pub evidence: String,
+    /// The standby whose position is the evidence, if it is that.
+    pub standby: Option<MemberName>,
 }
 
 /// What a member remembers of its own right to lead. (HA-371 … HA-373)

@@ -81,6 +81,30 @@ fn a_primary_that_lost_wal_stays_down_until_it_is_named() {
     assert_eq!(scene.cycle().task, Some(Task::SingleUser));
 }
 
+/// Proves HA-373: the standby may be a copy that was promoted by hand, and did not know that yet. (the simulator, seed
+/// 3000004592)
+#[test]
+fn a_standby_that_has_diverged_takes_its_evidence_back() {
+    let diverged = PeerStatus { is_diverged: true, ..replica_at(5000) };
+    for (case, peer, status, status_lsn, starts) in [
+        ("it has diverged", "c", diverged.clone(), 1000, true),
+        ("it says the same", "c", replica_at(5000), 1000, false),
+        ("it has less WAL now", "c", replica_at(1000), 1000, false),
+        ("another one has diverged", "b", diverged.clone(), 1000, false),
+        ("the DCS shows the loss too", "c", diverged, 1001, false),
+    ] {
+        let mut scene = crashed_at(1000, 1000).set(answers(replica_at(5000)));
+        assert!(scene.cycle().did(Release));
+        let mut scene = scene.set(|script| {
+            script.view.leader = None;
+            script.view.status.optime = Lsn(status_lsn);
+            script.probes = [(peer, status)].into();
+        });
+        let came = scene.cycle();
+        assert_eq!(came.task, starts.then_some(Task::SingleUser), "{case}: {came:?}");
+    }
+}
+
 /// Proves HA-372, HA-374.
 #[test]
 fn a_lock_that_was_found_needs_the_word_of_the_members() {
