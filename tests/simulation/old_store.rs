@@ -204,6 +204,8 @@ impl World {
 fn old_records_cost_no_commit_and_no_primary() {
     let seeds = FIRST_SEED..FIRST_SEED + (crate::number("SIM_SEEDS", 0) / 5).max(120);
     let failed = |seed| Some((seed, crate::run(&Case::of(seed), false).failed?));
+    // In these the member that was away reaches the DCS before those that know more.
+    let seeds = seeds.chain([FIRST_SEED + 17_679, FIRST_SEED + 18_877]);
     let failures: Vec<_> = seeds.filter_map(failed).collect();
     assert!(failures.is_empty(), "{failures:#?}");
 }

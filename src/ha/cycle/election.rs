@@ -577,6 +577,7 @@ async fn compare_with_peers(
             .zip(count)
             .is_some_and(|(it, count)| it.verdict(count) == Ok(Proof::Voters))
     };
+    let awaits_reports = constraint.is_some() && request.is_none() && awaits_reports(cycle);
     let by = cycle.probe_deadline();
     let mut answers = peers::probe_members(cycle.ports, &cycle.view, members, by);
     let mut count = constraint.as_ref().map(|it| it.count(cycle.my_name(), &me, &cycle.view));
@@ -592,6 +593,16 @@ async fn compare_with_peers(
             }
         } else {
             eligibility::check_no_newer_leader(me.timeline, &peer, &probe).map_err(refusal)?;
+        }
+        if awaits_reports
+            && let Ok(status) = probe.running()
+            && !status.is_diverged
+            && status.timeline == Some(me.timeline)
+            && status.lsn > me.lsn
+        {
+            let why =
+                format!("{peer} is ahead of me at {}, and may know a later /sync", status.lsn);
+            return Err(("HA-451", why));
         }
         // The peer's position counts as a vote whether or not the peer may win. (HA-095 g)
         if let (Some(constraint), Some(count)) = (&constraint, &mut count)
@@ -626,6 +637,14 @@ async fn compare_with_peers(
     }
     cycle.add_reason("HA-095", format!("I am the healthiest at {}", me.lsn));
     Ok(())
+}
+
+/// True while an agent that has seen no leader yet passes no member with more WAL. It cannot tell that `/sync` is from a
+/// backup, and the members that can may need one more cycle to reach the DCS. (HA-451; the simulator, seed 1000017679)
+fn awaits_reports(cycle: &mut Cycle<'_>) -> bool {
+    let timing = cycle.settings.timing;
+    cycle.loop_state.last_leader_view.as_ref().is_none_or(|view| view.is_unlocked())
+        && !is_leaderless_for(cycle, timing.retry_timeout_ms() + timing.loop_wait_ms())
 }
 
 /// Sets who goes first among the members that may lead. No commit depends on that, and each preference here ends after a

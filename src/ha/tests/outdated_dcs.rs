@@ -155,6 +155,32 @@ fn a_member_that_was_away_believes_a_report() {
     }
 }
 
+/// Proves HA-451 (the wait for a report). The leader b and the member c are ahead, and neither would be a rival. (the
+/// simulator, seed 1000017679)
+#[test]
+fn a_member_that_was_away_gives_the_others_time_to_report() {
+    let diverged = PeerStatus { is_diverged: true, ..replica_at(1001) };
+    for (case, has_seen_leader, peer, status, waits) in [
+        ("the leader is ahead", false, "b", replica_at(1001), true),
+        ("a member outside /sync is ahead", false, "c", replica_at(1001), true),
+        ("it has the same WAL", false, "b", replica_at(1000), false),
+        ("it has diverged", false, "c", diverged, false),
+        ("an ordinary failover", true, "b", replica_at(1001), false),
+    ] {
+        let seen = has_seen_leader.then(|| Scenario::replica().view().into());
+        let mut scene =
+            Scenario::leaderless().remember(|state| state.last_leader_view = seen).set(|script| {
+                script.settings.synchronous.mode = SynchronousMode::Priority;
+                script.settings.cluster.fast_failover = FastFailoverMode::Off;
+                script.view.sync = sync("b", "a", 2);
+                script.probes = [("b", replica_at(1000)), (peer, status)].into();
+            });
+        let came = scene.cycle();
+        assert_eq!((came.fired("HA-451"), came.did(Acquire)), (waits, !waits), "{case}: {came:?}");
+        assert!(!waits || scene.later(21_000).cycle().did(Acquire), "{case}: the wait ends");
+    }
+}
+
 /// Proves HA-456.
 #[test]
 fn a_member_that_has_seen_data_creates_a_cluster_only_when_asked() {
