@@ -577,7 +577,8 @@ async fn compare_with_peers(
             .zip(count)
             .is_some_and(|(it, count)| it.verdict(count) == Ok(Proof::Voters))
     };
-    let awaits_reports = constraint.is_some() && request.is_none() && awaits_reports(cycle);
+    let report_wait_ms =
+        constraint.as_ref().filter(|_| request.is_none()).and_then(|_| report_wait_ms(cycle));
     let by = cycle.probe_deadline();
     let mut answers = peers::probe_members(cycle.ports, &cycle.view, members, by);
     let mut count = constraint.as_ref().map(|it| it.count(cycle.my_name(), &me, &cycle.view));
@@ -594,14 +595,16 @@ async fn compare_with_peers(
         } else {
             eligibility::check_no_newer_leader(me.timeline, &peer, &probe).map_err(refusal)?;
         }
-        if awaits_reports
+        if let Some(wait_ms) = report_wait_ms
             && let Ok(status) = probe.running()
             && !status.is_diverged
             && status.timeline == Some(me.timeline)
             && status.lsn > me.lsn
         {
-            let why =
-                format!("{peer} is ahead of me at {}, and may know a later /sync", status.lsn);
+            let why = format!(
+                "{peer} is ahead of me, and gets up to {} s to report that /sync is outdated",
+                wait_ms / 1000
+            );
             return Err(("HA-451", why));
         }
         // The peer's position counts as a vote whether or not the peer may win. (HA-095 g)
@@ -639,12 +642,15 @@ async fn compare_with_peers(
     Ok(())
 }
 
-/// True while an agent that has seen no leader yet passes no member with more WAL. It cannot tell that `/sync` is from a
-/// backup, and the members that can may need one more cycle to reach the DCS. (HA-451; the simulator, seed 1000017679)
-fn awaits_reports(cycle: &mut Cycle<'_>) -> bool {
-    let timing = cycle.settings.timing;
-    cycle.loop_state.last_leader_view.as_ref().is_none_or(|view| view.is_unlocked())
-        && !is_leaderless_for(cycle, timing.retry_timeout_ms() + timing.loop_wait_ms())
+/// Returns for how many milliseconds from the start of the election an agent that was away passes no member with more WAL.
+/// It cannot tell that `/sync` is from a backup, and the members that can may need one more cycle to reach the DCS. `None`:
+/// it has watched the last leader go, or that time is over. (HA-451; the simulator, seed 1000017679)
+fn report_wait_ms(cycle: &mut Cycle<'_>) -> Option<u64> {
+    let (timing, state) = (cycle.settings.timing, &cycle.loop_state);
+    let was_away = state.last_leader_view.as_ref().is_none_or(|view| view.is_unlocked())
+        || state.election.longest_gap_ms > timing.ttl_ms();
+    let wait_ms = timing.retry_timeout_ms() + timing.loop_wait_ms();
+    (was_away && !is_leaderless_for(cycle, wait_ms)).then_some(wait_ms)
 }
 
 /// Sets who goes first among the members that may lead. No commit depends on that, and each preference here ends after a

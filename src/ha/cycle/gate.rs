@@ -288,21 +288,18 @@ pub async fn check_running_server(cycle: &mut Cycle<'_>) -> Option<String> {
     evidence.newer_primary.or(loss.filter(|_| is_in_force(cycle)))
 }
 
-/// Forgets a loss of WAL if the standby that showed it has since found that it has diverged. Its timeline had only the
-/// number of this one. (HA-373; the simulator, seed 3000004592)
-async fn recheck_wal_loss(cycle: &mut Cycle<'_>) {
+/// Forgets a loss of WAL if the standby that showed it has since found that its timeline has only the number of this one.
+/// A standby that has gone on to a later timeline may still have the lost WAL. (HA-373; the simulator, seed 3000004592)
+async fn recheck_wal_loss(cycle: &mut Cycle<'_>, timeline: Timeline) {
     let standby = cycle.loop_state.gate.lost_wal.as_ref().and_then(|loss| loss.standby.as_ref());
     let address = standby.and_then(|name| peers::known_members(cycle).remove_entry(name));
     if address.is_none() || is_led_by_another(cycle) {
         return;
     }
-    let mut answers =
-        peers::probe_members(cycle.ports, &cycle.view, address, cycle.probe_deadline());
-    if answers
-        .next()
-        .await
-        .is_some_and(|(_, probe)| probe.status().is_some_and(|it| it.is_diverged))
-    {
+    let by = cycle.probe_deadline();
+    let answer = peers::probe_members(cycle.ports, &cycle.view, address, by).next().await;
+    let status = answer.as_ref().and_then(|(_, probe)| probe.status());
+    if status.is_some_and(|it| it.is_diverged && it.timeline == Some(timeline)) {
         cycle.loop_state.gate.lost_wal = None;
     }
 }
@@ -372,7 +369,7 @@ pub async fn check_before_start(
     }
     let end = cycle.pg.storage.wal_end?;
     let mut evidence = PeerEvidence::default();
-    recheck_wal_loss(cycle).await;
+    recheck_wal_loss(cycle, end.timeline).await;
     let served = cycle.loop_state.gate.cluster_timeline;
     let mut loss = cycle.loop_state.gate.lost_wal.take().or_else(|| {
         let evidence = wal_loss_in_dcs(&cycle.view, cycle.my_name(), end)

@@ -30,6 +30,9 @@ pub struct ElectionState {
     pub idle_initialize: Option<(Version, Millis)>,
     /// The last races in a row that this member could have won, and left to a better one that is overdue. (HA-466)
     pub yielded_races: u32,
+    /// The longest time between two views since the leader lock was last seen, in milliseconds. (HA-451)
+    #[serde(default)]
+    pub longest_gap_ms: u64,
     /// Start of the time without a leader, and whether WAL still arrives. (CFG-420)
     leaderless: Option<LeaderlessSince>,
     /// Last time at which this member released the leader lock because it should not lead, for example after a refused

@@ -119,6 +119,9 @@ impl LoopState {
             self.last_leader_view = Some(view.clone());
         }
         self.election.on_view(view, self.view.as_ref().map(|(before, _)| &**before));
+        let gap_ms = self.view.as_ref().map_or(0, |(_, at)| now.since(*at));
+        self.election.longest_gap_ms =
+            if view.is_unlocked() { self.election.longest_gap_ms.max(gap_ms) } else { 0 };
         self.switchover.failback.on_view(view);
         self.switchover.unlocked_at =
             view.is_unlocked().then(|| self.switchover.unlocked_at.unwrap_or(now));

@@ -86,10 +86,12 @@ fn a_primary_that_lost_wal_stays_down_until_it_is_named() {
 #[test]
 fn a_standby_that_has_diverged_takes_its_evidence_back() {
     let diverged = PeerStatus { is_diverged: true, ..replica_at(5000) };
+    let promoted = PeerStatus { timeline: Some(Timeline(2)), ..diverged.clone() };
     for (case, peer, status, status_lsn, starts) in [
         ("it has diverged", "c", diverged.clone(), 1000, true),
         ("it says the same", "c", replica_at(5000), 1000, false),
         ("it has less WAL now", "c", replica_at(1000), 1000, false),
+        ("it was promoted since", "c", promoted, 1000, false),
         ("another one has diverged", "b", diverged.clone(), 1000, false),
         ("the DCS shows the loss too", "c", diverged, 1001, false),
     ] {

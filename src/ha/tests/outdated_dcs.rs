@@ -160,21 +160,25 @@ fn a_member_that_was_away_believes_a_report() {
 #[test]
 fn a_member_that_was_away_gives_the_others_time_to_report() {
     let diverged = PeerStatus { is_diverged: true, ..replica_at(1001) };
-    for (case, has_seen_leader, peer, status, waits) in [
-        ("the leader is ahead", false, "b", replica_at(1001), true),
-        ("a member outside /sync is ahead", false, "c", replica_at(1001), true),
-        ("it has the same WAL", false, "b", replica_at(1000), false),
-        ("it has diverged", false, "c", diverged, false),
-        ("an ordinary failover", true, "b", replica_at(1001), false),
+    for (case, lock_seen_ms_ago, peer, status, waits) in [
+        ("the leader is ahead", None, "b", replica_at(1001), true),
+        ("a member outside /sync is ahead", None, "c", replica_at(1001), true),
+        ("it has the same WAL", None, "b", replica_at(1000), false),
+        ("it has diverged", None, "c", diverged, false),
+        ("an ordinary failover", Some(10_000), "b", replica_at(1001), false),
+        ("this member was cut off", Some(31_000), "b", replica_at(1001), true),
     ] {
-        let seen = has_seen_leader.then(|| Scenario::replica().view().into());
-        let mut scene =
-            Scenario::leaderless().remember(|state| state.last_leader_view = seen).set(|script| {
-                script.settings.synchronous.mode = SynchronousMode::Priority;
-                script.settings.cluster.fast_failover = FastFailoverMode::Off;
-                script.view.sync = sync("b", "a", 2);
-                script.probes = [("b", replica_at(1000)), (peer, status)].into();
-            });
+        let mut scene = Scenario::replica().set(|script| {
+            script.settings.synchronous.mode = SynchronousMode::Priority;
+            script.settings.cluster.fast_failover = FastFailoverMode::Off;
+            script.view.sync = sync("b", "a", 2);
+            script.probes = [("b", replica_at(1000)), (peer, status)].into();
+        });
+        if let Some(ms) = lock_seen_ms_ago {
+            scene.cycle();
+            scene = scene.later(ms);
+        }
+        let mut scene = scene.set(|script| script.view.leader = None);
         let came = scene.cycle();
         assert_eq!((came.fired("HA-451"), came.did(Acquire)), (waits, !waits), "{case}: {came:?}");
         assert!(!waits || scene.later(21_000).cycle().did(Acquire), "{case}: the wait ends");
