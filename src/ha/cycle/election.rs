@@ -647,9 +647,10 @@ async fn compare_with_peers(
 /// it has watched the last leader go, or that time is over. (HA-451; the simulator, seed 1000017679)
 fn report_wait_ms(cycle: &mut Cycle<'_>) -> Option<u64> {
     let (timing, state) = (cycle.settings.timing, &cycle.loop_state);
-    let was_away = state.last_leader_view.as_ref().is_none_or(|view| view.is_unlocked())
-        || state.election.longest_gap_ms > timing.ttl_ms();
+    // An agent whose reads succeed has a new view within this time.
     let wait_ms = timing.retry_timeout_ms() + timing.loop_wait_ms();
+    let was_away = state.last_leader_view.as_ref().is_none_or(|view| view.is_unlocked())
+        || state.election.longest_gap_ms > wait_ms;
     (was_away && !is_leaderless_for(cycle, wait_ms)).then_some(wait_ms)
 }
 

@@ -166,7 +166,7 @@ fn a_member_that_was_away_gives_the_others_time_to_report() {
         ("it has the same WAL", None, "b", replica_at(1000), false),
         ("it has diverged", None, "c", diverged, false),
         ("an ordinary failover", Some(10_000), "b", replica_at(1001), false),
-        ("this member was cut off", Some(31_000), "b", replica_at(1001), true),
+        ("this member was cut off", Some(21_000), "b", replica_at(1001), true),
     ] {
         let mut scene = Scenario::replica().set(|script| {
             script.settings.synchronous.mode = SynchronousMode::Priority;
