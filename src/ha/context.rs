@@ -439,7 +439,7 @@ pub fn bounded_deadline(
     limit_ms: u64,
 ) -> Deadline {
     let by = Deadline(now.plus(limit_ms));
-    match lease.until(now) {
+    match lease.guarded_until(now) {
         Some(until) => {
             let at = fencing::first_action_at(settings, until);
             let step_end = now.plus(min_step_ms(settings.timing));

@@ -60,6 +60,8 @@ struct LeaseState {
     until: Option<Millis>,
     /// The end of the time that all members' failsafe promises give during a DCS outage. (HA-154)
     promised_until: Option<Millis>,
+    /// The end of a lease that was lost, until this member gives it up or gets a new one.
+    lost_until: Option<Millis>,
     /// The running cycle has asked for such promises, and may still extend the lease by them. (HA-993)
     has_asked_for_promises: bool,
     verdict: LockStatus,
@@ -88,6 +90,7 @@ impl LeaseState {
     fn clear(&mut self) {
         self.until = None;
         self.promised_until = None;
+        self.lost_until = None;
     }
 }
 
@@ -109,6 +112,7 @@ pub trait LeaseAnswers: std::fmt::Debug + Send + Sync {
     fn note_failsafe_request(&self);
     fn extend_by_failsafe(&self, sent: Millis) -> bool;
     fn failsafe_until(&self, now: Millis) -> Option<Millis>;
+    fn guarded_until(&self, now: Millis) -> Option<Millis>;
     fn shorten(&self);
     fn end_locally(&self);
     fn disable_fencing(&self, yes: bool);
@@ -135,6 +139,7 @@ impl Default for Lease {
             state: Mutex::new(LeaseState {
                 until: None,
                 promised_until: None,
+                lost_until: None,
                 has_asked_for_promises: false,
                 verdict: LockStatus::None,
                 renew_at: Millis(0),
@@ -179,6 +184,16 @@ impl Lease {
             return recorder.until(now);
         }
         self.state.lock().end().filter(|until| now < *until)
+    }
+
+    /// Returns the end of the lease that the guard enforces. That is also a lease that was lost: its primary runs on while
+    /// it asks for a free lock. (HA-304; the simulator, seed 87083)
+    pub fn guarded_until(&self, now: Millis) -> Option<Millis> {
+        if let Some(recorder) = &self.recorder {
+            return recorder.guarded_until(now);
+        }
+        let state = self.state.lock();
+        state.end().or(state.lost_until).filter(|until| now < *until)
     }
 
     /// The end of the members' failsafe promises, if this primary goes on by them during a DCS
@@ -454,8 +469,8 @@ impl Lease {
         match &outcome {
             Ok(()) => {
                 let until = lease_end(ports, sent, timing);
+                state.clear();
                 state.until = Some(until);
-                state.promised_until = None;
                 state.verdict = LockStatus::Mine;
                 state.is_released = false;
                 state.renew_at = sent.plus(timing.loop_wait_ms().min(timing.ttl_ms() / 3));
@@ -469,7 +484,9 @@ impl Lease {
                 self.wake_keeper();
             }
             Err(DcsError::NotOwner { holder }) => {
+                let lost_until = state.end().or(state.lost_until);
                 state.clear();
+                state.lost_until = lost_until;
                 state.verdict = LockStatus::NotOwner { holder: holder.clone() };
                 // A DCS may know this member's name, but not the lease of this agent process.
                 state.is_released = holder.as_ref() != Some(&settings.me);

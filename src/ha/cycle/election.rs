@@ -8,6 +8,7 @@ use crate::decision::{Decision, DemotionCause};
 use crate::freshness;
 use crate::rules::election_votes::{Proof, SyncConstraint, VoteCount};
 use crate::rules::eligibility::{Ineligible, LocalCandidate, RaceCriteria};
+use crate::rules::fencing::DemotionMargins;
 use crate::rules::leader_trace::{LeaderTrace, find_leader_trace};
 use crate::rules::schedule::ScheduleState;
 use crate::rules::sites::SitePreference;
@@ -77,6 +78,13 @@ fn next_attempt_at(cycle: &Cycle<'_>) -> Millis {
 pub async fn acquire_lock(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = freshness::ensure_fresh(cycle).await {
         return decision;
+    }
+    let margin_ms = DemotionMargins::of(cycle.settings.timing).immediate;
+    let stop_at = cycle.lease.guarded_until(cycle.now()).map(|until| until.minus(margin_ms));
+    if cycle.pg.is_primary && !cycle.settings.pause && stop_at.is_some_and(|at| cycle.now() >= at) {
+        let why = "the lock did not come back before the end of my last lease";
+        cycle.add_reason("HA-304", why);
+        return on_race_refused(cycle, why).await;
     }
     // From here on this member gives no failsafe promise; one that it gave a moment ago is kept.
     // (HA-103)

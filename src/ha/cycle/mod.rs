@@ -115,12 +115,15 @@ async fn observe_postgres(
 ) -> Observation {
     let pg = ports.postgres.observe(by).await;
     let task = loop_state.task.map(|task| task.kind);
-    let first = loop_state.view.is_none();
-    if first
-        && fencing::can_disarm_fence(&pg.server, task)
-        && lease.until(ports.clock.now()).is_none()
-    {
-        ports.watchdog.disable();
+    let now = ports.clock.now();
+    if fencing::can_disarm_fence(&pg.server, task) && lease.until(now).is_none() {
+        if loop_state.view.is_none() {
+            ports.watchdog.disable();
+        }
+        // A lease that was lost limits the steps only while something can be written here. (HA-304)
+        if lease.guarded_until(now).is_some() {
+            lease.end_locally();
+        }
     }
     pg
 }

@@ -95,6 +95,11 @@ impl LeaseAnswers for RecordedLease {
         self.call_log.log_query("lease.failsafe_until", now, real, || None)
     }
 
+    fn guarded_until(&self, now: Millis) -> Option<Millis> {
+        let real = self.real.as_ref().map(|(lease, _)| lease.guarded_until(now));
+        self.call_log.log_query("lease.guarded_until", now, real, || None)
+    }
+
     fn shorten(&self) {
         self.call_log.log_effect("lease.shorten", ());
         if let Some((lease, ports)) = &self.real {

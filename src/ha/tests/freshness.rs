@@ -364,6 +364,36 @@ fn late_steps_end_before_the_guard_acts() {
     }
 }
 
+/// Proves HA-304 and INV-5: the guard keeps its deadline when the lock is lost, and so does a primary that asks for the
+/// lock again. (the simulator, seed 87083)
+#[test]
+fn a_primary_that_lost_its_lock_asks_for_it_only_until_its_guard_would_act() {
+    for (before_ms, acquires) in [(2_000, true), (1, true), (0, false)] {
+        let scene = Scenario::leader().set(|script| {
+            script.view.leader = None;
+            script.renew = Err(DcsError::NotOwner { holder: None });
+        });
+        let (settings, _) = scene.facts();
+        let margin_ms = crate::rules::fencing::DemotionMargins::of(settings.timing).immediate;
+        let stop_at = scene.lease().until(scene.now()).unwrap().minus(margin_ms);
+        let by = hathi_dcs::Deadline(scene.now().plus(1_000));
+        futures::executor::block_on(scene.lease().renew(&scene.ports(), by)).unwrap_err();
+        let mut scene = scene.set(|script| script.now = stop_at.minus(before_ms));
+        let by = crate::context::bounded_deadline(scene.lease(), &settings, scene.now(), 10_000);
+        assert!(!acquires || by.0 <= stop_at, "{before_ms} ms before");
+        let came = scene.cycle();
+        assert_eq!((came.did(Acquire), came.task.is_none()), (acquires, acquires), "{came:?}");
+    }
+    let scene = Scenario::replica();
+    scene.hold_lease();
+    let mut scene = scene.set(|script| script.renew = Err(DcsError::NotOwner { holder: None }));
+    let by = hathi_dcs::Deadline(scene.now().plus(1_000));
+    futures::executor::block_on(scene.lease().renew(&scene.ports(), by)).unwrap_err();
+    assert!(scene.lease().guarded_until(scene.now()).is_some());
+    scene.cycle();
+    assert_eq!(scene.lease().guarded_until(scene.now()), None, "a standby has no such limit");
+}
+
 /// Proves HA-387: a promotion that ends while the members are asked is not given up. (the simulator, seed 35615)
 #[test]
 fn a_late_promotion_is_not_stopped_after_its_end() {
