@@ -299,7 +299,8 @@ async fn recheck_wal_loss(cycle: &mut Cycle<'_>, timeline: Timeline) {
     let by = cycle.probe_deadline();
     let answer = peers::probe_members(cycle.ports, &cycle.view, address, by).next().await;
     let status = answer.as_ref().and_then(|(_, probe)| probe.status());
-    if status.is_some_and(|it| it.is_diverged && it.timeline == Some(timeline)) {
+    // A standby that knows whose timeline it has reports the one before. (`shared_timeline`)
+    if status.is_some_and(|it| it.is_diverged && it.timeline.is_some_and(|its| its <= timeline)) {
         cycle.loop_state.gate.lost_wal = None;
     }
 }
