@@ -38,7 +38,12 @@ async fn a_server_that_forgot_waits_for_the_lease_to_end() {
         after >= TIMING.ttl_ms(),
         "given away after {after} ms, within the first owner's lease"
     );
-    let lost = a.renew_leader(soon()).await;
+    // Each member reads the uptime in whole seconds, so one may trust the server a second later.
+    let lost = until("the first owner trusts the server", || async {
+        Some(a.renew_leader(soon()).await)
+            .filter(|it| !matches!(it, Err(DcsError::Unreachable { .. })))
+    })
+    .await;
     assert!(matches!(lost, Err(DcsError::NotOwner { .. })), "{lost:?}");
 }
 
