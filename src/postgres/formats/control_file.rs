@@ -19,6 +19,8 @@ pub struct ControlFile {
     pub checkpoint_time: Option<i64>,
     pub min_recovery_end: Lsn,
     pub min_recovery_timeline: Option<Timeline>,
+    /// A server has begun to replay a base backup or the result of pg_rewind, and has not become consistent.
+    pub is_in_backup_recovery: bool,
     pub wal_log_hints: bool,
     pub data_checksums: bool,
     /// The settings that must not be smaller on a standby, by parameter name. (PG-190)
@@ -102,6 +104,7 @@ pub fn parse(bytes: &[u8]) -> Result<ControlFile, ControlFileError> {
         checkpoint_time: Some(u64_at(after(104))?.cast_signed()),
         min_recovery_end: Lsn(u64_at(after(136))?),
         min_recovery_timeline: Timeline::from_wire(u32_at(after(144))?),
+        is_in_backup_recovery: u64_at(after(152))? != 0,
         wal_log_hints: bytes.get(after(176)).is_some_and(|byte| *byte != 0),
         data_checksums: u32_at(layout.checksum_version)? != 0,
         limits: [
@@ -167,6 +170,7 @@ pub fn parse_tool_output(text: &str) -> Result<ControlFile, ControlFileError> {
         checkpoint_time: None,
         min_recovery_end: lsn("Minimum recovery ending location")?,
         min_recovery_timeline: Timeline::from_wire(timeline("Min recovery ending loc's timeline")),
+        is_in_backup_recovery: find("Backup start location").and_then(Lsn::parse) > Some(Lsn(0)),
         wal_log_hints: find("wal_log_hints setting") == Some("on"),
         data_checksums: number("Data page checksum version") != 0,
         limits: [
@@ -194,6 +198,7 @@ mod tests {
         bytes[48..52].copy_from_slice(&2_u32.to_ne_bytes());
         bytes[longer + 136..longer + 144].copy_from_slice(&0x0407_8FC8_u64.to_ne_bytes());
         bytes[longer + 144..longer + 148].copy_from_slice(&3_u32.to_ne_bytes());
+        bytes[longer + 152..longer + 160].copy_from_slice(&0x0400_0028_u64.to_ne_bytes());
         bytes[longer + 176] = 1;
         for (at, value) in [(180, 40_u32), (184, 8), (188, 10), (192, 0), (196, 64)] {
             let at = at + longer;
@@ -217,6 +222,7 @@ mod tests {
             assert_eq!(control.checkpoint_timeline, Timeline(2));
             assert_eq!(control.min_recovery_end, Lsn(0x0407_8FC8));
             assert_eq!(control.min_recovery_timeline, Some(Timeline(3)));
+            assert!(control.is_in_backup_recovery);
             assert!(control.wal_log_hints && control.data_checksums);
             assert_eq!(control.limits[0], ("max_connections", 40));
             assert_eq!(control.limits[4], ("max_locks_per_transaction", 64));
@@ -258,12 +264,16 @@ mod tests {
              Latest checkpoint's TimeLineID:       2\n\
              Minimum recovery ending location:     0/4078FC8\n\
              Min recovery ending loc's timeline:   3\n\
+             Backup start location:                0/4000028\n\
              Current wal_log_hints setting:        on\n\
              max_connections setting:              40\n\
              Data page checksum version:           0\n";
         let control = parse_tool_output(text).unwrap();
         assert_eq!(control.state, ControlState::ShutDownInRecovery);
         assert_eq!(control.min_recovery_end, Lsn(0x0407_8FC8));
+        assert!(control.is_in_backup_recovery);
+        let consistent = parse_tool_output(&text.replace("0/4000028", "0/0")).unwrap();
+        assert!(!consistent.is_in_backup_recovery);
         assert!(control.wal_log_hints && !control.data_checksums);
         assert_eq!(control.limits[0], ("max_connections", 40));
         assert!(parse_tool_output("nonsense").is_err());

@@ -7,10 +7,11 @@ use super::faults::{
 };
 use super::gate::overrule;
 use super::problems::{reports, shows};
-use hathi_test_support::Cluster;
+use hathi_test_support::{Cluster, sql, yaml};
 use rustix::process::Signal;
 use serde_json::json;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 
 /// Prepares three nodes that write to one archive and read from it.
 async fn with_shared_archive() -> Cluster {
@@ -267,4 +268,75 @@ async fn a_running_standby_finds_that_its_leader_went_back() {
     shows(&cluster, 1, "SHOW primary_conninfo", "").await;
     assert_eq!(cluster.get(1, "/replica").await.map(|answer| answer.status), Ok(503));
     has_marks(&cluster, 1, "first unique").await;
+}
+
+/// The first node is rewound from the second, which is lost before the first has streamed. The third takes over without
+/// the last commit of the second. pg_rewind copies a page after the WAL, so the first node may have that commit in a
+/// table and not in its WAL. The test makes that certain: it removes the last segment.
+async fn a_source_is_lost_after_a_rewind(is_killed: bool) {
+    let mut cluster = prepare(3, json!({})).await;
+    let dir = cluster.nodes[0].dir.clone();
+    let (script, last, done) = (dir.join("rewind"), dir.join("last"), dir.join("done"));
+    let text = format!(
+        "#!/bin/sh -e\n{}/pg_rewind \"$@\"\ncd {}\n[ -e last ] || exit 0\n\
+         rm {}/pg_wal/$(cat last)\ntouch done\nwhile [ -e last ]; do sleep 0.1; done\n",
+        yaml::bin_dir(),
+        dir.display(),
+        cluster.nodes[0].data().display()
+    );
+    fs::write(&script, text).expect("a script");
+    fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).expect("our script");
+    cluster.change_file(0, |file| file["postgresql"]["bin_name"]["pg_rewind"] = json!(script));
+    start(&mut cluster).await;
+    lose(&mut cluster, &[1, 2]).await;
+    mark(&cluster, 0, "stray").await;
+    lose(&mut cluster, &[0]).await;
+    cluster.start_agent(1);
+    leads(&cluster, 1).await;
+    cluster.start_agent(2);
+    // Not a mark: the WAL would have an image of its page, and the replay would undo later changes.
+    execute(&cluster, 1, "CREATE TABLE shared ()").await;
+    shows(&cluster, 2, "SELECT count(*) FROM shared", "0").await;
+
+    lose(&mut cluster, &[2]).await;
+    execute(&cluster, 1, "CREATE TABLE unsent ()").await;
+    execute(&cluster, 1, "SELECT pg_switch_wal()").await;
+    mark(&cluster, 1, "lost").await;
+    execute(&cluster, 1, "CHECKPOINT").await;
+    let segment = sql::value(cluster.nodes[1].pg(), "SELECT pg_walfile_name(pg_current_wal_lsn())");
+    fs::write(&last, segment.await.expect("a segment")).expect("a file");
+    cluster.start_agent(0);
+    cluster
+        .wait("the end of pg_rewind", || async { fs::read(&done).map_err(|e| e.to_string()) })
+        .await;
+    lose(&mut cluster, &[1]).await;
+    fs::remove_file(&last).expect("our file");
+    cluster.logged(0, "waiting for WAL to become available").await;
+    // A running agent would come to the same point after a minute without progress. (HA-351)
+    if is_killed {
+        power_off(&mut cluster, 0).await;
+    } else {
+        cluster.stop_agent(0).await;
+    }
+
+    cluster.start_agent(2);
+    leads(&cluster, 2).await;
+    cluster.start_agent(0);
+    execute(&cluster, 2, "CREATE TABLE later ()").await;
+    shows(&cluster, 0, "SELECT count(*) FROM later", "0").await;
+    has_marks(&cluster, 0, "first").await;
+    cluster.logged(0, "has not become consistent").await;
+    has_no_problem(&cluster, 0).await;
+}
+
+/// Proves PG-612 on real servers. pg_rewind would fail each time.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_was_stopped_before_consistency_is_copied() {
+    a_source_is_lost_after_a_rewind(false).await;
+}
+
+/// Proves PG-612 on real servers. A crash recovery would end with the WAL, as if nothing were missing.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_was_killed_before_consistency_is_copied() {
+    a_source_is_lost_after_a_rewind(true).await;
 }

@@ -1,7 +1,7 @@
 //! A rewind that is cut short, with each release of PostgreSQL.
 
 use super::node::{Node, eventually, soon, stop};
-use hathi_dcs::Timeline;
+use hathi_dcs::{Deadline, Timeline};
 use hathi_model::effects::{CloneMethod, StartMode, StopMode};
 use hathi_model::observation::UnfinishedRewind;
 use hathi_model::ports::Postgres;
@@ -96,4 +96,62 @@ async fn a_rewind_is_cut_short(major: u32, programs: &Path) {
     next.pg.start(StartMode::AsStandby(Some(beta.upstream())), soon()).await.unwrap();
     next.streams().await;
     assert!(next.try_sql("SELECT * FROM old_way").await.is_err(), "the old way is gone");
+}
+
+/// The result of pg_rewind has all its WAL, and has replayed none or a part of it when its source is lost. Another
+/// pg_rewind would let the replay begin at a later checkpoint.
+async fn an_unreplayed_result_is_not_rewound_again(is_started: bool) {
+    let (alpha, beta) = Node::pair().await;
+    // The checkpoint of a base backup would be a special case, which `blackbox::timelines` has.
+    alpha.sql("CHECKPOINT").await;
+    alpha.sql("CREATE TABLE shared()").await;
+    eventually("it has the checkpoint", async || beta.try_sql("TABLE shared").await.is_ok()).await;
+    let promote = async |node: &Node| {
+        node.pg.promote(&[], soon()).await.unwrap();
+        let write = format!("CREATE TABLE {}()", node.upstream().name);
+        eventually("it takes writes", async || node.try_sql(&write).await.is_ok()).await;
+        node.pg.checkpoint(soon()).await.unwrap();
+    };
+    beta.sql("SELECT pg_create_physical_replication_slot('keeps_wal', true)").await;
+    promote(&beta).await;
+    let gamma = Node::new("gamma");
+    beta.slot("gamma").await;
+    gamma.pg.clone_from(&beta.upstream(), CloneMethod::ConfiguredMethods).await.unwrap();
+    gamma.pg.start(StartMode::AsStandby(None), soon()).await.unwrap();
+    promote(&gamma).await;
+    beta.sql("CREATE TABLE lost()").await;
+    let last = beta.sql("SELECT pg_walfile_name(pg_current_wal_lsn())").await;
+    alpha.sql("CREATE TABLE old_way()").await;
+    stop(&alpha, StopMode::Fast, true, None).await;
+    alpha.exited().await;
+    alpha.pg.rewind(&beta.upstream()).await.unwrap();
+    if is_started {
+        let waits = alpha.data().with_file_name("waits");
+        let hold =
+            format!("[ $1 != {last} ] || {{ touch {}; sleep 600; }}; exit 1", waits.display());
+        let command = format!("{} %f", alpha.script("hold", &hold).display());
+        alpha.change(|it| drop(it.recovery_conf.insert("restore_command".into(), command)));
+        alpha.pg.start(StartMode::AsStandby(None), Deadline::in_ms(1000)).await.unwrap();
+        eventually("the replay is at the last segment", async || waits.exists()).await;
+        stop(&alpha, StopMode::Fast, false, None).await;
+    }
+    alpha.pg.rewind(&beta.upstream()).await.unwrap();
+    assert_eq!(alpha.observe().await.unfinished_rewind, None, "the same source does no harm");
+
+    let refused = alpha.pg.rewind(&gamma.upstream()).await.unwrap_err().to_string();
+    assert!(refused.contains("has not become consistent"), "{refused}");
+    let unfinished = UnfinishedRewind { source: "gamma".into(), timeline: Timeline(2) };
+    assert_eq!(alpha.another_agent().observe().await.unfinished_rewind, Some(unfinished));
+}
+
+/// Proves PG-612 for data that still have their `backup_label`.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_result_that_was_never_started_is_not_rewound_again() {
+    an_unreplayed_result_is_not_rewound_again(false).await;
+}
+
+/// Proves PG-612 for data whose control file has a backup start location.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_result_that_was_stopped_in_its_replay_is_not_rewound_again() {
+    an_unreplayed_result_is_not_rewound_again(true).await;
 }

@@ -12,6 +12,7 @@ use hathi_model::upstream::Upstream;
 use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
 use hathi_postgres_data_dir::delta_stage::discard_stage;
 use hathi_postgres_data_dir::{left_behind, major_version};
+use hathi_postgres_formats::control_file::ControlFile;
 use hathi_postgres_formats::wal_record::is_segment_name;
 use hathi_postgres_lifecycle::archiver::{Archiver, expand_placeholders};
 use hathi_postgres_lifecycle::single_user::SingleUserMode;
@@ -66,13 +67,20 @@ impl Rewinder {
         if unfinished.is_none() {
             self.archiver.archive_pending(&settings).await?;
             let control = self.data_dir.control_file(Deadline::in_ms(10_000)).await;
-            if let Some(killed) = control.filter(|it| it.state == ControlState::InArchiveRecovery) {
+            let unread = || PgError::failed(OPERATION, "pg_control or pg_wal cannot be read");
+            let control = control.ok_or_else(unread)?;
+            let inconsistent = self.data_dir.is_inconsistent(&control, Deadline::in_ms(10_000));
+            let is_inconsistent = inconsistent.await.ok_or_else(unread)?;
+            if is_inconsistent || control.state == ControlState::InArchiveRecovery {
                 // A recovery would write WAL of its own on the source's timeline, which pg_rewind does not undo.
                 let timeline =
                     self.query_source_history(source, Deadline::in_ms(10_000)).await?.timeline;
-                if killed.min_recovery_timeline == Some(timeline) {
+                if control.min_recovery_timeline == Some(timeline) {
                     tracing::info!(target: "hathi::postgres", "no rewind, as this standby is on the timeline of {}", source.name);
                     return Ok(());
+                }
+                if is_inconsistent {
+                    return self.require_new_copy(&control, source).await;
                 }
                 self.recover_killed_standby(source).await?;
             }
@@ -196,6 +204,25 @@ impl Rewinder {
             SubprocessOptions::new(what).cancel(&self.server.cancel).run_script(command).await?;
             fetched.push(segment);
         }
+    }
+
+    /// Fails a rewind of data that are not consistent. Their pages may have changes that their WAL lacks, or lack changes that
+    /// it has, and pg_rewind would not notice. They are marked like those of an unfinished rewind on their own timeline, so
+    /// that a new copy replaces them. (PG-612, HA-350)
+    async fn require_new_copy(
+        &self,
+        control: &ControlFile,
+        source: &Upstream,
+    ) -> Result<(), PgError> {
+        let timeline = control.min_recovery_timeline.unwrap_or(control.checkpoint_timeline);
+        let unfinished = UnfinishedRewind { source: source.name.clone(), timeline };
+        self.data_dir.mark_rewind(&unfinished).await?;
+        let why = format!(
+            "this server has not become consistent since it got files of timeline {timeline}, so it needs a new copy"
+        );
+        // The next cycle only knows the mark.
+        tracing::warn!(target: "hathi::postgres", "{why}");
+        Err(PgError::failed(OPERATION, why))
     }
 
     /// Finishes the recovery of a standby that was killed. pg_rewind needs that, and cannot do it itself:

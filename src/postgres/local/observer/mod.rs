@@ -474,6 +474,7 @@ mod tests {
                 checkpoint_time: None,
                 checkpoint_timeline: Timeline(1),
                 min_recovery_end: Lsn(0),
+                is_in_backup_recovery: false,
                 min_recovery_timeline: None,
                 wal_log_hints,
                 data_checksums,

@@ -1,13 +1,14 @@
 //! What the files of the data directory show about the WAL and the tablespaces. (PG-650, PG-651)
 
 use crate::directory::{DataDirState, DataDirectory};
-use hathi_dcs::{Deadline, Timeline};
-use hathi_model::observation::{DivergedData, ServerStatus, StorageStatus};
+use hathi_dcs::{Deadline, Lsn, Timeline};
+use hathi_model::observation::{DivergedData, ServerStatus, StorageStatus, WalEnd};
 use hathi_postgres_data_dir::accepts_agent_files;
 use hathi_postgres_data_dir::agent_files::DIVERGED_DATA_FILE;
 use hathi_postgres_data_dir::atomic_files::{list_if_present, replace_if_changed};
 use hathi_postgres_data_dir::blocking::run_blocking;
-use hathi_postgres_formats::backup_label::WalPosition;
+use hathi_postgres_formats::backup_label::{self, WalPosition};
+use hathi_postgres_formats::control_file::ControlFile;
 use hathi_postgres_formats::wal_end;
 use hathi_postgres_settings::PostgresSettings;
 use hathi_postgres_settings::last_start::RESTORE_COMMAND;
@@ -83,14 +84,8 @@ impl DataDirectory {
                 status.later_timeline = read.await.flatten();
             }
             (ServerStatus::Down | ServerStatus::Starting, Some(control)) => {
-                let from =
-                    WalPosition { timeline: control.checkpoint_timeline, lsn: control.checkpoint };
+                let (from, applied) = replay_start(control);
                 let own = from.timeline.max_known(control.min_recovery_timeline);
-                let applied = if own > from.timeline {
-                    from.lsn
-                } else {
-                    from.lsn.max(control.min_recovery_end)
-                };
                 let has_own_wal = !disk.has_backup_label && disk.unfinished_rewind.is_none();
                 let read = self.read_wal(by, move |wal| {
                     let end = has_own_wal.then(|| wal_end::find(wal, from, applied)).flatten();
@@ -103,6 +98,25 @@ impl DataDirectory {
             (_, _) => {}
         }
         status
+    }
+
+    /// True if the stopped server is known not to have become consistent since a rewind or a copy. `None`: the disk did not
+    /// answer by `by`. (PG-612)
+    pub async fn is_inconsistent(&self, control: &ControlFile, by: Deadline) -> Option<bool> {
+        let (data_dir, control) = (self.server.settings().data_dir.clone(), control.clone());
+        let (from, applied) = replay_start(&control);
+        let read = move |wal: &Path| {
+            // The control file is not enough. If a base backup began at the checkpoint to which the server was rewound,
+            // PostgreSQL takes the end of that backup for the end of this recovery.
+            let is_short = |end: WalEnd| {
+                Some(end.timeline) <= control.min_recovery_timeline
+                    && end.lsn < control.min_recovery_end
+            };
+            control.is_in_backup_recovery
+                || backup_label::is_of_rewind(&data_dir)
+                || wal_end::find(wal, from, applied).is_some_and(is_short)
+        };
+        self.read_wal(by, read).await
     }
 
     /// Writes or removes the note about kept data in the background. The next cycle repeats a failure.
@@ -166,6 +180,13 @@ impl DataDirectory {
         let wal = self.server.settings().data_dir.join("pg_wal");
         read_in_turn(&self.wal_reader, by, move || read(&wal)).await
     }
+}
+
+/// Returns the last checkpoint of a server that does not run, and how far its data are known to follow that timeline.
+fn replay_start(control: &ControlFile) -> (WalPosition, Lsn) {
+    let from = WalPosition { timeline: control.checkpoint_timeline, lsn: control.checkpoint };
+    let has_left = control.min_recovery_timeline > Some(from.timeline);
+    (from, if has_left { from.lsn } else { from.lsn.max(control.min_recovery_end) })
 }
 
 /// Runs one read at a time under this lock, so that a disk that hangs holds one thread. `None`: not by `by`.
