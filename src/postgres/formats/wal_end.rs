@@ -51,20 +51,24 @@ pub fn later_timeline(wal: &Path, own: Timeline) -> Option<LaterTimeline> {
 }
 
 /// Returns the end of the WAL that continues at `from`, where a record begins or ends. The data contain the WAL up to
-/// `applied`, so a timeline that forks before it does not count. `None`: the segment of `from` is missing, or has a format
-/// that is not known here. Blocks on the disk.
-pub fn find(wal: &Path, from: WalPosition, applied: Lsn) -> Option<WalEnd> {
+/// `applied`, so a later timeline counts only if it has that position in its history. `None`: the segment of `from` is
+/// missing, or has a format that is not known here. Blocks on the disk.
+pub fn find(wal: &Path, from: WalPosition, applied: WalPosition) -> Option<WalEnd> {
     let later = later_histories(wal, from.timeline);
+    let contains = |ends: &[TimelineEnd], at: WalPosition| fork(ends, at.timeline) >= Some(at.lsn);
     let on_later = later
         .iter()
-        .filter(|(_, ends)| fork(ends, from.timeline) >= Some(applied))
+        .filter(|(_, ends)| contains(ends, from))
+        .filter(|(timeline, ends)| *timeline <= applied.timeline || contains(ends, applied))
         .find_map(|(timeline, ends)| {
             let passed = ends.iter().filter(|end| end.timeline >= from.timeline).rev();
             let passed = passed.map(|end| (end.timeline, end.switch_lsn));
             let timelines: Vec<_> =
                 std::iter::once((*timeline, Lsn(u64::MAX))).chain(passed).collect();
             let begin = ends.iter().map(|end| end.switch_lsn).max()?;
-            walk(wal, &timelines, from.lsn).filter(|end| end.lsn > begin)
+            // Without a segment of this timeline the walk would end with the segment of the fork, whatever follows it.
+            walk(wal, &timelines, from.lsn)
+                .filter(|end| end.timeline == *timeline && end.lsn > begin)
         });
     on_later.or_else(|| walk(wal, &[(from.timeline, Lsn(u64::MAX))], from.lsn))
 }

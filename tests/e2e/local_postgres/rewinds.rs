@@ -1,4 +1,4 @@
-//! A rewind that is cut short, with each release of PostgreSQL.
+//! Rewinds that are cut short or begin in an unusual state, with each release of PostgreSQL.
 
 use super::node::{Node, eventually, soon, stop};
 use hathi_dcs::{Deadline, Timeline};
@@ -10,15 +10,16 @@ use std::path::Path;
 
 /// Makes one test for each major version: they run in parallel, and a failure names the version.
 macro_rules! on_each_release {
-    ($($name:ident = $major:literal),* $(,)?) => {
+    ($test:ident: $($name:ident = $major:literal),* $(,)?) => {
         $(#[tokio::test(flavor = "multi_thread")]
         async fn $name() {
-            a_rewind_is_cut_short($major, &postgresql::programs($major)).await;
+            $test($major, &postgresql::programs($major)).await;
         })*
     };
 }
 
 on_each_release! {
+    a_rewind_is_cut_short:
     cut_short_on_13 = 13,
     cut_short_on_14 = 14,
     cut_short_on_15 = 15,
@@ -26,6 +27,17 @@ on_each_release! {
     cut_short_on_17 = 17,
     cut_short_on_18 = 18,
     cut_short_on_19 = 19,
+}
+
+on_each_release! {
+    standbys_past_a_fork_are_rewound:
+    past_a_fork_on_13 = 13,
+    past_a_fork_on_14 = 14,
+    past_a_fork_on_15 = 15,
+    past_a_fork_on_16 = 16,
+    past_a_fork_on_17 = 17,
+    past_a_fork_on_18 = 18,
+    past_a_fork_on_19 = 19,
 }
 
 /// The function with which pg_rewind fetches the files, after its first changes to the target.
@@ -154,4 +166,79 @@ async fn a_result_that_was_never_started_is_not_rewound_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_result_that_was_stopped_in_its_replay_is_not_rewound_again() {
     an_unreplayed_result_is_not_rewound_again(true).await;
+}
+
+/// A new primary is lost before its first checkpoint, and two standbys have more of its WAL than its successor. Their last
+/// restartpoint is still on the first timeline, and they have the history file of the third. One is stopped, and one killed.
+///
+/// Proves PG-133, PG-612 and PG-650 for consistent data between three timelines.
+async fn standbys_past_a_fork_are_rewound(major: u32, programs: &Path) {
+    let [alpha, beta, stopped, killed] = ["alpha", "beta", "stopped", "killed"].map(|name| {
+        let node = Node::new(name);
+        node.change(|settings| {
+            settings.bin_dir = Some(programs.to_owned());
+            settings.parameters.insert("shared_buffers".into(), "32MB".into());
+        });
+        node
+    });
+    let follow = async |node: &Node, source: &Node| {
+        node.pg.start(StartMode::AsStandby(Some(source.upstream())), soon()).await.unwrap();
+        node.streams().await;
+    };
+    let write = async |node: &Node, table: &str, readers: &[&Node]| {
+        let (create, read) = (format!("CREATE TABLE {table}()"), format!("TABLE {table}"));
+        eventually("it takes writes", async || node.try_sql(&create).await.is_ok()).await;
+        for reader in readers {
+            eventually(table, async || reader.try_sql(&read).await.is_ok()).await;
+        }
+    };
+    alpha.pg.bootstrap().await.unwrap();
+    alpha.pg.post_bootstrap().await.unwrap();
+    for node in [&beta, &stopped, &killed] {
+        alpha.slot(node.name).await;
+        node.pg.clone_from(&alpha.upstream(), CloneMethod::ConfiguredMethods).await.unwrap();
+    }
+    follow(&beta, &alpha).await;
+    for node in [&alpha, &stopped, &killed] {
+        beta.slot(node.name).await;
+    }
+    // The checkpoint after a promotion is spread, and waits a tenth of a second for each of these pages.
+    alpha
+        .sql("CREATE TABLE pages WITH (fillfactor = 10) AS SELECT generate_series(1, 40000)")
+        .await;
+    stop(&alpha, StopMode::Fast, true, None).await;
+    alpha.exited().await;
+
+    beta.sql("SELECT pg_promote()").await;
+    for node in [&alpha, &stopped, &killed] {
+        follow(node, &beta).await;
+    }
+    write(&beta, "shared", &[&alpha]).await;
+    alpha.pg.promote(&[], soon()).await.unwrap();
+    write(&alpha, "new_way", &[]).await;
+    alpha.pg.checkpoint(soon()).await.unwrap();
+    // The replay of a dropped table moves the minimum recovery point, here to the segment after that of the fork.
+    for sql in ["SELECT pg_switch_wal()", "CREATE TABLE dropped()", "DROP TABLE dropped"] {
+        beta.sql(sql).await;
+    }
+    write(&beta, "old_way", &[&stopped, &killed]).await;
+    stop(&stopped, StopMode::Fast, false, None).await;
+    killed.kill_postmaster();
+
+    for node in [&stopped, &killed] {
+        node.exited().await;
+        let history = "pg_wal/00000003.history";
+        std::fs::copy(alpha.data().join(history), node.data().join(history)).unwrap();
+        let control = node.pg.control(soon()).await.unwrap();
+        let timelines = (control.checkpoint_timeline, control.min_recovery_timeline);
+        assert_eq!(timelines, (Timeline(1), Some(Timeline(2))), "{} on {major}", node.name);
+        let end = node.observe().await.storage.wal_end.expect("the end of the WAL");
+        assert!(end.timeline == Timeline(2) && end.lsn >= control.min_recovery_end, "{end:?}");
+
+        node.pg.rewind(&alpha.upstream()).await.unwrap();
+        follow(node, &alpha).await;
+        write(&alpha, node.name, &[node]).await;
+        node.sql("SELECT FROM shared, new_way").await;
+        assert!(node.try_sql("TABLE old_way").await.is_err(), "the old way is gone");
+    }
 }

@@ -71,7 +71,7 @@ impl Rewinder {
             let control = control.ok_or_else(unread)?;
             let inconsistent = self.data_dir.is_inconsistent(&control, Deadline::in_ms(10_000));
             let is_inconsistent = inconsistent.await.ok_or_else(unread)?;
-            if is_inconsistent || control.state == ControlState::InArchiveRecovery {
+            if is_inconsistent || needs_recovery(&control, major_version(&settings.data_dir)) {
                 // A recovery would write WAL of its own on the source's timeline, which pg_rewind does not undo.
                 let timeline =
                     self.query_source_history(source, Deadline::in_ms(10_000)).await?.timeline;
@@ -82,7 +82,7 @@ impl Rewinder {
                 if is_inconsistent {
                     return self.require_new_copy(&control, source).await;
                 }
-                self.recover_killed_standby(source).await?;
+                self.recover_standby(source).await?;
             }
         }
         let login = settings.rewind_login();
@@ -225,9 +225,9 @@ impl Rewinder {
         Err(PgError::failed(OPERATION, why))
     }
 
-    /// Finishes the recovery of a standby that was killed. pg_rewind needs that, and cannot do it itself:
-    /// single-user mode refuses the configuration of a standby. (PG-133)
-    async fn recover_killed_standby(&self, source: &Upstream) -> Result<(), PgError> {
+    /// Finishes the recovery of a standby with a checkpoint. pg_rewind cannot do that itself, because single-user
+    /// mode refuses the configuration of a standby. (PG-133)
+    async fn recover_standby(&self, source: &Upstream) -> Result<(), PgError> {
         self.single_user.run_crash_recovery().await?;
         // pg_rewind may need WAL from the archive of the standby.
         let recovery = RecoverySettings::Standby(Some(source.clone()));
@@ -244,6 +244,13 @@ impl Rewinder {
         restore_slots(&self.server, &settings, slots, source).await;
         self.copy_target.restore_own_files(&settings).await
     }
+}
+
+/// True if pg_rewind cannot work on the data of this standby as they are: it was killed, or it has had no restartpoint on
+/// its timeline. Before PostgreSQL 16, pg_rewind then reads the WAL of the timeline before. (PG-133)
+fn needs_recovery(control: &ControlFile, major: u32) -> bool {
+    let has_old_checkpoint = control.min_recovery_timeline > Some(control.checkpoint_timeline);
+    control.state == ControlState::InArchiveRecovery || (major < 16 && has_old_checkpoint)
 }
 
 /// Ends a pg_rewind that has outlived the agent which started it, or the task that was cancelled. It would

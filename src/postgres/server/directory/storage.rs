@@ -1,7 +1,7 @@
 //! What the files of the data directory show about the WAL and the tablespaces. (PG-650, PG-651)
 
 use crate::directory::{DataDirState, DataDirectory};
-use hathi_dcs::{Deadline, Lsn, Timeline};
+use hathi_dcs::{Deadline, Timeline};
 use hathi_model::observation::{DivergedData, ServerStatus, StorageStatus, WalEnd};
 use hathi_postgres_data_dir::accepts_agent_files;
 use hathi_postgres_data_dir::agent_files::DIVERGED_DATA_FILE;
@@ -85,7 +85,7 @@ impl DataDirectory {
             }
             (ServerStatus::Down | ServerStatus::Starting, Some(control)) => {
                 let (from, applied) = replay_start(control);
-                let own = from.timeline.max_known(control.min_recovery_timeline);
+                let own = applied.timeline;
                 let has_own_wal = !disk.has_backup_label && disk.unfinished_rewind.is_none();
                 let read = self.read_wal(by, move |wal| {
                     let end = has_own_wal.then(|| wal_end::find(wal, from, applied)).flatten();
@@ -182,11 +182,11 @@ impl DataDirectory {
     }
 }
 
-/// Returns the last checkpoint of a server that does not run, and how far its data are known to follow that timeline.
-fn replay_start(control: &ControlFile) -> (WalPosition, Lsn) {
+/// Returns the last checkpoint of a server that does not run, and how far its data are known to follow the WAL.
+fn replay_start(control: &ControlFile) -> (WalPosition, WalPosition) {
     let from = WalPosition { timeline: control.checkpoint_timeline, lsn: control.checkpoint };
-    let has_left = control.min_recovery_timeline > Some(from.timeline);
-    (from, if has_left { from.lsn } else { from.lsn.max(control.min_recovery_end) })
+    let timeline = from.timeline.max_known(control.min_recovery_timeline);
+    (from, WalPosition { timeline, lsn: from.lsn.max(control.min_recovery_end) })
 }
 
 /// Runs one read at a time under this lock, so that a disk that hangs holds one thread. `None`: not by `by`.

@@ -132,10 +132,8 @@ impl Monitor {
         let late = || SqlError::Other("the end of its WAL could not be read in time".into());
         let control = self.data_dir.control_file(by).await.ok_or_else(late)?;
         let from = WalPosition { timeline: control.checkpoint_timeline, lsn: control.checkpoint };
-        let applied = standby.replayed.unwrap_or_default();
         let own = standby.timeline;
-        // On a timeline after that of the checkpoint, the replay has passed the first fork by right.
-        let applied = if own > from.timeline { from.lsn } else { applied };
+        let applied = WalPosition { timeline: own, lsn: standby.replayed.unwrap_or_default() };
         let end_on_disk = self
             .data_dir
             .read_wal(by, move |wal| wal_end::find(wal, from, applied))
