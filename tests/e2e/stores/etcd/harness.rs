@@ -133,7 +133,9 @@ impl ServerKind for RealEtcd {
 
     async fn permit(&self, etcd: &Etcd, _scope: &str) {
         let user = etcd_client::ConnectOptions::new().with_user("root", "secret");
-        let mut root = Client::connect(etcd.urls(), Some(user)).await.expect("the root user");
+        // Another member than that of the login may not know the token yet.
+        let one = &etcd.urls()[..1];
+        let mut root = Client::connect(one, Some(user)).await.expect("the root user");
         root.auth_disable().await.expect("off again");
     }
 
