@@ -4,6 +4,7 @@
 use crate::archiver::Archiver;
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
+use hathi_model::observation::UnfinishedRewind;
 use hathi_pgclient::session::{identifier, operating_system_user};
 use hathi_postgres_data_dir::blocking::{run_blocking, try_blocking};
 use hathi_postgres_server::config_files::ConfigFiles;
@@ -32,7 +33,13 @@ pub struct SingleUserMode {
 }
 
 impl SingleUserMode {
-    pub async fn run_crash_recovery(&self) -> Result<(), PgError> {
+    /// Replays the WAL to its end, and writes a checkpoint there. On a standby that checkpoint lies on the timeline of
+    /// another server, and only the rewind that follows removes it. So the directory first gets the mark of that `rewind`.
+    /// (PG-130, PG-133)
+    pub async fn run_crash_recovery(
+        &self,
+        rewind: Option<&UnfinishedRewind>,
+    ) -> Result<(), PgError> {
         let _busy = self.server.mark_busy();
         self.server.cancel.check()?;
         self.supervisor.refuse_while_running(OPERATION).await?;
@@ -40,6 +47,9 @@ impl SingleUserMode {
         let settings = self.server.settings();
         self.supervisor.end_orphans(&settings, Deadline::in_ms(2000)).await;
         self.archiver.archive_pending(&settings).await?;
+        if let Some(rewind) = rewind {
+            self.data_dir.mark_rewind(rewind).await?;
+        }
         let status = settings.data_dir.join("pg_wal/archive_status");
         try_blocking(OPERATION, move || empty_directory(&status)).await?;
         let command = self.single_user_command(&settings).await?;

@@ -269,7 +269,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn recover_in_single_user_mode(&self) -> Result<(), PgError> {
-        self.single_user.run_crash_recovery().await
+        self.single_user.run_crash_recovery(None).await
     }
 
     async fn rewind(&self, source: &Upstream) -> Result<(), PgError> {

@@ -305,7 +305,8 @@ async fn a_standbys_slot_is_lost_with_the_primarys_wal_level() {
     assert_eq!(reason, "wal_level_insufficient");
 }
 
-/// Proves PG-133: a standby that was killed is recovered first, because pg_rewind cannot do that.
+/// Proves PG-133: a standby that was killed is recovered first, because pg_rewind cannot do that. From then on only the
+/// rewind makes its data usable.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_standby_is_rewound() {
     let (alpha, beta) = Node::pair().await;
@@ -327,10 +328,42 @@ async fn a_killed_standby_is_rewound() {
     assert!(!alpha.observe().await.alive);
     let control = alpha.pg.control(soon()).await.unwrap();
     assert_eq!(control.state, ControlState::InArchiveRecovery);
+
+    let function = "EXECUTE ON FUNCTION pg_read_binary_file(text)";
+    beta.sql(&format!("REVOKE {function} FROM rewinder")).await;
+    alpha.pg.rewind(&beta.upstream()).await.unwrap_err();
+    let refused = alpha.pg.start(StartMode::AsStandby(None), soon()).await.unwrap_err().to_string();
+    assert!(refused.contains("a rewind to beta did not finish"), "{refused}");
+    beta.sql(&format!("GRANT {function} TO rewinder")).await;
+
     alpha.pg.rewind(&beta.upstream()).await.unwrap();
     alpha.pg.start(StartMode::AsStandby(Some(beta.upstream())), soon()).await.unwrap();
     alpha.streams().await;
     assert!(alpha.try_sql("SELECT * FROM old_way").await.is_err(), "the old way is gone");
+}
+
+/// Proves PG-133 for a standby that is only behind. The crash recovery of a primary ends at the beginning of the next
+/// segment, and so would that of the standby: pg_rewind would see no difference, and the standby would lack a table.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_standby_before_the_fork_gets_no_crash_recovery() {
+    let (alpha, beta) = Node::pair().await;
+    beta.kill_postmaster();
+    beta.exited().await;
+    alpha.sql("CREATE TABLE unsent()").await;
+    alpha.kill_postmaster();
+    alpha.exited().await;
+    alpha.pg.recover_in_single_user_mode().await.unwrap();
+    alpha.pg.start(StartMode::AsStandby(None), soon()).await.unwrap();
+    alpha.pg.promote(&[], soon()).await.unwrap();
+    eventually("it takes writes", async || alpha.try_sql("CREATE TABLE later()").await.is_ok())
+        .await;
+    alpha.pg.checkpoint(soon()).await.unwrap();
+
+    beta.pg.rewind(&alpha.upstream()).await.unwrap();
+    assert_eq!(beta.pg.control(soon()).await.unwrap().state, ControlState::InArchiveRecovery);
+    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
+    eventually("it follows", async || beta.try_sql("TABLE later").await.is_ok()).await;
+    beta.sql("TABLE unsent").await;
 }
 
 /// Proves PG-133 and PG-144 for a standby whose last restartpoint is on an earlier timeline than its replay. It has

@@ -8,7 +8,7 @@ use crate::copy_target::CopyTarget;
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
 use hathi_model::observation::{ControlState, UnfinishedRewind};
-use hathi_model::upstream::Upstream;
+use hathi_model::upstream::{TimelineEnd, Upstream};
 use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
 use hathi_postgres_data_dir::delta_stage::discard_stage;
 use hathi_postgres_data_dir::{left_behind, major_version};
@@ -63,7 +63,7 @@ impl Rewinder {
             PgError::failed(OPERATION, format!("{} has no usable address", source.name))
         })?;
         self.supervisor.end_orphans(&settings, Deadline::in_ms(2000)).await;
-        let unfinished = self.data_dir.unfinished_rewind().await?;
+        let mut unfinished = self.data_dir.unfinished_rewind().await?;
         if unfinished.is_none() {
             self.archiver.archive_pending(&settings).await?;
             let control = self.data_dir.control_file(Deadline::in_ms(10_000)).await;
@@ -72,17 +72,21 @@ impl Rewinder {
             let inconsistent = self.data_dir.is_inconsistent(&control, Deadline::in_ms(10_000));
             let is_inconsistent = inconsistent.await.ok_or_else(unread)?;
             if is_inconsistent || needs_recovery(&control, major_version(&settings.data_dir)) {
-                // A recovery would write WAL of its own on the source's timeline, which pg_rewind does not undo.
-                let timeline =
-                    self.query_source_history(source, Deadline::in_ms(10_000)).await?.timeline;
-                if control.min_recovery_timeline == Some(timeline) {
-                    tracing::info!(target: "hathi::postgres", "no rewind, as this standby is on the timeline of {}", source.name);
+                // A recovery would write WAL of its own before the fork, which pg_rewind does not undo.
+                let history = self.query_source_history(source, Deadline::in_ms(10_000)).await?;
+                if control.min_recovery_timeline == Some(history.timeline)
+                    || (!is_inconsistent && is_before_fork(&control, &history.ends))
+                {
+                    tracing::info!(target: "hathi::postgres", "no rewind, as this standby has not diverged from {}", source.name);
                     return Ok(());
                 }
                 if is_inconsistent {
                     return self.require_new_copy(&control, source).await;
                 }
-                self.recover_standby(source).await?;
+                let rewind =
+                    UnfinishedRewind { source: source.name.clone(), timeline: history.timeline };
+                self.recover_standby(source, &rewind).await?;
+                unfinished = Some(rewind);
             }
         }
         let login = settings.rewind_login();
@@ -227,8 +231,12 @@ impl Rewinder {
 
     /// Finishes the recovery of a standby with a checkpoint. pg_rewind cannot do that itself, because single-user
     /// mode refuses the configuration of a standby. (PG-133)
-    async fn recover_standby(&self, source: &Upstream) -> Result<(), PgError> {
-        self.single_user.run_crash_recovery().await?;
+    async fn recover_standby(
+        &self,
+        source: &Upstream,
+        rewind: &UnfinishedRewind,
+    ) -> Result<(), PgError> {
+        self.single_user.run_crash_recovery(Some(rewind)).await?;
         // pg_rewind may need WAL from the archive of the standby.
         let recovery = RecoverySettings::Standby(Some(source.clone()));
         self.config_files.write_configuration(&recovery, None).await.map(|_| ())
@@ -251,6 +259,14 @@ impl Rewinder {
 fn needs_recovery(control: &ControlFile, major: u32) -> bool {
     let has_old_checkpoint = control.min_recovery_timeline > Some(control.checkpoint_timeline);
     control.state == ControlState::InArchiveRecovery || (major < 16 && has_old_checkpoint)
+}
+
+/// True if the data of this stopped standby have no change that a source with these ended timelines lacks. The minimum
+/// recovery point is the end of a record, and the checkpoint is the beginning of one. (PG-133)
+fn is_before_fork(control: &ControlFile, ends: &[TimelineEnd]) -> bool {
+    let own = control.checkpoint_timeline.max_known(control.min_recovery_timeline);
+    let fork = ends.iter().find(|end| end.timeline == own).map(|end| end.switch_lsn);
+    fork.is_some_and(|fork| control.min_recovery_end <= fork && control.checkpoint < fork)
 }
 
 /// Ends a pg_rewind that has outlived the agent which started it, or the task that was cancelled. It would
