@@ -342,6 +342,12 @@ async fn failsafe_mode_holds_across_both() {
     writers.accepts_after(Instant::now()).await.expect("a write");
     let etcd = cluster.etcd.as_ref().expect("its etcd");
     for leader in [1, 0] {
+        // A leader that runs Patroni ends no promise early (HA-999), and a ttl is as long as it waits for its successor.
+        let is_free = || async {
+            let status = cluster.get(leader, "/patroni").await?.json();
+            if status["failsafe_mode_is_active"] == true { Err(status.to_string()) } else { Ok(()) }
+        };
+        cluster.wait("the end of the candidate's promise", is_free).await;
         switchover_by_patronictl(&cluster, &writers, leader).await;
         let postmaster = cluster.nodes[leader].postmaster();
         let cut = Instant::now();
