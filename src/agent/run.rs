@@ -101,6 +101,8 @@ pub async fn run(
     let replace_requests = signal(SignalKind::user_defined2()).map_err(system("signals"))?;
     let is_replacement = replacement::is_replacement();
     let (dynamic, source) = active_config::read_first_document(&local);
+    // Before the embedded store makes this node a voter.
+    startup_checks::check_new_name(&local, source, &[]).map_err(AgentError::Fatal)?;
     let is_from_patroni_raft =
         startup_checks::check_move_from_patroni_raft(&local, &dynamic, source)
             .map_err(AgentError::Fatal)?;
@@ -428,6 +430,7 @@ async fn join_cluster(
         why = ports.dcs.wait_for_removal() => return Err(leave_cluster(ports, why).await),
         () = signals.end() => return Ok(false),
     };
+    startup_checks::check_new_name(local, source, &view.members).map_err(AgentError::Fatal)?;
     if let Some(line) = startup_checks::check_duplicate_member(local, &view, client, is_taken).await
     {
         namesakes::announce(peers, &view, &namesake_notice(local), true).await;

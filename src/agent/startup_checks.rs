@@ -2,7 +2,7 @@
 //! taken over must belong to the cluster. After the loop's end the agent waits for another leader. (DCS-077, HA-141)
 
 use hathi_config::Local;
-use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Freshness};
+use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Freshness, Member};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::observation::Observation;
 use hathi_model::settings::ConfigSource;
@@ -183,6 +183,29 @@ pub async fn check_duplicate_member(
     })
 }
 
+/// Checks the name of a new member against these members. One that an agent has run before keeps its name, and the leader
+/// reports it: a change of the agent must not stop a cluster.
+///
+/// # Errors
+/// PostgreSQL would change the name, or confuse it with another one.
+pub fn check_new_name(
+    local: &Local,
+    source: ConfigSource,
+    members: &[Member],
+) -> Result<(), String> {
+    let name = &local.name;
+    let other = members.iter().find(|other| other.name.collides_with(name));
+    let why = match (name.defect(), other) {
+        _ if source != ConfigSource::Assumed => return Ok(()),
+        (None, None) => return Ok(()),
+        (Some(defect), _) => format!("{defect}, so this member could not be a synchronous standby"),
+        (_, Some(other)) => {
+            format!("would share its replication slot with the member {}", other.name)
+        }
+    };
+    Err(format!("the name {:?} {why}; choose another name", name.as_str()))
+}
+
 /// True if the agent at this address says that it is another member. The record of a namesake outlives its new name.
 async fn has_another_name(local: &Local, api_url: &str, client: &HttpClient) -> bool {
     let Ok(answer) = client.get(api_url, Deadline::in_ms(3_000)).await else { return false };
@@ -292,6 +315,19 @@ mod tests {
         let mut builder = ViewBuilder::default();
         builder.put("members/a", &json!({ "api_url": url }).to_string(), Version(1));
         builder.build()
+    }
+
+    #[test]
+    fn only_a_new_member_is_refused_for_its_name() {
+        let view = recorded("http://a");
+        for (name, why) in [("A", "slot with the member a"), ("a,b", "has a comma")] {
+            let mut local = local();
+            local.name = name.into();
+            let refusal = check_new_name(&local, ConfigSource::Assumed, &view.members).unwrap_err();
+            assert!(refusal.contains(why), "{refusal}");
+            assert_eq!(check_new_name(&local, ConfigSource::Read, &view.members), Ok(()));
+        }
+        assert_eq!(check_new_name(&local(), ConfigSource::Assumed, &view.members), Ok(()));
     }
 
     /// Answers one request with this code. Its task returns the request.

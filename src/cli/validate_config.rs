@@ -3,7 +3,7 @@
 
 use super::{checks, configuration_file, environment};
 use hathi_agent as agent;
-use hathi_config::{self as config, Address, DcsSection, EtcdSection, Local};
+use hathi_config::{self as config, Address, ConfigIssue, DcsSection, EtcdSection, Local};
 use hathi_dcs::Deadline;
 use hathi_process::owner;
 use rustix::fs::{Access, access};
@@ -72,7 +72,7 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
         }
     };
     let (settings, _) = config::effective(&local, &local.first_dynamic());
-    checks::print_warnings(&warnings);
+    let refusals = print_warnings(warnings);
     checks::print_warnings(&config::open_doors(&local));
     for (key, address) in loopback_addresses(&local) {
         eprintln!("warning: {key}: other machines cannot use {address} to reach this one");
@@ -95,15 +95,14 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
         eprintln!("warning: {objection}");
     }
     let Problems { mut errors, unprepared } = find_problems(&local, &settings, &document, args);
+    errors.splice(..0, refusals);
     if args.is_patronis_spelling {
         unprepared.iter().for_each(|problem| eprintln!("warning: {problem}"));
     } else {
         errors.extend(unprepared);
     }
-    for error in &errors {
-        eprintln!("{error}");
-    }
     if !errors.is_empty() {
+        eprintln!("{}", errors.join("\n"));
         return ExitCode::FAILURE;
     }
     if args.effective {
@@ -120,6 +119,14 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
     ExitCode::SUCCESS
 }
 
+/// Prints the warnings, and returns the values that cannot be read, which are errors here.
+fn print_warnings(issues: Vec<ConfigIssue>) -> Vec<String> {
+    let (refusals, warnings): (Vec<_>, Vec<_>) =
+        issues.into_iter().partition(ConfigIssue::is_refusal);
+    checks::print_warnings(&warnings);
+    refusals.iter().map(ToString::to_string).collect()
+}
+
 /// Checks a file that has neither PostgreSQL nor a REST API. (PKG-051)
 fn check_witness(
     path: Option<&Path>,
@@ -128,7 +135,8 @@ fn check_witness(
 ) -> anyhow::Result<()> {
     use anyhow::Context;
     let (witness, warnings) = config::load_witness(path, environment)?;
-    checks::print_warnings(&warnings);
+    let refusals = print_warnings(warnings);
+    anyhow::ensure!(refusals.is_empty(), refusals.join("\n"));
     let bind = &witness.raft.bind_addr;
     if !args.ignore_listen_port {
         let listener = std::net::TcpListener::bind((bind.host.as_str(), bind.port));

@@ -92,11 +92,11 @@ pub(super) fn read(
         ["command", "schedule", "repository", "tool", "from_standby", "verify_schedule"]
             .map(|key| section.get(key));
     let from_standby = standby.boolean().unwrap_or(false);
-    let number = |key, default| {
-        section.get(key).integer(BaseUnit::None, 1).map_or(default, i64::unsigned_abs)
-    };
-    let timeout = number("timeout", DEFAULT_TIMEOUT);
-    let retention_days = number("retention_days", DEFAULT_RETENTION_DAYS);
+    let timeout = section.get("timeout").integer(BaseUnit::Seconds, 1);
+    let timeout = timeout.map_or(DEFAULT_TIMEOUT, i64::unsigned_abs);
+    // No backup expires by a guess.
+    let days = section.get("retention_days").if_unreadable("10000d").integer(BaseUnit::Days, 1);
+    let retention_days = days.map_or(DEFAULT_RETENTION_DAYS, i64::unsigned_abs);
     let times = verify.text().or(Some("0 4 * * 0".into())).filter(|text| text != "never");
     let verify = VerifySettings {
         schedule: read_schedule(&verify, times),

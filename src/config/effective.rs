@@ -3,7 +3,7 @@
 use super::document::Origins;
 use super::local::LocalDocument;
 use super::postgresql::{local_or_dynamic, read_merged_section, replica_methods};
-use super::reader::{IssueCollector, Reader};
+use super::reader::{IssueCollector, Reader, Readings};
 use super::{ConfigIssue, Local, Origin, Settings, citus, keys};
 use hathi_model::cluster_settings::ClusterSettings;
 use serde_json::{Map, Value};
@@ -41,6 +41,15 @@ pub(super) fn with_section(
     let findings = IssueCollector::forgiving(&local.origins);
     let section = Reader::at(&findings, "postgresql", local.postgresql());
     apply(&section, dynamic, &Origins::all_from(Origin::Dynamic), "")
+}
+
+/// Returns what the values of the file and of this dynamic document count as.
+pub(super) fn readings(local: &LocalDocument, dynamic: &Map<String, Value>) -> Readings {
+    let findings = IssueCollector::forgiving(&local.origins);
+    let document = Value::Object(dynamic.clone());
+    let section = Reader::at(&findings, "postgresql", local.postgresql());
+    settings(&Reader::root(&findings, &document), &section);
+    local.readings.clone().into_iter().chain(findings.take_readings()).collect()
 }
 
 /// As [`effective`], for a document that is at `base` in the local file. Problems of the local

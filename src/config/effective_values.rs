@@ -146,11 +146,18 @@ pub fn effective_values(
     let empty = Map::new();
     let file = local.document.values.as_object().unwrap_or(&empty);
     let origins = &local.document.origins;
+    let readings = effective::readings(&local.document, dynamic);
     let mut collected = BTreeMap::new();
     let mut put = |path: &str, value: &Value, origin: Option<Origin>| {
         let newer = newer_name(path);
-        let path = newer.unwrap_or(path).to_owned();
-        let value = EffectiveValue::new(path, value, origin);
+        let shown = newer.unwrap_or(path);
+        let used = match readings.get(path) {
+            Some(Value::Null) => defaults().find(|it| it.0 == shown).unwrap_or_default().1,
+            reading => reading.unwrap_or(value).clone(),
+        };
+        let configured = (!is_same(value, &used)).then(|| masked(shown, value));
+        let value =
+            EffectiveValue { configured, ..EffectiveValue::new(shown.into(), &used, origin) };
         // The older name of a key counts only if the newer one is absent.
         if newer.is_none() || !collected.contains_key(&value.path) {
             collected.insert(value.path.clone(), value);
@@ -199,19 +206,6 @@ pub fn effective_values(
     ] {
         let given = dynamic.get(key).filter(|given| !given.is_null());
         in_force(key.to_owned(), value.into(), given.map(|given| (given, origin_of(key))));
-    }
-    // These have limits. (CFG-499, CFG-591, CFG-775)
-    for (key, ms) in [
-        ("router_pause_timeout", settings.cluster.router_pause_timeout_ms),
-        ("catch_up_timeout", settings.cluster.catch_up_timeout_ms),
-        ("fast_failover_timeout", settings.cluster.fast_failover_timeout_ms),
-    ] {
-        let seconds: Value = match ms % 1000 {
-            0 => (ms / 1000).into(),
-            _ => (ms as f64 / 1000.0).into(),
-        };
-        let given = dynamic.get(key).filter(|given| !given.is_null());
-        in_force(key.to_owned(), seconds, given.map(|given| (given, origin_of(key))));
     }
     let of_cluster = dynamic.get(POSTGRESQL);
     let mut list = |section: &str, all: &Parameters| {

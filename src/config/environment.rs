@@ -3,9 +3,10 @@
 
 use super::document::{Document, value_of};
 use super::secret_files::secret_of;
-use super::{BaseUnit, ConfigIssue, Origin, boolean, integer, yaml};
+use super::{BaseUnit, ConfigIssue, Origin, integer, yaml};
 use crate::Environment;
 use crate::keys::USER_KEYS;
+use hathi_model::numbers::switch;
 use serde_json::Value;
 
 const PREFIX: &str = "PATRONI_";
@@ -178,7 +179,11 @@ pub(super) fn apply(document: &mut Document, environment: &Environment) -> Vec<C
         let Some((path, read)) = target(short) else {
             if !is_store_login(short) {
                 let text = "is not a variable this version reads; ignored".to_owned();
-                warnings.push(warning(name, "", text));
+                warnings.push(ConfigIssue::warning(
+                    Some(Origin::Environment(name.clone())),
+                    "",
+                    text,
+                ));
             } else {
                 later.push((name, short, text));
             }
@@ -198,8 +203,13 @@ pub(super) fn apply(document: &mut Document, environment: &Environment) -> Vec<C
         match value(text, read) {
             Some(value) => document.set(&path, value, Origin::Environment(name.clone())),
             None => {
-                let text = format!("cannot be read as {}; ignored", expected_value_text(read));
-                warnings.push(warning(name, &path, text));
+                let origin = Origin::Environment(name.clone());
+                // Without its list, the API would admit more.
+                if path == "restapi.allowlist" {
+                    document.set(&path, text.as_str().into(), origin.clone());
+                }
+                let text = format!("cannot be read as {}", expected_value_text(read));
+                warnings.push(ConfigIssue::refusal(Some(origin), &path, text));
             }
         }
     }
@@ -276,7 +286,7 @@ fn value(text: &str, read: ValueKind) -> Option<Value> {
     let as_text = || Value::String(text.to_owned());
     match read {
         ValueKind::Text => Some(as_text()),
-        ValueKind::Boolean => boolean(&as_text()).map(Value::Bool),
+        ValueKind::Boolean => switch(&as_text()).map(Value::Bool),
         ValueKind::Integer => integer(&as_text(), BaseUnit::None).map(Value::from),
         ValueKind::Format if text.contains("%(") => Some(as_text()),
         ValueKind::Format | ValueKind::List => {
@@ -300,11 +310,6 @@ fn expected_value_text(read: ValueKind) -> &'static str {
         ValueKind::List | ValueKind::Format => "a YAML list",
         ValueKind::Map => "a YAML mapping",
     }
-}
-
-fn warning(name: &str, path: &str, text: String) -> ConfigIssue {
-    let origin = Some(Origin::Environment(name.to_owned()));
-    ConfigIssue::warning(origin, path, text)
 }
 
 #[cfg(test)]

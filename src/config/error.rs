@@ -30,8 +30,9 @@ impl fmt::Display for Origin {
 pub enum IssueSeverity {
     /// Something was ignored, or read differently from its probable intention. The agent continues.
     Warning,
-    /// A warning about a value that is of no use: it is left out, falls back to its default, or prevents a start of
-    /// PostgreSQL. A value that is corrected is of use. (REST-477)
+    /// A value that is of no use: it is left out, counts as another one, or prevents a start of PostgreSQL. A check or a
+    /// change fails with it; a start only warns, so that no running cluster stops over it. A value that is corrected is of
+    /// use. (REST-477)
     Refusal,
     /// The author has to correct the configuration.
     Error,
@@ -63,6 +64,11 @@ impl ConfigIssue {
     /// Creates a warning about a value that is of no use.
     pub fn refusal(origin: Option<Origin>, path: &str, text: impl Into<String>) -> Self {
         Self { severity: IssueSeverity::Refusal, ..Self::warning(origin, path, text) }
+    }
+
+    /// True if the issue is about a value that is of no use.
+    pub fn is_refusal(&self) -> bool {
+        self.severity == IssueSeverity::Refusal
     }
 
     /// True if the issue has to be corrected.

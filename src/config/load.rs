@@ -15,6 +15,7 @@ use super::{
 use hathi_dcs::{MemberName, Scope};
 use hathi_process::owner;
 use serde_json::{Map, Value};
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -57,10 +58,7 @@ pub fn load(
     let root = Value::Object(document.values);
     let findings = IssueCollector::new(&document.origins);
     let reader = Reader::root(&findings, &root);
-    let local = read_local(&reader, environment, compiled_stores).map(|mut local| {
-        local.document = LocalDocument { values: root.clone(), origins: document.origins.clone() };
-        local
-    });
+    let local = read_local(&reader, environment, compiled_stores);
     if let Value::Object(values) = &root {
         keys::local().check(&findings, "", values);
     }
@@ -73,10 +71,14 @@ pub fn load(
     }
     let section = reader.get("postgresql");
     let (_, dynamic) = effective::apply(&section, &first, &document.origins, "bootstrap.dcs");
+    let readings = findings.take_readings();
     match findings.finish(local) {
-        Ok((local, own)) => {
+        Ok((mut local, own)) => {
             warnings.extend(own);
             warnings.extend(dynamic);
+            let refusals = warnings.iter().filter(|it| it.is_refusal()).cloned().collect();
+            let origins = document.origins.clone();
+            local.document = LocalDocument { values: root.clone(), origins, readings, refusals };
             Ok((local, warnings))
         }
         Err(mut error) => {
@@ -280,13 +282,13 @@ fn add_local_file(
         ));
     }
     let text = owner::read_to_string(&file).map_err(|why| {
-        file_error(
-            &file,
-            format!(
-                "cannot be read: {}; give it the group of the agent's user, and mode 0640",
-                why.kind()
-            ),
-        )
+        let text = match why.kind() {
+            kind @ ErrorKind::PermissionDenied => {
+                format!("{kind}; give it the group of the agent's user, and mode 0640")
+            }
+            _ => why.to_string(),
+        };
+        file_error(&file, format!("cannot be read: {text}"))
     })?;
     if yaml::parse(&text).is_ok_and(|root| value_of(&root).is_null()) {
         return Ok(Vec::new());
@@ -367,6 +369,11 @@ fn read_local(
     if name.as_deref() == Some(RESERVED_NAME) {
         root.get("name")
             .fail("is reserved for strict synchronous replication; choose another name");
+    }
+    if let Some(defect) = name.as_deref().and_then(|name| MemberName::from(name).defect()) {
+        root.get("name").refuse(format!(
+            "{defect}, so this member cannot be a synchronous standby; choose another name"
+        ));
     }
     let section = root.get("restapi");
     if !section.is_present() {

@@ -2,8 +2,10 @@
 //! changes afterwards.
 
 use super::document::Origins;
+use super::reader::Readings;
 use super::{
-    Address, BackupSection, CitusSection, DcsSection, Listen, Secret, WatchdogDriver, WatchdogMode,
+    Address, BackupSection, CitusSection, ConfigIssue, DcsSection, Listen, Secret, WatchdogDriver,
+    WatchdogMode,
 };
 use crate::settings::ToolOption;
 use hathi_dcs::{MemberName, Scope};
@@ -50,6 +52,9 @@ pub struct Local {
 pub struct LocalDocument {
     pub(super) values: Value,
     pub(super) origins: Origins,
+    pub(super) readings: Readings,
+    /// The values that could not be read.
+    pub(super) refusals: Vec<ConfigIssue>,
 }
 
 impl LocalDocument {
@@ -70,6 +75,15 @@ impl Local {
     /// (CFG-008)
     pub fn first_dynamic(&self) -> Map<String, Value> {
         self.bootstrap.as_ref().map(|b| b.dcs.clone()).unwrap_or_default()
+    }
+
+    /// Lists the unreadable values that `old` did not have. One that an agent has started with must not block the reload
+    /// of a password or a certificate.
+    pub fn new_refusals(&self, old: &Self) -> Vec<&ConfigIssue> {
+        let is_known = |new: &ConfigIssue| {
+            old.document.refusals.iter().any(|old| old.path == new.path && old.text == new.text)
+        };
+        self.document.refusals.iter().filter(|new| !is_known(new)).collect()
     }
 
     pub fn repository(&self) -> Option<&super::Repository> {

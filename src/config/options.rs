@@ -54,7 +54,7 @@ pub(super) fn tool_options(reader: &Reader<'_>, tool: Tool) -> Vec<ToolOption> {
         }
         Some(_) => {
             if reader.text().is_some() {
-                reader.warn("is a single value, a list of options is expected; ignored");
+                reader.refuse("is a single value, a list of options is expected; ignored");
             }
             Vec::new()
         }
@@ -64,7 +64,7 @@ pub(super) fn tool_options(reader: &Reader<'_>, tool: Tool) -> Vec<ToolOption> {
 fn item(item: &Reader<'_>, tool: Tool) -> Vec<ToolOption> {
     match item.raw() {
         Some(Value::Object(map)) if map.len() > 1 && tool == Tool::Basebackup => {
-            item.warn("holds several options and is left out; write each as its own list item");
+            item.refuse("holds several options and is left out; write each as its own list item");
             Vec::new()
         }
         Some(Value::Object(map)) => {
@@ -75,7 +75,7 @@ fn item(item: &Reader<'_>, tool: Tool) -> Vec<ToolOption> {
         }
         Some(Value::String(_)) => item.text().map(|name| (name, None)).into_iter().collect(),
         _ => {
-            item.warn("is not an option and is left out; write its name as text");
+            item.refuse("is not an option and is left out; write its name as text");
             Vec::new()
         }
     }
@@ -88,14 +88,14 @@ fn pair(key: &str, value: &Reader<'_>, tool: Tool) -> Option<ToolOption> {
             Some((key.to_owned(), None))
         }
         Value::Bool(_) => {
-            value.warn(format!(
+            value.refuse(format!(
                 "is a boolean, and the option is left out; put a value in quotes, or write the option \
                  alone: - {key}"
             ));
             None
         }
         Value::Array(_) | Value::Object(_) => {
-            value.warn("is not a single value, and the option is left out");
+            value.refuse("is not a single value, and the option is left out");
             None
         }
         _ => Some((key.to_owned(), Some(unquoted(&value.text()?)))),
@@ -142,7 +142,10 @@ pub(super) fn parameters(reader: &Reader<'_>) -> Parameters {
                 parameters.insert(name.to_lowercase(), text);
             }
             Some(raw_value @ (Value::Array(_) | Value::Object(_))) => {
-                value.warn(format!("is {}, a single value is expected; left out", kind(raw_value)));
+                value.refuse(format!(
+                    "is {}, a single value is expected; left out",
+                    kind(raw_value)
+                ));
             }
             Some(raw_value) => {
                 parameters.insert(name.to_lowercase(), python_text(raw_value));

@@ -7,7 +7,7 @@ use super::reader::Reader;
 use super::settings::ReplicaMethods;
 use super::{
     Address, Authentication, Credentials, Environment, Listen, Postgresql, PostgresqlLocal,
-    RoleSettings, ServerRole,
+    RoleSettings, Secret, ServerRole,
 };
 use crate::DeltaCopyMode;
 use std::path::PathBuf;
@@ -128,6 +128,18 @@ fn authentication(section: &Reader<'_>) -> Authentication {
     }
 }
 
+/// Reads the password of a database user. The role would get all of it, and the standbys only what the password file holds.
+fn password(reader: &Reader<'_>) -> Option<Secret> {
+    let password = reader.secret()?;
+    if password.expose().contains(['\n', '\r', '\0']) {
+        reader.fail(
+            "contains a line break or a zero byte, which PostgreSQL's password file cannot hold; remove it \
+             (`echo` and YAML's `|` add a line break)",
+        );
+    }
+    Some(password)
+}
+
 fn credentials(reader: &Reader<'_>) -> Credentials {
     reader.map();
     let option = |name: &'static str| {
@@ -145,7 +157,7 @@ fn credentials(reader: &Reader<'_>) -> Credentials {
     };
     Credentials {
         username: reader.get("username").text(),
-        password: reader.get("password").secret(),
+        password: password(&reader.get("password")),
         options: LOGIN_OPTIONS.into_iter().filter_map(option).collect(),
     }
 }
@@ -178,8 +190,8 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
         recovery_conf = from_parameters;
     }
     let callbacks = pick("callbacks");
-    if callbacks.raw().is_some_and(|value| !value.is_object()) {
-        callbacks.warn("is not a mapping; write on_start, on_stop … below it; ignored");
+    if callbacks.raw().is_some_and(|value| !value.is_object()) && callbacks.is_given() {
+        callbacks.refuse("is not a mapping; write on_start, on_stop … below it; ignored");
     }
     let methods = match pick("create_replica_methods") {
         reader if reader.is_given() => reader,
@@ -222,10 +234,10 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
         pg_ident: pick("pg_ident").lines(),
         by_role: ServerRole::ALL.into_iter().filter_map(of_role).collect(),
         custom_conf: pick("custom_conf").text(),
-        pg_ctl_timeout: pick("pg_ctl_timeout").integer_u32(60),
-        callback_timeout: pick("callback_timeout").integer_u32(0),
-        replica_method_timeout: pick("replica_method_timeout").integer_u32(0),
-        script_timeout: pick("script_timeout").integer_u32(0),
+        pg_ctl_timeout: pick("pg_ctl_timeout").seconds(60),
+        callback_timeout: pick("callback_timeout").seconds(0),
+        replica_method_timeout: pick("replica_method_timeout").seconds(0),
+        script_timeout: pick("script_timeout").seconds(0),
         use_pg_rewind,
         remove_data_directory_on_rewind_failure: pick("remove_data_directory_on_rewind_failure")
             .flag(),

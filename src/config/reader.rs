@@ -1,25 +1,31 @@
 //! Walks a document and collects, with its path and origin, everything that is wrong with it.
 
 use super::document::Origins;
-use super::{Address, BaseUnit, ConfigError, ConfigIssue, Listen, Secret, boolean};
+use super::{Address, BaseUnit, ConfigError, ConfigIssue, Listen, Secret};
 use hathi_dcs::is_truthy;
 use hathi_model::entry::{Entry, IssueSink, kind, value_text};
+use hathi_model::numbers::switch;
 use serde_json::Value;
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::path::PathBuf;
+
+/// What the values of a document count as, by their paths; null: as absent.
+pub(super) type Readings = BTreeMap<String, Value>;
 
 /// Errors and warnings found while reading one document.
 pub struct IssueCollector<'a> {
     origins: &'a Origins,
     issues: RefCell<Vec<ConfigIssue>>,
-    /// Unreadable values are left out with a warning; the rest of the document is used.
+    readings: RefCell<Readings>,
+    /// Unreadable values are refused and left out; the rest of the document is used.
     forgiving: bool,
 }
 
 impl<'a> IssueCollector<'a> {
     pub fn new(origins: &'a Origins) -> Self {
-        Self { origins, issues: RefCell::default(), forgiving: false }
+        Self { origins, issues: RefCell::default(), readings: RefCell::default(), forgiving: false }
     }
 
     /// Creates findings for the document of a running cluster: only warnings, no errors. (CFG-038)
@@ -37,13 +43,18 @@ impl<'a> IssueCollector<'a> {
 
     pub fn fail(&self, path: &str, text: impl Into<String>) {
         if self.forgiving {
-            return self.warn(path, format!("{}; left out", text.into()));
+            self.note_reading(path, Value::Null);
+            return self.add_refusal(path, format!("{}; left out", text.into()));
         }
         self.add(ConfigIssue::error(self.origins.of(path), path, text));
     }
 
     pub fn warn(&self, path: &str, text: impl Into<String>) {
         self.add(ConfigIssue::warning(self.origins.of(path), path, text));
+    }
+
+    pub(super) fn take_readings(&self) -> Readings {
+        self.readings.take()
     }
 
     /// Returns the issues in the order in which they were found.
@@ -70,6 +81,14 @@ impl<'a> IssueCollector<'a> {
 impl IssueSink for IssueCollector<'_> {
     fn add_warning(&self, path: &str, text: String) {
         self.warn(path, text);
+    }
+
+    fn add_refusal(&self, path: &str, text: String) {
+        self.add(ConfigIssue::refusal(self.origins.of(path), path, text));
+    }
+
+    fn note_reading(&self, path: &str, value: Value) {
+        self.readings.borrow_mut().insert(path.to_owned(), value);
     }
 
     fn add_failure(&self, path: &str, text: String) {
@@ -125,12 +144,6 @@ impl<'a> Reader<'a> {
             .unwrap_or_else(|| self.first(keys))
     }
 
-    /// Warns that this value is of no use to any member. (REST-477)
-    pub fn refuse(&self, text: String) {
-        let origin = self.findings.origins.of(self.path());
-        self.findings.add(ConfigIssue::refusal(origin, self.path(), text));
-    }
-
     /// True for a mapping. Any other existing value is a problem.
     pub fn is_map(&self) -> bool {
         match self.raw() {
@@ -183,8 +196,7 @@ impl<'a> Reader<'a> {
         let Some(file) = self.findings.origins.secret_file(self.path()) else {
             return self.secret();
         };
-        let secret = Secret::in_file(file.as_ref(), &self.text().unwrap_or_default());
-        secret.map_err(|why| self.fail(why)).ok()
+        self.secret().map(|secret| secret.with_file(file.as_ref()))
     }
 
     /// Text of something that `false` switches off.
@@ -204,14 +216,14 @@ impl<'a> Reader<'a> {
     pub fn command(&self) -> Option<String> {
         if let Some(value) = self.as_collection() {
             let actual = kind(value);
-            self.warn(format!(
+            self.refuse(format!(
                 "is {actual}, a command line is expected; it fails whenever it is run"
             ));
             return Some(value.to_string());
         }
         let text = self.text_unless_false()?;
         if shell_words::split(&text).map_or(true, |words| words.is_empty()) {
-            self.warn("is not a command line and will fail whenever it is run; check its quotes");
+            self.refuse("is not a command line and will fail whenever it is run; check its quotes");
         }
         Some(text)
     }
@@ -219,7 +231,7 @@ impl<'a> Reader<'a> {
     /// A command that nothing depends on: one that is no text is left out. (CFG-497)
     pub fn callback(&self) -> Option<String> {
         if let Some(value) = self.as_collection() {
-            self.warn(format!("is {}, a command line is expected; left out", kind(value)));
+            self.refuse(format!("is {}, a command line is expected; left out", kind(value)));
             return None;
         }
         self.command()
@@ -263,7 +275,7 @@ impl<'a> Reader<'a> {
             Some(Value::Array(_)) => self.items().iter().filter_map(Self::line).collect(),
             Some(nothing) if !is_truthy(nothing) => Vec::new(),
             Some(other) => {
-                self.warn(format!("is {}, a list of lines is expected; ignored", kind(other)));
+                self.refuse(format!("is {}, a list of lines is expected; ignored", kind(other)));
                 Vec::new()
             }
             None => Vec::new(),
@@ -276,7 +288,7 @@ impl<'a> Reader<'a> {
             Value::Null => None,
             other => {
                 let actual = kind(other);
-                self.warn(format!(
+                self.refuse(format!(
                     "is {actual} and not a line of text; left out: put the line in quotes"
                 ));
                 None
@@ -292,17 +304,26 @@ impl<'a> Reader<'a> {
     /// `"false"` is on, too. (CFG-570)
     pub fn switch(&self) -> bool {
         let is_on = self.is_given();
-        if let Some(value) = self.raw().filter(|value| is_on && boolean(value) != Some(true)) {
-            self.warn(format!(
+        if let Some(value) = self.raw().filter(|value| is_on && switch(value) != Some(true)) {
+            self.refuse(format!(
                 "is {}, which counts as true, as in Patroni; write true or false without quotes",
                 value_text(value)
             ));
         }
+        self.note_reading(is_on);
         is_on
     }
 
     pub fn integer_u32(&self, default: u32) -> u32 {
-        let value = self.integer(BaseUnit::None, 0);
+        self.saturated(BaseUnit::None, default)
+    }
+
+    pub fn seconds(&self, default: u32) -> u32 {
+        self.saturated(BaseUnit::Seconds, default)
+    }
+
+    fn saturated(&self, base: BaseUnit, default: u32) -> u32 {
+        let value = self.integer(base, 0);
         value.map_or(default, |value| u32::try_from(value).unwrap_or(u32::MAX))
     }
 

@@ -5,7 +5,7 @@
 //! read when they change (CFG-731).
 
 use super::document::{Document, join};
-use super::{ConfigError, ConfigIssue, Origin};
+use super::{ConfigError, ConfigIssue, Origin, Secret};
 use crate::Environment;
 use serde_json::{Map, Value};
 use std::os::unix::fs::PermissionsExt;
@@ -51,15 +51,14 @@ pub(super) fn resolve(
             warnings.push(ConfigIssue::warning(origin, &path, text));
             continue;
         }
-        match std::fs::read_to_string(&location) {
-            Ok(text) => {
+        match Secret::from_file(std::fs::read(&location)) {
+            Ok(line) => {
                 if directory.is_none() && is_readable_by_others(&location) {
                     let text = "other users can read this file; change its mode to 0600";
                     warnings.push(ConfigIssue::warning(origin, &path, text));
                 }
-                let line = text.lines().next().unwrap_or_default().to_owned();
                 let origin = Origin::WholeFile(location.display().to_string());
-                document.set(&secret, line.into(), origin);
+                document.set(&secret, line.expose().into(), origin);
             }
             Err(why) => errors.push(ConfigIssue::error(
                 origin,

@@ -8,6 +8,7 @@ use super::{
     WatchdogSection,
 };
 use hathi_dcs::MemberName;
+use hathi_model::numbers::switch;
 use serde_json::{Map, Value, json};
 use std::time::Duration;
 use tracing::Level;
@@ -19,7 +20,7 @@ pub(super) fn restapi(section: &Reader<'_>) -> Option<RestConfig> {
     let connect_address = connect.is_given().then(|| connect.address(port));
     let default = RestConfig::on(listen?);
     let seconds = |key: &str, default: Duration| {
-        let seconds = section.get(key).integer_u32(default.as_secs() as u32);
+        let seconds = section.get(key).seconds(default.as_secs() as u32);
         Duration::from_secs(seconds.max(1).into())
     };
     let headers = |key: &str| -> Vec<(String, String)> {
@@ -197,9 +198,9 @@ pub(super) fn watchdog(section: &Reader<'_>) -> WatchdogSection {
     let drivers = [("default", WatchdogDriver::Linux), ("testing", WatchdogDriver::Testing)];
     let mode = section.get("mode");
     let unset = if section.has_key("mode") { Off } else { default.mode };
-    let margin = section.get("safety_margin").integer(BaseUnit::None, -1);
+    let margin = section.get("safety_margin").integer(BaseUnit::Seconds, -1);
     WatchdogSection {
-        mode: mode.word(&modes).unwrap_or(unset),
+        mode: mode.if_unreadable("automatic").word(&modes).unwrap_or(unset),
         device: section.get("device").file().unwrap_or(default.device),
         safety_margin: margin.map_or(5, |margin| i32::try_from(margin).unwrap_or(i32::MAX)),
         driver: section.get("driver").word(&drivers).unwrap_or_default(),
@@ -219,7 +220,9 @@ fn boolean_tag(tags: &Reader<'_>, name: &str) -> Option<bool> {
     if name == "nostream" {
         return tag.boolean();
     }
-    Some(super::boolean(tag.raw()?).unwrap_or_else(|| tag.switch()))
+    let is_on = switch(tag.raw()?).unwrap_or_else(|| tag.switch());
+    tag.note_reading(is_on);
+    Some(is_on)
 }
 
 /// Reads a boolean and a priority that mean the same. If they contradict each other, the boolean
@@ -311,7 +314,7 @@ fn dateformat(reader: &Reader<'_>) -> Option<String> {
     use chrono::format::{Item, StrftimeItems};
     let text = reader.text()?;
     if StrftimeItems::new(&text).any(|item| matches!(item, Item::Error)) {
-        reader.warn("is not a strftime format; the usual one is used");
+        reader.refuse("is not a strftime format; the usual one is used");
         return None;
     }
     Some(text)
@@ -344,7 +347,7 @@ pub fn log(section: &Reader<'_>) -> LogSection {
         dateformat: dateformat(&section.get("dateformat")),
         level: level(section.get("level")).unwrap_or(default.level),
         dir: section.get("dir").file(),
-        file_size: match number("file_size", 0) {
+        file_size: match section.get("file_size").integer(BaseUnit::Bytes, 0) {
             // The file is never rotated. (CFG-576)
             Some(0) => u64::MAX,
             size => size.map_or(default.file_size, i64::unsigned_abs),

@@ -7,8 +7,8 @@ mod zookeeper;
 
 use super::reader::Reader;
 use super::{
-    Address, BaseUnit, ConsulConsistency, ConsulSection, ConsulService, DcsSection, EtcdSection,
-    EtcdSrv, RaftSection, Secret,
+    Address, ConsulConsistency, ConsulSection, ConsulService, DcsSection, EtcdSection, EtcdSrv,
+    RaftSection, Secret,
 };
 use serde_json::Value;
 use std::path::PathBuf;
@@ -172,8 +172,7 @@ fn cacert(section: &Reader<'_>) -> Option<PathBuf> {
 /// Reads `hosts` or `host` of etcd or Consul. `port` is the default for `hosts`, and replaces the port of `host`.
 /// (CFG-301, CFG-574)
 fn servers(section: &Reader<'_>, default_port: u16, https: &mut bool) -> Vec<Address> {
-    let port = section.get("port").integer(BaseUnit::None, 1);
-    let port = port.and_then(|port| u16::try_from(port).ok());
+    let port = section.get("port").port();
     let replacement = port.filter(|_| !section.get("hosts").is_present());
     let listed = section.first(&["hosts", "host"]);
     let mut servers = Vec::new();
@@ -200,9 +199,9 @@ fn split_scheme(url: &str) -> (bool, &str) {
 /// Reads `consul`. (CFG-310 … CFG-313)
 fn consul(section: &Reader<'_>) -> Option<ConsulSection> {
     const DEFAULT_PORT: u16 = 8500;
-    let port = section.get("port").integer(BaseUnit::None, 1);
-    let port = port.and_then(|port| u16::try_from(port).ok()).unwrap_or(DEFAULT_PORT);
-    let https = section.get("scheme").word(&[("http", false), ("https", true)]);
+    let port = section.get("port").port().unwrap_or(DEFAULT_PORT);
+    let https =
+        section.get("scheme").if_unreadable("https").word(&[("http", false), ("https", true)]);
     let levels = [
         ("default", ConsulConsistency::Default),
         ("consistent", ConsulConsistency::Consistent),
@@ -213,7 +212,11 @@ fn consul(section: &Reader<'_>) -> Option<ConsulSection> {
         https: https.unwrap_or(false),
         token: section.get("token").store_secret(),
         dc: section.get("dc").text(),
-        consistency: section.get("consistency").word(&levels).unwrap_or_default(),
+        consistency: section
+            .get("consistency")
+            .if_unreadable("consistent")
+            .word(&levels)
+            .unwrap_or_default(),
         checks: section.get("checks").texts(),
         // Authorities that are named are used, whatever `verify` says. (CFG-575)
         verify: section.get("verify").boolean().unwrap_or(true) || cacert(section).is_some(),
@@ -267,7 +270,7 @@ fn etcd(section: &Reader<'_>) -> Option<EtcdSection> {
         ..EtcdSection::default()
     };
     let words = [("http", false), ("https", true)];
-    settings.https = section.get("protocol").word(&words).unwrap_or(false);
+    settings.https = section.get("protocol").if_unreadable("https").word(&words).unwrap_or(false);
     let url = section.first(&["proxy", "url"]);
     let listed = section.first(&["hosts", "host"]);
     if url.is_present() {

@@ -163,6 +163,11 @@ fn bad_values_are_named_with_path() {
             "postgresql.authentication.superuser.sslmode",
             "one of disable, allow",
         ),
+        (
+            json!({"postgresql": {"authentication": {"replication": {"password": "geheim\n"}}}}),
+            "postgresql.authentication.replication.password",
+            "a line break",
+        ),
         (json!({"postgresql": null}), "postgresql", "is not defined"),
         (json!({"postgresql": "x"}), "postgresql", "mapping"),
         (json!({"postgresql": {"data_dir": null}}), "postgresql.data_dir", "is not defined"),
@@ -839,7 +844,7 @@ fn services() {
     assert_eq!((local.watchdog.mode, local.watchdog.safety_margin), (WatchdogMode::Off, -1));
     assert_eq!(local.guard.mode, GuardMode::Off);
     let (local, warnings) = loaded(json!({"watchdog": {"mode": "nonsense"}}));
-    assert_eq!(local.watchdog.mode, WatchdogMode::Off);
+    assert_eq!(local.watchdog.mode, WatchdogMode::Automatic);
     assert_eq!(warnings.len(), 1);
 }
 
@@ -1053,10 +1058,10 @@ fn dynamic_values() {
     assert_eq!((t.ttl, t.loop_wait, t.retry_timeout), (20, 1, 9));
     assert_eq!(got.synchronous.mode, SynchronousMode::Quorum);
     assert!(got.cluster.pause && got.cluster.check_timeline && !got.cluster.failsafe_mode);
-    assert_eq!(got.cluster.maximum_lag_on_failover, 1_048_576);
+    assert_eq!(got.cluster.maximum_lag_on_failover, 10 << 20);
     assert_eq!((got.cluster.primary_start_timeout, got.cluster.member_slots_ttl), (7, 1800));
     let text = warnings.join("\n");
-    for path in ["ttl", "loop_wait", "retry_timeout", "maximum_lag_on_failover", "typo_key"] {
+    for path in ["ttl", "loop_wait", "retry_timeout", "typo_key"] {
         assert!(text.contains(&format!("dynamic configuration: {path}: ")), "{path}: {text}");
     }
     let (got, _) = settings(
@@ -1216,6 +1221,24 @@ fn unreadable_modes_are_read_the_safe_way() {
         let (got, _) = settings(json!({}), json!({"pause": value}));
         assert_eq!((got.cluster.pause, got.cluster.pause_is_unclear), (pause, unclear), "{value}");
     }
+}
+
+/// Proves CFG-495 (the file of a node): an unreadable value does not stop the start and protects no less, and a reload
+/// objects only to a new one.
+#[test]
+fn an_unreadable_value_of_a_file_is_refused() {
+    let (plain, _) = loaded(json!({}));
+    let backup = |days: Value| json!({"backup": {"repository": "/r", "retention_days": days}});
+    for days in [json!("3 months"), json!(0)] {
+        let (local, _) = loaded(backup(days));
+        assert_eq!(local.backup.as_ref().unwrap().retention_days, 10_000);
+        assert_eq!(local.new_refusals(&plain)[0].path, "backup.retention_days");
+        assert!(local.new_refusals(&local).is_empty());
+    }
+    let (local, _) =
+        loaded(json!({"raft": null, "etcd3": {"host": "h", "protocol": "tls", "port": 99_999}}));
+    assert!(matches!(&local.dcs, DcsSection::Etcd3(etcd) if etcd.https));
+    assert_eq!(local.new_refusals(&plain).len(), 2);
 }
 
 /// Proves CFG-110 (agents do not read `ctl.insecure`): who asks for verification is told how to get

@@ -2,16 +2,22 @@
 //!
 //! A conversion reports what it cannot read, with the path of the key. The crate `config` adds the origin to each report.
 
-use crate::numbers::{BaseUnit, boolean, integer, python_text};
+use crate::numbers::{BaseUnit, integer, parse_size, python_text, switch};
 use hathi_dcs::is_truthy;
 use serde_json::{Map, Value};
 
 /// The receiver of what is wrong with a document. `path` is the keys from the top, separated by dots.
 pub trait IssueSink {
-    /// Takes the report of a value that is ignored or corrected.
+    /// Takes the report of a value that is corrected, or that has no effect.
     fn add_warning(&self, path: &str, text: String);
+    /// Takes the report of a value that cannot be read. No change may bring it, but it stops no member that has it already.
+    fn add_refusal(&self, path: &str, text: String) {
+        self.add_warning(path, text);
+    }
     /// Takes the report of a value that cannot be used.
     fn add_failure(&self, path: &str, text: String);
+    /// Learns what a value counts as; null: as absent.
+    fn note_reading(&self, _path: &str, _value: Value) {}
     /// Learns of each key that is looked up, so that a test can find the keys without an effect. (CFG-498)
     fn note_lookup(&self, _path: &str) {}
 }
@@ -28,12 +34,14 @@ pub struct Entry<'a> {
     issues: &'a dyn IssueSink,
     value: Option<&'a Value>,
     path: String,
+    /// What an unreadable value counts as; `None`: as absent.
+    safe: Option<&'static str>,
 }
 
 impl<'a> Entry<'a> {
     /// A value that stands at `path` of the document.
     pub fn new(issues: &'a dyn IssueSink, path: &str, value: &'a Value) -> Self {
-        Self { issues, value: Some(value), path: path.to_owned() }
+        Self { issues, value: Some(value), path: path.to_owned(), safe: None }
     }
 
     /// The entry below this one. A dot in `key` is a part of the name.
@@ -41,7 +49,7 @@ impl<'a> Entry<'a> {
         let path = self.path_of(key);
         self.issues.note_lookup(&path);
         let value = self.value.and_then(|map| map.get(key)).filter(|value| !value.is_null());
-        Self { issues: self.issues, value, path }
+        Self { issues: self.issues, value, path, safe: None }
     }
 
     fn path_of(&self, key: &str) -> String {
@@ -75,7 +83,17 @@ impl<'a> Entry<'a> {
         self.issues.add_failure(&self.path, text.into());
     }
 
-    /// Reports a value that is ignored or corrected.
+    /// Reports a value that cannot be read, and without which the rest can be used.
+    pub fn refuse(&self, text: impl Into<String>) {
+        self.issues.add_refusal(&self.path, text.into());
+    }
+
+    /// Tells what the value counts as.
+    pub fn note_reading(&self, value: impl Into<Value>) {
+        self.issues.note_reading(&self.path, value.into());
+    }
+
+    /// Reports a value that is corrected, or that has no effect.
     pub fn warn(&self, text: impl Into<String>) {
         self.issues.add_warning(&self.path, text.into());
     }
@@ -111,6 +129,7 @@ impl<'a> Entry<'a> {
                     issues: self.issues,
                     value: Some(value),
                     path: self.path_of(&index.to_string()),
+                    safe: None,
                 })
                 .collect(),
             Some(nothing) if !is_truthy(nothing) => Vec::new(),
@@ -147,69 +166,96 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// A parsed boolean; what is none is reported and counts as not there. (CFG-024, CFG-470)
+    /// Lets an unreadable value count as `safe`, for a key whose default protects less.
+    pub fn if_unreadable(&self, safe: &'static str) -> Self {
+        Self { safe: Some(safe), ..self.clone() }
+    }
+
+    /// Converts a scalar, or refuses it. `parse` returns the result, and the value to show for it.
+    pub fn convert<T>(
+        &self,
+        expected: &str,
+        parse: impl Fn(&Value) -> Option<(T, Value)>,
+    ) -> Option<T> {
+        let value = self.value?;
+        let parsed = parse(value).or_else(|| {
+            // Templates leave empty text for a variable that is not set.
+            if value == "" {
+                self.warn("is empty, and counts as absent");
+                return None;
+            }
+            let (value, used) = (value_text(value), self.safe.unwrap_or("absent"));
+            self.refuse(format!("is {value}, {expected} is expected; it counts as {used}"));
+            parse(&self.safe?.into())
+        });
+        let (result, shown) = parsed.unzip();
+        self.note_reading(shown);
+        result
+    }
+
+    /// A parsed boolean. (CFG-024, CFG-470)
     pub fn boolean(&self) -> Option<bool> {
-        let value = self.value?;
-        let parsed = boolean(value);
-        if parsed.is_none() {
-            self.warn(format!("is {}, true or false is expected; ignored", value_text(value)));
-        }
-        parsed
+        self.convert("true or false", |value| switch(value).map(|is_on| (is_on, is_on.into())))
     }
 
-    /// An integer; what is none, or below `min`, is reported and counts as not there. If `min` is 0, a negative
-    /// number counts as 0, because Patroni does not replace it by the default either. (CFG-571)
+    /// An integer of at least `min`. If that is 0, a negative number counts as 0, because Patroni does not replace it by
+    /// the default either. (CFG-571)
     pub fn integer(&self, base: BaseUnit, min: i64) -> Option<i64> {
-        let value = self.value?;
-        match integer(value, base) {
-            Some(number) if number >= min => Some(number),
-            Some(number) if min == 0 => {
-                self.warn(format!("is {number}, at least 0 is expected; 0 is used"));
-                Some(0)
-            }
-            Some(_) => {
-                self.warn(format!("is {}, at least {min} is expected; ignored", value_text(value)));
-                None
-            }
-            None => {
-                let units = match base {
-                    BaseUnit::None => " without a unit",
-                    BaseUnit::Bytes | BaseUnit::Megabytes | BaseUnit::Seconds => "",
-                };
-                let text = format!("is {}, a whole number{units} is expected", value_text(value));
-                self.warn(format!("{text}; ignored, the default is used"));
-                None
-            }
-        }
-    }
-
-    /// Seconds, fractions allowed, as milliseconds; what is none is reported and not there.
-    pub fn milliseconds(&self) -> Option<u64> {
-        let value = self.value?;
-        let seconds = python_text(value).trim().parse::<f64>().ok();
-        let valid = seconds.filter(|seconds| seconds.is_finite() && (0.001..1e6).contains(seconds));
-        if valid.is_none() {
-            self.warn(format!("is {}, seconds are expected; ignored", value_text(value)));
-        }
-        valid.map(|seconds| (seconds * 1000.0) as u64)
-    }
-
-    /// Reads one of these words, in any case. Any other value is reported and counts as absent.
-    pub fn word<T: Copy>(&self, words: &[(&str, T)]) -> Option<T> {
-        let value = self.value?;
-        let text = match value {
-            Value::Bool(true) => "on".to_owned(),
-            Value::Bool(false) => "off".to_owned(),
-            other => python_text(other).to_lowercase(),
+        let kind = match base {
+            BaseUnit::None => "a whole number without a unit",
+            BaseUnit::Bytes | BaseUnit::Megabytes => "a size such as 16MB",
+            BaseUnit::Milliseconds | BaseUnit::Seconds => "a time such as 30s or 5min",
+            BaseUnit::Days => "a time such as 90d",
         };
-        let matching = words.iter().find(|(word, _)| word.eq_ignore_ascii_case(&text));
-        if matching.is_none() {
-            let known: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-            let known = known.join(", ");
-            self.warn(format!("is {}, one of {known} is expected; ignored", value_text(value)));
-        }
-        matching.map(|(_, value)| *value)
+        self.convert(
+            &if min > 0 { format!("{kind}, at least {min},") } else { kind.into() },
+            |value| {
+                let size = || parse_size(value.as_str().filter(|_| base == BaseUnit::Bytes)?);
+                let mut number = integer(value, base).or_else(size)?;
+                if number < 0 && min == 0 {
+                    self.warn(format!("is {number}, at least 0 is expected; 0 is used"));
+                    number = 0;
+                }
+                (number >= min).then(|| (number, number.into()))
+            },
+        )
     }
+
+    pub fn port(&self) -> Option<u16> {
+        self.convert("a port from 1 to 65535", |value| {
+            let port = u16::try_from(integer(value, BaseUnit::None)?).ok()?;
+            (port > 0).then(|| (port, port.into()))
+        })
+    }
+
+    /// Seconds with fractions, or a time with a unit, as milliseconds.
+    pub fn milliseconds(&self) -> Option<u64> {
+        self.convert("a time such as 2.5 or 500ms", |value| {
+            let ms = match python_text(value).trim().parse::<f64>() {
+                Ok(seconds) => seconds * 1000.0,
+                Err(_) => integer(value, BaseUnit::Milliseconds)? as f64,
+            };
+            (1.0..1e9).contains(&ms).then(|| (ms as u64, as_seconds(ms as u64)))
+        })
+    }
+
+    /// Reads one of these words, in any case. Every spelling of a boolean is `on` or `off`.
+    pub fn word<T: Copy>(&self, words: &[(&str, T)]) -> Option<T> {
+        let known: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
+        self.convert(&format!("one of {}", known.join(", ")), |value| {
+            let text = match switch(value) {
+                Some(is_on) => if is_on { "on" } else { "off" }.to_owned(),
+                None => python_text(value),
+            };
+            let (word, result) = words.iter().find(|it| it.0.eq_ignore_ascii_case(text.trim()))?;
+            Some((*result, (*word).into()))
+        })
+    }
+}
+
+/// Returns milliseconds as the number of seconds that a document would have.
+pub fn as_seconds(ms: u64) -> Value {
+    if ms.is_multiple_of(1000) { (ms / 1000).into() } else { (ms as f64 / 1000.0).into() }
 }
 
 /// The type of a value, as a message names it.

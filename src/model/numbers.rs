@@ -10,7 +10,9 @@ pub enum BaseUnit {
     None,
     Bytes,
     Megabytes,
+    Milliseconds,
     Seconds,
+    Days,
 }
 
 /// Reads on/off, true/false, yes/no and 1/0, in any case; anything else is no boolean. (CFG-024)
@@ -19,6 +21,15 @@ pub fn boolean(value: &Value) -> Option<bool> {
         "on" | "true" | "yes" | "1" => Some(true),
         "off" | "false" | "no" | "0" => Some(false),
         _ => None,
+    }
+}
+
+/// Reads a switch of the agent's own: a [`boolean`], or y/n and t/f, which YAML 1.1 and PostgreSQL have too.
+pub fn switch(value: &Value) -> Option<bool> {
+    match python_text(value).trim().to_ascii_lowercase().as_str() {
+        "y" | "t" => Some(true),
+        "n" | "f" => Some(false),
+        word => boolean(&word.into()),
     }
 }
 
@@ -120,11 +131,16 @@ fn scaled(value: f64, unit: &str, base: BaseUnit) -> Option<i64> {
         (BaseUnit::Megabytes, "TB") => KB * KB,
         (BaseUnit::Seconds, "us") => 1e-6,
         (BaseUnit::Seconds, "ms") => 1e-3,
-        (BaseUnit::Seconds, "s") => 1.0,
-        (BaseUnit::Seconds, "min") => 60.0,
-        (BaseUnit::Seconds, "h") => 3600.0,
-        (BaseUnit::Seconds, "d") => 86400.0,
-        (BaseUnit::Bytes | BaseUnit::Megabytes | BaseUnit::Seconds, _) => return None,
+        (BaseUnit::Seconds, "s" | "sec" | "second" | "seconds") => 1.0,
+        (BaseUnit::Seconds, "m" | "min" | "minute" | "minutes") => 60.0,
+        (BaseUnit::Seconds, "h" | "hour" | "hours") => 3600.0,
+        (BaseUnit::Seconds, "d" | "day" | "days") => 86400.0,
+        (BaseUnit::Milliseconds, _) => return scaled(value * 1000.0, unit, BaseUnit::Seconds),
+        (BaseUnit::Days, "d" | "day" | "days") => 1.0,
+        (BaseUnit::Days, "w" | "week" | "weeks") => 7.0,
+        (BaseUnit::Bytes | BaseUnit::Megabytes | BaseUnit::Seconds | BaseUnit::Days, _) => {
+            return None;
+        }
     };
     round(value * factor)
 }
@@ -196,6 +212,11 @@ mod tests {
             (json!("16MB"), Megabytes, Some(16)),
             (json!("1 h"), Seconds, Some(3600)),
             (json!("1000 ms"), Seconds, Some(1)),
+            (json!("5m"), Seconds, Some(300)),
+            (json!("1.5s"), Milliseconds, Some(1500)),
+            (json!("90d"), Days, Some(90)),
+            (json!("2 weeks"), Days, Some(14)),
+            (json!("3m"), Days, Option::None),
             (json!("1H"), Seconds, Option::None),
             (json!(""), None, Option::None),
             (json!("abc"), None, Option::None),

@@ -158,7 +158,7 @@ fn problems_and_warnings_are_lines() {
     for (path, value, code, words) in [
         ("/scope", Value::Null, 1, ":1: scope: is not defined"),
         ("/restapi/listen", json!("nonsense"), 1, ":1: restapi.listen: is \"nonsense\""),
-        ("/bootstrap/dcs/ttl", json!("x"), 0, ":1: bootstrap.dcs.ttl: is not a whole number"),
+        ("/bootstrap/dcs/ttl", json!("x"), 1, ":1: bootstrap.dcs.ttl: is not a whole number"),
         ("/name", Value::Null, 1, ":1: name: is not defined"),
         (
             "/postgresql/connect_address",

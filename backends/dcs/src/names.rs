@@ -23,6 +23,28 @@ impl MemberName {
         &self.0
     }
 
+    /// Says why no synchronous standby can have this name: PostgreSQL changes it as an `application_name`, or a list of
+    /// names gives it another meaning.
+    pub fn defect(&self) -> Option<&'static str> {
+        let name = self.as_str();
+        Some(if !name.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
+            "has a character other than printable ASCII, which PostgreSQL replaces"
+        } else if name.len() > 63 {
+            "has more than 63 characters, where PostgreSQL cuts it"
+        } else if name.contains(',') || name.trim() != name {
+            "has a comma, or a blank at an end, which /sync takes for a separator"
+        } else if name == "*" {
+            "means any standby to PostgreSQL"
+        } else {
+            return None;
+        })
+    }
+
+    /// True for two different names that would share one replication slot, such as `db-1` and `DB.1`.
+    pub fn collides_with(&self, other: &Self) -> bool {
+        self != other && self.slot_name() == other.slot_name()
+    }
+
     /// The name of the replication slot that every other member keeps for this one. (PG-260)
     ///
     /// Lower case; `-` and `.` become `_`; anything else outside `[a-z0-9_]` becomes `u` and its
@@ -239,6 +261,16 @@ mod tests {
             assert_eq!(MemberName::from(name).slot_name(), slot, "{name}");
         }
         assert_eq!(MemberName("x".repeat(70)).slot_name().len(), 63);
+    }
+
+    #[test]
+    fn a_name_that_does_not_arrive_unchanged_has_a_defect() {
+        for name in ["x".repeat(64).as_str(), "münchen", "a\n", "a,b", " a", "*"] {
+            assert!(MemberName::from(name).defect().is_some(), "{name:?}");
+        }
+        for name in ["x".repeat(63).as_str(), "DB-1.example", "a \"b\"", "a*", "1"] {
+            assert_eq!(MemberName::from(name).defect(), None, "{name:?}");
+        }
     }
 
     /// Proves DCS-050 (the prefix).

@@ -1,7 +1,7 @@
 //! Text that must never appear in a log.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
 /// A password or token. `Debug` shows stars; only [`Secret::expose`] returns the text.
 #[derive(Clone, Default)]
@@ -17,14 +17,22 @@ impl Secret {
         Self { text: text.into(), file: None }
     }
 
-    /// Creates the secret of a store from the content of its file. (CFG-731)
+    /// Reads a file of a secret: its first line, without a byte order mark. Every such file is read here. (CFG-466)
     ///
     /// # Errors
-    /// The first line is empty, as while the file is written. That must not be taken for a store without a password.
-    pub fn in_file(file: &Path, content: &str) -> Result<Self, &'static str> {
-        let line = content.lines().next().filter(|line| !line.is_empty());
-        let text = line.ok_or("the first line is empty; write the secret there")?.to_owned();
-        Ok(Self { text, file: Some(file.to_owned()) })
+    /// The line is empty, as while the file is written. That must not be taken for an empty password, or for none.
+    pub fn from_file(content: io::Result<Vec<u8>>) -> io::Result<Self> {
+        let text = String::from_utf8(content?).ok().filter(|text| !text.contains('\0'));
+        let text =
+            text.ok_or_else(|| io::Error::other("this is not UTF-8 text; save it as UTF-8"))?;
+        let line = text.trim_start_matches('\u{feff}').split(['\r', '\n']).next();
+        let line = line.filter(|line| !line.trim().is_empty()).map(Self::new);
+        line.ok_or_else(|| io::Error::other("the first line is empty; write the secret there"))
+    }
+
+    /// Remembers the file for [`Self::read_again`]. (CFG-731)
+    pub fn with_file(self, file: &Path) -> Self {
+        Self { file: Some(file.to_owned()), ..self }
     }
 
     /// Reads the file again, if the secret has one. Blocks on it.
@@ -32,10 +40,9 @@ impl Secret {
     /// # Errors
     /// One line that names the file.
     pub fn read_again(&mut self) -> Result<(), String> {
-        let Some(file) = self.file.clone() else { return Ok(()) };
-        let named = |why: &str| format!("{}: {why}", file.display());
-        let content = std::fs::read_to_string(&file).map_err(|why| named(&why.to_string()))?;
-        *self = Self::in_file(&file, &content).map_err(named)?;
+        let Some(file) = &self.file else { return Ok(()) };
+        let read = Self::from_file(std::fs::read(file));
+        self.text = read.map_err(|why| format!("{}: {why}", file.display()))?.text;
         Ok(())
     }
 
@@ -56,5 +63,25 @@ impl Eq for Secret {}
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("***")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves CFG-466 (the forms of a file).
+    #[test]
+    fn a_file_is_read_as_editors_save_it() {
+        let read = |bytes: &[u8]| Secret::from_file(Ok(bytes.to_vec())).map(|it| it.text);
+        for text in ["a b", "a b\n", "a b\r\nc", "a b\r", "\u{feff}a b\r\n"] {
+            assert_eq!(read(text.as_bytes()).unwrap(), "a b", "{text:?}");
+        }
+        for text in ["", "\n", " \r\n", "\u{feff}", "\nsecond"] {
+            assert!(read(text.as_bytes()).unwrap_err().to_string().contains("empty"), "{text:?}");
+        }
+        for bytes in [&b"M\xfcnchen"[..], b"\xff\xfea\0", b"a\0b\0"] {
+            assert!(read(bytes).unwrap_err().to_string().contains("UTF-8"), "{bytes:?}");
+        }
     }
 }

@@ -31,6 +31,9 @@ impl ActiveConfig {
         let (local, warnings) =
             config::load(self.path.as_deref(), &self.environment, hathi_stores::COMPILED_STORES)
                 .map_err(|e| e.to_string())?;
+        if let Some(refusal) = local.new_refusals(&self.state.lock().local).first() {
+            return Err(refusal.to_string());
+        }
         for warning in warnings.into_iter().chain(config::open_doors(&local)) {
             tracing::warn!("{warning}");
         }

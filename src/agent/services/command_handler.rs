@@ -3,7 +3,7 @@
 use crate::active_config::{ActiveConfig, DocumentIssues};
 use crate::ports::peers::HttpPeers;
 use crate::ports::publisher::Publisher;
-use crate::services::refused_change::{is_refused_whole, refusals, refused_paths};
+use crate::services::refused_change::{is_refused_whole, refused_paths};
 use crate::services::secret::SecretService;
 use hathi_api::{AgentCommand, ConfigOutcome};
 use hathi_dcs::{ClusterView, DcsError, Deadline, Expect, Failover, Freshness, boottime};
@@ -218,14 +218,16 @@ impl CommandHandler {
         let refused = refused_paths(&new.by_postgres);
         let DocumentIssues { by_agent, by_postgres, unchecked } = new;
         let is_strict = self.configuration.is_strict();
-        // Every agent applies the same limits, so no member is asked about what this one refuses. (PG-183 … PG-189)
-        let is_useless = is_refused_whole(before, after, &(&refused | &refused_paths(&by_agent)));
-        if let Some(view) =
-            view.filter(|_| is_useless && !is_strict && !self.configuration.is_forced())
-        {
+        let view = view.filter(|_| !is_strict && !self.configuration.is_forced());
+        // Every agent reads a value in the same way, so no member is asked about what this one refuses.
+        let unreadable =
+            Vec::from_iter(by_agent.iter().filter(|it| it.is_refusal()).map(ToString::to_string));
+        if view.is_some() && !unreadable.is_empty() {
+            return Err(ConfigOutcome::RefusedByAll(unreadable));
+        }
+        if let Some(view) = view.filter(|_| is_refused_whole(before, after, &refused)) {
             let settings = self.configuration.settings();
             let others = view.members.iter().filter(|member| member.name != settings.me);
-            let others = others.filter(|_| !refused.is_empty());
             let by = Deadline::in_ms(MEMBERS_CHECK_LIMIT_MS);
             let requests = others.map(|member| self.peers.refused_paths(&member.data, after, by));
             // A member that does not answer may accept the change.
@@ -234,7 +236,7 @@ impl CommandHandler {
                 .iter()
                 .all(|answer| answer.as_ref().is_some_and(|theirs| refused.is_subset(theirs)))
             {
-                let reasons = refusals(&by_agent).chain(&by_postgres).map(ToString::to_string);
+                let reasons = by_postgres.iter().map(ToString::to_string);
                 return Err(ConfigOutcome::RefusedByAll(reasons.collect()));
             }
         }

@@ -1,17 +1,12 @@
 //! Tells whether a change of `/config` is of use to any member. (REST-477)
 
-use hathi_config::{ConfigIssue, IssueSeverity};
+use hathi_config::ConfigIssue;
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
 /// Returns the paths of the values that are of no use, in lower case, as PostgreSQL compares names.
 pub fn refused_paths(issues: &[ConfigIssue]) -> BTreeSet<String> {
-    refusals(issues).map(|issue| canonical(&issue.path)).collect()
-}
-
-/// Returns the issues about values that are of no use.
-pub fn refusals(issues: &[ConfigIssue]) -> impl Iterator<Item = &ConfigIssue> {
-    issues.iter().filter(|issue| issue.severity == IssueSeverity::Refusal)
+    issues.iter().filter(|issue| issue.is_refusal()).map(|issue| canonical(&issue.path)).collect()
 }
 
 /// True if PostgreSQL refuses every value that the change sets, and the change does nothing else.

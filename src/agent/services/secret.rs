@@ -217,9 +217,9 @@ impl SecretService {
         if !is_shared {
             return Err(format!("its {location} is not the directory of this node: mount the same storage on all nodes").into());
         }
-        Ok(Response::RetentionDays(
-            file.document["backup"]["retention_days"].as_u64().unwrap_or(days),
-        ))
+        let own =
+            local.backup.as_ref().filter(|_| !file.document["backup"]["retention_days"].is_null());
+        Ok(Response::RetentionDays(own.map_or(days, |it| it.retention_days)))
     }
 
     async fn rotate(

@@ -235,7 +235,14 @@ impl Invitation {
         );
         let at_address = self.nodes.iter().find(|server| server.address == own);
         let name = at_address.filter(|_| args.name.is_none()).map(|server| server.name.clone());
-        let name = name.unwrap_or_else(|| questions::node_name(args, &address));
+        let name = name.map_or_else(|| questions::node_name(args, &address), Ok)?;
+        let mut others =
+            self.nodes.iter().map(|server| hathi_dcs::MemberName::from(server.name.as_str()));
+        if let Some(other) = others.find(|other| other.collides_with(&name.as_str().into())) {
+            bail!(
+                "{name} would share its replication slot with {other}; choose another name with --name"
+            );
+        }
         for server in &self.nodes {
             match (server.name == name, server.address == own, server.gone_since) {
                 (false, false, _) | (true, true, Some(_)) => {}

@@ -149,15 +149,10 @@ impl InitArgs {
     /// Returns the options with the content of `--secret-file`.
     fn with_secret(&self) -> anyhow::Result<Self> {
         let read = |file: &PathBuf| {
-            let text = if file == Path::new("-") {
-                std::io::read_to_string(std::io::stdin())
-            } else {
-                owner::read_to_string(file)
-            };
-            text.with_context(|| format!("--secret-file: {}", file.display()))
+            let secret = hathi_config::Secret::from_file(owner::read_argument(file));
+            secret.with_context(|| format!("--secret-file: {}", file.display()))
         };
-        let secret =
-            self.secret_file.as_ref().map(read).transpose()?.map(hathi_config::Secret::new);
+        let secret = self.secret_file.as_ref().map(read).transpose()?;
         Ok(Self { secret, yes: self.yes || self.report.json, ..self.clone() })
     }
 

@@ -69,7 +69,7 @@ pub async fn plan<'a>(
     Ok(NodePlan {
         args,
         cluster,
-        name: node_name(args, &address),
+        name: node_name(args, &address)?,
         address,
         others,
         floating_address,
@@ -171,7 +171,7 @@ pub async fn own_address(args: &InitArgs) -> anyhow::Result<String> {
 
 /// Prefers a host name, which stays true when the address changes. That of the machine counts only if it has this
 /// address, because copies of one image often share theirs.
-pub fn node_name(args: &InitArgs, address: &str) -> String {
+pub fn node_name(args: &InitArgs, address: &str) -> anyhow::Result<String> {
     let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let host = match address.parse::<IpAddr>() {
         Err(_) => Some(address),
@@ -179,7 +179,14 @@ pub fn node_name(args: &InitArgs, address: &str) -> String {
             .then_some(machine.as_str()),
     };
     let by_address = || format!("node-{address}").replace(['.', ':'], "-");
-    args.name.clone().or(host.map(str::to_owned)).unwrap_or_else(by_address)
+    let defect = |name: &str| hathi_dcs::MemberName::from(name).defect();
+    let host = host
+        .and_then(|host| if defect(host).is_some() { host.split('.').next() } else { Some(host) });
+    let name = args.name.clone().or(host.map(str::to_owned)).unwrap_or_else(by_address);
+    match defect(&name) {
+        Some(defect) => anyhow::bail!("the name {name:?} {defect}; choose another one with --name"),
+        None => Ok(name),
+    }
 }
 
 pub async fn starts_service(args: &InitArgs) -> anyhow::Result<bool> {

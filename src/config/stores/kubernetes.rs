@@ -1,7 +1,7 @@
 //! Reads the section `kubernetes`. (CFG-330 … CFG-338)
 
 use crate::reader::Reader;
-use crate::{BaseUnit, KubernetesPort, KubernetesSection, RoleLabels};
+use crate::{KubernetesPort, KubernetesSection, RoleLabels};
 use std::collections::BTreeMap;
 
 pub(super) fn kubernetes(section: &Reader<'_>, root: &Reader<'_>) -> Option<KubernetesSection> {
@@ -18,7 +18,7 @@ pub(super) fn kubernetes(section: &Reader<'_>, root: &Reader<'_>) -> Option<Kube
     let retriable_http_codes = codes.texts().into_iter().filter_map(|code| {
         let number = code.trim().parse::<u16>().ok().filter(|code| (400..600).contains(code));
         if number.is_none() {
-            codes.warn(format!("{code:?} is not an HTTP status from 400 to 599; ignored"));
+            codes.refuse(format!("{code:?} is not an HTTP status from 400 to 599; ignored"));
         }
         number
     });
@@ -104,8 +104,7 @@ fn ports(listed: &Reader<'_>) -> Vec<KubernetesPort> {
         if !one.is_map() {
             continue;
         }
-        let port = one.get("port").integer(BaseUnit::None, 1);
-        let port = port.and_then(|port| u16::try_from(port).ok()).unwrap_or(default.port);
+        let port = one.get("port").port().unwrap_or(default.port);
         let (name, protocol) = (one.get("name").text(), one.get("protocol").text());
         ports.push(KubernetesPort { name, port, protocol });
     }

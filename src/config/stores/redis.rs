@@ -7,8 +7,7 @@ const DEFAULT_PORT: u16 = 6379;
 const DEFAULT_SENTINEL_PORT: u16 = 26379;
 
 pub(super) fn redis(section: &Reader<'_>) -> Option<RedisSection> {
-    let port = section.get("port").integer(BaseUnit::None, 1);
-    let port = port.and_then(|port| u16::try_from(port).ok()).unwrap_or(DEFAULT_PORT);
+    let port = section.get("port").port().unwrap_or(DEFAULT_PORT);
     let sentinels = sentinels(section);
     let listed = section.first(&["hosts", "host"]);
     if !listed.is_present() && sentinels.is_none() {
@@ -22,10 +21,12 @@ pub(super) fn redis(section: &Reader<'_>) -> Option<RedisSection> {
     if section.get("sentinel").is_present() {
         section.get("sentinel").fail("is not an option; write sentinels: [host:26379]");
     }
-    let tls = section.get("use_ssl").flag().then(|| RedisTlsSection {
-        cacert: section.get("cacert").file(),
-        cert: section.get("cert").file(),
-        key: section.get("key").file(),
+    let tls = section.get("use_ssl").if_unreadable("true").boolean().unwrap_or(false).then(|| {
+        RedisTlsSection {
+            cacert: section.get("cacert").file(),
+            cert: section.get("cert").file(),
+            key: section.get("key").file(),
+        }
     });
     let number = |name: &str| {
         let parsed = section.get(name).integer(BaseUnit::None, 0);

@@ -103,6 +103,33 @@ fn a_value_is_one_line() {
     let ttl = line(None, "ttl");
     assert!(ttl.starts_with("ttl: 20  # ") && ttl.ends_with(".yml:1, which says 15"), "{ttl}");
     let copy = std::path::Path::new("/data/patroni.dynamic.json");
-    assert_eq!(line(Some(copy), "pause"), "pause: 'on'  # /data/patroni.dynamic.json");
+    assert_eq!(line(Some(copy), "pause"), "pause: true  # /data/patroni.dynamic.json");
     assert_eq!(line(None, "log.level"), "log.level: INFO  # default");
+}
+
+/// Proves CFG-460: the value in force is shown, and beside it another spelling or an unreadable value.
+#[test]
+fn a_value_is_shown_as_it_is_read() {
+    let (local, warnings) = loaded(json!({
+        "backup": {"repository": "/r", "retention_days": "90d"},
+        "postgresql": {"script_timeout": "2min"},
+    }));
+    assert_eq!(warnings, [""; 0]);
+    let dynamic = json!({
+        "synchronous_mode_strict": "y", "check_timeline": "ture", "master_start_timeout": "soon",
+        "router_pause_timeout": 60, "maximum_lag_on_failover": "2kB",
+    });
+    let listed = effective_values(&local, dynamic.as_object().unwrap(), &|_| None);
+    for (path, value, configured) in [
+        ("backup.retention_days", json!(90), json!("90d")),
+        ("postgresql.script_timeout", json!(120), json!("2min")),
+        ("synchronous_mode_strict", json!(true), json!("y")),
+        ("check_timeline", json!(true), json!("ture")),
+        ("primary_start_timeout", json!(300), json!("soon")),
+        ("router_pause_timeout", json!(10), json!(60)),
+        ("maximum_lag_on_failover", json!(2048), json!("2kB")),
+    ] {
+        let shown = listed.iter().find(|it| it.path == path).expect(path);
+        assert_eq!((&shown.value, &shown.configured), (&value, &Some(configured)), "{path}");
+    }
 }

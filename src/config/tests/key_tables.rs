@@ -565,7 +565,7 @@ fn keys_of_the_dynamic_document() {
         ("postgresql: {use_slots: off}", |it| shown(it.cluster.use_slots), "true", "false"),
         // CFG-265
         ("max_timelines_history: 20", |it| shown(it.cluster.max_timelines_history), "0", "20"),
-        // CFG-266: the older name counts only without the newer one, and a unit makes it no number.
+        // CFG-266: the older name counts only without the newer one.
         ("primary_start_timeout: 60", |it| shown(it.cluster.primary_start_timeout), "300", "60"),
         ("master_start_timeout: 50", |it| shown(it.cluster.primary_start_timeout), "300", "50"),
         (
@@ -574,7 +574,7 @@ fn keys_of_the_dynamic_document() {
             "300",
             "60",
         ),
-        ("primary_start_timeout: 5min", |it| shown(it.cluster.primary_start_timeout), "300", "300"),
+        ("primary_start_timeout: 2min", |it| shown(it.cluster.primary_start_timeout), "300", "120"),
         // CFG-267
         ("primary_stop_timeout: 30", |it| shown(it.cluster.primary_stop_timeout), "0", "30"),
         ("master_stop_timeout: 40", |it| shown(it.cluster.primary_stop_timeout), "0", "40"),
@@ -676,6 +676,7 @@ fn keys_of_the_dynamic_document() {
             "1000",
             "10000",
         ),
+        ("catch_up_timeout: 2min", |it| shown(it.cluster.catch_up_timeout_ms), "45000", "120000"),
         ("catch_up_timeout: 0", |it| shown(it.cluster.catch_up_timeout_ms), "45000", "0"),
         ("router_pause_timeout: 2", |it| shown(it.cluster.router_pause_timeout_ms), "0", "2000"),
         ("router_pause_timeout: 0.25", |it| shown(it.cluster.router_pause_timeout_ms), "0", "250"),

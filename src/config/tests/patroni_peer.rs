@@ -20,6 +20,17 @@ const INTENDED: &[(&str, &str, &str)] = &[
         "cluster.synchronous_mode",
         "An unreadable value of `synchronous_mode`",
     ),
+    ("config.synchronous_mode_strict = t | 2", "cluster.strict", "An unreadable value"),
+    ("config.check_timeline = t | 2", "cluster.check_timeline", "An unreadable value"),
+    ("file.watchdog.mode = on | 'on'", "watchdog.mode", "An unreadable value"),
+    ("config.failsafe_mode = t", "cluster.failsafe_mode", "A value with a unit"),
+    ("file.tags.nostream = y", "tags.nostream", "A value with a unit"),
+    (
+        "config.maximum_lag_on_failover = 10MB",
+        "cluster.maximum_lag_on_failover",
+        "A value with a unit",
+    ),
+    ("config.primary_start_timeout = 10s", "cluster.primary_start_timeout", "A value with a unit"),
     ("config.synchronous_node_count = 0", "cluster.node_count", "with 0 no standby is synchronous"),
     (
         "file.tags.nofailover = 'false'",
@@ -27,11 +38,11 @@ const INTENDED: &[(&str, &str, &str)] = &[
         "The text `\"false\"` as a tag",
     ),
     (
-        "config.postgresql.use_pg_rewind = 'false' | y",
+        "config.postgresql.use_pg_rewind = 'false' | perhaps",
         "postgresql.use_pg_rewind",
         "A switch that gives up data",
     ),
-    ("file.ctl.insecure = 'false' | y", "rest.insecure", "A switch that gives up data"),
+    ("file.ctl.insecure = 'false' | perhaps", "rest.insecure", "A switch that gives up data"),
     ("PATRONI_ZOOKEEPER_USE_SSL = false", "store.tls", "`PATRONI_ZOOKEEPER_USE_SSL=false`"),
     (
         "file.restapi.allowlist = 10.0.0.0/8",

@@ -56,10 +56,25 @@ fn secrets_may_stand_in_files() {
     assert!(warnings[0].to_string().contains("superuser.password_file: other users can read"));
     let error = read(section("/no/such/file"), &[]).unwrap_err().to_string();
     assert!(error.contains("superuser.password_file: /no/such/file: "), "{error}");
+    let error = read(section(&secret("empty", "\n", 0o600)), &[]).unwrap_err().to_string();
+    assert!(error.contains("empty: the first line is empty"), "{error}");
     let both = json!({"postgresql": {"authentication": {"superuser": {"password_file": open}}}});
     let (local, warnings) = read(both, &[("HOME", "/home/x")]).unwrap();
     assert!(warnings[0].to_string().contains("is not read"), "{warnings:?}");
     assert_eq!(password(&local.postgresql.authentication.superuser).as_deref(), Some("geheim"));
+}
+
+/// Proves CFG-005 (another encoding).
+#[test]
+fn a_file_that_is_not_utf8_is_refused_with_the_line() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (bytes, line) in
+        [(&b"a: 1\r\n# M\xfcnchen\r\n"[..], 2), (b"\xff\xfea\0", 1), (b"a\0:\0", 1)]
+    {
+        std::fs::write(&file, bytes).unwrap();
+        let error = load(Some(file.path()), &Environment::new(), ALL_STORES).unwrap_err();
+        assert!(error.to_string().contains(&format!("line {line} is not UTF-8")), "{error}");
+    }
 }
 
 /// Proves CFG-462: a number that people read otherwise than YAML causes a warning, with its line and without its

@@ -17,8 +17,8 @@ use hathi_pgclient::client_parameters::{ClientParameters, ClientTarget, GivenLog
 use hathi_pgclient::conninfo::ServerAddress;
 use hathi_pgclient::session::SqlError;
 use hathi_pgclient::statements::{StatementResult, StatementSession, StatementsAnswer};
+use hathi_process::owner;
 use serde_json::{Value, json};
-use std::path::Path;
 use std::time::Duration;
 
 /// Time limit of a login, in milliseconds. (CTL-071)
@@ -119,13 +119,7 @@ async fn read_sql(arguments: &QueryArguments) -> Result<String, CtlError> {
     };
     let label = file.display().to_string();
     // stdin may keep the thread waiting, but not Ctrl-C.
-    let read = hathi_tasks::spawn_blocking(move || {
-        if file.as_path() == Path::new("-") {
-            std::io::read_to_string(std::io::stdin())
-        } else {
-            hathi_process::owner::read_to_string(&file)
-        }
-    });
+    let read = hathi_tasks::spawn_blocking(move || owner::text(&owner::read_argument(&file)?));
     let read = read.await.unwrap_or_else(|why| Err(std::io::Error::other(why)));
     read.map_err(|why| {
         CtlError::Usage(format!("Invalid value for '--file' / '-f': '{label}': {why}"))
@@ -321,10 +315,14 @@ impl Query<'_> {
             let columns = vec![Column::left("command_tag")];
             return (!is_text).then_some(Table { title: None, columns, rows, delimiter });
         };
+        let shown = |text: &str| match self.arguments.format {
+            Format::Tsv => escape(text, &self.arguments.delimiter),
+            _ => text.to_owned(),
+        };
         let value = |type_oid: u32, text: &Option<String>| match text {
             None if is_text => self.arguments.null.as_str().into(),
             None => Value::Null,
-            Some(text) if is_text => text.as_str().into(),
+            Some(text) if is_text => shown(text).into(),
             Some(text) => json_values::value(type_oid, text),
         };
         let row = |row: &Vec<Option<String>>| {
@@ -332,7 +330,7 @@ impl Query<'_> {
         };
         Some(Table {
             title: None,
-            columns: columns.iter().map(|column| Column::left(&column.name)).collect(),
+            columns: columns.iter().map(|column| Column::left(shown(&column.name))).collect(),
             rows: result.rows.iter().map(row).collect(),
             delimiter,
         })
@@ -356,6 +354,16 @@ impl Query<'_> {
     }
 }
 
+/// Escapes what would end a value or a line early, as the text format of `COPY` does.
+fn escape(text: &str, delimiter: &str) -> String {
+    let escape = |c: char| match c {
+        '\t' | '\n' | '\r' | '\\' => c.escape_default().to_string(),
+        c if delimiter.starts_with(c) && !c.is_control() => format!("\\{c}"),
+        c => c.to_string(),
+    };
+    text.chars().map(escape).collect()
+}
+
 /// A result in the document of `--json`.
 fn document(result: &StatementResult) -> Value {
     let columns = result.columns.as_deref().unwrap_or_default();
@@ -372,4 +380,14 @@ fn document(result: &StatementResult) -> Value {
         "columns": names.collect::<Vec<_>>(),
         "rows": result.rows.iter().map(row).collect::<Vec<_>>(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    /// Proves CTL-356 (the values of a query).
+    #[test]
+    fn different_values_stay_different() {
+        assert_eq!(super::escape("a\tb\r\n\\n, ä;", "\t"), r"a\tb\r\n\\n, ä;");
+        assert_eq!(super::escape("a;b", ";"), r"a\;b");
+    }
 }

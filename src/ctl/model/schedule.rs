@@ -9,6 +9,8 @@ use chrono::{
     TimeZone, Timelike,
 };
 use hathi_dcs::timestamp::{self, ParsedTimestamp};
+use std::collections::BTreeSet;
+use std::ffi::CStr;
 
 /// Reads a time; `None` for `now` and an empty text. Without a zone it is local time, and without a date it is today.
 ///
@@ -28,7 +30,8 @@ pub fn parse(text: &str) -> Result<Option<DateTime<FixedOffset>>, CtlError> {
     at.map(Some).ok_or_else(|| {
         CtlError::refused(format!(
             "Unable to parse scheduled timestamp ({text}). It should be in an unambiguous format (e.g. ISO 8601): \
-             YYYY-MM-DDTHH:MM[:SS][+HH:MM], HH:MM, tomorrow HH:MM, in 2 hours, or now"
+             YYYY-MM-DDTHH:MM[:SS][+HH:MM], HH:MM, tomorrow HH:MM, in 2 hours, or now{}",
+            zone_hint(&input)
         ))
     })
 }
@@ -50,9 +53,24 @@ pub fn parse_past(text: &str) -> Result<Option<DateTime<FixedOffset>>, CtlError>
     };
     at.map(Some).ok_or_else(|| {
         CtlError::refused(format!(
-            "{text:?} is not a valid time in the past; examples: 03:00, yesterday 03:00, 2 hours ago, 2026-11-23T03:00"
+            "{text:?} is not a valid time in the past; examples: 03:00, yesterday 03:00, 2 hours ago, 2026-11-23T03:00{}",
+            zone_hint(&input)
         ))
     })
+}
+
+/// Returns the end of an error message, if the zone is all that is wrong with the text.
+fn zone_hint(text: &str) -> &'static str {
+    let is_time =
+        |text: &str| parse_absolute(&format!("{text} utc"), Local::now().date_naive()).is_some();
+    let (time, zone) = text.rsplit_once(' ').unwrap_or_default();
+    if is_time(text) {
+        "; this local time occurs twice or never, because the clocks change: add an offset, such as +01"
+    } else if zone.chars().all(|c| c.is_ascii_alphabetic()) && is_time(time) {
+        "; only UTC and this machine's zone are known by name: write an offset, such as +01"
+    } else {
+        ""
+    }
 }
 
 /// Reads the value of `--time` for a restore.
@@ -105,10 +123,16 @@ fn parse_duration(text: &str) -> Option<TimeDelta> {
 
 /// Reads a date, a time of day with an optional zone, or both, from text in lower case. A date alone means midnight.
 fn parse_absolute(text: &str, today: NaiveDate) -> Option<DateTime<FixedOffset>> {
-    // Scripts pass the output of `date`. Of the names of zones only UTC has a single meaning.
-    for format in ["%a %b %e %T utc %Y", "%a %b %e %I:%M:%S %p utc %Y"] {
+    // The output of `date` in the C locale and the English ones. The zone is its last word, or stands before the year.
+    for format in [
+        "%a %b %e %T %Z %Y",
+        "%a %b %e %r %Z %Y",
+        "%a %e %b %T %Z %Y",
+        "%a %e %b %Y %T %Z",
+        "%a %e %b %Y %r %Z",
+    ] {
         if let Ok(at) = NaiveDateTime::parse_from_str(text, format) {
-            return Some(at.and_utc().fixed_offset());
+            return in_zone(at, text.rsplit(' ').nth(usize::from(format.ends_with('Y')))?);
         }
     }
     if let Ok(at) = DateTime::parse_from_str(text, "%a, %d %b %Y %T %z") {
@@ -116,6 +140,7 @@ fn parse_absolute(text: &str, today: NaiveDate) -> Option<DateTime<FixedOffset>>
     }
     let (date, rest) =
         split_date(text, today).map_or((None, text), |(date, rest)| (Some(date), rest));
+    let rest = rest.replace(',', "."); // `date -Ins`
     let zone_at = rest.find(|c| !matches!(c, '0'..='9' | ':' | '.')).unwrap_or(rest.len());
     let (time, zone) = rest.split_at(zone_at);
     let time = match time.len() {
@@ -129,14 +154,34 @@ fn parse_absolute(text: &str, today: NaiveDate) -> Option<DateTime<FixedOffset>>
         }
         _ => return None,
     };
-    let at = date.unwrap_or(today).and_time(time);
-    if zone.is_empty() {
-        // Of the two moments at the end of summer time this is the first.
-        return Local.from_local_datetime(&at).earliest().map(|at| at.fixed_offset());
+    in_zone(date.unwrap_or(today).and_time(time), zone.trim())
+}
+
+/// Places a time in a zone: an offset, UTC, or this machine's, with or without its name. Other names have several
+/// meanings. A local time that occurs twice needs the name.
+fn in_zone(at: NaiveDateTime, zone: &str) -> Option<DateTime<FixedOffset>> {
+    if let ParsedTimestamp::At(at) = timestamp::read(&format!("{}{zone}", at.format("%FT%T%.f"))) {
+        return Some(at);
     }
-    match timestamp::read(&format!("{}{zone}", at.format("%Y-%m-%dT%H:%M:%S%.f"))) {
-        ParsedTimestamp::At(at) => Some(at),
-        ParsedTimestamp::WithoutZone | ParsedTimestamp::Unreadable => None,
+    let moments = Local.from_local_datetime(&at);
+    let is_meant = |moment: &DateTime<Local>| {
+        moment.with_timezone(&Local).naive_local() == at
+            && (zone.is_empty()
+                || zone_name(moment).is_some_and(|name| name.eq_ignore_ascii_case(zone)))
+    };
+    let meant: BTreeSet<_> =
+        [moments.earliest(), moments.latest()].into_iter().flatten().filter(is_meant).collect();
+    meant.first().filter(|_| meant.len() == 1).map(DateTime::fixed_offset)
+}
+
+/// Returns the name of this machine's zone at a moment, such as `CEST`. chrono knows only the offset.
+fn zone_name(moment: &DateTime<Local>) -> Option<String> {
+    // SAFETY: zeros are a valid `tm`, and its `tm_zone` stays null or points to a string that the C library keeps.
+    unsafe {
+        let mut fields: libc::tm = std::mem::zeroed();
+        libc::localtime_r(&moment.timestamp(), &mut fields);
+        (!fields.tm_zone.is_null())
+            .then(|| CStr::from_ptr(fields.tm_zone).to_string_lossy().into_owned())
     }
 }
 
@@ -238,7 +283,7 @@ mod tests {
             "Monday 10:00",
             "28 Dec 10:00",
             "Tue Dec 28 10:00:00 UTC 2026",
-            "Mon Dec 28 10:00:00 CET 2026",
+            "Mon Dec 28 10:00:00 AKDT 2026",
             "21:00 GMT+3",
             "2026-12-23 21:00 AKDT",
         ] {
@@ -246,7 +291,41 @@ mod tests {
             let start = format!(
                 "Unable to parse scheduled timestamp ({text}). It should be in an unambiguous format (e.g. ISO 8601)"
             );
-            assert!(error.starts_with(&start) && error.ends_with("in 2 hours, or now"), "{error}");
+            assert!(error.starts_with(&start) && error.contains("in 2 hours, or now"), "{error}");
+        }
+    }
+
+    /// Proves CTL-376 (the zone of this machine). The zone belongs to the process, so the test runs in one of its own.
+    #[test]
+    fn times_are_read_as_the_log_and_date_print_them() {
+        const BERLIN: &str = "CET-1CEST,M3.5.0,M10.5.0/3";
+        if std::env::var("TZ").as_deref() != Ok(BERLIN) {
+            let mut test = std::process::Command::new(std::env::current_exe().unwrap());
+            let run =
+                test.arg("as_the_log_and_date_print_them").env("TZ", BERLIN).output().unwrap();
+            let said = String::from_utf8_lossy(&run.stdout);
+            return assert!(said.contains(" 1 passed"), "{said}");
+        }
+        for (text, utc) in [
+            ("2025-01-06 14:02:46.500 CET", "2025-01-06 13:02:46.500 UTC"),
+            ("2025-01-06T14:02:46,500000000+01:00", "2025-01-06 13:02:46.500 UTC"),
+            ("Mon Jan  6 14:02:46 CET 2025", "2025-01-06 13:02:46 UTC"),
+            ("Mon Jan  6 14:02:46 -03 2025", "2025-01-06 17:02:46 UTC"),
+            ("Mon  6 Jan 14:02:46 GMT 2025", "2025-01-06 14:02:46 UTC"),
+            ("Mon 06 Jan 2025 02:02:46 PM CET", "2025-01-06 13:02:46 UTC"),
+            ("2025-10-26 02:30:00 CEST", "2025-10-26 00:30:00 UTC"),
+            ("2025-10-26 02:30:00 CET", "2025-10-26 01:30:00 UTC"),
+            ("2025-10-26 03:00", "2025-10-26 02:00:00 UTC"),
+        ] {
+            assert_eq!(parse_restore_time(text).map(|at| at.to_string()).as_deref(), Ok(utc));
+        }
+        for (text, cause) in [
+            ("2025-10-26 02:30", "twice or never"),
+            ("2025-03-30 02:30", "twice or never"),
+            ("2025-01-06 14:00 CEST", "known by name"),
+            ("2025-01-06 14:00 EST", "known by name"),
+        ] {
+            assert!(parse_restore_time(text).unwrap_err().contains(cause), "{text}");
         }
     }
 

@@ -71,6 +71,7 @@ fn choose_without(
             || is_left_over(view, member, sender)
             || cascades(member, &pg.replication.senders)
             || !unknown_standbys::foreign_senders(pg, &member.name).is_empty()
+            || unknown_standbys::name_defect(view, &member.name).is_some()
             || candidates.iter().any(|other| other.member.name == member.name)
         {
             continue;

@@ -11,7 +11,7 @@
 
 use crate::context::Cycle;
 use crate::rules::sync::is_same_name;
-use hathi_dcs::MemberName;
+use hathi_dcs::{ClusterView, MemberName};
 use hathi_model::observation::{Observation, WalSender};
 
 /// The connections that PostgreSQL may take for this member's, but that are, or may be, another
@@ -45,10 +45,26 @@ pub fn counts_for_member(pg: &Observation, sender: &WalSender) -> bool {
     sender.alias || !all.any(|other| other.alias && is_same_name(&other.name, &sender.name))
 }
 
-/// Notes and reports which members cannot be synchronous standbys for this reason.
+/// Says why a confirmation under this name would prove nothing about the member. New members with such a name do not
+/// start, but Patroni and older versions accepted it.
+pub fn name_defect(view: &ClusterView, name: &MemberName) -> Option<&'static str> {
+    // PostgreSQL cuts the other name too.
+    let cut =
+        |other: &MemberName| MemberName::from(other.as_str().get(..63).unwrap_or(other.as_str()));
+    let mut others = view.members.iter().map(|it| &it.name).filter(|other| *other != name);
+    let is_confused = others.any(|other| is_same_name(&cut(other), name));
+    name.defect().or(is_confused.then_some("is the same to PostgreSQL as that of another member"))
+}
+
+/// Notes and reports which members cannot be synchronous standbys because of their names.
 pub fn report_namesakes(cycle: &mut Cycle<'_>) {
     let mut lines = Vec::new();
     for member in cycle.view.members.iter().filter(|member| member.name != cycle.settings.me) {
+        if let Some(defect) = name_defect(&cycle.view, &member.name) {
+            let name = &member.name;
+            lines
+                .push(format!("{name} is not a synchronous standby: its name {defect}; rename it"));
+        }
         let strangers = foreign_senders(&cycle.pg, &member.name);
         if strangers.is_empty() {
             continue;

@@ -207,3 +207,10 @@ fn a_standby_that_could_take_over_goes_first() {
     case.settings.synchronous.mode = SynchronousMode::Quorum;
     assert_eq!(case.chosen(), "d c b", "a quorum loses no voter");
 }
+
+/// `/sync` would take `x,y` for two other members, and PostgreSQL would accept any standby for `*`, and `D` for `d`.
+#[test]
+fn a_member_with_an_ambiguous_name_is_not_chosen() {
+    let case = Case::new(&["b", "x,y", "*", "d", "D"].map(|name| (name, "{}", Some(1000))));
+    assert_eq!(choose(&case.settings, &case.view, &case.pg, &[]), ["b".into()]);
+}

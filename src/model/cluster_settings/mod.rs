@@ -9,8 +9,8 @@
 //! ```
 //!
 //! The reader is a function of `readers.rs`. It gets the keys of its row in their order, and returns the fields of the
-//! row. It decides what an unreadable value counts as: the default, unless that could make a second primary or lose a
-//! row. (CFG-038, CFG-495)
+//! row. It decides what an unreadable value counts as: the default, unless that
+//! protects less. (CFG-038, CFG-495)
 //!
 //! The keys below `postgresql` that the file of a node may set too are read by the crate `config`.
 
@@ -146,12 +146,12 @@ settings! {
         /// The WAL in bytes that a replica may lack and still take part in an automatic failover. (CFG-263)
         maximum_lag_on_failover: u64 = bytes {
             "maximum_lag_on_failover" = 1_048_576 =>
-                "bytes, without a unit | | at once | A standby that is further behind the leader's last published \
+                "bytes, or a size such as `16MB` | | at once | A standby that is further behind the leader's last published \
                  position is not promoted automatically. In the synchronous modes the limit does not apply to a \
                  standby that has every confirmed commit.";
         }
         /// A member on an older timeline than the cluster's takes part in no leader race. (CFG-272)
-        check_timeline: bool = flag {
+        check_timeline: bool = protection {
             "check_timeline" = false =>
                 "boolean | | at once | Keeps a standby on an older timeline than the cluster's from being promoted.";
         }
@@ -163,14 +163,14 @@ settings! {
                  means all of that kind. | no such key.";
         }
         /// Seconds; 0: fail over at once if another member can take over. (CFG-266)
-        primary_start_timeout: u32 = number {
+        primary_start_timeout: u32 = seconds {
             "primary_start_timeout" | "master_start_timeout" = 300 =>
                 "seconds | | at once | The time that a crashed primary is given to restart before another member \
                  takes over. With 0 another member takes over at once, if one can. A primary that hangs for this \
                  time, and for at least `ttl`, is replaced. The second name is an older alias.";
         }
         /// Seconds that a stop may take before it turns immediate; 0: no limit. (HA-106, CFG-267)
-        primary_stop_timeout: u32 = number {
+        primary_stop_timeout: u32 = seconds {
             "primary_stop_timeout" | "master_stop_timeout" = 0 =>
                 "seconds | | at once | In synchronous mode, the time after which a primary that does not stop is \
                  killed; 0 means no limit. The second name is an older alias.";
@@ -190,7 +190,7 @@ settings! {
                  promoted. | no such key.";
         }
         /// Seconds that the election waits while WAL still arrives; 0: it begins at once. (CFG-420)
-        primary_race_backoff: u32 = number {
+        primary_race_backoff: u32 = seconds {
             "primary_race_backoff" = 0 =>
                 "seconds | | at once | Delays the election for a free leader lock while WAL still arrives from the \
                  primary. | not in 4.1.5.";
@@ -281,7 +281,7 @@ settings! {
                  [sites](../sites.md#synchronous-standbys) from which the primary takes its synchronous standbys. | \
                  4.1.5 has no such key; it is proposed for its next release.";
             "maximum_lag_on_syncnode" = -1 =>
-                "bytes, without a unit | | at once | A synchronous standby that lags more is replaced by another one; \
+                "bytes, or a size such as `16MB` | | at once | A synchronous standby that lags more is replaced by another one; \
                  0 or less means no limit.";
         }
     }

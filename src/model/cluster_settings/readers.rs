@@ -1,11 +1,11 @@
 //! The readers that the rows of the table name.
 
-use crate::entry::Entry;
-use crate::numbers::{BaseUnit, boolean, integer};
+use crate::entry::{Entry, as_seconds};
+use crate::numbers::{BaseUnit, boolean, integer, switch};
 use crate::settings::{
     CrossSiteMode, IgnoredSlot, PermanentSlot, StandbyCluster, SynchronousMode, SynchronousSettings,
 };
-use hathi_dcs::Timing;
+use hathi_dcs::{Timing, is_truthy};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -45,6 +45,11 @@ pub(super) fn flag(setting: &Setting<'_>) -> bool {
     setting.read(|entry| entry.boolean())
 }
 
+/// Reads a switch that protects data, so an unreadable value is on.
+pub(super) fn protection(setting: &Setting<'_>) -> bool {
+    setting.read(|entry| entry.if_unreadable("true").boolean())
+}
+
 pub(super) fn names(setting: &Setting<'_>) -> Vec<String> {
     setting.entry.texts()
 }
@@ -59,9 +64,9 @@ pub(super) fn number(setting: &Setting<'_>) -> u32 {
     saturated(setting.read(|entry| entry.integer(BaseUnit::None, 0)))
 }
 
-/// Reads bytes without a unit.
+/// Reads bytes, or a size with a unit, such as `16MB`.
 pub(super) fn bytes(setting: &Setting<'_>) -> u64 {
-    setting.read(|entry| entry.integer(BaseUnit::None, 0)).unsigned_abs()
+    setting.read(|entry| entry.integer(BaseUnit::Bytes, 0)).unsigned_abs()
 }
 
 /// Reads whole seconds, or a time with a unit, such as `2h`.
@@ -69,9 +74,9 @@ pub(super) fn seconds(setting: &Setting<'_>) -> u32 {
     saturated(setting.read(|entry| entry.integer(BaseUnit::Seconds, 0)))
 }
 
-/// Reads whole seconds without a unit, and returns milliseconds.
+/// As [`seconds`], and returns milliseconds.
 pub(super) fn whole_seconds_as_ms(setting: &Setting<'_>) -> u64 {
-    u64::from(number(setting)) * 1000
+    u64::from(seconds(setting)) * 1000
 }
 
 fn saturated(number: i64) -> u32 {
@@ -82,11 +87,13 @@ fn saturated(number: i64) -> u32 {
 pub(super) fn milliseconds(limits: RangeInclusive<u64>, setting: &Setting<'_>) -> u64 {
     let (entry, (min, max)) = (&setting.entry, limits.into_inner());
     if min == 0 && entry.is_present() && !entry.is_given() {
+        entry.note_reading(0);
         return 0;
     }
     let configured = setting.read(|entry| entry.milliseconds());
     let used = configured.clamp(min, max);
     if used != configured {
+        entry.note_reading(as_seconds(used));
         let [least, most, used] = [min, max, used].map(|ms| ms as f64 / 1000.0);
         entry.warn(match min {
             0 => format!("is more than {most} seconds, which are used"),
@@ -96,14 +103,17 @@ pub(super) fn milliseconds(limits: RangeInclusive<u64>, setting: &Setting<'_>) -
     used
 }
 
-/// Reads the timing. A value that is no number counts as absent; every correction is a warning. (CFG-037, CFG-038)
+/// Reads the timing; every correction is a warning. A unit is refused, because a member with Patroni would go on with
+/// another lease. (CFG-037, CFG-038)
 pub(super) fn timing(ttl: &Setting<'_>, loop_wait: &Setting<'_>, retry: &Setting<'_>) -> Timing {
     let read = |setting: &Setting<'_>| {
         saturated(setting.read(|entry| {
             let number = integer(entry.raw()?, BaseUnit::None);
             if number.is_none() {
-                entry
-                    .warn(format!("is not a whole number of seconds; {} is used", setting.default));
+                let used = &setting.default;
+                entry.refuse(format!(
+                    "is not a whole number of seconds without a unit; {used} is used"
+                ));
             }
             number
         }))
@@ -132,16 +142,19 @@ pub(super) fn timing(ttl: &Setting<'_>, loop_wait: &Setting<'_>, retry: &Setting
     configured
 }
 
-/// Returns whether the cluster is paused, and whether the value is neither true nor false. (CFG-495)
+/// Returns whether the cluster is paused, and whether the value is neither true nor false. Only Patroni's spellings count,
+/// because members that disagree about a pause could make two primaries. (CFG-495)
 pub(super) fn pause(setting: &Setting<'_>) -> (bool, bool) {
     let is_unclear = setting.entry.is_given() && setting.entry.raw().and_then(boolean).is_none();
     if is_unclear {
-        setting.entry.warn(
+        setting.entry.refuse(
             "is neither true nor false: PostgreSQL is managed and fenced as without a pause, and no standby \
              is promoted unless an operator asks for it, as during a pause",
         );
     }
-    (setting.read(|entry| boolean(entry.raw()?)), is_unclear)
+    let is_paused = setting.read(|entry| boolean(entry.raw()?));
+    setting.entry.note_reading(is_paused);
+    (is_paused, is_unclear)
 }
 
 /// Returns the synchronous replication that is asked for, whether its mode is on, and the count if hathi may change it.
@@ -155,10 +168,11 @@ pub(super) fn synchronous(
 ) -> (SynchronousSettings, bool, Option<u32>) {
     let settings = SynchronousSettings {
         mode: mode.read(synchronous_mode),
-        strict: flag(strict),
+        strict: protection(strict),
         node_count: number(count),
-        maximum_lag: maximum_lag.read(|entry| entry.integer(BaseUnit::None, -1)),
-        cross_site: word(&CrossSiteMode::NAMES, cross_site),
+        maximum_lag: maximum_lag.read(|entry| entry.integer(BaseUnit::Bytes, i64::MIN)),
+        cross_site: cross_site
+            .read(|entry| entry.if_unreadable("prefer_remote").word(&CrossSiteMode::NAMES)),
     };
     let chosen = automatic.entry.integer(BaseUnit::None, 0).and(automatic.entry.raw());
     // hathi writes plain numbers, and never a count of 1, so an operator can insist on that count.
@@ -171,19 +185,12 @@ pub(super) fn synchronous(
 /// Reads a boolean or `quorum`. Any other value counts as `true`: its author wanted commits to wait
 /// for a standby. (CFG-268, CFG-495)
 fn synchronous_mode(entry: &Entry<'_>) -> Option<SynchronousMode> {
-    Some(match entry.raw()? {
-        _ if !entry.is_given() => SynchronousMode::Off,
-        Value::String(text) if text.trim().eq_ignore_ascii_case("quorum") => {
-            SynchronousMode::Quorum
+    entry.if_unreadable("true").convert("true, false or quorum", |value| {
+        if value.as_str().is_some_and(|text| text.trim().eq_ignore_ascii_case("quorum")) {
+            return Some((SynchronousMode::Quorum, "quorum".into()));
         }
-        value => match boolean(value) {
-            Some(true) => SynchronousMode::Priority,
-            Some(false) => SynchronousMode::Off,
-            None => {
-                entry.warn("is neither true, false nor quorum; true is used, which loses no row");
-                SynchronousMode::Priority
-            }
-        },
+        let is_on = is_truthy(value) && switch(value)?;
+        Some((if is_on { SynchronousMode::Priority } else { SynchronousMode::Off }, is_on.into()))
     })
 }
 
@@ -194,7 +201,8 @@ pub(super) fn use_slots(setting: &Setting<'_>) -> bool {
         return flag(setting);
     }
     setting.entry.raw().and_then(boolean).unwrap_or_else(|| {
-        setting.entry.warn("is neither true nor false, and counts as false, as in Patroni");
+        setting.entry.refuse("is neither true nor false, and counts as false, as in Patroni");
+        setting.entry.note_reading(false);
         false
     })
 }
@@ -253,7 +261,7 @@ fn ignored_slots(entry: &Entry<'_>) -> Vec<Value> {
 fn permanent_slots(entry: &Entry<'_>) -> (Map<String, Value>, Vec<Value>) {
     match entry.raw() {
         Some(Value::Array(list)) if !list.is_empty() => {
-            entry.warn(
+            entry.refuse(
                 "is a list, a mapping of slots is expected; the slots it names are neither made nor dropped",
             );
             let name = |value: &Value| match value {
@@ -287,7 +295,7 @@ pub(super) fn standby_cluster(
     if !section.raw()?.is_object() {
         let is_on = section.is_given() && section.raw().and_then(boolean) != Some(false);
         if is_on {
-            section.warn(
+            section.refuse(
                 "is not a mapping: the cluster counts as a standby cluster without a source, and has no \
                  primary; write host and port below it, or remove it",
             );
@@ -296,7 +304,7 @@ pub(super) fn standby_cluster(
     }
     let non_blank = |text: Option<String>| text.filter(|text| !text.trim().is_empty());
     let standby = StandbyCluster {
-        port: port.entry.integer(BaseUnit::None, 1).and_then(|port| u16::try_from(port).ok()),
+        port: port.entry.port(),
         host: non_blank(match host.entry.raw() {
             Some(Value::Array(_)) => Some(host.entry.texts().join(",")),
             _ => host.entry.text(),

@@ -51,6 +51,21 @@ fn each_spelling_of_a_switch_has_one_meaning() {
     }
 }
 
+/// Proves CFG-495: a stored value that cannot be read does not turn a protection off.
+#[test]
+fn an_unreadable_value_protects_no_less() {
+    for (value, is_on) in [("y", true), ("T", true), ("ture", true), ("n", false), ("", false)] {
+        let got = stored(&json!({
+            "synchronous_mode": value, "synchronous_mode_strict": value, "check_timeline": value,
+        }));
+        let switches = [got.is_synchronous_mode_set, got.synchronous.strict, got.check_timeline];
+        assert_eq!(switches, [is_on; 3], "{value}");
+    }
+    let got = stored(&json!({"synchronous_cross_site": "remote", "failsafe_mode": "ture"}));
+    assert_eq!(got.synchronous.cross_site, crate::settings::CrossSiteMode::PreferRemote);
+    assert!(!got.failsafe_mode);
+}
+
 /// Proves CFG-277, CFG-282: a standby cluster has no synchronous mode, but its `/sync` is kept.
 #[test]
 fn only_a_source_makes_a_standby_cluster() {

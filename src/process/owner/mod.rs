@@ -245,7 +245,33 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
 /// Like [`read`], for text.
 ///
 /// # Errors
-/// As for [`read`], or the file is not UTF-8.
+/// As for [`read`] and [`text`].
 pub fn read_to_string(path: &Path) -> io::Result<String> {
-    io::read_to_string(read(path)?.as_slice())
+    text(&read(path)?)
+}
+
+/// Like [`read`], but `-` is the standard input.
+///
+/// # Errors
+/// As for [`read`].
+pub fn read_argument(path: &Path) -> io::Result<Vec<u8>> {
+    if path != Path::new("-") {
+        return read(path);
+    }
+    let mut bytes = Vec::new();
+    io::Read::read_to_end(&mut io::stdin(), &mut bytes).map(|_| bytes)
+}
+
+/// Returns the text of a file that a person has saved, without a byte order mark.
+///
+/// # Errors
+/// The first line that is not UTF-8.
+pub fn text(bytes: &[u8]) -> io::Result<String> {
+    // UTF-16 has zero bytes.
+    let is_wrong = |line: &[u8]| line.contains(&0) || str::from_utf8(line).is_err();
+    if let Some(index) = bytes.split(|byte| *byte == b'\n').position(is_wrong) {
+        let why = format!("line {} is not UTF-8 text; save the file as UTF-8", index + 1);
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    }
+    Ok(String::from_utf8_lossy(bytes).trim_start_matches('\u{feff}').to_owned())
 }

@@ -2,9 +2,10 @@
 
 use super::EditConfigArguments;
 use crate::outcome::CtlError;
-use hathi_config::{ServerRole, merge, parse_yaml};
+use hathi_config::{ServerRole, merge, parse_yaml, python_text};
+use hathi_process::owner;
 use serde_json::{Map, Value};
-use std::path::Path;
+use std::path::PathBuf;
 
 /// Returns the configuration after all changes of the arguments; `None` if they ask for none.
 ///
@@ -41,12 +42,9 @@ pub async fn apply_arguments(
 /// Reads a YAML file that holds a mapping; `-` is stdin.
 async fn read_document(option: &str, file: &str) -> Result<Map<String, Value>, CtlError> {
     let name = if file == "-" { "standard input" } else { file };
-    let path = file.to_owned();
+    let path = PathBuf::from(file);
     // stdin may keep the thread waiting, but not Ctrl-C.
-    let text = hathi_tasks::spawn_blocking(move || match path.as_str() {
-        "-" => std::io::read_to_string(std::io::stdin()),
-        path => hathi_process::owner::read_to_string(Path::new(path)),
-    });
+    let text = hathi_tasks::spawn_blocking(move || owner::text(&owner::read_argument(&path)?));
     let text = text.await.unwrap_or_else(|why| Err(std::io::Error::other(why)));
     let text = text.map_err(|why| CtlError::refused(format!("{option} {name}: {why}")))?;
     match parse_yaml(name, &text) {
@@ -63,8 +61,21 @@ fn has_parameters(key: &str) -> bool {
     key == "parameters" || ServerRole::ALL.iter().any(|role| role.parameters_key() == key)
 }
 
+/// Returns the value of a parameter as it is typed, without quotes around all of it. YAML would make 83 of `0123`. A
+/// number that keeps its spelling is stored as a number, as by `patronictl`.
+fn parameter_value(text: &str) -> Value {
+    let is_quoted =
+        ['\'', '"'].iter().any(|quote| text.starts_with(*quote) && text.ends_with(*quote));
+    match parse_yaml("", text) {
+        _ if matches!(text.trim(), "" | "null") => Value::Null,
+        Ok(value @ Value::String(_)) if is_quoted => value,
+        Ok(value @ Value::Number(_)) if python_text(&value) == text => value,
+        Ok(_) | Err(_) => text.into(),
+    }
+}
+
 /// Applies `a.b=value`. The value is YAML, and null removes the key. Below `postgresql.parameters`, and the parameters
-/// of one role, the rest of the path is one name, because extensions have dots in theirs. (CTL-212)
+/// of one role, the value is text, and the rest of the path is one name, because extensions have dots in theirs. (CTL-212)
 fn apply_setting(
     document: &mut Map<String, Value>,
     setting: &str,
@@ -72,16 +83,19 @@ fn apply_setting(
 ) -> Result<(), CtlError> {
     let wrong = |why: &str| CtlError::refused(format!("Invalid parameter setting {setting}{why}"));
     let (path, text) = setting.split_once('=').ok_or_else(|| wrong(""))?;
+    let text = if path.ends_with(' ') { text.trim_start() } else { text };
     let path = format!("{prefix}{}", path.trim());
     let section = path.strip_prefix("postgresql.").and_then(|rest| rest.split_once('.'));
-    let parts: Vec<&str> = match section {
-        Some((section, name)) if has_parameters(section) => vec!["postgresql", section, name],
-        _ => path.split('.').collect(),
+    let (parts, value) = match section {
+        Some((section, name)) if has_parameters(section) => {
+            (vec!["postgresql", section, name], Ok(parameter_value(text)))
+        }
+        _ => (path.split('.').collect(), parse_yaml("value", text)),
     };
     if parts.iter().any(|part| part.is_empty()) {
         return Err(wrong(": a part of its name is empty"));
     }
-    let value = parse_yaml("value", text).map_err(|problem| {
+    let value = value.map_err(|problem| {
         wrong(&format!(": {}; put the value in quotes if it is text", problem.text))
     })?;
     set_path(document, &parts, value);
@@ -197,6 +211,33 @@ mod tests {
         assert_eq!(error.to_string(), "Invalid parameter setting a");
         for wrong in ["=1", "a..b=1", "a=[1"] {
             assert!(apply_setting(&mut Map::new(), wrong, "").is_err(), "{wrong}");
+        }
+    }
+
+    /// Proves CTL-212 (the value of a parameter).
+    #[test]
+    fn a_parameter_keeps_its_spelling() {
+        for text in [
+            "0123",
+            "1.10",
+            "NO",
+            "on",
+            "12:30",
+            "floor #3",
+            "%m [%p] ",
+            "a: b",
+            "~",
+            r#""$user", public"#,
+        ] {
+            assert_eq!(parameter_value(text), text);
+        }
+        for (text, value) in [
+            ("200", json!(200)),
+            ("'it''s'", json!("it's")),
+            ("''", json!("")),
+            ("null", json!(null)),
+        ] {
+            assert_eq!(parameter_value(text), value, "{text}");
         }
     }
 

@@ -46,8 +46,8 @@ pub async fn edit(
     loop {
         std::fs::write(file.path(), format!("{marks}{text}")).map_err(io_error)?;
         run_editor(console, &program, file.path()).await?;
-        let edited = std::fs::read_to_string(file.path()).map_err(io_error)?;
-        let edited = without_marks(&edited);
+        let saved = std::fs::read(file.path()).map_err(io_error)?;
+        let edited = without_marks(&String::from_utf8_lossy(&saved));
         let fault = match parse_document(&edited) {
             Ok(None) => return Ok(before.clone()),
             Ok(Some(document)) => {
@@ -112,6 +112,10 @@ fn without_marks(text: &str) -> String {
 
 /// Returns the configuration; `None` if the file was emptied.
 fn parse_document(text: &str) -> Result<Option<Map<String, Value>>, TextFault> {
+    if let Some(index) = text.lines().position(|line| line.contains(char::REPLACEMENT_CHARACTER)) {
+        let text = "a character is not UTF-8; type it again, and save the file as UTF-8".to_owned();
+        return Err(TextFault { line: Some(index + 1), texts: vec![text] });
+    }
     match parse_yaml("", text) {
         Ok(Value::Null) => Ok(None),
         Ok(Value::Object(document)) => Ok(Some(document)),
