@@ -1,9 +1,7 @@
 //! Recognises values that may contain a secret, and hides them from documents that people read. (CFG-460)
 
+pub use hathi_dcs::MASK;
 use serde_json::Value;
-
-/// Replaces a secret.
-pub const MASK: &str = "***";
 
 /// True if the value of a key or option with this name is a secret.
 fn is_secret(name: &str) -> bool {

@@ -48,6 +48,7 @@ mod address;
 mod admin;
 #[cfg(feature = "timer")]
 mod boottime_timer;
+mod config_check;
 mod credentials;
 mod error;
 pub mod json;
@@ -72,6 +73,7 @@ pub mod conformance;
 pub use crate::boottime_timer::{BoottimeTimer, TimerHandle};
 pub use address::{Address, Listen, split_host_port, url_host_port};
 pub use admin::{EmbeddedStore, ServerStatus};
+pub use config_check::{MASK, MAX_CONFIG_BYTES, check_config, masked_paths};
 pub use credentials::{ActiveCredentials, PendingCredentials, Renewable};
 pub use error::{DcsError, with_causes};
 pub use names::{CitusGroup, Lsn, MemberName, Scope, SystemId, Timeline, Version};

@@ -3,7 +3,7 @@
 use crate::{
     CitusGroup, ClusterView, ClusterViews, DcsError, Deadline, Failover, Failsafe, GroupViews,
     History, MemberData, MemberName, Record, ServerStatus, Status, StoreRecord, SyncState, Timing,
-    Version,
+    Version, check_config,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -268,12 +268,18 @@ pub trait Dcs: Send + std::marker::Sync {
     ///
     /// # Errors
     /// * `Conflict`: the expectation was not met.
+    /// * `NotRetriable`: [`check_config`] refuses it.
     async fn write_config(
         &self,
         config: &Map<String, Value>,
         expect: Expect,
         by: Deadline,
     ) -> Result<Version, DcsError> {
+        if check_config(config, None).is_err() {
+            let stored = self.load(Freshness::Latest, by).await?.config;
+            check_config(config, stored.as_ref().map(|stored| &*stored.value))
+                .map_err(|why| DcsError::NotRetriable { store: self.kind().to_owned(), why })?;
+        }
         self.write(Record::Config(config), expect, by).await
     }
 

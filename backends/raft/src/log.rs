@@ -22,6 +22,9 @@ use std::sync::Arc;
 
 type Failure = StorageError<u64>;
 
+/// Bytes of entries after which a batch for another member ends. It must arrive within the time limit of one request.
+const BATCH_BYTES: usize = 256 << 10;
+
 /// One record of the log file.
 #[derive(Serialize, Deserialize)]
 enum LogRecord {
@@ -173,8 +176,11 @@ impl Inner {
         if let Some(purged) = self.purged {
             bytes = disk::record(&serde_json::to_vec(&LogRecord::Purged(purged))?)?;
         }
-        let entries: Vec<_> = self.entries.values().cloned().collect();
-        bytes.extend(disk::record(&serde_json::to_vec(&LogRecord::Entries(entries))?)?);
+        // All entries together may be too large for one record.
+        for entry in self.entries.values() {
+            let record = LogRecord::Entries(vec![entry.clone()]);
+            bytes.extend(disk::record(&serde_json::to_vec(&record)?)?);
+        }
         let path = self.dir.join("log");
         disk::replace(&path, &bytes)?;
         self.file = OpenOptions::new().read(true).append(true).open(&path)?;
@@ -197,14 +203,21 @@ impl RaftLogReader<Raft> for LogStore {
         Ok(self.0.lock().entries.range(range).map(|(_, entry)| entry.clone()).collect())
     }
 
-    /// Returns at most as many entries as fit comfortably into one frame.
+    /// Returns at most as many entries as fit comfortably into one frame, and at least one.
     async fn limited_get_log_entries(
         &mut self,
         start: u64,
         end: u64,
     ) -> Result<Vec<LogEntry>, Failure> {
-        let end = end.min(start.saturating_add(64));
-        Ok(self.0.lock().entries.range(start..end).map(|(_, entry)| entry.clone()).collect())
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for (_, entry) in self.0.lock().entries.range(start..end).take(64) {
+            bytes += serde_json::to_vec(entry).map_or(0, |json| json.len());
+            if bytes > BATCH_BYTES && !batch.is_empty() {
+                break;
+            }
+            batch.push(entry.clone());
+        }
+        Ok(batch)
     }
 }
 

@@ -20,7 +20,7 @@ use crate::task::stop::{fast_stop_within_lease, immediate_stop};
 use crate::{failsafe, freshness};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use hathi_dcs::{DcsError, Expect, MemberName, Reservation, Role, Status, Timeline};
+use hathi_dcs::{DcsError, Expect, MemberName, Record, Reservation, Role, Status, Timeline};
 use hathi_model::decision::Lock;
 use hathi_model::effects::StopRequest;
 use hathi_model::observation::ServerStatus;
@@ -181,7 +181,8 @@ pub async fn write_missing_records(cycle: &mut Cycle<'_>) {
     {
         cycle.add_reason("HA-008", "/config is absent, empty, or cannot be read");
         let by = cycle.begin_write();
-        let _ = cycle.ports.dcs.write_config(&dynamic, Expect::Anything, by).await;
+        // The cluster runs with this configuration, so the limits for a new one do not apply.
+        let _ = cycle.ports.dcs.write(Record::Config(&dynamic), Expect::Anything, by).await;
     }
 }
 

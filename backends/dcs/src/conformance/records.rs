@@ -3,8 +3,8 @@
 use super::lock::latest;
 use super::{Fault, Harness, Outcome, TestStore, assert_conflict, soon, until};
 use crate::{
-    ClusterView, Dcs, Expect, Failover, Failsafe, Freshness, History, Lsn, MemberData, Status,
-    SyncState, Timing, Version, boottime,
+    ClusterView, Dcs, DcsError, Expect, Failover, Failsafe, Freshness, History, Lsn,
+    MAX_CONFIG_BYTES, MemberData, Status, SyncState, Timing, Version, boottime,
 };
 use serde_json::{Map, Value};
 use std::time::Duration;
@@ -77,6 +77,13 @@ pub async fn every_record_comes_back(harness: &dyn Harness) -> Outcome {
         assert_eq!(view.history, History::parse(HISTORY));
         assert_eq!(view.failsafe, Failsafe::parse(FAILSAFE));
     }
+    // Quotes grow most on their way to a store.
+    let of_quotes = |count| Map::from_iter([("a".to_owned(), "\"".repeat(count).into())]);
+    let count = (MAX_CONFIG_BYTES - r#"{"a":""}"#.len()) / 2;
+    a.write_config(&of_quotes(count), Expect::Anything, soon()).await.expect("the largest");
+    let refused = a.write_config(&of_quotes(count + 1), Expect::Anything, soon()).await;
+    assert!(matches!(refused, Err(DcsError::NotRetriable { .. })), "{refused:?}");
+    assert!(latest(&*b).await.config.is_some_and(|stored| *stored.value == of_quotes(count)));
     Ok(())
 }
 

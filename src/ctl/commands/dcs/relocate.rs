@@ -213,7 +213,7 @@ async fn check_target(
             context.console.print_notice(
                 "The new store does not answer yet, so it is not checked that it is empty.",
             );
-            return Ok(());
+            ClusterView::default()
         }
         other => other?,
     };

@@ -4,7 +4,9 @@ use super::confirm;
 use crate::connection::{Cluster, Context};
 use crate::console::shell_word;
 use crate::outcome::{CtlError, Outcome};
-use hathi_dcs::{ClusterView, DcsError, Expect, History, timestamp};
+use hathi_dcs::{
+    ClusterView, DcsError, Expect, History, MASK, check_config, masked_paths, timestamp,
+};
 use hathi_model::operation::Operations;
 use hathi_process::owner;
 use serde::de::DeserializeOwned;
@@ -52,6 +54,12 @@ impl Snapshot {
                 cluster.name
             )));
         };
+        // Such a copy could not be restored. The stores themselves hide nothing.
+        if let Some(path) = masked_paths(&config.value).first() {
+            return Err(CtlError::refused(format!(
+                "{path} is shown as {MASK}; with --api-url, give the login of the REST API"
+            )));
+        }
         Ok(Self {
             cluster: cluster.label(),
             saved_at: timestamp::utc(chrono::Utc::now().timestamp()),
@@ -62,8 +70,10 @@ impl Snapshot {
         })
     }
 
-    /// Refuses a DCS that has another database under this name.
+    /// Refuses a DCS that has another database under this name, or would not take the configuration.
     pub fn check_fits(&self, cluster: &Cluster, view: &ClusterView) -> Result<(), CtlError> {
+        let stored = view.config.as_ref().map(|stored| &*stored.value);
+        check_config(&self.config, stored).map_err(CtlError::refused)?;
         match &view.initialize {
             Some(other) if *other != self.initialize => Err(CtlError::refused(format!(
                 "{} has a cluster {} with the system identifier {other:?}, and {} is expected; check that you have named the right one; if that cluster is not \
