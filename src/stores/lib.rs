@@ -231,14 +231,18 @@ fn raft_of(section: &DcsSection) -> Option<&RaftSection> {
     if let DcsSection::Raft(raft) = section { Some(raft) } else { None }
 }
 
-/// Checks the files without which [`open`] fails; the other stores read theirs when they connect. Blocks on them.
+/// Checks the credentials without which [`open`] fails; the other stores read their files when they connect. Blocks.
 ///
 /// # Errors
 /// One line that names the option and the file.
 pub fn check_files(section: &DcsSection) -> Result<(), DcsFactoryError> {
     match section {
         #[cfg(feature = "raft")]
-        DcsSection::Raft(raft) => Ok(hathi_raft::Credentials::of(raft).check_files()?),
+        DcsSection::Raft(raft) => {
+            let config = hathi_raft::RaftConfig::of(raft);
+            config.check_protection(&config.credentials)?;
+            Ok(config.credentials.check_files()?)
+        }
         _ => Ok(()),
     }
 }

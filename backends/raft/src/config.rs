@@ -25,7 +25,7 @@ pub struct RaftConfig {
     pub is_existing_store: bool,
     /// Log, vote and snapshots. Created if missing; belongs to one member of one cluster.
     pub data_dir: PathBuf,
-    /// Without any, each client that reaches the port can write.
+    /// Without any, the member listens only on a loopback address.
     pub credentials: Credentials,
     /// Shortest election timeout, milliseconds: how long the leader may be silent before it is replaced.
     pub min_timeout_ms: u64,
@@ -143,6 +143,18 @@ impl RaftConfig {
             .map_err(|error| bad(error.to_string()))?
             .next()
             .ok_or_else(|| bad("it resolves to nothing".to_owned()))
+    }
+
+    /// Checks that these credentials keep other machines out of this member. May block on DNS.
+    ///
+    /// # Errors
+    /// [`StartError::Unprotected`].
+    pub fn check_protection(&self, credentials: &Credentials) -> Result<(), StartError> {
+        let is_protected = credentials.certificate.is_some()
+            || credentials.passwords.iter().any(|password| !password.expose().is_empty())
+            || self.bind().is_ok_and(|bind| bind.ip().to_canonical().is_loopback());
+        let addr = || self.bind_addr.as_ref().unwrap_or(&self.self_addr).clone();
+        if is_protected { Ok(()) } else { Err(StartError::Unprotected { addr: addr() }) }
     }
 
     pub(crate) fn members(&self) -> impl Iterator<Item = &String> {

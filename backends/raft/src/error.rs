@@ -14,6 +14,11 @@ pub enum StartError {
     Certificate { key: &'static str, why: String },
     #[error("raft: cannot listen on {addr}: {why}; is another agent running here?")]
     Listen { addr: SocketAddr, why: String },
+    #[error(
+        "raft.password: is not set, and each client that reaches {addr} could run commands on every node; give \
+         all members the same one, and raft.previous_password: \"\" as long as a running member has none"
+    )]
+    Unprotected { addr: String },
     #[error("raft.data_dir {dir}: {why}; it must be a directory this user can write")]
     DataDir { dir: String, why: String },
     #[error("raft.data_dir {dir} is in use by another process")]

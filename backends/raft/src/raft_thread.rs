@@ -54,6 +54,7 @@ impl RaftThread {
     /// Starts the member and returns once it listens. Blocks for as long as its disk needs.
     pub(crate) fn start(config: RaftConfig, cluster: String) -> Result<Self, StartError> {
         let config = config.checked()?;
+        config.check_protection(&config.credentials)?;
         if config.partner_addrs.len() == 1
             && !config.is_existing_store
             && !config.data_dir.join("vote").exists()
@@ -141,6 +142,7 @@ impl RaftThread {
         &self,
         credentials: &Credentials,
     ) -> Result<PendingCredentials, StartError> {
+        self.config.check_protection(credentials)?;
         self.keyring.prepare(credentials, &self.cluster)
     }
 

@@ -242,3 +242,21 @@ async fn compaction_loses_nothing() {
     let view = store.load(Freshness::Latest, soon()).await.expect("up");
     assert_eq!(view.config.and_then(|c| c.value["n"].as_u64()), Some(1_299));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_network_address_needs_a_secret() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut config = super::config(&super::free_addrs(1), 0, dir.path());
+    for empty in [super::passwords(&[]), super::passwords(&[""])] {
+        let mut open = config.clone();
+        assert!(open.check_protection(&empty).is_ok(), "loopback");
+        (open.bind_addr, open.credentials) = (Some("0.0.0.0:1".into()), empty);
+        let why = refused(open, "/c/").to_string();
+        assert!(why.starts_with("raft.password: ") && why.contains("0.0.0.0:1"), "{why}");
+    }
+    config.bind_addr = Some(config.self_addr.replace("127.0.0.1", "0.0.0.0"));
+    let member = crate::raft_thread::RaftThread::start(config, "/c/".into()).expect("a password");
+    assert!(member.prepare_credentials(&super::passwords(&["new", ""])).is_ok());
+    assert!(member.prepare_credentials(&super::passwords(&[])).is_err(), "a reload opens nothing");
+    member.stop();
+}
