@@ -1,9 +1,10 @@
 use super::*;
+use hathi_test_support::certs::Certs;
 use hathi_test_support::process::Process;
 use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{osuser, ports};
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::sync::Arc;
@@ -75,35 +76,49 @@ fn the_containers_have_the_same_timing() {
     assert!(file.contains(HAPROXY_TIMING) && !file.contains("\n    timeout check"));
 }
 
-/// Proves CTL-511: PgBouncer starts with what is printed.
+/// Proves CTL-511: PgBouncer starts with what is printed, and lets no client of a cluster with TLS in without it.
 #[test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]
 fn pgbouncer_starts_with_its_configuration() {
-    let dir = osuser::server_dir("hathi-pgbouncer");
-    let (port, databases) = (ports::free_port(), dir.path().join("databases.ini"));
-    let settings = serde_json::json!({
-        "scope": "main", "members": "x",
-        "pgbouncer": {"admin": {"host": dir.path(), "port": port}, "databases_file": databases},
-    });
-    let members = [("a", "10.0.0.1", "http://10.0.0.1:8008")];
-    let text = pgbouncer::configuration(&cluster(&members, Some(&settings.to_string())));
-    std::fs::write(&databases, "[databases]\n* = host=10.0.0.1 port=5432\n").unwrap();
-    let file = dir.path().join("pgbouncer.ini");
-    std::fs::write(&file, &text).unwrap();
-    let mut command = Command::new("/usr/sbin/pgbouncer");
-    let mut process = osuser::as_server(command.arg("-q").arg(&file)).spawn().unwrap();
-    let socket = dir.path().join(format!(".s.PGSQL.{port}"));
-    let started = Instant::now();
-    let listens = loop {
-        let is_over = process.try_wait().unwrap().is_some() || started.elapsed() > PATIENCE;
-        if is_over || UnixStream::connect(&socket).is_ok() {
-            break !is_over;
+    for (scheme, has_tls) in [("http", false), ("https", true)] {
+        let dir = osuser::server_dir("hathi-pgbouncer");
+        let (port, databases) = (ports::free_port(), dir.path().join("databases.ini"));
+        let certs = Certs::make(dir.path());
+        for (from, to) in [(&certs.cert, "server.crt"), (&certs.key, "server.key")] {
+            std::fs::copy(from, dir.path().join(to)).unwrap();
+            osuser::give(&dir.path().join(to));
         }
-        std::thread::sleep(Duration::from_millis(20));
-    };
-    let _ = process.kill();
-    let _ = process.wait();
-    assert!(listens, "{text}");
+        let settings = serde_json::json!({
+            "scope": "main", "members": "x", "ctl": {"cacert": certs.ca},
+            "pgbouncer": {"admin": {"host": dir.path(), "port": port}, "databases_file": databases},
+        });
+        let url = format!("{scheme}://10.0.0.1:8008");
+        let members = [("a", "10.0.0.1", url.as_str())];
+        let text = pgbouncer::configuration(&cluster(&members, Some(&settings.to_string())));
+        assert_eq!(text.contains("\nserver_tls_sslmode = verify-ca\n"), has_tls, "{text}");
+        std::fs::write(&databases, "[databases]\n* = host=127.0.0.1 port=1\n").unwrap();
+        let file = dir.path().join("pgbouncer.ini");
+        let text = text.replace("/etc/pgbouncer", &dir.path().to_string_lossy());
+        std::fs::write(&file, &text).unwrap();
+        let mut command = Command::new("/usr/sbin/pgbouncer");
+        let mut process = osuser::as_server(command.arg("-q").arg(&file)).spawn().unwrap();
+        let socket = dir.path().join(format!(".s.PGSQL.{port}"));
+        let started = Instant::now();
+        while UnixStream::connect(&socket).is_err()
+            && process.try_wait().unwrap().is_none()
+            && started.elapsed() < PATIENCE
+        {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        let answer = TcpStream::connect(("127.0.0.1", port)).and_then(|mut client| {
+            client.set_read_timeout(Some(PATIENCE))?;
+            client.write_all(b"\0\0\0\x10\0\x03\0\0user\0u\0\0")?;
+            BufReader::new(client).fill_buf().map(|it| String::from_utf8_lossy(it).into_owned())
+        });
+        let _ = process.kill();
+        let _ = process.wait();
+        assert_eq!(answer.expect(&text).contains("SSL required"), has_tls, "{text}");
+    }
 }
 
 /// Proves CTL-510 (what the members answer): it becomes no line of its own.

@@ -84,7 +84,7 @@ pub async fn print(
     };
     let mut ctl = settings.as_ref().map(|settings| settings.ctl.clone()).unwrap_or_default();
     // The balancer has another working directory.
-    ctl.cacert = cacert.and_then(|file| std::path::absolute(file).ok()).or(ctl.cacert);
+    ctl.cacert = cacert.or(ctl.cacert.as_deref()).and_then(|file| std::path::absolute(file).ok());
     let cluster = fetch_cluster(settings, ctl, &members).await?;
     Ok(match balancer {
         Balancer::Haproxy => haproxy::configuration(&cluster),

@@ -11,6 +11,7 @@ pub(super) fn configuration(cluster: &Cluster) -> String {
     let (scope, port, user) = (&cluster.scope, admin.port, &admin.user);
     let (file, databases) =
         (cluster.router_file_comment(";;", "pgbouncer"), databases_file.display());
+    let tls = tls_settings(cluster);
     format!(
         "\
 ;; PgBouncer for the PostgreSQL cluster {scope}.
@@ -32,8 +33,7 @@ auth_file = /etc/pgbouncer/userlist.txt
 ;; `hathi route` works as this user. On the Unix socket it needs no password if it runs as the same OS user.
 admin_users = {user}
 
-;; TLS to the servers that offer it. To verify them: verify-ca, with server_tls_ca_file.
-server_tls_sslmode = prefer
+{tls}
 
 ;; A pause waits for the end of each transaction. With `session` it would wait for clients to disconnect, and a
 ;; switchover would break their connections.
@@ -50,5 +50,29 @@ tcp_keepidle = 5
 tcp_keepintvl = 1
 tcp_keepcnt = 5
 "
+    )
+}
+
+/// Returns the lines for TLS. A cluster whose REST API has TLS is taken to have it in PostgreSQL too, as after `hathi init`.
+fn tls_settings(cluster: &Cluster) -> String {
+    const VERIFY: &str = "To verify them: verify-ca, with server_tls_ca_file.";
+    if !cluster.members.iter().any(|member| member.api.is_https()) {
+        return format!(
+            ";; TLS to the servers that offer it. {VERIFY}\nserver_tls_sslmode = prefer"
+        );
+    }
+    let servers = match &cluster.ctl.cacert {
+        Some(file) => {
+            format!("server_tls_sslmode = verify-ca\nserver_tls_ca_file = {}", file.display())
+        }
+        None => format!(";; The servers need it too. {VERIFY}\nserver_tls_sslmode = require"),
+    };
+    format!(
+        "\
+;; The cluster has TLS, so the clients need it here too. PgBouncer does not start until it has a certificate.
+client_tls_sslmode = require
+client_tls_cert_file = /etc/pgbouncer/server.crt
+client_tls_key_file = /etc/pgbouncer/server.key
+{servers}"
     )
 }

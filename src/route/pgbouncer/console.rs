@@ -36,8 +36,8 @@ impl Console {
                 username: Some(admin.user.clone()),
                 password: admin.password.as_ref().map(|secret| secret.expose().to_owned()),
                 other_passwords: Vec::new(),
-                // PgBouncer is on this machine, because it reads the router's file.
-                options: [("sslmode".to_owned(), "disable".to_owned())].into(),
+                // PgBouncer is on this machine, because it reads the router's file, but may demand TLS on its port.
+                options: [("sslmode".to_owned(), "prefer".to_owned())].into(),
             },
             // PgBouncer refuses them.
             options: String::new(),
