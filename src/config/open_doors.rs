@@ -3,7 +3,9 @@
 
 use super::document::{Origins, join};
 use super::masking::masked;
-use super::{Address, ConfigIssue, DcsSection, Local, Origin, RaftSection, VerifyClient};
+use super::{
+    Address, ConfigIssue, DcsSection, Local, Origin, RaftSection, RestConfig, VerifyClient,
+};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,20 +16,32 @@ type Door = (String, String);
 
 const CONSEQUENCE: &str = "can run commands on every node";
 
+impl RestConfig {
+    /// True if the operator has not said who may change something. Then only this machine and the members may.
+    pub fn has_default_access(&self) -> bool {
+        !self.identifies_clients() && self.allowlist.is_empty() && !self.allowlist_include_members
+    }
+
+    /// True if other machines may be able to connect.
+    pub fn listens_on_network(&self) -> bool {
+        !self.listen.hosts.iter().all(|host| is_this_machine(host))
+    }
+
+    fn identifies_clients(&self) -> bool {
+        self.authentication.is_some() || self.verify_client != VerifyClient::None
+    }
+}
+
 /// Returns a warning for each open door of this node. Blocks while it looks at the modes of files.
 pub fn open_doors(local: &Local) -> Vec<ConfigIssue> {
     let (api, document) = (&local.restapi, &local.document);
     let mut doors = Vec::from_iter(open_store(&local.dcs));
-    let is_protected = api.authentication.is_some()
-        || api.verify_client != VerifyClient::None
-        || api.allowlist_include_members
-        || !api.allowlist.is_empty()
-            && !api.allowlist.iter().any(|network| network.ends_with("/0"));
-    if !is_protected && !api.listen.hosts.iter().all(|host| is_this_machine(host)) {
+    let admits_all = api.allowlist.iter().any(|network| network.ends_with("/0"));
+    if admits_all && !api.identifies_clients() && api.listens_on_network() {
         let text = format!(
-            "has no login, and each client that reaches it {CONSEQUENCE}; add restapi.authentication"
+            "admits all addresses without a login, and each client {CONSEQUENCE}; add restapi.authentication"
         );
-        doors.push(("restapi.listen".to_owned(), text));
+        doors.push(("restapi.allowlist".to_owned(), text));
     }
     let has_network = !local.postgresql.listen.hosts.iter().all(|host| is_this_machine(host));
     doors.extend(trusting_rules(&document.values).filter(|_| has_network));
@@ -101,10 +115,6 @@ fn open_store(dcs: &DcsSection) -> Option<Door> {
             false,
             "remove raft.previous_password when all nodes have the new one",
         ),
-        DcsSection::Raft(raft) => {
-            let has_login = raft.password.is_some() || raft.previous_password.is_some();
-            (std::slice::from_ref(&raft.bind_addr), has_login, "add raft.password")
-        }
         DcsSection::Etcd(etcd) | DcsSection::Etcd3(etcd) => {
             (&etcd.hosts, etcd.username.is_some(), "require a user or a certificate there")
         }
@@ -117,7 +127,8 @@ fn open_store(dcs: &DcsSection) -> Option<Door> {
         DcsSection::ZooKeeper(zookeeper) => {
             (&zookeeper.hosts, !zookeeper.set_acls.is_empty(), "add zookeeper.set_acls")
         }
-        DcsSection::Kubernetes(_) => return None,
+        // The embedded store does not start on a network without a login.
+        DcsSection::Raft(_) | DcsSection::Kubernetes(_) => return None,
     };
     let has_certificate = dcs.certificate_files().1.is_some() && !has_empty_password;
     // Without addresses, the servers are found through the network.
@@ -185,21 +196,15 @@ mod tests {
         for (change, mode, expected) in [
             (json!({}), 0o640, ""),
             (json!({}), 0o644, "restapi.authentication.password"),
-            (json!({"restapi": {"authentication": null}}), 0o600, "restapi.listen"),
-            (
-                json!({"restapi": {"authentication": null, "listen": "0.0.0.0:1"}}),
-                0o600,
-                "restapi.listen",
-            ),
-            (json!({"restapi": {"authentication": null, "listen": "127.0.0.2:1"}}), 0o600, ""),
+            (json!({"restapi": {"authentication": null}}), 0o600, ""),
+            (json!({"restapi": {"allowlist": ["0.0.0.0/0"]}}), 0o600, ""),
             (json!({"restapi": {"authentication": null, "allowlist": ["10.0.0.0/24"]}}), 0o600, ""),
             (
                 json!({"restapi": {"authentication": null, "allowlist": ["0.0.0.0/0"]}}),
                 0o600,
-                "restapi.listen",
+                "restapi.allowlist",
             ),
             (json!({"ctl": {"certfile": "/c", "keyfile": "/etc/passwd"}}), 0o600, "ctl.keyfile"),
-            (json!({"raft": {"password": ""}}), 0o600, "raft"),
             (json!({"raft": {"previous_password": ""}}), 0o600, "raft"),
             (json!({"raft": {"password": null, "cacert": "/a", "cert": "/c"}}), 0o600, ""),
             (

@@ -196,6 +196,11 @@ pub fn records_of(view: &ClusterView) -> BTreeMap<String, String> {
             let end = url.find('?').unwrap_or(url.len());
             url.truncate(end);
         }
+        for (name, change) in &mut data.pending_restart_reason {
+            for value in [&mut change.old_value, &mut change.new_value] {
+                *value = crate::masking::masked_change(name, value);
+            }
+        }
         // A stop may wait for a client's session, whose title has a user, a database and an address.
         if data.state != Some(hathi_dcs::State::Running)
             && OperationKind::awaited_by(&data).is_none()

@@ -4,6 +4,8 @@ use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 
 pub const METRIC_NAME: &str = "hathi_config_hash";
+/// The header with the value for a `/config` that is masked, from which a client cannot compute it.
+pub const HEADER_NAME: &str = "hathi-config-hash";
 
 /// Returns the value for this document. The order of its keys does not count.
 pub fn compute(config: &Map<String, Value>) -> u32 {

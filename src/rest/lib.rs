@@ -16,6 +16,7 @@ pub mod decision;
 mod document;
 pub mod floating_address;
 pub mod heartbeat;
+pub mod masking;
 pub mod python_json;
 pub mod reply;
 pub mod restart;

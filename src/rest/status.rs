@@ -163,8 +163,10 @@ impl StatusDocument {
 pub fn pending_restart_reason(
     changes: &BTreeMap<String, PendingChange>,
 ) -> BTreeMap<String, ParameterChange> {
-    let changes = changes.clone().into_iter().map(|(parameter, change)| {
-        (parameter, ParameterChange { old_value: change.old_value, new_value: change.new_value })
+    let changes = changes.iter().map(|(name, change)| {
+        let [old_value, new_value] = [&change.old_value, &change.new_value]
+            .map(|it| crate::masking::masked_change(name, it));
+        (name.clone(), ParameterChange { old_value, new_value })
     });
     changes.collect()
 }

@@ -84,7 +84,7 @@ impl HttpMetrics {
         let text: String = text.chars().take(40).collect();
         let mut logged_values = self.logged_values.lock();
         if logged_values.len() < MAX_LOGGED_VALUES && logged_values.insert(text.clone()) {
-            tracing::warn!(target: STRANGERS, lag = text, "invalid `lag` in health check, ignored");
+            tracing::warn!(target: STRANGERS, lag = text, "a health check fails because its `lag` is no size, such as 16MB");
         }
     }
 

@@ -155,8 +155,12 @@ pub fn status_only(status: StatusCode) -> Response {
 
 /// The error page, byte for byte as clients know it. (REST-002)
 pub fn error_page(status: StatusCode) -> Response {
-    let message = status.canonical_reason().unwrap_or("Error").to_owned();
-    error_page_with(status, &message)
+    error_page_with_cause(status, None)
+}
+
+/// The error page, with one more line if the status alone does not tell what is wrong.
+pub fn error_page_with_cause(status: StatusCode, cause: Option<&str>) -> Response {
+    error_page_with(status, status.canonical_reason().unwrap_or("Error"), cause)
 }
 
 /// The response to a method that is not supported. (REST-006)
@@ -164,21 +168,23 @@ pub fn unsupported_method(method: &Method) -> Response {
     // A method may be any token; it comes from the client and goes into HTML.
     let method = escape_html(method.as_str());
     let message = format!("Unsupported method ('{method}')");
-    let mut response = error_page_with(StatusCode::NOT_IMPLEMENTED, &message);
+    let mut response = error_page_with(StatusCode::NOT_IMPLEMENTED, &message, None);
     if let Ok(phrase) = ReasonPhrase::try_from(Bytes::from(message)) {
         response.extensions_mut().insert(phrase);
     }
     response
 }
 
-fn error_page_with(status: StatusCode, message: &str) -> Response {
+fn error_page_with(status: StatusCode, message: &str, cause: Option<&str>) -> Response {
     let code = status.as_u16();
     let why = status_explanation(status);
+    let cause = cause.map(|cause| format!("        <p>Cause: {}.</p>\n", escape_html(cause)));
+    let cause = cause.unwrap_or_default();
     let body = format!(
         "<!DOCTYPE HTML>\n<html lang=\"en\">\n    <head>\n        <meta charset=\"utf-8\">\n        \
          <title>Error response</title>\n    </head>\n    <body>\n        <h1>Error response</h1>\n        \
          <p>Error code: {code}</p>\n        <p>Message: {message}.</p>\n        \
-         <p>Error code explanation: {code} - {why}.</p>\n    </body>\n</html>\n"
+         <p>Error code explanation: {code} - {why}.</p>\n{cause}    </body>\n</html>\n"
     );
     let mut response = Response::new(body.into());
     *response.status_mut() = status;

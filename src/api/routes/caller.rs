@@ -1,5 +1,5 @@
 //! The client of a request that reads. Every client gets an answer, but only one that passes the access checks leaves
-//! a trace in the agent, or gets a place that members and routers need. (REST-700)
+//! a trace in the agent, sees secrets, or gets a place that members and routers need. (REST-700)
 
 use crate::STRANGERS;
 use crate::context::ApiContext;
@@ -40,24 +40,45 @@ impl Caller {
         context: &ApiContext,
         endpoint: &str,
     ) -> Result<(), AccessDenied> {
-        let result = self.run_checks(context).await;
+        let result = self.run_checks(context, Addresses::LastKnown).await;
         result.inspect_err(|denial| log_refusal(endpoint, self.peer.as_ref(), *denial))
     }
 
     /// Runs the access checks for a request that needs no login. A wrong one is logged, because the answer may tell
     /// a client whether it has guessed the password.
     pub async fn is_trusted(&self, context: &ApiContext, endpoint: &str) -> bool {
-        let result = self.run_checks(context).await;
+        self.check_reader(context, endpoint, Addresses::LastKnown).await.is_ok()
+    }
+
+    /// As [`Self::is_trusted`], for an answer that may contain secrets.
+    ///
+    /// # Errors
+    /// Why this client must not see them.
+    pub async fn may_read_secrets(
+        &self,
+        context: &ApiContext,
+        endpoint: &str,
+    ) -> Result<(), AccessDenied> {
+        self.check_reader(context, endpoint, Addresses::Current).await
+    }
+
+    async fn check_reader(
+        &self,
+        context: &ApiContext,
+        endpoint: &str,
+        needs: Addresses,
+    ) -> Result<(), AccessDenied> {
+        let result = self.run_checks(context, needs).await;
         if result == Err(AccessDenied::WrongCredentials) {
             let client = client_address(self.peer.as_ref());
             tracing::warn!(target: STRANGERS, "REST API: {client} reads /{endpoint} with a wrong login");
         }
-        result.is_ok()
+        result
     }
 
-    async fn run_checks(&self, context: &ApiContext) -> Result<(), AccessDenied> {
+    async fn run_checks(&self, context: &ApiContext, needs: Addresses) -> Result<(), AccessDenied> {
         let rendered = context.responses.at(boottime());
         let (access, peer) = (context.current.borrow().access.clone(), self.peer.as_ref());
-        access.run_checks(peer, &self.headers, &rendered.snapshot, Addresses::LastKnown).await
+        access.run_checks(peer, &self.headers, &rendered.snapshot, needs).await
     }
 }

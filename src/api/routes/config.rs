@@ -4,10 +4,13 @@
 use crate::command::{AgentCommand, ConfigOutcome};
 use crate::context::ApiContext;
 use crate::render::response;
+use crate::routes::caller::Caller;
 use crate::routes::cluster::NO_VIEW_MESSAGE;
-use crate::routes::read_request::{Query, get};
+use crate::routes::read_request::{Query, get_for_caller};
 use crate::routes::write_request::{BodyPolicy, route, send_command};
 use hathi_dcs::boottime;
+use hathi_rest::config_hash;
+use hathi_rest::masking::masked_config;
 use http::{Method, StatusCode};
 use serde_json::Value;
 use tokio::sync::oneshot;
@@ -16,7 +19,7 @@ use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    let read = get(context, "config", |context, _| read_config(context));
+    let read = get_for_caller(context, "config", |context, _, caller| read_config(context, caller));
     let forced_writes = with_force().and(write_routes(context, true)).boxed();
     read.or(forced_writes).unify().or(write_routes(context, false)).unify().boxed()
 }
@@ -51,7 +54,7 @@ fn with_force() -> BoxedFilter<()> {
     warp::query::raw()
         .and_then(|query: String| {
             let force = Query::parse(&query).get("force").map(Value::from);
-            let is_forced = force.is_some_and(|value| hathi_dcs::is_on(Some(&value)));
+            let is_forced = force.as_ref().and_then(hathi_config::boolean) == Some(true);
             std::future::ready(if is_forced { Ok(()) } else { Err(warp::reject::not_found()) })
         })
         .untuple_one()
@@ -59,15 +62,23 @@ fn with_force() -> BoxedFilter<()> {
 }
 
 /// Answers `GET /config`. (REST-162)
-fn read_config(context: &ApiContext) -> Response {
+async fn read_config(context: ApiContext, caller: Caller) -> Response {
+    let access = caller.may_read_secrets(&context, "config").await;
     let now = boottime();
-    match context.responses.at(now).snapshot.valid_view(now) {
-        None => response::text(StatusCode::SERVICE_UNAVAILABLE, NO_VIEW_MESSAGE),
-        Some(view) => match &view.config {
-            Some(config) => response::json(StatusCode::OK, &config.value),
-            None => response::error_page(StatusCode::BAD_GATEWAY),
-        },
+    let rendered = context.responses.at(now);
+    let Some(view) = rendered.snapshot.valid_view(now) else {
+        return response::text(StatusCode::SERVICE_UNAVAILABLE, NO_VIEW_MESSAGE);
+    };
+    let Some(config) = &view.config else { return response::error_page(StatusCode::BAD_GATEWAY) };
+    let Err(denial) = access else { return response::json(StatusCode::OK, &config.value) };
+    let shown = masked_config(&config.value);
+    let mut response = response::json(StatusCode::OK, &shown);
+    if shown != *config.value {
+        response::add_warnings(&mut response, &[format!("values are masked: {}", denial.text())]);
+        let hash = config_hash::compute(&config.value);
+        response.headers_mut().insert(config_hash::HEADER_NAME, hash.into());
     }
+    response
 }
 
 async fn change_config(

@@ -4,7 +4,9 @@
 
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::read_request::{ReadRequest, get};
+use crate::routes::caller::Caller;
+use crate::routes::read_request::{ReadRequest, get_for_caller};
+use crate::routes::write_request::denial_response;
 use bytes::Bytes;
 use hathi_dcs::boottime;
 use hathi_rest::decision::DecisionDocument;
@@ -16,14 +18,21 @@ use warp::reply::Response;
 const DEFAULT_LIMIT: usize = 20;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    get(context, "decisions", respond)
+    get_for_caller(context, "decisions", respond)
 }
 
-fn respond(context: &ApiContext, request: &ReadRequest) -> Response {
-    let decision_log = &context.responses.at(boottime()).snapshot.decision_log;
+async fn respond(context: ApiContext, request: ReadRequest, caller: Caller) -> Response {
+    let decision_log = context.responses.at(boottime()).snapshot.decision_log.clone();
     let rest = request.path.trim_matches('/').strip_prefix("decisions").unwrap_or_default();
     let mut parts = rest.split('/').filter(|part| !part.is_empty());
-    match (parts.next(), parts.next(), parts.next()) {
+    let parts = (parts.next(), parts.next(), parts.next());
+    // A recording has the whole dynamic configuration.
+    if parts.1 == Some("recording")
+        && let Err(denial) = caller.may_read_secrets(&context, "decisions").await
+    {
+        return denial_response(denial);
+    }
+    match parts {
         (None, _, _) => {
             let limit = match request.query.get("limit").map(str::parse) {
                 None => DEFAULT_LIMIT,

@@ -235,18 +235,34 @@ fn serves_reads(input: &HealthInput<'_>) -> bool {
         && !is_out_of_service(snapshot)
         && !is_lagging(input)
         && query
-            .get("replication_state")
+            .condition("replication_state")
             .is_none_or(|expected| pg_status.replication_state == Some(expected))
 }
 
-/// True if this node is further behind the leader than `lag` allows. (REST-042) An unreadable limit
-/// is no limit. (REST-061)
-fn is_lagging(input: &HealthInput<'_>) -> bool {
-    let Some(text) = input.query.get("lag") else { return false };
-    let Some(limit) = parse_size(text) else {
-        input.http_metrics.record_invalid_lag(text);
-        return false;
+/// Reads the value of `lag` in bytes, and counts one that is unreadable. (REST-060, REST-466)
+pub fn lag_limit(text: &str, http_metrics: &HttpMetrics) -> Option<i64> {
+    const UNITS: [(&str, &str); 5] =
+        [("k", "kB"), ("m", "MB"), ("g", "GB"), ("t", "TB"), ("", "B")];
+    let in_other_spelling = || {
+        let text = text.trim().to_lowercase();
+        let number = text.trim_end_matches(char::is_alphabetic);
+        let (_, unit) = UNITS.into_iter().find(|(prefix, _)| {
+            let rest = text[number.len()..].strip_prefix(prefix);
+            rest.is_some_and(|rest| ["", "b", "i", "ib", "byte", "bytes"].contains(&rest))
+        })?;
+        parse_size(&format!("{number}{unit}"))
     };
+    let limit = parse_size(text).or_else(in_other_spelling);
+    if limit.is_none() {
+        http_metrics.record_invalid_lag(text);
+    }
+    limit
+}
+
+/// True if this node is further behind the leader than `lag` allows, or if that is unreadable. (REST-042, REST-061)
+fn is_lagging(input: &HealthInput<'_>) -> bool {
+    let Some(text) = input.query.condition("lag") else { return false };
+    let Some(limit) = lag_limit(text, input.http_metrics) else { return true };
     let replayed = match input.pg_status.positions {
         Positions::Standby { replayed, .. } => replayed.0,
         Positions::Primary { .. } | Positions::Unknown => 0,

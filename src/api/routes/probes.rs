@@ -4,9 +4,8 @@
 use crate::context::ApiContext;
 use crate::render::response;
 use crate::render::status_document::Positions;
-use crate::routes::health::{HealthInput, NodeRoles, is_out_of_service};
+use crate::routes::health::{HealthInput, NodeRoles, is_out_of_service, lag_limit};
 use crate::routes::read_request::get;
-use hathi_config::parse_size;
 use hathi_dcs::{State, boottime};
 use http::StatusCode;
 use warp::Filter;
@@ -56,12 +55,11 @@ pub fn is_ready(input: &HealthInput<'_>) -> bool {
         Positions::Standby { received, .. } if query.get("mode") == Some("write") => received,
         Positions::Standby { replayed, .. } => replayed,
     };
-    let lag_text = query.get("lag");
-    let limit = lag_text.and_then(parse_size);
-    if let (Some(text), None) = (lag_text, limit) {
-        http_metrics.record_invalid_lag(text);
-    }
-    let limit = limit.map_or(i128::from(snapshot.settings.maximum_lag_on_failover), i128::from);
+    let limit = match query.condition("lag").map(|text| lag_limit(text, http_metrics)) {
+        None => i128::from(snapshot.settings.maximum_lag_on_failover),
+        Some(Some(limit)) => i128::from(limit),
+        Some(None) => return false,
+    };
     // The boundary is inclusive. (REST-067)
     i128::from(snapshot.leader_lsn(now).0) - i128::from(position.0) <= limit
 }

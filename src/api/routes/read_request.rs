@@ -2,6 +2,7 @@
 
 use crate::context::ApiContext;
 use crate::render::response;
+use crate::routes::caller::{Caller, caller};
 use bytes::Bytes;
 use http::Method;
 use percent_encoding::percent_decode;
@@ -78,6 +79,20 @@ pub fn get(
     read_requests_under(segment).map(respond).boxed()
 }
 
+/// As [`get`], for an answer that depends on the client.
+pub fn get_for_caller<F: Future<Output = Response> + Send + 'static>(
+    context: &ApiContext,
+    segment: &'static str,
+    handler: fn(ApiContext, ReadRequest, Caller) -> F,
+) -> BoxedFilter<(Response,)> {
+    let context = context.clone();
+    let respond = move |request: ReadRequest, caller: Caller| {
+        let (method, answer) = (request.method.clone(), handler(context.clone(), request, caller));
+        async move { response::for_method(&method, answer.await) }
+    };
+    read_requests_under(segment).and(caller()).then(respond).boxed()
+}
+
 /// Accepts this method on this endpoint: a first segment, or [`PAUSED_ENDPOINT`]. Extracts nothing from the
 /// request.
 pub fn writes(method: Method, endpoint: &'static str) -> BoxedFilter<()> {
@@ -102,27 +117,30 @@ fn collapse_leading_slashes(path: &str) -> &str {
     &path[slashes.saturating_sub(1)..]
 }
 
-/// The query string as a form: empty values dropped, the first of repeated keys wins. (REST-034)
+/// The query string as a form: the first of repeated keys that has a value wins. (REST-034)
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Query(Vec<(String, String)>);
 
 impl Query {
     pub fn parse(raw: &str) -> Self {
-        let mut pairs = Vec::new();
-        for part in raw.split('&') {
-            let Some((key, value)) = part.split_once('=') else { continue };
-            if !value.is_empty() {
-                pairs.push((decode_form_value(key), decode_form_value(value)));
-            }
-        }
+        let pairs = raw.split('&').map(|part| part.split_once('=').unwrap_or((part, "")));
+        let decode = |(key, value)| (decode_form_value(key), decode_form_value(value));
+        let mut pairs: Vec<_> = pairs.map(decode).collect();
+        pairs.sort_by_key(|(_, value)| value.is_empty());
         Self(pairs)
     }
 
+    /// Returns the value of an option. An empty one counts as none.
     pub fn get(&self, key: &str) -> Option<&str> {
+        self.condition(key).filter(|value| !value.is_empty())
+    }
+
+    /// Returns the value of a condition. An empty one counts, because a check without the condition passes more.
+    pub fn condition(&self, key: &str) -> Option<&str> {
         self.0.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
-    /// Every key once, in the order in which they first came.
+    /// Every key once, with its value as a condition.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         let mut seen_keys = HashSet::new();
         self.0

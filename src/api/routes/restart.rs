@@ -117,7 +117,8 @@ pub fn parse_restart(
 fn parse_reinitialize(body: &JsonObject) -> MemberCommand {
     let from_leader = ["from_leader", "from-leader"].iter().any(|key| is_on(body.get(*key)));
     MemberCommand::Reinitialize {
-        force: is_on(body.get("force")),
+        // A value that is not understood forces nothing.
+        force: body.get("force").and_then(hathi_config::boolean) == Some(true),
         from_leader,
         full: is_on(body.get("full")),
     }

@@ -12,8 +12,8 @@ use crate::transport::connection_limit::ConnectionState;
 use crate::transport::reloadable_config::ReloadableConfig;
 use bytes::{Buf, Bytes, BytesMut};
 use futures::{Stream, StreamExt};
-use hathi_dcs::boottime;
-use http::header::{CONTENT_LENGTH, HeaderMap};
+use hathi_dcs::{MAX_CONFIG_BYTES, boottime};
+use http::header::{CONTENT_LENGTH, HeaderMap, TRANSFER_ENCODING};
 use http::{Method, StatusCode};
 use serde_json::{Map, Value};
 use std::future::Future;
@@ -48,6 +48,33 @@ pub enum BodyPolicy {
     Optional,
     /// Any body is read and discarded.
     Nothing,
+}
+
+/// Why a body is refused.
+#[derive(Debug)]
+pub struct BodyError {
+    status: StatusCode,
+    cause: Option<String>,
+}
+
+impl BodyError {
+    fn bad(cause: impl std::fmt::Display) -> Self {
+        let cause = format!("the body must be a JSON object in UTF-8: {cause}");
+        Self { status: StatusCode::BAD_REQUEST, cause: Some(cause) }
+    }
+
+    fn too_large() -> Self {
+        let cause = format!(
+            "a body may have {BODY_LIMIT} bytes, and the dynamic configuration {MAX_CONFIG_BYTES}"
+        );
+        Self { status: StatusCode::PAYLOAD_TOO_LARGE, cause: Some(cause) }
+    }
+}
+
+impl From<StatusCode> for BodyError {
+    fn from(status: StatusCode) -> Self {
+        Self { status, cause: None }
+    }
 }
 
 /// Endpoints behind the access checks that only read, or that members and routers call by themselves.
@@ -168,7 +195,7 @@ async fn authorize_and_read_body<B: Buf>(
         }
     };
     let document = match early_status {
-        Some(status) => Err(status),
+        Some(status) => Err(status.into()),
         None => match content_length(headers) {
             Ok(length) => {
                 let read = async {
@@ -183,6 +210,7 @@ async fn authorize_and_read_body<B: Buf>(
                 };
                 match tokio::time::timeout(request_timeout, read).await {
                     Ok(read) => read.and_then(|bytes| match body_policy {
+                        BodyPolicy::Optional if bytes.is_empty() => Ok(JsonObject::new()),
                         BodyPolicy::Optional => parse_object(&bytes),
                         BodyPolicy::Document
                         | BodyPolicy::DocumentUnless(_)
@@ -191,19 +219,19 @@ async fn authorize_and_read_body<B: Buf>(
                     Err(_) => return Err(response::error_page(StatusCode::REQUEST_TIMEOUT)),
                 }
             }
-            Err(status) => Err(status),
+            Err(error) => Err(error),
         },
     };
     match document {
         Ok(document) => Ok(document),
-        Err(status) => {
+        Err(BodyError { status, cause }) => {
             drain_body(body).await;
-            Err(response::error_page(status))
+            Err(response::error_page_with_cause(status, cause.as_deref()))
         }
     }
 }
 
-fn denial_response(denial: AccessDenied) -> Response {
+pub fn denial_response(denial: AccessDenied) -> Response {
     let mut response = response::text(denial.status(), denial.text());
     if denial.asks_for_credentials() {
         let realm = http::HeaderValue::from_static("Basic realm=\"Patroni\"");
@@ -212,27 +240,29 @@ fn denial_response(denial: AccessDenied) -> Response {
     response
 }
 
-/// Returns the length that the client announced. A body without one is not read. (REST-020,
-/// REST-021, REST-467)
-fn content_length(headers: &HeaderMap) -> Result<usize, StatusCode> {
+/// Returns the length that the client announced, or the largest for a body in chunks. (REST-020, REST-021, REST-467)
+fn content_length(headers: &HeaderMap) -> Result<usize, BodyError> {
+    if headers.contains_key(TRANSFER_ENCODING) {
+        return Ok(BODY_LIMIT);
+    }
     let length = headers.get(CONTENT_LENGTH).ok_or(StatusCode::LENGTH_REQUIRED)?;
     let length = length.to_str().ok().and_then(|text| text.trim().parse::<u64>().ok());
     match length.map(usize::try_from) {
-        None | Some(Ok(0)) => Err(StatusCode::BAD_REQUEST),
+        None => Err(StatusCode::BAD_REQUEST.into()),
         Some(Ok(length)) if length <= BODY_LIMIT => Ok(length),
-        Some(_) => Err(StatusCode::PAYLOAD_TOO_LARGE),
+        Some(_) => Err(BodyError::too_large()),
     }
 }
 
 async fn read_body<B: Buf>(
     mut body: impl Stream<Item = Result<B, warp::Error>> + Unpin,
     length: usize,
-) -> Result<Bytes, StatusCode> {
+) -> Result<Bytes, BodyError> {
     let mut bytes = BytesMut::with_capacity(length.min(SMALL_BODY_BYTES));
     while let Some(part) = body.next().await {
         let mut part = part.map_err(|_| StatusCode::BAD_REQUEST)?;
         if bytes.len() + part.remaining() > BODY_LIMIT {
-            return Err(StatusCode::PAYLOAD_TOO_LARGE);
+            return Err(BodyError::too_large());
         }
         let part = part.copy_to_bytes(part.remaining());
         bytes.extend_from_slice(&part);
@@ -240,25 +270,30 @@ async fn read_body<B: Buf>(
     Ok(bytes.freeze())
 }
 
-/// True if the request has no body: its length is missing or zero. (REST-020, REST-021)
+/// True if the request has no body: it has no chunks, and its length is missing or zero. (REST-020, REST-021)
 fn has_no_body(headers: &HeaderMap) -> bool {
-    headers
-        .get(CONTENT_LENGTH)
-        .is_none_or(|length| length.to_str().is_ok_and(|text| matches!(text.trim(), "" | "0")))
+    !headers.contains_key(TRANSFER_ENCODING)
+        && headers
+            .get(CONTENT_LENGTH)
+            .is_none_or(|length| length.to_str().is_ok_and(|text| matches!(text.trim(), "" | "0")))
 }
 
-fn parse_object(bytes: &[u8]) -> Result<JsonObject, StatusCode> {
-    match serde_json::from_slice(bytes) {
-        Ok(Value::Object(document)) => Ok(document),
-        Ok(_) | Err(_) => Err(StatusCode::BAD_REQUEST),
+fn parse_object(bytes: &[u8]) -> Result<JsonObject, BodyError> {
+    // Editors on Windows begin a file with a byte order mark.
+    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+    match serde_json::from_slice(bytes).map_err(BodyError::bad)? {
+        Value::Object(document) => Ok(document),
+        _ => Err(BodyError::bad("it does not begin with {")),
     }
 }
 
 /// Parses a JSON object with at least one key. (REST-022, REST-023)
-pub fn parse(bytes: &[u8]) -> Result<JsonObject, StatusCode> {
-    match serde_json::from_slice(bytes) {
-        Ok(Value::Object(document)) if !document.is_empty() => Ok(document),
-        Ok(_) | Err(_) => Err(StatusCode::BAD_REQUEST),
+pub fn parse(bytes: &[u8]) -> Result<JsonObject, BodyError> {
+    let document = parse_object(bytes)?;
+    if document.is_empty() {
+        Err(BodyError::bad("it needs at least one key"))
+    } else {
+        Ok(document)
     }
 }
 

@@ -175,7 +175,7 @@ async fn accept_unix<S: Routes>(
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let peer = RequestOrigin { address, certificate: None };
+                let peer = RequestOrigin { address, is_local: true, certificate: None };
                 context.spawn_connection(|context, slot| {
                     serve_connection(stream, label, peer, context, slot)
                 });
@@ -280,7 +280,11 @@ async fn accept_tls<S: Routes>(
     slot: ConnectionSlot,
 ) {
     let peer_label = PeerLabel::Tcp(address);
-    let mut peer = RequestOrigin { address: Some(address.ip().to_canonical()), certificate: None };
+    let client = address.ip().to_canonical();
+    // A machine connects to an address of its own from that same address.
+    let is_local =
+        client.is_loopback() || stream.local_addr().is_ok_and(|own| own.ip() == address.ip());
+    let mut peer = RequestOrigin { address: Some(client), is_local, certificate: None };
     let mut closed = context.closed.clone();
     let (config, handshake_timeout) = {
         let current = context.current.borrow();

@@ -175,7 +175,7 @@ fn queries() {
         let _ = is_ready(&input);
         assert!(!check(HealthCheck::Leader, &input));
         for (key, value) in query.iter() {
-            assert!(!value.is_empty() && query.get(key) == Some(value), "{raw:?}");
+            assert!(query.condition(key) == Some(value), "{raw:?}");
         }
     });
 }

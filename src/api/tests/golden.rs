@@ -287,6 +287,10 @@ fn wanted(state: &GoldenCapture, request: &str, member: &str, captured: &str) ->
         // Here is always an answer. (REST-457)
         return "503".to_owned();
     }
+    if target == "/replica?lag=nonsense" {
+        // An unreadable limit fails the check. (REST-466)
+        return "503".to_owned();
+    }
     if target.contains("replication_state=") && captured == "200" {
         // The parameter is honoured. (REST-360)
         let value = if target.ends_with("streaming") { "streaming" } else { "in archive recovery" };

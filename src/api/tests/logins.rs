@@ -83,6 +83,7 @@ async fn no_route_lets_a_stranger_change_anything() {
         let segment = target[1..].split(['/', '?']).next().expect("a segment");
         // A path without a route for readers is a health check.
         let is_open = OPEN_TO_READERS.contains(&segment) || !is_readable(segment);
+        let is_open = is_open && !target.contains("/recording");
         for method in ["GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE"] {
             let mut talk = served.connect().await;
             let request = format!("{method} {target} HTTP/1.1\r\nHost: x\r\n{AS_MEMBER}\r\n");
@@ -109,6 +110,25 @@ async fn no_route_lets_a_stranger_change_anything() {
         assert!(line.len() < 300, "{line}");
     }
     assert!(STRANGERS.ends_with("::strangers"), "the log has its limit for that name");
+}
+
+/// Proves REST-162 (the mask).
+#[tokio::test]
+async fn secrets_of_the_configuration_need_the_access_checks() {
+    let config = r#"{"ttl": 20, "postgresql": {"parameters": {"app.salt": "dummy"}}}"#;
+    let snapshot =
+        Snapshot { view: Some((super::view(&[("config", config)]), boottime())), ..primary() };
+    let served = Served::with(with_login(), snapshot).await;
+    assert_eq!(served.ask("GET", "/config", LOGIN, b"").await.body, config);
+    let hash = hathi_rest::config_hash::compute(&super::map(config)).to_string();
+    for login in ["", WRONG_LOGIN] {
+        let reply = served.ask("GET", "/config", login, b"").await;
+        assert_eq!(reply.body, config.replace("dummy", "***"));
+        assert!(reply.header("warning").is_some_and(|it| it.contains("masked")), "{reply:?}");
+        assert_eq!(reply.header("hathi-config-hash"), Some(hash.as_str()));
+        assert_eq!(served.ask("GET", "/decisions//1/recording/", login, b"").await.status, 401);
+    }
+    assert_eq!(served.ask("GET", "/decisions/1/recording", LOGIN, b"").await.status, 404);
 }
 
 /// Proves REST-701: each of the checks decides whether a ping counts, and each client gets the heartbeat.

@@ -157,19 +157,19 @@ async fn headers_follow_the_configuration() {
     assert!(plain.get("/").await.header("server").is_some_and(|token| token.starts_with("hathi/")));
 }
 
-/// Proves REST-466: an unreadable lag does not limit, and is counted.
+/// Proves REST-466: an unreadable lag fails the check, and is counted.
 #[tokio::test]
 async fn an_unreadable_lag_is_counted() {
     let served = Served::new(replica()).await;
     for _ in 0..3 {
-        assert_eq!(served.get("/replica?lag=10mb").await.status, 200);
+        assert_eq!(served.get("/replica?lag=10s").await.status, 503);
     }
     let metrics = served.get("/metrics").await.body;
     assert!(
         metrics.contains("hathi_rest_invalid_lag_total{scope=\"demo\",name=\"b\"} 3"),
         "{metrics}"
     );
-    assert!(metrics.contains("endpoint=\"health\",code=\"200\"} 3"), "{metrics}");
+    assert!(metrics.contains("endpoint=\"health\",code=\"503\"} 3"), "{metrics}");
 }
 
 /// Proves REST-120, REST-469 (current values): no page is from before PostgreSQL's death, or lacks an earlier request.

@@ -90,7 +90,12 @@ async fn compare(served: &Served, request: &Value) {
     let said = request["answer_headers"].as_array().cloned().unwrap_or_default();
     for line in said.iter().filter_map(Value::as_str) {
         let (name, value) = line.split_once(": ").expect("a header");
-        if !["lsn", "Server"].contains(&name) {
+        if let Some(cause) = reply.body.lines().find(|line| line.contains("<p>Cause: "))
+            && name == "Content-Length"
+        {
+            // Our page has this line besides.
+            assert_eq!((reply.body.len() - cause.len() - 1).to_string(), value, "{case}");
+        } else if !["lsn", "Server"].contains(&name) {
             assert_eq!(reply.header(name), Some(value), "{case}");
         }
     }

@@ -157,6 +157,7 @@ async fn bodies_may_be_left_out_and_bad_ones_do_nothing() {
         (r#"{"force": true}"#, reinitialize(true, false)),
         (r#"{"force": "on", "from_leader": "1"}"#, reinitialize(true, true)),
         (r#"{"from-leader": "yes"}"#, reinitialize(false, true)),
+        (r#"{"force": "flase"}"#, reinitialize(false, false)),
         (r#"{"force": "no", "zzz": true}"#, reinitialize(false, false)),
     ] {
         served.send("POST", "/reinitialize", body).await;

@@ -27,9 +27,13 @@ async fn settings_need_the_login_of_writes() {
 async fn a_useless_change_needs_force() {
     let mut served = Served::new(primary()).await;
     let mut commands = std::mem::replace(&mut served.commands, tokio::sync::mpsc::channel(1).1);
-    for (query, expected) in
-        [("", false), ("?force=true", true), ("?force=no", false), ("?lag=1", false)]
-    {
+    for (query, expected) in [
+        ("", false),
+        ("?force=true", true),
+        ("?force=no", false),
+        ("?force=flase", false),
+        ("?lag=1", false),
+    ] {
         for method in ["PATCH", "PUT"] {
             let target = format!("/config{query}");
             let (reply, ()) = tokio::join!(served.send(method, &target, r#"{"x": 1}"#), async {

@@ -124,6 +124,28 @@ fn requests_are_parsed() {
     assert_eq!(at.to_rfc3339(), "2036-11-24T10:00:00+02:00");
 }
 
+#[tokio::test]
+async fn a_body_is_read_as_people_save_it_or_refused_with_the_place() {
+    let served = super::openapi::obedient(super::rest_config("127.0.0.1:0"), primary()).await;
+    let saved = served.send("PATCH", "/config", "\u{feff}{\r\n\t\"ttl\": 20\r\n}\r\n").await;
+    assert_eq!((saved.status, saved.json()), (200, json!({"ttl": 20})));
+    for (body, cause) in [
+        (&b"{\n\"ttl\": 20,\n}"[..], "trailing comma at line 3 column 1"),
+        (b"{'ttl': 20}", "key must be a string at line 1 column 2"),
+        (b"{\n\"a\": \"M\xfcnchen\"}", "in UTF-8: invalid unicode code point at line 2"),
+        (b"\xff\xfe{\0}\0", "in UTF-8: expected value at line 1 column 1"),
+    ] {
+        let length = format!("Content-Length: {}\r\n", body.len());
+        let reply = served.ask("PATCH", "/config", &length, body).await;
+        assert!(reply.status == 400 && reply.body.contains(cause), "{reply:?}");
+    }
+    // A restart whose conditions come in chunks is not one without conditions.
+    for (body, status) in [(&b"c\r\n{\"role\":\"x\"}\r\n0\r\n\r\n"[..], 400), (b"0\r\n\r\n", 200)] {
+        let reply = served.ask("POST", "/restart", "Transfer-Encoding: chunked\r\n", body).await;
+        assert_eq!(reply.status, status, "{reply:?}");
+    }
+}
+
 /// Proves REST-020, REST-021, REST-022, REST-023, REST-024, REST-026, REST-467, REST-011, on
 /// every route with a mandatory body.
 #[tokio::test]
@@ -142,7 +164,7 @@ async fn bad_bodies_do_nothing() {
         let chunked = served
             .ask(method, path, "Transfer-Encoding: chunked\r\n", b"2\r\n{}\r\n0\r\n\r\n")
             .await;
-        assert_eq!(chunked.status, 411, "{path}");
+        assert!(chunked.body.contains("it needs at least one key"), "{path}: {chunked:?}");
         for body in ["", "{}", "{", "[1,2]", "\"ttl\"", "null", "ttl: 20"] {
             let reply = served.send(method, path, body).await;
             assert_eq!(reply.status, 400, "{path} {body}");

@@ -6,6 +6,7 @@ use crate::snapshot::Snapshot;
 use crate::transport::host_names::{Addresses, HostNames};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use futures::stream::{FuturesUnordered, StreamExt};
 use hathi_config::{RestConfig, VerifyClient};
 use http::StatusCode;
 use http::header::{AUTHORIZATION, HeaderMap, ORIGIN};
@@ -22,6 +23,8 @@ pub struct RequestOrigin {
     /// through the unix socket, whose file permissions replace the checks of address and
     /// certificate. (REST-315)
     pub address: Option<IpAddr>,
+    /// The client runs on this machine.
+    pub is_local: bool,
     /// The subject of the client's certificate, if it presented one that the configured CA signed.
     pub certificate: Option<Arc<str>>,
 }
@@ -41,6 +44,8 @@ pub enum AccessDenied {
     /// A web page made a browser send the request.
     CrossSite,
     Address,
+    /// No access rule is configured, and the client is neither this machine nor a member.
+    Stranger,
     Certificate,
     NoCredentials,
     WrongCredentials,
@@ -49,7 +54,9 @@ pub enum AccessDenied {
 impl AccessDenied {
     pub fn status(self) -> StatusCode {
         match self {
-            Self::CrossSite | Self::Address | Self::Certificate => StatusCode::FORBIDDEN,
+            Self::CrossSite | Self::Address | Self::Stranger | Self::Certificate => {
+                StatusCode::FORBIDDEN
+            }
             Self::NoCredentials | Self::WrongCredentials => StatusCode::UNAUTHORIZED,
         }
     }
@@ -58,6 +65,9 @@ impl AccessDenied {
         match self {
             Self::CrossSite => "requests of other web pages are not accepted",
             Self::Address => "Access is denied",
+            Self::Stranger => {
+                "only the machines of the members have access; set restapi.authentication or restapi.allowlist on the members"
+            }
             Self::Certificate => "client certificate required",
             Self::NoCredentials => "no auth header received",
             Self::WrongCredentials => "not authenticated",
@@ -67,7 +77,7 @@ impl AccessDenied {
     pub fn asks_for_credentials(self) -> bool {
         match self {
             Self::NoCredentials | Self::WrongCredentials => true,
-            Self::CrossSite | Self::Address | Self::Certificate => false,
+            Self::CrossSite | Self::Address | Self::Stranger | Self::Certificate => false,
         }
     }
 }
@@ -81,6 +91,8 @@ pub struct Access {
     networks: Vec<IpNet>,
     names: Vec<String>,
     include_members: bool,
+    /// No rule is configured.
+    is_default: bool,
     needs_certificate: bool,
     resolved: HostNames,
 }
@@ -108,7 +120,8 @@ impl Access {
             username: config.authentication.as_ref().map(|login| login.username.clone()),
             networks,
             names,
-            include_members: config.allowlist_include_members,
+            include_members: config.allowlist_include_members || config.has_default_access(),
+            is_default: config.has_default_access(),
             needs_certificate: config.certfile.is_some() && checks_certificates,
             resolved: HostNames::default(),
         }
@@ -149,7 +162,11 @@ impl Access {
             return Err(AccessDenied::CrossSite);
         }
         if !self.address_is_allowed(peer, snapshot, needs).await {
-            return Err(AccessDenied::Address);
+            return Err(if self.is_default {
+                AccessDenied::Stranger
+            } else {
+                AccessDenied::Address
+            });
         }
         if self.needs_certificate
             && !peer.is_some_and(|peer| peer.certificate.is_some() || peer.address.is_none())
@@ -179,9 +196,9 @@ impl Access {
         if !has_allowlist && !self.include_members {
             return true;
         }
-        let Some(&RequestOrigin { address, .. }) = peer else { return false };
+        let Some(&RequestOrigin { address, is_local, .. }) = peer else { return false };
         let Some(address) = address else { return true };
-        if self.networks.iter().any(|network| network.contains(&address)) {
+        if self.is_default && is_local || self.networks.iter().any(|it| it.contains(&address)) {
             return true;
         }
         let mut hosts: BTreeSet<String> = self.names.iter().cloned().collect();
@@ -190,12 +207,14 @@ impl Access {
             hosts.extend(members.filter_map(|member| host_of(member.api_url.as_deref()?)));
             hosts.extend(snapshot.citus_api_urls.iter().map(String::as_str).filter_map(host_of));
         }
-        for host in hosts {
-            if self.resolved.has_address(&host, address, needs).await {
-                return true;
-            }
+        if self.is_default {
+            // A machine with several networks may send from the address of its PostgreSQL.
+            let members = snapshot.known_members.0.values();
+            hosts.extend(members.filter_map(|member| host_of(member.conn_url.as_deref()?)));
         }
-        false
+        // The name of a dead member may resolve slowly, and must not make a failsafe request late.
+        let lookups = hosts.iter().map(|host| self.resolved.has_address(host, address, needs));
+        FuturesUnordered::from_iter(lookups).any(std::future::ready).await
     }
 }
 
@@ -265,6 +284,34 @@ mod tests {
         }
         for name in ["localhost", "10.0.0.0/33", "10.0.0.0/x", "::1/129", ""] {
             assert_eq!(parse_network(name), None, "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn without_rules_only_this_machine_and_the_members_pass() {
+        use crate::tests::{primary, rest_config, view};
+        let member = r#"{"api_url": "http://10.0.0.2:8008/patroni", "conn_url": "postgres://[fd00::2]:5432/postgres"}"#;
+        let cut_off = r#"{"c": "http://10.0.0.3:8008/patroni"}"#;
+        let mut snapshot = primary();
+        let view = view(&[("leader", "b"), ("members/b", member), ("failsafe", cut_off)]);
+        snapshot.known_members = snapshot.known_members.updated(&view).into();
+        snapshot.citus_api_urls = Arc::new(["http://10.0.1.1:8008/patroni".to_owned()].into());
+        for (allowlist, address, is_local, expected) in [
+            (None, "10.0.0.1", true, Ok(())),
+            (None, "10.0.0.2", false, Ok(())),
+            (None, "fd00::2", false, Ok(())),
+            (None, "10.0.0.3", false, Ok(())),
+            (None, "10.0.1.1", false, Ok(())),
+            (None, "10.0.0.99", false, Err(AccessDenied::Stranger)),
+            (Some("0.0.0.0/0"), "10.0.0.99", false, Ok(())),
+            (Some("10.0.0.99"), "10.0.0.1", true, Err(AccessDenied::Address)),
+        ] {
+            let mut config = rest_config("0.0.0.0:8008");
+            config.allowlist.extend(allowlist.map(str::to_owned));
+            let peer = RequestOrigin { address: address.parse().ok(), is_local, certificate: None };
+            let (access, headers) = (Access::new(&config), HeaderMap::new());
+            let result = access.check("config", Some(&peer), &headers, &snapshot).await;
+            assert_eq!(result, expected, "{address}");
         }
     }
 

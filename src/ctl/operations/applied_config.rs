@@ -6,9 +6,11 @@ use crate::connection::{Cluster, Context};
 use crate::outcome::CtlError;
 use crate::reports::member_metrics::Metrics;
 use crate::reports::member_status::fetch_status;
-use hathi_dcs::{ClusterView, Deadline, Member};
+use hathi_dcs::{ClusterView, Deadline, Member, masked_paths};
 use hathi_rest::config_hash;
 use hathi_tasks::join_all;
+use http::Method;
+use serde_json::{Map, Value};
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -16,6 +18,13 @@ use tokio::time::timeout;
 const MIN_REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 /// Pause before the members are asked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Asks for the hash of a configuration that `--api-url` has shown with masks.
+async fn hash_of_masked(context: &Context<'_>, config: &Map<String, Value>) -> Option<u32> {
+    let url = context.api_url.as_ref().filter(|_| !masked_paths(config).is_empty())?;
+    let answer = context.members.send_to_url(Method::GET, &format!("{url}/config"), None).await;
+    answer.ok()?.headers.get(config_hash::HEADER_NAME)?.to_str().ok()?.parse().ok()
+}
 
 /// Returns a view whose member records show what `/config` leaves pending. Members that do not tell what they have applied
 /// are not waited for: those of Patroni, and those that do not answer, which a warning names. (CTL-630)
@@ -30,7 +39,9 @@ pub async fn load_view_when_applied(
     loop {
         let view = cluster.load_view().await?;
         let Some(config) = &view.config else { return Ok(view) };
-        let config_hash_value = f64::from(config_hash::compute(&config.value));
+        let hash = hash_of_masked(context, &config.value).await;
+        let config_hash_value =
+            f64::from(hash.unwrap_or_else(|| config_hash::compute(&config.value)));
         let probe = view
             .members
             .iter()

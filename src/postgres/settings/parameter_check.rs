@@ -121,7 +121,13 @@ impl TrialLine {
     /// Returns a warning with place, name and value, which `remark` continues. The log and `/patroni` show it, and
     /// they need no login: secrets are masked.
     fn warning(&self, remark: &str) -> ConfigIssue {
-        let value = hathi_config::masked(&self.name, &self.value.as_str().into());
+        // Extensions keep secrets under names that tell nothing, and PostgreSQL's reason may quote the value.
+        let (value, remark) = if self.name.contains('.') {
+            let quoted = format!("\"{}\"", self.plain_value().unwrap_or_default());
+            (hathi_config::MASK.into(), remark.replace(&quoted, hathi_config::MASK))
+        } else {
+            (hathi_config::masked(&self.name, &self.value.as_str().into()), remark.to_owned())
+        };
         let place = match &self.source {
             SettingSource::Ours(section) => format!("postgresql.{section}.{}", self.name),
             SettingSource::Included(line) => {

@@ -105,7 +105,12 @@ impl Replay {
         let headers = request["answer_headers"].as_array().into_iter().flatten();
         let headers = headers.filter_map(Value::as_str).filter_map(|line| line.split_once(": "));
         for (name, value) in headers.filter(|_| status == text(request, "status")) {
-            if !["lsn", "Server"].contains(&name) {
+            if let Some(cause) = reply.body.lines().find(|line| line.contains("<p>Cause: "))
+                && name == "Content-Length"
+            {
+                // Our page has this line besides.
+                assert_eq!((reply.body.len() - cause.len() - 1).to_string(), value, "{case}");
+            } else if !["lsn", "Server"].contains(&name) {
                 assert_eq!(reply.header(name), Some(value), "{name}: {case}");
             }
         }
