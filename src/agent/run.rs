@@ -375,7 +375,7 @@ fn start_services(
             publisher: publisher.clone(),
             findings: agent.checks.findings.clone(),
         };
-        citus::start(group, host, ports.dcs.clone(), snapshot.clone(), tasks)
+        citus::start(group, host, ports.dcs.clone(), active_config.clone(), snapshot.clone(), tasks)
     });
     let handler = CommandHandler {
         ports: ports.clone(),

@@ -81,6 +81,8 @@ pub enum ConfigOutcome {
     RefusedByAll(Vec<String>),
     /// Not stored: it would stop writes in vain, as the text explains. (REST-641)
     Dangerous(String),
+    /// Not stored, even if forced: it is too large or carries a mask, as the text explains.
+    Unstorable(String),
     /// PATCH: there is no valid configuration to merge into.
     Missing,
     /// PATCH: another client changed the configuration at the same moment.

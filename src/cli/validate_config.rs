@@ -74,6 +74,12 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
     let (settings, _) = config::effective(&local, &local.first_dynamic());
     let refusals = print_warnings(warnings);
     checks::print_warnings(&config::open_doors(&local));
+    if local.restapi.has_default_access() && local.restapi.listens_on_network() {
+        eprintln!(
+            "warning: restapi: without a login it accepts changes only from the addresses of the members; for other \
+             machines add restapi.authentication, or for Patroni's behaviour set restapi.allowlist: [0.0.0.0/0, \"::/0\"]"
+        );
+    }
     for (key, address) in loopback_addresses(&local) {
         eprintln!("warning: {key}: other machines cannot use {address} to reach this one");
     }

@@ -171,8 +171,12 @@ pub(super) fn bootstrap(section: &Reader<'_>) -> Option<BootstrapSection> {
         BootstrapMethod::Custom(custom) if custom.name == name => Some(custom.clone()),
         _ => custom_bootstrap(&name, &section.get(&name)),
     });
+    let dcs = section.get("dcs").map();
+    if let Err(why) = hathi_dcs::check_config(&dcs, None) {
+        section.get("dcs").fail(why);
+    }
     Some(BootstrapSection {
-        dcs: section.get("dcs").map(),
+        dcs,
         methods: methods.collect(),
         method,
         initdb,

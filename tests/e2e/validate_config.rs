@@ -196,6 +196,25 @@ fn problems_and_warnings_are_lines() {
     assert!(text.contains("loop_wait: belongs to the dynamic configuration"), "{text}");
 }
 
+/// An agent that is to be replaced shows the first line that is no warning.
+#[test]
+fn what_patroni_accepts_and_this_agent_does_not_is_said() {
+    let mut node = Node::new();
+    node.yaml["restapi"]["listen"] = json!(format!("0.0.0.0:{}", node.rest));
+    let output = node.validate();
+    let text = stderr(&output);
+    assert!(output.status.success() && text.contains("restapi.allowlist: [0.0.0.0/0"), "{text}");
+
+    node.yaml["raft"]["bind_addr"] = json!("0.0.0.0:1");
+    let text = stderr(&node.run(&["validate-config", "-i"]));
+    let problem = text.lines().find(|line| !line.starts_with("warning: "));
+    assert!(problem.is_some_and(|line| line.starts_with("raft.password: is not set")), "{text}");
+
+    node.yaml["bootstrap"]["dcs"]["notes"] = json!("x".repeat(200_000));
+    let text = stderr(&node.validate());
+    assert!(text.contains(":1: bootstrap.dcs: ") && text.contains("the limit is"), "{text}");
+}
+
 /// Proves PG-486: a passfile in the home directory of another user is detected before any file is
 /// created, by the check and by the start. The line names the setting.
 #[test]

@@ -77,6 +77,11 @@ impl ActiveConfig {
         Some(super::conversions::remote_primary(section, &settings.postgresql.database))
     }
 
+    /// True if the REST API accepts changes only from this machine and the members.
+    pub fn has_default_access(&self) -> bool {
+        self.state.lock().local.restapi.has_default_access()
+    }
+
     /// True if documents with objections are refused. (REST-465)
     pub fn is_strict(&self) -> bool {
         self.state.lock().local.restapi.strict_config

@@ -5,6 +5,7 @@
 //!  coordinator:  pg_dist_node ◄── service ◄── command_handler ◄────┘
 //! ```
 
+use crate::active_config::ActiveConfig;
 use crate::background_tasks::BackgroundTasks;
 use crate::checks::Findings;
 use crate::ports::announcer::is_writable;
@@ -13,11 +14,13 @@ use async_trait::async_trait;
 use hathi_api::Snapshot;
 use hathi_citus::{Announcements, CitusHost, LocalState};
 use hathi_dcs::{Address, CitusGroup, Dcs, Deadline, GroupViews, Millis, boottime};
+use hathi_model::ports::Configuration;
 use hathi_model::problem::Problem;
 use hathi_pgclient::session::Session;
 use hathi_postgres::LocalPostgres;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::watch;
 
 /// What the service needs of this agent.
@@ -51,13 +54,34 @@ impl CitusHost for AgentHost {
     }
 
     fn show_groups(&self, groups: &GroupViews) {
-        let members = groups.values().flat_map(|view| &view.members);
-        let urls: BTreeSet<String> = members.filter_map(|it| it.data.api_url.clone()).collect();
-        self.publisher.set_citus_api_urls(urls);
+        self.publisher.set_citus_api_urls(api_urls(groups));
     }
 
     fn show_problems(&self, problems: Vec<Problem>) {
         self.findings.report("citus", problems);
+    }
+}
+
+fn api_urls(groups: &GroupViews) -> BTreeSet<String> {
+    let members = groups.values().flat_map(|view| &view.members);
+    members.filter_map(|it| it.data.api_url.clone()).collect()
+}
+
+/// Lets the REST API of a worker know the machines of all groups, on each of which an operator may run `hathi ctl`. The
+/// coordinator reads the groups anyway.
+async fn follow_groups(
+    dcs: Arc<dyn Dcs>,
+    configuration: Arc<ActiveConfig>,
+    publisher: Arc<Publisher>,
+) {
+    loop {
+        if configuration.has_default_access()
+            && let Ok(groups) = dcs.load_groups(None, Deadline::in_ms(10_000)).await
+        {
+            publisher.set_citus_api_urls(api_urls(&groups));
+        }
+        tokio::time::sleep(Duration::from_millis(configuration.settings().timing.loop_wait_ms()))
+            .await;
     }
 }
 
@@ -66,9 +90,16 @@ pub fn start(
     group: CitusGroup,
     host: AgentHost,
     dcs: Arc<dyn Dcs>,
+    configuration: Arc<ActiveConfig>,
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
     tasks: &Arc<BackgroundTasks>,
 ) -> Announcements {
+    if !group.is_coordinator() {
+        tasks.spawn(
+            "Citus groups",
+            follow_groups(dcs.clone(), configuration, host.publisher.clone()),
+        );
+    }
     let (state, states) = watch::channel(local_state(&snapshots.borrow(), boottime()));
     let (announcements, service) = hathi_citus::service(group, dcs, Arc::new(host), states);
     tasks.spawn("Citus", service);

@@ -206,6 +206,8 @@ impl CommandHandler {
         (before, after): (&Map<String, Value>, &Map<String, Value>),
         view: Option<&ClusterView>,
     ) -> Result<Vec<String>, ConfigOutcome> {
+        // The write would refuse it too, but only after PostgreSQL's check.
+        hathi_dcs::check_config(after, Some(before)).map_err(ConfigOutcome::Unstorable)?;
         if let Some(view) = view
             && let Some(why) = self.find_danger(view, after).await
         {

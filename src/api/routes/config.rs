@@ -112,6 +112,9 @@ async fn change_config(
             StatusCode::UNPROCESSABLE_ENTITY,
             format!("not stored (?force=true stores it): {why}"),
         ),
+        Ok(ConfigOutcome::Unstorable(why)) => {
+            response::text(StatusCode::UNPROCESSABLE_ENTITY, format!("not stored: {why}"))
+        }
         Ok(ConfigOutcome::Missing) => response::error_page(StatusCode::SERVICE_UNAVAILABLE),
         Ok(ConfigOutcome::Conflict) => response::error_page(StatusCode::CONFLICT),
         Ok(ConfigOutcome::Failed(why)) if merge => response::text(

@@ -80,6 +80,11 @@ async fn a_change_that_no_member_accepts_is_refused() {
         let text = refusal(&cluster, 0, &parameters(json!({name: value}))).await;
         assert!(text.contains(words), "{name}: {text}");
     }
+    for (value, words) in [("x".repeat(200_000), "the limit is"), ("***".into(), "stands for")] {
+        let answer = cluster.send(0, "PATCH", "/config?force=true", json!({"notes": value})).await;
+        let answer = answer.expect("an answer");
+        assert!(answer.status == 422 && answer.body.contains(words), "{answer:?}");
+    }
     let config = cluster.get(0, "/config").await.expect("an answer").json();
     assert!(config["postgresql"]["parameters"]["wrok_mem"].is_null(), "{config}");
 

@@ -164,4 +164,21 @@ async fn a_login_works_through_a_tunnel() {
     let output = call(&cluster, &way("ops:a%40b%3Ac@"), change).await;
     assert_eq!(output.code, 0, "{output:?}");
     assert!(call(&cluster, &way(""), "show-config").await.stdout.contains("ttl: 27"));
+
+    // Without the login a secret is masked. Commands that read still work, and nothing stores the mask.
+    let (stranger, operator) = (way(""), way("ops:a%40b%3Ac@"));
+    let large = format!("edit-config --force -q -s a={0} -s b={0}", "x".repeat(100_000));
+    for (way, line, code, words) in [
+        (&operator, "edit-config --force -p app.salt=dummy", 0, "changed"),
+        (&stranger, "show-config", 0, "app.salt: '***'"),
+        (&stranger, "wait no-pending-restart --timeout 240", 0, ""),
+        (&stranger, "dcs save -", 1, ""),
+        (&operator, "edit-config --force -p app.salt=***", 1, "app.salt: *** stands for"),
+        (&operator, &large, 1, "the limit is 196608"),
+        (&operator, "show-config", 0, "app.salt: dummy"),
+    ] {
+        let output = call(&cluster, way, line).await;
+        let has_words = output.stdout.contains(words) || output.stderr.contains(words);
+        assert!(output.code == code && has_words, "{line:.80}: {output:?}");
+    }
 }

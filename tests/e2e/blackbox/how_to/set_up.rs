@@ -114,7 +114,8 @@ pub(super) async fn cluster_with_balancers() -> Machines {
     machines
         .write(5, "/etc/pgbouncer/userlist.txt", &format!("\"postgres\" \"{superuser}\"\n"))
         .await;
-    for (n, block) in [5, 5, 5, 5, 1, 5].into_iter().zip(steps::<6>(&mut page, "Set up PgBouncer")) {
+    for (n, block) in [5, 5, 5, 5, 1, 5].into_iter().zip(steps::<6>(&mut page, "Set up PgBouncer"))
+    {
         machines.type_block(n, &block.with("apt install", "hash")).await;
     }
     machines
