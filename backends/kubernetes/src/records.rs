@@ -245,15 +245,19 @@ impl KubernetesStore {
         if self.is_service_ensured.load(Ordering::Relaxed) {
             return;
         }
-        match self.create_service(by).await {
-            Ok(()) => {}
-            Err(DcsError::Refused { why, .. }) => tracing::info!(
-                "cannot create the headless Service of the cluster's Endpoints ({why}); \
-                 without one the control plane may delete them"
-            ),
-            Err(_) => return,
+        let mut is_done = true;
+        for object in ClusterObject::ALL {
+            match self.create_service(object, by).await {
+                Ok(()) => {}
+                Err(DcsError::Refused { why, .. }) => tracing::info!(
+                    "cannot create the headless Service {} ({why}); without it the control plane may delete the \
+                     Endpoints of that name",
+                    self.cache.name(object)
+                ),
+                Err(_) => is_done = false,
+            }
         }
-        self.is_service_ensured.store(true, Ordering::Relaxed);
+        self.is_service_ensured.store(is_done, Ordering::Relaxed);
     }
 }
 

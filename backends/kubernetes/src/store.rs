@@ -283,13 +283,17 @@ impl KubernetesStore {
         self.write_result(ObjectKind::Pods, &response)
     }
 
-    /// Creates the headless Service that keeps the control plane from deleting the Endpoints. Optional: if
+    /// Creates the headless Service that keeps the control plane from deleting these Endpoints. Optional: if
     /// this member has no right to create it, an operator can do so. (DCS-152)
-    pub(crate) async fn create_service(&self, by: Deadline) -> Result<(), DcsError> {
+    pub(crate) async fn create_service(
+        &self,
+        object: ClusterObject,
+        by: Deadline,
+    ) -> Result<(), DcsError> {
         let body = json!({
             "metadata": {
                 "namespace": self.config.namespace,
-                "name": self.cache.name(ClusterObject::Config),
+                "name": self.cache.name(object),
                 "labels": self.labels(),
             },
             "spec": {"clusterIP": "None"},

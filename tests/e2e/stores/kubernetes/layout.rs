@@ -133,12 +133,14 @@ async fn objects_are_patronis(endpoints: bool) {
     let pod = object(&kubernetes, "pods/alpha");
     assert_eq!(pod["annotations"], json!({"status": status}));
     assert_eq!(pod["labels"]["role"], "primary");
-    let service = "/api/v1/namespaces/default/services/golden-config";
-    let service = kubernetes.api("GET", service, None);
-    assert_eq!(service.is_ok(), endpoints, "{service:?}");
-    if let Ok(service) = service {
-        assert_eq!(service["spec"]["clusterIP"], "None");
-        assert_eq!(service["metadata"]["labels"], all);
+    for name in ["golden", "golden-config", "golden-failover", "golden-sync"] {
+        let path = format!("/api/v1/namespaces/default/services/{name}");
+        let service = kubernetes.api("GET", &path, None);
+        assert_eq!(service.is_ok(), endpoints, "{service:?}");
+        if let Ok(service) = service {
+            assert_eq!(service["spec"]["clusterIP"], "None");
+            assert_eq!(service["metadata"]["labels"], all);
+        }
     }
 
     let last = Status::parse(r#"{"optime":83886520}"#);
