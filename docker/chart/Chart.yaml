@@ -5,5 +5,5 @@ type: application
 # scripts/release sets both versions to that of hathi.
 version: 0.2.0
 appVersion: "0.2.0"
-kubeVersion: ">= 1.25.0-0"
+kubeVersion: ">= 1.26.0-0"
 keywords: [postgresql, high-availability, patroni]

@@ -51,8 +51,9 @@ resources:
 # OpenShift does.
 userId: 999
 
-# Whether the members must run on different nodes: preferred or required.
-spread: preferred
+# How the members are placed. even: they share a node only if there are too few. required: never. preferred: the scheduler
+# may put all on one.
+spread: even
 # The label of the nodes that says what is different, for example topology.kubernetes.io/zone.
 spreadTopologyKey: kubernetes.io/hostname
 nodeSelector: {}

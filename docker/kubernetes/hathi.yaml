@@ -37,6 +37,7 @@ data:
     bootstrap:
       dcs:
         automatic_node_count: 1
+        check_timeline: true
         failsafe_mode: true
         fast_failover: "on"
         loop_wait: 10
@@ -206,6 +207,13 @@ spec:
       serviceAccountName: main
       # The time for a switchover and the stop of PostgreSQL.
       terminationGracePeriodSeconds: 120
+      topologySpreadConstraints:
+      - maxSkew: 1
+        topologyKey: kubernetes.io/hostname
+        whenUnsatisfiable: DoNotSchedule
+        # A node that takes no member, such as one of the control plane, must not count as an empty one.
+        nodeTaintsPolicy: Honor
+        labelSelector: {matchLabels: {application: patroni, cluster-name: "main"}}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:

@@ -69,9 +69,11 @@ useEndpoints={{ .Values.useEndpoints }} userId={{ int .Values.userId | default "
 {{- with .Values.application }}{{ if .database }} application={{ .user }}/{{ .database }}{{ end }}{{ end }}
 {{- end }}
 
-{{/* The settings that each release writes to the dynamic configuration, as JSON. A single member has no standby to wait for. */}}
+{{/* The settings that each release writes to the dynamic configuration, as JSON. The members cannot tell a lower number
+of replicas from a failure, and would stay strict. */}}
 {{- define "hathi.declared" -}}
-{{- $declared := ternary (dict "synchronous_mode" "off" "fast_failover" "off") dict (eq (int .Values.replicas) 1) }}
+{{- $declared := ternary (dict "fast_failover" "off") dict (eq (int .Values.replicas) 1) }}
+{{- if has (int .Values.replicas) (list 1 2) }}{{ $_ := set $declared "synchronous_mode_strict" false }}{{ end }}
 {{- mustMergeOverwrite $declared (include "hathi.withoutNulls" ((.Values.config).bootstrap).dcs | fromJson) | toJson }}
 {{- end }}
 
@@ -101,6 +103,7 @@ bootstrap:
     loop_wait: 10
     retry_timeout: 10
     synchronous_mode: quorum
+    check_timeline: true
     fast_failover: "on"
     failsafe_mode: true
     {{- /* A count of 1 that is written out is the operator's, and the leader would not adjust it. (CFG-606) */}}

@@ -25,6 +25,15 @@ spec:
       serviceAccountName: {{ $name }}
       # The time for a switchover and the stop of PostgreSQL.
       terminationGracePeriodSeconds: 120
+      {{- if eq .Values.spread "even" }}
+      topologySpreadConstraints:
+      - maxSkew: 1
+        topologyKey: {{ .Values.spreadTopologyKey }}
+        whenUnsatisfiable: DoNotSchedule
+        # A node that takes no member, such as one of the control plane, must not count as an empty one.
+        nodeTaintsPolicy: Honor
+        labelSelector: {matchLabels: { {{- include "hathi.labels" . -}} }}
+      {{- end }}
       affinity:
         podAntiAffinity:
           {{- $term := printf "{topologyKey: %s, labelSelector: {matchLabels: {%s}}}" .Values.spreadTopologyKey (include "hathi.labels" .) }}
