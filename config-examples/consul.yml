@@ -55,6 +55,9 @@ bootstrap:
     # The time limit for one operation on the store, in seconds.
     # loop_wait + 2 * retry_timeout must not be greater than ttl.
     retry_timeout: 3
+    # Each commit waits for a standby, so a failover loses none. With false, commits are quicker, and a
+    # failover may lose the newest.
+    synchronous_mode: quorum
     # A standby that is missing more than this many bytes of WAL is not promoted automatically.
     maximum_lag_on_failover: 1048576
     postgresql:

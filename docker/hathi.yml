@@ -11,8 +11,6 @@ bootstrap:
     loop_wait: 2
     retry_timeout: 3
     maximum_lag_on_failover: 1048576
-    # An acknowledged commit is on two machines, so the loss of the primary's machine costs no row.
-    synchronous_mode: true
     postgresql:
       use_pg_rewind: true
       use_slots: true

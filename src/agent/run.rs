@@ -546,7 +546,6 @@ fn start_member_tasks(agent: &Agent, signals: Signals, replace_requests: Signal)
     if let Some(announcer) = agent.announcer.clone() {
         tasks.spawn("Citus announcements", announcer.run());
     }
-    tasks.spawn("node count", crate::services::node_count::adjust(dcs.clone(), snapshot.clone()));
     hathi_tasks::spawn(trim_memory());
     let replacement = Replacement {
         file: agent.file.clone(),

@@ -111,6 +111,11 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
         eprintln!("{}", errors.join("\n"));
         return ExitCode::FAILURE;
     }
+    if !args.is_patronis_spelling {
+        for line in config::new_cluster::differences_from_patroni(&local) {
+            eprintln!("note: {line}");
+        }
+    }
     if args.effective {
         let (dynamic, copy) = agent::document_at_start(&local);
         let values = local.values_at_start(&dynamic, copy.as_deref());

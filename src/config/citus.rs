@@ -3,7 +3,7 @@
 use super::reader::Reader;
 use super::{Parameters, Postgresql};
 use hathi_dcs::CitusGroup;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 const LIBRARY: &str = "citus";
 const PRELOAD_PARAMETER: &str = "shared_preload_libraries";
@@ -46,12 +46,6 @@ pub(super) fn refuse_embedded_store(section: &Reader<'_>) {
         "does not work with the embedded store (raft); give all groups one store of another kind: etcd3, consul, \
          zookeeper, redis or kubernetes",
     );
-}
-
-/// Makes quorum commit the default of a new group: a coordinator that loses a commit in a failover leaves a
-/// distributed transaction half done. (CFG-802)
-pub(super) fn add_default_mode(first_dynamic: &mut Map<String, Value>) {
-    first_dynamic.entry("synchronous_mode").or_insert_with(|| "quorum".into());
 }
 
 /// Sets the parameters that Citus needs, in every role. (PG-200)

@@ -44,7 +44,7 @@ mod load;
 mod local;
 mod log_control;
 mod masking;
-pub mod node_count;
+pub mod new_cluster;
 mod open_doors;
 mod options;
 mod parameters;

@@ -58,17 +58,15 @@ pub fn load(
     let root = Value::Object(document.values);
     let findings = IssueCollector::new(&document.origins);
     let reader = Reader::root(&findings, &root);
-    let local = read_local(&reader, environment, compiled_stores);
+    let mut local = read_local(&reader, environment, compiled_stores);
+    local.iter_mut().for_each(|local| local.document.values = root.clone());
     if let Value::Object(values) = &root {
         keys::local().check(&findings, "", values);
     }
     // Checks the first dynamic document of a new cluster together with the local section, because
     // its author reads the warnings now.
     let first = root.pointer("/bootstrap/dcs").and_then(Value::as_object).cloned();
-    let mut first = first.unwrap_or_default();
-    if local.as_ref().is_some_and(|local| local.citus.is_some()) {
-        citus::add_default_mode(&mut first);
-    }
+    let first = local.as_ref().map(Local::first_dynamic).or(first).unwrap_or_default();
     let section = reader.get("postgresql");
     let (_, dynamic) = effective::apply(&section, &first, &document.origins, "bootstrap.dcs");
     let readings = findings.take_readings();
@@ -387,7 +385,7 @@ fn read_local(
     let citus = citus::read(&root.get("citus"));
     if citus.is_some() {
         // As in Patroni, a member of a group may bootstrap without that section. (CFG-041)
-        citus::add_default_mode(&mut bootstrap.get_or_insert_default().dcs);
+        bootstrap.get_or_insert_default();
         if matches!(dcs, Some(DcsSection::Raft(_))) {
             citus::refuse_embedded_store(&root.get("citus"));
         }

@@ -71,12 +71,6 @@ impl fmt::Debug for LocalDocument {
 }
 
 impl Local {
-    /// The dynamic document until the DCS has one: that of `bootstrap.dcs`, or an empty one.
-    /// (CFG-008)
-    pub fn first_dynamic(&self) -> Map<String, Value> {
-        self.bootstrap.as_ref().map(|b| b.dcs.clone()).unwrap_or_default()
-    }
-
     /// Lists the unreadable values that `old` did not have. One that an agent has started with must not block the reload
     /// of a password or a certificate.
     pub fn new_refusals(&self, old: &Self) -> Vec<&ConfigIssue> {

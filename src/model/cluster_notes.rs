@@ -1,5 +1,6 @@
 //! What a member keeps on its own disk about its cluster, because the DCS may lose it. (HA-450, HA-456)
 
+use crate::slots::SlotOrigins;
 use hathi_dcs::{HistoryEntry, Lsn, MemberName, SyncState, Timeline, Version};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeSet;
@@ -30,6 +31,8 @@ pub struct RecordsNote {
     pub was_leader: bool,
     /// The DCS has gone back in time while the data here were on `timeline`, and they have not followed a leader since.
     pub has_seen_rollback: bool,
+    /// Tells the next agent which slots of these data it may drop.
+    pub slot_origins: SlotOrigins,
 }
 
 fn write_timeline<S: Serializer>(timeline: &Option<Timeline>, to: S) -> Result<S::Ok, S::Error> {

@@ -373,6 +373,8 @@ pub struct FailoverSlots {
     /// On a primary all slots that a consumer can use, on a standby those that would survive its
     /// promotion.
     pub ready: Vec<String>,
+    /// Those of `ready` that no standby gets, because `sync_replication_slots` is off on this primary.
+    pub uncopied: Vec<Slot>,
     /// `synchronized_standby_slots` in force: consumers of failover slots receive nothing that the
     /// standbys with these slots do not have.
     pub waits_for: Vec<String>,

@@ -10,7 +10,7 @@ const MAX_NAMED: usize = 20;
 pub enum OptOut {
     /// `postgresql.auto.conf` of this server.
     AlterSystem,
-    /// Its worker confirms to the publisher what no standby has. That is the default of `CREATE SUBSCRIPTION`.
+    /// Its worker confirms to the publisher what no standby has.
     Subscription { name: String, database: String },
     /// A default for new sessions. `None`: all roles, or all databases.
     Sessions { role: Option<String>, database: Option<String> },

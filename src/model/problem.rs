@@ -82,7 +82,7 @@ problem_kinds! {
     /// This member cannot be registered in Consul's catalogue.
     Registration = "registration", "clients may find no member, or one with an old role" =>
         "check the Consul agent of this machine and the rights of the token, or on Kubernetes the Role",
-    /// A standby has a failover slot that the leader lacks.
+    /// A slot has no reader and keeps much WAL, or a standby has a failover slot that the leader lacks.
     Slot = "slot", "WAL piles up on this member" =>
         "call pg_drop_replication_slot here, unless this member shall lead again",
     /// A declared logical slot is lost, and the operator has not accepted that.

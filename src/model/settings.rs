@@ -2,7 +2,7 @@
 
 use crate::slots::Slot;
 use crate::upstream::Upstream;
-use hathi_dcs::{MemberName, is_truthy};
+use hathi_dcs::{MemberName, Timeline, is_truthy};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -64,12 +64,17 @@ pub enum SynchronousMode {
     Quorum,
 }
 
-/// A slot that an operator declared permanent.
+/// The key that marks an entry of `slots` as the leader's.
+pub const FOUND_ON_TIMELINE: &str = "found_on_timeline";
+
+/// An entry of `slots`: a slot that an operator has declared, or that the leader has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PermanentSlot {
     pub kind: PermanentSlotKind,
     /// `None`: in both.
     pub cluster_type: Option<ClusterType>,
+    /// The last timeline on which the leader has had this slot of a consumer; `None`: an operator has declared it.
+    pub found_on: Option<Timeline>,
 }
 
 /// The kind of a permanent slot.
@@ -137,7 +142,8 @@ impl PermanentSlot {
                 return Err(format!("slots.{name}.type: {other} is neither physical nor logical"));
             }
         };
-        Ok(Self { kind, cluster_type })
+        let found_on = value.get(FOUND_ON_TIMELINE).and_then(|it| u32::deserialize(it).ok());
+        Ok(Self { kind, cluster_type, found_on: found_on.map(Timeline) })
     }
 
     /// True if this is a logical slot that the cluster has while it is no standby cluster.

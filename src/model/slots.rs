@@ -58,6 +58,19 @@ impl Slot {
     }
 }
 
+/// How a slot has come to this server. One that a consumer has created on a standby has no origin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SlotOrigin {
+    /// The agent has kept it, for a member or for an entry of `slots`.
+    Agent,
+    /// It was a consumer's while this server was the primary.
+    Primary,
+}
+
+/// The origins, by the name of the slot.
+pub type SlotOrigins = BTreeMap<String, SlotOrigin>;
+
 /// The slots that this server should have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotPlan {

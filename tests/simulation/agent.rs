@@ -73,7 +73,7 @@ fn configured(
             failsafe_mode: truth("failsafe_mode", settings.failsafe_mode),
             check_timeline: truth("check_timeline", settings.check_timeline),
             pause: truth("pause", false),
-            ..settings.cluster.clone()
+            ..crate::new_cluster::with_adjusted_keys(settings.cluster.clone(), dynamic)
         },
         standby_cluster: dynamic.get("standby_cluster").map(|_| crate::standby::section()),
         ..settings.clone()
@@ -91,6 +91,10 @@ pub fn dynamic_of(settings: &HaSettings) -> Map<String, Value> {
     map.insert("failsafe_mode".into(), settings.failsafe_mode.into());
     if settings.fast_failover != FastFailoverMode::Off {
         map.insert("fast_failover".into(), settings.fast_failover.as_str().into());
+    }
+    if let Some(count) = settings.automatic_node_count {
+        map.insert("synchronous_mode".into(), "quorum".into());
+        map.insert("automatic_node_count".into(), count.into());
     }
     if settings.standby_cluster.is_some() {
         map.insert("standby_cluster".into(), crate::standby::document());

@@ -785,6 +785,7 @@ impl World {
             self.set_aside_if_data_are_kept(node, leader);
         }
         self.check_synchronous_end(leader);
+        self.check_strict_at_end();
         self.check_copies_at_end(leader);
         let timeline = self.timeline(leader);
         let cluster = Timeline::to_wire(self.store.history.cluster_timeline());

@@ -38,6 +38,7 @@ mod judge;
 mod many_seeds;
 mod mutations;
 mod namesakes;
+mod new_cluster;
 mod old_store;
 mod operations;
 mod operators;

@@ -1,6 +1,7 @@
 //! Checks that the simulator detects faults: each mutation of the core must be found within the default
 //! seeds. (docs/style.md, 2.8)
 
+use crate::new_cluster::FIRST_SEED as NEW_CLUSTER;
 use crate::old_store::FIRST_SEED as OLD_STORE;
 use crate::plan::Case;
 use crate::run;
@@ -79,6 +80,10 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::OldLockDemotes, true, OLD_STORE),
     (Mutation::OldRecordsJustifyRewind, true, OLD_STORE + 154),
     (Mutation::CreatesSecondCluster, true, OLD_STORE + 17),
+    (Mutation::NeverStrict, true, NEW_CLUSTER),
+    (Mutation::DropsSlotOfConsumer, true, NEW_CLUSTER),
+    (Mutation::SlotStaysBehind, true, NEW_CLUSTER),
+    (Mutation::MissesVanishedSync, true, NEW_CLUSTER),
     (Mutation::ReusesTimeline, true, TIMELINES),
     (Mutation::TrustsAnyTimeline, true, TIMELINES),
     (Mutation::RewindsToAnyTimeline, true, TIMELINES),
@@ -133,7 +138,7 @@ fn every_mutation_is_found() {
                     }
                     set_mutation(Some(*mutation));
                     // After a change of the simulator another seed may be needed; write it into the list.
-                    let first = [1, FIRST_SEED, OLD_STORE, TIMELINES]
+                    let first = [1, FIRST_SEED, OLD_STORE, TIMELINES, NEW_CLUSTER]
                         .into_iter()
                         .filter(|first| first <= last)
                         .max()

@@ -76,7 +76,11 @@ impl Case {
         crate::synchronous::draw(&mut world, self.seed);
         crate::stores::draw(&mut world, self.seed);
         draw_short_ttl(&mut world, self.seed);
-        if !crate::timelines::plan(&mut world, self.seed)
+        if crate::new_cluster::is_new_cluster(self.seed) {
+            if !crate::new_cluster::plan(&mut world, self.seed) {
+                self.plan_faults(&mut world, &mut random);
+            }
+        } else if !crate::timelines::plan(&mut world, self.seed)
             && !crate::old_store::plan(&mut world, self.seed)
             && !crate::single_faults::plan(&mut world, self.seed)
             && !crate::accidents::plan(&mut world, self.seed)
@@ -105,12 +109,17 @@ impl Case {
 
     /// Draws the features and the faults of a run without an accident.
     fn plan_faults(&self, world: &mut World, random: &mut Random) {
-        crate::standby::draw(world, self.seed);
+        let is_new_cluster = world.new_cluster.is_on;
+        if !is_new_cluster {
+            crate::standby::draw(world, self.seed);
+        }
         world.watchdogs.draw(self.seed, self.guarded);
         crate::freshness::draw(world, self.seed);
         crate::routers::draw(world, self.seed);
-        crate::patroni::draw(world, self.seed, self.guarded);
-        crate::slots::draw(world, self.seed);
+        if !is_new_cluster {
+            crate::patroni::draw(world, self.seed, self.guarded);
+            crate::slots::draw(world, self.seed);
+        }
         crate::accidents::draw_conditions(world, self.seed);
         world.planned = plan_faults(world, random);
         for number in 0..world.planned.len() {
@@ -132,8 +141,11 @@ impl Case {
         faults::plan_disks(world, self.seed);
         crate::stalls::plan(world, self.seed);
         crate::rewinds::plan(world, self.seed);
-        crate::sites::plan(world, self.seed);
-        crate::electable::plan(world, self.seed);
+        // These change which members can confirm commits.
+        if !is_new_cluster {
+            crate::sites::plan(world, self.seed);
+            crate::electable::plan(world, self.seed);
+        }
         crate::fast_failover::plan(world, self.seed);
     }
 }

@@ -167,7 +167,7 @@ impl World {
         let (database, plugin) = (DATABASE.to_owned(), PLUGIN.to_owned());
         self.slots.has_failover_slots = logical == LogicalSlots::Synchronized;
         let kind = PermanentSlotKind::Logical { database, plugin, failover: true };
-        let declared = PermanentSlot { kind, cluster_type: None };
+        let declared = PermanentSlot { kind, cluster_type: None, found_on: None };
         self.base.slots.insert(CONSUMERS_SLOT.to_owned(), declared);
         self.at(0, Self::slots_tick);
     }
@@ -190,6 +190,7 @@ impl World {
             }
         }
         self.accept_lost_slot();
+        self.create_own_slot();
         self.consumer_reads();
     }
 
@@ -217,6 +218,22 @@ impl World {
         self.op_operation(all.into(), Expect::Anything).expect("a write without a condition");
         self.say(usize::MAX, 93, |_| "OPERATOR accepts the loss of the slot".into());
         self.count("lost slots that the operator accepted");
+    }
+
+    /// Lets a consumer without a declaration create its slot on the leader.
+    fn create_own_slot(&mut self) {
+        let leader = self.store.leader.as_ref().and_then(|held| self.node_of(&held.name));
+        let lacks_it = |node: &usize| self.is_primary(*node) && self.usable_slot(*node).is_none();
+        let Some(node) = leader.filter(lacks_it).filter(|_| self.may_create_own_slot()) else {
+            return;
+        };
+        let Some(data) = &mut self.nodes[node].server.data else { return };
+        let restart = data.tip.lsn;
+        let slot = DiskSlot { restart, logical: Some(Decoding::Plain), ..DiskSlot::default() };
+        data.slots.slots.insert(CONSUMERS_SLOT.to_owned(), slot);
+        self.slots.consumer.forget_copy(node);
+        self.slots.consumer.note_new_slot(node, restart);
+        self.say(node, 95, |_| format!("the consumer creates the slot {CONSUMERS_SLOT}"));
     }
 
     /// INV-40: the leader creates a slot that has had a position only after the operator has accepted its loss.
@@ -403,6 +420,7 @@ impl World {
             waits_for: waits_for.cloned().collect(),
             is_set_by_operator: false,
             is_copying_off: false,
+            uncopied: Vec::new(),
         }
     }
 
@@ -422,6 +440,17 @@ impl World {
             self.slots.waits_for.insert(node, names.clone());
             let names = names.iter().cloned().collect::<Vec<_>>().join(", ");
             self.say(node, 91, |_| format!("synchronized_standby_slots = '{names}'"));
+        }
+        let drops_it = plan.unwanted.iter().any(|name| name == CONSUMERS_SLOT);
+        if self.new_cluster.is_on
+            && !recovering
+            && (drops_it || plan.logical.contains_key(CONSUMERS_SLOT))
+        {
+            let name = &self.nodes[node].name;
+            self.violation(
+                "INV-40",
+                format!("the primary {name} drops or creates the slot of a consumer"),
+            );
         }
         let (mut is_new, is_synchronized) =
             (false, self.slots.logical == LogicalSlots::Synchronized);

@@ -396,6 +396,7 @@ impl World {
         meets(expect, self.store.config.as_ref().map(|(_, version)| *version), "config")?;
         let version = self.store.revision + 1;
         self.note_section(&value);
+        self.note_strictness(&value);
         self.store.config = Some((value, version));
         self.changed(Change::Config);
         Ok(Version(version))

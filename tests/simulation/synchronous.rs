@@ -238,6 +238,7 @@ impl World {
             return self.watched.confirmed.asynchronous.acknowledged.push(commit);
         }
         self.check_unread_names(node);
+        self.check_second_copy(node, self.effective_names(node) == StandbyNames::Empty);
         self.check_commit_sites(node, commit);
         let name = self.nodes[node].name.clone();
         let mine = self.record().is_some_and(|record| record.leader.as_ref() == Some(&name));

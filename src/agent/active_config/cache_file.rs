@@ -99,7 +99,7 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let mut node = local();
         node.postgresql.data_dir = data.path().to_owned();
-        assert_eq!(read_first_document(&node), (Map::new(), ConfigSource::Assumed));
+        assert_eq!(read_first_document(&node), (node.first_dynamic(), ConfigSource::Assumed));
         for (text, source) in [
             (&br#"{"ttl": 25}"#[..], ConfigSource::Read),
             (b"", ConfigSource::CopyUnreadable),

@@ -15,6 +15,7 @@ mod external_store;
 mod findings;
 mod floating_address;
 mod gone_members;
+mod idle_slots;
 pub mod namesakes;
 mod opt_outs;
 mod paths;
@@ -121,6 +122,7 @@ pub fn start_of_member(parts: &Arc<Parts>, tasks: &Arc<BackgroundTasks>) {
     spawn(comparison::Comparison::resume(parts), parts, tasks);
     spawn(external_store::ExternalStore::default(), parts, tasks);
     spawn(floating_address::FloatingAddress::default(), parts, tasks);
+    spawn(idle_slots::IdleSlots, parts, tasks);
     spawn(opt_outs::OptOuts::default(), parts, tasks);
     spawn(paths::Paths::default(), parts, tasks);
     spawn(ports::Ports::default(), parts, tasks);

@@ -1,13 +1,13 @@
 //! Looks for stored settings that opt out of synchronous commit, on the primary of a synchronous cluster. (PG-497)
 //!
-//! The result is a problem, and part of the next observation, from which the leader derives `/status`. (HA-570)
+//! It repairs a subscription that has PostgreSQL's default. The rest is a problem, and part of the next observation, from which the leader derives `/status`. (HA-570)
 
 use super::{Check, Outcome, Parts, Schedule};
 use hathi_api::Snapshot;
 use hathi_dcs::Lsn;
 use hathi_model::event::Event;
 use hathi_model::observation::{Observation, ServerStatus, SynchronousCommit};
-use hathi_model::opt_out;
+use hathi_model::opt_out::{self, OptOut};
 use hathi_model::settings::FastFailoverMode;
 use std::time::Duration;
 
@@ -48,9 +48,16 @@ impl Check for OptOuts {
             // The predecessor has found nothing, and the first cycles of a new primary need the session.
             tokio::time::sleep(Duration::from_millis(INTERVAL_MS)).await;
         }
-        let found = parts.postgres.monitor.find_opt_outs().await?;
-        self.0 = primary_state(&snapshot.postgres);
-        if parts.postgres.monitor.record_opt_outs(Some(&found)) {
+        let monitor = &parts.postgres.monitor;
+        let mut found = monitor.find_opt_outs().await?;
+        let has_subscription = found.iter().any(|it| matches!(it, OptOut::Subscription { .. }));
+        if has_subscription && !snapshot.settings.pause {
+            monitor.make_subscriptions_wait().await;
+            found = monitor.find_opt_outs().await?;
+        }
+        // A repair that has failed, or that a pause has put off, is repeated without new WAL.
+        self.0 = primary_state(&snapshot.postgres).filter(|_| !has_subscription);
+        if monitor.record_opt_outs(Some(&found)) {
             parts.events.post(Event::Poke("a check of synchronous_commit"));
         }
         Some(Vec::from_iter(opt_out::problem(&found)))

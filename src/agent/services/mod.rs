@@ -8,7 +8,6 @@ pub mod cycle_views;
 pub mod known_members_file;
 pub mod member_addresses;
 pub mod mounted_secrets;
-pub mod node_count;
 pub mod password_change;
 pub mod refused_change;
 pub mod removal;

@@ -89,11 +89,6 @@ impl KeptSettings {
                 shared["postgresql"][key] = json!(rules);
             }
         }
-        if !server.slots.is_empty() {
-            // The agent drops slots that no member and no setting wants. (PG-267)
-            let slots = server.slots.iter().map(|(name, kind)| json!({"name": name, "type": kind}));
-            shared["ignore_slots"] = slots.collect();
-        }
         Self { shared, own, remarks }
     }
 }
@@ -359,7 +354,7 @@ impl Takeover {
         let server = &self.server;
         let remarks = &mut notes.remarks;
         remarks.push(
-            "this file adds no TLS, no passwords, no synchronous replication and no fast failover; `hathi init` takes the \
+            "this file adds no TLS, no passwords and no fast failover; `hathi init` takes the \
              server over with all of them"
                 .to_owned(),
         );
@@ -399,7 +394,7 @@ impl Takeover {
         }
         if !server.slots.is_empty() {
             remarks.push(
-                "the replication slots are left alone (ignore_slots); drop those that no reader needs any more, or \
+                "the replication slots stay, and follow the leader; drop those that no reader needs any more, or \
                  they keep WAL indefinitely"
                     .to_owned(),
             );
@@ -579,9 +574,7 @@ mod tests {
         }
         assert_eq!(settings.postgresql.pg_hba, takeover.server.pg_hba);
         assert_eq!(settings.postgresql.pg_ident, takeover.server.pg_ident);
-        let [slot] = &settings.ignore_slots[..] else { panic!("{:?}", settings.ignore_slots) };
-        assert_eq!((slot.name.as_deref(), slot.logical), (Some("reports"), Some(true)));
-        assert_eq!((&slot.database, &slot.plugin), (&None, &None));
+        assert!(settings.ignore_slots.is_empty());
         let own = &local.postgresql;
         assert_eq!((own.listen.hosts_text().as_str(), own.listen.port), ("*", 5433));
         assert_eq!(own.config_dir, Path::new("/etc/postgresql/17/main"));
@@ -635,7 +628,7 @@ mod tests {
                 "systemctl disable postgresql-17",
             ),
             (|_| {}, "cluster_name is '17/main', and 'main' from the next restart on"),
-            (|_| {}, "the replication slots are left alone"),
+            (|_| {}, "the replication slots stay"),
             (|it| it.server.is_standby = true, "start the agent of its primary first"),
             (|it| it.server.replication_roles.clear(), "CREATE ROLE replicator LOGIN REPLICATION"),
             (|it| drop(it.server.pg_hba.pop()), "host replication replicator 10.0.0.0/24"),

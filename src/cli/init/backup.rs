@@ -472,6 +472,8 @@ fn inherit(own: &mut Value, mut original: Map<String, Value>, is_copy: bool, cli
     section["pg_hba"] = rules.into();
     if !is_copy {
         original.retain(|key, _| key != "pause" && key != "standby_cluster");
+        // The first member is alone.
+        hathi_ha::node_count::end_automatic_strictness(&mut original);
         *own = original.into();
         own["postgresql"] = section;
         return;

@@ -644,6 +644,12 @@ fn print_next_steps(
             plan::with_port(&plan.address, plan.args.api_port())
         ));
     }
+    if plan.others.len() == 1 {
+        report.print_line(
+            "With two members each commit waits for the standby, but not while that is away: the primary then has the only \
+             copy of new commits, and is not replaced if it fails. A third member with data closes that gap.",
+        );
+    }
     if !plan.starts_service {
         let start = match user {
             Some(_) if can_start(plan.args) => {

@@ -20,8 +20,6 @@ pub const RAFT_PORT: u16 = 2222;
 pub const FAST_FAILOVER_NODES: usize = 3;
 /// The lines of `bootstrap.dcs` for fast failover. Without its quotes, `on` is a boolean in YAML 1.1.
 const FAST_FAILOVER: &str = r#"
-    # Each commit waits for one standby, or for more in a cluster of five or more nodes.
-    synchronous_mode: quorum
     # The standbys replace a dead primary without waiting for the ttl.
     fast_failover: "on""#;
 
@@ -124,7 +122,7 @@ impl NodePlan<'_> {
             )),
             fast_failover = if self.has_fast_failover { FAST_FAILOVER } else { "" },
             replication_limits = self.replication_limits().unwrap_or_default(),
-            node_count = self.node_count(),
+            defaults = self.cluster_defaults(),
             data_dir = path(&self.path("")),
             pgpass = path(&self.path(".pgpass")),
             permit_file = path(&self.permit_file()),
@@ -160,25 +158,30 @@ impl NodePlan<'_> {
         ])
     }
 
-    /// Returns the lines of `bootstrap.dcs` for the number of standbys that confirm a commit. A cluster that is
-    /// asynchronous gets them too, because it may become synchronous later. (CFG-605)
-    fn node_count(&self) -> String {
+    /// Returns the lines of `bootstrap.dcs` for the defaults of a new cluster, with the number of standbys that confirm a
+    /// commit in a cluster of this size. (CFG-605)
+    fn cluster_defaults(&self) -> String {
         let nodes = self.nodes().count();
-        let count = hathi_config::node_count::for_size(nodes, nodes);
-        let automatic = format!(
-            "\n    # The leader adjusts synchronous_node_count when nodes join or leave, unless you set another value.\n    automatic_node_count: {count}"
-        );
-        match count {
-            1 => automatic,
-            _ => format!(
-                "\n    # With synchronous_mode, so many standbys confirm a commit, and so many nodes may fail together.\n    synchronous_node_count: {count}{automatic}"
-            ),
+        let count = hathi_ha::node_count::for_size(nodes, nodes);
+        let mut lines = String::new();
+        for row in &hathi_config::new_cluster::CLUSTER_DEFAULTS {
+            let value =
+                if row.key == "automatic_node_count" { count.into() } else { (row.value)() };
+            let (value, key) = (value.to_string().replace('"', ""), row.key);
+            let (first, rest) = row.effect.split_at(1);
+            lines += &format!("\n    # {}{rest}.\n    {key}: {value}", first.to_uppercase());
         }
+        if count > 1 {
+            lines += &format!(
+                "\n    # So many standbys confirm a commit, and so many nodes may fail together.\n    synchronous_node_count: {count}"
+            );
+        }
+        lines
     }
 
     /// Returns the lines of `bootstrap.dcs.postgresql` that a large cluster needs. (CFG-807)
     fn replication_limits(&self) -> Option<String> {
-        use hathi_config::node_count::{REPLICATION_LIMITS, replication_limit};
+        use hathi_ha::node_count::{REPLICATION_LIMITS, replication_limit};
         let limit = replication_limit(self.nodes().count())?;
         let values = REPLICATION_LIMITS.map(|name| format!("{name}: {limit}")).join(", ");
         Some(format!(

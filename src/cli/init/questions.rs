@@ -144,16 +144,10 @@ async fn has_fast_failover(args: &InitArgs, nodes: usize) -> anyhow::Result<bool
         );
         return Ok(false);
     }
-    let standbys = match hathi_config::node_count::for_size(nodes, nodes) {
-        1 => "one standby".to_owned(),
-        count => format!("{count} standbys"),
-    };
-    let question = format!(
-        "With fast failover each commit waits for {standbys}, and a primary that is only cut off may \
-         answer stale reads for about ten seconds beside its successor.\n\
-         Replace a dead primary without waiting for its lease"
-    );
-    option_or_prompt(args, &args.fast_failover, &question, "yes", parse).await
+    let question = "With fast failover, a primary that is only cut off may answer stale reads for about ten seconds beside \
+                    its successor.\n\
+                    Replace a dead primary without waiting for its lease";
+    option_or_prompt(args, &args.fast_failover, question, "yes", parse).await
 }
 
 pub async fn own_address(args: &InitArgs) -> anyhow::Result<String> {
@@ -484,11 +478,17 @@ mod tests {
         assert!(!command.contains("--fast-failover"), "{command}");
 
         let (file, command) = texts(3, &["--fast-failover", "no"]).await.unwrap();
-        assert!(!file.contains("fast_failover") && !file.contains("synchronous_mode"), "{file}");
+        assert!(
+            !file.contains("fast_failover") && file.contains("synchronous_mode: quorum"),
+            "{file}"
+        );
         assert!(command.contains("--fast-failover no"), "{command}");
 
         let (file, _) = texts(2, &[]).await.unwrap();
-        assert!(!file.contains("fast_failover") && !file.contains("synchronous_mode"), "{file}");
+        assert!(
+            !file.contains("fast_failover") && file.contains("synchronous_mode: quorum"),
+            "{file}"
+        );
         assert!(texts(2, &["--fast-failover", "yes"]).await.is_err());
     }
 }

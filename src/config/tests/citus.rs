@@ -64,7 +64,7 @@ fn an_impossible_section_is_refused() {
 
 /// Proves CFG-041, CFG-802.
 #[test]
-fn a_new_group_has_quorum_commit_unless_told_otherwise() {
+fn a_new_cluster_or_group_has_quorum_commit_unless_told_otherwise() {
     let mut without_section = in_group(json!({}));
     without_section["bootstrap"] = Value::Null;
     let off = json!({"bootstrap": {"dcs": {"synchronous_mode": false}}});
@@ -72,7 +72,8 @@ fn a_new_group_has_quorum_commit_unless_told_otherwise() {
         (in_group(json!({})), Some(json!("quorum"))),
         (without_section, Some(json!("quorum"))),
         (in_group(off), Some(json!(false))),
-        (json!({}), None),
+        (json!({"postgresql": {"parameters": {"synchronous_standby_names": "b"}}}), None),
+        (json!({}), Some(json!("quorum"))),
     ] {
         let (local, _) = loaded(change.clone());
         assert_eq!(local.first_dynamic().get("synchronous_mode"), expected.as_ref(), "{change}");

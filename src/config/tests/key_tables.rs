@@ -118,12 +118,12 @@ fn keys_of_bootstrap_watchdog_and_tags() {
     check_local_keys(&[
         // CFG-130: without the section this node creates no cluster.
         ("bootstrap: ~", |it| shown(it.bootstrap.is_some()), "true", "false"),
-        // CFG-131: what stands there is the first dynamic document, unchanged.
+        // CFG-131: what stands there is the first dynamic document, with the defaults of a new cluster.
         (
             "bootstrap: {dcs: {ttl: 25, mine: [1, x]}}",
             |it| Value::Object(it.first_dynamic()).to_string(),
-            "{}",
-            r#"{"ttl":25,"mine":[1,"x"]}"#,
+            r#"{"synchronous_mode":"quorum","automatic_node_count":1,"check_timeline":true}"#,
+            r#"{"ttl":25,"mine":[1,"x"],"synchronous_mode":"quorum","automatic_node_count":1,"check_timeline":true}"#,
         ),
         // CFG-600
         (
@@ -605,7 +605,12 @@ fn keys_of_the_dynamic_document() {
         ("member_slots_ttl: 2 h", |it| shown(it.cluster.member_slots_ttl), "1800", "7200"),
         ("member_slots_ttl: 0", |it| shown(it.cluster.member_slots_ttl), "1800", "0"),
         // CFG-489
-        ("unknown_slots_ttl: 1h", |it| shown(it.cluster.unknown_slots_ttl), "0", "3600"),
+        (
+            "unknown_slots_ttl: 1h",
+            |it| format!("{:?}", it.cluster.unknown_slots_ttl),
+            "None",
+            "Some(3600)",
+        ),
         // Proves CFG-790.
         ("failback_after: 5min", |it| shown(it.cluster.failback_after), "0", "300"),
         // Proves CFG-770.

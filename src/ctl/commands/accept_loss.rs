@@ -18,7 +18,7 @@ const CREATION_LIMIT_MS: u64 = 20_000;
 pub struct AcceptLossArguments {
     /// Name of the cluster [default: scope of the configuration]
     pub cluster_name: Option<String>,
-    /// A lost logical slot of the configuration; the leader creates it again, without the changes since its loss
+    /// A lost logical slot of the configuration; the leader creates a declared one again, without the changes since its loss
     #[arg(long, value_name = "NAME", required_unless_present = "archive")]
     pub slot: Option<String>,
     /// The gap in the WAL archive that the leader reports; take a new backup first
@@ -76,20 +76,24 @@ async fn accept_slot(
         Ok(dynamic_settings::timing(view).loop_wait_ms())
     });
     let loop_wait_ms = accepted.await.map_err(to_ctl_error)?;
-    let is_kept = async || {
+    // The leader creates a declared slot, and forgets one that a consumer had created.
+    let has_slot = async || {
         let view = cluster.load_view().await.ok()?;
-        (slot_conditions::stored(&view).get(name) == Some(&SlotCondition::Kept)).then_some(())
+        let is_kept = slot_conditions::stored(&view).get(name) == Some(&SlotCondition::Kept);
+        (is_kept || !dynamic_settings::read(&view).slots.contains_key(name)).then_some(is_kept)
     };
-    if poll(loop_wait_ms + CREATION_LIMIT_MS, is_kept).await.is_none() {
+    let Some(has_slot) = poll(loop_wait_ms + CREATION_LIMIT_MS, has_slot).await else {
         context.console.print_notice(format!(
             "Error: the loss is accepted, and the leader does not have the slot {name} yet; it waits for running \
              transactions and for the end of a pause, and its log shows any other reason"
         ));
         return Ok(Outcome::Unknown);
-    }
-    context.console.print_line(format!(
-        "Success: the leader has the slot {name}. If it was lost, its consumer needs a new copy of the data"
-    ));
+    };
+    context.console.print_line(if has_slot {
+        format!("Success: the leader has the slot {name}. If it was lost, its consumer needs a new copy of the data")
+    } else {
+        format!("Success: the slot {name} is forgotten. Its consumer needs a new slot, and a new copy of the data")
+    });
     Ok(Outcome::Done)
 }
 

@@ -2,10 +2,10 @@
 
 use crate::connection::Context;
 use crate::model::cluster_health::{
-    delayed_replicas, describe_uncompared, streaming_problems, synchronous_standbys,
+    delayed_replicas, describe_uncompared, missing_synchronous_standbys, streaming_problems,
     uncompared_candidates, vanished_members, working_leader,
 };
-use crate::model::dynamic_settings::{is_paused, is_synchronous};
+use crate::model::dynamic_settings::is_paused;
 use crate::model::groups::{Groups, label, line_about};
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::reported_problem;
@@ -165,9 +165,7 @@ pub(super) fn assess_health(
     }
     let mut findings = streaming_problems(view);
     findings.extend(vanished_members(view));
-    if is_synchronous(view) {
-        findings.extend(synchronous_standbys(view).err());
-    }
+    findings.extend(missing_synchronous_standbys(view));
     if is_paused(view) {
         findings
             .push("the cluster is paused: no replica takes over if the leader fails".to_owned());

@@ -102,7 +102,7 @@ fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
     if !unknown.is_empty() {
         let what =
             format!("slots that belong to no member and are not declared: {}", unknown.join(", "));
-        let advice = "name them in slots to keep them in a failover, or in ignore_slots if another tool manages them";
+        let advice = "a failover loses them, unless the leader is about to enter them into slots; name them there, or in ignore_slots if another tool manages them";
         findings.push(Finding::warning(Check::Slot, name, what, advice));
     }
     if member.is_alive == Some(false) {

@@ -3,7 +3,7 @@
 use super::finding::{Check, Finding};
 use crate::console::shell_word;
 use crate::model::cluster_health::{
-    delayed_replicas, streaming_problems_by_name, synchronous_standbys, vanished_members,
+    delayed_replicas, missing_synchronous_standbys, streaming_problems_by_name, vanished_members,
     vanished_names, working_leader,
 };
 use crate::model::dynamic_settings;
@@ -38,7 +38,7 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
             }
             if dynamic_settings::is_synchronous(view) {
                 let advice = "commits are safe on fewer members, or wait: bring replicas back";
-                let missing = synchronous_standbys(view).err();
+                let missing = missing_synchronous_standbys(view);
                 findings.extend(missing.map(|what| warning(what, advice)));
                 findings.extend(check_node_count(view));
             }
@@ -103,7 +103,7 @@ fn check_backlog(member: &Member) -> Option<Finding> {
 /// Warns of a `synchronous_node_count` that is too low for the number of nodes. (CTL-620)
 fn check_node_count(view: &ClusterView) -> Option<Finding> {
     let current = dynamic_settings::read(view).synchronous.node_count.max(1);
-    let count = hathi_config::node_count::recommended(view).filter(|count| *count > current)?;
+    let count = hathi_ha::node_count::recommended(view).filter(|count| *count > current)?;
     let what =
         format!("synchronous_node_count is {current}, and a cluster of this size needs {count}");
     let advice = format!("hathi ctl edit-config -s synchronous_node_count={count}");

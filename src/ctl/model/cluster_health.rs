@@ -154,6 +154,15 @@ pub fn synchronous_standbys(view: &ClusterView) -> Result<Vec<&MemberName>, Stri
     }
 }
 
+/// Returns which synchronous standbys the cluster lacks. A single member is synchronous by default, and lacks none.
+pub fn missing_synchronous_standbys(view: &ClusterView) -> Option<String> {
+    let settings = dynamic_settings::read(view);
+    let is_single = view.members.len() == 1
+        && settings.automatic_node_count.is_some()
+        && !settings.synchronous.strict;
+    synchronous_standbys(view).err().filter(|_| is_synchronous(view) && !is_single)
+}
+
 /// Returns why a failover may lose commits although the cluster is synchronous, and what to do. (CTL-783)
 pub fn explain_asynchronous_commits(view: &ClusterView) -> Option<&'static str> {
     if !is_synchronous(view) {
@@ -384,6 +393,27 @@ pub(crate) mod tests {
         let pending = json!({"pending_restart": true, "pending_restart_reason": reason});
         let view = cluster(&[("members/p2", Some(pending))]);
         assert_eq!(pending_restarts(&view), ["p2 needs a restart for max_connections"]);
+    }
+
+    #[test]
+    fn a_single_member_with_the_defaults_lacks_no_synchronous_standby() {
+        let defaults = json!({"synchronous_mode": "quorum", "automatic_node_count": 1});
+        let mut strict = defaults.clone();
+        strict["synchronous_mode_strict"] = true.into();
+        for (config, members, is_lacking) in [
+            (&defaults, 1, false),
+            (&defaults, 2, true),
+            (&strict, 1, true),
+            (&json!({"synchronous_mode": true}), 1, true),
+        ] {
+            let mut view = cluster(&[("config", Some(config.clone()))]);
+            view.members.truncate(members);
+            assert_eq!(
+                missing_synchronous_standbys(&view).is_some(),
+                is_lacking,
+                "{config} {members}"
+            );
+        }
     }
 
     /// Proves CTL-363 (synchronous standbys), CTL-375 (sync).

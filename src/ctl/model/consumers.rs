@@ -34,10 +34,11 @@ impl DataChange {
     }
 }
 
-/// True if the agents create this slot, and keep it on the standbys.
+/// True if the agents create this slot again or report its loss, and keep it on the standbys.
 pub fn is_declared(view: &ClusterView, slot: &str) -> bool {
     let settings = dynamic_settings::read(view);
-    settings.use_slots && settings.slots.contains_key(slot)
+    let entry = settings.slots.get(slot).filter(|_| settings.use_slots);
+    entry.is_some_and(|it| it.found_on.is_none() || it.is_logical_on_primary())
 }
 
 /// Returns a line for each slot, subscription and receiver of these reports, and for what is not known. (CTL-750)
@@ -195,7 +196,7 @@ fn is_dropped_at_start(slot: &ReportedSlot, view: &ClusterView) -> bool {
     let logical = LogicalSlot { database, plugin, confirmed: None, safe_with: None };
     let observed = Slot { name: slot.name.clone(), logical: Some(logical), ..Slot::default() };
     let settings = dynamic_settings::read(view);
-    settings.unknown_slots_ttl == 0
+    settings.unknown_slots_ttl == Some(0)
         && !slot.is_failover
         && !is_declared(view, &slot.name)
         && !settings.ignore_slots.iter().any(|ignored| ignored.matches(&observed))
@@ -271,7 +272,8 @@ mod tests {
             let mut upgrade = Upgrade::new("1".into(), leader.into(), "7".into(), request);
             upgrade.checks.insert(leader.into(), UpgradeCheck { from, ..UpgradeCheck::default() });
             upgrade.replication.reports = reports();
-            let view = cluster(&[("config", Some(json!({"ignore_slots": [{"name": ignored}]})))]);
+            let config = json!({"unknown_slots_ttl": 0, "ignore_slots": [{"name": ignored}]});
+            let view = cluster(&[("config", Some(config))]);
             let found = upgrade_obstacles(&upgrade, &view);
             assert_eq!(found.len(), usize::from(expected.is_some()), "{found:?}");
             assert!(found.concat().contains(expected.unwrap_or_default()), "{found:?}");

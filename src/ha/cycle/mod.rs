@@ -4,6 +4,7 @@
 //! the action that it asks for. A cycle never waits for PostgreSQL's long work: it returns a [`Task`], which runs beside
 //! the cycles.
 
+mod automatic_config;
 mod command;
 mod creation;
 mod dcs_outage;
@@ -375,6 +376,7 @@ impl Cycle<'_> {
                 outcome.start =
                     perform::perform(self, Decision::task(copy.name(), copy)).await.start;
             }
+            self.adjust_config().await;
         }
         // A slow DCS must not delay a task. It starts now, and the next cycle publishes the record. (HA-317)
         if outcome.start.is_some() || self.is_lease_running_out() {

@@ -97,8 +97,9 @@ fn own_note(cycle: &mut Cycle<'_>) -> Option<RecordsNote> {
         pg.system_id.as_ref().filter(|_| !has_other_data && !pg.storage.restore.is_unreadable)?;
     let restore = pg.storage.restore.origin.as_deref().unwrap_or_default();
     let (cluster, data) = (format!("{}/", settings.scope), format!("/{system_id}/{restore}"));
-    let blank =
-        RecordsNote { owner: format!("{cluster}{}{data}", settings.me), ..RecordsNote::default() };
+    let slot_origins = cycle.loop_state.slots.resume_origins(pg).clone();
+    let owner = format!("{cluster}{}{data}", settings.me);
+    let blank = RecordsNote { owner, slot_origins: slot_origins.clone(), ..RecordsNote::default() };
     let stored = pg.storage.records.as_ref();
     if is_standby_cluster {
         // The timelines of a standby cluster are those of another cluster, and may go back with that.
@@ -111,7 +112,8 @@ fn own_note(cycle: &mut Cycle<'_>) -> Option<RecordsNote> {
     let known = state.note.iter().chain(stored).find(|it| it.owner == blank.owner);
     let copied = stored.filter(|it| it.owner.starts_with(&cluster) && it.owner.ends_with(&data));
     let led_timeline = copied.and_then(|it| it.led_timeline);
-    Some(known.cloned().unwrap_or(RecordsNote { led_timeline, ..blank }))
+    let note = known.cloned().unwrap_or(RecordsNote { led_timeline, ..blank });
+    Some(RecordsNote { slot_origins, ..note })
 }
 
 /// The timeline of the owner of the leader lock, if that is a primary.

@@ -1,5 +1,6 @@
 //! The parts of the loop state that are only a few plain fields.
 
+use crate::rules::lasting_slots::FirstSeen;
 use crate::rules::preparation::Backlogs;
 use crate::rules::slot_consumers::ConsumerWatch;
 use crate::rules::slot_copies::AwaitedMember;
@@ -55,6 +56,8 @@ pub struct SlotMaintenance {
     pub awaited_member: AwaitedMember,
     /// The start time of the postmaster whose unknown slots were judged last. (PG-267)
     pub judged_postmaster: Option<String>,
+    /// The slots of this leader that get an entry in `slots` if they last.
+    pub first_seen: FirstSeen,
     /// The declared logical slots that this server lacks. (HA-731, HA-734)
     pub missing: MissingSlots,
     /// Whether the consumers of those that it has can continue here. (HA-590)

@@ -8,7 +8,10 @@ use hathi_dcs::{
     ClusterView, HistoryEntry, Lsn, Member, MemberName, SyncState, Timeline, Version, timestamp,
 };
 use hathi_model::cluster_notes::RecordsNote;
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::peers::{PeerStatus, Probe};
+use hathi_model::settings::SynchronousMode;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// The timeline of `/history`. A cluster has no such record before its first promotion.
 fn history_timeline(view: &ClusterView) -> Timeline {
@@ -46,6 +49,14 @@ pub fn detect(note: &RecordsNote, view: &ClusterView, was_outdated: bool) -> Opt
             "the DCS knows the cluster only up to timeline {history}, and it has reached timeline {}",
             Timeline::to_wire(note.timeline)
         ));
+    }
+    // No leader deletes `/sync` while the mode is on, and without it any standby could be elected.
+    if let Some((noted, _)) = &note.sync
+        && sync_record(view).is_none()
+        && ClusterSettings::stored(view).synchronous.mode != SynchronousMode::Off
+        && !is_mutated(Mutation::MissesVanishedSync)
+    {
+        return Some(format!("the DCS has lost /sync, which was {}", noted.to_wire()));
     }
     let (noted, noted_version) = note.sync.as_ref().filter(|_| Some(history) == note.history)?;
     let is_older = match sync_record(view) {
@@ -239,6 +250,22 @@ mod tests {
         let expired = view("", 3, 400, ("b", "a", 9));
         assert!(detect(&note, &expired, true).is_some(), "the end of the old lock changes nothing");
         assert_eq!(detect(&RecordsNote::default(), &ClusterView::default(), false), None);
+    }
+
+    #[test]
+    fn a_sync_that_has_vanished_while_the_mode_is_on_shows_outdated_records() {
+        let note = note_of(&view("b", 3, 500, ("b", "c", 7)));
+        for (config, is_outdated) in [
+            (r#"{"synchronous_mode": "quorum"}"#, true),
+            (r#"{"synchronous_mode": false}"#, false),
+            (r#"{"synchronous_mode": true, "standby_cluster": {"host": "x"}}"#, false),
+        ] {
+            let mut builder = ViewBuilder::default();
+            builder.put("config", config, Version(1));
+            let config = builder.build().config;
+            let view = ClusterView { config, sync: None, ..view("", 3, 600, ("", "", 0)) };
+            assert_eq!(detect(&note, &view, false).is_some(), is_outdated, "{:?}", view.config);
+        }
     }
 
     /// Proves HA-451 (a leader on a lower timeline).

@@ -2,6 +2,7 @@
 //! old one continue from it without an error. So a slot that has had a position is created again only after the operator
 //! has accepted its loss. (HA-730 … HA-734)
 
+use crate::rules::lasting_slots;
 use crate::rules::progress::report_delay_ms;
 use hathi_dcs::{ClusterView, Lsn, Millis, Role};
 use hathi_model::ha_settings::HaSettings;
@@ -105,8 +106,11 @@ pub fn judge(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> Slo
         let after = if settings.standby_cluster.is_some() {
             // The consumers of the followed cluster come here after the promotion. (HA-733)
             before.or(Some(SlotCondition::Kept))
+        } else if lasting_slots::is_dropped(pg, name, slot) {
+            conditions.remove(name).filter(|it| *it == SlotCondition::Outdated)
         } else if is_primary {
-            next_condition(before, find(pg, name, slot), is_in_status(view, name))
+            let was_published = is_in_status(view, name) || slot.found_on.is_some();
+            next_condition(before, find(pg, name, slot), was_published)
         } else {
             before
         };

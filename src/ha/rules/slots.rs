@@ -13,7 +13,7 @@ use hathi_model::ha_settings::HaSettings;
 use hathi_model::observation::{Observation, ServerStatus, StandbyStatus};
 use hathi_model::settings::{ClusterType, PermanentSlot, PermanentSlotKind};
 use hathi_model::slot_conditions::SlotCondition;
-use hathi_model::slots::{Slot, SlotPlan, WantedLogicalSlot};
+use hathi_model::slots::{Slot, SlotOrigin, SlotOrigins, SlotPlan, WantedLogicalSlot};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +26,8 @@ pub struct SlotState {
     inherited_positions: BTreeMap<String, Lsn>,
     /// The slots that this agent keeps here because a member needed them or an operator declared them. (PG-267)
     managed: BTreeSet<String>,
+    /// The origins of the slots here; `None`: the note of the last agent has not been read.
+    origins: Option<SlotOrigins>,
     /// For each slot that the agent does not know, since when it has had no reader. (PG-456)
     unknown: unknown_slots::IdleSince,
     /// The logical slots that the running task copies.
@@ -54,6 +56,17 @@ impl SlotState {
     /// Forgets the earlier copies, because a rewind or a new copy of the data has removed every slot.
     pub fn forget_copies(&mut self) {
         self.copies.clear();
+    }
+
+    pub fn origins(&self) -> &SlotOrigins {
+        const NONE: &SlotOrigins = &SlotOrigins::new();
+        self.origins.as_ref().unwrap_or(NONE)
+    }
+
+    /// Goes on with the origins that the last agent has noted, and returns those that the next one should find.
+    pub fn resume_origins(&mut self, pg: &Observation) -> &mut SlotOrigins {
+        let noted = || pg.storage.records.as_ref().map(|note| note.slot_origins.clone());
+        self.origins.get_or_insert_with(|| noted().unwrap_or_default())
     }
 
     /// The names of the slots that this agent does not know. (PG-456)
@@ -236,12 +249,19 @@ pub fn plan(
     let mut unwanted: Vec<String> = known.iter().map(|slot| slot.name.clone()).collect();
     // Only with a leader, and after the first cycle, it is known which members need slots.
     if view.leader.is_some() && has_joined && !settings.pause {
+        let origins = state.resume_origins(pg).clone();
         let since = &mut state.unknown;
         for slot in unknown_slots::record_idle_times(unknown, since, now) {
-            if unknown_slots::is_due(settings, slot, since, are_unknown_judged, now) {
+            let origin = origins.get(&slot.name).copied();
+            let is_due = match settings.unknown_slots_ttl {
+                _ if slot.active => false,
+                Some(ttl) => unknown_slots::has_expired(ttl, slot, since, are_unknown_judged, now),
+                None => unknown_slots::is_left_over(settings, view, pg, slot, origin),
+            };
+            if is_due {
                 unwanted.push(slot.name.clone());
-            } else {
-                plan.remarks.push(Reason::warning("PG-456", unknown_slots::remark(settings, slot)));
+            } else if let Some(ttl) = settings.unknown_slots_ttl {
+                plan.remarks.push(Reason::warning("PG-456", unknown_slots::remark(ttl, slot)));
             }
         }
     } else if settings.pause {
@@ -259,6 +279,10 @@ pub fn plan(
         managed.retain(|name| is_here(name) || failover.contains(name));
     }
     managed.extend(plan.slots.physical.keys().cloned().chain(declared));
+    if is_source(settings, view, pg) {
+        managed.retain(|name| settings.slots.get(name).is_none_or(|it| it.found_on.is_none()));
+    }
+    record_origins(settings, pg, state);
     plan.slots.unwanted.extend(unwanted);
     if let ServerStatus::Standby(_) = &pg.server {
         let stays = |slot: &Slot| !plan.slots.unwanted.contains(&slot.name);
@@ -275,6 +299,30 @@ pub fn plan(
         plan.remarks.push(Reason::warning("PG-571", why));
     }
     plan
+}
+
+/// True if consumers create and drop their slots on this server.
+fn is_source(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> bool {
+    matches!(pg.server, ServerStatus::Primary { .. }) || view.leader_name() == Some(&settings.me)
+}
+
+/// Notes how each slot has come here, which decides whether a later agent may drop it.
+fn record_origins(settings: &HaSettings, pg: &Observation, state: &mut SlotState) {
+    if !matches!(pg.server, ServerStatus::Primary { .. } | ServerStatus::Standby(_)) {
+        return;
+    }
+    let before = std::mem::take(state.resume_origins(pg));
+    let origin = |Slot { name, .. }: &Slot| {
+        let origin = if state.managed.contains(name) {
+            SlotOrigin::Agent
+        } else if settings.slots.contains_key(name) {
+            SlotOrigin::Primary
+        } else {
+            before.get(name).copied().or(pg.is_primary.then_some(SlotOrigin::Primary))?
+        };
+        Some((name.clone(), origin))
+    };
+    state.origins = Some(pg.slots.iter().filter_map(origin).collect());
 }
 
 /// Notes where each slot was when this member became the leader. (PG-276)
@@ -375,6 +423,17 @@ fn plan_permanent_slots(
         let is_usable = existing.is_some_and(|it| it.logical.is_some() && slot.is(it) && !it.lost);
         // A tag keeps a standby from getting a logical slot, and takes none away: it may be the last one. (PG-940)
         if gets_no_slots && !is_usable {
+            continue;
+        }
+        // The slot of a consumer is dropped only if the cluster has gone back behind it.
+        if slot.found_on.is_some()
+            && is_source(settings, view, pg)
+            && conditions.get(name) != Some(&SlotCondition::Outdated)
+        {
+            if is_usable {
+                plan.slots.physical.remove(name);
+            }
+            declared.insert(name.clone());
             continue;
         }
         match &slot.kind {

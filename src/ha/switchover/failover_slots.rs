@@ -9,7 +9,7 @@
 use crate::context::Cycle;
 use crate::rules::failover_slots::lacks_slots_of_leader;
 use crate::rules::schedule::ScheduleState;
-use crate::rules::slot_loss;
+use crate::rules::{lasting_slots, slot_loss};
 use crate::switchover::{preparation, request};
 use hathi_dcs::{ClusterView, Deadline, Failover, MemberName};
 use hathi_model::ports::Ports;
@@ -25,13 +25,16 @@ const ANSWER_LIMIT_MS: u64 = 2_000;
 /// The logical slots of the leader that its successor should have.
 pub struct WantedSlots {
     pub all: Vec<String>,
-    /// Those of `all` that are declared.
+    /// Those of `all` that have an entry in `slots`, or are about to get one.
     pub declared: Vec<String>,
 }
 
 pub fn wanted_slots(cycle: &Cycle<'_>) -> WantedSlots {
     let mut declared = slot_loss::usable_here(&cycle.settings, &cycle.pg);
     declared.retain(|_| cycle.settings.use_slots && cycle.settings.standby_cluster.is_none());
+    let origins = cycle.loop_state.slots.origins();
+    let new = lasting_slots::without_entry(&cycle.settings, &cycle.view, &cycle.pg, origins);
+    declared.extend(new.iter().filter(|it| it.logical.is_some()).map(|it| it.name.clone()));
     let mut all = cycle.pg.replication.failover.ready.clone();
     all.retain(|slot| !declared.contains(slot));
     all.extend_from_slice(&declared);

@@ -22,6 +22,7 @@ mod ha_loop;
 mod handover;
 mod hang;
 pub mod harness;
+mod lasting_slots;
 mod life_of_a_server;
 mod name;
 mod outdated_dcs;

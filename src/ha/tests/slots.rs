@@ -20,11 +20,11 @@ fn declared(entries: serde_json::Value) -> BTreeMap<String, PermanentSlot> {
     entries.into_iter().map(parse).collect()
 }
 
-fn physical(name: &str, lsn: u64) -> Slot {
+pub(super) fn physical(name: &str, lsn: u64) -> Slot {
     Slot { name: name.into(), restart_lsn: Some(Lsn(lsn)), ..Slot::default() }
 }
 
-fn logical(name: &str, confirmed: u64) -> Slot {
+pub(super) fn logical(name: &str, confirmed: u64) -> Slot {
     let logical = LogicalSlot {
         database: "app".into(),
         plugin: "pgoutput".into(),
@@ -40,7 +40,7 @@ fn turn(scene: &mut Scenario) -> CycleOutcome {
     if scene.loop_state.slot_maintenance.announces_copy { scene.cycle() } else { came }
 }
 
-fn with_slots(scene: Scenario, entries: serde_json::Value) -> Scenario {
+pub(super) fn with_slots(scene: Scenario, entries: serde_json::Value) -> Scenario {
     scene.set(|script| {
         script.settings.use_slots = true;
         script.settings.slots = declared(entries);
@@ -201,12 +201,13 @@ fn where_a_permanent_slot_belongs() {
     assert!(!came.did(like!(SetSlots(names) if names.contains(&"p"))), "{:?}", came.done);
 }
 
-/// Proves PG-267, PG-268, PG-013 and HA-137: an unknown slot is dropped once in the lifetime of a server, and again
+/// Proves PG-267, PG-268, PG-013 and HA-137: with `unknown_slots_ttl: 0`, an unknown slot is dropped once in the lifetime of a server, and again
 /// after a pause. It stays during a pause, if it is ignored, and while it has a reader.
 #[test]
 fn unknown_slots() {
     let strange = |scene: Scenario| {
         with_slots(scene, json!({})).set(|script| {
+            script.settings.unknown_slots_ttl = Some(0);
             let active = Slot { active: true, ..physical("read", 1) };
             script.pg.slots.extend([physical("old", 1), physical("theirs", 1), active]);
             script.settings.ignore_slots = vec![IgnoredSlot::parse(&json!({"name": "theirs"}))];
@@ -237,7 +238,7 @@ fn unknown_slots() {
 fn unknown_slots_have_a_grace_period() {
     let scene = |ttl: u32| {
         with_slots(Scenario::replica(), json!({})).set(|script| {
-            script.settings.unknown_slots_ttl = ttl;
+            script.settings.unknown_slots_ttl = Some(ttl);
             script.pg.slots.push(physical("old", 1));
         })
     };
@@ -266,7 +267,7 @@ fn unknown_slots_have_a_grace_period() {
 #[test]
 fn an_unknown_slot_is_forgotten_in_a_pause() {
     let mut scene = with_slots(Scenario::replica(), json!({})).set(|script| {
-        script.settings.unknown_slots_ttl = 600;
+        script.settings.unknown_slots_ttl = Some(600);
         script.pg.slots.push(physical("old", 1));
     });
     scene.cycle();

@@ -153,7 +153,8 @@ settings! {
         /// A member on an older timeline than the cluster's takes part in no leader race. (CFG-272)
         check_timeline: bool = protection {
             "check_timeline" = false =>
-                "boolean | | at once | Keeps a standby on an older timeline than the cluster's from being promoted.";
+                "boolean | | at once | Keeps a standby on an older timeline than the cluster's from being promoted. A \
+                 new cluster has it on.";
         }
         /// The names and kinds of the entries of a profile whose differences have no effect. (HA-975)
         intended_differences: Vec<String> = names {
@@ -264,7 +265,7 @@ settings! {
             "synchronous_mode" = false =>
                 "boolean, or `quorum` | | at once | Makes commits wait for standbys, and promotes only a standby that \
                  has every confirmed commit. With `quorum` any `synchronous_node_count` standbys may confirm a \
-                 commit. An unreadable value is on. | an unreadable value is off.";
+                 commit. A new cluster has `quorum`. An unreadable value is on. | an unreadable value is off.";
             "synchronous_mode_strict" = false =>
                 "boolean | | at once | Makes commits wait while there is no standby. Without this key, the primary \
                  then confirms commits alone.";
@@ -272,10 +273,13 @@ settings! {
                 "number | | at once | The number of standbys that must confirm a commit, at least 1. | with 0 no \
                  standby is synchronous, unless the mode is strict.";
             "automatic_node_count" =>
-                "number | | at once | The value of `synchronous_node_count` that hathi chose last; `hathi init` \
-                 writes it. While this key is present, the leader [adjusts the count to the number of \
-                 members](../nodes.md#how-many-standbys-confirm-a-commit), unless you have set another count. | no such \
+                "number | | at once | The value of `synchronous_node_count` that hathi chose last; a new \
+                 cluster has it. While this key is present, the leader [adjusts the count and strict mode to the \
+                 members](../nodes.md#how-many-standbys-confirm-a-commit), unless you have set them. | no such \
                  key.";
+            "automatic_strict_mode" =>
+                "boolean | | at once | Says that the leader has turned `synchronous_mode_strict` on, and may turn it \
+                 off when members leave. | no such key.";
             "synchronous_cross_site" = "any" =>
                 "`any`, `local_only`, `remote_only`, `prefer_local`, `prefer_remote` or `balanced` | | at once | The \
                  [sites](../sites.md#synchronous-standbys) from which the primary takes its synchronous standbys. | \
@@ -312,17 +316,20 @@ settings! {
                 "mapping by name | | at once | The [slots that survive a failover](../guarantees.md#permanent-slots). \
                  An entry has `type` (`physical`, `logical`), for a logical slot `database` and `plugin`, and \
                  optionally `cluster_type` and `failover`. With `failover: false`, a new logical slot is no failover \
-                 slot, so its consumer does not wait for the standbys. The other two names are older aliases. | no `failover`.";
+                 slot, so its consumer does not wait for the standbys. The leader enters the slots that consumers create, with `found_on_timeline`. \
+                 The other two names are older aliases. | neither of these two keys.";
             "ignore_slots" = Vec::<Value>::new() =>
                 "list of mappings | | at once | The slots that the agent leaves alone, selected by `name`, `type`, \
                  `database` and `plugin`.";
         }
-        /// Seconds without a reader after which an unknown slot is dropped; 0: once after each start. (CFG-489)
-        unknown_slots_ttl: u32 = seconds {
-            "unknown_slots_ttl" = 0 =>
+        /// Seconds without a reader after which an unknown slot is dropped; 0: once after each start; `None`: the slots of
+        /// consumers stay. (CFG-489)
+        unknown_slots_ttl: Option<u32> = optional_seconds {
+            "unknown_slots_ttl" =>
                 "seconds, or a time such as `2h` | | at once | The time for which a slot that is neither declared nor \
                  a member's may have no reader before it is dropped. With 0 such slots are dropped once after each \
-                 start of the server. | no such key.";
+                 start of the server. Without this key they [stay and follow the \
+                 leader](../guarantees.md#permanent-slots). | no such key; it acts as with 0.";
         }
     }
 

@@ -74,6 +74,11 @@ pub(super) fn seconds(setting: &Setting<'_>) -> u32 {
     saturated(setting.read(|entry| entry.integer(BaseUnit::Seconds, 0)))
 }
 
+/// As [`seconds`], for a key without a default.
+pub(super) fn optional_seconds(setting: &Setting<'_>) -> Option<u32> {
+    setting.entry.integer(BaseUnit::Seconds, 0).map(saturated)
+}
+
 /// As [`seconds`], and returns milliseconds.
 pub(super) fn whole_seconds_as_ms(setting: &Setting<'_>) -> u64 {
     u64::from(seconds(setting)) * 1000
@@ -163,6 +168,7 @@ pub(super) fn synchronous(
     strict: &Setting<'_>,
     count: &Setting<'_>,
     automatic: &Setting<'_>,
+    _automatic_strict: &Setting<'_>,
     cross_site: &Setting<'_>,
     maximum_lag: &Setting<'_>,
 ) -> (SynchronousSettings, bool, Option<u32>) {

@@ -132,6 +132,14 @@ pub enum Mutation {
     DetachmentIsNotConfirmed,
     /// A detached standby follows its former primary without a new read. (HA-413)
     AttachesByOldView,
+    /// Leaves a cluster of three members without strict mode.
+    NeverStrict,
+    /// Drops every idle slot that has no entry in `slots`.
+    DropsSlotOfConsumer,
+    /// Enters no slot of a consumer into `slots`.
+    SlotStaysBehind,
+    /// Takes a `/sync` that has vanished for one that was never written.
+    MissesVanishedSync,
     /// Believes records that are older than those which the member has seen. (HA-451)
     BelievesOldRecords,
     /// The running primary stops for a leader lock from a backup. (HA-452)

@@ -1,7 +1,7 @@
 //! Stored settings with which the commits of a synchronous cluster do not wait.
 
 use super::faults::{all_are_synchronous, execute, has_no_problem, key, key_has, prepare, start};
-use super::problems::reports;
+use super::problems::{reports, shows};
 use hathi_test_support::Cluster;
 use serde_json::json;
 
@@ -34,6 +34,10 @@ async fn each_opt_out_is_named_with_its_repair() {
 
     let subscribe = "CREATE SUBSCRIPTION feed CONNECTION 'host=publisher' PUBLICATION shop WITH (connect = false)";
     execute(&cluster, 0, subscribe).await;
+    let value = "SELECT subsynccommit FROM pg_subscription";
+    shows(&cluster, 0, value, "on").await;
+    cluster.logged(0, "ALTER SUBSCRIPTION feed SET (synchronous_commit = on)").await;
+    execute(&cluster, 0, "ALTER SUBSCRIPTION feed SET (synchronous_commit = local)").await;
     reports(&cluster, 0, "asynchronous_commit", "the subscription feed of the database postgres")
         .await;
     assert_forecast(&cluster, "partial", "commits may be lost").await;

@@ -135,16 +135,8 @@ async fn a_major_upgrade_waits_for_the_failover_slot_from_18_to_19() {
     };
     cluster.wait("the copy of the slot", has_copy).await;
     let holds_back = request(19, &format!("--hold-back {}", standby.name));
-    is_refused(
-        &cluster,
-        &holds_back,
-        &["after a rollback the subscription prices", "the logical slot notes"],
-    )
-    .await;
+    is_refused(&cluster, &holds_back, &["after a rollback the subscription prices"]).await;
 
-    let change = json!({"ignore_slots": [{"name": "notes"}]});
-    let changed = cluster.send(own.node, "PATCH", "/config", change).await.expect("an answer");
-    assert_eq!(changed.status, 200, "{}", changed.body);
     own.run("ALTER SUBSCRIPTION prices DISABLE").await;
     other.run("INSERT INTO prices VALUES (2)").await;
     let printed = upgrade(&cluster, 19, "").await;

@@ -18,6 +18,7 @@ mod configuration;
 mod consumers;
 mod crashes;
 mod decisions;
+mod defaults;
 mod delayed_stop;
 mod delta_copy;
 mod discovery;

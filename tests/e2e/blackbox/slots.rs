@@ -312,7 +312,7 @@ async fn a_declared_slot_is_not_lost_in_silence() {
     accept_loss(&cluster, leader).await;
 }
 
-/// Undeclared slots are dropped when the server starts again, ignored slots stay, declared slots are created
+/// With `unknown_slots_ttl: 0`, undeclared slots are dropped when the server starts again, ignored slots stay, declared slots are created
 /// and dropped with the configuration, and slots that PostgreSQL invalidated are created again.
 ///
 /// Proves PG-266, PG-267, PG-268, PG-270 (do better), PG-275 (`nostream`), HA-137 and CFG-276 on real
@@ -326,6 +326,7 @@ async fn unknown_slots_are_dropped_and_ignored_ones_stay() {
             "wal_keep_size": "16MB",
             "max_slot_wal_keep_size": "16MB",
         }},
+        "unknown_slots_ttl": 0,
         "slots": {"elsewhere": {"type": "physical", "cluster_type": "standby"}},
         "ignore_slots": [{"name": "mine"}, {"type": "logical", "plugin": "test_decoding"}],
     });

@@ -303,16 +303,15 @@ fn share_settings(
         }
     }
     if !parameter("synchronous_standby_names").is_empty() {
-        dcs["synchronous_mode"] = json!("quorum");
         changes.push(
             "the agent manages synchronous_standby_names; commits wait for NO standby until one has joined the cluster"
                 .to_owned(),
         );
-    } else if dcs["synchronous_mode"].is_string() {
+    } else {
         changes.push("each commit waits for a standby, as soon as one has joined".to_owned());
     }
     if !found.slots.is_empty() {
-        changes.push("the replication slots stay, and are listed in ignore_slots".to_owned());
+        changes.push("the replication slots stay, and follow the leader".to_owned());
     }
 }
 
@@ -381,10 +380,7 @@ mod tests {
         ]);
         let Adapted { document, first, .. } = adapted(new_file(), &server);
         let shared = json!({"use_pg_rewind": true, "parameters": {"work_mem": "5MB"}, "pg_hba": server.pg_hba});
-        assert_eq!(
-            document["bootstrap"]["dcs"],
-            json!({"postgresql": shared, "synchronous_mode": "quorum"})
-        );
+        assert_eq!(document["bootstrap"]["dcs"], json!({"postgresql": shared}));
         assert_eq!(document["postgresql"]["listen"], "localhost,10.0.0.1:5432");
         assert_eq!(document["postgresql"]["parameters"]["log_directory"], "log");
         assert_eq!(first.parameters["wal_log_hints"], "on");

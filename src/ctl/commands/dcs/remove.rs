@@ -8,8 +8,9 @@ use crate::connection::{Cluster, Context};
 use crate::model::dynamic_settings;
 use crate::model::groups::line_about;
 use crate::outcome::{CtlError, Outcome};
-use hathi_config::{DcsSection, node_count};
+use hathi_config::DcsSection;
 use hathi_dcs::{ClusterView, Member, MemberName, Removal, Role, State, timestamp};
+use hathi_ha::node_count;
 use hathi_model::operation::{Operations, UpdateError};
 use http::Method;
 use std::time::Duration;
@@ -64,7 +65,7 @@ async fn change_removals(
     })
 }
 
-/// Lowers a `synchronous_node_count` that hathi has chosen. It follows the removal, because before it the leader would
+/// Lowers the count and the strictness that hathi has chosen. It follows the removal, because before it the leader would
 /// raise the count again. A command that ends between the two writes does this when it is repeated. (CFG-606, CTL-710)
 async fn lower_node_count(cluster: &Cluster, name: &MemberName) -> Result<(), CtlError> {
     cluster.change_config(|config, view| node_count::lower_after_removal(config, view, name)).await

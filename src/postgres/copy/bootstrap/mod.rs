@@ -9,6 +9,7 @@ pub mod restored_version;
 
 use crate::basebackup::option_word;
 use crate::copy_target::{CopyTarget, PreservedBootstrap};
+use hathi_config::new_cluster::{NO_CHECKSUMS, initdb_defaults};
 use hathi_dcs::{Deadline, Role, State, boottime};
 use hathi_disk::remove;
 use hathi_model::effects::{PgError, StartOutcome};
@@ -34,7 +35,7 @@ use hathi_postgres_settings::file_operations::{ensure_base, write_access_files};
 use hathi_postgres_settings::postgresql_conf::RecoverySettings;
 use hathi_postgres_settings::start_requirements::passfile_for;
 use hathi_postgres_settings::subprocess::{SubprocessOptions, command_line};
-use hathi_postgres_settings::{BootstrapMethod, PostgresSettings};
+use hathi_postgres_settings::{BootstrapMethod, PostgresSettings, ToolOption, preflight};
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
@@ -129,7 +130,7 @@ impl Bootstrapper {
 
     async fn run_initdb(&self, settings: &Arc<PostgresSettings>) -> Result<(), PgError> {
         let mut command = Command::new(settings.binary("initdb"));
-        for (name, value) in &settings.bootstrap.initdb {
+        for (name, value) in &initdb_options(settings).await? {
             if RESERVED_INITDB_OPTIONS.contains(&name.as_str()) {
                 return Err(PgError::failed("initdb", format!("option {name:?} is not allowed")));
             }
@@ -145,7 +146,6 @@ impl Bootstrapper {
             let mut file = tempfile::NamedTempFile::new().map_err(failed)?;
             file.write_all(password.as_bytes()).and_then(|()| file.flush()).map_err(failed)?;
             command.arg(format!("--pwfile={}", file.path().display()));
-            command.args(scram_option(settings));
             password_file = Some(file);
         }
         command.arg(&settings.data_dir);
@@ -326,14 +326,42 @@ fn set_unfinished_aside(data_dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Returns the option of initdb for passwords that fit the configured pg_hba.conf. PostgreSQL 13 would
-/// otherwise store them as MD5, and a line with `scram-sha-256` would reject every login, the agent's own
-/// included. The option has no other effect, because the configured pg_hba.conf replaces initdb's. (PG-560)
-fn scram_option(settings: &PostgresSettings) -> Option<&'static str> {
-    let demanded = settings.pg_hba.iter().any(|line| line.contains("scram-sha-256"));
-    let has_auth_option =
-        settings.bootstrap.initdb.iter().any(|(name, _)| name.starts_with("auth"));
-    (demanded && !has_auth_option).then_some("--auth-host=scram-sha-256")
+/// Returns the options of `bootstrap.initdb`, with the defaults of a new cluster.
+async fn initdb_options(settings: &Arc<PostgresSettings>) -> Result<Vec<ToolOption>, PgError> {
+    let mut options = settings.bootstrap.initdb.clone();
+    options.extend(default_options(settings).map_err(|why| PgError::failed("initdb", why))?);
+    if options.iter().any(|(name, _)| name == NO_CHECKSUMS) {
+        let settings = settings.clone();
+        let major = run_blocking(move || preflight::release(&settings).ok()).await.flatten();
+        options.retain(|(name, _)| name != NO_CHECKSUMS || major >= Some(18));
+    }
+    Ok(options)
+}
+
+/// Chooses methods with which the agent itself can log in. They also make PostgreSQL 13 store passwords for SCRAM. (PG-560)
+fn default_options(settings: &PostgresSettings) -> Result<Vec<ToolOption>, &'static str> {
+    let has_md5 = settings.parameters.get("password_encryption").is_some_and(|it| it == "md5");
+    let by_password = if has_md5 { "md5" } else { "scram-sha-256" };
+    // `peer` would stand before the lines for other users of the socket.
+    let has_socket_users = settings.use_unix_socket
+        || settings.use_unix_socket_repl
+        || settings.bootstrap.pg_hba.iter().any(|line| line.trim_start().starts_with("local"));
+    let by_socket = if has_socket_users { by_password } else { "peer" };
+    let mut options = initdb_defaults(&settings.bootstrap.initdb, by_socket, by_password);
+    let has_own_rules = !settings.pg_hba.is_empty() || settings.parameters.contains_key("hba_file");
+    let needs_password = |(_, value): &ToolOption| value.as_deref() == Some(by_password);
+    if has_own_rules && settings.superuser.password.is_none() {
+        options.retain(|it| !needs_password(it));
+    } else if !has_own_rules
+        && options.iter().any(needs_password)
+        && [&settings.superuser, &settings.replication].iter().any(|it| it.password.is_none())
+    {
+        return Err(
+            "every user of this machine would be trusted: give superuser and replication a password in \
+             postgresql.authentication, or write postgresql.pg_hba, or add `auth: trust` to bootstrap.initdb",
+        );
+    }
+    Ok(options)
 }
 
 /// Writes the configured pg_hba.conf, or appends the lines of `bootstrap.pg_hba` to initdb's. (PG-107)
@@ -361,6 +389,29 @@ fn append_hba(settings: &PostgresSettings) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn initdb_trusts_no_user_unless_the_file_says_so() {
+        let methods = |settings: &PostgresSettings| {
+            let options = default_options(settings)?.into_iter();
+            Ok::<_, &str>(options.filter_map(|(_, value)| value).collect::<Vec<_>>().join(" "))
+        };
+        let mut settings = PostgresSettings::new("a", "demo", Path::new("/data"), 5432);
+        (settings.superuser.password, settings.replication.password) = (None, None);
+        assert!(methods(&settings).is_err());
+        let mut trusting = settings.clone();
+        trusting.bootstrap.initdb = vec![("auth".into(), Some("trust".into()))];
+        assert_eq!(methods(&trusting).unwrap(), "");
+        let mut with_rules = settings.clone();
+        with_rules.pg_hba = vec!["hostssl all all all cert".into()];
+        assert_eq!(methods(&with_rules).unwrap(), "peer");
+        settings.superuser.password = Some("one".into());
+        settings.replication.password = Some("other".into());
+        assert_eq!(methods(&settings).unwrap(), "peer scram-sha-256");
+        settings.use_unix_socket = true;
+        settings.parameters.insert("password_encryption".into(), "md5".into());
+        assert_eq!(methods(&settings).unwrap(), "md5 md5");
+    }
 
     /// Proves PG-107 (when the lines of `bootstrap.pg_hba` are appended).
     #[test]

@@ -2,10 +2,12 @@
 
 use crate::monitor::Monitor;
 use crate::sql::monitoring::LOCAL_COMMIT_VALUES;
+use crate::sql::remote::literal_list;
 use hathi_dcs::{Deadline, Lsn};
 use hathi_model::observation::{ReplicationStatus, ServerStatus, SynchronousCommit};
 use hathi_model::opt_out::OptOut;
 use hathi_model::wraparound::{Counter, CounterAge, OldestId};
+use hathi_pgclient::session::{ConnectTarget, Session, SqlError};
 use tokio_postgres::SimpleQueryRow;
 
 /// Time limits in milliseconds: of a statement in the server, and of the wait for it here.
@@ -53,6 +55,19 @@ SELECT NULL, CASE WHEN setrole <> 0 THEN quote_ident(pg_get_userbyid(setrole)) E
  (SELECT quote_ident(datname) FROM pg_database WHERE oid = setdatabase), lower(split_part(setting, '=', 2))
 FROM pg_db_role_setting, unnest(setconfig) setting WHERE lower(split_part(setting, '=', 1)) = 'synchronous_commit'
 ORDER BY 1, 2, 3";
+
+/// Lists the statements that make subscriptions wait for the standbys, with their databases. `local` is a user's choice, and
+/// stays. `off` is the default of `CREATE SUBSCRIPTION`.
+const SUBSCRIPTION_REPAIRS: &str = "\
+SET LOCAL lock_timeout = 20;
+SELECT datname AS database, format('ALTER SUBSCRIPTION %I SET (synchronous_commit = on)', subname) AS statement
+FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE lower(subsynccommit) IN ('off', 'false', 'no', '0')";
+
+/// Describes the slots without a reader that keep more WAL than PostgreSQL would without them. A list of names follows.
+const IDLE_SLOTS: &str = "\
+SELECT format('%s (%s)', slot_name, pg_size_pretty(kept)) AS slot FROM pg_get_replication_slots(),
+ pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END, restart_lsn) kept
+WHERE NOT active AND kept > pg_size_bytes(current_setting('max_wal_size')) AND slot_name IN";
 
 /// The commits of a primary that wait for a standby at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -131,6 +146,36 @@ impl Monitor {
         };
         let of_server = is_altered.then_some(OptOut::AlterSystem);
         Some(of_server.into_iter().chain(rows.iter().filter_map(parse)).collect())
+    }
+
+    /// Makes each subscription with PostgreSQL's default wait for the standbys. Its worker would confirm to the publisher
+    /// what a failover loses. One that cannot be changed stays among the opt-outs.
+    pub async fn make_subscriptions_wait(&self) {
+        for row in self.query_open_session(SUBSCRIPTION_REPAIRS).await.unwrap_or_default() {
+            let Some((database, sql)) = text(&row, "database").zip(text(&row, "statement")) else {
+                continue;
+            };
+            let local = self.supervisor.reachable_settings().local_target(STATEMENT_LIMIT_MS);
+            let options = format!("{} -c default_transaction_read_only=off", local.options);
+            let target = ConnectTarget { dbname: database.to_owned(), options, ..local };
+            let by = Deadline::in_ms(QUERY_LIMIT_MS);
+            let changed: Result<(), SqlError> =
+                async { Session::open(&target, by).await?.run(sql, by).await }.await;
+            match changed {
+                Ok(()) => tracing::info!(
+                    target: "hathi::postgres",
+                    "ran {sql:?} in the database {database:?}, so that a failover loses none of its rows; set local to opt out"
+                ),
+                Err(why) => self.server.warn_once(format!("{sql:?} has failed: {why}")),
+            }
+        }
+    }
+
+    /// Describes those of these slots that have no reader and keep much WAL; `None`: the server does not answer.
+    pub async fn idle_slots(&self, names: &[String]) -> Option<Vec<String>> {
+        let sql = format!("{IDLE_SLOTS} ({}) ORDER BY 1", literal_list(names));
+        let rows = self.query_open_session(&sql).await?;
+        Some(rows.iter().filter_map(|row| text(row, "slot")).map(str::to_owned).collect())
     }
 
     /// Gives the next observations the result of [`Self::find_opt_outs`]. Returns true if it has changed.

@@ -187,9 +187,12 @@ pub fn parse(
     let consumers = slots.iter().filter_map(parse_consumer).collect();
     let is_primary = matches!(server, ServerStatus::Primary { .. });
     let is_copying_off = text("syncs_slots") == Some("off");
+    let all = slots;
     let (mut slots, ready) =
-        sort_slots(&slots, is_primary, if is_copying_off { copied } else { &[] });
+        sort_slots(&all, is_primary, if is_copying_off { copied } else { &[] });
+    let uncopied = all.iter().filter(|_| is_primary && is_copying_off).filter_map(parse_slot);
     let failover = FailoverSlots {
+        uncopied: uncopied.filter(|slot| ready.contains(&slot.name)).collect(),
         ready,
         waits_for: slot_names(&owned("synchronized_slots")),
         is_set_by_operator: false,

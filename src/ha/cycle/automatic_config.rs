@@ -1,0 +1,51 @@
+//! The end of a leader's cycle: the keys of `/config` that follow from the members and from their consumers.
+
+use crate::context::Cycle;
+use crate::rules::lasting_slots::{self, LASTING_MS};
+use crate::rules::{config_source, node_count};
+use hathi_dcs::{Expect, State};
+use hathi_model::cluster_settings::ClusterSettings;
+use serde_json::Map;
+
+impl Cycle<'_> {
+    /// Writes `/config` if one of these keys has to change. The next cycle repeats a failure.
+    pub(super) async fn adjust_config(&mut self) {
+        let first_seen = std::mem::take(&mut self.loop_state.slot_maintenance.first_seen);
+        let (settings, view, now) = (self.settings.clone(), self.view.clone(), self.now());
+        let Some(stored) = &view.config else { return };
+        if !self.holds_lock()
+            || self.pg.state != State::Running
+            || ClusterSettings::stored(&view).pause
+            || config_source::unknown_reason(&settings, &view).is_some()
+        {
+            return;
+        }
+        let origins = self.loop_state.slots.origins();
+        let mut slots = lasting_slots::without_entry(&settings, &view, &self.pg, origins);
+        let seen = &mut self.loop_state.slot_maintenance.first_seen;
+        for slot in &slots {
+            seen.insert(slot.name.clone(), first_seen.get(&slot.name).copied().unwrap_or(now));
+        }
+        // A switchover waits for the copies of these slots.
+        let is_urgent = self.loop_state.switchover.wait.is_some();
+        slots.retain(|slot| is_urgent || now.since(seen[&slot.name]) >= LASTING_MS);
+        let next = seen.values().map(|at| at.plus(LASTING_MS)).filter(|at| *at > now).min();
+
+        let mut config = Map::clone(&stored.value);
+        let mut changes = node_count::adjust(&mut config, &view);
+        changes.extend(lasting_slots::adjust(&mut config, &settings, &view, &self.pg, &slots));
+        if let Some(at) = next {
+            self.wake_at(at);
+        }
+        if changes.is_empty() {
+            return;
+        }
+        // The version protects an edit by an operator.
+        let (expect, by) = (Expect::Version(stored.version), self.begin_write());
+        let changes = changes.join("; ");
+        match self.ports.dcs.write_config(&config, expect, by).await {
+            Ok(_) => self.add_warning("CFG-606", format!("/config has changed: {changes}")),
+            Err(why) => self.add_failure("CFG-606", format!("/config was not changed: {why}")),
+        }
+    }
+}
