@@ -324,7 +324,7 @@ fn warnings_stand_beside_problems() {
 fn errors_name_file_and_line() {
     for (text, line, words) in [
         ("a: [1,\n", 2, "bad YAML"),
-        ("a: 1\nb:\tc\n", 2, "tab"),
+        ("a:\n\tb: c\n", 2, "tab"),
         ("- a\n", 1, "a mapping is expected"),
         ("\n\nscope:\n  x: 1\n", 3, "scope: is a mapping"),
     ] {

@@ -109,8 +109,10 @@ impl ClientParameters {
             let directories = directories.chain(SERVICE_DIRECTORIES);
             let system_files =
                 directories.map(|directory| Path::new(directory).join("pg_service.conf"));
-            let texts = user_file.into_iter().chain(system_files).map(std::fs::read_to_string);
-            let definition = texts.flatten().find_map(|text| read_service(&text, service));
+            let texts = user_file.into_iter().chain(system_files).map(std::fs::read);
+            let definition = texts
+                .flatten()
+                .find_map(|text| read_service(&String::from_utf8_lossy(&text), service));
             let definition = definition.ok_or_else(|| {
                 format!("PGSERVICE: the definition of service {service:?} is not found")
             })?;
@@ -210,8 +212,9 @@ fn read_passfile(path: &Path, target: [&str; 4]) -> Result<Option<String>, Strin
             "password file {file} is not used, because others may read it: chmod 600 {file}"
         ));
     }
-    let text = std::fs::read_to_string(path)
-        .map_err(|why| format!("password file {file} cannot be read: {why}"))?;
+    let text =
+        std::fs::read(path).map_err(|why| format!("password file {file} cannot be read: {why}"))?;
+    let text = String::from_utf8_lossy(&text);
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     Ok(lines.map(split_fields).find_map(|fields| {
         let [host, port, dbname, user, password, ..] = fields.as_slice() else { return None };

@@ -367,14 +367,8 @@ fn without_time_limits(version: Option<&str>) -> String {
 
 /// Returns the user that libpq would log in as. (PG-324)
 pub fn operating_system_user() -> String {
-    let uid = rustix::process::geteuid().as_raw().to_string();
-    let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let name_of_uid = passwd.lines().find_map(|line| {
-        let mut fields = line.split(':');
-        let name = fields.next()?;
-        (fields.nth(1)? == uid).then(|| name.to_owned())
-    });
-    name_of_uid.or_else(|| std::env::var("USER").ok()).unwrap_or_else(|| "postgres".into())
+    let name = hathi_process::owner::effective_user_name();
+    name.or_else(|| std::env::var("USER").ok()).unwrap_or_else(|| "postgres".into())
 }
 
 /// Text as an SQL literal, whatever `standard_conforming_strings` is.

@@ -1,8 +1,7 @@
 //! Builds a tree from the events of the parser.
 
-use super::{MapEntry, YamlError, YamlNode, YamlValue, scalar, tabs, whitespace};
-use saphyr_parser::{Event, Parser, ScalarStyle, Tag};
-use std::borrow::Cow;
+use super::events::{self, Event};
+use super::{MapEntry, YamlError, YamlNode, YamlValue, scalar};
 use std::collections::HashMap;
 
 /// The limit for nested values, which bounds the use of the stack.
@@ -10,66 +9,18 @@ const MAX_DEPTH: usize = 64;
 /// The limit for the number of values, with every alias counted in full, which bounds the use of
 /// memory.
 const MAX_NODES: usize = 200_000;
-/// The limit for corrections of the white space, each of which parses the text again.
-const MAX_CORRECTIONS: usize = 200;
 
 /// Parses one document. Empty text is null.
 pub fn parse(text: &str) -> Result<YamlNode, YamlError> {
-    let mut text = Cow::Borrowed(text.strip_prefix('\u{feff}').unwrap_or(text));
-    for _ in 0..MAX_CORRECTIONS {
-        match tree(&text) {
-            Ok(node) => return Ok(node),
-            Err(Failure { corrected: Some(better), .. }) => text = Cow::Owned(better),
-            Err(Failure { error, corrected: None }) => return Err(error),
-        }
-    }
-    tree(&text).map_err(|failure| failure.error)
-}
-
-/// The reason why a text cannot be read, and the text to try instead, if there is one.
-struct Failure {
-    error: YamlError,
-    corrected: Option<String>,
-}
-
-impl From<YamlError> for Failure {
-    fn from(error: YamlError) -> Self {
-        Self { error, corrected: None }
-    }
-}
-
-fn tree(text: &str) -> Result<YamlNode, Failure> {
     let mut builder = TreeBuilder::default();
-    let mut verbatim = Vec::new();
-    for event in Parser::new_from_str(text) {
-        let (event, span) = event.map_err(|error| Failure {
-            error: scan_fault(text, &error),
-            corrected: whitespace::corrected(text, &error),
-        })?;
-        if let Event::Scalar(_, style, _, _) = &event
-            && *style != ScalarStyle::Plain
-        {
-            verbatim.push((span.start.index(), span.end.index()));
-        }
-        builder.event(event, span.start.line().max(1))?;
-    }
-    tabs::refuse(text, &verbatim)?;
+    events::read(text, |event, line| builder.event(event, line))?;
     Ok(builder.root.unwrap_or(YamlNode { kind: YamlValue::Null, line: 1, is_odd_number: false }))
-}
-
-/// The message of the scanner, with a hint if the line contains a tab, because that cause is hard
-/// to see.
-fn scan_fault(text: &str, error: &saphyr_parser::ScanError) -> YamlError {
-    let line = error.marker().line().max(1);
-    let tab = text.lines().nth(line - 1).is_some_and(|line| line.contains('\t'));
-    let hint = if tab { " (there is a tab in this line: use blanks)" } else { "" };
-    YamlError { line, text: format!("{}{hint}", error.info()) }
 }
 
 /// A collection that is still open.
 struct OpenCollection {
     line: usize,
-    anchor: usize,
+    anchor: Option<String>,
     kind: OpenKind,
 }
 
@@ -87,48 +38,50 @@ enum OpenKey {
 #[derive(Default)]
 struct TreeBuilder {
     open: Vec<OpenCollection>,
-    anchors: HashMap<usize, YamlNode>,
+    anchors: HashMap<String, YamlNode>,
     nodes: usize,
     root: Option<YamlNode>,
 }
 
 impl TreeBuilder {
-    fn event(&mut self, event: Event<'_>, line: usize) -> Result<(), YamlError> {
+    fn event(&mut self, event: Event, line: usize) -> Result<(), YamlError> {
         match event {
-            Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentEnd => Ok(()),
-            Event::DocumentStart(_) if self.root.is_some() => {
+            Event::DocumentStart if self.root.is_some() => {
                 fault(line, "a second document begins here; one is expected: remove the `---`")
             }
-            Event::DocumentStart(_) => Ok(()),
+            Event::DocumentStart => Ok(()),
             Event::Alias(anchor) => match self.anchors.get(&anchor) {
                 Some(node) => {
                     let node = node.clone();
                     self.count(size(&node), line)?;
                     self.add(node, false, line)
                 }
-                None => fault(line, "an alias refers to a value that contains it"),
+                None => fault(
+                    line,
+                    "an alias names no value before it; put text that begins with * in quotes",
+                ),
             },
-            Event::Scalar(text, style, anchor, tag) => {
-                let plain = style == ScalarStyle::Plain && tag.is_none();
+            Event::Scalar { text, is_plain, anchor, tag } => {
+                let plain = is_plain && tag.is_none();
                 let merge = plain && text == "<<";
                 let kind = resolve(&text, plain, tag.as_deref(), line)?;
                 let is_number = matches!(kind, YamlValue::Int(_) | YamlValue::Float(_));
                 let is_odd_number = plain && is_number && scalar::is_odd_number(&text);
                 let node = YamlNode { kind, line, is_odd_number };
                 self.count(1, line)?;
-                if anchor != 0 {
+                if let Some(anchor) = anchor {
                     self.anchors.insert(anchor, node.clone());
                 }
                 self.add(node, merge, line)
             }
-            Event::SequenceStart(anchor, _) => {
+            Event::SequenceStart(anchor) => {
                 self.push(OpenCollection { line, anchor, kind: OpenKind::List(Vec::new()) })
             }
-            Event::MappingStart(anchor, _) => {
+            Event::MappingStart(anchor) => {
                 let kind = OpenKind::Map { own: Vec::new(), merged: Vec::new(), key: None };
                 self.push(OpenCollection { line, anchor, kind })
             }
-            Event::SequenceEnd | Event::MappingEnd => match self.open.pop() {
+            Event::CollectionEnd => match self.open.pop() {
                 Some(open) => self.close(open),
                 None => fault(line, "a collection ends that never began"),
             },
@@ -155,8 +108,8 @@ impl TreeBuilder {
             OpenKind::Map { own, merged, .. } => YamlValue::Map(last_wins(merged, own)),
         };
         let node = YamlNode { kind, line: open.line, is_odd_number: false };
-        if open.anchor != 0 {
-            self.anchors.insert(open.anchor, node.clone());
+        if let Some(anchor) = open.anchor {
+            self.anchors.insert(anchor, node.clone());
         }
         self.add(node, false, open.line)
     }
@@ -264,35 +217,29 @@ fn key_text(node: YamlNode, line: usize) -> Result<String, YamlError> {
 fn resolve(
     text: &str,
     plain: bool,
-    tag: Option<&Tag>,
+    tag: Option<&str>,
     line: usize,
 ) -> Result<YamlValue, YamlError> {
     let Some(tag) = tag else {
         return Ok(if plain { scalar::plain(text) } else { YamlValue::Text(text.to_owned()) });
     };
     let own = || YamlValue::Text(text.to_owned());
-    if !tag.is_yaml_core_schema() {
+    let tag = tag.replace("tag:yaml.org,2002:", "!!");
+    let kind = match tag.as_str() {
         // A lone `!` means "not plain".
-        if tag.handle.is_empty() && tag.suffix == "!" || tag.handle == "!" && tag.suffix.is_empty()
-        {
-            return Ok(own());
-        }
-        return fault(line, &format!("the tag {tag} is not understood: remove it"));
-    }
-    let kind = match tag.suffix.as_str() {
-        "str" | "timestamp" => Some(own()),
-        "null" => Some(YamlValue::Null),
-        "int" => scalar::int(text),
-        "float" => scalar::float(text).or_else(|| text.parse().ok().map(YamlValue::Float)),
-        "bool" => match text.to_ascii_lowercase().as_str() {
+        "!" | "!!str" | "!!timestamp" => Some(own()),
+        "!!null" => Some(YamlValue::Null),
+        "!!int" => scalar::int(text),
+        "!!float" => scalar::float(text).or_else(|| text.parse().ok().map(YamlValue::Float)),
+        "!!bool" => match text.to_ascii_lowercase().as_str() {
             "yes" | "true" | "on" => Some(YamlValue::Bool(true)),
             "no" | "false" | "off" => Some(YamlValue::Bool(false)),
             _ => None,
         },
-        _ => return fault(line, &format!("the tag !!{} is not understood", tag.suffix)),
+        _ => return fault(line, &format!("the tag {tag} is not understood: remove it")),
     };
     match kind {
         Some(kind) => Ok(kind),
-        None => fault(line, &format!("the value does not fit its tag !!{}", tag.suffix)),
+        None => fault(line, &format!("the value does not fit its tag {tag}")),
     }
 }

@@ -1,15 +1,14 @@
 //! Parses YAML 1.1 as PyYAML does, with the line of every key and value. (CFG-021)
 //!
-//! The `saphyr-parser` crate parses the syntax. The types of scalars, anchors, `<<` and duplicate
-//! keys are handled here, because a YAML 1.2 parser would change the meaning of files that are in
+//! libyaml parses the syntax. The types of scalars, anchors, `<<` and duplicate
+//! keys are handled here, because YAML 1.2 would change the meaning of files that are in
 //! use. Never in here: the names and the meaning of the keys.
 
 mod build;
+mod events;
 mod scalar;
-mod tabs;
 #[cfg(test)]
 mod tests;
-mod whitespace;
 
 pub(super) use build::parse;
 pub use scalar::is_plain_text;

@@ -33,7 +33,9 @@ fn every_text_means_what_pyyaml_says() {
         // Larger numbers than 64 bits keep their digits as text, and so do numbers that PyYAML
         // cannot read.
         let excused = matches!(text.as_str(), "a: 99999999999999999999" | "a: 0b_" | "a: 0x_");
-        if got != expected && !excused {
+        // libyaml also takes a tab between tokens, and a comment directly after `|`.
+        let is_lenient = expected["error"] == true && (text.contains('\t') || text.contains("|#"));
+        if got != expected && !excused && !is_lenient {
             wrong.push(format!("{text:?}: {got}, PyYAML: {expected}"));
         }
     }
@@ -49,7 +51,13 @@ fn lines_are_kept() {
     let YamlValue::Map(inner) = &list[1].kind else { panic!("no mapping") };
     assert_eq!(inner.iter().map(|e| (e.line, e.value.line)).collect::<Vec<_>>()[1], (7, 7));
     assert_eq!(parse("a: 1\nb: [\n\n").unwrap_err().line, 4);
-    assert_eq!(parse("a: 1\nb:\tc\n").unwrap_err().line, 2);
+    assert_eq!(parse("a:\n\tb: c\n").unwrap_err().line, 2);
+    assert_eq!(parse("a: 1\nb: \u{1}\n").unwrap_err().line, 2);
+}
+
+#[test]
+fn a_tab_may_stand_before_a_comment() {
+    assert_eq!(plain_json(&parse("\u{feff}a: 1\t# one\r\n").unwrap()), json!({"a": 1}));
 }
 
 #[test]

@@ -242,6 +242,11 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     act_as_owner_of(&path, || std::fs::read(&path))
 }
 
+/// Returns the name of the user of this process; `None` if it has no entry.
+pub fn effective_user_name() -> Option<String> {
+    Some(unistd::User::from_uid(Uid::effective()).ok()??.name)
+}
+
 /// Like [`read`], for text.
 ///
 /// # Errors
