@@ -16,6 +16,7 @@ use hathi_pgclient::conninfo::ServerAddress;
 use hathi_pgclient::session::{ConnectTarget, SqlError};
 use hathi_postgres_data_dir::blocking::run_blocking;
 use hathi_postgres_data_dir::major_version;
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_formats::timeline_history;
 use hathi_postgres_server::directory::DataDirectory;
 use hathi_postgres_server::sql::replication_protocol::ReplicationConnection;
@@ -193,7 +194,7 @@ fn check_history(
 
 /// Reads `backup_label`. `None`: there is none, or it is not understood. Blocks on the disk.
 fn backup_start(data_dir: &Path) -> Option<BackupStart> {
-    let text = std::fs::read_to_string(data_dir.join("backup_label")).ok()?;
+    let text = file_bytes::read_lossy(data_dir.join("backup_label")).ok()?;
     let value = |name: &str| {
         let mut values =
             text.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(": "));

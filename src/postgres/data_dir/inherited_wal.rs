@@ -6,6 +6,7 @@
 use crate::atomic_files::list_if_present;
 use hathi_dcs::{Lsn, Timeline};
 use hathi_model::upstream::TimelineEnd;
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_formats::timeline_history::{history_name, parse};
 use hathi_postgres_formats::wal_record::{is_segment_name, segment_name};
 use std::fs::File;
@@ -39,7 +40,7 @@ pub struct PrimaryWal {
 impl PrimaryWal {
     /// Returns the ends of the earlier timelines. Data from a backup may lack the file, and have no earlier WAL either.
     pub fn read_history(&self) -> io::Result<Vec<TimelineEnd>> {
-        match fs_err::read_to_string(self.path.join(history_name(self.timeline))) {
+        match file_bytes::read_lossy(self.path.join(history_name(self.timeline))) {
             Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             text => Ok(parse(&text?)),
         }

@@ -1,5 +1,6 @@
 //! Reads the user's own configuration files, including all files that they include, as PostgreSQL does.
 
+use crate::file_bytes;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -14,6 +15,8 @@ pub struct IncludedSetting {
     pub file: PathBuf,
     pub number: usize,
     pub text: String,
+    /// The line as the file has it.
+    pub bytes: Vec<u8>,
 }
 
 /// Returns all settings of this file in order. For an included file that cannot be read, the including line
@@ -22,7 +25,12 @@ pub fn lines(file: &Path) -> Vec<IncludedSetting> {
     let mut settings = Vec::new();
     if !read(file, 0, &mut settings) {
         let text = format!("include '{}'", file.display());
-        settings.push(IncludedSetting { file: file.to_owned(), number: 0, text });
+        settings.push(IncludedSetting {
+            file: file.to_owned(),
+            number: 0,
+            bytes: text.clone().into(),
+            text,
+        });
     }
     settings
 }
@@ -33,7 +41,8 @@ fn read(file: &Path, depth: u8, settings: &mut Vec<IncludedSetting>) -> bool {
         return false;
     }
     let directory = file.parent().unwrap_or(Path::new("/"));
-    for (at, text) in String::from_utf8_lossy(&bytes).lines().enumerate() {
+    for (at, line) in file_bytes::lines(&bytes).enumerate() {
+        let text = &*String::from_utf8_lossy(line.trim_ascii());
         let whole = match name(text).as_str() {
             "" => continue,
             "include" => read(&directory.join(argument(text)), depth + 1, settings),
@@ -48,7 +57,8 @@ fn read(file: &Path, depth: u8, settings: &mut Vec<IncludedSetting>) -> bool {
             settings.push(IncludedSetting {
                 file: file.to_owned(),
                 number: at + 1,
-                text: text.trim().to_owned(),
+                text: text.to_owned(),
+                bytes: line.trim_ascii().to_vec(),
             });
         }
     }
@@ -65,7 +75,8 @@ fn read_directory(directory: &Path, depth: u8, settings: &mut Vec<IncludedSettin
 }
 
 /// Returns the parameter of a line in lower case; empty for a comment.
-pub fn name(text: &str) -> String {
+pub fn name(line: impl AsRef<[u8]>) -> String {
+    let text = String::from_utf8_lossy(line.as_ref());
     let text = text.trim_start();
     let end = text.find(|c: char| c == '=' || c == '#' || c == '\'' || c.is_whitespace());
     text.get(..end.unwrap_or(text.len())).unwrap_or_default().to_lowercase()
@@ -83,16 +94,13 @@ pub fn argument(text: &str) -> String {
 }
 
 /// Returns the text with exactly the lines in `refused` marked.
-pub fn mark(text: &str, refused: &BTreeSet<usize>) -> String {
-    let line = |(at, line): (usize, &str)| {
-        let plain = line.strip_prefix(REFUSED_LINE_PREFIX).unwrap_or(line);
-        if refused.contains(&at) {
-            format!("{REFUSED_LINE_PREFIX}{plain}")
-        } else {
-            plain.to_owned()
-        }
+pub fn mark(text: &[u8], refused: &BTreeSet<usize>) -> Vec<u8> {
+    let prefix = REFUSED_LINE_PREFIX.as_bytes();
+    let line = |(at, line): (usize, &[u8])| {
+        let plain = line.strip_prefix(prefix).unwrap_or(line);
+        [if refused.contains(&at) { prefix } else { b"" }, plain].concat()
     };
-    text.split_inclusive('\n').enumerate().map(line).collect()
+    text.split_inclusive(|byte| *byte == b'\n').enumerate().flat_map(line).collect()
 }
 
 #[cfg(test)]
@@ -120,9 +128,9 @@ mod tests {
 
     #[test]
     fn refused_lines_are_marked_and_come_back() {
-        let text = "# comment\na = 1\nb = 2\n";
+        let text = b"# f\xfcr\r\na = 1\nb = '\xe4'\n";
         let marked = mark(text, &BTreeSet::from([2]));
-        assert_eq!(marked, format!("# comment\na = 1\n{REFUSED_LINE_PREFIX}b = 2\n"));
+        assert_eq!(marked, b"# f\xfcr\r\na = 1\n# refused by this PostgreSQL: b = '\xe4'\n");
         assert_eq!(mark(&marked, &BTreeSet::new()), text);
         assert_eq!(name("  Work_Mem='1'"), "work_mem");
     }

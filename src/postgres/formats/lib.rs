@@ -2,6 +2,7 @@
 
 pub mod backup_label;
 pub mod control_file;
+pub mod file_bytes;
 pub mod hba;
 pub mod included_files;
 pub mod stored_password;

@@ -4,6 +4,7 @@ use crate::assembly::LocalPostgres;
 use hathi_config::{EffectiveValue, MASK, Origin};
 use hathi_dcs::Deadline;
 use hathi_postgres_data_dir::blocking::run_blocking_until;
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_settings::FORCED_PARAMETERS;
 use hathi_postgres_settings::auto_conf::AUTO_CONF_FILE;
 use hathi_postgres_settings::postgresql_conf::{is_recovery, written_line};
@@ -15,7 +16,7 @@ const READ_LIMIT_MS: u64 = 5_000;
 /// Returns the values of `ALTER SYSTEM`, which override the agent's files. Blocks on the disk.
 pub fn of_alter_system(data_dir: &Path) -> Vec<EffectiveValue> {
     let path = data_dir.join(AUTO_CONF_FILE);
-    let text = std::fs::read_to_string(&path).unwrap_or_default();
+    let text = file_bytes::read_lossy(&path).unwrap_or_default();
     let entries = text.lines().zip(1..).filter_map(|(text, line)| {
         let (name, value) = written_line(text.trim())?;
         let name = name.to_lowercase();

@@ -106,9 +106,24 @@ impl RunningServer {
         }
         let server = session.row(SERVER, by).await?;
         let options = options(&text(&server, "options"));
-        let in_files: Vec<FileSetting> = session
-            .rows(FILES, by)
-            .await?
+        // A value is the bytes of its file, whatever the encoding of the database.
+        session.run("SET client_encoding = 'SQL_ASCII'", by).await?;
+        let (in_files, settings) =
+            (session.rows(FILES, by).await?, session.rows(SETTINGS, by).await?);
+        session.run("RESET client_encoding", by).await?;
+        if let Some(row) = in_files.iter().find(|row| row.try_get("setting").is_err()) {
+            return Err(not_utf8(&format!(
+                "{}: the value of {}",
+                text(row, "sourcefile"),
+                text(row, "name")
+            )));
+        }
+        let rules_of = |name: &str| {
+            let rules = rules(&unhex(&text(&server, name)));
+            let is_changed = rules.iter().any(|rule| rule.contains(char::REPLACEMENT_CHARACTER));
+            if is_changed { Err(not_utf8(&format!("{name}.conf: a name"))) } else { Ok(rules) }
+        };
+        let in_files: Vec<FileSetting> = in_files
             .iter()
             .map(|row| FileSetting {
                 name: text(row, "name"),
@@ -117,9 +132,7 @@ impl RunningServer {
                 file: text(row, "sourcefile"),
             })
             .collect();
-        let settings: Vec<SessionSetting> = session
-            .rows(SETTINGS, by)
-            .await?
+        let settings: Vec<SessionSetting> = settings
             .iter()
             .map(|row| SessionSetting {
                 name: text(row, "name"),
@@ -155,14 +168,20 @@ impl RunningServer {
             of_alter_system: of_alter_system(&in_files),
             waiting: waiting(&in_files),
             unread_files: unread.iter().map(|row| text(row, "file")).collect(),
-            pg_hba: rules(&unhex(&text(&server, "pg_hba"))),
-            pg_ident: rules(&unhex(&text(&server, "pg_ident"))),
+            pg_hba: rules_of("pg_hba")?,
+            pg_ident: rules_of("pg_ident")?,
             slots: slots.iter().map(|row| (text(row, "name"), text(row, "kind"))).collect(),
             replication_roles: names(roles),
             upstream_login: login_of(&session_value("primary_conninfo")).filter(|_| is_standby),
             parameters: parameters(&settings, &in_files, &options),
         })
     }
+}
+
+fn not_utf8(place: &str) -> SqlError {
+    SqlError::Other(format!(
+        "{place} is not UTF-8, which the agent's configuration cannot hold; save the file as UTF-8, and reload PostgreSQL"
+    ))
 }
 
 fn text(row: &SimpleQueryRow, name: &str) -> String {
@@ -259,14 +278,22 @@ fn options(text: &str) -> BTreeMap<String, String> {
 /// it.
 fn rules(text: &str) -> Vec<String> {
     let whole = text.replace("\r\n", "\n").replace("\\\n", "");
-    let lines = whole.lines().map(str::trim);
+    let lines = whole.lines().map(|line| match line.split_once('#') {
+        Some((rule, comment))
+            if comment.contains(char::REPLACEMENT_CHARACTER)
+                && rule.matches('"').count() % 2 == 0 =>
+        {
+            rule.trim()
+        }
+        _ => line.trim(),
+    });
     let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
     let one_blank = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
     // A quoted name may contain several blanks.
     lines.map(|line| if line.contains('"') { line.to_owned() } else { one_blank(line) }).collect()
 }
 
-/// Decodes what `encode(…, 'hex')` wrote. Bytes that are no UTF-8 are replaced; they stand in comments.
+/// Decodes what `encode(…, 'hex')` wrote. Bytes that are no UTF-8 are replaced.
 fn unhex(digits: &str) -> String {
     String::from_utf8_lossy(&decode_hex(digits).unwrap_or_default()).into_owned()
 }

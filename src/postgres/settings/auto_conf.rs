@@ -7,6 +7,7 @@
 use crate::last_start::is_proved_by_reload;
 use crate::{FORCED_PARAMETERS, PostgresSettings};
 use hathi_postgres_data_dir::atomic_files::{mode_for, replace, replace_if_changed};
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_formats::included_files::{REFUSED_LINE_PREFIX, name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,14 +28,14 @@ pub type AutoConfEntries = BTreeMap<String, String>;
 #[derive(Clone, Debug, Default)]
 pub struct AutoConf {
     path: PathBuf,
-    text: String,
+    text: Vec<u8>,
     /// `None`: not known.
     started: Option<AutoConfEntries>,
 }
 
 /// Returns the file's entries. Blocks on the disk.
 pub fn entries(data_dir: &Path) -> AutoConfEntries {
-    let text = std::fs::read_to_string(data_dir.join(AUTO_CONF_FILE)).unwrap_or_default();
+    let text = file_bytes::read_lossy(data_dir.join(AUTO_CONF_FILE)).unwrap_or_default();
     let entry = |line: &str| (name(line), line.trim().to_owned());
     text.lines().map(entry).filter(|(name, _)| !name.is_empty()).collect()
 }
@@ -43,68 +44,72 @@ impl AutoConf {
     /// Reads the file. Blocks on the disk.
     pub fn read(settings: &PostgresSettings, started: Option<AutoConfEntries>) -> Self {
         let path = settings.data_dir.join(AUTO_CONF_FILE);
-        let text = std::fs::read_to_string(&path).unwrap_or_default();
+        // Without entries nothing is set aside, so a file that cannot be read is not written.
+        let text = std::fs::read(&path).unwrap_or_default();
         Self { path, text, started }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.text.lines().all(|line| name(line).is_empty())
+        file_bytes::lines(&self.text).all(|line| name(line).is_empty())
     }
 
     /// Returns the lines for which a start may have failed: only a start uses them, and none has
     /// succeeded with them. `contexts`: when PostgreSQL applies each parameter.
     pub fn suspects(&self, contexts: &BTreeMap<String, String>) -> BTreeSet<usize> {
-        let is_suspect = |line: &str| {
+        let is_suspect = |line: &[u8]| {
             let name = name(line);
             let is_new = match &self.started {
-                Some(started) => started.get(&name).is_none_or(|old| old != line.trim()),
+                Some(started) => {
+                    started.get(&name).is_none_or(|old| old != String::from_utf8_lossy(line).trim())
+                }
                 None => name != PRELOAD_PARAMETER,
             };
             // The command line overrides the forced ones.
             let counts = !name.is_empty() && !FORCED_PARAMETERS.contains(&name.as_str());
             counts && is_new && !is_proved_by_reload(&name, contexts.get(&name).map(String::as_str))
         };
-        let lines = self.text.lines().enumerate().filter(|(_, line)| is_suspect(line));
+        let lines = file_bytes::lines(&self.text).enumerate().filter(|(_, line)| is_suspect(line));
         lines.map(|(at, _)| at).collect()
     }
 
     pub fn name_at(&self, line: usize) -> String {
-        name(self.text.lines().nth(line).unwrap_or_default())
+        name(file_bytes::lines(&self.text).nth(line).unwrap_or_default())
     }
 
     /// Returns the file without these lines. The entries of the last start take their place.
-    fn text_without(&self, aside: &BTreeSet<usize>) -> String {
-        let mut text = String::new();
-        for (at, line) in self.text.lines().enumerate() {
+    fn text_without(&self, aside: &BTreeSet<usize>) -> Vec<u8> {
+        let mut lines = Vec::new();
+        for (at, line) in file_bytes::lines(&self.text).enumerate() {
             if aside.contains(&at) {
-                text.push_str(FAILED_START_PREFIX);
-            }
-            text.push_str(line);
-            text.push('\n');
-            let old = self.started.as_ref().and_then(|started| started.get(&name(line)));
-            if let Some(old) = old.filter(|_| aside.contains(&at)) {
-                text.push_str(old);
-                text.push('\n');
+                lines.push([FAILED_START_PREFIX.as_bytes(), line].concat());
+                let old = self.started.as_ref().and_then(|started| started.get(&name(line)));
+                lines.extend(old.map(|old| old.clone().into_bytes()));
+            } else {
+                lines.push(line.to_vec());
             }
         }
-        text
+        file_bytes::join(lines)
     }
 
     /// Writes the file without these lines; without any, as it was. Blocks on the disk.
     pub fn write_without(&self, aside: &BTreeSet<usize>) -> io::Result<()> {
         let text = if aside.is_empty() { self.text.clone() } else { self.text_without(aside) };
         let mode = mode_for(self.path.parent().unwrap_or(Path::new(".")), &self.path);
-        replace(&self.path, text.as_bytes(), mode)
+        replace(&self.path, &text, mode)
     }
 
     /// Keeps these lines in a file of their own, and returns them as a message shows them. Blocks on the
     /// disk.
     pub fn save_refused_lines(&self, aside: &BTreeSet<usize>) -> io::Result<String> {
-        let lines: Vec<(usize, &str)> =
-            self.text.lines().enumerate().filter(|(at, _)| aside.contains(at)).collect();
+        let lines: Vec<(usize, &[u8])> = file_bytes::lines(&self.text)
+            .enumerate()
+            .filter(|(at, _)| aside.contains(at))
+            .collect();
         let data_dir = self.path.parent().unwrap_or(Path::new("."));
         append_refused_lines(data_dir, lines.iter().map(|(_, line)| *line))?;
-        let labels = lines.iter().map(|(at, line)| format!("line {} ({})", at + 1, line.trim()));
+        let labels = lines.iter().map(|(at, line)| {
+            format!("line {} ({})", at + 1, String::from_utf8_lossy(line).trim())
+        });
         Ok(format!("{AUTO_CONF_FILE} {}", labels.collect::<Vec<_>>().join(", ")))
     }
 }
@@ -112,27 +117,27 @@ impl AutoConf {
 /// Adds lines to the file of those that were set aside. Blocks on the disk.
 fn append_refused_lines<'a>(
     data_dir: &Path,
-    lines: impl Iterator<Item = &'a str>,
+    lines: impl Iterator<Item = &'a [u8]>,
 ) -> io::Result<()> {
     let path = data_dir.join(REFUSED_ENTRIES_FILE);
-    let mut text = std::fs::read_to_string(&path).unwrap_or_default();
+    let mut text = file_bytes::read(&path)?;
     for line in lines {
-        if !text.lines().any(|known| known == line) {
-            text.push_str(line);
-            text.push('\n');
+        if !file_bytes::lines(&text).any(|known| known == line) {
+            text.extend(file_bytes::join([line]));
         }
     }
-    replace_if_changed(&path, text.as_bytes(), mode_for(data_dir, &path)).map(|_| ())
+    replace_if_changed(&path, &text, mode_for(data_dir, &path)).map(|_| ())
 }
 
 /// Writes the file with the marks of a dry run, and keeps the marked lines. Blocks on the disk. (PG-454)
-pub fn write_marked(data_dir: &Path, text: &str) -> io::Result<()> {
+pub fn write_marked(data_dir: &Path, text: &[u8]) -> io::Result<()> {
     append_refused_lines(
         data_dir,
-        text.lines().filter_map(|line| line.strip_prefix(REFUSED_LINE_PREFIX)),
+        file_bytes::lines(text)
+            .filter_map(|line| line.strip_prefix(REFUSED_LINE_PREFIX.as_bytes())),
     )?;
     let path = data_dir.join(AUTO_CONF_FILE);
-    replace(&path, text.as_bytes(), mode_for(data_dir, &path))
+    replace(&path, text, mode_for(data_dir, &path))
 }
 
 /// Reads the output of `postgres --describe-config`: each parameter with its context.
@@ -191,7 +196,8 @@ mod tests {
         let shown = file.save_refused_lines(&aside).unwrap();
         assert_eq!(shown, format!("{AUTO_CONF_FILE} line 3 (ssl = 'on'), line 5 ({wrong})"));
         file.save_refused_lines(&aside).unwrap();
-        write_marked(dir.path(), &format!("a = 1\n{REFUSED_LINE_PREFIX}foo = 1\n")).unwrap();
+        write_marked(dir.path(), format!("a = 1\n{REFUSED_LINE_PREFIX}foo = 1\n").as_bytes())
+            .unwrap();
         assert_eq!(
             read(REFUSED_ENTRIES_FILE),
             format!("ssl = 'on'\n{wrong}\nfoo = 1\n"),

@@ -9,6 +9,7 @@ use crate::postgresql_conf::{
 use hathi_disk::remove;
 use hathi_postgres_data_dir::atomic_files::{mode_for, replace, replace_if_changed};
 use hathi_postgres_data_dir::{major_version, restore_progress};
+use hathi_postgres_formats::file_bytes;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -44,13 +45,11 @@ pub fn write_all(
     let text = postgresql_conf(settings, parameters, &block)?;
     let mut changed = false;
     let path = settings.config_file();
-    changed |= rewrite(settings, &path, &text).map_err(|why| with_path(&path, why))?;
+    changed |= rewrite(settings, &path, text.as_bytes()).map_err(|why| with_path(&path, why))?;
     changed |= write_access_files(settings, true)
         .map_err(|why| format!("pg_hba.conf and pg_ident.conf: {why}"))?;
     let path = data_dir.join("postgresql.auto.conf");
-    if let Some(cleaned) =
-        std::fs::read_to_string(&path).ok().as_deref().and_then(cleaned_auto_conf)
-    {
+    if let Some(cleaned) = std::fs::read(&path).ok().as_deref().and_then(cleaned_auto_conf) {
         let keeps = match recovery {
             RecoverySettings::Existing => true, // PG-105
             RecoverySettings::Explicit(recovery_conf) => recovery_conf.is_empty(),
@@ -70,23 +69,26 @@ pub fn write_all(
 
 /// Replaces a configuration file if it differs; returns whether it did. A file that the agent did not write
 /// is kept as `NAME.orig`. (PG-542)
-fn rewrite(settings: &PostgresSettings, path: &Path, text: &str) -> io::Result<bool> {
-    let old = std::fs::read(path).unwrap_or_default();
-    if old == text.as_bytes() {
+fn rewrite(settings: &PostgresSettings, path: &Path, text: &[u8]) -> io::Result<bool> {
+    let old = file_bytes::read(path);
+    if old.as_ref().is_ok_and(|old| old == text) {
         return Ok(false);
     }
     let mode = mode_for(&settings.data_dir, path);
-    if !old.is_empty() && !is_generated(&String::from_utf8_lossy(&old)) {
+    if !old.as_ref().is_ok_and(|old| old.is_empty() || old.starts_with(HEADER.as_bytes())) {
         let mut backup_path = path.as_os_str().to_owned();
         backup_path.push(".orig");
-        replace(Path::new(&backup_path), &old, mode)?;
+        match old {
+            Ok(old) => replace(Path::new(&backup_path), &old, mode)?,
+            Err(_) => std::fs::rename(path, &backup_path)?,
+        }
         tracing::info!(
             target: "hathi::postgres",
             "{} is replaced by what is configured; it was written by others and stays as {}",
             path.display(), backup_path.display()
         );
     }
-    replace(path, text.as_bytes(), mode).map(|()| true)
+    replace(path, text, mode).map(|()| true)
 }
 
 /// Writes pg_hba.conf and pg_ident.conf if they are configured; returns whether one has changed. `keep_original`:
@@ -100,7 +102,7 @@ pub fn write_access_files(settings: &PostgresSettings, keep_original: bool) -> i
         if !keep_original {
             remove(&path)?;
         }
-        changed |= rewrite(settings, &path, &text)?;
+        changed |= rewrite(settings, &path, text.as_bytes())?;
     }
     Ok(changed)
 }
@@ -135,8 +137,11 @@ pub fn ensure_access_file(settings: &PostgresSettings) -> io::Result<()> {
 /// of the old cluster. (PG-288)
 pub fn remove_generated(settings: &PostgresSettings) -> io::Result<()> {
     let path = settings.config_file();
-    let text = std::fs::read_to_string(&path).unwrap_or_default();
-    if is_generated(&text) { remove(&path) } else { Ok(()) }
+    if is_generated(&String::from_utf8_lossy(&file_bytes::read(&path)?)) {
+        remove(&path)
+    } else {
+        Ok(())
+    }
 }
 
 /// Ensures that the included file exists: the original one under a new name, never a generated one.
@@ -157,11 +162,13 @@ pub fn ensure_base(settings: &PostgresSettings) -> io::Result<()> {
     }
     let original = settings.config_file();
     let of_initdb = in_data_dir("postgresql.conf").unwrap_or_default();
-    let of_initdb = String::from_utf8_lossy(&of_initdb);
-    match std::fs::read_to_string(&original) {
+    match file_bytes::read_lossy(&original) {
         Ok(text) if !is_generated(&text) => std::fs::rename(&original, &base),
-        Err(_) if !of_initdb.is_empty() && !is_generated(&of_initdb) => {
-            replace(&base, of_initdb.as_bytes(), 0o600)
+        Err(why) if why.kind() != io::ErrorKind::NotFound => {
+            Err(hathi_disk::with_path(&original)(why))
+        }
+        Err(_) if !of_initdb.is_empty() && !of_initdb.starts_with(HEADER.as_bytes()) => {
+            replace(&base, &of_initdb, 0o600)
         }
         _ => {
             tracing::error!(
@@ -300,6 +307,28 @@ mod tests {
         restore_copies(&settings).unwrap();
         assert_eq!(std::fs::read_to_string(at("postgresql.base.conf")).unwrap(), "port = 1\n");
         assert_eq!(std::fs::read_to_string(at("pg_ident.conf")).unwrap(), "");
+    }
+
+    /// Proves PG-171, PG-173 (files are bytes, and one that cannot be read is not absent).
+    #[test]
+    fn files_in_another_encoding_keep_their_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = settings(dir.path());
+        let at = |name: &str| dir.path().join(name);
+        std::fs::create_dir(at("postgresql.conf")).unwrap();
+        assert!(ensure_base(&settings).is_err() && !at("postgresql.base.conf").exists());
+        std::fs::remove_dir(at("postgresql.conf")).unwrap();
+        let text = b"# f\xfcr alle\r\napp.city = 'K\xf6ln'\n";
+        std::fs::write(at("postgresql.conf"), text).unwrap();
+        std::fs::write(
+            at("postgresql.auto.conf"),
+            [&text[..], b"primary_conninfo = 'x'\n"].concat(),
+        )
+        .unwrap();
+        write_all(&settings, &RecoverySettings::Primary, None, &BTreeMap::new()).unwrap();
+        for name in ["postgresql.base.conf", "postgresql.auto.conf"] {
+            assert_eq!(std::fs::read(at(name)).unwrap(), text, "{name}");
+        }
     }
 
     /// Proves PG-014 (a standby that is taken over): the address of its primary survives the first write.

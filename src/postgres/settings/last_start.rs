@@ -9,6 +9,7 @@ use crate::postgresql_conf::{HEADER, is_generated, is_recovery, written_line};
 use crate::{PostgresSettings, auto_conf, missing_resources};
 use hathi_config::ServerRole;
 use hathi_postgres_data_dir::agent_files::LAST_START_FILE;
+use hathi_postgres_formats::file_bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -82,7 +83,7 @@ impl AccessFile {
 
     /// Returns the lines of the file on the disk, without the header of generated files. Blocks on the disk.
     pub fn read_lines(self, settings: &PostgresSettings) -> Vec<String> {
-        let text = std::fs::read_to_string(self.path(settings)).unwrap_or_default();
+        let text = file_bytes::read_lossy(self.path(settings)).unwrap_or_default();
         let text = crate::client_lockout::without_lockout(&text);
         text.strip_prefix(HEADER).unwrap_or(text).lines().map(str::to_owned).collect()
     }
@@ -110,7 +111,7 @@ impl StartedConfiguration {
     /// this data directory was copied from. Blocks on the disk.
     pub(crate) fn of_files(settings: &PostgresSettings) -> Option<Self> {
         const SOCKET_DIRECTORIES: &str = "unix_socket_directories";
-        let text = std::fs::read_to_string(settings.config_file()).ok()?;
+        let text = file_bytes::read_lossy(settings.config_file()).ok()?;
         if !is_generated(&text) {
             return None;
         }

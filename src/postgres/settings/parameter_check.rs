@@ -15,10 +15,10 @@ use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
 use hathi_postgres_data_dir::blocking::run_blocking;
 use hathi_postgres_data_dir::major_version;
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_formats::included_files::{self, REFUSED_LINE_PREFIX};
 use hathi_process::ProcessId;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -55,9 +55,9 @@ pub struct AcceptedParameters {
     /// Configured parameters that get another value, or none.
     pub changed: BTreeMap<String, Option<String>>,
     /// The text that replaces the user's own file, if that has refused lines.
-    pub included: Option<String>,
+    pub included: Option<Vec<u8>>,
     /// The new text of postgresql.auto.conf, if it has refused lines or had them.
-    pub auto_conf: Option<String>,
+    pub auto_conf: Option<Vec<u8>>,
     /// One issue for each parameter that is not used as configured.
     pub remarks: Vec<ConfigIssue>,
     /// A library is not installed, so the result may be different later. (PG-454)
@@ -157,7 +157,7 @@ pub struct TrialKey {
     /// Device, inode, size and time of change.
     identity: (u64, u64, u64, i64),
     lines: Vec<TrialLine>,
-    auto_conf: String,
+    auto_conf: Vec<u8>,
     /// Why postgresql.auto.conf is not among the lines, although it exists.
     unread_file: Option<String>,
     /// The libraries of the last start: the data may need them.
@@ -183,7 +183,7 @@ impl TrialKey {
             (Some(process), Some(it)) => (process, it),
             _ => (invocation_path.clone(), of_file),
         };
-        let written = std::fs::read_to_string(settings.config_file()).unwrap_or_default();
+        let written = file_bytes::read_lossy(settings.config_file()).unwrap_or_default();
         let base = settings.base_config_file();
         let include = match &settings.custom_conf {
             Some(custom) => Some(settings.config_dir.join(custom)),
@@ -218,11 +218,11 @@ impl TrialKey {
                 }
             }
         }
-        let auto_conf = std::fs::read_to_string(settings.data_dir.join("postgresql.auto.conf"));
-        let unread = auto_conf.as_ref().err().filter(|why| why.kind() != ErrorKind::NotFound);
-        let unread_file = unread.map(|why| format!("postgresql.auto.conf: {why}"));
+        let auto_conf = file_bytes::read(&settings.data_dir.join("postgresql.auto.conf"));
+        let unread_file =
+            auto_conf.as_ref().err().map(|why| format!("postgresql.auto.conf: {why}"));
         let auto_conf = auto_conf.unwrap_or_default();
-        for (at, text) in auto_conf.lines().enumerate() {
+        for (at, text) in String::from_utf8_lossy(&auto_conf).lines().enumerate() {
             let text = text.strip_prefix(REFUSED_LINE_PREFIX).unwrap_or(text);
             let name = included_files::name(text);
             if !name.is_empty() {
@@ -723,11 +723,13 @@ impl Trial<'_> {
             }
         }
         let lines = self.key.lines.iter().enumerate();
-        let of_files =
-            lines.clone().filter(|(_, line)| matches!(line.source, SettingSource::Included(_)));
+        let of_files = lines.clone().filter_map(|(at, line)| match &line.source {
+            SettingSource::Included(line) => Some((at, &line.bytes)),
+            SettingSource::Ours(_) | SettingSource::Auto(_) => None,
+        });
         if of_files.clone().any(|(at, _)| is_refused(&at)) {
             let accepted_lines = of_files.filter(|(at, _)| !is_refused(at));
-            outcome.included = Some(accepted_lines.map(|(_, line)| line.text() + "\n").collect());
+            outcome.included = Some(file_bytes::join(accepted_lines.map(|(_, line)| line)));
         }
         let refused: BTreeSet<usize> = lines
             .filter(|(at, _)| is_refused(at))

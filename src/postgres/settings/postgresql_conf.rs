@@ -7,6 +7,7 @@ use hathi_config::RECOVERY_PARAMETERS;
 use hathi_model::observation::ALIAS_PREFIX;
 use hathi_model::upstream::Upstream;
 use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
+use hathi_postgres_formats::included_files;
 use std::collections::BTreeMap;
 
 pub const HEADER: &str =
@@ -191,14 +192,10 @@ pub fn access_file(
 }
 
 /// Returns postgresql.auto.conf without its recovery parameters; `None` if it has none. (PG-173)
-pub fn cleaned_auto_conf(text: &str) -> Option<String> {
-    let sets_recovery_parameter = |line: &&str| {
-        let name = line.trim_start().split(|c: char| c == '=' || c.is_whitespace()).next();
-        name.is_some_and(|name| is_recovery(&name.to_ascii_lowercase()))
-    };
-    let dirty = text.lines().any(|line| sets_recovery_parameter(&line));
-    let remaining = text.split_inclusive('\n').filter(|line| !sets_recovery_parameter(line));
-    dirty.then(|| remaining.collect())
+pub fn cleaned_auto_conf(text: &[u8]) -> Option<Vec<u8>> {
+    let lines = text.split_inclusive(|byte| *byte == b'\n');
+    let remaining = lines.filter(|line| !is_recovery(&included_files::name(line)));
+    Some(remaining.flatten().copied().collect::<Vec<u8>>()).filter(|remaining| remaining != text)
 }
 
 /// Returns the recovery parameters of a postgresql.conf that this agent or Patroni wrote.
@@ -399,8 +396,8 @@ mod tests {
     fn auto_conf_loses_its_recovery_parameters_only() {
         let text = "# comment restore_command\nwork_mem = '8MB'\nRestore_command = 'x'\n\
                     primary_conninfo='y'\nrecovery_target_xid   'z'\nlast = 1";
-        let cleaned = cleaned_auto_conf(text).unwrap();
-        assert_eq!(cleaned, "# comment restore_command\nwork_mem = '8MB'\nlast = 1");
+        let cleaned = cleaned_auto_conf(text.as_bytes()).unwrap();
+        assert_eq!(cleaned, b"# comment restore_command\nwork_mem = '8MB'\nlast = 1");
         assert_eq!(cleaned_auto_conf(&cleaned), None);
     }
 
@@ -408,7 +405,7 @@ mod tests {
         /// Cleaning twice changes nothing more, and a cleaned text is shorter.
         #[test]
         fn cleaning_is_done_in_one_go(text in "(restore_command|work_mem|#|=|'|x| |\\n){0,30}") {
-            if let Some(cleaned) = cleaned_auto_conf(&text) {
+            if let Some(cleaned) = cleaned_auto_conf(text.as_bytes()) {
                 proptest::prop_assert_eq!(cleaned_auto_conf(&cleaned), None);
                 proptest::prop_assert!(cleaned.len() < text.len());
             }

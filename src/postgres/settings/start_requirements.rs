@@ -172,13 +172,7 @@ fn default_sockets(settings: &PostgresSettings) -> Vec<PathBuf> {
 /// Returns the user of this process: `postgres`, or `the user with id 999`.
 pub fn process_user() -> String {
     let id = rustix::process::geteuid().as_raw();
-    let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let mut users = users.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    let own_user = users.find(|fields| fields.get(2).is_some_and(|field| field.parse() == Ok(id)));
-    match own_user.as_deref().and_then(|fields| fields.first()) {
-        Some(name) => (*name).to_owned(),
-        None => format!("the user with id {id}"),
-    }
+    hathi_process::owner::effective_user_name().unwrap_or_else(|| format!("the user with id {id}"))
 }
 
 #[cfg(test)]

@@ -170,7 +170,8 @@ fn unmanaged_server(lock: &Path) -> Option<PathBuf> {
 /// the agent must also run.
 fn has_agent(data_dir: &Path, config_dir: &Path) -> bool {
     let is_agents = |name: &str| {
-        std::fs::read_to_string(config_dir.join(name)).is_ok_and(|text| is_generated(&text))
+        std::fs::read(config_dir.join(name))
+            .is_ok_and(|text| is_generated(&String::from_utf8_lossy(&text)))
     };
     (is_agents("postgresql.conf") || is_agents("pg_hba.conf"))
         && (!data_dir.join("standby.signal").exists() || DirectoryLock::acquire(data_dir).is_err())

@@ -17,6 +17,7 @@ use hathi_postgres_data_dir::restore_progress::{self, RestoreStep};
 use hathi_postgres_data_dir::{
     major_version, old_data, second_copy, unfinished_copy, upgraded_data, wal_link,
 };
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_formats::included_files::name;
 use hathi_postgres_server::state::role_on_disk;
 use hathi_postgres_settings::postgresql_conf::{
@@ -276,15 +277,8 @@ fn write_target(
 ) -> io::Result<()> {
     let data_dir = &settings.data_dir;
     let (file, signal) = (data_dir.join("postgresql.auto.conf"), data_dir.join("recovery.signal"));
-    let left = match std::fs::read_to_string(&file) {
-        Err(why) if why.kind() == io::ErrorKind::NotFound => String::new(),
-        read => read?,
-    };
-    replace(
-        &file,
-        auto_conf(settings, method, target, &left).as_bytes(),
-        mode_for(data_dir, &file),
-    )?;
+    let text = auto_conf(settings, method, target, &file_bytes::read(&file)?);
+    replace(&file, &text, mode_for(data_dir, &file))?;
     remove(&data_dir.join("standby.signal"))?;
     replace(&signal, b"", mode_for(data_dir, &signal))
 }
@@ -294,22 +288,26 @@ fn auto_conf(
     settings: &PostgresSettings,
     method: &CustomBootstrap,
     target: &RestoreTarget,
-    left: &str,
-) -> String {
-    let line = |name: &str, value: &str| format!("{name} = '{}'", quote(value));
+    left: &[u8],
+) -> Vec<u8> {
+    let line = |name: &str, value: &str| format!("{name} = '{}'", quote(value)).into_bytes();
     let of_standbys = settings.recovery_conf.get("restore_command").map(String::as_str);
     // PostgreSQL demands a command, also for a backup that has all its WAL.
     let fetch = of_standbys.or((!method.keep_existing_recovery_conf).then_some("false"));
     let mut lines = Vec::from_iter(fetch.map(|command| line("restore_command", command)));
     if method.keep_existing_recovery_conf {
-        lines.extend(left.lines().map(str::to_owned));
+        lines.extend(file_bytes::lines(left).map(<[u8]>::to_vec));
     } else {
-        lines.extend(cleaned_auto_conf(left).as_deref().unwrap_or(left).lines().map(str::to_owned));
+        let cleaned = cleaned_auto_conf(left);
+        lines.extend(file_bytes::lines(cleaned.as_deref().unwrap_or(left)).map(<[u8]>::to_vec));
         let given = RecoverySettings::Explicit(method.recovery_conf.clone().unwrap_or_default());
         let given = recovery_parameters(settings, &given, major_version(&settings.data_dir));
         lines.extend(given.iter().map(|(name, value)| line(name, value)));
     }
-    lines.retain(|line| name(line) != "recovery_target_time" || !line.contains(END_OF_ARCHIVE));
+    lines.retain(|line| {
+        name(line) != "recovery_target_time"
+            || !String::from_utf8_lossy(line).contains(END_OF_ARCHIVE)
+    });
     if let Some((parameter, value)) = target.parameter() {
         // PostgreSQL refuses two kinds of targets.
         let is_other = |kind: &str| ["", "_lsn", "_name", "_time", "_xid"].contains(&kind);
@@ -318,7 +316,7 @@ fn auto_conf(
     }
     lines.extend(target.timeline.iter().map(|timeline| line("recovery_target_timeline", timeline)));
     lines.push(line("recovery_target_action", "promote"));
-    lines.join("\n") + "\n"
+    file_bytes::join(lines)
 }
 
 #[cfg(test)]
@@ -374,7 +372,10 @@ mod tests {
                 recovery_conf: Some([("recovery_target_name".into(), "x".into())].into()),
                 ..CustomBootstrap::default()
             };
-            assert_eq!(auto_conf(&settings, &method, &at_noon(), left), format!("{expected}{end}"));
+            assert_eq!(
+                auto_conf(&settings, &method, &at_noon(), left.as_bytes()),
+                format!("{expected}{end}").as_bytes()
+            );
         }
     }
 }

@@ -21,6 +21,7 @@ use hathi_postgres_data_dir::atomic_files::{mode_for, rename_tree, replace};
 use hathi_postgres_data_dir::blocking::{run_blocking, try_blocking};
 use hathi_postgres_data_dir::restore_progress::RestoreStep;
 use hathi_postgres_data_dir::{major_version, restore_progress, unfinished_copy, wal_link};
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_lifecycle::single_user::SingleUserMode;
 use hathi_postgres_lifecycle::start::Starter;
 use hathi_postgres_server::callbacks::CallbackRunner;
@@ -378,12 +379,10 @@ fn append_hba(settings: &PostgresSettings) -> std::io::Result<()> {
     if !path.exists() {
         ensure_base(settings)?; // Copies initdb's file. (PG-485)
     }
-    let mut text = std::fs::read_to_string(&path)?;
-    for line in &settings.bootstrap.pg_hba {
-        text.push_str(line);
-        text.push('\n');
-    }
-    replace(&path, text.as_bytes(), mode_for(&settings.data_dir, &path))
+    let old = std::fs::read(&path)?;
+    let added = settings.bootstrap.pg_hba.iter().map(String::as_bytes);
+    let text = file_bytes::join(file_bytes::lines(&old).chain(added));
+    replace(&path, &text, mode_for(&settings.data_dir, &path))
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ use hathi_postgres_data_dir::blocking::try_blocking;
 use hathi_postgres_data_dir::major_version;
 use hathi_postgres_formats::backup_label::{self, WalPosition};
 use hathi_postgres_formats::control_file::ControlFile;
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_formats::included_files::{argument, name};
 use hathi_postgres_formats::timeline_history::{self, history_name};
 use serde::{Deserialize, Serialize};
@@ -93,11 +94,12 @@ pub(super) fn prepare(
     let unreadable = "the backup has no readable global/pg_control: check the method's command";
     let backup = backup.ok_or_else(|| io::Error::other(unreadable))?;
     let file = data_dir.join("postgresql.auto.conf");
-    let auto_conf = fs::read_to_string(&file)?;
-    let expectation = judge(&backup, &auto_conf, target, history).map_err(io::Error::other)?;
+    let auto_conf = fs::read(&file)?;
+    let expectation = judge(&backup, &String::from_utf8_lossy(&auto_conf), target, history)
+        .map_err(io::Error::other)?;
     if let Some(timeline) = expectation.lineage.as_ref().map(|lineage| lineage.timeline) {
-        let text = format!("{auto_conf}recovery_target_timeline = '{timeline}'\n");
-        replace(&file, text.as_bytes(), mode_for(data_dir, &file))?;
+        let line = format!("recovery_target_timeline = '{timeline}'\n");
+        replace(&file, &[auto_conf, line.into()].concat(), mode_for(data_dir, &file))?;
         // PostgreSQL demands this file, and the archive lacks it if the timeline is older than the archive.
         let wanted = history_file(data_dir, timeline);
         if backup.system_id == history.system_id
@@ -115,7 +117,8 @@ fn read_backup(data_dir: &Path, old_dir: &Path, control: &ControlFile) -> Option
     // Without a label, as in a snapshot, the replay begins at the checkpoint of pg_control.
     let last = WalPosition { timeline: control.checkpoint_timeline, lsn: control.checkpoint_redo };
     let start = backup_label::redo_start(data_dir).unwrap_or(last);
-    let ancestors = fs::read_to_string(history_file(data_dir, start.timeline)).unwrap_or_default();
+    let ancestors =
+        file_bytes::read_lossy(history_file(data_dir, start.timeline)).unwrap_or_default();
     Some(Backup {
         system_id: control.system_id.as_ref()?.as_str().to_owned(),
         has_same_version: [0, major_version(data_dir)].contains(&major_version(old_dir)),
@@ -237,7 +240,7 @@ pub(super) async fn confirm(data_dir: &Path, session: &Session) -> Result<(), Pg
     let timeline =
         timeline.ok_or_else(|| PgError::failed(OPERATION, "the timeline is not known"))?;
     let file = history_file(data_dir, Timeline(timeline));
-    let text = try_blocking(OPERATION, move || fs::read_to_string(file)).await?;
+    let text = try_blocking(OPERATION, move || file_bytes::read_lossy(file)).await?;
     let mut ancestors = timeline_history::parse(&text);
     // The last line is the end of this recovery.
     let end = ancestors.pop().map(|last| last.switch_lsn);

@@ -11,6 +11,7 @@ use hathi_model::restore::RestoreTarget;
 use hathi_postgres_data_dir::agent_files::{DYNAMIC_CONFIG_FILE, OF_INIT_FILE, RESTORE_DIR};
 use hathi_postgres_data_dir::atomic_files::{list_if_present, replace};
 use hathi_postgres_data_dir::restore_progress::{self, RestoreStep};
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_formats::{control_file, included_files, timeline_history};
 use hathi_postgres_settings::PostgresSettings;
 use hathi_postgres_settings::postgresql_conf::cleaned_auto_conf;
@@ -74,12 +75,11 @@ fn prepare_start(data_dir: &Path, configuration: &[PathBuf]) -> io::Result<Vec<S
     prepare_recovery_access(data_dir)?;
     let lines = configuration.iter().flat_map(|file| included_files::lines(file));
     let lines = lines.filter(|it| INHERITED.contains(&included_files::name(&it.text).as_str()));
-    let text: String = lines.map(|it| it.text + "\n").collect();
-    replace(&data_dir.join(RESTORE_DIR).join("postgresql.conf"), text.as_bytes(), 0o600)?;
+    let text = file_bytes::join(lines.map(|it| it.bytes));
+    replace(&data_dir.join(RESTORE_DIR).join("postgresql.conf"), &text, 0o600)?;
     let auto_conf = data_dir.join("postgresql.auto.conf");
-    if let Some(text) = cleaned_auto_conf(&std::fs::read_to_string(&auto_conf).unwrap_or_default())
-    {
-        replace(&auto_conf, text.as_bytes(), 0o600)?;
+    if let Some(text) = cleaned_auto_conf(&file_bytes::read(&auto_conf)?) {
+        replace(&auto_conf, &text, 0o600)?;
     }
     hathi_disk::remove(&data_dir.join("standby.signal"))?;
     replace(&data_dir.join("recovery.signal"), b"", 0o600)?;
@@ -149,7 +149,7 @@ impl Recovery<'_> {
         let read = move || {
             let files = list_if_present(&wal)?.into_iter().map(|entry| entry.path());
             let histories = files.filter(|it| it.extension().is_some_and(|it| it == "history"));
-            fs_err::read_to_string(histories.max().unwrap_or_default())
+            file_bytes::read_lossy(histories.max().unwrap_or_default())
         };
         let end = timeline_history::parse(&on_disk(read).await?).pop().map(|it| it.switch_lsn);
         let (end, Range { end: expected, backup, .. }) = (end.unwrap_or_default(), self.range);

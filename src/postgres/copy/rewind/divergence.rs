@@ -10,6 +10,7 @@ use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd, Upstream};
 use hathi_pgclient::conninfo::ServerAddress;
 use hathi_pgclient::session::{ConnectTarget, Session, SqlError};
 use hathi_postgres_data_dir::blocking::run_blocking_until;
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_formats::timeline_history::{history_name, oldest_log, parse};
 use hathi_postgres_server::sql::replication_protocol::ReplicationConnection;
 use hathi_postgres_server::waldump::end_of_last_record;
@@ -32,7 +33,7 @@ impl Rewinder {
         let path = self.server.settings().data_dir.join("pg_wal").join(history_name(timeline));
         let read = run_blocking_until(by, move || -> std::io::Result<_> {
             let written = std::fs::metadata(&path)?.modified()?;
-            Ok((std::fs::read_to_string(&path)?, written))
+            Ok((file_bytes::read_lossy(&path)?, written))
         });
         let (text, written) = read.await?.ok()?;
         let mut ends = parse(&text);

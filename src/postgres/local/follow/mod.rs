@@ -11,6 +11,7 @@ use hathi_model::upstream::{FollowChange, Upstream};
 use hathi_pgclient::Login;
 use hathi_pgclient::conninfo::{Conninfo, ServerAddress, passfile};
 use hathi_postgres_data_dir::blocking::run_blocking;
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_server::callbacks::CallbackRunner;
 use hathi_postgres_server::config_files::ConfigFiles;
 use hathi_postgres_server::config_files::withheld_archive::WithheldUntil;
@@ -82,7 +83,7 @@ impl Follower {
             }
             None => {
                 let file = settings.config_file();
-                let text = run_blocking(move || std::fs::read_to_string(file)).await;
+                let text = run_blocking(move || file_bytes::read_lossy(file)).await;
                 written_recovery(&text.and_then(Result::ok).unwrap_or_default())
             }
         };

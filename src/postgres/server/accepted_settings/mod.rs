@@ -8,6 +8,7 @@ use hathi_config::ConfigIssue;
 use hathi_dcs::Deadline;
 use hathi_postgres_data_dir::atomic_files::{mode_for, replace_if_changed};
 use hathi_postgres_data_dir::blocking::run_blocking;
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_settings::file_operations::ensure_base;
 use hathi_postgres_settings::parameter_check::{AcceptedParameters, TrialCache, TrialKey};
 use hathi_postgres_settings::postgresql_conf::{HEADER, is_generated, written_value};
@@ -58,7 +59,7 @@ impl ParameterChecker {
         let read = run_blocking(move || {
             // The write that follows reports the same errors.
             let _ = ensure_base(&task_settings);
-            let written = std::fs::read_to_string(task_settings.config_file()).unwrap_or_default();
+            let written = file_bytes::read_lossy(task_settings.config_file()).unwrap_or_default();
             (task_settings.missing_programs(), TrialKey::new(&task_settings, running), written)
         });
         let Some((missing_programs, trial_key, written)) = read.await else { return settings };
@@ -246,7 +247,7 @@ fn with_written_values(settings: &PostgresSettings, written: &str) -> PostgresSe
     let names = names.filter(|name| name.as_str() != "restore_command");
     let kept = AcceptedParameters {
         changed: names.map(|name| (name.clone(), written_value(written, name))).collect(),
-        included: written.contains(&settings.accepted_file()).then(String::new),
+        included: written.contains(&settings.accepted_file()).then(Vec::new),
         ..AcceptedParameters::default()
     };
     let mut settings = apply_accepted(settings, &kept);
@@ -298,10 +299,9 @@ fn apply_accepted(settings: &PostgresSettings, accepted: &AcceptedParameters) ->
 fn write_files(settings: &PostgresSettings, accepted: &AcceptedParameters) -> std::io::Result<()> {
     if let Some(lines) = &accepted.included {
         let path = settings.config_dir.join(settings.accepted_file());
-        let text = format!(
-            "{HEADER}# Your own file, without the lines that this PostgreSQL refuses.\n{lines}"
-        );
-        replace_if_changed(&path, text.as_bytes(), mode_for(&settings.data_dir, &path))?;
+        let title = b"# Your own file, without the lines that this PostgreSQL refuses.\n";
+        let text = [HEADER.as_bytes(), title, lines].concat();
+        replace_if_changed(&path, &text, mode_for(&settings.data_dir, &path))?;
     }
     if let Some(text) = &accepted.auto_conf {
         auto_conf::write_marked(&settings.data_dir, text)?;

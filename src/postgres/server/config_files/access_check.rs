@@ -10,6 +10,7 @@ use hathi_dcs::{Deadline, State};
 use hathi_pgclient::session::{Session, SqlError};
 use hathi_postgres_data_dir::blocking::run_blocking;
 use hathi_postgres_data_dir::major_version;
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_settings::PostgresSettings;
 use hathi_postgres_settings::last_start::AccessFile;
 use hathi_postgres_settings::postgresql_conf::access_file;
@@ -161,7 +162,7 @@ async fn first_refused_line(
         return Ok(None);
     }
     let (included_file, number, error) = (text("place"), text("line_number"), text("error"));
-    let content = std::fs::read_to_string(included_file).unwrap_or_default();
+    let content = file_bytes::read_lossy(included_file).unwrap_or_default();
     let at = number.parse::<usize>().ok().and_then(|number| number.checked_sub(1));
     let line = at.and_then(|at| content.lines().nth(at)).unwrap_or_default();
     Ok(Some(format!("{:?}: {error} ({included_file} line {number})", without_secrets(line))))

@@ -23,6 +23,7 @@ use hathi_model::effects::PgError;
 use hathi_model::problem::ProblemKind;
 use hathi_postgres_data_dir::blocking::run_blocking;
 use hathi_postgres_data_dir::major_version;
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_settings::file_operations::{copy_files, given_recovery, write_all};
 use hathi_postgres_settings::postgresql_conf::{RecoverySettings, empty_recovery_targets};
 use hathi_postgres_settings::{PostgresSettings, citus, client_lockout};
@@ -185,7 +186,7 @@ impl ConfigFiles {
         if self.monitor.last_known().is_primary != Some(false) {
             return RecoverySettings::Primary;
         }
-        let text = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
+        let text = |path: &Path| file_bytes::read_lossy(path).unwrap_or_default();
         let auto_conf = text(&settings.data_dir.join("postgresql.auto.conf"));
         let mut given = given_recovery(&text(&settings.config_file()), &auto_conf);
         self.align_restore_command(settings, &mut given);
@@ -254,7 +255,7 @@ impl ConfigFiles {
         let recovery = recovery.clone();
         let mut parameters = parameters.unwrap_or_else(|| settings.effective_parameters());
         let file = settings.config_file();
-        let before = run_blocking(move || std::fs::read_to_string(file)).await;
+        let before = run_blocking(move || file_bytes::read_lossy(file)).await;
         let before = before.and_then(Result::ok).unwrap_or_default();
         self.insert_sync_names(&recovery, &settings, &before, &mut parameters);
         self.memory.synchronized_slots.lock().insert_list(&recovery, &before, &mut parameters);

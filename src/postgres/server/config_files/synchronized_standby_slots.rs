@@ -9,6 +9,7 @@ use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
 use hathi_pgclient::session::Session;
 use hathi_postgres_data_dir::blocking::run_blocking;
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_settings::PostgresSettings;
 use hathi_postgres_settings::postgresql_conf::{
     RecoverySettings, is_generated, slot_names, written_value,
@@ -97,7 +98,7 @@ impl ConfigFiles {
     /// True if the written file contains the parameter.
     async fn has_written_list(&self) -> bool {
         let file = self.server.settings().config_file();
-        let text = run_blocking(move || std::fs::read_to_string(file)).await;
+        let text = run_blocking(move || file_bytes::read_lossy(file)).await;
         let text = text.and_then(Result::ok).unwrap_or_default();
         is_generated(&text) && written_value(&text, PARAMETER).is_some()
     }

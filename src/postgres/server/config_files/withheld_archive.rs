@@ -10,6 +10,7 @@ use hathi_model::effects::PgError;
 use hathi_model::observation::{ServerStatus, StandbyStatus};
 use hathi_postgres_data_dir::blocking::run_blocking;
 use hathi_postgres_data_dir::major_version;
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_settings::PostgresSettings;
 use hathi_postgres_settings::last_start::RESTORE_COMMAND;
 use hathi_postgres_settings::postgresql_conf::written_value;
@@ -117,7 +118,7 @@ impl ConfigFiles {
             Ok(false) => {}
             Err(why) => {
                 let file = self.server.settings().config_file();
-                let text = run_blocking(move || std::fs::read_to_string(file)).await;
+                let text = run_blocking(move || file_bytes::read_lossy(file)).await;
                 let text = text.and_then(Result::ok).unwrap_or_default();
                 if written_value(&text, RESTORE_COMMAND).is_none() {
                     return Err(why);

@@ -14,6 +14,7 @@ use hathi_postgres_data_dir::delta_stage::Stage;
 use hathi_postgres_data_dir::disk_space::copied_bytes;
 use hathi_postgres_data_dir::{major_version, unfinished_rewind};
 use hathi_postgres_formats::backup_label::{WalPosition, redo_start};
+use hathi_postgres_formats::file_bytes;
 use hathi_postgres_formats::timeline_history::{self, begin_of_segment, oldest_log};
 use hathi_postgres_settings::parameter_check::read_parameter;
 use hathi_postgres_settings::subprocess::SubprocessOptions;
@@ -169,7 +170,7 @@ fn has_wal_of_divergence(data_dir: &Path, base: WalPosition) -> bool {
     };
     let newest =
         files().filter(|(name, _)| name.ends_with(".history")).max_by(|a, b| a.0.cmp(&b.0));
-    let history = newest.and_then(|(_, entry)| std::fs::read_to_string(entry.path()).ok());
+    let history = newest.and_then(|(_, entry)| file_bytes::read_lossy(entry.path()).ok());
     let ends = timeline_history::parse(&history.unwrap_or_default());
     let Some(end) = ends.iter().find(|end| end.timeline == base.timeline) else { return false };
     let covers = |(name, entry): (String, std::fs::DirEntry)| {
