@@ -85,6 +85,9 @@ async fn a_change_that_no_member_accepts_is_refused() {
         let answer = answer.expect("an answer");
         assert!(answer.status == 422 && answer.body.contains(words), "{answer:?}");
     }
+    let unreadable = json!({"check_timeline": "ture", "max_timelines_history": 9});
+    let text = refusal(&cluster, 0, &unreadable).await;
+    assert!(text.contains("check_timeline: is \"ture\""), "{text}");
     let config = cluster.get(0, "/config").await.expect("an answer").json();
     assert!(config["postgresql"]["parameters"]["wrok_mem"].is_null(), "{config}");
 

@@ -184,6 +184,27 @@ async fn a_restart_survives_what_postgresql_refuses() {
     );
 }
 
+/// Proves CFG-481 (a reload): the value in force stays.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn an_unreadable_value_is_not_reloaded() {
+    let mut one_node = options(Store::Raft);
+    one_node.nodes = 1;
+    one_node.local = json!({"postgresql": {"script_timeout": "2min"}});
+    let cluster = Cluster::start(one_node).await;
+    change(&cluster, "postgresql", "script_timeout", &json!("long"));
+    cluster.signal_agent(0, Signal::HUP);
+    cluster
+        .wait("the refused reload in the log", || async {
+            let log = std::fs::read_to_string(cluster.nodes[0].log()).map_err(|e| e.to_string())?;
+            let is_said =
+                |line: &str| line.contains("not reloaded") && line.contains("script_timeout");
+            if log.lines().any(is_said) { Ok(()) } else { Err("not said yet".to_owned()) }
+        })
+        .await;
+    let shown = cluster.get(0, "/settings").await.expect("an answer").json();
+    assert_eq!(shown["values"]["postgresql.script_timeout"]["value"], 120, "{shown}");
+}
+
 /// Proves PG-690: a line that the operator adds to a file of PostgreSQL takes effect by either kind of reload, although
 /// no value of the agent has changed, and also if the agent's own file is refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

@@ -375,6 +375,23 @@ async fn mistakes_cost_no_server() {
     assert_eq!(look(&machine), before, "{}", machine.logs());
 }
 
+/// Proves CFG-142 (other encodings): a comment does no harm, and a value is refused and not changed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_value_in_latin1_is_refused() {
+    let mut machine = Machine::new();
+    let server = machine.server("data", "");
+    machine.start(&server, &server.data.join("postgresql.conf"), "");
+    machine.add_observer(&server);
+    machine.run(r"printf 'local all nobody reject # K\366ln\n' >> data/pg_hba.conf", &server);
+    machine.run(
+        "hathi generate-config good.yml && grep -q 'local all nobody reject$' good.yml",
+        &server,
+    );
+    machine.run(r#"printf "shop.city = 'K\366ln'\n" >> data/postgresql.conf"#, &server);
+    let refusal = "hathi generate-config bad.yml 2>&1 | grep -q 'value of shop.city is not UTF-8'";
+    machine.run(&format!("{refusal} && ! test -e bad.yml"), &server);
+}
+
 /// Proves PKG-050, PKG-110, PKG-111, PKG-112, PKG-113, PKG-115, PKG-120: a server with settings, a password and rules of its own
 /// becomes a cluster with TLS and quorum commit, after some attempts that must leave it alone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
