@@ -120,6 +120,7 @@ pub async fn run(
         assemble(local, origin, document, data_dir_lock, &client, server.handle(), log).await?;
     let Agent { local, ports, postgres, publisher, lease, events, tasks, .. } = &agent;
 
+    postgres.undo_unfinished_copy(Deadline::in_ms(10_000)).await;
     // Attaches to a PostgreSQL that runs already: the guard must know it before the agent waits for
     // the DCS.
     let began = hathi_dcs::boottime();

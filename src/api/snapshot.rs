@@ -82,6 +82,8 @@ pub struct Snapshot {
     pub refused_settings: Vec<String>,
     /// What needs an operator on this member. (REST-521)
     pub problems: Vec<Problem>,
+    /// A line for each thing that a rewind or a new copy has kept.
+    pub kept_data: Vec<String>,
     /// Each setting that names a certificate, and the time at which that expires, in seconds since 1970. (REST-770)
     pub certificate_expiries: Vec<(String, u64)>,
     /// The cluster's backups; empty without the section `backup`. (REST-750)
@@ -137,6 +139,7 @@ impl Snapshot {
             awaited_passwords: Vec::new(),
             refused_settings: Vec::new(),
             problems: Vec::new(),
+            kept_data: Vec::new(),
             certificate_expiries: Vec::new(),
             backup: BackupStatus::default(),
             archive: ArchiveStatus::default(),

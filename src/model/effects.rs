@@ -76,6 +76,8 @@ pub enum StopProgress {
 pub enum CloneMethod {
     /// The configured replica methods, in their order.
     ConfiguredMethods,
+    /// The same methods, and none of them may use the old data.
+    Anew,
     /// A base backup, whatever is configured: an operator wants the leader's own files.
     BaseBackup,
     /// The methods that need no server to copy from; the source is ignored. (PG-122)

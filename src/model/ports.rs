@@ -417,8 +417,22 @@ pub trait Postgres: Send + Sync {
     /// Does one part of a restore of the cluster. PostgreSQL is down before and after it. (PG-681 … PG-684)
     async fn restore(&self, work: &RestoreWork) -> Result<(), PgError>;
 
-    /// Makes the data directory a copy of `source`, after it removed the remains of a failed
-    /// attempt. Does not start it. (PG-120 … PG-128)
+    /// Returns why the old data cannot stay until a new copy is whole. The server may run.
+    async fn find_lack_of_room(
+        &self,
+        source: &Upstream,
+        method: CloneMethod,
+        by: Deadline,
+    ) -> Option<String>;
+
+    /// Checks that `source` can deliver a whole copy, and changes nothing here. The server may run.
+    async fn prove_source(&self, source: &Upstream, method: CloneMethod) -> Result<(), PgError>;
+
+    /// Keeps the WAL of the stopped server that `source` lacks, if it has commits. Errors are in the log.
+    async fn keep_diverged_wal(&self, _source: &Upstream) {}
+
+    /// Makes the data directory a copy of `source`. If that fails, it has its old data, unless a method with `keep_data`
+    /// has changed them. Does not start it. (PG-120 … PG-128)
     async fn clone_from(&self, source: &Upstream, by: CloneMethod) -> Result<(), PgError>;
 
     /// Checks the conditions of a delta copy, and may fetch it, but changes no data. The server may run. Called only if
@@ -461,6 +475,6 @@ pub trait Postgres: Send + Sync {
     /// Rewinds the stopped data directory to `source`. (PG-153 …)
     async fn rewind(&self, source: &Upstream) -> Result<(), PgError>;
 
-    /// Removes the data directory so that it can be cloned again. (PG-350)
+    /// Removes the data directory to make room for a copy. (PG-350)
     async fn remove_data_dir(&self) -> Result<(), PgError>;
 }

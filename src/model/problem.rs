@@ -47,6 +47,9 @@ problem_kinds! {
     /// The data directory cannot be read, or a directory of the server cannot be written.
     DataDirectory = "data_directory", "PostgreSQL cannot work in that directory" =>
         "check its mount, its owner and its mode",
+    /// pg_rewind or pg_basebackup would fail at a file in the data directory.
+    StrayFile = "stray_file", "a rewind or a copy may fail, as after a failover" =>
+        "move it out of the data directory, or give it to the server's user",
     /// PostgreSQL's configuration files cannot be written.
     Configuration = "configuration", "PostgreSQL keeps its old settings" =>
         "remove the cause; the agent tries again in each cycle",

@@ -1,7 +1,7 @@
 //! Long work that runs beside the cycles, as data: what to do, and how it ended.
 
 use crate::cluster_history::ClusterHistory;
-use crate::effects::StartMode;
+use crate::effects::{CloneMethod, StartMode};
 use crate::restore::RestoreTarget;
 use crate::upgrade::UpgradeWork;
 use crate::upstream::Upstream;
@@ -136,8 +136,19 @@ pub enum ReinitReason {
     /// No server has the WAL any more that it needs. (HA-316)
     WalIsGone,
     /// An operator asked for it. `from_leader`: copy from the leader only, by a base backup.
-    /// (HA-055)
-    Asked { from_leader: bool },
+    /// `force`: the old data may be removed first if there is no room for both. (HA-055)
+    Asked { from_leader: bool, force: bool },
+}
+
+impl ReinitReason {
+    /// Returns the method of the copy. Only for an operator may a method use the existing data. (PG-125)
+    pub fn method(self) -> CloneMethod {
+        match self {
+            Self::Asked { from_leader: false, .. } => CloneMethod::ConfiguredMethods,
+            Self::Asked { from_leader: true, .. } => CloneMethod::BaseBackup,
+            Self::Diverged | Self::RewindFailed | Self::WalIsGone => CloneMethod::Anew,
+        }
+    }
 }
 
 impl Task {

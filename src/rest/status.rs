@@ -72,6 +72,8 @@ document! {
         copy_failure?: Option<String>,
         /// What needs an operator on this member. (REST-521)
         problems?: Vec<ProblemDocument>,
+        /// What a rewind or a new copy has kept.
+        kept_data?: Vec<String>,
     }
 }
 

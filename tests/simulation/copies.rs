@@ -12,6 +12,13 @@ pub struct HalfCopy {
     mark: CopyMark,
 }
 
+/// What the agent has learnt before its next copy.
+#[derive(Default)]
+pub struct Room {
+    is_lacking: bool,
+    pub is_source_proved: bool,
+}
+
 impl Data {
     /// Returns what a copy of these data contains.
     pub fn copy(&self) -> Self {
@@ -31,8 +38,29 @@ impl Data {
 }
 
 impl World {
-    /// Replaces the data by the first files of a copy. The method also brings the evidence of its source's last start.
+    /// True in one second of seven: the disk has no room for a copy beside the old data.
+    pub fn lacks_room(&mut self, node: usize) -> bool {
+        let is_lacking =
+            (self.now_us / SECOND).is_multiple_of(7) && self.nodes[node].server.data.is_some();
+        self.server(node).room = Room { is_lacking, is_source_proved: false };
+        is_lacking
+    }
+
+    /// No data are removed before their replacement is whole, unless both do not fit and the source has been proved.
+    pub fn check_room_is_needed(&mut self, node: usize) {
+        let room = std::mem::take(&mut self.server(node).room);
+        if self.nodes[node].server.data.is_some() && !(room.is_lacking && room.is_source_proved) {
+            let text = format!("{} loses its data before it has a copy", self.nodes[node].name);
+            self.violation("OLD-DATA", text);
+        }
+    }
+
+    /// Writes the first files of a copy. The method also brings the evidence of its source's last start. Only Patroni
+    /// gives up its old data for them.
     pub fn copy_begins(&mut self, node: usize, source: usize) {
+        if self.nodes[node].server.data.is_some() && !self.is_patroni(node) {
+            return;
+        }
         let from = &self.nodes[source].server;
         let files = from.data.as_ref().map(Data::copy);
         let started_at = Some(from.ready_since / SECOND);

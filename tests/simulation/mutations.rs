@@ -33,6 +33,7 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::SkipRewind, true, 1),
     (Mutation::StartsHalfWritten, true, 29),
     (Mutation::HalfCopyCounts, true, 32),
+    (Mutation::RemovesDataFirst, true, 4),
     (Mutation::KeepAfterLoss, false, 12),
     (Mutation::UnreachableIsLost, true, 2),
     (Mutation::NofailoverRaces, true, 3),

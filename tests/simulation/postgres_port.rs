@@ -633,13 +633,30 @@ impl Postgres for AgentPorts {
         self.do_restore_work(work).await.map_err(|why| failed("restore", &why))
     }
 
-    async fn clone_from(&self, source: &Upstream, _by: CloneMethod) -> Result<(), PgError> {
+    async fn find_lack_of_room(&self, _: &Upstream, _: CloneMethod, _: Deadline) -> Option<String> {
+        self.world().lacks_room(self.process.node).then(|| "the disk is too small".into())
+    }
+
+    async fn prove_source(&self, source: &Upstream, _: CloneMethod) -> Result<(), PgError> {
+        let (node, source) = (self.process.node, self.upstream_node(Some(source)));
+        let proved = self.work(WorkKind::Child, 200 * MS, None, "pg_basebackup", move |world| {
+            answers(world, node, source)?;
+            world.server(node).room.is_source_proved = true;
+            Ok(())
+        });
+        proved.await
+    }
+
+    async fn clone_from(&self, source: &Upstream, by: CloneMethod) -> Result<(), PgError> {
         let node = self.process.node;
         let source = self.upstream_node(Some(source));
         let takes = {
             let mut world = self.world();
             world.check_effect(node, "clone");
             world.check_removal(node, "clone");
+            if by == CloneMethod::Anew && world.nodes[node].server.data.is_some() {
+                world.check_commits_are_kept(node);
+            }
             world.takes(node, 1_000, 8_000)
         };
         self.state(State::CreatingReplica);
@@ -821,6 +838,7 @@ impl Postgres for AgentPorts {
         let node = self.process.node;
         let mut world = self.world();
         world.check_removal(node, "removed");
+        world.check_room_is_needed(node);
         world.check_commits_are_kept(node);
         if world.nodes[node].server.alive() {
             return Err(failed("remove", "a postmaster runs in it"));

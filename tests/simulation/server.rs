@@ -52,6 +52,7 @@ pub struct Server {
     pub data: Option<Data>,
     /// What a copy has written so far. (copies.rs)
     pub half_copy: Option<crate::copies::HalfCopy>,
+    pub room: crate::copies::Room,
     pub postmaster: Postmaster,
     pub recovering: bool,
     /// Clients may connect and write. Ends when a stop disconnects them.

@@ -16,6 +16,7 @@ mod findings;
 mod floating_address;
 mod gone_members;
 mod idle_slots;
+mod kept_data;
 pub mod namesakes;
 mod opt_outs;
 mod paths;
@@ -123,6 +124,8 @@ pub fn start_of_member(parts: &Arc<Parts>, tasks: &Arc<BackgroundTasks>) {
     spawn(external_store::ExternalStore::default(), parts, tasks);
     spawn(floating_address::FloatingAddress::default(), parts, tasks);
     spawn(idle_slots::IdleSlots, parts, tasks);
+    spawn(kept_data::KeptData::default(), parts, tasks);
+    spawn(kept_data::StrayFiles::default(), parts, tasks);
     spawn(opt_outs::OptOuts::default(), parts, tasks);
     spawn(paths::Paths::default(), parts, tasks);
     spawn(ports::Ports::default(), parts, tasks);

@@ -215,6 +215,7 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
         copy_choice: observation.copy_choice.clone(),
         copy_failure: observation.copy_failure.clone(),
         problems: problems.collect(),
+        kept_data: snapshot.kept_data.clone(),
     }
 }
 

@@ -122,7 +122,7 @@ async fn examine(context: &Context<'_>, name: &str) -> Vec<Row> {
         if is_witness {
             return vec![Row::of_records(name, group, &view)];
         }
-        let (health, findings, _) = health::examine(context, &view).await;
+        let (health, findings, ..) = health::examine(context, &view).await;
         vec![Row::new(name, group, &view, health, findings)]
     })
     .await

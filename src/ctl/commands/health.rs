@@ -77,7 +77,9 @@ async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>)
     let console = context.console;
     let results = join_all(groups.views.iter().map(|(_, view)| examine(context, view))).await;
     let (mut worst, mut all_findings, mut documents) = (Health::Healthy, Vec::new(), Vec::new());
-    for ((group, view), (health, findings, survival)) in groups.views.iter().zip(results) {
+    let mut all_kept_data = Vec::new();
+    for ((group, view), (health, findings, survival, kept_data)) in groups.views.iter().zip(results)
+    {
         let mut note = survival.as_ref().and_then(|survival| survival_note(health, survival));
         if health == Health::Healthy {
             console.print_line(healthy_line(
@@ -93,6 +95,10 @@ async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>)
         for line in findings.iter().map(String::as_str).chain(notes) {
             console.print_line(line_about(*group, line));
         }
+        for line in kept_data.iter().map(|line| line_about(*group, line)) {
+            console.print_line(&line);
+            all_kept_data.push(line);
+        }
         if groups.is_all {
             documents.push(json!({"group": group, "health": health, "survival": survival}));
         } else if let Some(survival) = survival {
@@ -103,6 +109,9 @@ async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>)
     }
     if groups.is_all {
         console.set_json_field("groups", documents);
+    }
+    if !all_kept_data.is_empty() {
+        console.set_json_field("kept_data", all_kept_data);
     }
     (worst, all_findings)
 }
@@ -122,11 +131,12 @@ fn healthy_line(name: &str, survival: Option<&str>, view: &ClusterView) -> Strin
         .unwrap_or(short)
 }
 
-/// Judges one group by its records and by the answers of its members. The failures that it survives may be unknown.
+/// Judges one group by its records and by the answers of its members. The failures that it survives may be unknown. The last
+/// lines tell what the members have kept, which does not affect their health.
 pub(super) async fn examine(
     context: &Context<'_>,
     view: &ClusterView,
-) -> (Health, Vec<String>, Option<SurvivalDocument>) {
+) -> (Health, Vec<String>, Option<SurvivalDocument>, Vec<String>) {
     let survival = SurvivalDocument::of(view);
     let (mut health, mut findings) = assess_health(view, &survival);
     let reported =
@@ -145,7 +155,12 @@ pub(super) async fn examine(
     if health == Health::Healthy && !findings.is_empty() {
         health = Health::Degraded;
     }
-    (health, findings, (survival.is_at_risk || !is_in_doubt).then_some(survival))
+    (
+        health,
+        findings,
+        (survival.is_at_risk || !is_in_doubt).then_some(survival),
+        reported.kept_data,
+    )
 }
 
 /// Returns how the cluster is, and a sentence for everything that is wrong. (CTL-363, CTL-781, CTL-788)

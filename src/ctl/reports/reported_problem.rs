@@ -20,6 +20,8 @@ pub struct ReportedProblems {
     pub known: Vec<String>,
     /// A line for each member that does not answer. (CTL-630)
     pub unknown: Vec<String>,
+    /// A line for each thing that a rewind or a new copy has kept. That is no problem.
+    pub kept_data: Vec<String>,
     /// A known problem of the whole cluster names the members that are gone.
     pub names_gone_members: bool,
     /// The members that do not answer, and that the records do not show as gone. (CTL-789)
@@ -105,6 +107,8 @@ fn describe(view: &ClusterView, answers: Vec<Result<StatusDocument, String>>) ->
         let status = answer.unwrap_or_default();
         reported.stops_writes |=
             status.unfit.to_serve().is_err() && view.leader_name() == Some(&member.name);
+        let kept = status.kept_data.iter().map(|it| format!("{name}: {it}"));
+        reported.kept_data.extend(kept.map(|line| line.replace(char::is_control, " ")));
         for it in &status.problems {
             let is_of_cluster = ProblemKind::is_of_cluster(&it.kind);
             if !is_of_cluster || kinds.insert(it.kind.clone()) {

@@ -113,15 +113,26 @@ pub async fn reinitialize(
     };
     cycle.add_reason("HA-055", format!("an operator asked for a new copy of {}", source.name));
     let follow = cycle.upstream(&leader).unwrap_or_else(|| source.clone());
-    let why = ReinitReason::Asked { from_leader };
+    let why = ReinitReason::Asked { from_leader, force };
     // A server that takes writes has to stop at once, without any checks before.
-    let task =
-        if cycle.pg.tries_delta_copy && !full && !(cycle.pg.alive && cycle.pg.may_become_primary())
+    let task = if cycle.pg.tries_delta_copy
+        && !full
+        && !(cycle.pg.alive && cycle.pg.may_become_primary())
+    {
+        Task::DeltaCopy { leader: follow, fallback: Some(source), why }
+    } else {
+        // The task checks again, with more time.
+        let by = cycle.deadline(2_000);
+        if !force
+            && let Some(lack) =
+                cycle.ports.postgres.find_lack_of_room(&source, why.method(), by).await
         {
-            Task::DeltaCopy { leader: follow, fallback: Some(source), why }
-        } else {
-            Task::Reinitialize { source, follow, why }
-        };
+            return ReinitDecision::NeedsConsent(format!(
+                "a new copy would discard the old data before it is whole: {lack}; or reinitialize with force"
+            ));
+        }
+        Task::Reinitialize { source, follow, why }
+    };
     let loss = loss.map(|loss| format!("the new copy of {} discards {loss}", cycle.my_name()));
     ReinitDecision::Started(Decision::task("reinitialize in progress", task), loss)
 }

@@ -340,6 +340,9 @@ recorded_port! {
         set_data_dir_aside() -> Result<(), PgError>;
         check_delta_copy(request: &DeltaRequest) -> Result<(), DeltaRefusal>;
         delta_copy(request: &DeltaRequest) -> Result<(), DeltaRefusal>;
+        find_lack_of_room(source: &Upstream, method: CloneMethod, by: Deadline) -> Option<String>;
+        prove_source(source: &Upstream, method: CloneMethod) -> Result<(), PgError>;
+        keep_diverged_wal(source: &Upstream);
         clone_from(source: &Upstream, by: CloneMethod) -> Result<(), PgError>;
         start(how: StartMode, by: Deadline) -> Result<StartOutcome, PgError>;
         prepare_stop(how: &StopRequest);

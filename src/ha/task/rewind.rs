@@ -51,6 +51,7 @@ pub async fn rewind(
         }
     }
     ports.postgres.report_demotion(); // PG-089
+    ports.postgres.keep_diverged_wal(source).await;
     if let Err(error) = ports.postgres.rewind(source).await {
         return TaskOutcome::Failed(error.to_string());
     }

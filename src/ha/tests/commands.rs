@@ -218,7 +218,13 @@ fn reinitialize_at_once() {
         assert_eq!(answer, said(200, "reinitialize started"));
         let Some(Task::Reinitialize { source, follow, why }) = came.task else { panic!() };
         assert_eq!((source.name.as_str(), follow.name.as_str()), (from, "b"));
-        assert_eq!(why, ReinitReason::Asked { from_leader });
+        assert_eq!(why, ReinitReason::Asked { from_leader, force: false });
+    }
+    for force in [false, true] {
+        let mut small =
+            Scenario::replica().set(|script| script.lack_of_room = Some("no room".into()));
+        let (came, answer) = small.asked(Some(&reinitialize(force, false)));
+        assert_eq!(came.task.is_some(), force, "{answer:?}");
     }
     let (came, answer) = busy(Scenario::replica(), "restart", TaskKind::Restart { primary: false })
         .asked(Some(&reinitialize(false, false)));

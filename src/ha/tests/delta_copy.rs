@@ -138,7 +138,7 @@ fn a_refusal_removes_data_only_where_a_full_copy_may_follow() {
     for (results, has_fallback, expected) in [
         ([Ok(()), Ok(())], true, "delta stop delta start"),
         ([full(), Ok(())], false, "delta"),
-        ([full(), Ok(())], true, "delta stop remove clone start"),
+        ([full(), Ok(())], true, "delta stop clone start"),
         ([Ok(()), full()], false, "delta stop delta"),
         ([Ok(()), Err(DeltaRefusal::KeepData("why".into()))], true, "delta stop delta"),
         ([Err(DeltaRefusal::NotNeeded), Ok(())], true, "delta"),

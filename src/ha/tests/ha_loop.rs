@@ -184,7 +184,7 @@ fn useless_repetitions_become_rare() {
     for (task, expected) in [
         (Task::Follow { upstream: None, restart: true }, [0, 1, 21, 61, 141].as_slice()),
         (renewal(ReinitReason::WalIsGone), &[0, 1, 21, 61, 141]),
-        (renewal(ReinitReason::Asked { from_leader: false }), &[0, 1, 2, 3, 4]),
+        (renewal(ReinitReason::Asked { from_leader: false, force: false }), &[0, 1, 2, 3, 4]),
     ] {
         let (mut beside, mut begun) = (ha_loop::BackgroundWork::default(), Vec::new());
         for second in 0..300 {

@@ -114,6 +114,8 @@ pub struct TestWorld {
     pub pre_promote: Result<(), PgError>,
     /// The results of the check and of the copy.
     pub delta_copy: [Result<(), DeltaRefusal>; 2],
+    pub lack_of_room: Option<String>,
+    pub source_proof: Result<(), PgError>,
     /// Milliseconds until the routers have paused their clients; `None`: they never do.
     pub routers_pause_after: Option<u64>,
     /// For a Citus worker, whether its coordinator answers.
@@ -378,6 +380,8 @@ impl Scenario {
             failover_slots: BTreeMap::new(),
             pre_promote: Ok(()),
             delta_copy: [Ok(()), Ok(())],
+            lack_of_room: None,
+            source_proof: Ok(()),
             routers_pause_after: None,
             coordinator_answers: None,
             stop: vec![StopProgress::Stopped],
@@ -1270,6 +1274,14 @@ impl Postgres for TestPorts {
     async fn delta_copy(&self, request: &DeltaRequest) -> Result<(), DeltaRefusal> {
         self.note(Effect::CopyDelta(leak(&request.source.name)));
         self.with(|script| script.delta_copy[1].clone())
+    }
+
+    async fn find_lack_of_room(&self, _: &Upstream, _: CloneMethod, _: Deadline) -> Option<String> {
+        self.with(|script| script.lack_of_room.clone())
+    }
+
+    async fn prove_source(&self, _: &Upstream, _: CloneMethod) -> Result<(), PgError> {
+        self.with(|script| script.source_proof.clone())
     }
 
     async fn clone_from(&self, source: &Upstream, by: CloneMethod) -> Result<(), PgError> {

@@ -89,7 +89,7 @@ fn which_crashed_primaries_start_in_place() {
 fn every_cause_has_its_way_to_stop() {
     let source = || upstream("b");
     let restart = || Task::Restart { how: StartMode::AsPrimary, timeout_ms: 1_000 };
-    let asked = ReinitReason::Asked { from_leader: false };
+    let asked = ReinitReason::Asked { from_leader: false, force: false };
     type NewScenario = fn() -> Scenario;
     let rows: [(&str, NewScenario, Task, (StopMode, bool)); 7] = [
         ("switchover", Scenario::leader, Task::Demote(Demotion::Graceful), (StopMode::Fast, true)),

@@ -127,20 +127,16 @@ fn what_reinitialize_does() {
     };
     for (why, expected) in [
         (
-            ReinitReason::Asked { from_leader: false },
+            ReinitReason::Asked { from_leader: false, force: false },
             &[Stop(Immediate, Some(10_000)), CloneFrom("c", CloneMethod::ConfiguredMethods)][..],
         ),
         (
-            ReinitReason::Asked { from_leader: true },
+            ReinitReason::Asked { from_leader: true, force: false },
             &[Stop(Immediate, Some(10_000)), CloneFrom("c", CloneMethod::BaseBackup)],
         ),
         (
             ReinitReason::Diverged,
-            &[
-                Stop(Immediate, Some(10_000)),
-                RemoveData,
-                CloneFrom("c", CloneMethod::ConfiguredMethods),
-            ],
+            &[Stop(Immediate, Some(10_000)), CloneFrom("c", CloneMethod::Anew)],
         ),
     ] {
         let task = Task::Reinitialize { source: upstream("c"), follow: upstream("b"), why };
@@ -149,6 +145,44 @@ fn what_reinitialize_does() {
         let steps = done.only(like!(Stop(..) | CloneFrom(..) | RemoveData));
         assert_eq!(steps, expected, "{why:?}");
         assert!(matches!(done.last(), Some(StartStandby(Some("b"), _))), "{done:?}");
+    }
+}
+
+#[test]
+fn without_room_data_are_removed_only_with_consent_and_a_proved_source() {
+    let source = Upstream {
+        name: "b".into(),
+        conn_url: "x".into(),
+        remote: false,
+        alias: false,
+        lacks_slot: false,
+    };
+    let asked = |force| ReinitReason::Asked { from_leader: false, force };
+    for (why, has_key, is_sound, removes) in [
+        (asked(false), true, true, false),
+        (asked(true), false, true, true),
+        (asked(true), false, false, false),
+        (ReinitReason::RewindFailed, false, true, false),
+        (ReinitReason::RewindFailed, true, true, true),
+        (ReinitReason::RewindFailed, true, false, false),
+        (ReinitReason::Diverged, true, true, false),
+        (ReinitReason::WalIsGone, true, true, false),
+    ] {
+        let task = Task::Reinitialize { source: source.clone(), follow: source.clone(), why };
+        let (outcome, done) = Scenario::replica()
+            .set(|script| {
+                script.lack_of_room = Some("the disk is small".into());
+                script.settings.remove_data_directory_on_rewind_failure = has_key;
+                if !is_sound {
+                    script.source_proof = Err(PgError::failed("pg_basebackup", "a damaged page"));
+                }
+            })
+            .perform(task);
+        let steps = done.only(like!(Stop(..) | RemoveData));
+        let expected: &[_] =
+            if removes { &[Stop(Immediate, Some(10_000)), RemoveData] } else { &[] };
+        assert_eq!(steps, expected, "{why:?}");
+        assert_eq!(matches!(outcome, TaskOutcome::DataKept(_)), !removes, "{why:?}: {outcome:?}");
     }
 }
 

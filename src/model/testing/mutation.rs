@@ -26,6 +26,8 @@ pub enum Mutation {
     StartsHalfWritten,
     /// Judges a copy by its files, and not by the end of its method. (INV-57)
     HalfCopyCounts,
+    /// Removes the old data before a new copy, although there is room for both.
+    RemovesDataFirst,
     /// Goes on as a primary although the DCS names another leader. (HA-065)
     KeepAfterLoss,
     /// Treats a DCS outage as a lost lock. (INV-31)

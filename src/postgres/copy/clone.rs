@@ -23,26 +23,76 @@ use hathi_pgclient::session::ConnectTarget;
 use hathi_postgres_data_dir::blocking::{run_blocking, try_blocking};
 use hathi_postgres_data_dir::delta_stage::discard_stage;
 use hathi_postgres_data_dir::unfinished_copy::DIRECTORY_VARIABLE;
-use hathi_postgres_data_dir::{left_behind, old_data, upgraded_data, wal_dir, wal_link};
+use hathi_postgres_data_dir::{
+    left_behind, old_data, replaced_data, stray_files, unfinished_copy, upgraded_data, wal_dir,
+    wal_link,
+};
 use hathi_postgres_server::config_files::ConfigFiles;
 use hathi_postgres_server::directory::DataDirectory;
 use hathi_postgres_server::sql::replication_protocol::ReplicationConnection;
-use hathi_postgres_server::state::ServerState;
+use hathi_postgres_server::state::{ServerState, role_on_disk};
 use hathi_postgres_server::supervisor::Supervisor;
 use hathi_postgres_settings::subprocess::{LastProgress, SubprocessOptions, command_line};
 use hathi_postgres_settings::{PostgresSettings, ReplicaMethod};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Longest text in characters that `GET /patroni` shows of a failure. The log has all of it.
 const FAILURE_LIMIT: usize = 500;
 
+/// The method that needs no configuration.
+pub(crate) const BASEBACKUP: &str = "basebackup";
+
+/// Returns the methods to try in their order, each with the user's definition if it has one. (PG-121, PG-122)
+pub(crate) fn list_methods<'a>(
+    settings: &'a PostgresSettings,
+    source: &Upstream,
+    by: CloneMethod,
+) -> Vec<(&'a str, Option<&'a ReplicaMethod>)> {
+    let (names, own_methods) = if source.remote {
+        (&settings.remote_replica_methods.0, &settings.remote_replica_methods.1)
+    } else {
+        (&settings.create_replica_methods, &settings.replica_methods)
+    };
+    let methods = names.iter().map(|name| (name.as_str(), own_methods.get(name)));
+    match by {
+        CloneMethod::WithoutLeader => {
+            methods.filter(|(_, custom)| custom.is_some_and(|it| it.no_leader)).collect()
+        }
+        CloneMethod::ConfiguredMethods | CloneMethod::Anew if !names.is_empty() => {
+            methods.collect()
+        }
+        CloneMethod::ConfiguredMethods | CloneMethod::Anew | CloneMethod::BaseBackup => {
+            vec![(BASEBACKUP, None)]
+        }
+    }
+}
+
+/// True if the user has asked for a method that writes into the old data. (PG-125)
+pub(crate) fn works_in_place(custom: Option<&ReplicaMethod>, by: CloneMethod) -> bool {
+    by != CloneMethod::Anew && custom.is_some_and(|it| it.keep_data)
+}
+
+/// Returns the connection of pg_basebackup.
+pub(crate) fn source_conninfo(
+    settings: &PostgresSettings,
+    source: &Upstream,
+    address: &ServerAddress,
+) -> Conninfo {
+    let mut info = Conninfo::new(address, &settings.replication);
+    if source.remote && address.host.contains(',') {
+        info.set("target_session_attrs", "read-write"); // PG-216
+    }
+    info
+}
+
 /// Logs the end of a copy in the words for which scripts search. (PG-693)
 pub(crate) fn log_created(method: &str) {
     tracing::info!(target: "hathi::postgres", "replica has been created using {method}");
 }
 
-/// Makes a full copy of another server, and removes the data directory.
+/// Makes a full copy of another server. The old data stay until it is consistent, unless they were removed before.
 pub struct Cloner {
     pub server: Arc<ServerState>,
     pub data_dir: Arc<DataDirectory>,
@@ -59,6 +109,8 @@ impl Cloner {
         self.server.cancel.check()?;
         self.supervisor.refuse_while_running(OPERATION).await?;
         self.end_earlier_tools(OPERATION).await?;
+        self.copy_target.end_earlier_method(&self.server.settings().data_dir).await?;
+        self.data_dir.change(OPERATION, replaced_data::settle).await?;
         self.server.set_state(State::CreatingReplica);
         self.server.set_role(Role::Replica);
         let operations = self.server.active_settings.operations();
@@ -91,8 +143,39 @@ impl Cloner {
             Err(why) => {
                 self.server.set_state(State::Stopped);
                 self.server.set_role(Role::Uninitialized);
+                self.put_old_data_back().await?;
                 Err(why)
             }
+        }
+    }
+
+    async fn put_old_data_back(&self) -> Result<(), PgError> {
+        const WHAT: &str = "putting the old data back";
+        self.end_earlier_tools(WHAT).await?;
+        self.copy_target.end_earlier_method(&self.server.settings().data_dir).await?;
+        let put_back = |data_dir: &Path| {
+            replaced_data::put_back(data_dir)?;
+            Ok(replaced_data::has_own_data(data_dir).then(|| role_on_disk(data_dir)))
+        };
+        if let Some(role) = self.data_dir.change(WHAT, put_back).await? {
+            self.server.active_settings.select_programs(None).await;
+            self.server.set_role(role);
+        }
+        Ok(())
+    }
+
+    /// Gives the member its old data again if an earlier agent has ended during a copy. After a failure, or after `by`, the
+    /// directory counts as empty, and the next copy keeps them in the same way.
+    pub async fn undo_unfinished_copy(&self, by: Deadline) {
+        let undo = async {
+            let find = |data_dir: &Path| Ok(replaced_data::is_unfinished(data_dir));
+            if self.data_dir.change(OPERATION, find).await? {
+                self.put_old_data_back().await?;
+            }
+            Ok::<(), PgError>(())
+        };
+        if let Ok(Err(why)) = tokio::time::timeout(by.left(), undo).await {
+            tracing::error!(target: "hathi::postgres", "{why}");
         }
     }
 
@@ -114,40 +197,40 @@ impl Cloner {
             let why = format!("{} has no usable address: {:?}", source.name, source.conn_url);
             PgError::failed(OPERATION, why)
         };
-        let several = source.remote && address.as_ref().is_some_and(|at| at.host.contains(','));
-        let basebackup = "basebackup".to_owned();
-        let (names, own_methods) = if source.remote {
-            (&settings.remote_replica_methods.0, &settings.remote_replica_methods.1)
-        } else {
-            (&settings.create_replica_methods, &settings.replica_methods)
-        };
-        let methods = match (by, names.as_slice()) {
-            (CloneMethod::BaseBackup, _) | (CloneMethod::ConfiguredMethods, []) => {
-                std::slice::from_ref(&basebackup)
-            }
-            (CloneMethod::ConfiguredMethods | CloneMethod::WithoutLeader, methods) => methods,
-        };
+        let mut methods = list_methods(settings, source, by);
         let mut last = PgError::failed(OPERATION, "no method is configured");
         // Until there is a new backup, only the leader has the restored or upgraded data. (PG-681, PG-835)
         let operations = self.server.active_settings.operations();
         let may_be_outdated =
             operations.last::<Restore>().is_some() || operations.last::<Upgrade>().is_some();
-        let last_resort =
-            (may_be_outdated && !methods.contains(&basebackup)).then_some(&basebackup);
-        for method in methods.iter().chain(last_resort) {
+        if may_be_outdated && address.is_some() && methods.iter().all(|(it, _)| *it != BASEBACKUP) {
+            methods.push((BASEBACKUP, None));
+        }
+        for (method, custom) in methods {
             self.server.cancel.check()?;
             self.copy_target.end_earlier_method(&settings.data_dir).await?;
-            let custom = match by {
-                CloneMethod::ConfiguredMethods => own_methods.get(method),
-                CloneMethod::BaseBackup => None,
-                // PG-122
-                CloneMethod::WithoutLeader => {
-                    match own_methods.get(method).filter(|method| method.no_leader) {
-                        Some(method) => Some(method),
-                        None => continue,
-                    }
-                }
-            };
+            let mut fingerprint = None;
+            if works_in_place(custom, by) {
+                let read = |dir: &Path| {
+                    Ok(replaced_data::has_own_data(dir).then(|| stray_files::fingerprint(dir)))
+                };
+                fingerprint = self.data_dir.change(OPERATION, read).await?;
+            } else if !self.data_dir.change(OPERATION, replaced_data::set_aside).await? {
+                let Some(address) =
+                    address.as_ref().filter(|_| method == BASEBACKUP && custom.is_none())
+                else {
+                    let why = format!(
+                        "{method} needs an empty directory, and the old data cannot be renamed"
+                    );
+                    tracing::info!(target: "hathi::postgres", "{why}");
+                    last = PgError::failed(OPERATION, why);
+                    continue;
+                };
+                let copied = self.delta_copier.copy_whole(settings, address).await;
+                return copied
+                    .inspect(|()| log_created(method))
+                    .inspect_err(|why| self.note_failure(method, why));
+            }
             let (result, keeps_data) = match custom {
                 _ if method == REPOSITORY_METHOD && settings.repository.is_some() => {
                     let Some(method) = self.find_backup(settings).await else { continue };
@@ -162,12 +245,13 @@ impl Cloner {
                     let result = self.run_method(settings, custom, address.as_ref()).await;
                     (result, custom.keep_data)
                 }
-                None if method == "basebackup" => match &address {
-                    Some(address) => (self.run_basebackup(settings, address, several).await, false),
+                None if method == BASEBACKUP => match &address {
+                    Some(address) => (self.run_basebackup(settings, source, address).await, false),
                     None => (Err(no_address()), true),
                 },
                 None => {
-                    let own = ReplicaMethod { command: method.clone(), ..ReplicaMethod::default() };
+                    let own =
+                        ReplicaMethod { command: method.to_owned(), ..ReplicaMethod::default() };
                     (self.run_method(settings, &own, address.as_ref()).await, false)
                 }
             };
@@ -197,12 +281,17 @@ impl Cloner {
                     return Ok(());
                 }
                 Err(why) => {
-                    tracing::warn!(target: "hathi::postgres", "{method} made no usable copy: {why}");
-                    if why != PgError::Cancelled {
-                        let text = format!("{method}: {why}").chars().take(FAILURE_LIMIT).collect();
-                        self.copy_status.set_failure(Some(text));
-                    }
+                    self.note_failure(method, &why);
                     if keeps_data {
+                        self.copy_target.end_earlier_method(&settings.data_dir).await?;
+                        // A method that has changed nothing leaves the member's own data.
+                        let unmark = move |dir: &Path| match fingerprint {
+                            Some(before) if before == stray_files::fingerprint(dir) => {
+                                unfinished_copy::unmark(dir)
+                            }
+                            Some(_) | None => Ok(()),
+                        };
+                        self.data_dir.change(OPERATION, unmark).await?;
                         self.copy_target.keep_unfinished().await;
                     } else {
                         self.copy_target.clear_data_dir(settings).await?;
@@ -218,8 +307,16 @@ impl Cloner {
         Err(last)
     }
 
+    fn note_failure(&self, method: &str, why: &PgError) {
+        tracing::warn!(target: "hathi::postgres", "{method} made no usable copy: {why}");
+        if *why != PgError::Cancelled {
+            let text = format!("{method}: {why}").chars().take(FAILURE_LIMIT).collect();
+            self.copy_status.set_failure(Some(text));
+        }
+    }
+
     /// Returns the method that restores the repository's latest backup, if a standby could be made of that. (PG-998)
-    async fn find_backup(&self, settings: &PostgresSettings) -> Option<ReplicaMethod> {
+    pub(crate) async fn find_backup(&self, settings: &PostgresSettings) -> Option<ReplicaMethod> {
         let repository = settings.repository.as_ref()?;
         let replaced_at =
             self.server.active_settings.operations().abandoned().pop().map(|it| it.until);
@@ -250,13 +347,10 @@ impl Cloner {
     async fn run_basebackup(
         &self,
         settings: &PostgresSettings,
+        source: &Upstream,
         address: &ServerAddress,
-        several: bool,
     ) -> Result<(), PgError> {
-        let mut info = Conninfo::new(address, &settings.replication);
-        if several {
-            info.set("target_session_attrs", "read-write"); // PG-216
-        }
+        let info = source_conninfo(settings, source, address);
         let (words, refused) =
             basebackup_words(&settings.basebackup, program_version(settings).await);
         for name in refused {
@@ -384,6 +478,7 @@ impl Cloner {
         let _busy = self.server.mark_busy();
         self.supervisor.refuse_while_running("removing the data directory").await?;
         self.end_earlier_tools("removing the data directory").await?;
+        self.data_dir.change(OPERATION, replaced_data::settle).await?;
         self.supervisor.session.close();
         self.server.set_role(Role::Uninitialized);
         let settings = self.server.settings();

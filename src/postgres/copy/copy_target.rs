@@ -17,6 +17,7 @@ use std::time::Duration;
 
 pub const OPERATION: &str = "creating a replica";
 const MARKING: &str = "preparing the data directory for a copy";
+const OWN_FILES: &str = "putting the node's own files back";
 /// Interval at which the mark is checked while a method runs.
 const MARK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -43,24 +44,27 @@ impl CopyTarget {
         Self { data_dir, preserved_bootstrap: Mutex::default(), own_files: Mutex::default() }
     }
 
-    /// Keeps the user's own files in memory until they are written back. Further calls until then change
-    /// nothing.
+    /// Keeps the user's own files until [`Self::forget_own_files`].
     pub(crate) async fn preserve_own_files(&self, settings: &Arc<PostgresSettings>) {
-        if self.own_files.lock().is_some() {
-            return;
-        }
-        let reader = settings.clone();
-        let files = run_blocking(move || PreservedFiles::read(&reader)).await;
-        self.own_files.lock().get_or_insert(files.unwrap_or_default());
+        let (settings, earlier) = (settings.clone(), self.own_files.lock().clone());
+        let files = run_blocking(move || PreservedFiles::collect(&settings, earlier)).await;
+        *self.own_files.lock() = files;
     }
 
+    /// Writes the user's own files back, all of them or a part.
     pub(crate) async fn restore_own_files(
         &self,
         settings: &Arc<PostgresSettings>,
+        restore: fn(&PreservedFiles, &PostgresSettings) -> std::io::Result<()>,
     ) -> Result<(), PgError> {
-        let Some(own) = self.own_files.lock().take() else { return Ok(()) };
+        let Some(own) = self.own_files.lock().clone() else { return Ok(()) };
         let settings = settings.clone();
-        try_blocking("putting the node's own files back", move || own.restore(&settings)).await
+        try_blocking(OWN_FILES, move || restore(&own, &settings)).await
+    }
+
+    pub(crate) async fn forget_own_files(&self) -> Result<(), PgError> {
+        *self.own_files.lock() = None;
+        self.data_dir.change(OWN_FILES, PreservedFiles::forget).await
     }
 
     /// Ends the processes of an earlier method, which may have outlived their agent or their script. (PG-623)
@@ -105,6 +109,8 @@ impl CopyTarget {
         &self,
         settings: &Arc<PostgresSettings>,
     ) -> Result<(), PgError> {
+        // Before the copy counts, because the next agent would take its files for the member's own.
+        self.restore_own_files(settings, PreservedFiles::restore).await?;
         let task_settings = settings.clone();
         try_blocking(OPERATION, move || {
             // The record of a restore belongs to the bootstrap of the source, not to this copy. (PG-541)
@@ -117,7 +123,7 @@ impl CopyTarget {
         .await?;
         // A method that keeps the data has repaired them. (PG-125, PG-610)
         self.data_dir.clear_rewind_mark().await?;
-        self.restore_own_files(settings).await?;
+        self.forget_own_files().await?;
         self.set_preserved_bootstrap(Some(PreservedBootstrap::Copied));
         Ok(())
     }

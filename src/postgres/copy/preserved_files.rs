@@ -3,49 +3,105 @@
 //! pg_basebackup and pg_rewind also copy the files that a user maintains by hand on the source. Without the
 //! own ones a member would lose the addresses that only it admits, or the memory settings for its machine.
 
-use hathi_postgres_data_dir::atomic_files::{mode_for, replace_if_changed};
-use hathi_postgres_data_dir::{major_version, restore_progress, unfinished_copy};
+use crate::named_files::{NamedFiles, is_users, list, resolve};
+use hathi_postgres_data_dir::agent_files::LAST_START_FILE;
+use hathi_postgres_data_dir::atomic_files::{replace, replace_if_changed};
+use hathi_postgres_data_dir::{kept_dir, major_version, replaced_data, unfinished_rewind};
 use hathi_postgres_settings::PostgresSettings;
 use hathi_postgres_settings::last_start::{AccessFile, record_file};
 use hathi_postgres_settings::postgresql_conf::is_generated;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+/// A larger file is no configuration, but a log that a command names.
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Content {
+    File { bytes: Vec<u8>, mode: u32 },
+    Link(PathBuf),
+}
+
+type Files = BTreeMap<PathBuf, Content>;
 
 /// Files with their content, as they were before the copy.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PreservedFiles {
-    /// The major version of the files. Another one has other parameters, so it does not get them back.
+    /// The major version of `configuration`. Another one has other parameters, so it does not get those files back.
     major: u32,
-    files: Vec<(PathBuf, String)>,
+    configuration: Files,
+    /// The included directories, in which a further file of the source would take effect.
+    directories: Vec<PathBuf>,
+    others: Files,
+}
+
+fn saved_file(data_dir: &Path) -> PathBuf {
+    kept_dir::path(data_dir).join("own_files")
 }
 
 impl PreservedFiles {
-    /// Reads the files that the user wrote and that the agent's configuration does not replace. Blocks on
-    /// the disk.
-    pub fn read(settings: &PostgresSettings) -> Self {
-        let mut paths = Vec::new();
-        // A copy does not touch files elsewhere. The files of a restored backup, or of a copy that did not end,
-        // do not belong to this node yet.
-        let is_ours = restore_progress::unfinished(&settings.data_dir).is_none()
-            && !unfinished_copy::is_marked(&settings.data_dir);
-        if is_ours && settings.config_dir.starts_with(&settings.data_dir) {
-            if settings.custom_conf.is_none() {
-                paths.push(settings.base_config_file());
-            }
-            let own =
-                AccessFile::ALL.into_iter().filter(|file| file.configured(settings).is_empty());
-            paths.extend(own.map(|file| file.path(settings)));
+    /// Reads the files and saves them for the next agent. If an unfinished rewind or copy may have replaced them, it returns
+    /// those from before. Blocks on the disk.
+    pub fn collect(settings: &PostgresSettings, earlier: Option<Self>) -> Self {
+        let (data_dir, file) = (&settings.data_dir, saved_file(&settings.data_dir));
+        let has_data = replaced_data::has_own_data(data_dir);
+        if !has_data || unfinished_rewind::find(data_dir).is_some() {
+            let saved = || serde_json::from_slice(&std::fs::read(&file).ok()?).ok();
+            let present = || has_data.then(|| Self::read(settings));
+            return earlier.or_else(saved).or_else(present).unwrap_or_default();
+        }
+        let own = Self::read(settings);
+        let saved = kept_dir::create(&kept_dir::path(data_dir))
+            .and_then(|()| replace(&file, &serde_json::to_vec(&own)?, 0o600));
+        if let Err(why) = saved {
+            tracing::warn!(target: "hathi::postgres", "the member's own files are kept in memory only: {why}");
+        }
+        own
+    }
+
+    /// Removes the saved files, because they are in their places again. Blocks on the disk.
+    pub fn forget(data_dir: &Path) -> io::Result<()> {
+        hathi_disk::remove(&saved_file(data_dir))?;
+        // It stays if it has WAL.
+        let _ = std::fs::remove_dir(kept_dir::path(data_dir));
+        Ok(())
+    }
+
+    /// Reads the files that the user wrote and that the agent's configuration does not replace.
+    fn read(settings: &PostgresSettings) -> Self {
+        let (data_dir, mut named) = (&settings.data_dir, NamedFiles::find(settings));
+        for file in AccessFile::ALL.into_iter().filter(|it| !it.configured(settings).is_empty()) {
+            named.included.remove(&file.path(settings));
         }
         // The record of the last start is useful to its own member only. (PG-543)
-        paths.push(record_file(settings));
-        let own = |path: PathBuf| {
-            let text = std::fs::read_to_string(&path).ok()?;
+        named.included.insert(record_file(settings));
+        let mut configuration = read_files(data_dir, named.included);
+        configuration.retain(|_, content| match content {
             // A power failure may leave a file of zeros.
-            let is_own = !text.trim().is_empty() && !text.contains('\0') && !is_generated(&text);
-            is_own.then_some((path, text))
-        };
-        let files = paths.into_iter().filter_map(own).collect();
-        Self { major: major_version(&settings.data_dir), files }
+            Content::File { bytes, .. } => {
+                !bytes.contains(&0) && !is_generated(&String::from_utf8_lossy(bytes))
+            }
+            Content::Link(_) => true,
+        });
+        // It may also leave an empty one, and nobody gets in without rules.
+        let rules = AccessFile::PgHba.path(settings);
+        if matches!(configuration.get(&rules), Some(Content::File { bytes, .. }) if bytes.trim_ascii().is_empty())
+        {
+            configuration.remove(&rules);
+        }
+        Self {
+            major: major_version(data_dir),
+            configuration,
+            directories: named
+                .directories
+                .into_iter()
+                .filter(|it| is_users(data_dir, it))
+                .collect(),
+            others: read_files(data_dir, named.others),
+        }
     }
 
     /// Writes the files back where the copy replaced them. Blocks on the disk.
@@ -53,21 +109,89 @@ impl PreservedFiles {
     /// # Errors
     /// A file that cannot be written.
     pub fn restore(&self, settings: &PostgresSettings) -> io::Result<()> {
+        self.restore_others()?;
         if self.major != major_version(&settings.data_dir) {
             return Ok(());
         }
-        for (path, text) in &self.files {
-            if *path == record_file(settings) {
-                replace_if_changed(path, text.as_bytes(), 0o600)?;
-                continue;
+        for directory in &self.directories {
+            create_directory(directory)?;
+            let is_foreign = |file: &PathBuf| {
+                file.extension().is_some_and(|it| it == "conf")
+                    && !self.configuration.contains_key(file)
+                    && !self.others.contains_key(file)
+            };
+            list(directory).filter(is_foreign).try_for_each(fs_err::remove_file)?;
+        }
+        write_files(&self.configuration)
+    }
+
+    /// Writes only the certificates, keys and scripts back. Blocks on the disk.
+    pub fn restore_others(&self) -> io::Result<()> {
+        write_files(&self.others)
+    }
+}
+
+/// Reads those of these files that are in the data directory, and those to which they link. A copy touches no others.
+fn read_files(data_dir: &Path, paths: impl IntoIterator<Item = PathBuf>) -> Files {
+    let (mut files, mut left) = (Files::new(), Vec::from_iter(paths));
+    while let Some(path) = left.pop().map(|path| resolve(&path, "")) {
+        if !is_users(data_dir, &path) || files.contains_key(&path) {
+            continue;
+        }
+        // A link on the way is kept as a link. Files elsewhere are not written through it.
+        let inner = path.ancestors().take_while(|it| is_users(data_dir, it));
+        if let Some((link, target)) = inner.filter_map(|it| Some((it, it.read_link().ok()?))).last()
+        {
+            let real = path.canonicalize().ok().zip(data_dir.canonicalize().ok());
+            left.extend(
+                real.and_then(|(real, top)| Some(data_dir.join(real.strip_prefix(top).ok()?))),
+            );
+            files.insert(link.to_owned(), Content::Link(target));
+        } else if let Ok(file) = path.metadata()
+            && file.is_file()
+            && file.len() <= MAX_FILE_BYTES
+            && let Ok(bytes) = std::fs::read(&path)
+        {
+            // PostgreSQL lets the group read a key only if that belongs to root.
+            let is_own = file.uid() == rustix::process::geteuid().as_raw();
+            let mode = file.mode() & if is_own { 0o777 } else { 0o700 };
+            files.insert(path, Content::File { bytes, mode });
+        }
+    }
+    files
+}
+
+fn create_directory(directory: &Path) -> io::Result<()> {
+    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
+    created.map_err(hathi_disk::with_path(directory))
+}
+
+fn write_files(files: &Files) -> io::Result<()> {
+    for (path, content) in files {
+        create_directory(hathi_disk::parent(path))?;
+        match content {
+            Content::Link(target) if path.read_link().is_ok_and(|it| it == *target) => {}
+            Content::Link(target) => {
+                std::fs::remove_dir_all(path).or_else(|_| hathi_disk::remove(path))?;
+                symlink(target, path).and_then(|()| hathi_disk::sync_parent(path))?;
             }
-            if replace_if_changed(path, text.as_bytes(), mode_for(&settings.data_dir, path))? {
-                let path = path.display();
-                tracing::info!(target: "hathi::postgres", "{path} stays as it was on this node");
+            Content::File { bytes, mode } => {
+                if path.is_symlink() {
+                    fs_err::remove_file(path)?;
+                }
+                if replace_if_changed(path, bytes, *mode)? && !path.ends_with(LAST_START_FILE) {
+                    tracing::info!(target: "hathi::postgres", "{} stays as it was on this node", path.display());
+                }
+                // A file of another user has stayed as it was.
+                let file = path.metadata()?;
+                if file.mode() & 0o777 != *mode && file.uid() == rustix::process::geteuid().as_raw()
+                {
+                    fs_err::set_permissions(path, PermissionsExt::from_mode(*mode))?;
+                }
             }
         }
-        Ok(())
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -104,5 +228,52 @@ mod tests {
         write("pg_hba.conf", "theirs\n");
         own.restore(&settings).unwrap();
         assert_eq!(read("pg_hba.conf"), "theirs\n", "another major version");
+    }
+
+    #[test]
+    fn each_named_file_comes_back_after_the_end_of_the_agent() {
+        let root = tempfile::tempdir().unwrap();
+        let data = root.path().join("data");
+        let write = |name: &str, bytes: &[u8]| {
+            create_directory(hathi_disk::parent(&data.join(name))).unwrap();
+            std::fs::write(data.join(name), bytes).unwrap();
+        };
+        let mut settings = PostgresSettings::new("a", "s", &data, 5432);
+        settings.parameters.insert("krb_server_keyfile".into(), "FILE:keytab".into());
+        settings.parameters.insert("archive_command".into(), "./ship.sh %p".into());
+        let files: [(&str, &[u8]); 10] = [
+            ("postgresql.base.conf", b"include 'tuning.conf' # gr\xf6\xdfer\ninclude_dir 'conf.d'"),
+            ("tuning.conf", b""),
+            ("conf.d/tls.conf", b"ssl_ca_file = 'tls/../ca.crt'"),
+            ("ca.crt", b"ca"),
+            ("pg_hba.conf", b"host all @admins all reject"),
+            ("admins", b"me"),
+            ("keytab", b"\x05\x02\0\xff"),
+            ("ship.sh", b"true"),
+            ("server.key", b"key"),
+            ("tls/1.crt", b"certificate"),
+        ];
+        write("PG_VERSION", b"16\n");
+        write("notes", b"mine");
+        files.iter().for_each(|(name, bytes)| write(name, bytes));
+        symlink("tls/1.crt", data.join("server.crt")).unwrap();
+        std::fs::set_permissions(data.join("ship.sh"), PermissionsExt::from_mode(0o700)).unwrap();
+        PreservedFiles::collect(&settings, None);
+
+        std::fs::remove_dir_all(&data).unwrap();
+        let own = PreservedFiles::collect(&settings, None);
+        write("PG_VERSION", b"16\n");
+        for name in ["server.crt", "server.key", "conf.d/big.conf", "notes"] {
+            write(name, b"theirs");
+        }
+        own.restore(&settings).unwrap();
+        let more = [("server.crt", &b"certificate"[..]), ("notes", b"theirs")];
+        for (name, bytes) in files.into_iter().chain(more) {
+            assert_eq!(std::fs::read(data.join(name)).unwrap(), bytes, "{name}");
+        }
+        assert!(data.join("server.crt").is_symlink() && !data.join("conf.d/big.conf").exists());
+        assert_eq!(data.join("ship.sh").metadata().unwrap().mode() & 0o777, 0o700);
+        PreservedFiles::forget(&data).unwrap();
+        assert_eq!(list(root.path()).count(), 1);
     }
 }

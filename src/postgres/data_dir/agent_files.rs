@@ -32,6 +32,9 @@ pub const DIFFERENCES_FILE: &str = "pgsql_tmp.hathi.differences";
 pub const PROGRAMS_FILE: &str = "pgsql_tmp.hathi.programs";
 pub const STAGE_DIR: &str = "pgsql_tmp.hathi.delta";
 pub const UNUSED_COPY_FILE: &str = "pgsql_tmp.hathi.unused_copy";
+/// Has what must outlast a rewind, if there is no place beside the data directory. pg_rewind removes all that its source
+/// lacks, but leaves a path with `.DS_Store` alone, since the minor releases of May 2024.
+pub const KEPT_DIR: &str = "pgsql_tmp.hathi.kept.DS_Store";
 /// Marks an unfinished rewind. The timeline and the name of the source follow.
 pub const REWIND_PREFIX: &str = "pgsql_tmp.hathi.rewind.";
 

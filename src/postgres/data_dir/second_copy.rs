@@ -1,8 +1,9 @@
-//! Checks that there is room for a second copy of the data, beside the ones that a restore keeps. (PG-924)
+//! Checks that there is room for a second copy of the data, beside the ones that a restore or a new copy keeps. (PG-924)
 
 use crate::atomic_files::linked_directories;
 use crate::disk_space;
 use hathi_dcs::Deadline;
+use hathi_process::directory_lock::is_mount_point;
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -13,13 +14,17 @@ const RESERVE_BYTES: u64 = 16 << 20;
 /// The most WAL that is counted: the default of `max_wal_size`. A new copy has no backlog for slots or for the archive.
 const MAX_WAL_BYTES: u64 = 1 << 30;
 
-/// Measures each file system that has the data directory, the WAL or a tablespace. It takes the size of the present data for that of the backup,
-/// whose size is not known. Files that were not reached at `by` do not count. Blocks on the disk.
+/// Measures each file system that has the data directory, the WAL or a tablespace. It takes the size of the present data for that of the copy,
+/// and `growth` more bytes in the data directory. Files that were not reached at `by` do not count. Blocks on the disk.
 ///
 /// # Errors
 /// The room that is missing or unknown, as a line for the operator.
-pub fn check_room(data_dir: &Path, by: Deadline) -> Result<(), String> {
-    for (place, needed) in needs(data_dir, by)? {
+pub fn check_room(data_dir: &Path, growth: u64, by: Deadline) -> Result<(), String> {
+    let device = |path: &Path| fs::metadata(path).map(|it| it.dev()).ok();
+    for (place, mut needed) in needs(data_dir, by)? {
+        if device(&place) == device(data_dir) {
+            needed += growth;
+        }
         let Some((_, space)) = disk_space::read(&place).into_iter().next() else { continue };
         let free = space.map_err(|why| unknown(&place, &why))?.free;
         if free < needed {
@@ -32,7 +37,7 @@ pub fn check_room(data_dir: &Path, by: Deadline) -> Result<(), String> {
         }
     }
     if by.left().is_zero() {
-        tracing::warn!(target: "hathi::postgres", "the room for the restore was checked only for a part of the files");
+        tracing::warn!(target: "hathi::postgres", "the room for a second copy was checked only for a part of the files");
     }
     Ok(())
 }
@@ -55,7 +60,7 @@ fn needs(data_dir: &Path, by: Deadline) -> Result<Vec<(PathBuf, u64)>, String> {
     for part in &parts {
         let device = fs::metadata(part).map_err(|why| unknown(part, &why))?.dev();
         let limit = if wal.as_ref() == Some(part) { MAX_WAL_BYTES } else { u64::MAX };
-        let place = part.parent().unwrap_or(part).to_owned();
+        let place = part.parent().filter(|_| !is_mount_point(part)).unwrap_or(part).to_owned();
         let (_, needed) = by_device.entry(device).or_insert((place, RESERVE_BYTES));
         *needed += size(part, &parts, by).min(limit);
     }
@@ -104,6 +109,6 @@ mod tests {
         let by = Deadline::in_ms(60_000);
         let found: Vec<u64> = needs(&data, by).unwrap().into_iter().map(|it| it.1).collect();
         assert_eq!(found, [expected]);
-        assert_eq!(check_room(&root.join("absent"), by), Ok(()));
+        assert_eq!(check_room(&root.join("absent"), 0, by), Ok(()));
     }
 }

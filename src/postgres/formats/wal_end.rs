@@ -15,7 +15,7 @@ use hathi_model::observation::{LaterTimeline, WalEnd};
 use hathi_model::upstream::TimelineEnd;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The sizes of the header of a page, and of that of the first page of a segment.
 const PAGE_HEADER_BYTES: u64 = 24;
@@ -23,6 +23,11 @@ const LONG_PAGE_HEADER_BYTES: u64 = 40;
 /// Flags of a page: it begins with the rest of a record; it takes the place of such a rest, which a crash has cut off.
 const CONTINUES_RECORD: u16 = 0x1;
 const OVERWRITES_REST: u16 = 0x8;
+/// The resource manager of transactions, and its records for a commit and for that of a prepared transaction.
+const TRANSACTION: u8 = 1;
+const COMMITS: [u8; 2] = [0x00, 0x30];
+/// The beginning of the year 2000, from which PostgreSQL counts, in seconds since 1970.
+const EPOCH: i64 = 946_684_800;
 /// The most bytes that are read at once.
 const CHUNK_BYTES: u64 = 32 * PAGE_BYTES;
 
@@ -88,7 +93,7 @@ fn walk(wal: &Path, timelines: &[(Timeline, Lsn)], from: Lsn) -> Option<WalEnd> 
     let (mut end, mut max_sent) = (at, at);
     loop {
         match pages.read_record(at, previous, &mut max_sent) {
-            Step::Record { begin, next } => (previous, at, end) = (Some(begin), next, next),
+            Step::Record { begin, next, .. } => (previous, at, end) = (Some(begin), next, next),
             Step::Overwritten { next } => at = next,
             Step::End => break,
         }
@@ -97,11 +102,81 @@ fn walk(wal: &Path, timelines: &[(Timeline, Lsn)], from: Lsn) -> Option<WalEnd> 
     Some(WalEnd { timeline, lsn: Lsn(end), max_sent_lsn: Lsn(max_sent.max(end)) })
 }
 
+/// The commits in a part of the WAL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Commits {
+    pub count: u64,
+    /// In seconds since 1970.
+    pub first_at: i64,
+    pub last_at: i64,
+    /// The position of the first record that was read.
+    pub start: Lsn,
+    /// The files from there to the last commit.
+    pub segments: Vec<PathBuf>,
+}
+
+/// Returns the commits from the record at `from` to the end of the WAL, as far as their segments are there. `timelines`: the
+/// newest first, each with its end. `None`: there are none. Blocks on the disk.
+pub fn find_commits(
+    wal: &Path,
+    timelines: &[(Timeline, Lsn)],
+    from: Lsn,
+    end: Lsn,
+) -> Option<Commits> {
+    let last = end.0.checked_sub(1).filter(|last| *last >= from.0)?;
+    let size =
+        timelines.iter().find_map(|(timeline, _)| segment_bytes(wal, *timeline, Lsn(last)))?;
+    let mut pages = Pages { wal, timelines, size, chunk: Vec::new(), chunk_at: 0 };
+    let numbers = (from.0 / size..=last / size).rev();
+    let oldest = numbers.take_while(|number| pages.open(number * size).is_some()).last()?;
+    let start = if oldest == from.0 / size { from.0 } else { pages.first_record(oldest * size)? };
+    let (mut at, mut previous) = (start, None);
+    let (mut count, mut first_at, mut last_at, mut needed) = (0, i64::MAX, i64::MIN, start);
+    loop {
+        match pages.read_record(at, previous, &mut 0) {
+            Step::Record { begin, next, committed_at } => {
+                (previous, at) = (Some(begin), next);
+                if let Some(time) = committed_at {
+                    (count, needed) = (count + 1, next);
+                    (first_at, last_at) = (first_at.min(time), last_at.max(time));
+                }
+            }
+            Step::Overwritten { next } => at = next,
+            Step::End => break,
+        }
+    }
+    let segments = (oldest..needed.div_ceil(size)).filter_map(|number| {
+        let (timeline, _) = pages.open(number * size)?;
+        Some(wal.join(segment_name(timeline, Lsn(number * size), size)))
+    });
+    let segments = segments.collect();
+    (count > 0).then_some(Commits { count, first_at, last_at, start: Lsn(start), segments })
+}
+
+/// Returns the time in the body of a commit, which is the beginning of its main data. Each header before those has a tag:
+/// the origin, the top transaction, and last the length of the data in its long or short form.
+fn commit_time(mut body: &[u8]) -> Option<i64> {
+    loop {
+        let (length, is_last) = match body.first()? {
+            252 => (5, false),
+            253 => (3, false),
+            254 => (5, true),
+            255 => (2, true),
+            _ => return None,
+        };
+        body = body.get(length..)?;
+        if is_last {
+            return Some(i64::from_ne_bytes(number(body, 0)?) / 1_000_000 + EPOCH);
+        }
+    }
+}
+
 /// What is at a position of the WAL.
 enum Step {
     Record {
         begin: u64,
         next: u64,
+        committed_at: Option<i64>,
     },
     /// The beginning of a record whose rest a crash has cut off. The WAL goes on at `next`.
     Overwritten {
@@ -187,6 +262,7 @@ impl Pages<'_> {
     /// the record fills.
     fn read_record(&mut self, at: u64, previous: Option<u64>, max_sent: &mut u64) -> Step {
         let mut header = [0_u8; HEADER_BYTES];
+        let mut body = [0_u8; 24];
         let (mut position, mut begin, mut length, mut done, mut crc) = (at, at, 0, 0, crc32c(&[]));
         while done == 0 || done < length {
             let page_at = position - position % PAGE_BYTES;
@@ -212,6 +288,8 @@ impl Pages<'_> {
             let (of_header, of_body) =
                 bytes.split_at(bytes.len().min(HEADER_BYTES.saturating_sub(done)));
             header[done.min(HEADER_BYTES)..][..of_header.len()].copy_from_slice(of_header);
+            let unfilled = body.iter_mut().skip(done.saturating_sub(HEADER_BYTES));
+            unfilled.zip(of_body).for_each(|(to, from)| *to = *from);
             crc = crc32c_append(crc, of_body);
             done += bytes.len();
             position += bytes.len() as u64;
@@ -230,8 +308,10 @@ impl Pages<'_> {
             return Step::End;
         }
         let is_switch = header[17] == XLOG && header[16] & 0xF0 == SWITCH;
+        let is_commit = header[17] == TRANSACTION && COMMITS.contains(&(header[16] & 0x70));
         Step::Record {
             begin,
+            committed_at: is_commit.then(|| commit_time(&body)).flatten(),
             next: position.next_multiple_of(if is_switch { self.size } else { 8 }),
         }
     }

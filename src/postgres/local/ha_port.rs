@@ -219,6 +219,23 @@ impl Postgres for LocalPostgres {
         self.delta_copier.copy_delta(request).await
     }
 
+    async fn find_lack_of_room(
+        &self,
+        source: &Upstream,
+        method: CloneMethod,
+        by: Deadline,
+    ) -> Option<String> {
+        self.cloner.find_lack_of_room(source, method, by).await
+    }
+
+    async fn prove_source(&self, source: &Upstream, method: CloneMethod) -> Result<(), PgError> {
+        self.cloner.prove_source(source, method).await
+    }
+
+    async fn keep_diverged_wal(&self, source: &Upstream) {
+        hathi_postgres_copy::kept_wal::keep(&self.data_dir, &self.server.settings(), source).await;
+    }
+
     async fn clone_from(&self, source: &Upstream, by: CloneMethod) -> Result<(), PgError> {
         self.cloner.copy_from(source, by).await
     }

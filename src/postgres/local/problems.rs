@@ -1,11 +1,16 @@
 //! Finds the problems of the local server that need an operator. (PG-620)
 
 use crate::assembly::LocalPostgres;
-use hathi_dcs::{State, Timeline, Unfit};
+use hathi_dcs::{Deadline, State, Timeline, Unfit};
 use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
 use hathi_model::problem::{Problem, ProblemKind};
-use hathi_postgres_data_dir::{archive_backlog, disk_space, wal_link};
+use hathi_postgres_copy::kept_wal;
+use hathi_postgres_data_dir::stray_files::{self, Fault};
+use hathi_postgres_data_dir::{
+    archive_backlog, disk_space, major_version, replaced_data, wal_link,
+};
 use std::io;
+use std::path::PathBuf;
 use std::time::SystemTime;
 
 impl LocalPostgres {
@@ -79,6 +84,56 @@ impl LocalPostgres {
         let link = || self.supervisor.postmaster().and_then(|_| wal_link::problem(data_dir));
         let space = self.space_problem().or_else(link);
         space.into_iter().chain(archive).chain(self.read_only_disk_problem()).collect()
+    }
+
+    /// Returns the problem of files at which a rewind or a copy would fail. Blocks on the disk.
+    pub fn stray_file_problem(&self) -> Option<Problem> {
+        let settings = self.server.settings();
+        let data_dir = &settings.data_dir;
+        // Other problems tell of a directory that cannot be written at all.
+        if disk_space::find_unwritable(data_dir).is_some() {
+            return None;
+        }
+        let mut found = stray_files::find(data_dir);
+        found.retain(|(fault, path)| match fault {
+            // pg_basebackup does not look at the top of the other volumes.
+            Fault::Unreadable if path.starts_with("pg_wal") => settings.use_pg_rewind,
+            Fault::Unreadable if path.starts_with("pg_tblspc") && path.iter().count() == 3 => {
+                settings.use_pg_rewind
+            }
+            Fault::Unreadable => true,
+            Fault::Unwritable | Fault::UnwritableDirectory | Fault::Link => settings.use_pg_rewind,
+            Fault::Special => settings.use_pg_rewind && major_version(data_dir) >= 15,
+            Fault::ReadOnly => false,
+        });
+        let describe = |(fault, path): &(Fault, PathBuf)| {
+            format!("{} {}", data_dir.join(path).display(), fault.describe())
+        };
+        let mut lines = Vec::from_iter(found.iter().take(3).map(describe));
+        lines.extend((found.len() > 3).then(|| "there are more such files".to_owned()));
+        (!lines.is_empty()).then(|| Problem::new(ProblemKind::StrayFile, &lines.join("; ")))
+    }
+
+    /// Removes what rewinds and copies have kept and is no longer needed, and returns a line for each of the rest. Blocks on
+    /// the disk.
+    pub fn prune_kept_data(&self) -> Vec<String> {
+        let data_dir = &self.server.settings().data_dir;
+        let mut lines = kept_wal::prune_and_list(data_dir)
+            .unwrap_or_else(|why| vec![format!("the kept WAL cannot be read or removed: {why}")]);
+        if self.server.state() == State::Running
+            && let Err(why) = replaced_data::remove_if_obsolete(data_dir)
+        {
+            lines.push(format!("the data from before the last copy cannot be removed: {why}"));
+        }
+        lines.extend(replaced_data::find(data_dir).map(|old| {
+            format!("the old data are kept in {} until the new copy is consistent", old.display())
+        }));
+        lines
+    }
+
+    /// Gives the member its old data again if an earlier agent has ended during a copy.
+    pub async fn undo_unfinished_copy(&self, by: Deadline) {
+        self.cloner.undo_unfinished_copy(by).await;
     }
 
     /// Returns the problem of a file system on which the running server cannot write. Blocks on the disk. (PG-964)

@@ -3,7 +3,7 @@
 
 use super::{cluster, impatient_cluster, options};
 use hathi_test_support::check::Loss;
-use hathi_test_support::{Cluster, Store, Writers, check, sql, stall};
+use hathi_test_support::{Cluster, Store, Writers, check, stall};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
@@ -116,8 +116,8 @@ async fn killed_and_back(
 }
 
 /// A former primary is being rewound when the new primary dies. It holds half of each, so it must not start with
-/// that, and copies the third member, although no option permits to remove its data. The fetch of the files is
-/// forbidden on the source, so that pg_rewind always ends after its first changes, on a machine of any speed.
+/// that, and copies the third member, although no option permits to remove its data. A relation of the source
+/// cannot be read, so that pg_rewind always ends after its first changes, on a machine of any speed.
 ///
 /// Proves HA-350 and PG-160 on a real cluster.
 pub async fn source_of_a_rewind_lost(store: Store) {
@@ -129,13 +129,15 @@ pub async fn source_of_a_rewind_lost(store: Store) {
     cluster.kill_node(old);
     let source = cluster.another_leader(old).await;
     writers.accepts_after(Instant::now()).await.expect("a write");
-    let fetch = "REVOKE EXECUTE ON FUNCTION pg_read_binary_file(text, bigint, bigint, boolean) \
-                 FROM rewind_user";
-    cluster.wait("the source refuses", || sql::query(cluster.nodes[source].pg(), fetch)).await;
+    let relation = cluster.nodes[source].data().join("base/1/999999");
+    std::fs::write(&relation, [0; 8192]).unwrap();
+    std::fs::set_permissions(&relation, std::os::unix::fs::PermissionsExt::from_mode(0o000))
+        .unwrap();
     cluster.start_agent(old);
     cluster.logged(old, "pg_rewind: need to copy").await;
     let second = Instant::now();
     cluster.kill_node(source);
+    std::fs::remove_file(relation).unwrap();
     let last = cluster
         .wait("a third leader", || async {
             match cluster.leader().await? {

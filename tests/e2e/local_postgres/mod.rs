@@ -11,6 +11,7 @@ mod detach;
 mod monitoring;
 mod new;
 mod node;
+mod old_data;
 mod releases;
 mod replay;
 mod restore;

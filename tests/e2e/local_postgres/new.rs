@@ -188,6 +188,10 @@ async fn custom_replica_methods_are_tried_in_order() {
         error.to_string().ends_with("status: 1; the agent's log has its output"),
         "PG-461, PG-661: {error}"
     );
+    let has = |name: &str| node.data().join(name).exists();
+    assert!(has("PG_VERSION") && !has("base"), "the old data are back");
+    node.pg.remove_data_dir().await.unwrap();
+    node.pg.clone_from(&node.upstream(), CloneMethod::ConfiguredMethods).await.unwrap_err();
     assert!(!node.data().exists(), "nothing is left of a failed copy");
     node.change(|settings| {
         for method in settings.replica_methods.values_mut() {

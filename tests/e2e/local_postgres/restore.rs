@@ -259,15 +259,17 @@ async fn a_copy_into_directories_that_are_not_empty() {
     copy().await.unwrap();
     assert_eq!(std::fs::read_link(beta.data().join("pg_wal")).unwrap(), wal);
 
-    let own = "host all me 10.9.8.7/32 scram-sha-256\n";
-    std::fs::write(beta.data().join("pg_hba.conf"), own).unwrap();
-    copy().await.unwrap();
-    assert_eq!(std::fs::read_to_string(beta.data().join("pg_hba.conf")).unwrap(), own);
-
     std::fs::remove_dir_all(beta.data()).unwrap();
     std::fs::write(wal.join("thesis.odt"), "").unwrap();
     let why = copy().await.unwrap_err().to_string();
     // The option is named before pg_basebackup runs, so there is no second attempt.
     assert!(why.contains("thesis.odt") && why.contains("waldir"), "{why}");
     assert!(wal.join("thesis.odt").exists());
+    std::fs::remove_file(wal.join("thesis.odt")).unwrap();
+    copy().await.unwrap();
+
+    let own = "host all me 10.9.8.7/32 scram-sha-256\n";
+    std::fs::write(beta.data().join("pg_hba.conf"), own).unwrap();
+    copy().await.unwrap();
+    assert_eq!(std::fs::read_to_string(beta.data().join("pg_hba.conf")).unwrap(), own);
 }

@@ -6,6 +6,7 @@ use hathi_model::effects::{CloneMethod, StartMode, StopMode};
 use hathi_model::observation::UnfinishedRewind;
 use hathi_model::ports::Postgres;
 use hathi_test_support::postgresql;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 /// Makes one test for each major version: they run in parallel, and a failure names the version.
@@ -40,9 +41,9 @@ on_each_release! {
     past_a_fork_on_19 = 19,
 }
 
-/// The function with which pg_rewind fetches the files, after its first changes to the target.
+/// The function with which pg_rewind fetches the files.
 const FETCH: &str = "FUNCTION pg_read_binary_file(text, bigint, bigint, boolean)";
-/// The one with which it reads the control file of the source, before that.
+/// The one with which it reads the control file of the source.
 const FETCH_CONTROL: &str = "FUNCTION pg_read_binary_file(text)";
 
 /// As long as pg_rewind has changed nothing, its failure leaves a directory that can be started. Afterwards the
@@ -76,15 +77,21 @@ async fn a_rewind_is_cut_short(major: u32, programs: &Path) {
         let whom = if yes { "TO" } else { "FROM" };
         beta.sql(&format!("{change} EXECUTE ON {what} {whom} rewinder")).await;
     };
-    allow(FETCH_CONTROL, false).await;
-    let refused = alpha.pg.rewind(&beta.upstream()).await.unwrap_err().to_string();
-    assert!(refused.contains("permission denied"), "{refused}");
-    assert_eq!(alpha.observe().await.unfinished_rewind, None, "nothing was written on {major}");
-    allow(FETCH_CONTROL, true).await;
+    for function in [FETCH, FETCH_CONTROL] {
+        allow(function, false).await;
+        let refused = alpha.pg.rewind(&beta.upstream()).await.unwrap_err().to_string();
+        assert!(refused.contains("permission denied"), "{refused}");
+        assert_eq!(alpha.observe().await.unfinished_rewind, None, "nothing was written on {major}");
+        allow(function, true).await;
+    }
 
-    allow(FETCH, false).await;
+    // The check before the rewind does not open the files of relations.
+    let relation = beta.data().join("base/1/999999");
+    std::fs::write(&relation, [0; 8192]).unwrap();
+    std::fs::set_permissions(&relation, PermissionsExt::from_mode(0o000)).unwrap();
     let cut = alpha.pg.rewind(&beta.upstream()).await.unwrap_err().to_string();
-    assert!(cut.contains("permission denied"), "{cut}");
+    std::fs::remove_file(relation).unwrap();
+    assert!(cut.contains("Permission denied"), "{cut}");
     let unfinished = UnfinishedRewind { source: "beta".into(), timeline: Timeline(2) };
     assert_eq!(alpha.observe().await.unfinished_rewind, Some(unfinished.clone()), "{major}");
     let next = alpha.another_agent();
@@ -102,7 +109,6 @@ async fn a_rewind_is_cut_short(major: u32, programs: &Path) {
     assert!(refused.contains("so none to gamma"), "{refused}");
     assert_eq!(next.observe().await.unfinished_rewind, Some(unfinished), "{major}");
 
-    next.pg.remove_data_dir().await.unwrap();
     next.pg.clone_from(&beta.upstream(), CloneMethod::ConfiguredMethods).await.unwrap();
     assert_eq!(next.observe().await.unfinished_rewind, None);
     next.pg.start(StartMode::AsStandby(Some(beta.upstream())), soon()).await.unwrap();

@@ -15,7 +15,7 @@ use hathi_postgres_data_dir::atomic_files::{mode_for, remove_tree, replace};
 use hathi_postgres_data_dir::blocking::run_blocking_until;
 use hathi_postgres_data_dir::restore_progress::{self, RestoreStep};
 use hathi_postgres_data_dir::{
-    major_version, old_data, second_copy, unfinished_copy, upgraded_data, wal_link,
+    major_version, old_data, replaced_data, second_copy, unfinished_copy, upgraded_data, wal_link,
 };
 use hathi_postgres_formats::file_bytes;
 use hathi_postgres_formats::included_files::name;
@@ -53,7 +53,7 @@ impl Bootstrapper {
             let method = method.transpose()?;
             method.as_ref().map(check_program).transpose()?;
             let places = old_data::check(&settings.data_dir, &id)?;
-            second_copy::check_room(&settings.data_dir, measure_by)?;
+            second_copy::check_room(&settings.data_dir, 0, measure_by)?;
             Ok(RestoreCheck::Ready {
                 old_data: places.iter().map(|place| place.display().to_string()).collect(),
                 missing_majors,
@@ -75,7 +75,7 @@ impl Bootstrapper {
         let operations = self.server.active_settings.operations();
         let make_room = move |data_dir: &Path| {
             upgraded_data::make_room(data_dir, &operations);
-            Ok(())
+            replaced_data::settle(data_dir)
         };
         self.data_dir.change(OPERATION, make_room).await?;
         let result = match work.clone() {
@@ -152,6 +152,7 @@ impl Bootstrapper {
         let mut method = method.map_err(|why| PgError::failed(OPERATION, why.into_line()))?;
         self.server.set_state(State::CustomBootstrap);
         self.server.set_role(Role::Uninitialized);
+        self.copy_target.preserve_own_files(settings).await;
         let begun = id.clone();
         let needs_command = self.data_dir.change(OPERATION, move |data_dir| {
             old_data::mark_begun(data_dir, Some(&begun))?;
@@ -167,6 +168,8 @@ impl Bootstrapper {
         });
         if needs_command.await? {
             self.run_custom(settings, &method).await?;
+            // The configuration is that of the backup, and its certificate may be another member's.
+            self.copy_target.restore_own_files(settings, |own, _| own.restore_others()).await?;
             let (settings, method, target) = (settings.clone(), method.clone(), target.clone());
             let control = self.data_dir.control_file(Deadline::in_ms(60_000)).await;
             let old_dir = old_data::place(&settings.data_dir, &id);
@@ -187,6 +190,7 @@ impl Bootstrapper {
             old_data::mark_origin(data_dir, &id)?;
             restore_progress::remove_record(data_dir)
         };
+        self.copy_target.forget_own_files().await?;
         self.data_dir.change(OPERATION, finish).await
     }
 }

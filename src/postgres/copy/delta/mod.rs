@@ -18,7 +18,7 @@ mod incremental_file;
 mod manifest;
 pub mod page_lsns;
 mod relation_files;
-mod source;
+pub(crate) mod source;
 
 use hathi_disk::with_path;
 use std::collections::BTreeSet;

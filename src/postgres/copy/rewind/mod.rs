@@ -2,9 +2,11 @@
 //! (PG-153 … PG-158)
 
 pub mod divergence;
+mod file_check;
 
 use crate::basebackup::option_word;
 use crate::copy_target::CopyTarget;
+use crate::preserved_files::PreservedFiles;
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
 use hathi_model::observation::{ControlState, UnfinishedRewind};
@@ -85,6 +87,7 @@ impl Rewinder {
                 }
                 let rewind =
                     UnfinishedRewind { source: source.name.clone(), timeline: history.timeline };
+                self.check_files(source).await?;
                 self.recover_standby(source, &rewind).await?;
                 unfinished = Some(rewind);
             }
@@ -106,16 +109,28 @@ impl Rewinder {
             );
             return Err(PgError::failed(OPERATION, why));
         }
+        self.check_files(source).await?;
         self.data_dir.mark_rewind(&rewind).await?;
         let mut is_half_written = unfinished.is_some();
         let result = self.run_rewind(&settings, &info, &passfile, &mut is_half_written).await;
         if result.is_ok() || !is_half_written {
+            // Before the mark goes, because the next agent would take the source's files for the member's own.
+            self.copy_target.restore_own_files(&settings, PreservedFiles::restore).await?;
             self.data_dir.clear_rewind_mark().await?;
         }
         result?;
         self.archiver.mark_replaced_done(&settings).await;
         request_wal_record(&self.server.settings(), source, Deadline::in_ms(3000)).await; // PG-522
         Ok(())
+    }
+
+    async fn check_files(&self, source: &Upstream) -> Result<(), PgError> {
+        tokio::select! {
+            checked = file_check::check_files(&self.server, source) => {
+                checked.map_err(|why| PgError::failed("the check before pg_rewind", why))
+            }
+            () = self.server.cancel.wait() => Err(PgError::Cancelled),
+        }
     }
 
     /// Runs the program until it has all WAL of this server that it needs. `is_half_written` is whether an
@@ -250,7 +265,7 @@ impl Rewinder {
         let slots = read_own_slots(&settings).await;
         self.rewind_to(source).await?;
         restore_slots(&self.server, &settings, slots, source).await;
-        self.copy_target.restore_own_files(&settings).await
+        self.copy_target.forget_own_files().await
     }
 }
 

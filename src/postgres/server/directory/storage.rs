@@ -183,7 +183,7 @@ impl DataDirectory {
 }
 
 /// Returns the last checkpoint of a server that does not run, and how far its data are known to follow the WAL.
-fn replay_start(control: &ControlFile) -> (WalPosition, WalPosition) {
+pub fn replay_start(control: &ControlFile) -> (WalPosition, WalPosition) {
     let from = WalPosition { timeline: control.checkpoint_timeline, lsn: control.checkpoint };
     let timeline = from.timeline.max_known(control.min_recovery_timeline);
     (from, WalPosition { timeline, lsn: from.lsn.max(control.min_recovery_end) })

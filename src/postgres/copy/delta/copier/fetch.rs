@@ -1,19 +1,20 @@
 //! Fetches an incremental backup into the stage, with PostgreSQL's own programs. (PG-633)
 
-use crate::basebackup::{basebackup_command, basebackup_words, idle_limit};
+use crate::basebackup::{basebackup_command, basebackup_words, idle_limit, program_version};
 use crate::copy_progress::{Measurements, mapped_tablespace, pause_after};
 use crate::copy_slot::{HeldWal, prepare_copy_slot};
 use crate::delta::copier::plan::DeltaPlan;
 use crate::delta::copier::{DeltaCopier, DeltaFailure};
 use crate::delta::manifest;
+use crate::delta::source::SourceFacts;
 use hathi_dcs::{CopyProgress, CopyStep, boottime};
 use hathi_disk::on_disk;
 use hathi_model::delta_copy::{DeltaReason, DeltaRequest};
-use hathi_pgclient::conninfo::Conninfo;
+use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
 use hathi_postgres_data_dir::delta_stage::{Stage, target_option};
 use hathi_postgres_data_dir::disk_space::copied_bytes;
+use hathi_postgres_settings::PostgresSettings;
 use hathi_postgres_settings::subprocess::{LastProgress, SubprocessOptions};
-use hathi_postgres_settings::{FIRST_MAJOR_WITH_WAL_SUMMARIES, PostgresSettings};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::process::Command;
@@ -30,32 +31,45 @@ impl DeltaCopier {
         request: &DeltaRequest,
         plan: &DeltaPlan,
     ) -> Result<u64, DeltaFailure> {
+        let held_wal =
+            if request.reason == DeltaReason::Asked { HeldWal::Keep } else { HeldWal::Release };
+        self.fill_stage(settings, &plan.address, &plan.source, Some(plan), held_wal).await
+    }
+
+    /// Does the same for any backup. Without a `plan` all files come whole.
+    pub(super) async fn fill_stage(
+        &self,
+        settings: &PostgresSettings,
+        address: &ServerAddress,
+        source: &SourceFacts,
+        plan: Option<&DeltaPlan>,
+        held_wal: HeldWal,
+    ) -> Result<u64, DeltaFailure> {
         let stage = Stage::of(&settings.data_dir);
         let here = |(oid, there): &(String, String)| {
             (oid.clone(), mapped_tablespace(there, &settings.basebackup))
         };
-        let tablespaces: Vec<_> = plan.source.tablespaces.iter().map(here).collect();
-        let (new, local, whole) = (stage.clone(), plan.local.clone(), plan.whole.clone());
-        let version_dir = plan.source.version_dir.clone();
+        let tablespaces: Vec<_> = source.tablespaces.iter().map(here).collect();
+        let (new, version_dir) = (stage.clone(), source.version_dir.clone());
+        let base = plan.map(|plan| (plan.local.clone(), plan.whole.clone()));
         let created = on_disk(move || {
             let directories = new.create(&tablespaces, &version_dir)?;
-            manifest::write(&new, &local, &whole).map(|()| directories)
+            if let Some((local, whole)) = base {
+                manifest::write(&new, &local, &whole)?;
+            }
+            Ok(directories)
         });
-        let held_wal =
-            if request.reason == DeltaReason::Asked { HeldWal::Keep } else { HeldWal::Release };
-        let (directories, slot) = tokio::join!(
-            created,
-            prepare_copy_slot(&self.server, settings, &plan.address, held_wal)
-        );
+        let (directories, slot) =
+            tokio::join!(created, prepare_copy_slot(&self.server, settings, address, held_wal));
         let directories = directories?;
         let written = self
             .config_files
-            .write_passfile(&settings.pgpass, &plan.address, &settings.replication)
+            .write_passfile(&settings.pgpass, address, &settings.replication)
             .await;
         written.map_err(|why| why.to_string())?;
 
         let mut command =
-            basebackup_command(settings, &Conninfo::new(&plan.address, &settings.replication));
+            basebackup_command(settings, &Conninfo::new(address, &settings.replication));
         // The stage is synced as a whole when it is proved.
         command.arg(target_option(&stage)).args([
             "-X",
@@ -64,24 +78,28 @@ impl DeltaCopier {
             "--no-clean",
             "--no-estimate-size",
         ]);
-        command.arg("--incremental").arg(stage.manifest()).arg("--waldir").arg(stage.wal());
+        command.arg("--waldir").arg(stage.wal());
+        if plan.is_some() {
+            command.arg("--incremental").arg(stage.manifest());
+        }
         // A reader moves the slot, and data that could still stream would lose their WAL.
         command.args(slot.filter(|_| held_wal == HeldWal::Release));
-        for ((_, there), here) in plan.source.tablespaces.iter().zip(&directories) {
+        for ((_, there), here) in source.tablespaces.iter().zip(&directories) {
             let sides =
                 [there.as_str(), &here.to_string_lossy()].map(|side| side.replace('=', "\\="));
             command.arg("-T").arg(sides.join("="));
         }
-        let (words, _) = basebackup_words(&settings.basebackup, FIRST_MAJOR_WITH_WAL_SUMMARIES);
+        let (words, _) = basebackup_words(&settings.basebackup, program_version(settings).await);
         command
             .args(words.iter().filter(|word| SHARED_OPTIONS.iter().any(|it| word.starts_with(it))));
 
+        let expected = plan.map_or(source.total_bytes, |plan| plan.changed_bytes);
         let progress = LastProgress::now();
         let options =
             SubprocessOptions::new("pg_basebackup").idle_limit(&progress, idle_limit(settings));
         tokio::select! {
             ended = options.run_checked(command) => ended.map_err(|why| classify_failure(why.to_string()))?,
-            why = self.measure_fetch(&stage, &directories, plan.changed_bytes, &progress) => return Err(why.into()),
+            why = self.measure_fetch(&stage, &directories, expected, &progress) => return Err(why.into()),
         };
         Ok(fetched_bytes(&stage, &directories).await?)
     }

@@ -6,6 +6,7 @@ pub mod plan;
 
 use crate::copy_check::{check_copy, timelines_of};
 use crate::copy_progress::{CopyKind, CopyStatus};
+use crate::copy_slot::HeldWal;
 use crate::copy_target::CopyTarget;
 use crate::delta::copier::audit::AuditResult;
 use crate::delta::copier::plan::DeltaPlan;
@@ -22,10 +23,11 @@ use hathi_model::effects::PgError;
 use hathi_pgclient::conninfo::ServerAddress;
 use hathi_postgres_data_dir::blocking::run_blocking;
 use hathi_postgres_data_dir::delta_stage::{Stage, discard_stage};
-use hathi_postgres_data_dir::unused_copy;
+use hathi_postgres_data_dir::{old_data, unused_copy};
 use hathi_postgres_formats::backup_label::WalPosition;
 use hathi_postgres_server::config_files::ConfigFiles;
 use hathi_postgres_server::directory::DataDirectory;
+use hathi_postgres_server::sql::remote::connect_to_address;
 use hathi_postgres_server::state::ServerState;
 use hathi_postgres_server::supervisor::Supervisor;
 use hathi_postgres_settings::PostgresSettings;
@@ -45,7 +47,7 @@ pub(crate) struct FetchedDelta {
 struct DeltaFailure {
     /// For the operator.
     why: String,
-    /// False: a full copy would probably fail in the same way, after it has removed the old data.
+    /// False: a full copy would probably fail in the same way.
     full_copy_may_help: bool,
 }
 
@@ -270,6 +272,36 @@ impl DeltaCopier {
         Ok(unrepaired)
     }
 
+    /// Makes a full copy through the stage, where the old data cannot be renamed. The server must be stopped.
+    pub(crate) async fn copy_whole(
+        &self,
+        settings: &Arc<PostgresSettings>,
+        address: &ServerAddress,
+    ) -> Result<(), PgError> {
+        let fetch = async {
+            let session = connect_to_address(&self.server, address, Deadline::in_ms(10_000));
+            let source = DeltaSource(session.await?).facts().await?;
+            self.fill_stage(settings, address, &source, None, HeldWal::Release).await?;
+            let (stage, data_dir) = (Stage::of(&settings.data_dir), settings.data_dir.clone());
+            on_disk(move || {
+                stage.start()?;
+                // The top files stay, and so does the version in one of them.
+                if old_data::system_id(&stage.backup()) != old_data::system_id(&data_dir) {
+                    return Err(std::io::Error::other("the source is of another cluster"));
+                }
+                Ok(())
+            })
+            .await?;
+            Ok::<(), DeltaFailure>(())
+        };
+        if let Err(failure) = self.unless_cancelled(fetch).await {
+            discard_stage(&settings.data_dir).await;
+            self.server.cancel.check()?;
+            return Err(PgError::failed("the copy beside the old data", one_line(&failure.why)));
+        }
+        self.apply_stage(settings).await
+    }
+
     /// Applies a proved stage. It cannot be cancelled: the data directory is of no use before its end.
     async fn apply_stage(&self, settings: &Arc<PostgresSettings>) -> Result<(), PgError> {
         self.supervisor.refuse_while_running(OPERATION).await?;
@@ -277,6 +309,7 @@ impl DeltaCopier {
             step: Some(CopyStep::Apply),
             ..CopyProgress::default()
         }));
+        self.copy_target.preserve_own_files(settings).await;
         let stage = Stage::of(&settings.data_dir);
         let data_dir = settings.data_dir.clone();
         let applied =
@@ -349,7 +382,7 @@ impl DeltaCopier {
             "a full copy may fail in the same way, so the data here stay; `hathi ctl reinit --full` tries it"
         } else if let Some(lack) = lack_of_space(&settings, request).await {
             why = format!("{why}; for a full copy {lack}");
-            "the data here stay; make room, or try `hathi ctl reinit --full`"
+            "the data here stay; make room"
         } else {
             self.copy_status.report_choice(
                 CopyKind::Full,
