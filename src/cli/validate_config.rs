@@ -73,16 +73,7 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
     };
     let (settings, _) = config::effective(&local, &local.first_dynamic());
     let refusals = print_warnings(warnings);
-    checks::print_warnings(&config::open_doors(&local));
-    if local.restapi.has_default_access() && local.restapi.listens_on_network() {
-        eprintln!(
-            "warning: restapi: without a login it accepts changes only from the addresses of the members; for other \
-             machines add restapi.authentication, or for Patroni's behaviour set restapi.allowlist: [0.0.0.0/0, \"::/0\"]"
-        );
-    }
-    for (key, address) in loopback_addresses(&local) {
-        eprintln!("warning: {key}: other machines cannot use {address} to reach this one");
-    }
+    warn_of_access(&local);
     let document = config::merged(path, &environment).unwrap_or_default();
     for key in configuration_file::placeholder_paths(&document) {
         eprintln!("warning: {key}: is still {}; fill it in", configuration_file::PLACEHOLDER);
@@ -128,6 +119,20 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
         print!("{}", config::to_yaml(&document));
     }
     ExitCode::SUCCESS
+}
+
+/// Warns of who can reach this member, and who cannot.
+fn warn_of_access(local: &Local) {
+    checks::print_warnings(&config::open_doors(local));
+    if local.restapi.has_default_access() && local.restapi.listens_on_network() {
+        eprintln!(
+            "warning: restapi: without a login it accepts changes only from the addresses of the members; for other \
+             machines add restapi.authentication, or for Patroni's behaviour set restapi.allowlist: [0.0.0.0/0, \"::/0\"]"
+        );
+    }
+    for (key, address) in loopback_addresses(local) {
+        eprintln!("warning: {key}: other machines cannot use {address} to reach this one");
+    }
 }
 
 /// Prints the warnings, and returns the values that cannot be read, which are errors here.

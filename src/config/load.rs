@@ -349,18 +349,11 @@ fn file_error(path: &Path, text: String) -> ConfigError {
     ConfigIssue::error(None, "", format!("{}: {text}", path.display())).into()
 }
 
-/// Reads the typed configuration; `None` if something required is missing, which is then reported.
-/// Everything is read before the function returns, so that one run shows every problem. (CFG-469)
-fn read_local(
-    root: &Reader<'_>,
-    environment: &Environment,
-    compiled_stores: &[&str],
-) -> Option<Local> {
+fn read_name(root: &Reader<'_>) -> Option<String> {
     let older = root.get("postgresql").get("name");
     let name =
         if older.is_present() && !root.get("name").is_present() { older } else { root.get("name") };
     let name = name.required();
-    let scope = root.get("scope").required();
     if name.as_ref().is_some_and(|text| text.contains('/')) {
         root.get("name").fail("contains a slash, which separates keys in the DCS; remove it");
     }
@@ -373,6 +366,17 @@ fn read_local(
             "{defect}, so this member cannot be a synchronous standby; choose another name"
         ));
     }
+    name
+}
+
+/// Reads the typed configuration; `None` if something required is missing, which is then reported.
+/// Everything is read before the function returns, so that one run shows every problem. (CFG-469)
+fn read_local(
+    root: &Reader<'_>,
+    environment: &Environment,
+    compiled_stores: &[&str],
+) -> Option<Local> {
+    let (name, scope) = (read_name(root), root.get("scope").required());
     let section = root.get("restapi");
     if !section.is_present() {
         section.fail("is not defined; add restapi with listen and connect_address");

@@ -36,7 +36,7 @@ fn later_histories(wal: &Path, after: Timeline) -> Vec<(Timeline, Vec<TimelineEn
     let read = |entry: std::fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
         let timeline = Timeline(u32::from_str_radix(name.strip_suffix(".history")?, 16).ok()?);
-        let text = (timeline > after).then(|| std::fs::read_to_string(entry.path()))?.ok()?;
+        let text = (timeline > after).then(|| crate::file_bytes::read_lossy(entry.path()))?.ok()?;
         Some((timeline, timeline_history::parse(&text)))
     };
     let mut histories: Vec<_> =

@@ -106,40 +106,12 @@ impl RunningServer {
         }
         let server = session.row(SERVER, by).await?;
         let options = options(&text(&server, "options"));
-        // A value is the bytes of its file, whatever the encoding of the database.
-        session.run("SET client_encoding = 'SQL_ASCII'", by).await?;
-        let (in_files, settings) =
-            (session.rows(FILES, by).await?, session.rows(SETTINGS, by).await?);
-        session.run("RESET client_encoding", by).await?;
-        if let Some(row) = in_files.iter().find(|row| row.try_get("setting").is_err()) {
-            return Err(not_utf8(&format!(
-                "{}: the value of {}",
-                text(row, "sourcefile"),
-                text(row, "name")
-            )));
-        }
+        let (in_files, settings) = read_settings(session, by).await?;
         let rules_of = |name: &str| {
             let rules = rules(&unhex(&text(&server, name)));
             let is_changed = rules.iter().any(|rule| rule.contains(char::REPLACEMENT_CHARACTER));
             if is_changed { Err(not_utf8(&format!("{name}.conf: a name"))) } else { Ok(rules) }
         };
-        let in_files: Vec<FileSetting> = in_files
-            .iter()
-            .map(|row| FileSetting {
-                name: text(row, "name"),
-                value: text(row, "setting"),
-                is_refused: !text(row, "error").is_empty(),
-                file: text(row, "sourcefile"),
-            })
-            .collect();
-        let settings: Vec<SessionSetting> = settings
-            .iter()
-            .map(|row| SessionSetting {
-                name: text(row, "name"),
-                session_value: text(row, "shown"),
-                source: text(row, "source"),
-            })
-            .collect();
         let names = |rows: Vec<SimpleQueryRow>| rows.iter().map(|row| text(row, "name")).collect();
         let slots = session.rows(SLOTS, by).await?;
         let roles = session.rows(REPLICATION_ROLES, by).await?;
@@ -176,6 +148,42 @@ impl RunningServer {
             parameters: parameters(&settings, &in_files, &options),
         })
     }
+}
+
+/// Returns the entries of the files, and the values of the session.
+async fn read_settings(
+    session: &Session,
+    by: Deadline,
+) -> Result<(Vec<FileSetting>, Vec<SessionSetting>), SqlError> {
+    // A value is the bytes of its file, whatever the encoding of the database.
+    session.run("SET client_encoding = 'SQL_ASCII'", by).await?;
+    let (in_files, settings) = (session.rows(FILES, by).await?, session.rows(SETTINGS, by).await?);
+    session.run("RESET client_encoding", by).await?;
+    if let Some(row) = in_files.iter().find(|row| row.try_get("setting").is_err()) {
+        return Err(not_utf8(&format!(
+            "{}: the value of {}",
+            text(row, "sourcefile"),
+            text(row, "name")
+        )));
+    }
+    let in_files: Vec<FileSetting> = in_files
+        .iter()
+        .map(|row| FileSetting {
+            name: text(row, "name"),
+            value: text(row, "setting"),
+            is_refused: !text(row, "error").is_empty(),
+            file: text(row, "sourcefile"),
+        })
+        .collect();
+    let settings: Vec<SessionSetting> = settings
+        .iter()
+        .map(|row| SessionSetting {
+            name: text(row, "name"),
+            session_value: text(row, "shown"),
+            source: text(row, "source"),
+        })
+        .collect();
+    Ok((in_files, settings))
 }
 
 fn not_utf8(place: &str) -> SqlError {

@@ -378,7 +378,7 @@ async fn mistakes_cost_no_server() {
 /// Proves CFG-142 (other encodings): a comment does no harm, and a value is refused and not changed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_value_in_latin1_is_refused() {
-    let mut machine = Machine::new();
+    let machine = Machine::new();
     let server = machine.server("data", "");
     machine.start(&server, &server.data.join("postgresql.conf"), "");
     machine.add_observer(&server);
