@@ -44,7 +44,10 @@ fn is_public(path: &[&str], value: &Value) -> bool {
         ["postgresql", section, name]
             if section.starts_with("parameters") || section == "recovery_conf" =>
         {
-            !name.contains('.') && !name.to_lowercase().contains("conninfo")
+            // More words than a number and its unit may be a command under a misspelt name.
+            let mut items = value.as_str().unwrap_or_default().split(',');
+            let is_text = items.any(|item| item.split_whitespace().count() > 2);
+            !name.contains('.') && !name.to_lowercase().contains("conninfo") && !is_text
         }
         // The options of a rule include the passwords for LDAP and RADIUS.
         ["postgresql", key] if key.starts_with("pg_hba") || key.starts_with("pg_ident") => {
@@ -99,5 +102,7 @@ mod tests {
         assert_eq!(masked_change("pg_stat_statements.max", "5000"), "5000");
         assert_eq!(masked_change("wal_level", "logical"), "logical");
         assert_eq!(masked_change("vault.unseal", "dummy"), MASK);
+        assert_eq!(masked_change("archive_comand", "push -k dummy"), MASK);
+        assert_eq!(masked_change("shared_preload_libraries", "a, b, c"), "a, b, c");
     }
 }

@@ -121,8 +121,10 @@ impl TrialLine {
     /// Returns a warning with place, name and value, which `remark` continues. The log and `/patroni` show it, and
     /// they need no login: secrets are masked.
     fn warning(&self, remark: &str) -> ConfigIssue {
+        let may_be_command = remark.contains("unrecognized configuration parameter")
+            && self.plain_value().is_some_and(|value| value.contains(' '));
         // Extensions keep secrets under names that tell nothing, and PostgreSQL's reason may quote the value.
-        let (value, remark) = if self.name.contains('.') {
+        let (value, remark) = if self.name.contains('.') || may_be_command {
             let quoted = format!("\"{}\"", self.plain_value().unwrap_or_default());
             (hathi_config::MASK.into(), remark.replace(&quoted, hathi_config::MASK))
         } else {
