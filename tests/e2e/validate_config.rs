@@ -67,7 +67,13 @@ fn a_good_file_is_accepted() {
     let output = node.validate();
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     assert!(output.stdout.is_empty());
-    let warnings = stderr(&output);
+    let text = stderr(&output);
+    let (warnings, notes) = text.split_once("note: ").expect("the differences from Patroni");
+    for setting in
+        ["synchronous_mode: false", "no-data-checksums", "auth: trust", "unknown_slots_ttl"]
+    {
+        assert!(notes.contains(&format!("set {setting}")), "{notes}");
+    }
     assert_eq!(warnings.lines().count(), 4, "{warnings}");
     assert!(warnings.contains("every user may read"), "CFG-530: {warnings}");
     assert!(warnings.lines().all(|line| line.starts_with("warning: ")), "{warnings}");

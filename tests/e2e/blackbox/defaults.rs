@@ -57,7 +57,7 @@ async fn a_bare_cluster_is_strict_and_keeps_the_slots_of_consumers() {
         execute(&cluster, 0, create).await;
     }
     mark(&cluster, 0, "second").await;
-    let (code, said) = cluster.run_ctl(0, "restart --force --role leader").await;
+    let (code, said) = cluster.run_ctl(0, "restart hathi-test node1 --force").await;
     assert_eq!(code, 0, "{said}");
     for standby in [1, 2] {
         shows(&cluster, standby, SLOTS, "barman cdc").await;
