@@ -26,11 +26,14 @@ def response_table:
   table("| Status | Meaning | As JSON |";
     to_entries | sort_by(.key)[] | "| \(.key) | \(.value.description | text) | \((.value | json | kind) // "") |");
 
+# The refusals that all protected paths have in common.
+def is_common: .key | IN("401", "403", "408", "411", "413");
+
 def operation:
   "", "### \(.method | ascii_upcase) \(.path | gsub("\\{"; "\\{") | gsub("\\}"; "\\}"))", "", (.summary, .description // empty | text),
   (.parameters | parameter_table),
   (.requestBody // empty | "", "Body (\(json | kind)): \(.description | text)", (json | field_table)),
-  (.responses | response_table);
+  (.responses | with_entries(select(is_common | not)) | response_table);
 
 # The health checks differ only in their condition.
 def health_checks:
@@ -43,6 +46,8 @@ def health_checks:
 | "<!-- Written by scripts/book --update from src/api/openapi.json. -->",
   "# REST API", "", (.info.description | gsub("\\. "; ".\n")),
   "Each member serves this description as `/openapi.json`.",
+  "", "A path that checks its clients, or that takes a body, may also give these answers:",
+  ([$all[].responses | with_entries(select(is_common))] | add | response_table),
   (.tags[].name as $tag
     | "", "## \($tag[:1] | ascii_upcase)\($tag[1:])",
       ($all | map(select(.tags[0] == $tag)) | if $tag == "health checks" then health_checks else .[] | operation end)),
