@@ -206,6 +206,11 @@ impl Cloner {
         if may_be_outdated && address.is_some() && methods.iter().all(|(it, _)| *it != BASEBACKUP) {
             methods.push((BASEBACKUP, None));
         }
+        // After a failure the old data go on streaming, unless they are replaced because they cannot.
+        let has_old_data = |dir: &Path| Ok(replaced_data::has_own_data(dir));
+        let has_old_data = self.data_dir.change(OPERATION, has_old_data).await?;
+        let held_wal =
+            if has_old_data && by != CloneMethod::Anew { HeldWal::Keep } else { HeldWal::Release };
         for (method, custom) in methods {
             self.server.cancel.check()?;
             self.copy_target.end_earlier_method(&settings.data_dir).await?;
@@ -226,7 +231,7 @@ impl Cloner {
                     last = PgError::failed(OPERATION, why);
                     continue;
                 };
-                let copied = self.delta_copier.copy_whole(settings, address).await;
+                let copied = self.delta_copier.copy_whole(settings, address, held_wal).await;
                 return copied
                     .inspect(|()| log_created(method))
                     .inspect_err(|why| self.note_failure(method, why));
@@ -246,7 +251,9 @@ impl Cloner {
                     (result, custom.keep_data)
                 }
                 None if method == BASEBACKUP => match &address {
-                    Some(address) => (self.run_basebackup(settings, source, address).await, false),
+                    Some(address) => {
+                        (self.run_basebackup(settings, source, address, held_wal).await, false)
+                    }
                     None => (Err(no_address()), true),
                 },
                 None => {
@@ -349,6 +356,7 @@ impl Cloner {
         settings: &PostgresSettings,
         source: &Upstream,
         address: &ServerAddress,
+        held_wal: HeldWal,
     ) -> Result<(), PgError> {
         let info = source_conninfo(settings, source, address);
         let (words, refused) =
@@ -361,7 +369,9 @@ impl Cloner {
             attempt += 1;
             self.copy_target.clear_data_dir(settings).await?;
             self.clear_wal_directory(settings, address).await?;
-            let slot = prepare_copy_slot(&self.server, settings, address, HeldWal::Release).await;
+            let slot = prepare_copy_slot(&self.server, settings, address, held_wal).await;
+            // A reader moves the slot.
+            let slot = slot.filter(|_| held_wal == HeldWal::Release);
             let mut command = basebackup_command(settings, &info);
             command.args(basebackup_target(settings)).args(&words).args(slot);
             command.env(DIRECTORY_VARIABLE, &settings.data_dir);

@@ -6,7 +6,7 @@ use hathi_postgres_data_dir::atomic_files::{remove_tree, rename_tree};
 use hathi_postgres_data_dir::blocking::{run_blocking, try_blocking};
 use hathi_postgres_data_dir::delta_stage::Stage;
 use hathi_postgres_data_dir::restore_progress::{self, RestoreStep};
-use hathi_postgres_data_dir::{left_behind, unfinished_copy, wal_link};
+use hathi_postgres_data_dir::{left_behind, replaced_data, unfinished_copy, wal_link};
 use hathi_postgres_server::directory::DataDirectory;
 use hathi_postgres_settings::PostgresSettings;
 use hathi_postgres_settings::file_operations::{remove_triggers, restore_copies};
@@ -147,6 +147,7 @@ impl CopyTarget {
                 tracing::error!(target: "hathi::postgres", "removing {}: {why}", data_dir.display());
                 rename_tree(&data_dir).map(|_| ())
             })?;
+            replaced_data::clear_places(&data_dir)?;
             unfinished_copy::attach_to_data(&data_dir)
         }).await
     }

@@ -114,7 +114,7 @@ pub fn accept_copy(data_dir: &Path, operations: &Operations, is_remote: bool) ->
 }
 
 /// Returns the links to directories elsewhere, each with the usual place of its directory, wherever that is now.
-fn links(data_dir: &Path, id: &str) -> Vec<(PathBuf, PathBuf)> {
+pub(crate) fn links(data_dir: &Path, id: &str) -> Vec<(PathBuf, PathBuf)> {
     let suffix = format!(".before-{id}");
     let inside = fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.to_owned());
     let usual = |(link, target): (PathBuf, PathBuf)| {

@@ -76,6 +76,18 @@ pub fn set_aside(data_dir: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
+/// Removes what a failed method has left in the places of the directories that are aside. pg_basebackup fills a tablespace
+/// before it links it.
+pub fn clear_places(data_dir: &Path) -> io::Result<()> {
+    let Some(old) = find(data_dir) else { return Ok(()) };
+    for (_, usual) in old_data::links(&old, ID) {
+        if old_data::place(&usual, ID).exists() && usual.exists() {
+            fs_err::remove_dir_all(usual)?;
+        }
+    }
+    Ok(())
+}
+
 /// Puts the old data in the place of the copy, if they are aside. The server must be down.
 pub fn put_back(data_dir: &Path) -> io::Result<()> {
     let _turn = TURN.lock();

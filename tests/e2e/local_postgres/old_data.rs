@@ -62,7 +62,7 @@ async fn a_copy_replaces_the_data_only_when_it_is_whole(parent_mode: u32) {
     beta.change(|settings| settings.basebackup.push(("max-rate".into(), Some("32k".into()))));
     let copies = "SELECT count(*) FROM pg_stat_replication WHERE state = 'backup'";
     tokio::select! {
-        ended = beta.pg.clone_from(&source, method) => panic!("{ended:?}"),
+        ended = beta.pg.clone_from(&source, CloneMethod::BaseBackup) => panic!("{ended:?}"),
         () = eventually("it is copying", async || alpha.sql(copies).await == "1") => {}
     }
     let beta = beta.another_agent();

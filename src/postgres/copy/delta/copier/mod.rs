@@ -277,11 +277,12 @@ impl DeltaCopier {
         &self,
         settings: &Arc<PostgresSettings>,
         address: &ServerAddress,
+        held_wal: HeldWal,
     ) -> Result<(), PgError> {
         let fetch = async {
             let session = connect_to_address(&self.server, address, Deadline::in_ms(10_000));
             let source = DeltaSource(session.await?).facts().await?;
-            self.fill_stage(settings, address, &source, None, HeldWal::Release).await?;
+            self.fill_stage(settings, address, &source, None, held_wal).await?;
             let (stage, data_dir) = (Stage::of(&settings.data_dir), settings.data_dir.clone());
             on_disk(move || {
                 stage.start()?;
