@@ -30,7 +30,15 @@ async fn requests_are_answered_as_by_patroni() {
 async fn configuration(replay: &mut Replay) {
     let whole = replay.requests("PUT /config").remove(0);
     replay.same(&whole).await;
-    replay.all("PATCH /config").await;
+    for mut request in replay.requests("PATCH /config") {
+        // An unreadable value is stored only by force. (REST-477)
+        let is_unreadable = ["ttl as text", "postgresql is a string"];
+        if is_unreadable.iter().any(|it| text(&request, "case").contains(it)) {
+            assert_eq!(replay.send(&request).await.code(), 422, "{request}");
+            request["request"] = json!("PATCH /config?force=true");
+        }
+        replay.same(&request).await;
+    }
     replay.all("PUT /config").await;
     from_two_sides(replay).await;
     without_the_key(replay).await;
