@@ -26,6 +26,14 @@ impl Origins {
         Self { known: HashMap::new(), otherwise: Some(origin) }
     }
 
+    /// The files whose whole content is a value.
+    pub fn whole_files(&self) -> impl Iterator<Item = &str> {
+        self.known.values().filter_map(|origin| match origin {
+            Origin::WholeFile(file) => Some(file.as_str()),
+            _ => None,
+        })
+    }
+
     /// The origin of this path, or of the nearest path that contains it.
     pub fn of(&self, path: &str) -> Option<Origin> {
         let mut path = path;

@@ -10,7 +10,7 @@ use super::{
 use crate::settings::ToolOption;
 use hathi_dcs::{MemberName, Scope};
 use serde_json::{Map, Value};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -78,6 +78,22 @@ impl Local {
             old.document.refusals.iter().any(|old| old.path == new.path && old.text == new.text)
         };
         self.document.refusals.iter().filter(|new| !is_known(new)).collect()
+    }
+
+    /// Lists the paths in the data directory that this configuration names: certificates, keys, scripts and files of secrets.
+    pub fn paths_in_data_dir(&self) -> BTreeSet<PathBuf> {
+        let mut texts = Vec::from_iter(self.document.origins.whole_files());
+        let mut values = vec![&self.document.values];
+        while let Some(value) = values.pop() {
+            match value {
+                Value::Object(map) => values.extend(map.values()),
+                Value::Array(list) => values.extend(list),
+                Value::String(text) => texts.extend(text.split_whitespace().chain([text.as_str()])),
+                Value::Null | Value::Bool(_) | Value::Number(_) => {}
+            }
+        }
+        let paths = texts.into_iter().map(PathBuf::from);
+        paths.filter(|path| path.starts_with(&self.postgresql.data_dir)).collect()
     }
 
     pub fn repository(&self) -> Option<&super::Repository> {

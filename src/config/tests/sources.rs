@@ -102,3 +102,19 @@ fn odd_numbers_are_named() {
         }
     }
 }
+
+#[test]
+fn the_paths_in_the_data_directory_are_found_in_each_kind_of_value() {
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
+    std::fs::write(at("password"), "secret").unwrap();
+    let file = with(json!({"postgresql": {
+        "data_dir": dir.path(),
+        "callbacks": {"on_start": format!("sh {}", at("start.sh").display())},
+        "authentication": {"rewind": {"username": "r", "password_file": at("password")}},
+    }, "ctl": {"cacert": at("our ca.crt")}}));
+    let found = load_text(&file.to_string()).unwrap().0.paths_in_data_dir();
+    for name in ["password", "start.sh", "our ca.crt"] {
+        assert!(found.contains(&at(name)), "{name}: {found:?}");
+    }
+}

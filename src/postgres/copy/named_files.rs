@@ -29,6 +29,7 @@ impl NamedFiles {
     pub fn find(settings: &PostgresSettings) -> Self {
         let (mut found, data_dir) = (Self::default(), &settings.data_dir);
         found.others.extend(["server.crt", "server.key"].map(|name| data_dir.join(name)));
+        found.others.extend(settings.named_paths.iter().cloned());
         let base = match &settings.custom_conf {
             Some(file) => settings.config_dir.join(file),
             None => settings.base_config_file(),

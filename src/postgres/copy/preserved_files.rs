@@ -241,7 +241,9 @@ mod tests {
         let mut settings = PostgresSettings::new("a", "s", &data, 5432);
         settings.parameters.insert("krb_server_keyfile".into(), "FILE:keytab".into());
         settings.parameters.insert("archive_command".into(), "./ship.sh %p".into());
-        let files: [(&str, &[u8]); 10] = [
+        settings.named_paths.insert(data.join("api.pem"));
+        let files: [(&str, &[u8]); 11] = [
+            ("api.pem", b"of the REST API"),
             ("postgresql.base.conf", b"include 'tuning.conf' # gr\xf6\xdfer\ninclude_dir 'conf.d'"),
             ("tuning.conf", b""),
             ("conf.d/tls.conf", b"ssl_ca_file = 'tls/../ca.crt'"),

@@ -86,6 +86,7 @@ impl PostgresSettings {
                 && settings.synchronous.strict,
             bootstrap: local.bootstrap.clone().unwrap_or_default(),
             citus: CitusSettings::from_config(local, settings),
+            named_paths: local.paths_in_data_dir(),
             repository: local.repository().cloned(),
             server_output: None,
         }

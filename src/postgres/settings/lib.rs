@@ -33,7 +33,7 @@ use hathi_config::{
 use hathi_dcs::{MemberName, Role};
 use hathi_pgclient::Login;
 use hathi_postgres_data_dir::cluster_notes::CreationFiles;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -83,6 +83,8 @@ pub struct PostgresSettings {
     pub bootstrap: BootstrapSection,
     /// `None`: this member belongs to no Citus group. (PG-200)
     pub citus: Option<CitusSettings>,
+    /// The paths in the data directory that the member's file names.
+    pub named_paths: BTreeSet<PathBuf>,
     /// `backup.repository`.
     pub repository: Option<hathi_config::Repository>,
     /// File for the output of the postmaster before its logging collector starts; `None`: the agent's own
@@ -184,6 +186,7 @@ impl PostgresSettings {
             bootstrap: BootstrapSection::default(),
             logical_slots: Vec::new(),
             citus: None,
+            named_paths: Default::default(),
             repository: None,
             server_output: None,
         }
