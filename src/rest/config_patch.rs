@@ -1,6 +1,7 @@
 //! Merges a PATCH into the dynamic configuration. Pure: the agent calls it with the configuration
 //! that it read.
 
+use hathi_ha::node_count::cede_strictness;
 use serde_json::{Map, Value};
 
 /// Returns the configuration after the patch; `None` if nothing changes and no write is needed.
@@ -12,7 +13,8 @@ pub fn apply_patch(
     patch: &Map<String, Value>,
 ) -> Option<Map<String, Value>> {
     let mut config = current.clone();
-    merge_into(&mut config, patch).then_some(config)
+    let is_ceded = cede_strictness(&mut config, |key| patch.contains_key(key));
+    (merge_into(&mut config, patch) || is_ceded).then_some(config)
 }
 
 fn merge_into(config: &mut Map<String, Value>, patch: &Map<String, Value>) -> bool {
@@ -42,6 +44,14 @@ mod tests {
             Value::Object(map) => map,
             other => panic!("{other} is no object"),
         }
+    }
+
+    #[test]
+    fn strict_mode_that_a_patch_names_is_the_operators() {
+        let current = map(json!({"synchronous_mode_strict": true, "automatic_strict_mode": true}));
+        let named = map(json!({"synchronous_mode_strict": true}));
+        assert_eq!(apply_patch(&current, &named), Some(named));
+        assert_eq!(apply_patch(&current, &current), None);
     }
 
     /// Proves REST-163 (the merge), REST-470.

@@ -126,6 +126,14 @@ pub fn end_automatic_strictness(config: &mut Map<String, Value>) {
     config.shift_remove(AUTOMATIC_STRICT);
 }
 
+/// Leaves strict mode to the operator if a change names its key, even with the value that it has. Returns whether `config`
+/// has changed.
+pub fn cede_strictness(config: &mut Map<String, Value>, is_named: impl Fn(&str) -> bool) -> bool {
+    is_named(STRICT)
+        && !is_named(AUTOMATIC_STRICT)
+        && config.shift_remove(AUTOMATIC_STRICT).is_some()
+}
+
 /// Returns the count that the size of the cluster calls for, if the one in force differs.
 ///
 /// `None` also with `synchronous_cross_site`: the count then decides which sites a commit waits for, and only the operator

@@ -90,6 +90,10 @@ async fn a_bare_cluster_is_strict_and_keeps_the_slots_of_consumers() {
     }
     has_no_problem(&cluster, 1).await;
     assert_eq!(value(&cluster, 2, STARTED).await, started);
+
+    // The value that the leader has set becomes the operator's.
+    let (_, said) = cluster.run_ctl(1, "edit-config --force -s synchronous_mode_strict=true").await;
+    assert!(said.contains("-automatic_strict_mode: true"), "{said}");
 }
 
 /// The switchover comes before the slot has lasted, and PostgreSQL itself does not copy it.

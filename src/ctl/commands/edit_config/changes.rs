@@ -3,6 +3,7 @@
 use super::EditConfigArguments;
 use crate::outcome::CtlError;
 use hathi_config::{ServerRole, merge, parse_yaml, python_text};
+use hathi_ha::node_count::cede_strictness;
 use hathi_process::owner;
 use serde_json::{Map, Value};
 use std::path::PathBuf;
@@ -28,8 +29,12 @@ pub async fn apply_arguments(
         None => before.clone(),
     };
     if let Some(file) = apply {
-        merge(&mut document, read_document("--apply", file).await?);
+        let applied = read_document("--apply", file).await?;
+        cede_strictness(&mut document, |key| applied.contains_key(key));
+        merge(&mut document, applied);
     }
+    let keys = set.iter().filter_map(|setting| Some(setting.split_once('=')?.0.trim()));
+    cede_strictness(&mut document, |key| keys.clone().any(|named| named == key));
     for setting in set {
         apply_setting(&mut document, setting, "")?;
     }
