@@ -44,7 +44,7 @@ impl Cycle<'_> {
         let (expect, by) = (Expect::Version(stored.version), self.begin_write());
         let changes = changes.join("; ");
         match self.ports.dcs.write_config(&config, expect, by).await {
-            Ok(_) => self.add_warning("CFG-606", format!("/config has changed: {changes}")),
+            Ok(_) => self.add_reason("CFG-606", format!("/config has changed: {changes}")),
             Err(why) => self.add_failure("CFG-606", format!("/config was not changed: {why}")),
         }
     }
