@@ -131,7 +131,9 @@ async fn standby_cluster_follows_fails_over_and_is_promoted() {
     // It comes back as a new member whose file does not mention another site, and one entry of `/config` is
     // invalid.
     let options = json!([{"checkpoint": "fast"}, {"progress": true}]);
-    patch(&cluster, second, json!({"postgresql": {"basebackup": options}})).await;
+    let invalid = json!({"postgresql": {"basebackup": options}});
+    let answer = cluster.send(second, "PATCH", "/config?force=true", invalid).await;
+    assert_eq!(answer.expect("an answer").status, 200);
     start_as_a_new_member(&mut cluster, first);
     assert_eq!(led(&cluster, None).await, second);
     let names = (&cluster.nodes[second].name, &cluster.nodes[first].name);

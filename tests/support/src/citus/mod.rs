@@ -64,6 +64,9 @@ impl Formation {
         if options.is_from_init {
             // `hathi init` takes all nodes for members of one cluster.
             options.dcs["synchronous_node_count"] = json!(1);
+        } else if options.dcs.get("synchronous_mode").is_none() {
+            // The default of Patroni for Citus.
+            options.dcs["synchronous_mode"] = json!("quorum");
         }
         let cluster = Cluster::prepare(options).await;
         let programs = match &extension {
