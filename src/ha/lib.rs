@@ -115,6 +115,7 @@ pub use switchover::completed::{CompletedHandover, HandoverMember, find_complete
 pub use rules::backlog::recorded_backlog;
 pub use rules::cascade::upstream as cascade_upstream;
 pub use rules::eligibility::can_take_over;
+pub use rules::lasting_slots::carry_over_slots;
 pub use rules::node_count;
 pub use rules::sites::{SitePreference, StandbyPlace, place_standby};
 pub use rules::sync::{is_lag_harmless, is_requested as is_synchronous_requested};

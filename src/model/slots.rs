@@ -58,7 +58,7 @@ impl Slot {
     }
 }
 
-/// How a slot has come to this server. One that a consumer has created on a standby has no origin.
+/// How a slot has come to this server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SlotOrigin {
@@ -66,6 +66,8 @@ pub enum SlotOrigin {
     Agent,
     /// It was a consumer's while this server was the primary.
     Primary,
+    /// A consumer has created it on this standby.
+    Standby,
 }
 
 /// The origins, by the name of the slot.

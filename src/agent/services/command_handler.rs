@@ -303,13 +303,14 @@ impl CommandHandler {
     }
 
     /// Executes `PUT /config`. (REST-164)
-    async fn put(&self, document: Map<String, Value>, force: bool) -> ConfigOutcome {
+    async fn put(&self, mut document: Map<String, Value>, force: bool) -> ConfigOutcome {
         let by = self.deadline();
         let view = match self.ports.dcs.load(Freshness::Latest, by).await {
             Ok(view) => view,
             Err(error) => return ConfigOutcome::Failed(error.to_string()),
         };
         let current = view.config.clone().map(|stored| stored.value).unwrap_or_default();
+        hathi_ha::carry_over_slots(&current, &mut document);
         if *current == document {
             return ConfigOutcome::Stored { document, objections: Vec::new() };
         }

@@ -5,7 +5,7 @@ use crate::rules::lasting_slots::{self, LASTING_MS};
 use crate::rules::{config_source, node_count};
 use hathi_dcs::{Expect, State};
 use hathi_model::cluster_settings::ClusterSettings;
-use serde_json::Map;
+use serde_json::{Map, Value};
 
 impl Cycle<'_> {
     /// Writes `/config` if one of these keys has to change. The next cycle repeats a failure.
@@ -37,13 +37,26 @@ impl Cycle<'_> {
         if let Some(at) = next {
             self.wake_at(at);
         }
-        if changes.is_empty() {
-            return;
+        self.write_config(&config, &changes).await;
+    }
+
+    /// Removes the entries of the slots that their owners have dropped. The next leader would take its copy for the slot.
+    pub(crate) async fn forget_dropped_slots(&mut self) {
+        let (settings, view) = (self.settings.clone(), self.view.clone());
+        let Some(stored) = &view.config else { return };
+        if settings.slots.iter().any(|(name, it)| lasting_slots::is_dropped(&self.pg, name, it)) {
+            let mut config = Map::clone(&stored.value);
+            let changes = lasting_slots::adjust(&mut config, &settings, &view, &self.pg, &[]);
+            self.write_config(&config, &changes).await;
         }
+    }
+
+    async fn write_config(&mut self, config: &Map<String, Value>, changes: &[String]) {
+        let Some(stored) = self.view.config.clone().filter(|_| !changes.is_empty()) else { return };
         // The version protects an edit by an operator.
         let (expect, by) = (Expect::Version(stored.version), self.begin_write());
         let changes = changes.join("; ");
-        match self.ports.dcs.write_config(&config, expect, by).await {
+        match self.ports.dcs.write_config(config, expect, by).await {
             Ok(_) => self.add_reason("CFG-606", format!("/config has changed: {changes}")),
             Err(why) => self.add_failure("CFG-606", format!("/config was not changed: {why}")),
         }

@@ -51,7 +51,7 @@ pub fn without_entry<'a>(
     pg: &'a Observation,
     origins: &SlotOrigins,
 ) -> Vec<&'a Slot> {
-    let is_on = settings.use_slots && settings.unknown_slots_ttl.is_none() && !settings.pause;
+    let is_on = settings.use_slots && settings.unknown_slots_ttl.is_none();
     if !is_on || source_timeline(settings, pg).is_none() {
         return Vec::new();
     }
@@ -80,6 +80,32 @@ pub fn is_dropped(pg: &Observation, name: &str, entry: &PermanentSlot) -> bool {
         && !pg.replication.failover.ready.iter().any(|ready| ready == name)
 }
 
+/// Returns the key of `config` with the entries. The readers take the oldest name that has some.
+fn key_of_entries(config: &Map<String, Value>) -> &'static str {
+    ["permanent_replication_slots", "permanent_slots"]
+        .into_iter()
+        .find(|key| config.get(*key).is_some_and(is_truthy))
+        .unwrap_or("slots")
+}
+
+/// Adds the leader's entries of `current` to a document that replaces it. No file of a user has them, and without them the
+/// standbys would drop their copies.
+pub fn carry_over_slots(current: &Map<String, Value>, document: &mut Map<String, Value>) {
+    let key = key_of_entries(document);
+    let entries = current.get(key_of_entries(current)).and_then(Value::as_object);
+    for (name, entry) in entries.into_iter().flatten() {
+        if entry.get(FOUND_ON_TIMELINE).is_none() {
+            continue;
+        }
+        if !document.get(key).is_some_and(is_truthy) {
+            document.insert(key.to_owned(), json!({}));
+        }
+        if let Some(Value::Object(entries)) = document.get_mut(key) {
+            entries.entry(name).or_insert_with(|| entry.clone());
+        }
+    }
+}
+
 /// Enters the `lasting` slots into `config`, and brings the earlier entries up to date. Returns the changes in words.
 pub fn adjust(
     config: &mut Map<String, Value>,
@@ -91,11 +117,7 @@ pub fn adjust(
     let Some(timeline) = source_timeline(settings, pg).filter(|_| settings.use_slots) else {
         return Vec::new();
     };
-    // The readers take the oldest name that has entries.
-    let key = ["permanent_replication_slots", "permanent_slots"]
-        .into_iter()
-        .find(|key| config.get(*key).is_some_and(is_truthy))
-        .unwrap_or("slots");
+    let key = key_of_entries(config);
     let mut entries = match config.get(key).filter(|it| is_truthy(it)) {
         None => Map::new(),
         Some(Value::Object(entries)) => entries.clone(),

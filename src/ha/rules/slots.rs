@@ -221,7 +221,7 @@ pub fn plan(
         record_wanted_slots(settings, view, state, now);
         record_inherited_positions(settings, view, pg, &mut state.inherited_positions);
         plan_member_slots(settings, view, &state.last_wanted, now, &mut plan);
-        declared = plan_permanent_slots(settings, view, pg, &mut plan);
+        declared = plan_permanent_slots(settings, view, pg, state.resume_origins(pg), &mut plan);
         delay_repeated_copies(state, now, &mut plan);
         delay_partial_copy(settings, state, now, &mut plan);
     } else if view.leader_name() == Some(&settings.me)
@@ -282,7 +282,7 @@ pub fn plan(
     if is_source(settings, view, pg) {
         managed.retain(|name| settings.slots.get(name).is_none_or(|it| it.found_on.is_none()));
     }
-    record_origins(settings, pg, state);
+    record_origins(settings, pg, is_source(settings, view, pg), state);
     plan.slots.unwanted.extend(unwanted);
     if let ServerStatus::Standby(_) = &pg.server {
         let stays = |slot: &Slot| !plan.slots.unwanted.contains(&slot.name);
@@ -307,22 +307,24 @@ fn is_source(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> boo
 }
 
 /// Notes how each slot has come here, which decides whether a later agent may drop it.
-fn record_origins(settings: &HaSettings, pg: &Observation, state: &mut SlotState) {
+fn record_origins(settings: &HaSettings, pg: &Observation, is_source: bool, state: &mut SlotState) {
     if !matches!(pg.server, ServerStatus::Primary { .. } | ServerStatus::Standby(_)) {
         return;
     }
     let before = std::mem::take(state.resume_origins(pg));
     let origin = |Slot { name, .. }: &Slot| {
-        let origin = if state.managed.contains(name) {
-            SlotOrigin::Agent
-        } else if settings.slots.contains_key(name) {
-            SlotOrigin::Primary
-        } else {
-            before.get(name).copied().or(pg.is_primary.then_some(SlotOrigin::Primary))?
+        let origin = match before.get(name) {
+            _ if state.managed.contains(name) => SlotOrigin::Agent,
+            Some(SlotOrigin::Standby) if !is_source => SlotOrigin::Standby,
+            _ if settings.slots.contains_key(name) => SlotOrigin::Primary,
+            Some(SlotOrigin::Agent) => SlotOrigin::Agent,
+            Some(SlotOrigin::Primary) => SlotOrigin::Primary,
+            _ if pg.is_primary => SlotOrigin::Primary,
+            Some(SlotOrigin::Standby) | None => SlotOrigin::Standby,
         };
-        Some((name.clone(), origin))
+        (name.clone(), origin)
     };
-    state.origins = Some(pg.slots.iter().filter_map(origin).collect());
+    state.origins = Some(pg.slots.iter().map(origin).collect());
 }
 
 /// Notes where each slot was when this member became the leader. (PG-276)
@@ -404,6 +406,7 @@ fn plan_permanent_slots(
     settings: &HaSettings,
     view: &ClusterView,
     pg: &Observation,
+    origins: &SlotOrigins,
     plan: &mut PlannedSlots,
 ) -> BTreeSet<String> {
     let mut declared = BTreeSet::new();
@@ -434,6 +437,17 @@ fn plan_permanent_slots(
                 plan.slots.physical.remove(name);
             }
             declared.insert(name.clone());
+            continue;
+        }
+        // As a copy it would be advanced, and its own consumer would miss changes.
+        if slot.found_on.is_some()
+            && existing.is_some()
+            && origins.get(name) == Some(&SlotOrigin::Standby)
+        {
+            let why = format!(
+                "the leader's slot {name} has no copy here, because a consumer of this standby has a slot of that name"
+            );
+            plan.remarks.push(Reason::warning("PG-271", why));
             continue;
         }
         match &slot.kind {

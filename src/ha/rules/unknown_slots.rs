@@ -46,7 +46,7 @@ pub fn is_left_over(
         // A consumer may have gone on with the copy of a logical slot.
         Some(SlotOrigin::Agent) => has_other_primary || slot.logical.is_none(),
         Some(SlotOrigin::Primary) => has_other_primary,
-        None => false,
+        Some(SlotOrigin::Standby) | None => false,
     }
 }
 

@@ -63,6 +63,7 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
             Readiness::Wait => return None,
             Readiness::Refuse(rule, why) => return reject_request(cycle, rule, &why).await,
         }
+        cycle.forget_dropped_slots().await;
         cycle.add_reason("HA-070", format!("{target} can take over"));
         let line = match request.leader {
             Some(_) => "switchover: demoting myself",

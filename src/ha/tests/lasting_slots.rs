@@ -105,6 +105,34 @@ fn a_primary_keeps_a_slot_whose_entry_is_removed_and_a_standby_drops_its_copy() 
 }
 
 #[test]
+fn a_standby_does_not_take_the_slot_of_its_own_consumer_for_a_copy() {
+    for (entries_at_first, is_copy) in [(json!({}), false), (found(1), true)] {
+        let mut scene = member(Scenario::replica(), &entries_at_first, both());
+        scene.cycle();
+        let mut scene = member(scene, &found(1), Vec::new());
+        scene.cycle();
+        let mut scene = member(scene, &json!({}), Vec::new());
+        assert_eq!(scene.cycle().did(DropSlot("cdc")), is_copy);
+    }
+}
+
+#[test]
+fn a_switchover_in_a_pause_asks_for_a_new_slot_too() {
+    let scene = leader_on(1, &json!({}), both()).set(|script| script.settings.pause = true);
+    assert_eq!(entries_after(&scene), found(1));
+}
+
+#[test]
+fn a_replaced_configuration_keeps_the_entries_of_the_leader_alone() {
+    let mut entries = found(1);
+    entries["declared"] = json!({"type": "physical"});
+    let current = json!({"slots": entries}).as_object().cloned().unwrap();
+    let mut document = Map::new();
+    lasting_slots::carry_over_slots(&current, &mut document);
+    assert_eq!(Value::Object(document), json!({"slots": found(1)}));
+}
+
+#[test]
 fn a_new_agent_drops_only_what_is_left_over() {
     use SlotOrigin::{Agent, Primary};
     for (is_primary, slot, origin, is_dropped) in [

@@ -96,6 +96,23 @@ async fn a_bare_cluster_is_strict_and_keeps_the_slots_of_consumers() {
     assert!(said.contains("-automatic_strict_mode: true"), "{said}");
 }
 
+/// In a pause the leader does not change `slots` until it hands over.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dropped_slot_does_not_return_with_a_switchover() {
+    let mut options = options(Store::Etcd { members: 1 });
+    options.nodes = 2;
+    let cluster = start_bare(&mut options).await;
+    key_has(&cluster, "sync", "node2").await;
+    execute(&cluster, 0, "SELECT pg_create_physical_replication_slot('barman', true)").await;
+    shows(&cluster, 1, SLOTS, "barman").await;
+    assert_eq!(cluster.run_ctl(0, "pause --wait").await.0, 0);
+    execute(&cluster, 0, "SELECT pg_drop_replication_slot('barman')").await;
+    let (code, said) = cluster.run_ctl(0, "switchover --candidate node2 --force").await;
+    assert_eq!(code, 0, "{said}");
+    assert_eq!(cluster.run_ctl(1, "resume --wait").await.0, 0);
+    shows(&cluster, 1, SLOTS, "").await;
+}
+
 /// The switchover comes before the slot has lasted, and PostgreSQL itself does not copy it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_takes_a_new_failover_slot_along_on_17() {

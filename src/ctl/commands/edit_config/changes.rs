@@ -28,6 +28,7 @@ pub async fn apply_arguments(
         Some(file) => read_document("--replace", file).await?,
         None => before.clone(),
     };
+    hathi_ha::carry_over_slots(before, &mut document);
     if let Some(file) = apply {
         let applied = read_document("--apply", file).await?;
         cede_strictness(&mut document, |key| applied.contains_key(key));
