@@ -62,7 +62,8 @@ pub async fn reinitialize(
     if stops_first && let Err(why) = stop(ports).await {
         return TaskOutcome::Failed(why);
     }
-    let must_remove = match check_room(ports, source, why).await {
+    let is_useless = pg.unfinished_rewind.is_some() || pg.is_unused_copy;
+    let must_remove = match check_room(ports, source, why, is_useless).await {
         Ok(must_remove) => must_remove || is_mutated(Mutation::RemovesDataFirst),
         Err(why) => return TaskOutcome::DataKept(why),
     };
@@ -88,12 +89,17 @@ async fn stop(ports: &Ports) -> Result<(), String> {
     stop_server(ports, StopRequest { immediate_at, ..immediate_stop() }).await
 }
 
-/// Returns whether the old data have to be removed before the copy. That takes the user's consent, and a source that has
-/// been proved.
+/// Returns whether the old data have to be removed before the copy. That takes a source that has been proved, and the
+/// user's consent, unless no server can use them.
 ///
 /// # Errors
 /// Why no copy is made.
-async fn check_room(ports: &Ports, source: &Upstream, why: ReinitReason) -> Result<bool, String> {
+async fn check_room(
+    ports: &Ports,
+    source: &Upstream,
+    why: ReinitReason,
+    is_useless: bool,
+) -> Result<bool, String> {
     let by = Deadline(ports.clock.now().plus(ROOM_LIMIT_MS));
     let Some(lack) = ports.postgres.find_lack_of_room(source, why.method(), by).await else {
         return Ok(false);
@@ -108,7 +114,7 @@ async fn check_room(ports: &Ports, source: &Upstream, why: ReinitReason) -> Resu
         }
         ReinitReason::WalIsGone => false,
     };
-    if !may_remove {
+    if !may_remove && !is_useless {
         return Err(format!(
             "the old data cannot stay beside a new copy: {lack}; or `hathi ctl reinit --force` removes them first"
         ));

@@ -127,15 +127,23 @@ impl Cloner {
             command.envs(program.get_envs().map(|(name, value)| (name, value.unwrap_or_default())));
         }
         let (words, _) = basebackup_words(&settings.basebackup, 0);
-        command.args(["-X", "none", "--progress"]);
+        // Without WAL, the backup would wait for the source's archiver.
+        command.args(["-X", "fetch", "--progress"]);
         command
             .args(words.iter().filter(|word| SHARED_OPTIONS.iter().any(|it| word.starts_with(it))));
         tracing::info!(target: "hathi::postgres", "reading all of {} before the old data are removed", source.name);
         let progress = LastProgress::now();
         let options = SubprocessOptions::new("pg_basebackup").cancel(&self.server.cancel).quiet();
         let ended = options.idle_limit(&progress, idle_limit(&settings)).run(command).await?;
-        if ended.status.success() {
+        let says = |words| ended.last_lines.contains(words);
+        // The WAL comes after the last file, and the real copy streams it.
+        let lacks_wal = says("has already been removed") || says("could not find WAL file");
+        if ended.status.success() || lacks_wal && !says("checksum") {
             return Ok(());
+        }
+        if says("single tablespace") {
+            let why = "PostgreSQL before 15 cannot try it with tablespaces; make room, or remove the old data yourself";
+            return Err(PgError::failed(OPERATION, why));
         }
         let is_progress = |line: &str| line.contains("%), ") || line.starts_with("waiting for");
         let lines = Vec::from_iter(ended.last_lines.lines().filter(|line| !is_progress(line)));
