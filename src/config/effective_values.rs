@@ -6,7 +6,8 @@
 use super::document::{Origins, join};
 use super::masking::masked;
 use super::{
-    Local, Origin, Parameters, ServerRole, boolean, effective, emit, keys, parameters, python_text,
+    Local, Origin, Parameters, ServerRole, boolean, effective, emit, keys, new_cluster, parameters,
+    python_text,
 };
 use hathi_model::cluster_settings::KEYS;
 use serde_json::{Map, Value, json};
@@ -308,7 +309,9 @@ impl Local {
     ) -> Vec<EffectiveValue> {
         let copied = copy.map(|file| Origin::WholeFile(file.display().to_string()));
         let origins: &Origins = &self.document.origins;
-        let of_file = |path: &str| origins.of(&join("bootstrap.dcs", path));
+        let is_default = |path: &str| new_cluster::is_default(self, path);
+        let of_file =
+            |path: &str| origins.of(&join("bootstrap.dcs", path)).filter(|_| !is_default(path));
         effective_values(self, dynamic, &|path| copied.clone().or_else(|| of_file(path)))
     }
 }

@@ -62,6 +62,11 @@ fn written(local: &Local) -> Map<String, Value> {
     local.bootstrap.as_ref().map(|it| it.dcs.clone()).unwrap_or_default()
 }
 
+/// True if the value of this key of a new cluster is from the table, and not from the file.
+pub(super) fn is_default(local: &Local, key: &str) -> bool {
+    missing(local, &written(local)).any(|row| row.key == key)
+}
+
 impl Local {
     /// The dynamic document until the DCS has one: that of `bootstrap.dcs`, with the defaults of a new cluster. (CFG-008)
     pub fn first_dynamic(&self) -> Map<String, Value> {

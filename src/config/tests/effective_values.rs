@@ -105,6 +105,7 @@ fn a_value_is_one_line() {
     let copy = std::path::Path::new("/data/patroni.dynamic.json");
     assert_eq!(line(Some(copy), "pause"), "pause: true  # /data/patroni.dynamic.json");
     assert_eq!(line(None, "log.level"), "log.level: INFO  # default");
+    assert_eq!(line(None, "check_timeline"), "check_timeline: true  # default");
 }
 
 /// Proves CFG-460: the value in force is shown, and beside it another spelling or an unreadable value.
