@@ -36,7 +36,7 @@
 //! task
 //! commands
 //! switchover  sync
-//! peers
+//! automatic_config  peers
 //! failsafe    freshness    upstream
 //! context     member_record
 //! fitness
@@ -54,6 +54,7 @@
 //! | `commands` | restart and reinitialize of this member |
 //! | `switchover` | planned changes of the leader, from the request to the reply |
 //! | `sync` | synchronous replication: `/sync` and `synchronous_standby_names` |
+//! | `automatic_config` | the keys of `/config` that the leader writes |
 //! | `peers` | requests for the state of other members |
 //! | `failsafe`, `promise` | a primary goes on during a DCS outage; the promises of the others that allow it |
 //! | `freshness` | the check that an observation is recent enough for an irreversible step |
@@ -72,6 +73,7 @@
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+mod automatic_config;
 mod commands;
 mod context;
 mod cycle;

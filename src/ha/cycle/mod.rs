@@ -4,7 +4,6 @@
 //! the action that it asks for. A cycle never waits for PostgreSQL's long work: it returns a [`Task`], which runs beside
 //! the cycles.
 
-mod automatic_config;
 mod command;
 mod creation;
 mod dcs_outage;
@@ -30,6 +29,7 @@ mod startup;
 mod unfinished_rewind;
 mod upgrade;
 
+use crate::automatic_config;
 use crate::context::{Cycle, OBSERVATION_LIMIT_MS, apply_failsafe_promise, bounded_deadline};
 use crate::cycle::decide::Findings;
 use crate::cycle::perform::Outcome;
@@ -376,7 +376,7 @@ impl Cycle<'_> {
                 outcome.start =
                     perform::perform(self, Decision::task(copy.name(), copy)).await.start;
             }
-            self.adjust_config().await;
+            automatic_config::adjust(self).await;
         }
         // A slow DCS must not delay a task. It starts now, and the next cycle publishes the record. (HA-317)
         if outcome.start.is_some() || self.is_lease_running_out() {

@@ -1,6 +1,7 @@
 //! Switchover and failover on the leader: checks the operator's request, and starts the demotion.
 //! (section 11.1 of docs/spec/ha-loop.md)
 
+use crate::automatic_config;
 use crate::context::Cycle;
 use crate::decision::{Decision, DemotionCause};
 use crate::member_record;
@@ -63,7 +64,7 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
             Readiness::Wait => return None,
             Readiness::Refuse(rule, why) => return reject_request(cycle, rule, &why).await,
         }
-        cycle.forget_dropped_slots().await;
+        automatic_config::forget_dropped_slots(cycle).await;
         cycle.add_reason("HA-070", format!("{target} can take over"));
         let line = match request.leader {
             Some(_) => "switchover: demoting myself",

@@ -109,9 +109,9 @@ fn a_standby_does_not_take_the_slot_of_its_own_consumer_for_a_copy() {
     for (entries_at_first, is_copy) in [(json!({}), false), (found(1), true)] {
         let mut scene = member(Scenario::replica(), &entries_at_first, both());
         scene.cycle();
-        let mut scene = member(scene, &found(1), Vec::new());
+        let mut scene = member(scene, &found(1), both());
         scene.cycle();
-        let mut scene = member(scene, &json!({}), Vec::new());
+        let mut scene = scene.set(|script| script.settings.slots.clear());
         assert_eq!(scene.cycle().did(DropSlot("cdc")), is_copy);
     }
 }
