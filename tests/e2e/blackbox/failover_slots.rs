@@ -344,6 +344,8 @@ async fn a_declared_slot_is_synchronized() {
 async fn a_slot_that_is_not_copied_is_named() {
     let mut options = copying(2);
     options.dcs["postgresql"]["parameters"]["sync_replication_slots"] = "off".into();
+    // Otherwise the agents copy the slot.
+    options.dcs["unknown_slots_ttl"] = 600.into();
     let cluster = Cluster::start(options).await;
     let old = cluster.healthy().await;
     create_slot(&cluster, old).await;
