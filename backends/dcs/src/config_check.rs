@@ -1,4 +1,4 @@
-//! What a dynamic configuration must be like to be stored, whoever writes it.
+//! The checks that a dynamic configuration has to pass before any writer stores it.
 
 use crate::json;
 use serde_json::{Map, Value};

@@ -86,7 +86,7 @@ impl PreservedFiles {
             }
             Content::Link(_) => true,
         });
-        // It may also leave an empty one, and nobody gets in without rules.
+        // The file may also be left empty, and PostgreSQL refuses all logins without rules.
         let rules = AccessFile::PgHba.path(settings);
         if matches!(configuration.get(&rules), Some(Content::File { bytes, .. }) if bytes.trim_ascii().is_empty())
         {
