@@ -6,9 +6,10 @@
 use crate::disk::{self, DiskRecord};
 use crate::error::StartError;
 use crate::reserve;
+use crate::state_machine::RequestId;
 use crate::types::{LogEntry, LogId, Raft, Vote};
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
-use openraft::{AnyError, OptionalSend, RaftLogReader, StorageError, StorageIOError};
+use openraft::{AnyError, EntryPayload, OptionalSend, RaftLogReader, StorageError, StorageIOError};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -138,6 +139,13 @@ impl LogStore {
     pub(crate) fn entries_after(&self, applied: Option<LogId>) -> Vec<LogEntry> {
         let first = applied.map_or(0, |id| id.index + 1);
         self.0.lock().entries.range(first..).map(|(_, entry)| entry.clone()).collect()
+    }
+
+    /// Returns the index of the last entry that holds this command.
+    pub(crate) fn index_of(&self, id: RequestId) -> Option<u64> {
+        let holds_it =
+            |entry: &&LogEntry| matches!(&entry.payload, EntryPayload::Normal(it) if it.id == id);
+        self.0.lock().entries.values().rev().find(holds_it).map(|entry| entry.log_id.index)
     }
 
     /// Appends entries in one record. Outside of openraft's trait, call it only before the engine starts.

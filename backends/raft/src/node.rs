@@ -242,14 +242,25 @@ impl RaftNode {
         if let Some(renewed) = self.renew_without_log_entry(&command.op).await {
             return Ok(renewed);
         }
-        match self.run_outside_handover(self.engine.client_write(command)).await {
-            Err(_) => Err(no_majority()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Ok(Ok(written)) => match written.data {
-                Some(reply) => Ok((written.log_id.index, reply)),
-                None => Err("an entry that is no command".to_owned()),
-            },
+        let written = self.run_outside_handover(self.append_once(command)).await;
+        written.unwrap_or_else(|_| Err(no_majority()))
+    }
+
+    /// A repeated command waits for the entry that it has already. A write that takes longer than one attempt would
+    /// otherwise never be answered, and each attempt would give the slow members another copy to write.
+    async fn append_once(&self, command: Command) -> Result<(u64, Reply), String> {
+        if let Some(index) = self.log.index_of(command.id) {
+            self.state.wait_until_applied(index).await;
         }
+        {
+            let copy = self.state.copy();
+            if let (Some(applied), Some(reply)) = (copy.applied, copy.machine.reply_to(command.id))
+            {
+                return Ok((applied.index, reply));
+            }
+        }
+        let written = self.engine.client_write(command).await.map_err(|error| error.to_string())?;
+        Ok((written.log_id.index, written.data.ok_or("an entry that is no command")?))
     }
 
     /// Renews a lease without a log entry, if every member notes the renewal. Only the leader calls this. `None`:

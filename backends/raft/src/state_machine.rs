@@ -135,9 +135,8 @@ pub struct Effects {
 impl StateMachine {
     /// Applies the command at `index` of the log. A repeated command only gets its first reply again.
     pub fn apply(&mut self, index: u64, command: &Command, effects: &mut Effects) -> Reply {
-        let earlier_answer = self.answers.iter().rev().find(|(id, _)| *id == command.id);
-        if let Some((_, reply)) = earlier_answer {
-            return reply.clone();
+        if let Some(reply) = self.reply_to(command.id) {
+            return reply;
         }
         let reply = self.run(index, &command.op, effects);
         self.answers.push_back((command.id, reply.clone()));
@@ -145,6 +144,11 @@ impl StateMachine {
             self.answers.pop_front();
         }
         reply
+    }
+
+    /// Returns the reply that a command has got, if it was applied lately.
+    pub fn reply_to(&self, command: RequestId) -> Option<Reply> {
+        self.answers.iter().rev().find(|(id, _)| *id == command).map(|(_, reply)| reply.clone())
     }
 
     fn run(&mut self, index: u64, op: &StateOperation, effects: &mut Effects) -> Reply {
