@@ -15,8 +15,6 @@ fn openssl(dir: &Path, arguments: &str) {
 }
 
 /// Compares every kind of encrypted key that OpenSSL writes with the same key without encryption.
-///
-/// Proves REST-294 (the password of the key's file).
 #[test]
 fn encrypted_keys_are_read() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -106,7 +104,6 @@ fn a_faulty_file_is_named_with_the_reason() {
     }
 }
 
-/// Proves CTL-387 (the time of a certificate).
 #[test]
 fn the_validity_of_a_certificate_is_read() {
     let dir = tempfile::tempdir().expect("a directory");

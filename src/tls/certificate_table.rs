@@ -358,7 +358,6 @@ fn names_are_compared_as_by_libpq() {
     }
 }
 
-/// Proves REST-555 (the lists).
 #[test]
 fn a_revoked_certificate_is_refused() {
     let dir = tempfile::tempdir().expect("a directory");

@@ -1,4 +1,4 @@
-//! TLS by OpenSSL, for the REST API and its clients, PostgreSQL and every DCS. (REST-494)
+//! TLS by OpenSSL, for the REST API and its clients, PostgreSQL and every DCS.
 //!
 //! ```text
 //! ClientFiles ──> TlsClient ──connect──┐             HttpsConnector: a TlsClient for hyper and tonic

@@ -77,7 +77,7 @@ impl Drop for NewFile<'_> {
     }
 }
 
-/// Opens a file and gives it exactly this mode. Only from 0666 is the umask subtracted. (CFG-565)
+/// Opens a file and gives it exactly this mode. Only from 0666 is the umask subtracted.
 pub fn open_with_mode(options: &mut OpenOptions, path: &Path, mode: u32) -> io::Result<File> {
     let file = options.mode(mode).open(path)?;
     if mode != 0o666 {

@@ -132,7 +132,6 @@ async fn certificates_work_on_connections() {
     }
 }
 
-/// Proves REST-492.
 #[tokio::test]
 async fn the_list_of_ciphers_is_obeyed() {
     let dir = make_certificates(":");
@@ -147,7 +146,7 @@ async fn the_list_of_ciphers_is_obeyed() {
     }
 }
 
-/// Proves REST-555 (the system's policy). OpenSSL reads it once, so the test runs itself again below one.
+/// OpenSSL reads it once, so the test runs itself again below one.
 #[tokio::test]
 async fn the_policy_of_the_system_is_obeyed() {
     let dir = make_certificates(":");
