@@ -1,4 +1,4 @@
-//! Reads the section `backup`. (CFG-750, CFG-751)
+//! Reads the section `backup`.
 //!
 //! Only the file of a node has it, so the right to change the dynamic configuration gives no further way to run a command.
 
@@ -190,7 +190,6 @@ mod tests {
         loaded.map(|(local, _)| local.backup).map_err(|error| error.to_string())
     }
 
-    /// Proves CFG-750.
     #[test]
     fn a_section_needs_a_command_and_a_schedule() {
         let section = load(&json!({"command": "true", "schedule": "@daily"})).unwrap().unwrap();
@@ -218,7 +217,6 @@ mod tests {
         }
     }
 
-    /// Proves CFG-808 (the defaults) and CFG-809.
     #[test]
     fn a_repository_turns_archiving_on() {
         let text =
@@ -241,7 +239,6 @@ mod tests {
         }
     }
 
-    /// Proves CFG-751.
     #[test]
     fn a_schedule_is_in_utc() {
         let time = |text: &str| text.parse::<DateTime<Utc>>().unwrap();

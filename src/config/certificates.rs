@@ -1,4 +1,4 @@
-//! The files with certificates that the configuration names, for `hathi ctl doctor` and the agent. (CTL-387, CFG-760)
+//! The files with certificates that the configuration names, for `hathi ctl doctor` and the agent.
 
 use super::{Ctl, DcsSection, Local, Parameters, RestConfig, boolean};
 use serde_json::Value;
@@ -65,7 +65,6 @@ pub fn certificate_files(
 }
 
 /// Lists all files of a node: also those of its PostgreSQL, which has these parameters, and of the agent's logins.
-/// (CFG-760)
 pub fn node_certificate_files(local: &Local, parameters: &Parameters) -> Vec<CertificateFile> {
     let mut files = certificate_files(Some(&local.restapi), &local.ctl, Some(&local.dcs));
     let value_of = |name: &str| parameters.get(name).map(String::as_str);
@@ -101,7 +100,6 @@ mod tests {
     use super::*;
     use crate::{ALL_STORES, Environment, load};
 
-    /// Proves CFG-760 (the files).
     #[test]
     fn a_node_has_the_certificates_of_its_server_and_its_logins() {
         let file = "scope: demo\nname: a\nrestapi: {listen: '127.0.0.1:8008'}\nctl: {cacert: /ca}\n\

@@ -1,4 +1,4 @@
-//! The section `citus`, and what it changes in the other settings. (CFG-800 … CFG-803)
+//! The section `citus`, and what it changes in the other settings.
 
 use super::reader::Reader;
 use super::{Parameters, Postgresql};
@@ -9,7 +9,7 @@ const LIBRARY: &str = "citus";
 const PRELOAD_PARAMETER: &str = "shared_preload_libraries";
 const PREPARED_PARAMETER: &str = "max_prepared_transactions";
 
-/// The section `citus`: this cluster is one group of a Citus formation. (CFG-140, CFG-141)
+/// The section `citus`: this cluster is one group of a Citus formation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CitusSection {
     pub group: CitusGroup,
@@ -18,7 +18,7 @@ pub struct CitusSection {
 }
 
 /// Reads the section. Without a whole number as `group` and text as `database` it is ignored, as in Patroni, so that
-/// both programs look for the cluster at the same place in the DCS. (CFG-040, CFG-800)
+/// both programs look for the cluster at the same place in the DCS.
 pub(super) fn read(section: &Reader<'_>) -> Option<CitusSection> {
     let (group, database) = (section.get("group"), section.get("database"));
     let number = group.raw().and_then(Value::as_i64);
@@ -40,7 +40,7 @@ pub(super) fn read(section: &Reader<'_>) -> Option<CitusSection> {
 }
 
 /// Refuses the section on a member or a witness of the embedded store. All groups would have to share that store,
-/// which takes its members for those of one cluster. (CFG-801)
+/// which takes its members for those of one cluster.
 pub(super) fn refuse_embedded_store(section: &Reader<'_>) {
     section.fail(
         "does not work with the embedded store (raft); give all groups one store of another kind: etcd3, consul, \
@@ -48,7 +48,8 @@ pub(super) fn refuse_embedded_store(section: &Reader<'_>) {
     );
 }
 
-/// Sets the parameters that Citus needs, in every role. (PG-200)
+/// Sets the parameters that Citus needs, in every role. They replace the configured values before any other use, so
+/// they also hold in the dry run, in single-user mode and in the comparison for a pending restart.
 pub(super) fn force_parameters(section: &mut Postgresql) {
     let of_roles = section.by_role.values_mut().map(|role| &mut role.parameters);
     of_roles.filter(|own| own.contains_key(PRELOAD_PARAMETER)).for_each(preload_first);

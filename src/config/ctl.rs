@@ -1,5 +1,4 @@
-//! Loads what `hathi ctl` needs: from the file of a node, from `patronictl.yaml`, or from the
-//! environment. (CTL-010 … CTL-023)
+//! Loads what `hathi ctl` needs: from the file of a node, from `patronictl.yaml`, or from the environment.
 
 use super::dcs_url::{ADDRESS_KEYS, DcsUrl};
 use super::load::read_sources;
@@ -10,25 +9,25 @@ use super::{
 use serde_json::{Map, Value};
 use std::path::Path;
 
-/// The configuration of an operator's tool. Nothing else of the file is read or checked. (CTL-013)
+/// The configuration of an operator's tool. Nothing else of the file is read or checked.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CtlConfig {
     /// The cluster that commands use if their arguments name none.
     pub scope: Option<String>,
     /// `service` unless given.
     pub namespace: String,
-    /// `None`: neither the configuration nor a URL names a DCS. (CTL-015)
+    /// `None`: neither the configuration nor a URL names a DCS.
     pub dcs: Option<DcsSection>,
-    /// How to send requests to members. (CTL-020 … CTL-022)
+    /// How to send requests to members.
     pub ctl: Ctl,
-    /// `None`: the cluster is no Citus formation. (CTL-017, CFG-800)
+    /// `None`: the cluster is no Citus formation.
     pub citus: Option<CitusSection>,
     /// The members' own REST API as the node's file has it: `http://host:port`; `None` in `patronictl.yaml`.
     pub own_api: Option<String>,
 }
 
 /// Loads the configuration. `url` replaces every DCS section. Without a file, an empty configuration is no
-/// error. (CTL-012, CTL-014)
+/// error.
 ///
 /// # Errors
 /// The sources cannot be read, or the section of the DCS is wrong: all problems, each with its place.
@@ -107,7 +106,6 @@ mod tests {
         load_ctl(Some(file.path()), &environment, url.as_ref(), crate::ALL_STORES).unwrap()
     }
 
-    /// Proves CTL-012, CTL-013, CTL-020.
     #[test]
     fn a_short_file_is_enough() {
         let config = loaded(
@@ -120,7 +118,6 @@ mod tests {
         assert_eq!(config.ctl.authentication.unwrap().username, "u");
     }
 
-    /// Proves CTL-014 (a URL replaces the sections of the file), CTL-015.
     #[test]
     fn a_url_replaces_the_store() {
         let yaml = "consul: {host: a}\nredis: {host: b, password: old}\n";

@@ -1,4 +1,4 @@
-//! The address of a DCS as one argument: `etcd3://host:2379/namespace`. (CTL-014, CTL-362)
+//! The address of a DCS as one argument: `etcd3://host:2379/namespace`.
 
 use serde_json::{Map, Value, json};
 
@@ -19,7 +19,7 @@ const SCHEMES: [(&str, &str, Option<u16>); 9] = [
     ("exhibitor", "exhibitor", Some(8181)),
     ("consul", "consul", Some(8500)),
     ("etcd3", "etcd3", Some(2379)),
-    // This row follows `etcd3`, so that the port alone means the API that every etcd has. (CTL-362)
+    // This row follows `etcd3`, so that the port alone means the API that every etcd has.
     ("etcd", "etcd", Some(2379)),
     ("redis", "redis", Some(6379)),
     ("rediss", "redis", Some(6379)),
@@ -161,7 +161,6 @@ mod tests {
         (url.section.to_owned(), Value::Object(url.keys), url.namespace)
     }
 
-    /// Proves CTL-014, CTL-362, CTL-590.
     #[test]
     fn urls_name_store_servers_and_namespace() {
         for (url, section, keys, namespace) in [
@@ -195,7 +194,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-014 (an unknown scheme).
     #[test]
     fn wrong_urls_are_named() {
         assert_eq!(DcsUrl::parse("mysql://h"), Err("Unknown dcs scheme: mysql".to_owned()));

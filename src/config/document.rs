@@ -64,7 +64,7 @@ impl Origins {
 }
 
 impl Document {
-    /// Merges the mapping of a file over the present values. (CFG-020)
+    /// Merges the mapping of a file over the present values.
     pub fn merge_file(&mut self, file: &str, root: &YamlNode) {
         let mut over = Map::new();
         if let Value::Object(map) = value_of(root) {
@@ -89,7 +89,7 @@ impl Document {
 }
 
 /// Merges `over` into `base`, by the rules of files, `PATCH /config` and `edit-config`: mappings
-/// merge, null removes, everything else replaces, and a value with equal text is no change. (CFG-020)
+/// merge, null removes, everything else replaces, and a value with equal text is no change.
 pub fn merge(base: &mut Map<String, Value>, over: Map<String, Value>) {
     for (key, value) in over {
         match (base.get_mut(&key), value) {
@@ -101,7 +101,7 @@ pub fn merge(base: &mut Map<String, Value>, over: Map<String, Value>) {
     }
 }
 
-/// Compares single values by their text: `1` equals `"1"`. (CFG-020, CFG-026)
+/// Compares single values by their text: `1` equals `"1"`.
 fn same_text(one: &Value, other: &Value) -> bool {
     match (one, other) {
         (Value::Object(_) | Value::Array(_), _) | (_, Value::Object(_) | Value::Array(_)) => {
@@ -164,9 +164,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Proves CFG-020.
     #[test]
-    fn merging() {
+    fn mappings_merge_and_null_removes() {
         for (base, over, expected) in [
             (json!({"a": 1}), json!({"a": null}), json!({})),
             (json!({"a": 1}), json!({"b": null}), json!({"a": 1})),

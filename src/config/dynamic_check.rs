@@ -1,17 +1,17 @@
 //! The dynamic document in the hands of its author: reads the YAML, and lists what members would not use as it is
-//! written. (CTL-360)
+//! written.
 
 use super::document::value_of;
 use super::local::LocalDocument;
 use super::{BaseUnit, ConfigIssue, Local, Origin, effective, integer, keys, yaml};
 use serde_json::{Map, Value};
 
-/// The times that members correct if they do not fit together. (CFG-037)
+/// The times that members correct if they do not fit together.
 const TIMES: [&str; 3] = ["ttl", "loop_wait", "retry_timeout"];
 /// Keys of which two or more tell the file of a node.
 const NODE_KEYS: [&str; 5] = ["scope", "name", "restapi", "bootstrap", "log"];
 
-/// Parses YAML as the configuration's files are parsed. `name` is the text's name in messages. (CFG-021)
+/// Parses YAML as the configuration's files are parsed. `name` is the text's name in messages.
 ///
 /// # Errors
 /// The line, and what is wrong with it.
@@ -64,7 +64,6 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Proves CTL-360 (known keys, types, a whole agent file) and CTL-306.
     #[test]
     fn mistakes_differ_from_remarks() {
         for (document, path, is_mistake) in [
@@ -92,7 +91,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-212 (values are YAML 1.1), CTL-308 (the line of a fault).
     #[test]
     fn yaml_is_read_as_in_the_files() {
         assert_eq!(parse_yaml("x", "on"), Ok(json!(true)));

@@ -1,4 +1,4 @@
-//! Changes one value in the text of a configuration file. (PKG-144)
+//! Changes one value in the text of a configuration file.
 
 use super::document::value_of;
 use super::yaml::{self, MapEntry, YamlNode, YamlValue};
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Proves PKG-144: only one line changes, and a layout that does not allow that keeps its values and its secret.
+    /// Only one line changes, and a layout that does not allow that keeps its values and its secret.
     #[test]
     fn one_value_changes() {
         let block = "# secret: s\na:\n  # Why.\n  b: x\n  c: [1]\nd: 2\n";

@@ -8,14 +8,14 @@ use super::{ConfigIssue, Local, Origin, Settings, citus, keys};
 use hathi_model::cluster_settings::ClusterSettings;
 use serde_json::{Map, Value};
 
-/// Returns the settings in force for this dynamic document. (CFG-030 … CFG-039)
+/// Returns the settings in force for this dynamic document.
 ///
 /// Each entry is read separately: an unreadable one is left out with a warning and does not affect
 /// the others. If leaving it out could make a second primary or lose a row, it is read the safe way
-/// instead. (CFG-038, CFG-495)
+/// instead.
 ///
 /// The function is pure: call it again after each change of the document. Once settings are in
-/// force, do not pass an empty document (CFG-039). The warnings concern only the document; those of
+/// force, do not pass an empty document. The warnings concern only the document; those of
 /// the local configuration came with [`super::load()`].
 pub fn effective(local: &Local, dynamic: &Map<String, Value>) -> (Settings, Vec<ConfigIssue>) {
     let (mut settings, warnings) = with_section(&local.document, dynamic);

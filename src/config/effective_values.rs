@@ -1,5 +1,5 @@
 //! Lists the values in force, each with its origin: the built-in default, `/config`, a line of a file, or an
-//! environment variable. (CFG-460)
+//! environment variable.
 //!
 //! The typed settings decide what is in force. This list explains them to people; no code reads it.
 
@@ -69,7 +69,7 @@ pub(super) fn defaults() -> impl Iterator<Item = (&'static str, Value)> {
     of_node.chain(of_cluster).filter(|(_, value)| !value.is_null())
 }
 
-/// Returns the name under which a key is shown, if `path` is an older one. (CFG-042)
+/// Returns the name under which a key is shown, if `path` is an older one.
 fn newer_name(path: &str) -> Option<&'static str> {
     let mut names = KEYS.iter().filter_map(|key| key.names.split_first());
     names.find(|(_, older)| older.contains(&path)).map(|(newer, _)| *newer)
@@ -167,7 +167,7 @@ pub fn effective_values(
     let own = file.get(POSTGRESQL).and_then(Value::as_object).unwrap_or(&empty);
     let unused = keys::dynamic().unused(dynamic);
     for (path, value) in leaves(dynamic, &unused) {
-        // The value of the file replaces the whole dynamic one. (CFG-034)
+        // The value of the file replaces the whole dynamic one.
         let is_replaced =
             key_of_postgresql(&path).is_some_and(|key| key != "use_slots" && own.contains_key(key));
         if !is_replaced && !is_parameter(&path) {
@@ -198,7 +198,7 @@ pub fn effective_values(
         };
         collected.insert(value.path.clone(), value);
     };
-    // Members correct times that do not fit together. (CFG-037)
+    // Members correct times that do not fit together.
     let timing = settings.timing;
     for (key, value) in [
         ("ttl", timing.ttl),
@@ -214,7 +214,7 @@ pub fn effective_values(
         let section_path = join(POSTGRESQL, section);
         for (name, value) in all {
             let of_file = own.get(section).filter(|_| !parameters::is_forced(name));
-            // PostgreSQL 12 had another unit, and so another name. (PG-187)
+            // PostgreSQL 12 had another unit, and so another name.
             let older = entry(of_cluster, "wal_keep_segments").filter(|_| name == "wal_keep_size");
             let given = match (entry(of_file, name), entry(of_cluster, name).or(older)) {
                 (Some((key, given)), _) => Some((given, origins.of(&join(&section_path, key)))),

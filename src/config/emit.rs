@@ -1,4 +1,4 @@
-//! Writes a document as YAML that every YAML parser reads back unchanged. (CFG-121 `--print`, CTL-033)
+//! Writes a document as YAML that every YAML parser reads back unchanged.
 //!
 //! Ordinary documents look as PyYAML writes them, because scripts read the output of `patronictl` line by line. Unlike
 //! PyYAML, this writer never folds a line.
@@ -20,7 +20,7 @@ pub fn to_sorted_yaml(document: &Value) -> String {
     join_lines(&block_lines(&with_sorted_keys(document)))
 }
 
-/// Writes one line in flow style with sorted keys: `{a: b, c: [d]}`. (CTL-053)
+/// Writes one line in flow style with sorted keys: `{a: b, c: [d]}`.
 pub fn to_flow_yaml(document: &Value) -> String {
     inline(&with_sorted_keys(document), true)
 }
@@ -161,7 +161,7 @@ mod tests {
         }
     }
 
-    /// Proves CTL-033, CTL-065, CTL-409: PyYAML's text, but for the unusual values of CTL-409.
+    /// The exceptions are long or unusual values, and text that YAML 1.2 reads as a number.
     #[test]
     fn ordinary_documents_look_as_pyyaml_writes_them() {
         fn may_differ(value: &Value) -> bool {

@@ -1,5 +1,4 @@
 //! The `PATRONI_*` variables: their names, the keys that they set, and the types of their values.
-//! (section 4)
 
 use super::document::{Document, value_of};
 use super::secret_files::secret_of;
@@ -11,7 +10,7 @@ use serde_json::Value;
 
 const PREFIX: &str = "PATRONI_";
 
-/// The variable with a whole configuration document, which replaces all other sources. (CFG-001)
+/// The variable with a whole configuration document, which replaces all other sources.
 pub(super) const CONFIGURATION_VARIABLE: &str = "PATRONI_CONFIGURATION";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,12 +22,11 @@ enum ValueKind {
     List,
     /// A YAML mapping; the braces may be left out.
     Map,
-    /// Text if it holds `%(name)`, else a list. (CFG-051)
+    /// Text if it holds `%(name)`, else a list.
     Format,
 }
 
 /// The variables without their prefix, the paths that they set, and the types of their values.
-/// (CFG-050 … CFG-056, CFG-059, CFG-060, CFG-467)
 const VARIABLES: &[(&str, &str, ValueKind)] = &[
     ("NAME", "name", ValueKind::Text),
     ("NAMESPACE", "namespace", ValueKind::Text),
@@ -119,7 +117,7 @@ const VARIABLES: &[(&str, &str, ValueKind)] = &[
 ];
 
 /// The three database users, their options, and the keys that exist in every section, with their
-/// types. (CFG-056, CFG-057)
+/// types.
 const DATABASE_USERS: [&str; 3] = ["SUPERUSER", "REPLICATION", "REWIND"];
 const SECTION_KEYS: &[(&str, ValueKind)] = &[
     ("HOST", ValueKind::Text),
@@ -164,7 +162,7 @@ const SECTION_KEYS: &[(&str, ValueKind)] = &[
     ("TMP_ROLE_LABEL", ValueKind::Text),
 ];
 
-/// Merges the variables over the document. (CFG-003)
+/// Merges the variables over the document.
 pub(super) fn apply(document: &mut Document, environment: &Environment) -> Vec<ConfigIssue> {
     let mut warnings = Vec::new();
     let mut later = Vec::new();
@@ -189,7 +187,7 @@ pub(super) fn apply(document: &mut Document, environment: &Environment) -> Vec<C
             }
             continue;
         };
-        // The newer names of four variables take precedence over the older ones. (CFG-051)
+        // The newer names of four variables take precedence over the older ones.
         let newer = match short {
             "LOGLEVEL" => "PATRONI_LOG_LEVEL",
             "LOGFORMAT" => "PATRONI_LOG_FORMAT",
@@ -213,7 +211,7 @@ pub(super) fn apply(document: &mut Document, environment: &Environment) -> Vec<C
             }
         }
     }
-    // A password alone does not create a section. (CFG-058)
+    // A password alone does not create a section, which would select another store.
     for (name, short, text) in later {
         let (section, key) = short.split_once('_').unwrap_or_default();
         let section = section.to_lowercase();
@@ -226,7 +224,7 @@ pub(super) fn apply(document: &mut Document, environment: &Environment) -> Vec<C
     warnings
 }
 
-/// Completes a section `consul` from Consul's own variables, which Patroni's library obeys. (CFG-575)
+/// Completes a section `consul` from Consul's own variables, which Patroni's library obeys.
 pub(super) fn apply_consul_variables(document: &mut Document, environment: &Environment) {
     let Some(Value::Object(section)) = document.values.get("consul").cloned() else { return };
     let mut complete = |name: &str, key: &str, unless: &[&str], read: fn(&str) -> Value| {
@@ -262,7 +260,7 @@ fn is_store_login(short: &str) -> bool {
 }
 
 fn target(short: &str) -> Option<(String, ValueKind)> {
-    // A file that holds the secret: `PATRONI_SUPERUSER_PASSWORD_FILE`. (CFG-466)
+    // A file that holds the secret: `PATRONI_SUPERUSER_PASSWORD_FILE`.
     if let Some((path, _)) = short.strip_suffix("_FILE").and_then(target) {
         let path = format!("{path}_file");
         let key = path.rsplit('.').next().unwrap_or_default();
@@ -325,9 +323,6 @@ mod tests {
         (Value::Object(document.values), warnings.iter().map(ToString::to_string).collect())
     }
 
-    /// Proves CFG-050, CFG-051, CFG-052, CFG-053, CFG-054, CFG-055, CFG-056, CFG-057, CFG-058.
-    /// Proves CFG-062, CFG-467.
-    /// Proves REST-306.
     #[test]
     fn variables_reach_their_keys() {
         for (variables, expected) in [
@@ -415,8 +410,7 @@ mod tests {
         }
     }
 
-    /// Proves CFG-059, CFG-060, CFG-063, CFG-483: each variable of these sections has its own type. A number of threads is
-    /// a number here, so that `validate-config` accepts what the agent accepts.
+    /// A number of threads is a number here, so that `validate-config` accepts what the agent accepts.
     #[test]
     fn sections_with_few_variables() {
         let (got, warnings) = applied(&[
@@ -444,7 +438,7 @@ mod tests {
         assert_eq!((got, warnings.len()), (json!({}), 1));
     }
 
-    /// Proves CFG-061, CFG-467: an unreadable value is reported, without the value itself.
+    /// An unreadable value is reported, without the value itself.
     #[test]
     fn bad_values_are_reported() {
         for (name, text) in [

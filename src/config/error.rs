@@ -32,7 +32,7 @@ pub enum IssueSeverity {
     Warning,
     /// A value that is of no use: it is left out, counts as another one, or prevents a start of PostgreSQL. A check or a
     /// change fails with it; a start only warns, so that no running cluster stops over it. A value that is corrected is of
-    /// use. (REST-477)
+    /// use.
     Refusal,
     /// The author has to correct the configuration.
     Error,
@@ -90,7 +90,7 @@ impl fmt::Display for ConfigIssue {
 }
 
 /// The configuration of this node cannot be used. At start: show the error with its warnings, and
-/// exit with 1 (CFG-469). At a reload: log it and keep the old configuration (CFG-071).
+/// exit with 1. At a reload: log it and keep the old configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
 pub struct ConfigError {

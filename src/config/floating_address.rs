@@ -1,4 +1,4 @@
-//! Reads the key `floating_address`. (CFG-793 … CFG-795)
+//! Reads the key `floating_address`.
 
 use super::reader::Reader;
 use super::{PostgresqlLocal, RestConfig};
@@ -51,7 +51,6 @@ mod tests {
     use crate::tests::{load_text, with};
     use serde_json::json;
 
-    /// Proves CFG-793, CFG-794, CFG-795.
     #[test]
     fn a_floating_address_is_checked() {
         let (bad, unheard) = (Err("a unicast IP address"), Ok(Some("to \"*:5432\"")));

@@ -1,4 +1,4 @@
-//! The known keys, and the warnings for unknown ones. (CFG-461, CFG-123)
+//! The known keys, and the warnings for unknown ones.
 
 use super::document::join;
 use super::python_text;
@@ -63,7 +63,7 @@ kubernetes.context
 exhibitor.**
 ";
 
-/// The keys of `postgresql` that the dynamic document may contain too. (section 8, src LD)
+/// The keys of `postgresql` that the dynamic document may contain too.
 const POSTGRESQL_KEYS: &str = "
 postgresql.bin_name.** postgresql.database postgresql.use_unix_socket
 postgresql.use_unix_socket_repl postgresql.krbsrvname postgresql.parameters.** postgresql.pg_hba
@@ -91,7 +91,7 @@ pub(super) struct IneffectiveKey {
     why: &'static str,
 }
 
-/// The keys without an effect, and the reasons. (CFG-498)
+/// The keys without an effect, and the reasons.
 pub(super) const INEFFECTIVE: [IneffectiveKey; 4] = [
     IneffectiveKey {
         path: "thread_pool_size",
@@ -139,7 +139,7 @@ fn paths(tables: &[&'static str]) -> Vec<Vec<&'static str>> {
     paths
 }
 
-/// The keys that only the dynamic document may contain. A mapping may have any entries. (section 9)
+/// The keys that only the dynamic document may contain. A mapping may have any entries.
 fn cluster_paths() -> Vec<Vec<&'static str>> {
     let mut all = Vec::new();
     for key in cluster_settings::KEYS {
@@ -283,7 +283,6 @@ fn next_words(paths: &[Vec<&'static str>], at: &[&str]) -> Vec<&'static str> {
 }
 
 /// True if `key` is the section of a method: `bootstrap.<method>` or `postgresql.<method>`.
-/// (CFG-134, CFG-183)
 fn method_section(at: &[&str], map: &Map<String, Value>, key: &str) -> bool {
     let named = |list: &str| match map.get(list) {
         Some(Value::Array(list)) => list.iter().any(|name| name == key || name.get(key).is_some()),
@@ -325,7 +324,7 @@ mod tests {
         warnings.iter().map(ToString::to_string).collect()
     }
 
-    /// Proves CFG-498, CFG-400, CFG-401, CFG-405: a value without an effect is reported, Patroni's
+    /// A value without an effect is reported, Patroni's
     /// default is not.
     #[test]
     fn keys_without_an_effect_are_named() {
@@ -347,7 +346,6 @@ mod tests {
         }
     }
 
-    /// Proves CFG-461, CFG-033 (the warning), CFG-134, CFG-183.
     #[test]
     fn unknown_and_misplaced_keys_are_named() {
         for (known, values, expected) in [

@@ -1,4 +1,4 @@
-//! Tests that each accepted key has an effect, or is listed as one without. (CFG-498)
+//! Tests that each accepted key has an effect, or is listed as one without.
 //!
 //! A key gets its effect in two steps: it is read into a field of the configuration's types, and a
 //! module outside of `config` uses that field. Each test checks one step.
@@ -39,7 +39,7 @@ fn files() -> Vec<Value> {
     each.chain([older, only_rewind, newer]).map(with).collect()
 }
 
-/// Proves CFG-498: a key that is accepted without a warning is read.
+/// A key that is accepted without a warning is read.
 #[test]
 fn every_known_key_is_read_or_listed() {
     requested_keys::take();
@@ -127,7 +127,7 @@ fn code(dir: &Path, found: &mut Vec<String>) {
     }
 }
 
-/// Proves CFG-498: what is read into the configuration is used. A module uses a field if it names
+/// What is read into the configuration is used. A module uses a field if it names
 /// the field, and either its struct or a field with that struct.
 #[test]
 fn every_field_of_the_configuration_is_used() {

@@ -20,10 +20,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// Stands in `synchronous_standby_names` for a standby that does not exist yet, so no member may have this name.
-/// (CFG-425, PG-390)
 const RESERVED_NAME: &str = "__patroni_strict_sync_replica_placeholder__";
 
-/// The keys that commands read or change in the node's file alone. (CFG-811)
+/// The keys that commands read or change in the node's file alone.
 const MANAGED_KEYS: [&str; 15] = [
     "scope",
     "name",
@@ -45,7 +44,7 @@ const MANAGED_KEYS: [&str; 15] = [
 /// Loads the configuration of this node: from `path` (a file or a directory) if it is given and
 /// exists, otherwise from the document in `PATRONI_CONFIGURATION`, otherwise from the environment
 /// alone. `compiled_stores` are those of [`ALL_STORES`](super::ALL_STORES) that the program has; the section of
-/// another store is never selected. (CFG-001 … CFG-003, CFG-006)
+/// another store is never selected.
 ///
 /// # Errors
 /// All problems, each with file, line and path of the key: show them and exit with 1.
@@ -87,7 +86,7 @@ pub fn load(
     }
 }
 
-/// Returns the merged local configuration unchanged, secrets included. (CFG-121 `--print`)
+/// Returns the merged local configuration unchanged, secrets included.
 ///
 /// # Errors
 /// As for [`load`], but only for sources that cannot be read.
@@ -98,7 +97,7 @@ pub fn merged(
     read(path, environment).map(|(document, _)| document.values)
 }
 
-/// The paths in a configuration on which a command may act. (CFG-702)
+/// The paths in a configuration on which a command may act.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NamedPaths {
     /// PostgreSQL's data directory and programs.
@@ -259,7 +258,7 @@ fn read(
     Ok((document, warnings))
 }
 
-/// Returns the operator's own file for this file of a node, `NAME.local.yml`, if it exists. (CFG-811)
+/// Returns the operator's own file for this file of a node, `NAME.local.yml`, if it exists.
 pub fn local_file(node_file: &Path) -> Option<PathBuf> {
     let file = node_file.with_extension("local.yml");
     (!node_file.is_dir() && file.symlink_metadata().is_ok()).then_some(file)
@@ -309,7 +308,6 @@ pub fn has_yaml_extension(file: &Path) -> bool {
 }
 
 /// Lists the file itself, or the `*.yml` and `*.yaml` files of the directory, sorted by name.
-/// (CFG-002)
 fn files(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
@@ -370,7 +368,7 @@ fn read_name(root: &Reader<'_>) -> Option<String> {
 }
 
 /// Reads the typed configuration; `None` if something required is missing, which is then reported.
-/// Everything is read before the function returns, so that one run shows every problem. (CFG-469)
+/// Everything is read before the function returns, so that one run shows every problem.
 fn read_local(
     root: &Reader<'_>,
     environment: &Environment,
@@ -388,7 +386,7 @@ fn read_local(
     let mut bootstrap = services::bootstrap(&root.get("bootstrap"));
     let citus = citus::read(&root.get("citus"));
     if citus.is_some() {
-        // As in Patroni, a member of a group may bootstrap without that section. (CFG-041)
+        // As in Patroni, a member of a group may bootstrap without that section.
         bootstrap.get_or_insert_default();
         if matches!(dcs, Some(DcsSection::Raft(_))) {
             citus::refuse_embedded_store(&root.get("citus"));

@@ -20,25 +20,25 @@ use std::time::Duration;
 /// The local configuration of one member.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Local {
-    /// The name of this member. (CFG-080)
+    /// The name of this member.
     pub name: MemberName,
-    /// Namespace, cluster name, and the group of [`Self::citus`]. (CFG-081, CFG-082)
+    /// Namespace, cluster name, and the group of [`Self::citus`].
     pub scope: Scope,
-    /// `None`: this cluster is no group of a Citus formation. (CFG-800)
+    /// `None`: this cluster is no group of a Citus formation.
     pub citus: Option<CitusSection>,
-    /// The place where this member runs. (CFG-580)
+    /// The place where this member runs.
     pub site: Option<String>,
-    /// The address that the router of this machine holds while this member is the primary. (CFG-793)
+    /// The address that the router of this machine holds while this member is the primary.
     pub floating_address: Option<IpAddr>,
     pub restapi: RestConfig,
     pub ctl: Ctl,
     pub dcs: DcsSection,
-    /// `None`: this node never bootstraps a cluster. (CFG-130)
+    /// `None`: this node never bootstraps a cluster.
     pub bootstrap: Option<BootstrapSection>,
     pub postgresql: PostgresqlLocal,
     pub watchdog: WatchdogSection,
     pub guard: Guard,
-    /// `None`: this member takes no backups. (CFG-750)
+    /// `None`: this member takes no backups.
     pub backup: Option<Arc<BackupSection>>,
     pub tags: Tags,
     pub log: LogSection,
@@ -114,14 +114,14 @@ pub struct BasicAuth {
     pub password: Secret,
 }
 
-/// The section `restapi`. (CFG-097 … CFG-108)
+/// The section `restapi`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RestConfig {
     pub listen: Listen,
     /// `listen` unless given.
     pub connect_address: Address,
     pub authentication: Option<BasicAuth>,
-    /// A second password of that user, which is accepted while the password changes. (PKG-148)
+    /// A second password of that user, which is accepted while the password changes.
     pub previous_password: Option<Secret>,
     /// The server's certificate. If it is set, the API accepts only TLS.
     pub certfile: Option<PathBuf>,
@@ -129,7 +129,7 @@ pub struct RestConfig {
     pub keyfile: Option<PathBuf>,
     pub keyfile_password: Option<Secret>,
     pub cafile: Option<PathBuf>,
-    /// An OpenSSL cipher list. The supported suites in it are offered for TLS 1.2. (REST-492)
+    /// An OpenSSL cipher list. The supported suites in it are offered for TLS 1.2.
     pub ciphers: Option<String>,
     pub verify_client: VerifyClient,
     /// The hosts, addresses and CIDR networks that may send unsafe requests; empty: no restriction.
@@ -137,28 +137,27 @@ pub struct RestConfig {
     pub allowlist_include_members: bool,
     /// Headers for every response, in the order given.
     pub http_extra_headers: Vec<(String, String)>,
-    /// Further headers for every response over TLS; they override `http_extra_headers`. (REST-302)
+    /// Further headers for every response over TLS; they override `http_extra_headers`.
     pub https_extra_headers: Vec<(String, String)>,
     pub server_tokens: ServerTokens,
-    /// The backlog of the listening socket; at least 1024 is used. (CFG-106, REST-401)
+    /// The backlog of the listening socket; at least 1024 is used.
     pub request_queue_size: u32,
-    /// The time limit of a TLS handshake. (REST-363)
+    /// The time limit of a TLS handshake.
     pub handshake_timeout: Duration,
     /// The time limit for the header, for the body, for progress of each write, and between two requests of one
-    /// connection. (REST-363)
+    /// connection.
     pub request_timeout: Duration,
-    /// The limit of open connections. Beyond it, the connection that was idle longest is closed. (REST-451)
+    /// The limit of open connections. Beyond it, the connection that was idle longest is closed.
     pub max_connections: usize,
-    /// The interval at which the certificate's files are checked for changes. No key sets it. (REST-453)
+    /// The interval at which the certificate's files are checked for changes. No key sets it.
     pub certificate_check: Duration,
-    /// Refuse a dynamic configuration that contains unreadable entries. (REST-465)
+    /// Refuse a dynamic configuration that contains unreadable entries.
     pub strict_config: bool,
-    /// Store a change of the dynamic configuration even if no member can use it. (REST-566)
+    /// Store a change of the dynamic configuration even if no member can use it.
     pub force_config: bool,
     /// A Unix socket on which the API listens as well, for the local user that owns the file.
-    /// (REST-315)
     pub unix_socket: Option<PathBuf>,
-    /// The node's `floating_address`, whose router gets a socket of its own. (REST-836)
+    /// The node's `floating_address`, whose router gets a socket of its own.
     pub floating_address: Option<IpAddr>,
 }
 
@@ -195,7 +194,7 @@ impl RestConfig {
     }
 }
 
-/// The requests for which a client needs a certificate. (CFG-102)
+/// The requests for which a client needs a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum VerifyClient {
     #[default]
@@ -206,7 +205,7 @@ pub enum VerifyClient {
     Required,
 }
 
-/// The content of the `Server` header. (CFG-108, CFG-407)
+/// The content of the `Server` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum ServerTokens {
     #[default]
@@ -215,12 +214,12 @@ pub enum ServerTokens {
     ProductOnly,
 }
 
-/// The section `ctl`: how this node connects to the REST APIs of other members. (CFG-109 … CFG-111)
+/// The section `ctl`: how this node connects to the REST APIs of other members.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Ctl {
     /// `ctl.authentication`, else `restapi.authentication`.
     pub authentication: Option<BasicAuth>,
-    /// `hathi ctl` does not verify the certificates of members. Agents do not read it. (CFG-110)
+    /// `hathi ctl` does not verify the certificates of members. Agents do not read it.
     pub insecure: bool,
     /// `ctl.cacert`, else `restapi.cafile`.
     pub cacert: Option<PathBuf>,
@@ -229,25 +228,25 @@ pub struct Ctl {
     pub keyfile_password: Option<Secret>,
 }
 
-/// The section `bootstrap`: how a new cluster is made. (CFG-130 … CFG-136)
+/// The section `bootstrap`: how a new cluster is made.
 #[derive(Clone, Debug, PartialEq, Default)]
 pub struct BootstrapSection {
-    /// The first dynamic document. (CFG-131)
+    /// The first dynamic document.
     pub dcs: Map<String, Value>,
     pub method: BootstrapMethod,
-    /// All sections with a command, for `hathi ctl restore`. (CFG-545)
+    /// All sections with a command, for `hathi ctl restore`.
     pub methods: Vec<CustomBootstrap>,
-    /// The options of `initdb`, in the order given. (CFG-133, PG-102)
+    /// The options of `initdb`, in the order given.
     pub initdb: Vec<ToolOption>,
-    /// A command line. (CFG-135, PG-082)
+    /// A command line.
     pub post_bootstrap: Option<String>,
-    /// Lines that the bootstrap adds to `pg_hba.conf`. (CFG-136, PG-107)
+    /// Lines that the bootstrap adds to `pg_hba.conf`.
     pub pg_hba: Vec<String>,
-    /// This node creates a cluster only while this file exists. (CFG-600)
+    /// This node creates a cluster only while this file exists.
     pub permit_file: Option<PathBuf>,
 }
 
-/// The method that creates the first data directory. (CFG-132, PG-101)
+/// The method that creates the first data directory.
 #[derive(Clone, Debug, PartialEq, Default)]
 pub enum BootstrapMethod {
     #[default]
@@ -257,41 +256,41 @@ pub enum BootstrapMethod {
     Never,
 }
 
-/// The section `bootstrap.<method>`. (CFG-134, PG-103 … PG-105)
+/// The section `bootstrap.<method>`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CustomBootstrap {
     pub name: String,
     pub command: String,
-    /// Do not pass `--scope` and `--datadir`; everything else is passed. (PG-103)
+    /// Do not pass `--scope` and `--datadir`; everything else is passed.
     pub no_params: bool,
     pub keep_existing_recovery_conf: bool,
     pub recovery_conf: Option<BTreeMap<String, String>>,
-    /// The other keys, in the order given; the values in Python's spelling. (CFG-027)
+    /// The other keys, in the order given; the values in Python's spelling.
     pub arguments: Vec<(String, String)>,
 }
 
 /// The part of `postgresql` that only the local file sets. The keys that the dynamic document may
-/// change are in [`super::Postgresql`]. (section 8, src L)
+/// change are in [`super::Postgresql`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct PostgresqlLocal {
     pub listen: Listen,
-    /// The address to which other members and clients connect. (CFG-161)
+    /// The address to which other members and clients connect.
     pub connect_address: Address,
-    /// A further address to publish, of a connection pool in front of PostgreSQL. (CFG-162)
+    /// A further address to publish, of a connection pool in front of PostgreSQL.
     pub proxy_address: Option<Address>,
     pub data_dir: PathBuf,
-    /// `data_dir` unless given. (CFG-164)
+    /// `data_dir` unless given.
     pub config_dir: PathBuf,
-    /// `postgresql` unless given: `<base>.conf`, `<base>.base.conf`. (CFG-165)
+    /// `postgresql` unless given: `<base>.conf`, `<base>.base.conf`.
     pub config_base_name: String,
-    /// The directory of PostgreSQL's programs; `None`: they are looked up in the PATH. (CFG-166)
+    /// The directory of PostgreSQL's programs; `None`: they are looked up in the PATH.
     pub bin_dir: Option<PathBuf>,
-    /// The password file that hathi writes. (CFG-169)
+    /// The password file that hathi writes.
     pub pgpass: PathBuf,
     pub authentication: Authentication,
 }
 
-/// The three database users. (CFG-170, CFG-171, PG-320)
+/// The three database users.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Authentication {
     pub superuser: Credentials,
@@ -300,7 +299,7 @@ pub struct Authentication {
     pub rewind: Credentials,
 }
 
-/// One database user and its libpq options. (PG-320)
+/// One database user and its libpq options.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Credentials {
     /// `None`: libpq's default, which is the name of the operating system's user.
@@ -311,7 +310,7 @@ pub struct Credentials {
     pub options: Vec<(&'static str, Secret)>,
 }
 
-/// The section `watchdog`. (CFG-145 … CFG-148)
+/// The section `watchdog`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchdogSection {
     pub mode: WatchdogMode,
@@ -330,7 +329,7 @@ impl Default for WatchdogSection {
 }
 
 /// The section `guard`, which Patroni does not have: the process that stops PostgreSQL when the
-/// agent cannot. (design 5)
+/// agent cannot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Guard {
     pub mode: GuardMode,
@@ -345,11 +344,10 @@ pub enum GuardMode {
     Off,
 }
 
-/// The section `tags`, with typed values. (CFG-150 … CFG-157, CFG-470)
+/// The section `tags`, with typed values.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Tags {
     /// True also if `failover_priority` is zero or less, unless `nofailover: false` overrides it.
-    /// (CFG-076, CFG-151)
     pub nofailover: bool,
     /// 1 unless given; 0 when `nofailover`.
     pub failover_priority: i64,
@@ -359,19 +357,19 @@ pub struct Tags {
     pub nostream: bool,
     pub replicatefrom: Option<MemberName>,
     /// The tags for the member record, already filtered. From there other members and the REST API
-    /// read `clonefrom`, `noloadbalance` and the operator's own tags. (CFG-157)
+    /// read `clonefrom`, `noloadbalance` and the operator's own tags.
     pub published: Map<String, Value>,
 }
 
-/// The section `log`. (CFG-085 … CFG-096)
+/// The section `log`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogSection {
     pub kind: LogType,
-    /// The format in Python's `%(name)s` notation. In JSON it selects the fields. (CFG-088)
+    /// The format in Python's `%(name)s` notation. In JSON it selects the fields.
     pub format: String,
-    /// For JSON, instead of `format` unless empty: each field, and its name in the line. (CFG-088)
+    /// For JSON, instead of `format` unless empty: each field, and its name in the line.
     pub fields: Vec<(String, String)>,
-    /// A valid strftime format; `None`: `YYYY-MM-DD HH:MM:SS,mmm`. (CFG-089)
+    /// A valid strftime format; `None`: `YYYY-MM-DD HH:MM:SS,mmm`.
     pub dateformat: Option<String>,
     pub level: tracing::Level,
     /// The directory of `patroni.log`; `None`: stderr.
@@ -382,13 +380,13 @@ pub struct LogSection {
     pub file_num: u32,
     /// The permission bits of the file.
     pub mode: Option<u32>,
-    /// The level of each logger; Python's names are mapped by prefix. (CFG-404)
+    /// The level of each logger; Python's names are mapped by prefix.
     pub loggers: Vec<(String, tracing::Level)>,
     /// Fields that every JSON line gets.
     pub static_fields: Map<String, Value>,
-    /// The maximum number of lines that wait to be written. (CFG-091, CFG-403)
+    /// The maximum number of lines that wait to be written.
     pub max_queue_size: usize,
-    /// False: each cycle logs its status line, also if it is that of the cycle before. (CFG-096)
+    /// False: each cycle logs its status line, also if it is that of the cycle before.
     pub deduplicate_heartbeat_logs: bool,
 }
 

@@ -5,12 +5,12 @@ use serde_json::{Map, Value};
 
 /// The log of this process.
 pub trait LogControl: Send + Sync {
-    /// Applies a changed section `log`. (CFG-072, CFG-115)
+    /// Applies a changed section `log`.
     ///
     /// # Errors
     /// The log file cannot be opened. Nothing changes.
     fn apply(&self, log: &LogSection) -> std::io::Result<()>;
 
-    /// Sets the fields about this member that each line in JSON gets. (CFG-473)
+    /// Sets the fields about this member that each line in JSON gets.
     fn describe(&self, member: Map<String, Value>);
 }

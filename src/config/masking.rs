@@ -1,4 +1,4 @@
-//! Recognises values that may contain a secret, and hides them from documents that people read. (CFG-460)
+//! Recognises values that may contain a secret, and hides them from documents that people read.
 
 pub use hathi_dcs::MASK;
 use serde_json::Value;
@@ -11,7 +11,7 @@ fn is_secret(name: &str) -> bool {
     ends || name == "auth" || ["secret", "passphrase"].iter().any(|part| name.contains(part))
 }
 
-/// True for a variable of the agent's configuration that has a secret in it. (PG-661)
+/// True for a variable of the agent's configuration that has a secret in it.
 pub fn is_secret_variable(name: &str, value: &str) -> bool {
     let is_login = ["_AUTH", "_AUTH_DATA", "_CONFIGURATION"].iter().any(|end| name.ends_with(end));
     name.starts_with("PATRONI_") && (is_login || is_secret(name) || masked_text(value) != value)
@@ -102,7 +102,6 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Proves CFG-460 (secrets are masked).
     #[test]
     fn secrets_are_hidden() {
         for (path, value, output) in [
@@ -141,7 +140,6 @@ mod tests {
         }
     }
 
-    /// Proves CFG-004, PG-661 (which variables).
     #[test]
     fn secret_variables_are_known() {
         for (name, value, expected) in [

@@ -68,7 +68,7 @@ pub(super) fn is_default(local: &Local, key: &str) -> bool {
 }
 
 impl Local {
-    /// The dynamic document until the DCS has one: that of `bootstrap.dcs`, with the defaults of a new cluster. (CFG-008)
+    /// The dynamic document until the DCS has one: that of `bootstrap.dcs`, with the defaults of a new cluster.
     pub fn first_dynamic(&self) -> Map<String, Value> {
         let mut first = written(self);
         let defaults: Vec<_> = missing(self, &first).collect();

@@ -1,5 +1,5 @@
 //! Finds what lets a stranger or another user of the machine in. `validate-config`, the log and `doctor` show the same
-//! list. (CFG-530)
+//! list.
 
 use super::document::{Origins, join};
 use super::masking::masked;
@@ -190,7 +190,6 @@ mod tests {
         look(loaded.map(|(local, _)| local).map_err(|why| why.to_string()))
     }
 
-    /// Proves CFG-530.
     #[test]
     fn each_open_door_is_named() {
         for (change, mode, expected) in [
@@ -249,7 +248,6 @@ mod tests {
         }
     }
 
-    /// Proves CFG-531.
     #[test]
     fn an_option_for_safety_that_cannot_work_is_an_error() {
         for (change, key) in [

@@ -1,4 +1,4 @@
-//! The options of PostgreSQL's tools and of custom methods. (PG-102, PG-103, PG-123, PG-127)
+//! The options of PostgreSQL's tools and of custom methods.
 
 use super::document::join;
 use super::reader::Reader;
@@ -7,11 +7,11 @@ use hathi_model::entry::kind;
 use serde_json::Value;
 
 /// Options of `initdb` that the operator must not set: hathi sets them itself, or they would break
-/// the bootstrap. (PG-102)
+/// the bootstrap.
 pub(super) const INITDB_FORBIDDEN: [&str; 5] =
     ["pgdata", "nosync", "pwfile", "sync-only", "version"];
 
-/// Options of pg_rewind that the agent sets itself, or that would change what it does. (PG-393)
+/// Options of pg_rewind that the agent sets itself, or that would change what it does.
 pub(super) const REWIND_FORBIDDEN: [&str; 12] = [
     "target-pgdata",
     "source-pgdata",
@@ -29,7 +29,7 @@ pub(super) const REWIND_FORBIDDEN: [&str; 12] = [
 ];
 
 /// Names that PostgreSQL accepts in its file, and that are no parameters: directives, and the names that two parameters
-/// had before version 8. Patroni leaves them out, so they must not wake up with the move. (CFG-562)
+/// had before version 8. Patroni leaves them out, so they must not wake up with the move.
 const NO_PARAMETERS: [&str; 5] =
     ["include", "include_if_exists", "include_dir", "sort_mem", "vacuum_mem"];
 
@@ -128,7 +128,6 @@ pub(super) fn remove_forbidden(
 }
 
 /// Reads parameters: the names in lower case, the values in Python's spelling; nulls are left out.
-/// (CFG-027)
 pub(super) fn parameters(reader: &Reader<'_>) -> Parameters {
     let mut parameters = Parameters::new();
     for (name, value) in reader.entries() {
@@ -161,7 +160,7 @@ fn is_single(value: &Value) -> bool {
 }
 
 /// Reads `bootstrap.<name>`. Without a command it returns `None` with a warning, and initdb makes
-/// the cluster. (CFG-134)
+/// the cluster.
 pub(super) fn custom_bootstrap(name: &str, section: &Reader<'_>) -> Option<CustomBootstrap> {
     let own = [
         "command",
@@ -190,8 +189,8 @@ pub(super) fn custom_bootstrap(name: &str, section: &Reader<'_>) -> Option<Custo
     })
 }
 
-/// Reads one method of making a replica. The command of a custom method defaults to its name.
-/// (PG-123)
+/// Reads one method of making a replica. The command of a custom method defaults to its name. As in Patroni, the
+/// switches are passed to the command too, unless `no_params` is on.
 pub(super) fn replica_method(name: &str, section: &Reader<'_>) -> ReplicaMethod {
     let no_params = section.get("no_params").switch();
     let mut own = vec!["command"];
@@ -202,7 +201,7 @@ pub(super) fn replica_method(name: &str, section: &Reader<'_>) -> ReplicaMethod 
         command: section.get("command").command().unwrap_or_else(|| name.to_owned()),
         keep_data: section.get("keep_data").switch(),
         no_params,
-        // Files for Patroni before 4.0 have the older name. (CFG-042)
+        // Files for Patroni before 4.0 have the older name.
         no_leader: section.first(&["no_leader", "no_master"]).switch(),
         arguments: arguments(section, &own),
     }

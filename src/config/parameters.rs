@@ -1,16 +1,15 @@
 //! The parameters that must be the same in the whole cluster. Only the dynamic configuration sets
-//! them, within limits. (PG-180 … PG-189, CFG-034, CFG-035)
+//! them, within limits.
 
 use super::document::Origins;
 use super::reader::{IssueCollector, Reader};
 use super::{BaseUnit, Parameters, boolean, integer, python_text};
 use serde_json::{Map, Value};
 
-/// Parameters that follow from `postgresql.listen` and the scope, never from `parameters`. (PG-180
-/// … PG-182)
+/// Parameters that follow from `postgresql.listen` and the scope, never from `parameters`.
 pub const AGENT_PARAMETERS: [&str; 3] = ["listen_addresses", "port", "cluster_name"];
 
-/// The parameters that are whole numbers: name, default, minimum. (PG-185, PG-186, PG-188, PG-189)
+/// The parameters that are whole numbers: name, default, minimum.
 const INTEGER_PARAMETERS: [(&str, i64, i64); 6] = [
     ("max_connections", 100, 25),
     ("max_wal_senders", 10, 3),
@@ -20,12 +19,11 @@ const INTEGER_PARAMETERS: [(&str, i64, i64); 6] = [
     ("max_worker_processes", 8, 2),
 ];
 
-/// The parameters that are booleans, and their defaults. `hot_standby` is always on. (PG-184,
-/// PG-189)
+/// The parameters that are booleans, and their defaults. `hot_standby` is always on.
 const BOOLEAN_PARAMETERS: [(&str, &str); 2] =
     [("track_commit_timestamp", "off"), ("wal_log_hints", "on")];
 
-/// The recovery parameters, which belong into `recovery_conf`. (PG-179)
+/// The recovery parameters, which belong into `recovery_conf`.
 pub const RECOVERY_PARAMETERS: [&str; 16] = [
     "archive_cleanup_command",
     "primary_conninfo",
@@ -64,7 +62,6 @@ pub(super) fn merged(dynamic: &Reader<'_>, local: &Reader<'_>) -> (Parameters, P
 
 /// Merges the parameters of one role in the same way. Those that all members must agree on are left out with a
 /// warning: each member can take each role, and a standby with lower limits than its primary does not start.
-/// (PG-392)
 pub(super) fn of_role(dynamic: &Reader<'_>, local: &Reader<'_>) -> (Parameters, Parameters) {
     for (name, reader) in [dynamic, local].into_iter().flat_map(Reader::entries) {
         let name = name.to_lowercase();
@@ -85,7 +82,7 @@ pub(super) fn of_role(dynamic: &Reader<'_>, local: &Reader<'_>) -> (Parameters, 
 fn without_forced(dynamic: &Reader<'_>, local: &Reader<'_>) -> (Parameters, Parameters) {
     let mut all = Parameters::new();
     for reader in [dynamic, local] {
-        // A null of the file removes the dynamic value. (CFG-569)
+        // A null of the file removes the dynamic value.
         for (name, _) in reader.map().iter().filter(|(_, value)| value.is_null()) {
             all.remove(&name.to_lowercase());
         }
@@ -98,7 +95,7 @@ fn without_forced(dynamic: &Reader<'_>, local: &Reader<'_>) -> (Parameters, Para
 }
 
 /// Returns the value that every member uses if the dynamic document has this one. `None`: the parameter is none of those
-/// that the members share. (PG-183 … PG-189)
+/// that the members share.
 pub fn shared_value(name: &str, value: &Value) -> Option<String> {
     let origins = Origins::default();
     let findings = IssueCollector::forgiving(&origins);
@@ -126,7 +123,7 @@ fn cluster_wide_parameters(dynamic: &Reader<'_>) -> Parameters {
     let mut forced = Parameters::new();
     for (name, default, min) in INTEGER_PARAMETERS {
         if name == "max_locks_per_transaction" && find(name).is_none() {
-            continue; // Its default is the major version's. (PG-189)
+            continue; // The default depends on the major version.
         }
         let check = |value: &Value| {
             let number = integer(value, BaseUnit::None)?;
@@ -160,7 +157,7 @@ fn cluster_wide_parameters(dynamic: &Reader<'_>) -> Parameters {
         let megabytes = integer(value, BaseUnit::Megabytes)?;
         (megabytes >= 16).then(|| python_text(value))
     };
-    // Each of the two parameters determines the other, at 16 MB a segment. (PG-187)
+    // Each of the two parameters determines the other, at 16 MB a segment.
     let default = checked("wal_keep_segments", "128MB".to_owned(), "at least 1", &segments);
     forced.insert(
         "wal_keep_size".to_owned(),

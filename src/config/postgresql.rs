@@ -12,7 +12,7 @@ use super::{
 use crate::DeltaCopyMode;
 use std::path::PathBuf;
 
-/// libpq's options a user may carry. (PG-320)
+/// libpq's options a user may carry.
 pub const LOGIN_OPTIONS: [&str; 10] = [
     "sslmode",
     "sslcert",
@@ -69,7 +69,7 @@ pub(super) fn local(section: &Reader<'_>, environment: &Environment) -> Option<P
 }
 
 /// Reads `listen`. Unlike the REST API, PostgreSQL may listen on no address: `:5432` means sockets only, as in
-/// Patroni. (CFG-160)
+/// Patroni.
 fn listen(reader: &Reader<'_>) -> Option<Listen> {
     let listen = reader.listen(Some(5432))?;
     let text = reader.text().unwrap_or_default();
@@ -78,7 +78,7 @@ fn listen(reader: &Reader<'_>) -> Option<Listen> {
 }
 
 /// Completes a path that is relative to the agent's working directory. PostgreSQL has another one, and reads
-/// some of these paths, too. (CFG-163)
+/// some of these paths, too.
 fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
@@ -92,14 +92,14 @@ fn default_address(listen: &Listen) -> Address {
     Address { host, port: listen.port }
 }
 
-/// True if the file names its users in the older form, without `authentication`. (CFG-572)
+/// True if the file names its users in the older form, without `authentication`.
 fn has_older_users(section: &Reader<'_>) -> bool {
     !section.get("authentication").is_present()
         && section.first(&["superuser", "replication", "pg_rewind"]).is_present()
 }
 
 /// `authentication`, or the older sections in its place. A user that is not there is libpq's default, or the
-/// superuser: clusters whose agent logs in over the socket name none. (CFG-042, CFG-170, CFG-171, PG-324)
+/// superuser: clusters whose agent logs in over the socket name none.
 fn authentication(section: &Reader<'_>) -> Authentication {
     let users = section.get("authentication");
     let user =
@@ -150,7 +150,7 @@ fn credentials(reader: &Reader<'_>) -> Credentials {
             reader.fail(format!("is {text:?}, one of {} is expected", words.join(", ")));
         }
         if name == "gssencmode" && reader.text().as_deref() == Some("require") {
-            // CFG-531
+            // The operator asks for encryption, and would not get it.
             reader.fail("is require, but the agent's own connections cannot use GSSAPI; use prefer, with sslmode");
         }
         Some((name, reader.secret()?))
@@ -163,7 +163,6 @@ fn credentials(reader: &Reader<'_>) -> Credentials {
 }
 
 /// Selects a key of `postgresql`: that of the file if the file has it, even as null, else the dynamic one.
-/// (CFG-034, CFG-569)
 pub(super) fn local_or_dynamic<'a>(
     local: &Reader<'a>,
     dynamic: &Reader<'a>,
@@ -179,7 +178,7 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
     let (all, from_parameters) =
         super::parameters::merged(&dynamic.get("parameters"), &local.get("parameters"));
     let mut recovery_conf = parameters(&pick("recovery_conf"));
-    // CFG-573
+    // Patroni replaces the whole section, and does not merge the two.
     if !from_parameters.is_empty() {
         if recovery_conf.keys().any(|name| !from_parameters.contains_key(name)) {
             pick("recovery_conf").warn(
@@ -212,7 +211,7 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
     let bin_name = pick("bin_name").entries();
     let mut rewind = tool_options(&pick("rewind"), Tool::Basebackup);
     remove_forbidden(&pick("rewind"), &mut rewind, &REWIND_FORBIDDEN);
-    // In the older form, the presence of the user alone decides whether to rewind. (CFG-042, CFG-572)
+    // In the older form, the presence of the user alone decides whether to rewind.
     let use_pg_rewind = if has_older_users(local) {
         local.has_key("pg_rewind")
     } else {
@@ -264,7 +263,7 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
     }
 }
 
-/// Reads the methods of a list of names; `basebackup` alone if there are none. (CFG-182, PG-121)
+/// Reads the methods of a list of names; `basebackup` alone if there are none.
 pub(super) fn replica_methods<'a>(
     names: &Reader<'_>,
     section_of: &dyn Fn(&str) -> Reader<'a>,

@@ -28,7 +28,7 @@ impl<'a> IssueCollector<'a> {
         Self { origins, issues: RefCell::default(), readings: RefCell::default(), forgiving: false }
     }
 
-    /// Creates findings for the document of a running cluster: only warnings, no errors. (CFG-038)
+    /// Creates findings for the document of a running cluster: only warnings, no errors.
     pub fn forgiving(origins: &'a Origins) -> Self {
         Self { forgiving: true, ..Self::new(origins) }
     }
@@ -136,7 +136,7 @@ impl<'a> Reader<'a> {
         present.unwrap_or_else(|| self.get(keys.first().copied().unwrap_or_default()))
     }
 
-    /// As [`Self::first`], where an empty value does not hide the next name. (CFG-560)
+    /// As [`Self::first`], where an empty value does not hide the next name.
     pub fn first_given(&self, keys: &[&str]) -> Self {
         keys.iter()
             .map(|key| self.get(key))
@@ -191,7 +191,7 @@ impl<'a> Reader<'a> {
         self.text().map(Secret::new)
     }
 
-    /// As [`Self::secret`], for the secret of a store, which remembers its file. (CFG-731)
+    /// As [`Self::secret`], for the secret of a store, which remembers its file.
     pub fn store_secret(&self) -> Option<Secret> {
         let Some(file) = self.findings.origins.secret_file(self.path()) else {
             return self.secret();
@@ -228,7 +228,7 @@ impl<'a> Reader<'a> {
         Some(text)
     }
 
-    /// A command that nothing depends on: one that is no text is left out. (CFG-497)
+    /// A command that nothing depends on: one that is no text is left out.
     pub fn callback(&self) -> Option<String> {
         if let Some(value) = self.as_collection() {
             self.refuse(format!("is {}, a command line is expected; left out", kind(value)));
@@ -266,7 +266,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A list of whole lines, or a text of several lines. Patroni writes the items that are text and ignores the
-    /// others. Files with such items are in use, so their clusters continue with the same rules. (CFG-497)
+    /// others. Files with such items are in use, so their clusters continue with the same rules.
     pub fn lines(&self) -> Vec<String> {
         match self.raw() {
             Some(Value::String(text)) => {
@@ -301,7 +301,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a switch that Patroni does not parse: it is on unless its value is empty, zero or false. The text
-    /// `"false"` is on, too. (CFG-570)
+    /// `"false"` is on, too.
     pub fn switch(&self) -> bool {
         let is_on = self.is_given();
         if let Some(value) = self.raw().filter(|value| is_on && switch(value) != Some(true)) {

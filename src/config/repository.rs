@@ -1,4 +1,4 @@
-//! A repository of backups, and the one table of the commands with which pgBackRest and Barman use it. (CFG-808, CFG-809)
+//! A repository of backups, and the one table of the commands with which pgBackRest and Barman use it.
 //!
 //! No command has a credential. Each tool reads those from its own files.
 
@@ -8,7 +8,7 @@ use std::path::Path;
 
 /// The name of the repository among the methods for a new standby, and among those of a restore.
 pub const REPOSITORY_METHOD: &str = "repository";
-/// While this file is in the data directory, the standby's recovery reads the archive. (HA-992)
+/// While this file is in the data directory, the standby's recovery reads the archive.
 pub const NEEDS_ARCHIVE_FILE: &str = "pgsql_tmp.hathi.needs_archive";
 
 /// Barman has no command that lists its WAL or tests a write. This does both with Barman's own Python and library, and so
@@ -261,7 +261,7 @@ impl Repository {
         }
     }
 
-    /// Turns archiving on. The operator's own `archive_timeout` and `restore_command` stay. (CFG-809)
+    /// Turns archiving on. The operator's own `archive_timeout` and `restore_command` stay.
     pub(super) fn configure(&self, postgresql: &mut Postgresql, data_dir: &Path) {
         let parameters = &mut postgresql.parameters;
         parameters.insert("archive_mode".into(), "on".into());
@@ -283,7 +283,6 @@ impl Repository {
 mod tests {
     use super::*;
 
-    /// Proves CFG-808 (the forms of a repository).
     #[test]
     fn a_repository_is_a_directory_or_a_bucket() {
         for (text, tool, expected) in [

@@ -1,8 +1,8 @@
-//! Reads secrets that stand in files of their own: `password_file` in place of `password`. (CFG-466)
+//! Reads secrets that stand in files of their own: `password_file` in place of `password`.
 //!
 //! A relative path is below `$CREDENTIALS_DIRECTORY`, where systemd puts the credentials of a unit. The files are
 //! read again with the configuration, so a changed password needs only a reload. Those of the store are also
-//! read when they change (CFG-731).
+//! read when they change.
 
 use super::document::{Document, join};
 use super::{ConfigError, ConfigIssue, Origin, Secret};

@@ -1,4 +1,4 @@
-//! The section that selects a DCS. The settings of each store are declared in [`hathi_dcs::sections`]. (CFG-006)
+//! The section that selects a DCS. The settings of each store are declared in [`hathi_dcs::sections`].
 
 use super::{
     ConsulSection, EtcdSection, KubernetesSection, RaftSection, RedisSection, ZooKeeperSection,
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DcsSection {
     Raft(RaftSection),
-    /// etcd's v2 API. (CFG-550)
+    /// etcd's v2 API.
     Etcd(EtcdSection),
     Etcd3(EtcdSection),
     Consul(ConsulSection),

@@ -1,4 +1,4 @@
-//! Reads `restapi`, `ctl`, `bootstrap`, `watchdog`, `guard`, `tags` and `log`. (sections 6 and 7)
+//! Reads `restapi`, `ctl`, `bootstrap`, `watchdog`, `guard`, `tags` and `log`.
 
 use super::options::{INITDB_FORBIDDEN, Tool, custom_bootstrap, remove_forbidden, tool_options};
 use super::reader::Reader;
@@ -33,7 +33,7 @@ pub(super) fn restapi(section: &Reader<'_>) -> Option<RestConfig> {
         ("productonly", ServerTokens::ProductOnly),
     ];
     if section.get("keyfile").file().is_some() && section.get("certfile").file().is_none() {
-        // CFG-531
+        // The operator believes that the API has TLS.
         section
             .get("keyfile")
             .fail("has no effect without restapi.certfile; add that, or remove the key");
@@ -74,7 +74,7 @@ pub fn ctl(section: &Reader<'_>, restapi: Option<&RestConfig>) -> Ctl {
     let own = login(section);
     let cacert = section.get("cacert").file();
     let (insecure, certfile) = (section.get("insecure").boolean(), section.get("certfile").file());
-    // Patroni's daemon does not read the key either. (CFG-110, REST-349)
+    // Patroni's daemon does not read the key either.
     let uses_tls = restapi.is_some_and(|restapi| restapi.certfile.is_some());
     if insecure == Some(false) && certfile.is_none() && uses_tls {
         section.get("insecure").warn(
@@ -92,7 +92,7 @@ pub fn ctl(section: &Reader<'_>, restapi: Option<&RestConfig>) -> Ctl {
     }
 }
 
-/// Reads the login of `restapi` or `ctl`: `authentication`, else Patroni's old spelling `auth`. (CFG-099, CFG-520)
+/// Reads the login of `restapi` or `ctl`: `authentication`, else Patroni's old spelling `auth`.
 pub(super) fn login(section: &Reader<'_>) -> Option<BasicAuth> {
     let old_spelling = section.get("auth");
     basic_auth(&section.get("authentication")).or_else(|| {
@@ -105,7 +105,7 @@ pub(super) fn login(section: &Reader<'_>) -> Option<BasicAuth> {
     })
 }
 
-/// Reads `verify_client`. A value that cannot take effect is an error, because the API would be open. (REST-461)
+/// Reads `verify_client`. A value that cannot take effect is an error, because the API would be open.
 fn verify_client(section: &Reader<'_>) -> VerifyClient {
     let reader = section.get("verify_client");
     let Some(text) = reader.text().filter(|_| reader.is_given()) else { return VerifyClient::None };
@@ -128,7 +128,7 @@ fn verify_client(section: &Reader<'_>) -> VerifyClient {
 }
 
 /// Reads a login. One of username and password alone is a problem, because it would protect
-/// nothing. An empty value is accepted with a warning. (CFG-041, CFG-099)
+/// nothing. An empty value is accepted with a warning.
 fn basic_auth(section: &Reader<'_>) -> Option<BasicAuth> {
     if !section.is_present() || section.map().is_empty() {
         return None;
@@ -201,6 +201,7 @@ pub(super) fn watchdog(section: &Reader<'_>) -> WatchdogSection {
     ];
     let drivers = [("default", WatchdogDriver::Linux), ("testing", WatchdogDriver::Testing)];
     let mode = section.get("mode");
+    // As in Patroni, a mode that is null is off.
     let unset = if section.has_key("mode") { Off } else { default.mode };
     let margin = section.get("safety_margin").integer(BaseUnit::Seconds, -1);
     WatchdogSection {
@@ -218,7 +219,7 @@ pub(super) fn guard(section: &Reader<'_>) -> Guard {
     Guard { mode: section.get("mode").word(&modes).unwrap_or_default() }
 }
 
-/// Reads a boolean tag. A value that is no boolean counts as it does in Patroni. (CFG-470, CFG-570)
+/// Reads a boolean tag. A value that is no boolean counts as it does in Patroni.
 fn boolean_tag(tags: &Reader<'_>, name: &str) -> Option<bool> {
     let tag = tags.get(name);
     if name == "nostream" {
@@ -230,7 +231,7 @@ fn boolean_tag(tags: &Reader<'_>, name: &str) -> Option<bool> {
 }
 
 /// Reads a boolean and a priority that mean the same. If they contradict each other, the boolean
-/// takes precedence. (CFG-076)
+/// takes precedence.
 fn flag_and_priority(tags: &Reader<'_>, no: &str, priority: &str) -> (bool, i64) {
     let (flag, number) = (boolean_tag(tags, no), tags.get(priority));
     let number = number.integer(BaseUnit::None, i64::MIN);
@@ -265,7 +266,7 @@ pub(super) fn tags(section: &Reader<'_>) -> Tags {
                 };
                 flag.filter(|flag| *flag || has_priority).map(|flag| json!(flag))
             }
-            // A priority of 0 is published too, because it excludes the member. (CFG-157)
+            // A priority of 0 is published too, because it excludes the member.
             _ => Some(value.clone()),
         };
         if let Some(value) = parsed {
@@ -295,7 +296,6 @@ const LOG_LEVELS: [(&str, Level); 8] = [
 ];
 
 /// Reads a list of names and one-pair mappings; a pair is a field and its name in the line.
-/// (CFG-088)
 fn log_fields(format: &Reader<'_>) -> Vec<(String, String)> {
     if matches!(format.raw(), Some(Value::String(_)) | None) {
         return Vec::new();
@@ -313,7 +313,7 @@ fn log_fields(format: &Reader<'_>) -> Vec<(String, String)> {
     fields
 }
 
-/// Reads a date format. An invalid one is reported and counts as absent. (CFG-089)
+/// Reads a date format. An invalid one is reported and counts as absent.
 fn dateformat(reader: &Reader<'_>) -> Option<String> {
     use chrono::format::{Item, StrftimeItems};
     let text = reader.text()?;
@@ -330,7 +330,7 @@ pub fn log(section: &Reader<'_>) -> LogSection {
     let default = LogSection::default();
     let kinds = [("plain", LogType::Plain), ("json", LogType::Json)];
     let level = |reader: Reader<'_>| match reader.raw().and_then(Value::as_u64) {
-        // Python's numbers of the levels. (CFG-576)
+        // Python's numbers of the levels.
         Some(..=10) => Some(Level::DEBUG),
         Some(11..=20) => Some(Level::INFO),
         Some(21..=30) => Some(Level::WARN),
@@ -352,7 +352,7 @@ pub fn log(section: &Reader<'_>) -> LogSection {
         level: level(section.get("level")).unwrap_or(default.level),
         dir: section.get("dir").file(),
         file_size: match section.get("file_size").integer(BaseUnit::Bytes, 0) {
-            // The file is never rotated. (CFG-576)
+            // The file is never rotated.
             Some(0) => u64::MAX,
             size => size.map_or(default.file_size, i64::unsigned_abs),
         },

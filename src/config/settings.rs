@@ -7,14 +7,13 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 
 /// PostgreSQL parameters: the names in lower case, the values as they are written to the file.
-/// (CFG-027)
 pub type Parameters = BTreeMap<String, String>;
 
 /// The settings in force. [`super::effective()`] makes them again at each change of the dynamic
 /// document.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
-    /// The adjusted timing for clusters that may have members with Patroni. (CFG-037)
+    /// The adjusted timing for clusters that may have members with Patroni.
     pub timing: Timing,
     /// The settings of the whole cluster. They are read as fields of this struct: `settings.pause`.
     pub cluster: ClusterSettings,
@@ -30,71 +29,69 @@ impl Deref for Settings {
 }
 
 /// The keys of `postgresql` that the dynamic document may set, merged with the local section.
-/// (section 8, src LD; CFG-034)
 #[derive(Clone, Debug, PartialEq, Default)]
 pub struct Postgresql {
     /// All parameters for PostgreSQL's file.
     ///
-    /// They contain the parameters that the cluster shares, with their defaults (PG-183 … PG-189:
-    /// checked, from the dynamic document only), and then all other ones. They do not contain
-    /// `listen_addresses`, `port` and `cluster_name`, which follow from [`super::PostgresqlLocal`]
-    /// and the scope, nor recovery parameters, which are in `recovery_conf` (PG-179).
+    /// They contain the parameters that the cluster shares, with their defaults (checked, and from the dynamic document
+    /// only), and then all other ones. They do not contain `listen_addresses`, `port` and `cluster_name`, which follow
+    /// from [`super::PostgresqlLocal`] and the scope, nor recovery parameters, which are in `recovery_conf`.
     ///
     /// `wal_keep_size` is always here under this name; before PostgreSQL 13 the writer converts it
     /// to `wal_keep_segments` (16 MB each). `wal_level` is spelled `replica`, not `hot_standby`.
     pub parameters: Parameters,
-    /// The lines of `pg_hba.conf`. Empty: hathi does not write that file. (CFG-175, PG-174)
+    /// The lines of `pg_hba.conf`. Empty: hathi does not write that file.
     pub pg_hba: Vec<String>,
-    /// Lines before those of `pg_hba`, in which `{address}` stands for each member. (PG-670)
+    /// Lines before those of `pg_hba`, in which `{address}` stands for each member.
     pub pg_hba_members: Vec<String>,
     pub pg_ident: Vec<String>,
-    /// The roles with settings of their own. (CFG-421)
+    /// The roles with settings of their own.
     pub by_role: BTreeMap<ServerRole, RoleSettings>,
-    /// A configuration file of the operator that replaces the base file. (CFG-176)
+    /// A configuration file of the operator that replaces the base file.
     pub custom_conf: Option<String>,
-    /// The recovery parameters. (CFG-177)
+    /// The recovery parameters.
     pub recovery_conf: Parameters,
-    /// The time limit for PostgreSQL's starts during a bootstrap, in seconds. (CFG-178)
+    /// The time limit for PostgreSQL's starts during a bootstrap, in seconds.
     pub pg_ctl_timeout: u32,
-    /// Seconds that a callback may run before the next waiting one ends it; 0: it is ended at once. (CFG-492)
+    /// Seconds that a callback may run before the next waiting one ends it; 0: it is ended at once.
     pub callback_timeout: u32,
-    /// Seconds without progress after which a method that makes a replica is ended; 0: never. (CFG-510)
+    /// Seconds without progress after which a method that makes a replica is ended; 0: never.
     pub replica_method_timeout: u32,
-    /// Seconds after which `pre_promote` and `before_stop` are ended; 0: never. (PG-621)
+    /// Seconds after which `pre_promote` and `before_stop` are ended; 0: never.
     pub script_timeout: u32,
     pub use_pg_rewind: bool,
     pub remove_data_directory_on_rewind_failure: bool,
     pub remove_data_directory_on_diverged_timelines: bool,
-    /// Copy a standby again if its leader no longer has the WAL that it needs. (HA-316, CFG-493)
+    /// Copy a standby again if its leader no longer has the WAL that it needs.
     pub reinitialize_without_wal: bool,
     pub delta_copy: DeltaCopyMode,
-    /// MB/s at which the audits of other members may read this node's disk; 0: no limit. (CFG-512)
+    /// MB/s at which the audits of other members may read this node's disk; 0: no limit.
     pub delta_copy_audit_rate: u32,
     pub use_unix_socket: bool,
     pub use_unix_socket_repl: bool,
     pub krbsrvname: Option<String>,
-    /// The database to which the agent connects. (CFG-168)
+    /// The database to which the agent connects.
     pub database: String,
-    /// The names of PostgreSQL's programs, if they differ from the usual ones. (CFG-167)
+    /// The names of PostgreSQL's programs, if they differ from the usual ones.
     pub bin_name: BTreeMap<String, String>,
-    /// The names of the methods, in the order in which they are tried; never empty. (CFG-182, PG-121)
+    /// The names of the methods, in the order in which they are tried; never empty.
     pub create_replica_methods: Vec<String>,
     /// Those methods by name, except `basebackup`, which is built in.
     pub replica_methods: BTreeMap<String, ReplicaMethod>,
-    /// The same two for a copy of the remote cluster, from `standby_cluster`; empty in any other cluster. (PG-121)
+    /// The same two for a copy of the remote cluster, from `standby_cluster`; empty in any other cluster.
     pub remote_replica_methods: ReplicaMethods,
-    /// The options of pg_basebackup, in the order given. (CFG-184, PG-127)
+    /// The options of pg_basebackup, in the order given.
     pub basebackup: Vec<ToolOption>,
-    /// Further options of pg_rewind, in the order given. (CFG-422, PG-393)
+    /// Further options of pg_rewind, in the order given.
     pub rewind_options: Vec<ToolOption>,
-    /// Command lines by event, such as `on_start`; the agent does not wait for them. (CFG-185, PG-083)
+    /// Command lines by event, such as `on_start`; the agent does not wait for them.
     pub callbacks: BTreeMap<String, String>,
-    /// Command lines that run before a promotion and before a stop. (CFG-186, PG-080, PG-081)
+    /// Command lines that run before a promotion and before a stop.
     pub pre_promote: Option<String>,
     pub before_stop: Option<String>,
 }
 
-/// The roles that can have settings of their own. (PG-392)
+/// The roles that can have settings of their own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServerRole {
     Primary,
@@ -134,7 +131,7 @@ impl ServerRole {
     }
 }
 
-/// What is configured for one role alone. (CFG-421, PG-392)
+/// What is configured for one role alone.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct RoleSettings {
     /// Merged over the parameters of all roles. They contain none that all members must agree on.
@@ -146,7 +143,7 @@ pub struct RoleSettings {
     pub pg_ident: Vec<String>,
 }
 
-/// A command of the operator that makes a replica's data directory. (CFG-183, PG-123)
+/// A command of the operator that makes a replica's data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaMethod {
     pub command: String,
@@ -154,13 +151,13 @@ pub struct ReplicaMethod {
     pub keep_data: bool,
     /// Pass only the keys of the method's section to the command.
     pub no_params: bool,
-    /// The method works without a running server to copy from. (PG-122)
+    /// The method works without a running server to copy from.
     pub no_leader: bool,
     /// The keys of the method's section that are passed to the command, in the order of the file.
     pub arguments: Vec<(String, String)>,
 }
 
-/// `postgresql.delta_copy`: whether existing data are brought up to date by the pages that changed. (CFG-511)
+/// `postgresql.delta_copy`: whether existing data are brought up to date by the pages that changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DeltaCopyMode {
     /// Where it is possible and quicker.
@@ -174,5 +171,5 @@ pub enum DeltaCopyMode {
 /// The names of methods in their order, and the operator's own methods by name.
 pub type ReplicaMethods = (Vec<String>, BTreeMap<String, ReplicaMethod>);
 
-/// An option on the command line of a PostgreSQL tool: `--name` or `--name=value`. (PG-102)
+/// An option on the command line of a PostgreSQL tool: `--name` or `--name=value`.
 pub type ToolOption = (String, Option<String>);

@@ -1,4 +1,4 @@
-//! The keys of a store's section that are credentials, and can change while the agent runs. (CFG-730, CFG-731)
+//! The keys of a store's section that are credentials, and can change while the agent runs.
 
 use super::{DcsSection, Secret};
 use std::path::Path;
@@ -140,7 +140,6 @@ mod tests {
         all.into_iter().map(with_files).collect()
     }
 
-    /// Proves CFG-730 and CFG-731.
     #[test]
     fn the_credentials_of_each_store_are_taken_and_nothing_else() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,4 @@
-//! Selects the DCS of this configuration. (CFG-006, CFG-300 … CFG-313, CFG-320 … CFG-323, CFG-330 …
-//! CFG-338, CFG-340, CFG-341, CFG-409, CFG-410)
+//! Selects the DCS of this configuration, and reads its section.
 
 mod kubernetes;
 mod redis;
@@ -13,11 +12,12 @@ use super::{
 use serde_json::Value;
 use std::path::PathBuf;
 
-/// The advice for Exhibitor. (DCS-143)
+/// The advice for Exhibitor.
 const EXHIBITOR_ADVICE: &str =
     "Exhibitor is not asked for servers; list them in section zookeeper, hosts: [host:2181]";
 
-/// The sections that select a DCS, in alphabetical order; the first usable one is used. (CFG-006)
+/// The sections that select a DCS. The first usable one in alphabetical order is used, as in Patroni: another choice
+/// would begin a second cluster.
 pub(super) const DCS_SECTIONS: [&str; 8] =
     ["consul", "etcd", "etcd3", "exhibitor", "kubernetes", "raft", "redis", "zookeeper"];
 
@@ -38,7 +38,6 @@ fn check_backend(section: &str, compiled_stores: &[&str]) -> Result<(), String> 
 }
 
 /// Reads the prefix of the keys in the DCS: the top-level `namespace`, else that in the section of the store.
-/// (CFG-081, CFG-568)
 pub(super) fn namespace(root: &Reader<'_>, store: Option<&str>) -> String {
     // That of Kubernetes is no prefix, and Patroni has no Redis.
     let store = store.filter(|store| !["kubernetes", "redis"].contains(store));
@@ -88,7 +87,7 @@ pub(super) fn choose(root: &Reader<'_>, compiled_stores: &[&str]) -> Option<DcsS
         DcsSection::ZooKeeper(zookeeper) if zookeeper.tls.is_none() => "use_ssl: true",
         _ => return Some(dcs),
     };
-    // The operator believes that the connection is encrypted. (CFG-531)
+    // The operator believes that the connection is encrypted.
     for option in ["cacert", "ca_cert", "cert"].map(|name| section.get(name)) {
         if option.file().is_some() {
             option.fail(format!(
@@ -164,13 +163,12 @@ fn addresses(listed: &Reader<'_>, default_port: Option<u16>) -> Vec<Address> {
     parsed
 }
 
-/// Reads the authorities of etcd or Consul. `ca_cert` is the name that Patroni's libraries have for them. (CFG-568)
+/// Reads the authorities of etcd or Consul. `ca_cert` is the name that Patroni's libraries have for them.
 fn cacert(section: &Reader<'_>) -> Option<PathBuf> {
     section.first_given(&["cacert", "ca_cert"]).file()
 }
 
 /// Reads `hosts` or `host` of etcd or Consul. `port` is the default for `hosts`, and replaces the port of `host`.
-/// (CFG-301, CFG-574)
 fn servers(section: &Reader<'_>, default_port: u16, https: &mut bool) -> Vec<Address> {
     let port = section.get("port").port();
     let replacement = port.filter(|_| !section.get("hosts").is_present());
@@ -196,7 +194,7 @@ fn split_scheme(url: &str) -> (bool, &str) {
     (scheme.eq_ignore_ascii_case("https"), rest)
 }
 
-/// Reads `consul`. (CFG-310 … CFG-313)
+/// Reads `consul`.
 fn consul(section: &Reader<'_>) -> Option<ConsulSection> {
     const DEFAULT_PORT: u16 = 8500;
     let port = section.get("port").port().unwrap_or(DEFAULT_PORT);
@@ -218,7 +216,7 @@ fn consul(section: &Reader<'_>) -> Option<ConsulSection> {
             .word(&levels)
             .unwrap_or_default(),
         checks: section.get("checks").texts(),
-        // Authorities that are named are used, whatever `verify` says. (CFG-575)
+        // Authorities that are named are used, whatever `verify` says.
         verify: section.get("verify").boolean().unwrap_or(true) || cacert(section).is_some(),
         cacert: cacert(section),
         cert: section.get("cert").file(),
@@ -244,7 +242,7 @@ fn consul(section: &Reader<'_>) -> Option<ConsulSection> {
     (!settings.hosts.is_empty()).then_some(settings)
 }
 
-/// Reads the options of the entry in Consul's catalogue. (CFG-314, CFG-315)
+/// Reads the options of the entry in Consul's catalogue.
 fn service(section: &Reader<'_>) -> ConsulService {
     let mut tags = section.get("service_tags").texts();
     tags.sort();
@@ -257,7 +255,7 @@ fn service(section: &Reader<'_>) -> ConsulService {
     }
 }
 
-/// Reads `etcd3` or `etcd`, which have the same keys. (CFG-550)
+/// Reads `etcd3` or `etcd`, which have the same keys.
 fn etcd(section: &Reader<'_>) -> Option<EtcdSection> {
     const DEFAULT_PORT: u16 = 2379;
     let mut settings = EtcdSection {
@@ -293,7 +291,7 @@ fn etcd(section: &Reader<'_>) -> Option<EtcdSection> {
 }
 
 /// Reads the domain of the DNS records. As in Patroni, the older names of the key take precedence
-/// over the newer one. `None`: the value is no domain, which was reported. (CFG-042, CFG-303)
+/// over the newer one. `None`: the value is no domain, which was reported.
 fn etcd_srv(section: &Reader<'_>) -> Option<Option<EtcdSrv>> {
     let (reader, suffix) =
         (section.first(&["srv_domain", "discovery_srv", "srv"]), section.get("srv_suffix"));
@@ -327,7 +325,6 @@ fn is_dns_name(text: &str) -> bool {
 }
 
 /// Reads `scheme://user:password@host:port/`. The URL takes precedence over the other keys.
-/// (CFG-302)
 fn read_url(reader: &Reader<'_>, default_port: u16, settings: &mut EtcdSection) -> Option<()> {
     let text = reader.text()?;
     let (https, rest) = split_scheme(&text);
@@ -344,7 +341,7 @@ fn read_url(reader: &Reader<'_>, default_port: u16, settings: &mut EtcdSection) 
     settings.hosts.push(address);
     if let Some(login) = login {
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
-        // Patroni does not decode `%40`, so the password that works has these three characters. (CFG-574)
+        // Patroni does not decode `%40`, so the password that works has these three characters.
         settings.username = Some(user.to_owned());
         settings.password = Some(Secret::new(password));
     }

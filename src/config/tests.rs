@@ -55,7 +55,6 @@ fn settings(change: Value, dynamic: Value) -> (Settings, Vec<String>) {
     (settings, warnings.iter().map(ToString::to_string).collect())
 }
 
-/// Proves CFG-080, CFG-081, CFG-082, CFG-097, CFG-098, CFG-160, CFG-163, CFG-164, CFG-169 (the defaults).
 #[test]
 fn the_smallest_file_and_its_defaults() {
     let (local, warnings) = loaded(json!({}));
@@ -102,7 +101,7 @@ fn the_smallest_file_and_its_defaults() {
     assert_eq!(pg.create_replica_methods, ["basebackup"]);
 }
 
-/// Proves CFG-098, CFG-161 and CFG-469: an empty address, as templates leave it, is the one to listen on. An empty
+/// An empty address, as templates leave it, is the one to listen on. An empty
 /// value that is required is named, whatever its form.
 #[test]
 fn empty_values_are_defaults_or_named() {
@@ -118,7 +117,7 @@ fn empty_values_are_defaults_or_named() {
     }
 }
 
-/// Proves CFG-160: a PostgreSQL that listens on no address keeps to its sockets, and the REST API always has an address.
+/// A PostgreSQL that listens on no address keeps to its sockets, and the REST API always has an address.
 #[test]
 fn a_port_alone_means_sockets_only() {
     let (local, _) =
@@ -128,7 +127,7 @@ fn a_port_alone_means_sockets_only() {
     assert_eq!(local.restapi.listen.hosts, ["*"]);
 }
 
-/// Proves CFG-163, CFG-164, CFG-169: relative paths, as in Patroni's own example, are below the working directory
+/// Relative paths, as in Patroni's own example, are below the working directory
 /// of the agent. PostgreSQL runs in its data directory, and reads the password file, too.
 #[test]
 fn relative_paths_are_completed() {
@@ -139,14 +138,13 @@ fn relative_paths_are_completed() {
     assert_eq!(found, [&here.join("data/pg0"), &here.join("etc"), &here.join("pass")]);
 }
 
-/// Proves CFG-469, CFG-425: every missing or ill-typed key is one line with file, line and path.
+/// Every missing or ill-typed key is one line with file, line and path.
 #[test]
 fn bad_values_are_named_with_path() {
     for (change, path, text) in [
         (json!({"scope": null}), "scope", "is not defined"),
         (json!({"name": ""}), "name", "is empty"),
         (json!({"name": "a/b"}), "name", "slash"),
-        // CFG-425
         (json!({"name": "__patroni_strict_sync_replica_placeholder__"}), "name", "reserved"),
         (json!({"restapi": null}), "restapi", "is not defined"),
         (json!({"restapi": {"listen": null}}), "restapi.listen", "is not defined"),
@@ -201,8 +199,7 @@ fn bad_values_are_named_with_path() {
     }
 }
 
-/// Proves CFG-481, CFG-496 and CFG-125 (commands and options are checked, too): odd forms that files in use have and that Patroni accepts are
-/// warnings that name the key, and the file is used.
+/// Odd forms that files in use have and that Patroni accepts are warnings that name the key, and the file is used.
 #[test]
 fn odd_shapes_are_warnings() {
     for (change, path) in [
@@ -256,7 +253,7 @@ fn odd_shapes_are_warnings() {
     }
 }
 
-/// Proves CFG-496: how these forms are read.
+/// How these forms are read.
 #[test]
 fn odd_shapes_mean_what_they_mean_to_patroni() {
     let login = |username: &str| json!({"username": username, "password": "geheim"});
@@ -310,7 +307,7 @@ fn odd_shapes_mean_what_they_mean_to_patroni() {
     assert_eq!(local.restapi.connect_address.to_string(), "pg7.example:8008");
 }
 
-/// Proves CFG-480: the error contains the warnings too, because they often explain the problem.
+/// The error contains the warnings too, because they often explain the problem.
 #[test]
 fn warnings_stand_beside_problems() {
     let error = load_text(&with(json!({"name": null, "nmae": "a"})).to_string()).unwrap_err();
@@ -319,7 +316,7 @@ fn warnings_stand_beside_problems() {
     assert!(error.warnings[0].to_string().contains("did you mean name?"), "{:?}", error.warnings);
 }
 
-/// Proves CFG-460 (the origin of a value), CFG-005, CFG-120: the messages for an unusable file.
+/// The messages for an unusable file.
 #[test]
 fn errors_name_file_and_line() {
     for (text, line, words) in [
@@ -342,7 +339,6 @@ fn errors_name_file_and_line() {
     );
 }
 
-/// Proves CFG-001, CFG-002, CFG-003, CFG-030.
 #[test]
 fn sources_and_their_order() {
     let dir = tempfile::tempdir().unwrap();
@@ -372,7 +368,7 @@ fn sources_and_their_order() {
     assert!(load(Some(dir.path()), &Environment::new(), ALL_STORES).is_err());
 }
 
-/// Proves CFG-001, CFG-050, CFG-055, CFG-056: a node that is configured by the environment alone.
+/// A node that is configured by the environment alone.
 #[test]
 fn the_environment_alone_is_enough() {
     let variables = environment(&[
@@ -394,7 +390,6 @@ fn the_environment_alone_is_enough() {
     assert!(local.bootstrap.is_none());
 }
 
-/// Proves CFG-550, CFG-551, CFG-552.
 #[test]
 fn the_section_etcd_has_the_keys_and_variables_of_etcd3() {
     let keys = json!({
@@ -425,7 +420,7 @@ fn the_section_etcd_has_the_keys_and_variables_of_etcd3() {
     assert!(line.contains("etcd.cacert: has no effect"), "{line}");
 }
 
-/// Proves DCS-143: Exhibitor's section is refused with one line that says what to do, and ignored with a warning beside
+/// Exhibitor's section is refused with one line that says what to do, and ignored with a warning beside
 /// a supported section.
 #[test]
 fn unsupported_stores_are_refused_in_one_line() {
@@ -441,7 +436,7 @@ fn unsupported_stores_are_refused_in_one_line() {
     assert!(warnings[0].contains("ignored, because section raft is used"), "{warnings:?}");
 }
 
-/// Proves DCS-142 and DCS-143: the old form of Exhibitor's section and SASL are refused, each with
+/// The old form of Exhibitor's section and SASL are refused, each with
 /// advice on what to write instead.
 #[test]
 fn zookeeper_without_sasl_and_exhibitor() {
@@ -461,7 +456,6 @@ fn zookeeper_without_sasl_and_exhibitor() {
     }
 }
 
-/// Proves CFG-006, CFG-409, CFG-325 and CFG-486.
 #[test]
 fn the_store_is_chosen_by_its_section() {
     let without = |section: Value| with(merge_values(json!({"raft": null}), section));
@@ -494,7 +488,6 @@ fn the_store_is_chosen_by_its_section() {
     assert!(warnings[0].contains("zookeeper: ignored"), "{warnings:?}");
 }
 
-/// Proves CFG-320, CFG-321, CFG-322, CFG-323, CFG-424 and the environment of CFG-062.
 #[test]
 fn zookeeper_servers() {
     for (hosts, found) in [
@@ -532,7 +525,6 @@ fn zookeeper_servers() {
     }
 }
 
-/// Proves CFG-330 … CFG-338, CFG-061 (both names of a variable), and the top-level namespace of CFG-331.
 #[test]
 fn kubernetes_objects() {
     let section = json!({"labels": {"application": "patroni", "tier": 1}});
@@ -587,7 +579,7 @@ fn kubernetes_objects() {
     assert_eq!(found.retriable_http_codes, [403]);
 }
 
-/// Proves CFG-410, and that a warning names what Redis does not guarantee.
+/// A warning names what Redis does not guarantee.
 #[test]
 fn redis_servers() {
     let redis = |section: Value| {
@@ -626,7 +618,6 @@ fn redis_servers() {
     }
 }
 
-/// Proves CFG-310, CFG-311, CFG-312, CFG-313, CFG-314 and CFG-315.
 #[test]
 fn consul_agents() {
     for (section, hosts, https) in [
@@ -674,7 +665,6 @@ fn merge_values(mut base: Value, over: Value) -> Value {
     base
 }
 
-/// Proves CFG-300, CFG-301, CFG-302, CFG-304, CFG-305.
 #[test]
 fn etcd_servers() {
     for (section, hosts, https, proxies) in [
@@ -702,7 +692,7 @@ fn etcd_servers() {
     }
 }
 
-/// Proves CFG-042 (the older names of the domain), CFG-303 and CFG-485: a domain beside or instead of
+/// A domain beside or instead of
 /// servers, and a proxy that replaces both; an invalid domain is reported in one line.
 #[test]
 fn etcd_by_dns() {
@@ -760,7 +750,6 @@ fn etcd_by_dns() {
     }
 }
 
-/// Proves CFG-340, CFG-341.
 #[test]
 fn raft_section() {
     let (local, warnings) = loaded(json!({"raft": {
@@ -775,9 +764,8 @@ fn raft_section() {
     assert!(warnings[0].contains("witness"), "{warnings:?}");
 }
 
-/// Proves CFG-150, CFG-151, CFG-152, CFG-076, CFG-157, CFG-470.
 #[test]
-fn tags() {
+fn tags_and_priorities_are_read_and_published() {
     for (tags, nofailover, priority, published, warns) in [
         (json!({}), false, 1, json!({}), false),
         (json!({"nofailover": true}), true, 0, json!({"nofailover": true}), false),
@@ -817,10 +805,8 @@ fn tags() {
     }
 }
 
-/// Proves CFG-085, CFG-086, CFG-092, CFG-093, CFG-095, CFG-102, CFG-106, CFG-108, CFG-145,
-/// CFG-147.
 #[test]
-fn services() {
+fn keys_of_log_restapi_and_watchdog_are_read() {
     let (local, warnings) = loaded(json!({
         "log": {"type": "json", "level": "warning", "dir": "/l", "file_size": 5, "file_num": 2,
                 "mode": 420, "loggers": {"urllib3": "ERROR"}},
@@ -848,7 +834,6 @@ fn services() {
     assert_eq!(warnings.len(), 1);
 }
 
-/// Proves CFG-520.
 #[test]
 fn the_old_spelling_of_the_login_protects_the_api() {
     let logins = |change: Value| {
@@ -869,7 +854,6 @@ fn the_old_spelling_of_the_login_protects_the_api() {
     assert_eq!(crate::masked("restapi.auth", &json!("ann:dummy")), "***");
 }
 
-/// Proves CFG-520, REST-461.
 #[test]
 fn a_protection_that_cannot_work_stops_the_start() {
     for (section, expected) in [
@@ -890,7 +874,6 @@ fn a_protection_that_cannot_work_stops_the_start() {
     }
 }
 
-/// Proves PG-101, PG-481.
 #[test]
 fn a_bootstrap_method_without_a_command_is_a_warning() {
     let (local, warnings) = loaded(json!({"bootstrap": {"method": "typo"}}));
@@ -899,7 +882,7 @@ fn a_bootstrap_method_without_a_command_is_a_warning() {
     assert!(warnings.iter().any(names_initdb), "{warnings:?}");
 }
 
-/// Proves CFG-132 (ours): `none` creates nothing, unless it is the name of a method.
+/// `none` creates nothing, unless it is the name of a method.
 #[test]
 fn a_node_may_be_kept_from_creating_a_cluster() {
     let method = |section: Value| {
@@ -912,9 +895,8 @@ fn a_node_may_be_kept_from_creating_a_cluster() {
     assert!(matches!(custom, BootstrapMethod::Custom(_)), "{custom:?}");
 }
 
-/// Proves CFG-132, CFG-133, CFG-134, CFG-135, CFG-136.
 #[test]
-fn bootstrap() {
+fn the_section_bootstrap_is_read() {
     let (local, warnings) = loaded(json!({"bootstrap": {
         "initdb": [{"encoding": "UTF8"}, "data-checksums", {"locale": "'C.UTF-8'"}],
         "method": "mine", "post_init": "/p x", "pg_hba": ["local all all trust"],
@@ -938,8 +920,6 @@ fn bootstrap() {
     assert_eq!(custom.recovery_conf.unwrap()["restore_command"], "cp");
 }
 
-/// Proves CFG-031, CFG-033, CFG-034, CFG-035, CFG-036, CFG-174, PG-179, PG-180, PG-183, PG-184.
-/// Proves PG-181, PG-182, PG-185, PG-186, PG-187, PG-188, PG-189, PG-197.
 #[test]
 fn parameters_are_merged_and_checked() {
     let (got, warnings) = settings(
@@ -973,7 +953,7 @@ fn parameters_are_merged_and_checked() {
     assert!(warnings[0].starts_with("dynamic configuration: postgresql.parameters."));
 }
 
-/// Proves PG-393: hathi sets some options of pg_rewind itself; the others arrive.
+/// Hathi sets some options of pg_rewind itself; the others arrive.
 #[test]
 fn options_of_pg_rewind() {
     let progress = ("progress".into(), None);
@@ -1001,7 +981,7 @@ fn options_of_pg_rewind() {
     assert_eq!(got.postgresql.rewind_options, [("sync-method".into(), Some("fsync".into()))]);
 }
 
-/// Proves CFG-034: lists and sections of the node replace those of the cluster as a whole.
+/// Lists and sections of the node replace those of the cluster as a whole.
 #[test]
 fn local_values_win_whole() {
     let (got, _) = settings(
@@ -1025,7 +1005,7 @@ fn local_values_win_whole() {
     assert_eq!(pg.create_replica_methods, ["wal_e", "basebackup"]);
 }
 
-/// Proves CFG-042, PG-122: files for Patroni before 4.0 say `no_master` where newer ones say `no_leader`. A
+/// Files for Patroni before 4.0 say `no_master` where newer ones say `no_leader`. A
 /// program that wants only its own options gets neither.
 #[test]
 fn a_method_without_a_leader_has_an_older_name() {
@@ -1045,7 +1025,6 @@ fn a_method_without_a_leader_has_an_older_name() {
     }
 }
 
-/// Proves CFG-037, CFG-038, CFG-263 … CFG-282 (the values), CFG-465 (not accepted yet).
 #[test]
 fn dynamic_values() {
     let (got, warnings) = settings(
@@ -1074,7 +1053,7 @@ fn dynamic_values() {
     assert!(got.slots.contains_key("s"));
 }
 
-/// Proves CFG-421 and PG-392 (the parameters): those of a role are merged, the file's over the dynamic ones. What all
+/// Those of a role are merged, the file's over the dynamic ones. What all
 /// members must agree on is named and left out, in both documents.
 #[test]
 fn a_role_has_parameters_of_its_own() {
@@ -1104,7 +1083,7 @@ fn a_role_has_parameters_of_its_own() {
     }
 }
 
-/// Proves CFG-497: what is no line of text costs neither the start nor the other lines, in the file and in
+/// What is no line of text costs neither the start nor the other lines, in the file and in
 /// `/config` alike; a list is no command, and only callbacks can be done without.
 #[test]
 fn values_that_are_no_text_are_left_out() {
@@ -1133,7 +1112,7 @@ fn values_that_are_no_text_are_left_out() {
     }
 }
 
-/// Proves CFG-036 and CFG-038: an unreadable entry is named and does not affect the others.
+/// An unreadable entry is named and does not affect the others.
 #[test]
 fn an_entry_that_cannot_be_read_costs_nothing_else() {
     let far = json!({"host": "far", "port": 5433});
@@ -1167,7 +1146,7 @@ fn an_entry_that_cannot_be_read_costs_nothing_else() {
     assert_eq!(got.ignore_slots, ["x", "feed", "copy"].map(named));
 }
 
-/// Proves CFG-494 (slots): a slot whose declaration cannot be read is not dropped.
+/// A slot whose declaration cannot be read is not dropped.
 #[test]
 fn slots_with_unreadable_declarations_are_kept() {
     let document = json!({
@@ -1180,7 +1159,7 @@ fn slots_with_unreadable_declarations_are_kept() {
     assert_eq!((got.slots.len(), got.slot_errors.len()), (1, 2));
 }
 
-/// Proves CFG-495: entries that decide which member may write are read the safe way.
+/// Entries that decide which member may write are read the safe way.
 #[test]
 fn unreadable_modes_are_read_the_safe_way() {
     for (section, follows) in [
@@ -1223,7 +1202,7 @@ fn unreadable_modes_are_read_the_safe_way() {
     }
 }
 
-/// Proves CFG-495 (the file of a node): an unreadable value does not stop the start and protects no less, and a reload
+/// An unreadable value does not stop the start and protects no less, and a reload
 /// objects only to a new one.
 #[test]
 fn an_unreadable_value_of_a_file_is_refused() {
@@ -1241,7 +1220,7 @@ fn an_unreadable_value_of_a_file_is_refused() {
     assert_eq!(local.new_refusals(&plain).len(), 2);
 }
 
-/// Proves CFG-110 (agents do not read `ctl.insecure`): who asks for verification is told how to get
+/// Who asks for verification is told how to get
 /// it.
 #[test]
 fn insecure_false_does_not_make_agents_verify() {
@@ -1256,7 +1235,7 @@ fn insecure_false_does_not_make_agents_verify() {
     assert!(!warned(json!({"insecure": true}), tls()) && !warned(json!({}), tls()));
 }
 
-/// Proves DCS-143: a list of servers makes Exhibitor superfluous, which is said.
+/// A list of servers makes Exhibitor superfluous, which is said.
 #[test]
 fn exhibitor_beside_hosts_is_reported() {
     let section = json!({"hosts": "z:2181", "exhibitor": {"hosts": ["e"], "port": 8181}});
@@ -1265,8 +1244,6 @@ fn exhibitor_beside_hosts_is_reported() {
     assert!(warnings[0].contains("zookeeper.exhibitor: has no effect"), "{warnings:?}");
 }
 
-/// Proves REST-291, REST-292, REST-293, REST-294, REST-295, REST-296, REST-302, REST-303, REST-304.
-/// Proves REST-305, REST-315, REST-363: each key of the section arrives in the settings of the server.
 #[test]
 fn the_keys_of_restapi_are_read() {
     let rest = |section: Value| {
@@ -1318,7 +1295,7 @@ fn the_keys_of_restapi_are_read() {
     assert_eq!((times, config.request_queue_size, config.max_connections), ((1, 8), 7, 99));
 }
 
-/// Proves CFG-569, CFG-570, CFG-571, CFG-573: a value that Patroni reads against its appearance causes a warning.
+/// A value that Patroni reads against its appearance causes a warning.
 #[test]
 fn surprising_readings_are_named() {
     let both = json!({"recovery_conf": {"restore_command": "a"}, "parameters": {"recovery_end_command": "b"}});
@@ -1334,7 +1311,6 @@ fn surprising_readings_are_named() {
     }
 }
 
-/// Proves CFG-042.
 #[test]
 fn older_forms_are_understood() {
     let (local, warnings) = loaded(json!({"name": null, "postgresql": {
@@ -1453,7 +1429,7 @@ proptest! {
     }
 }
 
-/// Proves CFG-560 and PG-269: what is empty or false counts as absent, and hides no other spelling.
+/// What is empty or false counts as absent, and hides no other spelling.
 #[test]
 fn an_empty_value_counts_as_absent() {
     use hathi_model::settings::PermanentSlotKind::Physical;
@@ -1487,7 +1463,6 @@ fn an_empty_value_counts_as_absent() {
     assert_eq!(both.slots.keys().collect::<Vec<_>>(), ["b"], "the oldest spelling comes first");
 }
 
-/// Proves CFG-562.
 #[test]
 fn a_directive_is_no_parameter() {
     for name in ["include", "Include_If_Exists", "include_dir", "sort_mem", "vacuum_mem"] {

@@ -1,5 +1,5 @@
 //! Finds plain scalars that YAML 1.1 reads as another number than people do: `0123` is octal, `12:30` has base
-//! 60. Also finds keys that are written twice. (CFG-462, CFG-540)
+//! 60. Also finds keys that are written twice.
 
 use super::document::join;
 use super::yaml::{YamlNode, YamlValue};
@@ -44,7 +44,7 @@ fn collect(file: &str, path: &str, node: &YamlNode, warnings: &mut Vec<ConfigIss
 
 #[cfg(test)]
 mod tests {
-    /// Proves CFG-540. A key that replaces a merged one is meant to.
+    /// A key that replaces a merged one is meant to.
     #[test]
     fn a_repeated_key_is_named() {
         let root =

@@ -1,4 +1,4 @@
-//! Reads the section `kubernetes`. (CFG-330 … CFG-338)
+//! Reads the section `kubernetes`.
 
 use crate::reader::Reader;
 use crate::{KubernetesPort, KubernetesSection, RoleLabels};
@@ -66,7 +66,7 @@ fn is_namespace(text: &str) -> bool {
 
 /// Selects the namespace. In Patroni the top-level `namespace`, which is part of the paths in other
 /// DCS, overrides this one. Here it does so only if it is a valid namespace of Kubernetes;
-/// `/service/`, which every example has, is not. (CFG-331)
+/// `/service/`, which every example has, is not.
 fn namespace(section: &Reader<'_>, root: &Reader<'_>, default: String) -> Option<String> {
     let (own, path) = (section.get("namespace"), root.get("namespace"));
     let named = own.text().unwrap_or(default);

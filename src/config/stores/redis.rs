@@ -1,4 +1,4 @@
-//! Reads the section `redis`, which Patroni does not have. (CFG-410)
+//! Reads the section `redis`, which Patroni does not have.
 
 use crate::reader::Reader;
 use crate::{BaseUnit, RedisSection, RedisSentinels, RedisTlsSection};

@@ -1,4 +1,4 @@
-//! Reads the section `zookeeper`. (CFG-320 … CFG-323, CFG-424)
+//! Reads the section `zookeeper`.
 
 use crate::reader::Reader;
 use crate::{Secret, ZooKeeperRight, ZooKeeperSection, ZooKeeperTlsSection};
@@ -21,7 +21,7 @@ pub(super) fn zookeeper(section: &Reader<'_>) -> Option<ZooKeeperSection> {
     let hosts = super::addresses(&listed, Some(DEFAULT_PORT));
     let auth_data = section.get("auth_data");
     if auth_data.get("sasl").is_present() {
-        // The server would not know the scheme `sasl` and would close the connection. (DCS-142)
+        // The server would not know the scheme `sasl` and would close the connection.
         auth_data.get("sasl").fail(
             "SASL is not supported; use a digest (auth_data: {digest: \"user:password\"}) or a client's \
              certificate (use_ssl, cert, key)",

@@ -17,7 +17,7 @@ fn as_variable(document: &Value) -> Environment {
     [("PATRONI_CONFIGURATION".to_owned(), document.to_string())].into()
 }
 
-/// Proves CFG-140, CFG-141, CFG-800: the group is a part of a node's scope, and an operator's tool reads it too.
+/// The group is a part of a node's scope, and an operator's tool reads it too.
 #[test]
 fn a_node_belongs_to_its_group() {
     let expected = Some(CitusSection { group: CitusGroup(2), database: "app".into() });
@@ -29,7 +29,6 @@ fn a_node_belongs_to_its_group() {
     assert_eq!(load_ctl(None, &environment, None, ALL_STORES).unwrap().citus, expected);
 }
 
-/// Proves CFG-040, CFG-800.
 #[test]
 fn an_incomplete_section_is_ignored_with_a_warning() {
     for section in [
@@ -45,7 +44,7 @@ fn an_incomplete_section_is_ignored_with_a_warning() {
     }
 }
 
-/// Proves CFG-800, CFG-801: what cannot work is one line.
+/// What cannot work is one line.
 #[test]
 fn an_impossible_section_is_refused() {
     let embedded = json!({"citus": {"group": 0, "database": "app"}});
@@ -62,7 +61,6 @@ fn an_impossible_section_is_refused() {
     assert!(line.contains("citus: does not work with the embedded store"), "{line}");
 }
 
-/// Proves CFG-041, CFG-802.
 #[test]
 fn a_new_cluster_or_group_has_quorum_commit_unless_told_otherwise() {
     let mut without_section = in_group(json!({}));
@@ -80,7 +78,6 @@ fn a_new_cluster_or_group_has_quorum_commit_unless_told_otherwise() {
     }
 }
 
-/// Proves PG-200 (the parameters of the cluster), CFG-803.
 #[test]
 fn each_role_has_the_parameters_that_citus_needs() {
     let names = ["shared_preload_libraries", "wal_level", "max_prepared_transactions"];

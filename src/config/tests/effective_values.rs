@@ -10,7 +10,7 @@ fn document(path: &str, value: Value) -> Map<String, Value> {
     path.rsplit('.').fold(value, nested).as_object().cloned().expect("a path has keys")
 }
 
-/// Proves CFG-460 (the defaults): a default that is written out changes nothing.
+/// A default that is written out changes nothing.
 #[test]
 fn each_listed_default_is_the_default() {
     let (plain, _) = loaded(json!({}));
@@ -30,7 +30,7 @@ fn each_listed_default_is_the_default() {
     }
 }
 
-/// Proves CFG-460: each value has the place that sets it, a corrected one shows both values, and what a file
+/// Each value has the place that sets it, a corrected one shows both values, and what a file
 /// replaces is not shown.
 #[test]
 fn each_value_has_its_origin() {
@@ -75,7 +75,6 @@ fn each_value_has_its_origin() {
             json!({"value": "10", "origin": cluster, "configured": 1}),
         ),
         ("postgresql.parameters.wal_log_hints", json!({"value": "on", "origin": "default"})),
-        // CFG-421
         ("postgresql.parameters_replica.work_mem", json!({"value": "3MB", "origin": cluster})),
         ("postgresql.parameters_replica.jit", json!({"value": "off", "origin": line})),
         ("postgresql.pg_hba_primary", json!({"value": ["local", "host"], "origin": cluster})),
@@ -90,8 +89,7 @@ fn each_value_has_its_origin() {
     assert!(!format!("{listed:?}").contains("geheim"));
 }
 
-/// Proves CFG-460 (the lines of `validate-config --effective`), CFG-008: before there is a copy of `/config`, the
-/// values of `bootstrap.dcs` count, with their place in the file.
+/// Before there is a copy of `/config`, the values of `bootstrap.dcs` count, with their place in the file.
 #[test]
 fn a_value_is_one_line() {
     let (local, _) = loaded(json!({"bootstrap": {"dcs": {"ttl": 15, "pause": "on"}}}));
@@ -108,7 +106,7 @@ fn a_value_is_one_line() {
     assert_eq!(line(None, "check_timeline"), "check_timeline: true  # default");
 }
 
-/// Proves CFG-460: the value in force is shown, and beside it another spelling or an unreadable value.
+/// The value in force is shown, and beside it another spelling or an unreadable value.
 #[test]
 fn a_value_is_shown_as_it_is_read() {
     let (local, warnings) = loaded(json!({

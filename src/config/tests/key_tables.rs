@@ -1,6 +1,6 @@
-//! Tables of keys: YAML as an operator writes it, and what the configuration makes of it. (sections 6 to 10)
+//! Tables of keys: YAML as an operator writes it, and what the configuration makes of it.
 //!
-//! Each row has the number of its key in a comment. A row fails if the key is not read, or if its default changes.
+//! A row fails if the key is not read, or if its default changes.
 
 use super::super::*;
 use super::{loaded, settings};
@@ -31,27 +31,23 @@ fn check_local_keys(rows: &[Row<Local>]) {
     }
 }
 
-/// Proves CFG-094, CFG-099, CFG-100, CFG-101, CFG-103, CFG-104, CFG-105, CFG-109, CFG-111.
 #[test]
 fn keys_of_log_restapi_and_ctl() {
     check_local_keys(&[
-        // CFG-094: an octal number, as in every YAML 1.1 file.
+        // An octal number, as in every YAML 1.1 file.
         ("log: {mode: 0640}", |it| shown(it.log.mode), "None", "Some(416)"),
-        // CFG-099
         (
             "restapi: {authentication: {username: ops, password: dummy}}",
             |it| login(&it.restapi.authentication),
             "None",
             r#"Some("ops:dummy")"#,
         ),
-        // CFG-100
         (
             "restapi: {certfile: /tls/node.pem}",
             |it| format!("{:?} {}", it.restapi.certfile, it.api_url()),
             "None http://10.0.0.1:8008/patroni",
             r#"Some("/tls/node.pem") https://10.0.0.1:8008/patroni"#,
         ),
-        // CFG-101
         (
             "restapi: {certfile: /tls/cert, keyfile: /tls/key, keyfile_password: dummy, cafile: /tls/ca, ciphers: HIGH}",
             |it| {
@@ -62,28 +58,25 @@ fn keys_of_log_restapi_and_ctl() {
             "(None, None, None, None)",
             r#"(Some("/tls/key"), Some("dummy"), Some("/tls/ca"), Some("HIGH"))"#,
         ),
-        // CFG-103
         (
             "restapi: {allowlist: [10.2.0.0/16, admin.example, '::1']}",
             |it| shown(&it.restapi.allowlist),
             "[]",
             r#"["10.2.0.0/16", "admin.example", "::1"]"#,
         ),
-        // CFG-104
         (
             "restapi: {allowlist_include_members: yes}",
             |it| shown(it.restapi.allowlist_include_members),
             "false",
             "true",
         ),
-        // CFG-105
         (
             "restapi: {http_extra_headers: {X-Zone: 7}, https_extra_headers: {X-Safe: on}}",
             |it| shown((&it.restapi.http_extra_headers, &it.restapi.https_extra_headers)),
             "([], [])",
             r#"([("X-Zone", "7")], [("X-Safe", "True")])"#,
         ),
-        // CFG-109: a login of its own, else that of the REST API.
+        // A login of its own, else that of the REST API.
         (
             "{restapi: {authentication: {username: r, password: one}}, \
               ctl: {authentication: {username: c, password: two}}}",
@@ -97,7 +90,7 @@ fn keys_of_log_restapi_and_ctl() {
             "None",
             r#"Some("r:one")"#,
         ),
-        // CFG-111: the authority is that of the REST API unless there is another one.
+        // The authority is that of the REST API unless there is another one.
         ("restapi: {cafile: /ca}", |it| shown(&it.ctl.cacert), "None", r#"Some("/ca")"#),
         (
             "{restapi: {cafile: /ca}, \
@@ -112,52 +105,46 @@ fn keys_of_log_restapi_and_ctl() {
     ]);
 }
 
-/// Proves CFG-130, CFG-131, CFG-600, CFG-146, CFG-153, CFG-154, CFG-155, CFG-156.
 #[test]
 fn keys_of_bootstrap_watchdog_and_tags() {
     check_local_keys(&[
-        // CFG-130: without the section this node creates no cluster.
+        // Without the section this node creates no cluster.
         ("bootstrap: ~", |it| shown(it.bootstrap.is_some()), "true", "false"),
-        // CFG-131: what stands there is the first dynamic document, with the defaults of a new cluster.
+        // What stands there is the first dynamic document, with the defaults of a new cluster.
         (
             "bootstrap: {dcs: {ttl: 25, mine: [1, x]}}",
             |it| Value::Object(it.first_dynamic()).to_string(),
             r#"{"synchronous_mode":"quorum","automatic_node_count":1,"check_timeline":true}"#,
             r#"{"ttl":25,"mine":[1,"x"],"synchronous_mode":"quorum","automatic_node_count":1,"check_timeline":true}"#,
         ),
-        // CFG-600
         (
             "bootstrap: {permit_file: /volume/new}",
             |it| format!("{:?}", it.bootstrap.as_ref().and_then(|it| it.permit_file.as_ref())),
             "None",
             r#"Some("/volume/new")"#,
         ),
-        // CFG-146
         (
             "watchdog: {device: /dev/watchdog7}",
             |it| shown(&it.watchdog.device),
             r#""/dev/watchdog""#,
             r#""/dev/watchdog7""#,
         ),
-        // CFG-153: other members read these two in the member record.
+        // Other members read these two in the member record.
         (
             "tags: {clonefrom: on, noloadbalance: true}",
             |it| Value::Object(it.tags.published.clone()).to_string(),
             "{}",
             r#"{"clonefrom":true,"noloadbalance":true}"#,
         ),
-        // CFG-154
         (
             "tags: {replicatefrom: b}",
             |it| shown(it.tags.replicatefrom.as_ref().map(|name| name.as_str())),
             "None",
             r#"Some("b")"#,
         ),
-        // CFG-580
         ("site: 1", |it| shown(&it.site), "None", r#"Some("1")"#),
-        // CFG-155
         ("tags: {nostream: 'yes'}", |it| shown(it.tags.nostream), "false", "true"),
-        // CFG-156: any other tag is published as it is.
+        // Any other tag is published as it is.
         (
             "tags: {rack: 7, notes: [a, {b: off}]}",
             |it| Value::Object(it.tags.published.clone()).to_string(),
@@ -167,11 +154,10 @@ fn keys_of_bootstrap_watchdog_and_tags() {
     ]);
 }
 
-/// Proves CFG-161, CFG-162, CFG-165, CFG-166, CFG-170, CFG-171.
 #[test]
 fn keys_of_postgresql_for_one_node() {
     check_local_keys(&[
-        // CFG-161: the first address that PostgreSQL listens on, unless there is another one.
+        // The first address that PostgreSQL listens on, unless there is another one.
         (
             "postgresql: {connect_address: 'db1.example:6000'}",
             |it| it.postgresql.connect_address.to_string(),
@@ -184,28 +170,25 @@ fn keys_of_postgresql_for_one_node() {
             "10.0.0.1:5432",
             "10.0.0.7:5433",
         ),
-        // CFG-162
         (
             "postgresql: {proxy_address: 'pool.example:6432'}",
             |it| shown(it.postgresql.proxy_address.as_ref().map(ToString::to_string)),
             "None",
             r#"Some("pool.example:6432")"#,
         ),
-        // CFG-165
         (
             "postgresql: {config_base_name: main}",
             |it| it.postgresql.config_base_name.clone(),
             "postgresql",
             "main",
         ),
-        // CFG-166: without it the programs are looked up in the PATH.
+        // Without it the programs are looked up in the PATH.
         (
             "postgresql: {bin_dir: /opt/pg/bin}",
             |it| shown(&it.postgresql.bin_dir),
             "None",
             r#"Some("/opt/pg/bin")"#,
         ),
-        // CFG-170
         (
             "postgresql: {authentication: {superuser: {username: boss, sslmode: require}, \
               replication: {username: copy}}}",
@@ -218,7 +201,6 @@ fn keys_of_postgresql_for_one_node() {
             r#"(Some("postgres"), None, Some("rep"))"#,
             r#"(Some("boss"), Some("require"), Some("copy"))"#,
         ),
-        // CFG-171
         (
             "postgresql: {authentication: {rewind: {username: rewinder}}}",
             |it| shown(&it.postgresql.authentication.rewind.username),
@@ -228,7 +210,6 @@ fn keys_of_postgresql_for_one_node() {
     ]);
 }
 
-/// Proves CFG-306, CFG-307.
 #[test]
 fn keys_of_etcd() {
     let found = |text: &str| match loaded(yaml(text)).0.dcs {
@@ -241,16 +222,13 @@ fn keys_of_etcd() {
     let full = found(
         "{raft: ~, etcd3: {host: e, protocol: https, username: u, password: dummy, cacert: /ca, cert: /cert, key: /key}}",
     );
-    // CFG-306
     assert_eq!(full.username.as_deref(), Some("u"));
     assert_eq!(full.password.as_ref().map(Secret::expose), Some("dummy"));
-    // CFG-307
     let files =
         [full.cacert, full.cert, full.key].map(|file| file.map(|it| it.display().to_string()));
     assert_eq!(files, ["/ca", "/cert", "/key"].map(|file| Some(file.to_owned())));
 }
 
-/// Proves CFG-332, CFG-333, CFG-334, CFG-335, CFG-336, CFG-337.
 #[test]
 fn keys_of_kubernetes() {
     let found = |text: &str| {
@@ -265,21 +243,18 @@ fn keys_of_kubernetes() {
         format!("{texts:?} {:?}", it.roles.tmp_label)
     };
     let rows: &[Row<KubernetesSection>] = &[
-        // CFG-332
         (
             "scope_label: cluster, role_label: duty",
             |it| format!("{} {}", it.scope_label, it.roles.label),
             "cluster-name role",
             "cluster duty",
         ),
-        // CFG-334
         (
             "bootstrap_labels: {phase: new}",
             |it| shown(&it.bootstrap_labels),
             "{}",
             r#"{"phase": "new"}"#,
         ),
-        // CFG-335
         ("use_endpoints: on", |it| shown(it.use_endpoints), "false", "true"),
         ("pod_ip: 10.3.0.4", |it| shown(&it.pod_ip), "None", r#"Some("10.3.0.4")"#),
         (
@@ -291,9 +266,8 @@ fn keys_of_kubernetes() {
             "(None, 5432, None)",
             r#"(Some("pg"), 6000, Some("TCP"))"#,
         ),
-        // CFG-336
         ("bypass_api_service: true", |it| shown(it.bypass_api_service), "false", "true"),
-        // CFG-337: beside those that are always tried again.
+        // Beside those that are always tried again.
         (
             "retriable_http_codes: [401, 403]",
             |it| shown(&it.retriable_http_codes),
@@ -307,7 +281,6 @@ fn keys_of_kubernetes() {
         assert_eq!(read(&plain), *default, "the default of {text}");
         assert_eq!(read(&found(text)), *given, "{text}");
     }
-    // CFG-333
     assert_eq!(values(&plain), r#"["primary", "replica", "primary"] None"#);
     let named = found(
         "leader_label_value: master, follower_label_value: standby, \
@@ -316,7 +289,7 @@ fn keys_of_kubernetes() {
     assert_eq!(values(&named), r#"["master", "standby", "relay"] Some("duty")"#);
 }
 
-/// Proves CFG-423: the times of the embedded store are seconds, with fractions; what Patroni's own store has
+/// The times of the embedded store are seconds, with fractions; what Patroni's own store has
 /// besides is unknown here.
 #[test]
 fn keys_of_raft() {
@@ -331,7 +304,7 @@ fn keys_of_raft() {
     assert!(warnings[0].contains("raft.leader_fallback_timeout: unknown key"), "{warnings:?}");
 }
 
-/// Proves CFG-488: a witness needs two sections, and the file of a node serves, too.
+/// A witness needs two sections, and the file of a node serves, too.
 #[test]
 fn a_witness_reads_a_few_keys() {
     let read = |document: Value| {
@@ -370,15 +343,13 @@ fn methods(postgresql: &Postgresql) -> String {
     postgresql.create_replica_methods.iter().map(name).collect::<Vec<_>>().join(" ")
 }
 
-/// Proves CFG-032, CFG-167, CFG-168, CFG-172, CFG-173, CFG-175, CFG-176, CFG-177, CFG-178, CFG-179, CFG-180.
-/// Proves CFG-182, CFG-184, CFG-185, CFG-186, CFG-280, CFG-421, CFG-422, CFG-492, CFG-493: each key has its default,
-/// works in the dynamic document, and the value of the file replaces the dynamic one as a whole.
+/// Each key has its default, works in the dynamic document, and the value of the file replaces the dynamic one as a
+/// whole.
 #[test]
 fn keys_of_postgresql_for_the_cluster() {
     const ON: (&str, &str) = ("on", "true");
     const OFF: (&str, &str) = ("off", "false");
     let rows: &[SharedRow] = &[
-        // CFG-167
         (
             "bin_name",
             |it| shown(&it.bin_name),
@@ -386,12 +357,9 @@ fn keys_of_postgresql_for_the_cluster() {
             ("{postgres: postgres17}", r#"{"postgres": "postgres17"}"#),
             ("{initdb: initdb17}", r#"{"initdb": "initdb17"}"#),
         ),
-        // CFG-168
         ("database", |it| it.database.clone(), "postgres", ("app", "app"), ("admin", "admin")),
-        // CFG-172
         ("use_unix_socket", |it| shown(it.use_unix_socket), "false", ON, OFF),
         ("use_unix_socket_repl", |it| shown(it.use_unix_socket_repl), "false", ON, OFF),
-        // CFG-173
         (
             "krbsrvname",
             |it| shown(&it.krbsrvname),
@@ -399,7 +367,6 @@ fn keys_of_postgresql_for_the_cluster() {
             ("pg", r#"Some("pg")"#),
             ("db", r#"Some("db")"#),
         ),
-        // CFG-175
         (
             "pg_hba",
             |it| shown(&it.pg_hba),
@@ -417,7 +384,7 @@ fn keys_of_postgresql_for_the_cluster() {
             ("[ops root postgres]", r#"["ops root postgres"]"#),
             ("[ops admin postgres]", r#"["ops admin postgres"]"#),
         ),
-        // CFG-421: the lines of one role.
+        // The lines of one role.
         (
             "pg_hba_replica",
             |it| shown(it.by_role.get(&ServerRole::Replica).map(|own| &own.pg_hba)),
@@ -432,7 +399,6 @@ fn keys_of_postgresql_for_the_cluster() {
             ("[ops root postgres]", r#"Some(["ops root postgres"])"#),
             ("[ops admin postgres]", r#"Some(["ops admin postgres"])"#),
         ),
-        // CFG-176
         (
             "custom_conf",
             |it| shown(&it.custom_conf),
@@ -440,7 +406,6 @@ fn keys_of_postgresql_for_the_cluster() {
             ("/etc/one.conf", r#"Some("/etc/one.conf")"#),
             ("/etc/two.conf", r#"Some("/etc/two.conf")"#),
         ),
-        // CFG-177
         (
             "recovery_conf",
             |it| shown(&it.recovery_conf),
@@ -448,11 +413,8 @@ fn keys_of_postgresql_for_the_cluster() {
             ("{restore_command: fetch}", r#"{"restore_command": "fetch"}"#),
             ("{recovery_end_command: told}", r#"{"recovery_end_command": "told"}"#),
         ),
-        // CFG-178
         ("pg_ctl_timeout", |it| shown(it.pg_ctl_timeout), "60", ("90", "90"), ("120", "120")),
-        // CFG-179
         ("use_pg_rewind", |it| shown(it.use_pg_rewind), "false", ON, OFF),
-        // CFG-180
         (
             "remove_data_directory_on_rewind_failure",
             |it| shown(it.remove_data_directory_on_rewind_failure),
@@ -467,7 +429,6 @@ fn keys_of_postgresql_for_the_cluster() {
             ON,
             OFF,
         ),
-        // CFG-182
         (
             "create_replica_methods",
             methods,
@@ -475,7 +436,6 @@ fn keys_of_postgresql_for_the_cluster() {
             ("[walg, basebackup]", "walg=walg basebackup"),
             ("[barman]", "barman=barman"),
         ),
-        // CFG-184
         (
             "basebackup",
             |it| shown(&it.basebackup),
@@ -483,7 +443,7 @@ fn keys_of_postgresql_for_the_cluster() {
             ("[verbose, {max-rate: 50M}]", r#"[("verbose", None), ("max-rate", Some("50M"))]"#),
             ("{checkpoint: spread}", r#"[("checkpoint", Some("spread"))]"#),
         ),
-        // CFG-422: what the agent sets itself is left out.
+        // What the agent sets itself is left out.
         (
             "rewind",
             |it| shown(&it.rewind_options),
@@ -494,7 +454,6 @@ fn keys_of_postgresql_for_the_cluster() {
             ),
             ("{progress: ''}", "[]"),
         ),
-        // CFG-185
         (
             "callbacks",
             |it| {
@@ -508,7 +467,6 @@ fn keys_of_postgresql_for_the_cluster() {
             ),
             ("{on_reload: f}", "- - - f -"),
         ),
-        // CFG-186
         (
             "pre_promote",
             |it| shown(&it.pre_promote),
@@ -523,7 +481,6 @@ fn keys_of_postgresql_for_the_cluster() {
             ("/drain a", r#"Some("/drain a")"#),
             ("/drain b", r#"Some("/drain b")"#),
         ),
-        // CFG-492
         ("callback_timeout", |it| shown(it.callback_timeout), "0", ("5", "5"), ("6", "6")),
         ("script_timeout", |it| shown(it.script_timeout), "0", ("5", "5"), ("6", "6")),
         (
@@ -533,7 +490,6 @@ fn keys_of_postgresql_for_the_cluster() {
             ("5", "5"),
             ("6", "6"),
         ),
-        // Proves CFG-511 and CFG-512.
         ("delta_copy", |it| shown(it.delta_copy), "Auto", ("off", "Off"), ("required", "Required")),
         (
             "delta_copy_audit_rate",
@@ -542,30 +498,25 @@ fn keys_of_postgresql_for_the_cluster() {
             ("50", "50"),
             ("60", "60"),
         ),
-        // CFG-493
         ("reinitialize_without_wal", |it| shown(it.reinitialize_without_wal), "false", ON, OFF),
     ];
     let section = |key: &str, value: &str| yaml(&format!("postgresql: {{{key}: {value}}}"));
     for (key, read, default, (one, first), (other, second)) in rows {
         let read = |file: Value, dynamic: Value| read(&settings(file, dynamic).0.postgresql);
         assert_eq!(read(json!({}), json!({})), *default, "the default of {key}");
-        // CFG-032, CFG-280: the dynamic document may contain the key.
+        // The dynamic document may contain the key.
         assert_eq!(read(json!({}), section(key, one)), *first, "{key} in /config");
         assert_eq!(read(section(key, one), json!({})), *first, "{key} in the file");
         assert_eq!(read(section(key, other), section(key, one)), *second, "{key} in both");
     }
 }
 
-/// Proves CFG-181, CFG-265, CFG-266, CFG-267, CFG-268, CFG-269, CFG-270, CFG-271, CFG-272, CFG-273, CFG-274.
-/// Proves CFG-279, CFG-420, CFG-489, CFG-490, CFG-491, CFG-499, CFG-775.
 #[test]
 fn keys_of_the_dynamic_document() {
     let rows: &[Row<Settings>] = &[
-        // CFG-181
         ("postgresql: {use_slots: off}", |it| shown(it.cluster.use_slots), "true", "false"),
-        // CFG-265
         ("max_timelines_history: 20", |it| shown(it.cluster.max_timelines_history), "0", "20"),
-        // CFG-266: the older name counts only without the newer one.
+        // The older name counts only without the newer one.
         ("primary_start_timeout: 60", |it| shown(it.cluster.primary_start_timeout), "300", "60"),
         ("master_start_timeout: 50", |it| shown(it.cluster.primary_start_timeout), "300", "50"),
         (
@@ -575,16 +526,12 @@ fn keys_of_the_dynamic_document() {
             "60",
         ),
         ("primary_start_timeout: 2min", |it| shown(it.cluster.primary_start_timeout), "300", "120"),
-        // CFG-267
         ("primary_stop_timeout: 30", |it| shown(it.cluster.primary_stop_timeout), "0", "30"),
         ("master_stop_timeout: 40", |it| shown(it.cluster.primary_stop_timeout), "0", "40"),
-        // CFG-268
         ("synchronous_mode: on", |it| shown(it.synchronous.mode), "Off", "Priority"),
         ("synchronous_mode: 'yes'", |it| shown(it.synchronous.mode), "Off", "Priority"),
         ("synchronous_mode: QUORUM", |it| shown(it.synchronous.mode), "Off", "Quorum"),
-        // CFG-269
         ("synchronous_mode_strict: 'on'", |it| shown(it.synchronous.strict), "false", "true"),
-        // CFG-270
         (
             "synchronous_cross_site: remote_only",
             |it| format!("{:?}", it.synchronous.cross_site),
@@ -592,35 +539,27 @@ fn keys_of_the_dynamic_document() {
             "RemoteOnly",
         ),
         ("synchronous_node_count: 2", |it| shown(it.synchronous.node_count), "1", "2"),
-        // CFG-271
         ("failsafe_mode: 'True'", |it| shown(it.cluster.failsafe_mode), "false", "true"),
-        // CFG-272
         ("check_timeline: 1", |it| shown(it.cluster.check_timeline), "false", "true"),
-        // HA-975
         ("intended_differences: [a, b]", |it| it.cluster.intended_differences.join("+"), "", "a+b"),
-        // CFG-273
         ("pause: 'on'", |it| shown(it.cluster.pause), "false", "true"),
-        // CFG-274: a time with units.
+        // A time with units.
         ("member_slots_ttl: 600", |it| shown(it.cluster.member_slots_ttl), "1800", "600"),
         ("member_slots_ttl: 2 h", |it| shown(it.cluster.member_slots_ttl), "1800", "7200"),
         ("member_slots_ttl: 0", |it| shown(it.cluster.member_slots_ttl), "1800", "0"),
-        // CFG-489
         (
             "unknown_slots_ttl: 1h",
             |it| format!("{:?}", it.cluster.unknown_slots_ttl),
             "None",
             "Some(3600)",
         ),
-        // Proves CFG-790.
         ("failback_after: 5min", |it| shown(it.cluster.failback_after), "0", "300"),
-        // Proves CFG-770.
         (
             "archive_recovery_timeout: 2h",
             |it| shown(it.cluster.archive_recovery_timeout),
             "0",
             "7200",
         ),
-        // CFG-279
         (
             "{postgresql: {walg: {command: fetch-all}}, standby_cluster: {host: far, \
               create_replica_methods: [walg], archive_cleanup_command: tidy, recovery_min_apply_delay: 5min}}",
@@ -635,14 +574,10 @@ fn keys_of_the_dynamic_document() {
             r#"("", None, None)"#,
             r#"("walg=fetch-all", Some("tidy"), Some("5min"))"#,
         ),
-        // CFG-420
         ("primary_race_backoff: 3", |it| shown(it.cluster.primary_race_backoff), "0", "3"),
-        // CFG-490
         ("primary_restart_limit: 2", |it| shown(it.cluster.primary_restart_limit), "0", "2"),
-        // CFG-491
         ("primary_disk_timeout: 9", |it| shown(it.primary_disk_timeout_ms), "0", "9000"),
-        // CFG-499: seconds with fractions, ten at most.
-        // Proves CFG-590, CFG-591.
+        // Seconds with fractions, ten at most.
         ("fast_failover: on", |it| it.cluster.fast_failover.as_str().to_owned(), "off", "on"),
         ("fast_failover: true", |it| it.cluster.fast_failover.as_str().to_owned(), "off", "on"),
         (
@@ -698,27 +633,25 @@ fn keys_of_the_dynamic_document() {
     for (text, read, default, given) in rows {
         assert_eq!(read(&plain), *default, "the default of {text}");
         assert_eq!(read(&settings(json!({}), yaml(text)).0), *given, "{text}");
-        // CFG-033: in the file of a node they are ignored.
+        // In the file of a node they are ignored.
         if !text.contains("postgresql") {
             assert_eq!(read(&settings(yaml(text), json!({})).0), *default, "{text} in the file");
         }
     }
 }
 
-/// Proves CFG-026, CFG-281: values that differ only in their type are the same setting, null is no value, and
+/// Values that differ only in their type are the same setting, null is no value, and
 /// what is not known changes nothing.
 #[test]
 fn documents_with_equal_settings() {
     let of = |text: &str| settings(json!({}), yaml(text)).0;
     for (one, other) in [
-        // CFG-026
         ("{ttl: 40, pause: on}", "{ttl: '40', pause: 'True'}"),
         (
             "postgresql: {parameters: {work_mem: 4096, jit: 'True'}}",
             "postgresql: {parameters: {work_mem: '4096', jit: on}}",
         ),
         ("{ttl: 40, loop_wait: ~}", "{ttl: 40}"),
-        // CFG-281
         ("{ttl: 40, owner: {team: x}}", "{ttl: 40}"),
     ] {
         assert_eq!(of(one), of(other), "{one} and {other}");
@@ -726,22 +659,17 @@ fn documents_with_equal_settings() {
     assert_ne!(of("ttl: 40"), of("ttl: 41"));
 }
 
-/// Proves CFG-137, CFG-040, CFG-083, CFG-084, CFG-087, CFG-107: what Patroni's files contain and hathi does not
+/// What Patroni's files contain and hathi does not
 /// use causes one warning that names the key, and the file is used.
 #[test]
 fn keys_that_are_accepted_and_not_used() {
     for (text, path) in [
-        // CFG-137
         ("bootstrap: {users: {app: {password: dummy}}}", "bootstrap.users"),
-        // CFG-040
         ("mine: {a: 1}", "mine"),
-        // CFG-083
         ("thread_pool_size: 9", "thread_pool_size"),
-        // CFG-084: Patroni accepts a unit, too.
+        // Patroni accepts a unit, too.
         ("thread_stack_size: 1MB", "thread_stack_size"),
-        // CFG-087
         ("log: {traceback_level: debug}", "log.traceback_level"),
-        // CFG-107
         ("restapi: {thread_pool_size: 8}", "restapi.thread_pool_size"),
     ] {
         let (local, warnings) = loaded(yaml(text));
@@ -752,7 +680,7 @@ fn keys_that_are_accepted_and_not_used() {
     }
 }
 
-/// Proves CFG-041: half a login is an error that names the other half.
+/// Half a login is an error that names the other half.
 #[test]
 fn a_login_has_both_parts() {
     for part in ["username: u", "password: dummy"] {

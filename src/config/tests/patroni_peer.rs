@@ -396,7 +396,6 @@ fn differences(theirs: &Value, ours: &Value) -> BTreeMap<String, String> {
     found
 }
 
-/// Proves CFG-566, CFG-568, CFG-569, CFG-570, CFG-571, CFG-572, CFG-573, CFG-574, CFG-575, CFG-576.
 #[test]
 #[ignore = "needs Patroni; scripts/test runs it"]
 fn the_same_documents_put_the_same_values_in_force() {
@@ -441,7 +440,6 @@ fn the_same_documents_put_the_same_values_in_force() {
     );
 }
 
-/// Proves CFG-566.
 #[test]
 fn the_book_names_each_intended_difference() {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
@@ -453,7 +451,6 @@ fn the_book_names_each_intended_difference() {
     }
 }
 
-/// Proves CFG-567.
 #[test]
 #[ignore = "needs Patroni; scripts/test runs it"]
 fn every_key_of_patronis_validator_is_known() {

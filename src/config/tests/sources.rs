@@ -6,7 +6,7 @@ use super::{environment, load_text, with};
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 
-/// Proves CFG-466: a secret may stand in a file of its own, also in systemd's directory of credentials. It is
+/// A secret may stand in a file of its own, also in systemd's directory of credentials. It is
 /// read with the configuration, and never shown.
 #[test]
 fn secrets_may_stand_in_files() {
@@ -64,7 +64,6 @@ fn secrets_may_stand_in_files() {
     assert_eq!(password(&local.postgresql.authentication.superuser).as_deref(), Some("geheim"));
 }
 
-/// Proves CFG-005 (another encoding).
 #[test]
 fn a_file_that_is_not_utf8_is_refused_with_the_line() {
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -77,7 +76,7 @@ fn a_file_that_is_not_utf8_is_refused_with_the_line() {
     }
 }
 
-/// Proves CFG-462: a number that people read otherwise than YAML causes a warning, with its line and without its
+/// A number that people read otherwise than YAML causes a warning, with its line and without its
 /// value. File modes are octal on purpose.
 #[test]
 fn odd_numbers_are_named() {

@@ -1,4 +1,4 @@
-//! Parses YAML 1.1 as PyYAML does, with the line of every key and value. (CFG-021)
+//! Parses YAML 1.1 as PyYAML does, with the line of every key and value.
 //!
 //! libyaml parses the syntax. The types of scalars, anchors, `<<` and duplicate
 //! keys are handled here, because YAML 1.2 would change the meaning of files that are in
@@ -19,7 +19,7 @@ pub(super) struct YamlNode {
     pub kind: YamlValue,
     /// Counted from 1.
     pub line: usize,
-    /// A number that people may read as another one. (CFG-462)
+    /// A number that people may read as another one.
     pub is_odd_number: bool,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct MapEntry {
     pub key: String,
     pub line: usize,
     pub value: YamlNode,
-    /// The mapping has this key more than once, and this is the last one. (CFG-540)
+    /// The mapping has this key more than once, and this is the last one.
     pub is_repeated: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Determines the type of a plain scalar in YAML 1.1, exactly as PyYAML does. (CFG-021)
+//! Determines the type of a plain scalar in YAML 1.1, exactly as PyYAML does.
 
 use super::YamlValue;
 

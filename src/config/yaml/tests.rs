@@ -19,7 +19,6 @@ fn plain_json(node: &YamlNode) -> Value {
     }
 }
 
-/// Proves CFG-021.
 #[test]
 fn every_text_means_what_pyyaml_says() {
     let rows: Vec<(String, Value)> = serde_json::from_str(include_str!("pyyaml.json")).unwrap();

@@ -10,7 +10,7 @@
 //!
 //! The reader is a function of `readers.rs`. It gets the keys of its row in their order, and returns the fields of the
 //! row. It decides what an unreadable value counts as: the default, unless that
-//! protects less. (CFG-038, CFG-495)
+//! protects less.
 //!
 //! The keys below `postgresql` that the file of a node may set too are read by the crate `config`.
 
@@ -33,7 +33,7 @@ use std::sync::Arc;
 
 /// A key of `/config`.
 pub struct Key {
-    /// The path of the key, separated by dots, and then its older names. (CFG-042)
+    /// The path of the key, separated by dots, and then its older names.
     pub names: &'static [&'static str],
     /// Returns the value that an absent key counts as; null if it has none.
     pub default: fn() -> Value,
@@ -56,7 +56,7 @@ impl ClusterSettings {
         }
         let document = view.config.as_ref().map(|it| it.value.clone()).unwrap_or_default();
         LAST.with_borrow_mut(|last| {
-            // The views share an unchanged document, so its content is seldom compared. (DCS-797)
+            // The views share an unchanged document, so its content is seldom compared.
             let known = last.take().filter(|(it, _)| Arc::ptr_eq(it, &document) || *it == document);
             let settings = known.map_or_else(|| Self::of(&document), |(_, settings)| settings);
             *last = Some((document, settings.clone()));
@@ -70,11 +70,12 @@ impl ClusterSettings {
     }
 
     /// Reads the document at `root`, and reports through `root` what is wrong with it. An unreadable value does not
-    /// affect the others. (CFG-038)
+    /// affect the others.
     pub fn read(root: &Entry<'_>) -> Self {
         let mut settings = Self::read_rows(root);
         if settings.standby_cluster.is_some() {
-            settings.synchronous.mode = SynchronousMode::Off; // CFG-282
+            // A standby cluster takes no commits that could wait.
+            settings.synchronous.mode = SynchronousMode::Off;
         }
         settings
     }
@@ -127,7 +128,7 @@ macro_rules! settings {
 
 settings! {
     "Timing" {
-        /// The timing as the document has it, before any correction. (CFG-037, HA-324)
+        /// The timing as the document has it, before any correction.
         requested_timing: Timing = timing {
             "ttl" = Timing::default().ttl =>
                 "seconds | | at once | The time after which the leader lock expires unless it is renewed. A primary \
@@ -143,60 +144,60 @@ settings! {
     }
 
     "Failover" {
-        /// The WAL in bytes that a replica may lack and still take part in an automatic failover. (CFG-263)
+        /// The WAL in bytes that a replica may lack and still take part in an automatic failover.
         maximum_lag_on_failover: u64 = bytes {
             "maximum_lag_on_failover" = 1_048_576 =>
                 "bytes, or a size such as `16MB` | | at once | A standby that is further behind the leader's last published \
                  position is not promoted automatically. In the synchronous modes the limit does not apply to a \
                  standby that has every confirmed commit.";
         }
-        /// A member on an older timeline than the cluster's takes part in no leader race. (CFG-272)
+        /// A member on an older timeline than the cluster's takes part in no leader race.
         check_timeline: bool = protection {
             "check_timeline" = false =>
                 "boolean | | at once | Keeps a standby on an older timeline than the cluster's from being promoted. A \
                  new cluster has it on.";
         }
-        /// The names and kinds of the entries of a profile whose differences have no effect. (HA-975)
+        /// The names and kinds of the entries of a profile whose differences have no effect.
         intended_differences: Vec<String> = names {
             "intended_differences" =>
                 "list of names | | at once | The [differences from the leader](../problems.md#difference) that do not \
                  count against a standby, as `hathi ctl diff` names them. The part before a colon, such as `collation`, \
                  means all of that kind. | no such key.";
         }
-        /// Seconds; 0: fail over at once if another member can take over. (CFG-266)
+        /// Seconds; 0: fail over at once if another member can take over.
         primary_start_timeout: u32 = seconds {
             "primary_start_timeout" | "master_start_timeout" = 300 =>
                 "seconds | | at once | The time that a crashed primary is given to restart before another member \
                  takes over. With 0 another member takes over at once, if one can. A primary that hangs for this \
                  time, and for at least `ttl`, is replaced. The second name is an older alias.";
         }
-        /// Seconds that a stop may take before it turns immediate; 0: no limit. (HA-106, CFG-267)
+        /// Seconds that a stop may take before it turns immediate; 0: no limit.
         primary_stop_timeout: u32 = seconds {
             "primary_stop_timeout" | "master_stop_timeout" = 0 =>
                 "seconds | | at once | In synchronous mode, the time after which a primary that does not stop is \
                  killed; 0 means no limit. The second name is an older alias.";
         }
-        /// The number of crashes after which the primary is still restarted in place; 0: no limit. (HA-313, CFG-490)
+        /// The number of crashes after which the primary is still restarted in place; 0: no limit.
         primary_restart_limit: u32 = number {
             "primary_restart_limit" = 0 =>
                 "number | | at once | The number of crashes within `primary_start_timeout` after which the primary is \
                  still started in place. After one more, another member takes over if one can; 0 means no limit. | no \
                  such key.";
         }
-        /// Milliseconds after which an unfinished write counts as a dead disk; 0: not checked. (HA-314, CFG-491)
+        /// Milliseconds after which an unfinished write counts as a dead disk; 0: not checked.
         primary_disk_timeout_ms: u64 = whole_seconds_as_ms {
             "primary_disk_timeout" = 0 =>
                 "seconds | | at once | The time that a small write to the data directory may take; 0 turns the check \
                  off. After that a primary is stopped if another member can take over, and a standby cannot be \
                  promoted. | no such key.";
         }
-        /// Seconds that the election waits while WAL still arrives; 0: it begins at once. (CFG-420)
+        /// Seconds that the election waits while WAL still arrives; 0: it begins at once.
         primary_race_backoff: u32 = seconds {
             "primary_race_backoff" = 0 =>
                 "seconds | | at once | Delays the election for a free leader lock while WAL still arrives from the \
                  primary. | not in 4.1.5.";
         }
-        /// What the standbys do about a silent primary. (CFG-590)
+        /// What the standbys do about a silent primary.
         fast_failover: FastFailoverMode = word(&FastFailoverMode::NAMES) {
             "fast_failover" = "off" =>
                 "`off`, `observe` or `on` | | at once | In synchronous and quorum mode, lets the standbys replace a \
@@ -204,22 +205,22 @@ settings! {
                  logs and counts what `on` would have done. | no such key.";
         }
         /// Milliseconds of silence after which a primary counts as dead. Below the range a round is shorter than a
-        /// busy machine needs for an answer, and above it the lease is as quick. (CFG-591)
+        /// busy machine needs for an answer, and above it the lease is as quick.
         fast_failover_timeout_ms: u64 = milliseconds(500..=10_000) {
             "fast_failover_timeout" = 1 =>
                 "seconds, with fractions | | at once | The silence after which a primary counts as dead, from 0.5 to \
                  10. | no such key.";
         }
-        /// The primary may continue without the DCS while every member promises not to run for leader. (CFG-271)
+        /// The primary may continue without the DCS while every member promises not to run for leader.
         failsafe_mode: bool = flag {
             "failsafe_mode" = false =>
                 "boolean | | at once | Lets the primary continue without the store while every member agrees; see \
                  [failsafe mode](../guarantees.md#failsafe-mode).";
         }
-        /// The management of the cluster is paused. (CFG-273)
+        /// The management of the cluster is paused.
         pause: bool,
         /// `pause` has a value that is neither true nor false. Fencing stays on, and no member is promoted
-        /// without an operator's request. (CFG-495)
+        /// without an operator's request.
         pause_is_unclear: bool = pause {
             "pause" = false =>
                 "boolean | | at once | Switches automatic failover and fencing off; `hathi ctl pause` sets it. With \
@@ -227,20 +228,20 @@ settings! {
                  value is off.";
         }
         /// Milliseconds that a switchover waits for the routers that pause their clients; 0: it does not wait. An
-        /// operator's request waits twice the upper limit for its outcome. (CFG-499)
+        /// operator's request waits twice the upper limit for its outcome.
         router_pause_timeout_ms: u64 = milliseconds(0..=10_000) {
             "router_pause_timeout" = 0 =>
                 "seconds, with fractions | | at once | The time that a switchover waits for \
                  [routers](../balancers.md) that pause their clients, at most 10. | no such key.";
         }
-        /// Milliseconds that a planned stop of the primary waits for what is behind; 0: it does not wait. (CFG-775)
+        /// Milliseconds that a planned stop of the primary waits for what is behind; 0: it does not wait.
         catch_up_timeout_ms: u64 = milliseconds(0..=3_600_000) {
             "catch_up_timeout" = 45 =>
                 "seconds, with fractions | | at once | The time for which a switchover or a restart \
                  [waits](../switchover.md#what-a-switchover-waits-for) for standbys, the archiver and consumers, at \
                  most 3600. With 0 it does not wait, and is not refused for a backlog. | no such key.";
         }
-        /// Seconds for which a preferred member must be healthy before the leader hands over to it; 0: never. (CFG-790)
+        /// Seconds for which a preferred member must be healthy before the leader hands over to it; 0: never.
         failback_after: u32 = seconds {
             "failback_after" = 0 =>
                 "seconds, or a time such as `2h` | | at once | The time for which a member with a higher \
@@ -248,7 +249,7 @@ settings! {
                  [switches over to it](../switchover.md#go-back-to-a-preferred-member). With 0 the leader stays. | no \
                  such key.";
         }
-        /// The number of timelines kept in `history`; 0: all. (CFG-265)
+        /// The number of timelines kept in `history`; 0: all.
         max_timelines_history: u32 = number {
             "max_timelines_history" = 0 =>
                 "number | | at once | The number of entries that `/history` keeps; 0 keeps all.";
@@ -256,11 +257,11 @@ settings! {
     }
 
     "Synchronous replication" {
-        /// The mode is off in a standby cluster. (CFG-282)
+        /// The mode is off in a standby cluster.
         synchronous: SynchronousSettings,
         /// `synchronous_mode` is on, whether or not this is a standby cluster.
         is_synchronous_mode_set: bool,
-        /// `synchronous_node_count`, if hathi may change it; `None`: the count is the operator's. (CFG-606)
+        /// `synchronous_node_count`, if hathi may change it; `None`: the count is the operator's.
         automatic_node_count: Option<u32> = synchronous {
             "synchronous_mode" = false =>
                 "boolean, or `quorum` | | at once | Makes commits wait for standbys, and promotes only a standby that \
@@ -291,26 +292,26 @@ settings! {
     }
 
     "Replication slots" {
-        /// Members use replication slots. (CFG-181)
+        /// Members use replication slots.
         use_slots: bool = use_slots {
             "postgresql.use_slots" = true =>
                 "boolean | | at once | Gives each standby a slot, so that its upstream keeps the WAL that the standby \
                  needs.";
         }
-        /// Seconds for which a slot outlives the record of its member; 0: only slots in use are kept. (CFG-274)
+        /// Seconds for which a slot outlives the record of its member; 0: only slots in use are kept.
         member_slots_ttl: u32 = seconds {
             "member_slots_ttl" = 1800 =>
                 "seconds, or a time such as `2h` | | at once | The time for which the slot of an absent member is \
                  kept.";
         }
-        /// The permanent slots by name. (CFG-275, PG-269)
+        /// The permanent slots by name.
         slots: BTreeMap<String, PermanentSlot>,
         /// The names of all entries of `slots`, valid or not, in the order of the document.
         slot_names: Vec<String>,
-        /// What is wrong with the invalid entries of `slots`; one line each. (PG-269)
+        /// What is wrong with the invalid entries of `slots`; one line each.
         slot_errors: Vec<String>,
         /// Slots that hathi must not touch: those of `ignore_slots`, and those whose declaration cannot be read,
-        /// because it is unknown whether the existing slot matches the declaration. (CFG-276, CFG-494, PG-268)
+        /// because it is unknown whether the existing slot matches the declaration.
         ignore_slots: Vec<IgnoredSlot> = slots {
             "slots" | "permanent_slots" | "permanent_replication_slots" = Map::new() =>
                 "mapping by name | | at once | The [slots that survive a failover](../guarantees.md#permanent-slots). \
@@ -323,7 +324,7 @@ settings! {
                  `database` and `plugin`.";
         }
         /// Seconds without a reader after which an unknown slot is dropped; 0: once after each start; `None`: the slots of
-        /// consumers stay. (CFG-489)
+        /// consumers stay.
         unknown_slots_ttl: Option<u32> = optional_seconds {
             "unknown_slots_ttl" =>
                 "seconds, or a time such as `2h` | | at once | The time for which a slot that is neither declared nor \
@@ -334,7 +335,7 @@ settings! {
     }
 
     "Standby cluster" {
-        /// The source of a standby cluster; `None` in a normal cluster. (CFG-277)
+        /// The source of a standby cluster; `None` in a normal cluster.
         standby_cluster: Option<StandbyCluster> = standby_cluster {
             "standby_cluster.host" =>
                 "hosts, separated by commas | | at once | The servers of the remote cluster.";
@@ -353,7 +354,7 @@ settings! {
                 "list of names | | next copy | The methods that copy the remote cluster; see \
                  `postgresql.create_replica_methods`.";
         }
-        /// Seconds for which a standby that only reads an archive may replay nothing; 0: no limit. (CFG-770)
+        /// Seconds for which a standby that only reads an archive may replay nothing; 0: no limit.
         archive_recovery_timeout: u32 = seconds {
             "archive_recovery_timeout" = 0 =>
                 "seconds, or a time such as `2h` | | at once | The time without new WAL after which a standby leader \

@@ -109,7 +109,7 @@ pub(super) fn milliseconds(limits: RangeInclusive<u64>, setting: &Setting<'_>) -
 }
 
 /// Reads the timing; every correction is a warning. A unit is refused, because a member with Patroni would go on with
-/// another lease. (CFG-037, CFG-038)
+/// another lease.
 pub(super) fn timing(ttl: &Setting<'_>, loop_wait: &Setting<'_>, retry: &Setting<'_>) -> Timing {
     let read = |setting: &Setting<'_>| {
         saturated(setting.read(|entry| {
@@ -148,7 +148,7 @@ pub(super) fn timing(ttl: &Setting<'_>, loop_wait: &Setting<'_>, retry: &Setting
 }
 
 /// Returns whether the cluster is paused, and whether the value is neither true nor false. Only Patroni's spellings count,
-/// because members that disagree about a pause could make two primaries. (CFG-495)
+/// because members that disagree about a pause could make two primaries.
 pub(super) fn pause(setting: &Setting<'_>) -> (bool, bool) {
     let is_unclear = setting.entry.is_given() && setting.entry.raw().and_then(boolean).is_none();
     if is_unclear {
@@ -189,7 +189,7 @@ pub(super) fn synchronous(
 }
 
 /// Reads a boolean or `quorum`. Any other value counts as `true`: its author wanted commits to wait
-/// for a standby. (CFG-268, CFG-495)
+/// for a standby.
 fn synchronous_mode(entry: &Entry<'_>) -> Option<SynchronousMode> {
     entry.if_unreadable("true").convert("true, false or quorum", |value| {
         if value.as_str().is_some_and(|text| text.trim().eq_ignore_ascii_case("quorum")) {
@@ -201,7 +201,7 @@ fn synchronous_mode(entry: &Entry<'_>) -> Option<SynchronousMode> {
 }
 
 /// Reads `use_slots`. Any value but true is off, and so is null. A member with Patroni reads it so, and all members must
-/// agree. (CFG-181, CFG-033, CFG-569)
+/// agree.
 pub(super) fn use_slots(setting: &Setting<'_>) -> bool {
     if !setting.section.has_key("use_slots") {
         return flag(setting);
@@ -218,7 +218,7 @@ pub(super) fn slots(
     permanent: &Setting<'_>,
     ignored: &Setting<'_>,
 ) -> (BTreeMap<String, PermanentSlot>, Vec<String>, Vec<String>, Vec<IgnoredSlot>) {
-    // As in Patroni, the oldest name counts first, and an empty value does not hide the next name. (CFG-560)
+    // As in Patroni, the oldest name counts first, and an empty value does not hide the next name.
     let oldest_first = || permanent.all.iter().rev();
     let entry = oldest_first().find(|it| it.is_given());
     let entry = entry.or_else(|| oldest_first().find(|it| it.is_present()));
@@ -240,7 +240,7 @@ pub(super) fn slots(
 }
 
 /// `ignore_slots`. A slot that is named in any way is left alone: a name by itself is its name, a single
-/// entry is a list of one. (CFG-276, CFG-494)
+/// entry is a list of one.
 fn ignored_slots(entry: &Entry<'_>) -> Vec<Value> {
     let named = |value: &Value| match value {
         Value::Object(_) => Some(value.clone()),
@@ -263,7 +263,7 @@ fn ignored_slots(entry: &Entry<'_>) -> Vec<Value> {
 }
 
 /// The permanent slots, as they stand. Of a list only the names are understood: those slots are neither
-/// made nor dropped. (CFG-275, CFG-494)
+/// made nor dropped.
 fn permanent_slots(entry: &Entry<'_>) -> (Map<String, Value>, Vec<Value>) {
     match entry.raw() {
         Some(Value::Array(list)) if !list.is_empty() => {
@@ -287,7 +287,7 @@ fn permanent_slots(entry: &Entry<'_>) -> (Map<String, Value>, Vec<Value>) {
 /// Reads `standby_cluster`. The crate `config` reads the methods, because the file of a node may define them.
 ///
 /// Any of host, port and restore_command makes this a standby cluster, even if its value is unreadable; so does a section
-/// that is no mapping. No member is promoted to primary then. (CFG-277, CFG-495)
+/// that is no mapping. No member is promoted to primary then.
 pub(super) fn standby_cluster(
     host: &Setting<'_>,
     port: &Setting<'_>,

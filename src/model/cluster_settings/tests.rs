@@ -20,7 +20,6 @@ fn stored(document: &Value) -> Arc<ClusterSettings> {
     ClusterSettings::stored(&ClusterView { config, ..ClusterView::default() })
 }
 
-/// Proves CFG-460 (the defaults): the reader of each row accepts the default of its key.
 #[test]
 fn a_default_that_is_written_out_changes_nothing() {
     for key in KEYS {
@@ -33,7 +32,6 @@ fn a_default_that_is_written_out_changes_nothing() {
     }
 }
 
-/// Proves CFG-024, CFG-495 (`pause`).
 #[test]
 fn each_spelling_of_a_switch_has_one_meaning() {
     for (spellings, is_on, is_unclear) in [
@@ -51,7 +49,7 @@ fn each_spelling_of_a_switch_has_one_meaning() {
     }
 }
 
-/// Proves CFG-495: a stored value that cannot be read does not turn a protection off.
+/// A stored value that cannot be read does not turn a protection off.
 #[test]
 fn an_unreadable_value_protects_no_less() {
     for (value, is_on) in [("y", true), ("T", true), ("ture", true), ("n", false), ("", false)] {
@@ -66,7 +64,7 @@ fn an_unreadable_value_protects_no_less() {
     assert!(!got.failsafe_mode);
 }
 
-/// Proves CFG-277, CFG-282: a standby cluster has no synchronous mode, but its `/sync` is kept.
+/// A standby cluster has no synchronous mode, but its `/sync` is kept.
 #[test]
 fn only_a_source_makes_a_standby_cluster() {
     for (section, is_standby) in [
