@@ -69,7 +69,7 @@ fn main() -> ExitCode {
 }
 
 /// Puts all temporary files into /dev/shm if their usual directory cannot be written, as in a container with a read-only
-/// root file system. (PG-881)
+/// root file system.
 fn choose_temp_dir() {
     let is_writable = |path: &Path| access(path, Access::WRITE_OK | Access::EXEC_OK).is_ok();
     let shm = Path::new("/dev/shm");

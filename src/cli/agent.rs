@@ -13,7 +13,7 @@ use std::path::Path;
 /// The problems, one line each. Those that the checks find leave everything untouched.
 pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
     let environment = environment();
-    // No child inherits a secret. A reload and a replacement use the copy. (PG-661)
+    // No child inherits a secret. A reload and a replacement use the copy.
     for (name, _) in
         environment.iter().filter(|(name, value)| config::is_secret_variable(name, value))
     {
@@ -26,7 +26,7 @@ pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
     let (settings, _) = config::effective(&local, &local.first_dynamic());
     let is_replacement = hathi_agent::is_replacement();
     if is_replacement {
-        // This program has checked the configuration a moment ago, and health checks are waiting. (PKG-021)
+        // This program has checked the configuration a moment ago, and health checks are waiting.
         // SAFETY: nothing has opened a socket yet.
         unsafe { hathi_api::inherited::adopt(local.restapi.listen.port) };
     } else {

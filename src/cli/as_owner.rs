@@ -1,5 +1,5 @@
 //! The one place where a command that root has started becomes the owner of its configuration. `main` calls it before
-//! the command runs, reads or writes anything that the configuration names. (CFG-700 … CFG-706)
+//! the command runs, reads or writes anything that the configuration names.
 
 use super::{CliCommand, environment};
 use anyhow::{Context, bail};
@@ -58,7 +58,7 @@ impl CommandFiles {
             CliCommand::Ctl(arguments) => return Self::of_ctl(arguments),
             CliCommand::ValidateConfig(args) => Self::new(Check, args.config.as_deref()),
             CliCommand::RenewCertificate(args) => Self::new(Serve, Some(&args.config)),
-            // Root leaves the node's file to the steps. (PKG-171)
+            // Root leaves the node's file to the steps.
             CliCommand::SetFloatingAddress(args) if args.step.is_none() => return None,
             CliCommand::SetFloatingAddress(args) => Self::new(Serve, Some(&args.config)),
             CliCommand::Fence(args) => Self::new(Serve, args.config.as_deref()),
@@ -81,7 +81,7 @@ impl CommandFiles {
             }
             CliCommand::Init(args) if args.backup_step.is_some() => Self::new(Check, None),
             // These make a configuration. The demo becomes its own user, and the others write each file
-            // as the owner of its directory. (PKG-101)
+            // as the owner of its directory.
             CliCommand::Init(_)
             | CliCommand::GenerateConfig(_)
             | CliCommand::GenerateSampleConfig(_)
@@ -118,7 +118,7 @@ impl CommandFiles {
             }
             None => None,
         };
-        // Root may check a file that is not in its place yet. A service has to read its file again. (CFG-703)
+        // Root may check a file that is not in its place yet. A service has to read its file again.
         let is_read_ahead = of_file.is_none()
             && self.purpose != Purpose::Serve
             && path.is_some_and(|path| !path.is_dir());
@@ -150,7 +150,8 @@ impl CommandFiles {
         Ok(())
     }
 
-    /// Returns the user for a configuration that only root can change. (CFG-702)
+    /// Returns the user for a configuration that only root can change: the owner of the first named path that has one.
+    /// `None`: the command remains root.
     fn owner_of_named_paths(&self) -> Option<User> {
         let NamedPaths { postgres, read, written } =
             hathi_config::named_paths(self.configuration.as_deref(), &environment());

@@ -26,7 +26,7 @@ pub fn check_before_start(local: &Local, postgres: &PostgresSettings) -> anyhow:
     }
 }
 
-/// Lists the certificates, keys and revocation lists that the agent needs and cannot use. (CFG-531)
+/// Lists the certificates, keys and revocation lists that the agent needs and cannot use.
 pub fn tls_problems(local: &Local, postgres: &PostgresSettings) -> Vec<String> {
     let logins = [
         ("superuser", &postgres.superuser),
@@ -66,7 +66,6 @@ pub fn port_problems(local: &Local) -> Vec<PortProblem> {
 }
 
 /// Checks that no other PostgreSQL has the Unix socket of this one. Debian's own has, after a plain installation.
-/// (CFG-513)
 pub fn socket_conflict(postgres: &PostgresSettings) -> Option<String> {
     postgres.socket_locks().iter().find_map(|lock| {
         let other = hathi_process::other_socket_owner(&postgres.data_dir, lock)?;

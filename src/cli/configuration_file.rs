@@ -1,5 +1,5 @@
 //! A new configuration file of a node: the sections that do not depend on its PostgreSQL, the comments, and how the
-//! file is written. (CFG-138, CFG-468)
+//! file is written.
 
 use anyhow::{Context, bail};
 use hathi_config::{self as config, Address};
@@ -75,7 +75,7 @@ pub struct PostgresqlSections {
 }
 
 /// Returns a whole configuration, with the `PATRONI_*` variables merged over it. Its store is the embedded one with its
-/// files in `raft_dir`, unless the variables have another. A Citus group cannot use that one. (CFG-806)
+/// files in `raft_dir`, unless the variables have another. A Citus group cannot use that one.
 pub fn document(
     node: &LocalHost,
     scope: &str,
@@ -204,7 +204,7 @@ pub fn write(
 }
 
 /// Like [`write()`], for a file with this mode. Root writes with the rights of the directory's owner, who could otherwise
-/// lead it elsewhere with a symbolic link. (PKG-101)
+/// lead it elsewhere with a symbolic link.
 ///
 /// # Errors
 /// As for [`write()`].
@@ -275,7 +275,7 @@ mod tests {
         LocalHost { name: "db1".into(), address: "10.0.0.1".into() }
     }
 
-    /// Proves CFG-138: only the owner reads the file, and an existing one stays unless it may be replaced.
+    /// Only the owner reads the file, and an existing one stays unless it may be replaced.
     #[test]
     fn a_file_is_written_as_a_whole() {
         let dir = tempfile::tempdir().unwrap();
@@ -294,7 +294,7 @@ mod tests {
         assert_eq!(names, 1, "a temporary file is left");
     }
 
-    /// Proves CFG-139 (ours): the embedded store gives way to the one that the environment names.
+    /// The embedded store gives way to the one that the environment names.
     #[test]
     fn there_is_one_store() {
         let sections = |from_environment: Value| {
@@ -314,7 +314,7 @@ mod tests {
         assert_eq!(theirs, ["zookeeper"]);
     }
 
-    /// Proves CFG-142 (ours): what others may read has no secrets, and tells what is missing.
+    /// What others may read has no secrets, and tells what is missing.
     #[test]
     fn secrets_are_for_the_file_alone() {
         let document = json!({

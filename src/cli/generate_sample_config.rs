@@ -1,5 +1,5 @@
 //! `hathi generate-sample-config [FILE]`: the configuration of the first node of a new cluster, to be completed by
-//! an operator. (CFG-138, CFG-139)
+//! an operator.
 
 use super::configuration_file::{
     self, LocalHost, PLACEHOLDER, PostgresqlSections, without_secrets,
@@ -81,7 +81,7 @@ fn sample(
 mod tests {
     use super::*;
 
-    /// Proves CFG-127, CFG-138, CFG-139, CFG-468: the sample is accepted without a warning, its sections have
+    /// The sample is accepted without a warning, its sections have
     /// their order, and values from the environment are in it.
     #[test]
     fn the_sample_is_a_valid_file() {
@@ -109,7 +109,6 @@ mod tests {
         assert!(sample(&node("::1"), None, Map::new())["postgresql"].get("bin_dir").is_none());
     }
 
-    /// Proves CFG-806 (the store of a generated file).
     #[test]
     fn a_citus_group_gets_an_external_store() {
         let node = LocalHost { name: "node-1".to_owned(), address: "10.0.0.1".to_owned() };

@@ -1,5 +1,4 @@
-//! The format of a log line: Python's `%(name)s` formats, filled with our values. (CFG-088,
-//! CFG-089, CFG-114, CFG-406)
+//! The format of a log line: Python's `%(name)s` formats, filled with our values.
 
 use serde_json::Value;
 use std::fmt::Write;
@@ -165,7 +164,6 @@ impl LogLine<'_> {
 mod tests {
     use super::*;
 
-    /// Proves CFG-088 (the format is taken apart as Python does).
     #[test]
     fn formats_are_parsed() {
         let text = |text: &str| FormatPart::Text(text.to_owned());

@@ -1,4 +1,4 @@
-//! The queue of log lines, and the thread that writes them. (CFG-091, CFG-112, CFG-403)
+//! The queue of log lines, and the thread that writes them.
 //!
 //! The destination may accept nothing for a while, because no process reads the pipe or the disk hangs. Then
 //! only this thread waits. The threads that renew the lease and run the HA loop never do: when the
@@ -163,7 +163,7 @@ mod tests {
         }
     }
 
-    /// Proves CFG-091, CFG-112 and CFG-403: a destination that accepts nothing delays no thread
+    /// A destination that accepts nothing delays no thread
     /// that logs. Lines beyond the limit are lost and counted, and the other lines arrive in order.
     #[test]
     fn a_destination_that_hangs_delays_no_caller() {

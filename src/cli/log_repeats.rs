@@ -1,4 +1,4 @@
-//! Limits warnings and errors that repeat: after the first ones, they come once a minute, with a count. (CFG-592)
+//! Limits warnings and errors that repeat: after the first ones, they come once a minute, with a count.
 //!
 //! No other part of the program needs a limit of its own, also where an unknown client can cause a warning at will.
 
@@ -15,7 +15,7 @@ use tracing_subscriber::layer::{Context, Layer};
 const PERIOD: Duration = Duration::from_secs(60);
 /// The number of different texts that one place in the code may log in a period. Further ones are counted together.
 const MAX_TEXTS: usize = 60;
-/// The same number for the loggers whose name ends with [`STRANGERS`]. (REST-704, DCS-700)
+/// The same number for the loggers whose name ends with [`STRANGERS`].
 const MAX_TEXTS_OF_STRANGERS: usize = 8;
 /// The end of the name of each logger whose lines a client without credentials can cause, and vary.
 const STRANGERS: &str = "::strangers";
@@ -201,7 +201,7 @@ mod tests {
         log
     }
 
-    /// Proves CFG-592: each repetition is counted, also the last ones, and after a quiet minute the warning is new again.
+    /// Each repetition is counted, also the last ones, and after a quiet minute the warning is new again.
     #[test]
     fn a_repeated_warning_comes_once_a_minute_with_a_count() {
         let warning =
@@ -219,7 +219,7 @@ mod tests {
         assert_eq!(log_of(&events), expected.map(|(second, line)| (second, line.to_owned())));
     }
 
-    /// Proves CFG-592: texts that a client chooses neither fill the log nor hide other warnings.
+    /// Texts that a client chooses neither fill the log nor hide other warnings.
     #[test]
     fn one_place_logs_a_limited_number_of_texts() {
         let mut events: Vec<_> = (0..1000).map(|n| (0, "a", format!("client {n}"))).collect();

@@ -1,5 +1,5 @@
 //! Destination and format of log lines: Patroni's plain form, or JSON; stderr, or a file that is
-//! rotated. (CFG-085 … CFG-096)
+//! rotated.
 
 use super::log_format::{FormatTemplate, LogLine, module_path};
 use super::log_queue::LogQueue;
@@ -40,7 +40,7 @@ pub fn start(log: &LogSection) -> io::Result<(LogThread, ProcessLog)> {
     Ok((LogThread::start(queue, sink)?, control))
 }
 
-/// Starts logging as `patronictl` does: `time - LEVEL - text` on stderr, from the level WARNING. (CTL-004)
+/// Starts logging as `patronictl` does: `time - LEVEL - text` on stderr, from the level WARNING.
 ///
 /// Unlike those of an agent, each line is written at once, so that it comes before the question or the error that
 /// follows it.
@@ -132,7 +132,7 @@ impl LogControl for ProcessLog {
 }
 
 /// Levels by module: our own crates at `log.level`, libraries at warning or above, and
-/// `log.loggers` over both. (CFG-404)
+/// `log.loggers` over both.
 fn targets(log: &LogSection) -> Targets {
     let level = LevelFilter::from_level(log.level);
     let mut targets = Targets::new().with_default(level.min(LevelFilter::WARN));
@@ -202,7 +202,7 @@ impl Write for ChangeableSink {
     }
 }
 
-/// `patroni.log`, `patroni.log.1` … (CFG-092, CFG-093, CFG-094)
+/// `patroni.log`, `patroni.log.1` …
 struct RotatedFiles {
     path: PathBuf,
     file: File,
@@ -256,7 +256,7 @@ impl Write for RotatedFiles {
     }
 }
 
-/// Opens the log. A configured mode holds whatever the umask is, and also for a file that exists. (CFG-565)
+/// Opens the log. A configured mode holds whatever the umask is, and also for a file that exists.
 fn append(path: &std::path::Path, mode: Option<u32>) -> io::Result<File> {
     let file = File::options().append(true).create(true).mode(mode.unwrap_or(0o666)).open(path)?;
     let found = file.metadata()?;
@@ -277,7 +277,7 @@ struct LineFormat {
     fields: Vec<(String, String)>,
     dateformat: String,
     static_fields: Map<String, Value>,
-    /// What each line in JSON says about this member. (CFG-473)
+    /// What each line in JSON says about this member.
     member: Map<String, Value>,
     started: chrono::DateTime<chrono::Local>,
 }
@@ -394,7 +394,7 @@ mod tests {
         changed(log, |_| work())
     }
 
-    /// Proves CFG-114, CFG-406: each name of Python's formats has a value.
+    /// Each name of Python's formats has a value.
     #[test]
     fn every_field_has_a_value() {
         let names = "asctime created filename funcName levelname levelno lineno module msecs message name \
@@ -411,7 +411,7 @@ mod tests {
         assert!(line["lineno"].as_u64().is_some_and(|line| line > 1), "{line}");
     }
 
-    /// Proves CFG-404, CFG-487: Python's logger names select our modules, and libraries speak only from WARNING
+    /// Python's logger names select our modules, and libraries speak only from WARNING
     /// up unless they are named.
     #[test]
     fn loggers_have_their_own_levels() {
@@ -442,7 +442,7 @@ mod tests {
         }
     }
 
-    /// Proves CFG-592: warnings and errors are limited, and other lines are not.
+    /// Warnings and errors are limited, and other lines are not.
     #[test]
     fn only_the_first_repetitions_of_a_warning_are_logged_at_once() {
         let lines = logged(&LogSection::default(), || {
@@ -458,7 +458,7 @@ mod tests {
         );
     }
 
-    /// Proves REST-704 and DCS-700 (the number of lines): a stranger who varies the text gets few of them.
+    /// A stranger who varies the text gets few lines.
     #[test]
     fn strangers_write_few_lines() {
         let lines = logged(&LogSection::default(), || {
@@ -490,7 +490,7 @@ mod tests {
         );
     }
 
-    /// Proves CFG-072, CFG-115 (the log): a reload changes the level, the format and the directory, and a directory
+    /// A reload changes the level, the format and the directory, and a directory
     /// that cannot be used changes nothing.
     #[test]
     fn the_log_changes_while_it_is_in_use() {
@@ -523,7 +523,7 @@ mod tests {
         assert_eq!(second, "DEBUG three\n");
     }
 
-    /// Proves CFG-473: each line in JSON says which member wrote it, and in which role.
+    /// Each line in JSON says which member wrote it, and in which role.
     #[test]
     fn json_lines_name_the_member() {
         let log = LogSection { kind: LogType::Json, ..LogSection::default() };
@@ -537,7 +537,7 @@ mod tests {
         assert_eq!((&line["role"], &line["message"]), (&"primary".into(), &"led".into()));
     }
 
-    /// Proves CFG-094 and CFG-565: a new file, an existing one and the one after a rotation have the configured
+    /// A new file, an existing one and the one after a rotation have the configured
     /// permissions.
     #[test]
     fn the_file_has_its_mode() {
@@ -553,7 +553,6 @@ mod tests {
         }
     }
 
-    /// Proves CFG-085, CFG-086, CFG-088, CFG-089, CFG-090, CFG-095.
     #[test]
     fn lines_look_like_patronis() {
         let text = logged(&LogSection::default(), || {
@@ -589,7 +588,6 @@ mod tests {
         assert_eq!(text, "{\"msg\":\"renamed\",\"app\":\"x\"}\n");
     }
 
-    /// Proves CFG-093.
     #[test]
     fn files_are_rotated_and_limited() {
         let dir = tempfile::tempdir().unwrap();

@@ -33,7 +33,7 @@ pub struct Hathi {
     pub patroni: PatroniOptions,
 }
 
-/// Three commands as options, for scripts that were written for `patroni`. (CFG-145)
+/// Three commands as options, for scripts that were written for `patroni`.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Commands as patroni spells them")]
 pub struct PatroniOptions {
@@ -117,7 +117,7 @@ pub enum CliCommand {
 }
 
 /// Parses the command line, or ends the process as clap does. Under the name of one of Patroni's programs the version
-/// is Patroni's, because scripts choose their keys and commands by it. (CFG-564)
+/// is Patroni's, because scripts choose their keys and commands by it.
 pub fn parse<P: clap::Parser>() -> (P, clap::ArgMatches) {
     let program = std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
     let mut command = P::command();
@@ -133,7 +133,7 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
-/// Repairs the node's files before they are read. A crash may have interrupted a change of them. (PKG-144)
+/// Repairs the node's files before they are read. A crash may have interrupted a change of them.
 fn undo_unfinished_changes(file: &std::path::Path) {
     for line in hathi_secret::undo_unfinished_changes(file) {
         eprintln!("warning: {line}");
@@ -154,7 +154,7 @@ mod tests {
     use clap::Parser;
     use hathi_ctl::LinkedProgram;
 
-    /// Proves CFG-145: the options stand before or behind the file, and each has its command.
+    /// The options stand before or behind the file, and each has its command.
     #[test]
     fn commands_may_be_spelt_as_in_patroni() {
         let parse = |line: &str| Hathi::try_parse_from(line.split_whitespace());

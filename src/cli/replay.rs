@@ -1,5 +1,4 @@
 //! `hathi replay FILE`: runs a recorded cycle again and shows the reasons for its decision.
-//! (HA-320)
 
 use hathi_ha::{RecordedCall, RecordedResult, ReplayedCycle, replay};
 use std::io::Read;

@@ -1,5 +1,5 @@
 //! `hathi validate-config`: reports everything that would prevent a start, and what would not be
-//! understood. (CFG-121 … CFG-126)
+//! understood.
 
 use super::{checks, configuration_file, environment};
 use hathi_agent as agent;
@@ -46,7 +46,7 @@ pub struct ValidateConfigArgs {
 struct Problems {
     errors: Vec<String>,
     /// What the machine lacks and Patroni does not check. Tools run `--validate-config` before their later steps bring
-    /// certificates, directories and addresses, so with that spelling these are warnings. (CFG-563)
+    /// certificates, directories and addresses, so with that spelling these are warnings.
     unprepared: Vec<String>,
 }
 
@@ -78,7 +78,7 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
     for key in configuration_file::placeholder_paths(&document) {
         eprintln!("warning: {key}: is still {}; fill it in", configuration_file::PLACEHOLDER);
     }
-    // Root has read the file for that user. (CFG-703)
+    // Root has read the file for that user.
     if let Some((user, path)) = owner::assumed_user().zip(path.map(owner::resolve))
         && access(&path, Access::READ_OK) == Err(Errno::ACCESS)
     {
@@ -143,7 +143,7 @@ fn print_warnings(issues: Vec<ConfigIssue>) -> Vec<String> {
     refusals.iter().map(ToString::to_string).collect()
 }
 
-/// Checks a file that has neither PostgreSQL nor a REST API. (PKG-051)
+/// Checks a file that has neither PostgreSQL nor a REST API.
 fn check_witness(
     path: Option<&Path>,
     environment: &config::Environment,
@@ -168,7 +168,7 @@ fn check_witness(
     Ok(())
 }
 
-/// Lists the parameters that PostgreSQL rejects, and why it could not be asked. (CFG-463, PG-192)
+/// Lists the parameters that PostgreSQL rejects, and why it could not be asked.
 fn rejected_parameters(local: &Local, settings: &config::Settings) -> Vec<String> {
     let runtime = match crate::cli::runtime() {
         Ok(runtime) => runtime,
@@ -181,7 +181,7 @@ fn rejected_parameters(local: &Local, settings: &config::Settings) -> Vec<String
 }
 
 /// Lists addresses that other machines cannot use. They are no errors, because a test set-up may
-/// consist of a single machine. (CFG-098, CFG-161, CFG-340)
+/// consist of a single machine.
 fn loopback_addresses(local: &Local) -> Vec<(&'static str, Address)> {
     let mut addresses = vec![
         ("restapi.connect_address", local.restapi.connect_address.clone()),
@@ -247,7 +247,6 @@ fn find_problems(
 }
 
 /// Checks that the data directory is missing, empty, or of the major version that is installed.
-/// (CFG-163)
 fn data_dir_problem(dir: &Path, installed: Option<u32>) -> Option<String> {
     let label = format!("postgresql.data_dir {}", dir.display());
     let mut names = dir.read_dir().ok()?.flatten().map(|entry| entry.file_name());
@@ -267,8 +266,8 @@ fn data_dir_problem(dir: &Path, installed: Option<u32>) -> Option<String> {
     })
 }
 
-/// Checks that at least one server of the DCS answers. (CFG-124) The embedded store is left out:
-/// its other members may not run yet.
+/// Checks that at least one server of the DCS answers. The embedded store is left out: its other members may not run
+/// yet.
 fn dcs_problem(section: &DcsSection) -> Option<String> {
     let servers = match section {
         DcsSection::Raft(_) => return None,
@@ -300,7 +299,6 @@ fn join_addresses(servers: &[Address]) -> String {
 }
 
 /// As [`dcs_problem`], for servers that DNS lists. If DNS lists none, the configured hosts are used.
-/// (CFG-303)
 fn etcd_srv_problem(name: &str, etcd: &EtcdSection) -> Option<String> {
     let resolved = match crate::cli::runtime() {
         Ok(runtime) => runtime.block_on(hathi_stores::named_by_dns(etcd, RESOLVE_TIMEOUT)),

@@ -57,7 +57,7 @@ pub fn run(args: &WitnessArgs) -> anyhow::Result<()> {
     })
 }
 
-/// Reads the file again, and applies its passwords and certificates. All other keys need a restart. (CFG-732)
+/// Reads the file again, and applies its passwords and certificates. All other keys need a restart.
 async fn reload(args: &WitnessArgs, credentials: &StoreCredentials) -> Result<(), String> {
     let loaded = config::load_witness(args.config.as_deref(), &environment());
     let (witness, warnings) = loaded.map_err(|why| why.to_string())?;
@@ -68,7 +68,7 @@ async fn reload(args: &WitnessArgs, credentials: &StoreCredentials) -> Result<()
     Ok(())
 }
 
-/// Reads the store through the witness alone, which succeeds only if it has what the leader has. (PKG-051)
+/// Reads the store through the witness alone, which succeeds only if it has what the leader has.
 async fn check(witness: config::WitnessConfig) -> anyhow::Result<()> {
     let address = witness.raft.self_addr.to_string();
     let section =

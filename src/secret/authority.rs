@@ -1,4 +1,4 @@
-//! The authority of a cluster, and the certificate of one node. (PKG-047)
+//! The authority of a cluster, and the certificate of one node.
 //!
 //! The authority's key is derived from the cluster's secret, like the passwords. So each node makes the same authority
 //! and signs its own certificate, no file is copied, and no file has the authority's key.
@@ -64,7 +64,7 @@ impl Authority {
         to_pem([&self.certificate].into_iter())
     }
 
-    /// Returns a certificate in which this authority signs its successor, as PEM. (PKG-146)
+    /// Returns a certificate in which this authority signs its successor, as PEM.
     pub(crate) fn vouch_for(&self, successor: &Self) -> Result<String, SecretError> {
         let mut builder = begin_authority(successor.certificate.subject_name(), &successor.key)?;
         builder.set_issuer_name(self.certificate.subject_name())?;

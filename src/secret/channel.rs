@@ -1,4 +1,4 @@
-//! The channel on which secrets travel: TLS 1.3 with a pre-shared key, on the port of the REST API. (PKG-140)
+//! The channel on which secrets travel: TLS 1.3 with a pre-shared key, on the port of the REST API.
 //!
 //! ```text
 //!  client                                                   agent
@@ -51,7 +51,7 @@ pub enum Request {
     SetRepository(RepositoryRequest),
 }
 
-/// Asks a member to check a repository of backups, or to put it into its file. (CTL-889)
+/// Asks a member to check a repository of backups, or to put it into its file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RepositoryRequest {
     pub location: String,
@@ -83,7 +83,7 @@ impl Response {
     }
 }
 
-/// What a member tells a node that wants to join. (PKG-141)
+/// What a member tells a node that wants to join.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Invitation {
     /// The member's configuration file as it is now, with its passwords.
@@ -255,7 +255,7 @@ mod tests {
         }
     }
 
-    /// Proves PKG-140, PKG-142: the secret and a valid token get in, and nothing else does.
+    /// The secret and a valid token get in, and nothing else does.
     #[tokio::test]
     async fn the_channel_needs_the_secret_or_a_valid_token() {
         let (node, keyring) = (TestNode::new(), Arc::new(Keyring::default()));

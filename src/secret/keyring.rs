@@ -1,4 +1,4 @@
-//! The secrets and the tokens that one agent accepts. (PKG-141, PKG-142)
+//! The secrets and the tokens that one agent accepts.
 //!
 //! Tokens are in memory only. An agent that starts again has none, which is the safe way to lose them.
 

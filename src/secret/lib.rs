@@ -1,4 +1,4 @@
-//! The secret of a cluster from `hathi init`, and what follows from it. (PKG-042, PKG-140 … PKG-148)
+//! The secret of a cluster from `hathi init`, and what follows from it.
 //!
 //! ```text
 //!                    ┌─► the first passwords

@@ -1,4 +1,4 @@
-//! Gives one of the node's files a new content, in place. (PKG-100, PKG-144)
+//! Gives one of the node's files a new content, in place.
 //!
 //! A rename would be atomic, but needs a directory in which the agent's user may write. That user could then put links
 //! into `/etc/hathi` for root's editor to follow, and with Debian's `fs.protected_regular` root could not save the file.
@@ -120,7 +120,7 @@ fn undo_file(path: &Path) -> io::Result<bool> {
 }
 
 /// Puts back the old content of the node's file and of its certificates, where a change was interrupted. Returns a line
-/// for the operator for each such file. Blocks on the files. (PKG-144)
+/// for the operator for each such file. Blocks on the files.
 pub fn undo_unfinished_changes(node_file: &Path) -> Vec<String> {
     let undo = |path: &Path| match undo_file(path) {
         Ok(false) => None,
@@ -155,7 +155,7 @@ mod tests {
         bytes
     }
 
-    /// Proves PKG-144: the power fails after each byte of each write, and the bytes arrive in either order.
+    /// The power fails after each byte of each write, and the bytes arrive in either order.
     #[test]
     fn a_change_can_be_undone_wherever_it_is_interrupted() {
         let (short, long) = ("a: 1\nb: ä\n".as_bytes(), "a: twenty\nc: ö\nd: 4\n".as_bytes());
@@ -183,7 +183,7 @@ mod tests {
         }
     }
 
-    /// Proves PKG-144: the record harms no reader, and torn files get their content back, the key too.
+    /// The record harms no reader, and torn files get their content back, the key too.
     #[test]
     fn the_files_of_a_node_are_put_back() {
         let (node, other) = (TestNode::new(), TestNode::new());

@@ -1,4 +1,4 @@
-//! Replaces the passwords, or also the secret and the authority, in the files of one node. (PKG-144 … PKG-146)
+//! Replaces the passwords, or also the secret and the authority, in the files of one node.
 //!
 //! ```text
 //!           the node accepts    the node uses   its certificate is from        it trusts
@@ -108,7 +108,7 @@ struct Login {
     path: Vec<&'static str>,
     old: Value,
     new: String,
-    /// The section has `previous_password`. For PostgreSQL's roles the agents remember the old one. (PG-590)
+    /// The section has `previous_password`. For PostgreSQL's roles the agents remember the old one.
     accepts_two: bool,
 }
 

@@ -96,7 +96,7 @@ impl TestNode {
     }
 }
 
-/// Proves PKG-144, PKG-145: the command is interrupted after each step of each node, and runs again from its beginning.
+/// The command is interrupted after each step of each node, and runs again from its beginning.
 /// The nodes accept each other at every moment, and end with the same new secrets.
 #[test]
 fn nodes_accept_each_other_wherever_a_rotation_is_interrupted() {
@@ -128,7 +128,6 @@ fn nodes_accept_each_other_wherever_a_rotation_is_interrupted() {
     }
 }
 
-/// Proves PKG-146.
 #[test]
 fn a_client_with_any_earlier_authority_accepts_the_node() {
     let node = TestNode::new();
@@ -143,7 +142,7 @@ fn a_client_with_any_earlier_authority_accepts_the_node() {
     assert!(!node.is_accepted_by(&TestNode::new().trusted()));
 }
 
-/// Proves PKG-146: what another authority made is left alone.
+/// What another authority made is left alone.
 #[test]
 fn the_files_of_another_authority_stay() {
     let (node, other) = (TestNode::new(), TestNode::new());
@@ -164,7 +163,7 @@ fn the_files_of_another_authority_stay() {
     assert!(!TestNode::with(node.secret.clone()).is_accepted_by(&of_store.trusted()));
 }
 
-/// Proves PKG-145: a step that is out of order or cannot work is refused, and changes nothing.
+/// A step that is out of order or cannot work is refused, and changes nothing.
 #[test]
 fn a_refused_step_changes_nothing() {
     let (ours, theirs) = (rotation(RotationKind::Secret), rotation(RotationKind::Passwords));

@@ -1,4 +1,4 @@
-//! The one secret of a cluster, from which each node derives the same passwords. (PKG-042, PKG-043)
+//! The one secret of a cluster, from which each node derives the same passwords.
 
 use crate::SecretError;
 use data_encoding::HEXLOWER;
@@ -52,7 +52,7 @@ impl ClusterSecret {
     }
 
     /// Reads what an operator keeps in a vault: a result of [`Self::text`], or random characters. From those, each name of a
-    /// cluster derives another secret. (PKG-182)
+    /// cluster derives another secret.
     ///
     /// # Errors
     /// The text is too short, or is the secret of a cluster with another name.
@@ -79,7 +79,7 @@ impl ClusterSecret {
     }
 }
 
-/// Makes a token, which is random, and so reveals nothing about the secret. (PKG-142)
+/// Makes a token, which is random, and so reveals nothing about the secret.
 ///
 /// # Errors
 /// OpenSSL has no random numbers.

@@ -33,7 +33,7 @@ impl ClusterStatus {
     }
 
     /// True if there is a leader and all other members stream and belong to the quorum. Before that, no member
-    /// could take over. (CTL-602)
+    /// could take over.
     pub fn is_ready(&self) -> bool {
         self.leader().is_some_and(|leader| {
             leader.state == "running"
@@ -138,7 +138,6 @@ mod tests {
         assert!(!after.is_ready());
     }
 
-    /// Proves CTL-602 (when the cluster is ready).
     #[test]
     fn a_standby_outside_of_the_quorum_is_awaited() {
         let leader = member("node1", "leader", "running", 1);

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// Lets `command` run as that user, without supplementary groups: the standard library drops those
-/// of root when it changes the uid. The command does not get root's controlling terminal. (CFG-705)
+/// of root when it changes the uid. The command does not get root's controlling terminal.
 pub fn become_user<'a>(command: &'a mut Command, user: Option<&User>) -> &'a mut Command {
     match user {
         // SAFETY: the function only makes system calls.
@@ -138,7 +138,6 @@ pub fn logged_command(program: &Path, log: &Path) -> anyhow::Result<Command> {
 mod tests {
     use super::*;
 
-    /// Proves PKG-040, CFG-139 (the programs).
     #[test]
     fn the_layouts_of_debian_and_red_hat_are_found() {
         for (programs, data) in [

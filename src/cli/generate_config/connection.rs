@@ -1,4 +1,4 @@
-//! Connects to the server that is taken over, as libpq would. (CFG-142, CFG-144)
+//! Connects to the server that is taken over, as libpq would.
 
 use anyhow::{Context, anyhow, bail};
 use hathi_config::Environment;
@@ -169,7 +169,7 @@ fn advice(error: &SqlError, by_socket: bool) -> &'static str {
 mod tests {
     use super::*;
 
-    /// Proves CFG-144: a connection string with a mistake is refused.
+    /// A connection string with a mistake is refused.
     #[test]
     fn a_misspelt_connection_string_is_named() {
         assert_eq!(parse_dsn(Some("host=/run/x port=5433")).unwrap().0["port"], "5433");

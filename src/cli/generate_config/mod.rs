@@ -1,5 +1,5 @@
 //! `hathi generate-config [FILE]`: the configuration with which an agent takes over a running PostgreSQL, without a
-//! restart and with every setting as it is. (CFG-142 … CFG-144)
+//! restart and with every setting as it is.
 //!
 //! ```text
 //!  --dsn, PG* ─► connection ─► RunningServer ─► takeover: sections and notes ─► configuration_file
@@ -92,7 +92,7 @@ pub(super) fn systemd_unit(pid: i32) -> Option<String> {
     unit_in(&std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?)
 }
 
-/// A user chooses the names below its own slice, so only the system's slice counts. (PKG-118)
+/// A user chooses the names below its own slice, so only the system's slice counts.
 fn unit_in(cgroup: &str) -> Option<String> {
     let paths = cgroup.lines().filter_map(|line| line.splitn(3, ':').nth(2));
     let paths = paths.filter_map(|path| path.strip_prefix("/system.slice/"));
@@ -108,7 +108,6 @@ fn unit_in(cgroup: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Proves PKG-118 (the unit).
     #[test]
     fn the_service_of_postgresql_is_named() {
         let of = |path: &str| unit_in(&format!("0::/system.slice/{path}\n"));

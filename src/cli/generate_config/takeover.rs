@@ -1,5 +1,5 @@
 //! Turns what a running server is into the configuration that keeps it so, and into notes for the operator.
-//! `hathi init` shares [`KeptSettings`]. (CFG-142, CFG-143)
+//! `hathi init` shares [`KeptSettings`].
 
 use crate::cli::configuration_file::{
     self, LocalHost, PLACEHOLDER, PostgresqlSections, without_secrets,
@@ -316,7 +316,7 @@ impl Takeover {
         if let Some(unit) = &self.unit {
             // Debian starts each server whose start.conf says auto, whatever is enabled.
             let how = match (unit.contains('@'), self.server.config_file.parent()) {
-                // The server has named the directory, so root does not write there. (PKG-174)
+                // The server has named the directory, so root does not write there.
                 (true, Some(etc)) => format!(
                     "echo manual | runuser -u postgres -- tee {}",
                     hathi_ctl::console::shell_word(etc.join("start.conf").display())
@@ -560,7 +560,7 @@ mod tests {
         (local, settings)
     }
 
-    /// Proves CFG-142, CFG-143 (ours): the file is valid without a warning, and an agent uses each value as it is now.
+    /// The file is valid without a warning, and an agent uses each value as it is now.
     #[test]
     fn an_agent_keeps_every_setting() {
         let takeover = debian();
@@ -585,7 +585,7 @@ mod tests {
         assert_eq!(local.bootstrap.unwrap().method, config::BootstrapMethod::Never);
     }
 
-    /// Proves CFG-143 (ours): a value that holds for one machine, and a rule that another one cannot read, stay local. All
+    /// A value that holds for one machine, and a rule that another one cannot read, stay local. All
     /// others can be changed for the whole cluster.
     #[test]
     fn what_belongs_to_the_machine_stays_there() {
@@ -610,7 +610,7 @@ mod tests {
         }
     }
 
-    /// Proves CFG-142 (ours), CFG-710, CFG-806: the operator reads what is to be done and what is different.
+    /// The operator reads what is to be done and what is different.
     #[test]
     fn the_notes_name_what_matters() {
         type Change = fn(&mut Takeover);
@@ -675,7 +675,7 @@ mod tests {
         }
     }
 
-    /// Proves CFG-142 (ours): the standard output has no secret, and what remains is valid.
+    /// The standard output has no secret, and what remains is valid.
     #[test]
     fn the_standard_output_has_no_secret() {
         let mut takeover = debian();
@@ -690,7 +690,7 @@ mod tests {
         );
     }
 
-    /// Proves CFG-142: other places of the files, and the login of a standby.
+    /// Other places of the files, and the login of a standby.
     #[test]
     fn unusual_places_are_kept() {
         let mut takeover = debian();

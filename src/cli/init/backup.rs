@@ -1,4 +1,4 @@
-//! The options of `hathi init` for backups: `--backup` and `--from-backup`. (PKG-175, PKG-176)
+//! The options of `hathi init` for backups: `--backup` and `--from-backup`.
 //!
 //! The backup tool and PostgreSQL run in a second process, which has become the agent's user. It gets the node's file in
 //! its environment, prints the completed file, and undoes its work when its standard input ends.
@@ -184,7 +184,7 @@ pub fn serve(step: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs `--data-only`. If a signal ends it, the caller removes the data directory. (PKG-177)
+/// Runs `--data-only`. If a signal ends it, the caller removes the data directory.
 pub fn restore_data(args: &InitArgs) -> anyhow::Result<()> {
     let settings = load_settings(args.file.as_deref())?;
     let (options, cluster) = (args.backup.clone(), settings.scope.clone());
@@ -381,7 +381,7 @@ impl Step {
     }
 }
 
-/// Chooses the restore point of a formation, and makes it the time that is `wanted` of its coordinator. (PKG-188)
+/// Chooses the restore point of a formation, and makes it the time that is `wanted` of its coordinator.
 async fn choose_point(
     coordinator: &Repository,
     workers: Vec<Repository>,
@@ -496,7 +496,6 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Proves PKG-176 (the dynamic configuration).
     #[test]
     fn a_copy_inherits_nothing_that_reaches_out() {
         let original = json!({"ttl": 20, "pause": true, "slots": {"s": {}}, "postgresql": {

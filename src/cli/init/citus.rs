@@ -1,4 +1,4 @@
-//! `hathi init --citus-group`: the refusals, and what a node takes from a member of another group. (PKG-187)
+//! `hathi init --citus-group`: the refusals, and what a node takes from a member of another group.
 
 use super::plan::{EMBEDDED, NodePlan};
 use super::{InitArgs, floating_address};
@@ -105,7 +105,6 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Proves PKG-188 (the database).
     #[test]
     fn the_file_names_the_database_of_the_backup() {
         let text = "citus:\n  database: citus\nrules:\n- hostssl citus all\n";
@@ -117,7 +116,6 @@ mod tests {
         assert!(with_database(text.into(), &["a".into(), "b".into()]).is_err());
     }
 
-    /// Proves PKG-187 (what belongs to one group).
     #[test]
     fn a_worker_takes_nothing_that_is_the_coordinators() {
         let counts = json!({"dcs": {"synchronous_node_count": 2, "automatic_node_count": 2}});

@@ -1,5 +1,5 @@
 //! `hathi init` on a machine that has the node already. An option that is left out keeps its value. All refusals come
-//! before the first change. (PKG-183)
+//! before the first change.
 
 use super::plan::{EMBEDDED, with_port};
 use super::report::WRITE;
@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 pub const RESTORED_LINE: &str = "# restored from: ";
 const REPLACE_NODE: &str = "only a new node can have that: let one join, and then remove this one with `hathi ctl dcs remove`";
 
-/// True if `hathi init` has finished its work on this file. A take-over is repeated until an agent has run. (PKG-120)
+/// True if `hathi init` has finished its work on this file. A take-over is repeated until an agent has run.
 pub fn is_set_up(file: &Path) -> bool {
     let section = &node_files::read(file)["postgresql"];
     let [data_dir, pgpass] = ["data_dir", "pgpass"].map(|key| section[key].as_str().map(Path::new));
@@ -68,7 +68,7 @@ pub async fn run(args: &InitArgs, file: &Path) -> anyhow::Result<()> {
             &own.host,
             &others,
         )?;
-        // Root gives the router only an address that the operator has named. (PKG-174)
+        // Root gives the router only an address that the operator has named.
         if args.floating_address.is_some() {
             set_floating_address::apply(report, file, address, args.start).await?;
         } else if node.tls_files().is_some() {

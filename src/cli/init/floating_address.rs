@@ -1,5 +1,5 @@
 //! What `hathi init` and `hathi set-floating-address` both do for a floating address: its checks, and the file and the
-//! service of its router. (PKG-160 … PKG-166)
+//! service of its router.
 
 use super::plan::{API_PORT, TlsFiles};
 use super::questions::{NONE, is_plain_host};
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 /// The key in the node's file, and in that of the router.
 pub const KEY: &str = "floating_address";
 /// The host of `postgresql.listen` that includes an address which the machine gets later. The agent then connects to
-/// `localhost`, which `samehost` of `pg_hba_members` admits, and for which `verify-ca` needs no name. (PG-321, PG-670)
+/// `localhost`, which `samehost` of `pg_hba_members` admits, and for which `verify-ca` needs no name.
 pub const ALL_ADDRESSES: &str = "*";
 /// The number of the user `nobody`, and of its group, whose name differs between the distributions.
 const NOBODY: u32 = 65534;
@@ -30,7 +30,7 @@ pub fn parse(text: &str) -> anyhow::Result<Option<IpAddr>> {
 }
 
 /// Checks that this machine could hold the address. If another machine answers for it, `may_be_held` tells whether that
-/// can be a member; without `may_be_held` there is no probe. (PKG-161)
+/// can be a member; without `may_be_held` there is no probe.
 pub async fn check(address: IpAddr, may_be_held: Option<&dyn Fn() -> bool>) -> anyhow::Result<()> {
     check_subnet(address).await.map_err(|why| anyhow!("{why}"))?;
     let Some(may_be_held) = may_be_held else { return Ok(()) };
@@ -46,7 +46,7 @@ pub async fn check(address: IpAddr, may_be_held: Option<&dyn Fn() -> bool>) -> a
 }
 
 /// Checks as [`check`] does for a first node, but accepts an answer from the machine of one of these members. The hardware
-/// addresses show that, and no file or record of a member does. (PKG-164)
+/// addresses show that, and no file or record of a member does.
 pub async fn check_among(address: IpAddr, members: &[IpAddr]) -> anyhow::Result<()> {
     if let Err(AddressError::InUse { by: holder, .. }) = check_unused(address).await {
         for &member in members {
@@ -84,7 +84,7 @@ impl Agent {
     }
 
     /// Returns the file with which the router verifies the agent. Its name follows from that of the node's file, which root
-    /// has chosen, so only root can let it lead elsewhere. (PKG-174)
+    /// has chosen, so only root can let it lead elsewhere.
     fn authority(&self, node_file: &Path) -> anyhow::Result<Option<PathBuf>> {
         let Some(configured) = self.cacert.as_deref().map(Path::new) else { return Ok(None) };
         let usual = TlsFiles::beside(node_file).authority;
@@ -99,7 +99,7 @@ impl Agent {
     }
 
     /// Writes the router's file beside that of the node. It is not given to the agent's user, who must not choose what
-    /// the router does with its capabilities. (PKG-163)
+    /// the router does with its capabilities.
     pub fn write_router_file(&self, node_file: &Path, address: IpAddr) -> anyhow::Result<()> {
         configuration_file::write_with_mode(
             &router_file(node_file),
@@ -111,7 +111,7 @@ impl Agent {
     }
 
     pub fn router_text(&self, node_file: &Path, address: IpAddr) -> anyhow::Result<String> {
-        // The router itself refuses an agent on another machine. (CTL-850)
+        // The router itself refuses an agent on another machine.
         let place = self.url.strip_prefix("https://").or(self.url.strip_prefix("http://"));
         ensure!(
             place
@@ -143,12 +143,12 @@ pub fn router_unit(node_file: &Path) -> String {
     format!("hathi-route@{}", node_file.file_stem().unwrap_or_default().display())
 }
 
-/// Prints the command that starts the router. (PKG-165)
+/// Prints the command that starts the router.
 pub fn print_start_command(report: &super::Report, node_file: &Path, is_service: bool) {
     let command = if is_service {
         format!("systemctl enable --now --no-block {}", router_unit(node_file))
     } else {
-        // Started by root, the router would become the agent's user, and lose its capabilities. (CFG-702)
+        // Started by root, the router would become the agent's user, and lose its capabilities.
         let (user, group) = if hathi_process::owner::is_root() {
             (NOBODY, NOBODY)
         } else {
@@ -168,7 +168,6 @@ mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
-    /// Proves PKG-160 (the value).
     #[test]
     fn the_value_is_an_address_or_none() {
         assert_eq!(parse("none").unwrap(), None);
@@ -179,7 +178,6 @@ mod tests {
         }
     }
 
-    /// Proves PKG-163.
     #[test]
     fn the_router_gets_its_own_agent_and_no_secret() {
         let dir = tempfile::tempdir().unwrap();
@@ -202,7 +200,6 @@ mod tests {
         assert_eq!(with_tls["ctl"], json!({"cacert": authority}));
     }
 
-    /// Proves PKG-174 (the router's file).
     #[test]
     fn the_node_chooses_no_path_and_no_url_of_the_router() {
         let dir = tempfile::tempdir().unwrap();
@@ -228,7 +225,6 @@ mod tests {
         assert!(text.contains("a.ca.crt") && !text.contains("company"), "{text}");
     }
 
-    /// Proves PKG-172.
     #[test]
     fn the_unit_has_two_capabilities_and_a_user_of_its_own() {
         let unit = include_str!("../../../docker/systemd/hathi-route@.service");

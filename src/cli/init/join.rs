@@ -1,4 +1,4 @@
-//! `hathi init --join ADDRESS`: makes the file of a new node from that of a running member. (PKG-049, PKG-051)
+//! `hathi init --join ADDRESS`: makes the file of a new node from that of a running member.
 
 use super::plan::{EMBEDDED, NodePlan, TlsFiles, with_port};
 use super::{InitArgs, citus, floating_address, questions, take_over};
@@ -100,7 +100,7 @@ impl Invitation {
     }
 
     /// With `--secret-file`, asks the other nodes whether the cluster runs already. `None`: this node takes part in the
-    /// first start, in which the store still keeps it from beginning a second cluster. (PKG-182)
+    /// first start, in which the store still keeps it from beginning a second cluster.
     pub async fn find(args: &InitArgs) -> anyhow::Result<Option<Self>> {
         let (Some(_), Some(nodes), None) = (&args.secret, &args.others, &args.backup.from_backup)
         else {
@@ -178,7 +178,7 @@ impl Invitation {
             Some(store) => store.servers,
             None => answer.members.into_iter().map(as_server).collect(),
         };
-        // These addresses go into a command for root, and into the file of a witness, which is root's. (PKG-174)
+        // These addresses go into a command for root, and into the file of a witness, which is root's.
         nodes.retain(|server| {
             Address::parse(&server.address, None)
                 .is_some_and(|it| questions::is_plain_host(&it.host))
@@ -263,7 +263,7 @@ impl Invitation {
     }
 
     /// Returns the floating address of the node at `own`. The member's value comes from a file of the agent's user, and a
-    /// router takes the traffic of any address that it is given. So the operator has to name it. (PKG-164)
+    /// router takes the traffic of any address that it is given. So the operator has to name it.
     async fn floating_address(&self, args: &InitArgs, own: &str) -> anyhow::Result<Option<IpAddr>> {
         let of_member = self.document[floating_address::KEY].as_str();
         let answer = match (&args.floating_address, of_member) {
@@ -368,7 +368,7 @@ impl Invitation {
                 .and_then(Value::as_object_mut)
                 .and_then(|section| section.shift_remove(key));
         }
-        // A node in another subnet joins without the address. (PKG-164)
+        // A node in another subnet joins without the address.
         if own.get(floating_address::KEY).is_none() {
             document.as_object_mut().and_then(|keys| keys.shift_remove(floating_address::KEY));
         }
@@ -451,7 +451,7 @@ pub fn store_of(document: &Value) -> &'static str {
         .unwrap_or(EMBEDDED)
 }
 
-/// Returns the names in the members' certificates, other than their own addresses. (PKG-149)
+/// Returns the names in the members' certificates, other than their own addresses.
 async fn shared_hosts(members: &[Address], credentials: &[String]) -> Vec<String> {
     let by = Deadline::in_ms(ANSWER_LIMIT_MS);
     let ask = |member| channel::call(member, credentials, &Request::ListHosts, by);

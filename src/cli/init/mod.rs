@@ -1,5 +1,5 @@
 //! `hathi init`: writes the configuration of one node of a new cluster, and prints the commands for the other nodes; or
-//! that of a node that joins a running cluster. A node that exists already goes to `converge`. (PKG-040 … PKG-051)
+//! that of a node that joins a running cluster. A node that exists already goes to `converge`.
 
 mod backup;
 mod citus;
@@ -277,12 +277,12 @@ async fn create_node(args: &InitArgs, invitation: Option<join::Invitation>) -> a
         None => questions::plan(args, directory, candidate.as_ref().map(|it| &it.server)).await?,
     };
     citus::check_plan(&plan)?;
-    // A server that is taken over or restored must not wait for a majority, so its store begins with one member. (PKG-112)
+    // A server that is taken over or restored must not wait for a majority, so its store begins with one member.
     let has_data = is_restored || candidate.is_some() && invitation.is_none();
     let joining_later = has_data.then(|| std::mem::take(&mut plan.others));
     let file = args.file_of(&plan.cluster)?;
     args.report.set_json_field("file", file.to_string_lossy().into());
-    // New passwords would not fit old data, and an old file may have the only copy of its passwords. (PKG-045)
+    // New passwords would not fit old data, and an old file may have the only copy of its passwords.
     let data = [plan.path(""), plan.path(".raft")];
     let tls = plan.has_tls.then(|| TlsFiles::beside(&file));
     let companions = companion_files(&plan, &file);
@@ -349,7 +349,7 @@ async fn create_node(args: &InitArgs, invitation: Option<join::Invitation>) -> a
                 plan.store == plan::EMBEDDED && plan.others.is_empty() && invitation.is_none();
             let prepared =
                 if is_alone { hathi_stores::prepare_first_member(&data[1], owner) } else { Ok(()) };
-            // A node that joins a running cluster never creates one. (CFG-601)
+            // A node that joins a running cluster never creates one.
             let permit = || match invitation {
                 Some(_) if !may_create => Ok(()),
                 _ => configuration_file::write(&plan.permit_file(), PERMIT_TEXT, true, owner),
@@ -375,7 +375,7 @@ fn check_absent<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> anyhow::Res
     }
 }
 
-/// Makes the service wait for the volume of its data, unless the unit names that directory already. (PG-864)
+/// Makes the service wait for the volume of its data, unless the unit names that directory already.
 fn require_mounts(plan: &NodePlan<'_>, data: &[PathBuf]) {
     let units = Path::new(SYSTEM_UNITS);
     if !units.is_dir() || plan.directory == program::system_data(Path::new("/")) {
@@ -486,7 +486,7 @@ fn systemctl(words: &[&str]) -> anyhow::Result<()> {
     ensure_success(&Command::new("systemctl").args(words).output().context("systemctl")?)
 }
 
-/// Checks a new node's files in a temporary directory, together with the operator's file. (PKG-044)
+/// Checks a new node's files in a temporary directory, together with the operator's file.
 fn validate(
     plan: &NodePlan<'_>,
     secret: &ClusterSecret,
@@ -549,7 +549,7 @@ fn validate_file(file: &Path, options: &[&str]) -> anyhow::Result<()> {
     ensure_success(&command.output().context("validate-config")?)
 }
 
-/// Checks that the user of the agent may enter the directories of the file that exist already. (PKG-044)
+/// Checks that the user of the agent may enter the directories of the file that exist already.
 fn check_reachable(file: &Path, user: Option<&User>) -> anyhow::Result<()> {
     let (Some(name), Some(directory)) =
         (user.map(|user| &user.name), file.ancestors().skip(1).find(|path| path.exists()))
@@ -679,7 +679,7 @@ fn print_next_steps(
             };
             report.print_line(format!("\nOn {other}{as_root}:\n  {command}"));
         }
-        // Other output may end in a log. (PKG-042)
+        // Other output may end in a log.
         report.print_line(if std::io::stdout().is_terminal() && !report.json {
             format!("\nThat command asks for this secret:\n  {}", secret.text(&plan.cluster))
         } else {
@@ -690,7 +690,7 @@ fn print_next_steps(
     if plan.args.citus_group.is_some() {
         return report.print_line("\nApplications connect to the database citus of group 0; docs/citus.md goes on with the workers.");
     }
-    // A server that was taken over has another superuser, and may have kept its certificate. (PKG-113, PKG-114)
+    // A server that was taken over has another superuser, and may have kept its certificate.
     let superuser = &document["postgresql"]["authentication"]["superuser"];
     let is_verified = plan.has_tls && superuser["sslmode"] != "require";
     let name = superuser["username"].as_str().unwrap_or("postgres");
@@ -711,7 +711,6 @@ fn print_next_steps(
 mod tests {
     use super::*;
 
-    /// Proves PG-864.
     #[test]
     fn the_units_wait_for_their_volumes() {
         let text = mounts_drop_in(&["/srv/my pg/100%".into()]);

@@ -1,4 +1,4 @@
-//! The other clusters of this machine, whose ports and addresses are taken even while they are stopped. (PKG-184)
+//! The other clusters of this machine, whose ports and addresses are taken even while they are stopped.
 
 use super::floating_address::KEY;
 use anyhow::{bail, ensure};
@@ -15,7 +15,7 @@ const LISTENERS: [(&str, &str); 4] = [
     ("/raft/bind_addr", "--raft-port"),
 ];
 
-/// Returns the document of this file with the operator's keys over it. (CFG-811)
+/// Returns the document of this file with the operator's keys over it.
 pub fn with_local_file(document: &Value, file: &Path) -> Value {
     let mut document = document.clone();
     let local = hathi_config::local_file(file).map(|it| node_files::read(&it));

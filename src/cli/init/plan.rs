@@ -74,12 +74,12 @@ impl NodePlan<'_> {
         self.directory.join(format!("hathi-{}{suffix}", self.cluster))
     }
 
-    /// Returns the file that allows the first start. It lies on the volume of the data. (CFG-601)
+    /// Returns the file that allows the first start. It lies on the volume of the data.
     pub fn permit_file(&self) -> PathBuf {
         self.path("_cluster.create")
     }
 
-    /// Returns the commented configuration. Values are written as JSON, which YAML reads unchanged. (PKG-041)
+    /// Returns the commented configuration. Values are written as JSON, which YAML reads unchanged.
     pub fn configuration(
         &self,
         secret: &ClusterSecret,
@@ -141,7 +141,7 @@ impl NodePlan<'_> {
         )
     }
 
-    /// Returns the section `citus`, and the three settings by which the groups admit each other. (CFG-812)
+    /// Returns the section `citus`, and the three settings by which the groups admit each other.
     fn citus_lines(&self, node: &Value, authority: &Value) -> Option<[String; 4]> {
         Some([
             format!(
@@ -159,7 +159,7 @@ impl NodePlan<'_> {
     }
 
     /// Returns the lines of `bootstrap.dcs` for the defaults of a new cluster, with the number of standbys that confirm a
-    /// commit in a cluster of this size. (CFG-605)
+    /// commit in a cluster of this size.
     fn cluster_defaults(&self) -> String {
         let nodes = self.nodes().count();
         let count = hathi_ha::node_count::for_size(nodes, nodes);
@@ -179,7 +179,7 @@ impl NodePlan<'_> {
         lines
     }
 
-    /// Returns the lines of `bootstrap.dcs.postgresql` that a large cluster needs. (CFG-807)
+    /// Returns the lines of `bootstrap.dcs.postgresql` that a large cluster needs.
     fn replication_limits(&self) -> Option<String> {
         use hathi_ha::node_count::{REPLICATION_LIMITS, replication_limit};
         let limit = replication_limit(self.nodes().count())?;
@@ -219,7 +219,7 @@ impl NodePlan<'_> {
         std::iter::once(&self.address).chain(&self.others)
     }
 
-    /// Returns the hosts for the node's certificate. (PKG-149, PKG-162)
+    /// Returns the hosts for the node's certificate.
     pub fn certificate_hosts(&self) -> Vec<String> {
         let floating = self.floating_address.map(|address| address.to_string());
         let floating = floating.filter(|host| !self.shared_hosts.contains(host));
@@ -227,7 +227,7 @@ impl NodePlan<'_> {
     }
 
     /// Returns a URI for libpq that finds the primary, and gives up a session with a dead machine. It also names the nodes
-    /// in `joining_later`, because each may become the primary. (PKG-050, PKG-130)
+    /// in `joining_later`, because each may become the primary.
     pub fn connection_string(
         &self,
         superuser: &str,
@@ -243,7 +243,7 @@ impl NodePlan<'_> {
         hathi_ctl::Driver::Libpq.connection_string(Some(superuser), &hosts, authority.as_deref())
     }
 
-    /// Returns the command with which another node joins through this one, when its agent runs. (PKG-121)
+    /// Returns the command with which another node joins through this one, when its agent runs.
     pub fn join_command(&self) -> String {
         let start = if self.starts_service { " --start" } else { "" };
         let floating = self.floating_address.map(|it| format!(" --floating-address {it}"));
@@ -253,7 +253,7 @@ impl NodePlan<'_> {
         format!("hathi init --join {member}{group}{start}{}", floating.unwrap_or_default())
     }
 
-    /// Returns the command that makes `node` a member of the same cluster. It contains no secret. (PKG-043)
+    /// Returns the command that makes `node` a member of the same cluster. It contains no secret.
     pub fn command_for(&self, node: &str) -> String {
         let others: Vec<String> = self.nodes().filter(|other| *other != node).cloned().collect();
         let port = |port: u16, default: u16| (port != default).then(|| port.to_string());

@@ -1,4 +1,4 @@
-//! Completes the options of `hathi init` by questions, and checks the answers. (PKG-040)
+//! Completes the options of `hathi init` by questions, and checks the answers.
 
 use super::plan::{EMBEDDED, FAST_FAILOVER_NODES, NodePlan};
 use super::{InitArgs, can_start, floating_address};
@@ -45,7 +45,7 @@ pub async fn plan<'a>(
     };
 
     let tls = |text: &str| match server {
-        // The server has named its programs, so root must not run them. (PKG-118)
+        // The server has named its programs, so root must not run them.
         Some(server) => {
             let has_tls = parse_yes_or_no("--tls", text)?;
             ensure!(
@@ -62,7 +62,7 @@ pub async fn plan<'a>(
     let question = "Networks from which applications connect (IP/BITS, ...)";
     let clients = option_or_prompt(args, &args.clients, question, NONE, parse_clients).await?;
     let floating_address = ask_floating_address(args, &address, &others).await?;
-    // The standbys of a server that is taken over join later. Until then the settings have no effect. (PKG-112)
+    // The standbys of a server that is taken over join later. Until then the settings have no effect.
     let expected = if server.is_some() { FAST_FAILOVER_NODES } else { 1 };
     let has_fast_failover = has_fast_failover(args, expected.max(others.len() + 1)).await?;
     let starts_service = starts_service(args).await?;
@@ -86,7 +86,7 @@ pub async fn plan<'a>(
     })
 }
 
-/// Asks only if other machines can reach this node. (PKG-160, PKG-161)
+/// Asks only if other machines can reach this node.
 async fn ask_floating_address(
     args: &InitArgs,
     own: &str,
@@ -114,7 +114,7 @@ async fn ask_floating_address(
     }
 }
 
-/// Reads the floating address for the node at `own`, or `none`. (PKG-160)
+/// Reads the floating address for the node at `own`, or `none`.
 pub fn parse_floating_address(
     text: &str,
     own: &str,
@@ -134,7 +134,7 @@ pub fn parse_floating_address(
     Ok(Some(address))
 }
 
-/// Asks only if the cluster has enough nodes. (PKG-052)
+/// Asks only if the cluster has enough nodes.
 async fn has_fast_failover(args: &InitArgs, nodes: usize) -> anyhow::Result<bool> {
     let parse = |text: &str| parse_yes_or_no("--fast-failover", text);
     if nodes < FAST_FAILOVER_NODES {
@@ -188,7 +188,7 @@ pub async fn starts_service(args: &InitArgs) -> anyhow::Result<bool> {
     Ok(args.start || may_ask && agrees(args, "Start it now, and at each boot").await?)
 }
 
-/// Asks a question whose default is yes. (PKG-121)
+/// Asks a question whose default is yes.
 pub async fn agrees(args: &InitArgs, question: &str) -> anyhow::Result<bool> {
     option_or_prompt(args, &None, question, "yes", |text| parse_yes_or_no("the answer", text)).await
 }
@@ -302,7 +302,7 @@ pub fn parse_store(name: &str) -> anyhow::Result<String> {
     Ok(name.to_owned())
 }
 
-/// Reads the secret from the terminal, which does not show it, or from a pipe. (PKG-043)
+/// Reads the secret from the terminal, which does not show it, or from a pipe.
 pub async fn secret(question: &str) -> anyhow::Result<String> {
     Ok(if std::io::stdin().is_terminal() {
         Console::default().ask_hidden(question).await?
@@ -391,7 +391,6 @@ mod tests {
         Ok((file, plan.command_for("10.0.0.2")))
     }
 
-    /// Proves PKG-162 (the new node).
     #[tokio::test]
     async fn the_floating_address_is_in_all_that_is_written_and_printed() {
         let args = arguments(&[]);
@@ -411,7 +410,6 @@ mod tests {
         assert_eq!(plan.certificate_hosts(), ["10.0.0.1", "fd00::9"]);
     }
 
-    /// Proves PKG-174 (the command of psql).
     #[tokio::test]
     async fn the_name_of_the_superuser_adds_nothing_to_the_uri() {
         let args = arguments(&[]);
@@ -419,7 +417,6 @@ mod tests {
         assert!(uri.starts_with("postgresql://a%40b%2Fc%3Fd%3De%20f@10.0.0.1:5432/"), "{uri}");
     }
 
-    /// Proves PKG-160 (the refusals).
     #[tokio::test]
     async fn a_floating_address_is_not_that_of_a_node() {
         for (own, floating, expected) in [
@@ -436,7 +433,6 @@ mod tests {
         }
     }
 
-    /// Proves CFG-605.
     #[tokio::test]
     async fn five_nodes_wait_for_two_standbys() {
         for (nodes, count, automatic) in
@@ -468,7 +464,6 @@ mod tests {
         assert_eq!(chart, init);
     }
 
-    /// Proves PKG-052.
     #[tokio::test]
     async fn three_nodes_get_fast_failover_unless_it_is_declined() {
         let (file, command) = texts(3, &[]).await.unwrap();

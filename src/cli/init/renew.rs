@@ -1,4 +1,4 @@
-//! `hathi renew-certificate`: replaces the certificate that `hathi init` made for this node. (PKG-048)
+//! `hathi renew-certificate`: replaces the certificate that `hathi init` made for this node.
 
 use super::plan::TlsFiles;
 use super::{Report, WRITE};
@@ -150,7 +150,7 @@ fn is_blank(file: &Path) -> bool {
     file.metadata().map_or_else(|why| why.kind() == ErrorKind::NotFound, |found| found.len() == 0)
 }
 
-/// Replaces a file, or creates it with this mode. `usual` is its name after `hathi init`. (PKG-103)
+/// Replaces a file, or creates it with this mode. `usual` is its name after `hathi init`.
 fn write(file: &Path, usual: &Path, content: &str, mode: u32) -> anyhow::Result<()> {
     if file.exists() {
         return Ok(Replacement::stage(file, content)?.commit()?);
@@ -158,7 +158,7 @@ fn write(file: &Path, usual: &Path, content: &str, mode: u32) -> anyhow::Result<
     configuration_file::write_with_mode(file, content, false, None, mode).map_err(|_| {
         let user = hathi_process::owner::User::by_id(rustix::process::geteuid().as_raw()).name;
         let shown = shell_word(usual.display());
-        // The user has chosen the path, and must not make root give it a file in any place. (PKG-174)
+        // The user has chosen the path, and must not make root give it a file in any place.
         let advice = if file == usual {
             format!("run as root, and then this command again: install -o {user} -m {mode:o} /dev/null {shown}")
         } else {
@@ -184,7 +184,6 @@ fn request_reload(local: &hathi_config::Local) -> anyhow::Result<()> {
 mod tests {
     use super::*;
 
-    /// Proves PKG-174 (the advice for a certificate).
     #[test]
     fn root_is_told_to_create_only_the_usual_file() {
         let usual = Path::new("/proc/no such place/main.node.pem");

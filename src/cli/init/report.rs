@@ -1,5 +1,5 @@
 //! The contract of each command that changes a machine: it tells whether it has changed something, also as JSON, and can
-//! do so without the change. (PKG-181)
+//! do so without the change.
 
 use super::{ensure_success, systemctl};
 use anyhow::{Context, anyhow};
@@ -92,7 +92,7 @@ impl Report {
     }
 
     /// Runs `hathi COMMAND FILE WORDS` with this contract, and makes its report a part of this one. That process becomes
-    /// the owner of the file. Returns its document. (PKG-171)
+    /// the owner of the file. Returns its document.
     ///
     /// # Errors
     /// The line of that command.

@@ -1,5 +1,4 @@
 //! `hathi set-floating-address`: gives this node of an existing cluster a floating address, or takes it away.
-//! (PKG-167 … PKG-171)
 //!
 //! ```text
 //!  root:                  subnet, probe ─► router's file ─┐         ┌─► router's service
@@ -200,7 +199,6 @@ pub(super) fn includes(listen: &Listen, address: IpAddr) -> bool {
 }
 
 /// Returns the node's file with this address. Without one, `postgresql.listen` stays, so that no restart is needed.
-/// (PKG-167, PKG-168)
 fn edit(text: &str, listen: &Listen, address: Option<IpAddr>) -> anyhow::Result<String> {
     let not_editable = "it cannot be edited as YAML";
     let (document, mut text) = (take_over::parse(text)?, text.to_owned());
@@ -240,7 +238,7 @@ fn hosts_of_own_certificate(node: &NodeFile) -> Option<Vec<String>> {
     authority.has_signed(&certificate).then(|| hathi_tls::hosts(&certificate))
 }
 
-/// Asks this node's agent whether a member has published the address. (PKG-169)
+/// Asks this node's agent whether a member has published the address.
 fn is_known_to_a_member(local: &Local, address: Option<IpAddr>) -> anyhow::Result<bool> {
     let url = endpoint(&local.api_url(), "cluster").context("the agent has no address")?;
     let runtime = crate::cli::runtime()?;
@@ -264,7 +262,6 @@ mod tests {
         edit(text, &listen.unwrap(), floating_address::parse(address)?)
     }
 
-    /// Proves PKG-167 (the node's file).
     #[test]
     fn two_lines_change_and_a_second_run_changes_none() {
         let listening = FILE.replace("10.0.0.1:", "*:");
@@ -276,7 +273,6 @@ mod tests {
         assert_eq!(edited(FILE, "none").unwrap(), FILE);
     }
 
-    /// Proves PKG-168.
     #[test]
     fn the_agent_is_not_locked_out() {
         let verifying =
@@ -290,7 +286,6 @@ mod tests {
         }
     }
 
-    /// Proves PKG-168 (the router's way to the agent).
     #[test]
     fn the_router_is_not_locked_out() {
         let with = |mode: &str| format!("{FILE}restapi:\n  verify_client: {mode}\n");

@@ -1,4 +1,4 @@
-//! `hathi init` on a machine whose PostgreSQL runs already. (PKG-110 … PKG-120)
+//! `hathi init` on a machine whose PostgreSQL runs already.
 //!
 //! ```text
 //!  find ─► questions, as for a new node ─► settings ─► show, confirm ─► file ─► users ─► old unit ─► restart ─► agent
@@ -42,7 +42,7 @@ pub struct Candidate {
 }
 
 /// Returns the server to take over. Without a data directory, only the one with this node's port is considered, because
-/// no new server could run beside it. (PKG-110, PKG-111)
+/// no new server could run beside it.
 ///
 /// # Errors
 /// One line. Nothing was changed.
@@ -130,7 +130,7 @@ impl Candidate {
         InitArgs { postgres_port: Some(self.server.port), bin_dir, ..args.clone() }
     }
 
-    /// Returns the secret of an unfinished take-over of this server, which has written `file`. (PKG-120)
+    /// Returns the secret of an unfinished take-over of this server, which has written `file`.
     ///
     /// # Errors
     /// The file, or the directory of the embedded store, belongs to something else.
@@ -142,7 +142,7 @@ impl Candidate {
         let step =
             Step::EarlierSecret { file: file.into(), data_dir: self.server.data_dir.clone() };
         let text: Option<String> = step.run(self.user.as_ref())?;
-        // Each agent writes this file when it starts. (PG-593)
+        // Each agent writes this file when it starts.
         ensure!(
             text.is_none() || plan.path(".users").symlink_metadata().is_err(),
             "this server is a member already, with the file {}; start its agent",
@@ -360,7 +360,6 @@ fn restart_command(plan: &NodePlan<'_>) -> Command {
 mod tests {
     use super::*;
 
-    /// Proves PKG-116 (the unit), PKG-118 (the path).
     #[test]
     fn units_get_plain_text_only() {
         assert!(is_plain_path(Path::new("/srv/my pg/15")));

@@ -1,5 +1,5 @@
 //! The steps of a take-over that read or change the server. Each runs in a process of its own as the owner of the data,
-//! so root opens none of the server's files and runs none of its programs. (PKG-118)
+//! so root opens none of the server's files and runs none of its programs.
 
 use crate::cli::environment;
 use crate::cli::generate_config::connection::{self, MissingPassword};

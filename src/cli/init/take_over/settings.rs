@@ -1,5 +1,5 @@
 //! Fits the configuration that `hathi init` makes for a new node to a server that has data, clients and settings.
-//! Reads and changes nothing else. (PKG-112 … PKG-114, PKG-117)
+//! Reads and changes nothing else.
 
 use crate::cli::generate_config::takeover::{KeptSettings, merged, names_file};
 use crate::cli::init::floating_address;
@@ -50,7 +50,7 @@ pub fn adapt(
     address: &str,
     clients: &[String],
 ) -> anyhow::Result<Adapted> {
-    // No agent would tell the other groups of a failover, and they would not know the new superuser. (CFG-806)
+    // No agent would tell the other groups of a failover, and they would not know the new superuser.
     ensure!(
         !found.loads_citus(),
         "PostgreSQL in {} has loaded Citus, whose servers are taken over by hand; follow docs/citus-by-hand.md",
@@ -144,7 +144,7 @@ pub fn adapt(
 }
 
 /// Gives a joining node the cluster's certificate if it lacks the one that the member has kept for its clients. Returns
-/// the missing file. (PKG-119)
+/// the missing file.
 pub fn replace_missing_certificate(document: &mut Value) -> Option<String> {
     let node = document["restapi"]["certfile"].as_str()?.to_owned();
     let is_verified = verifies_servers(document);
@@ -159,7 +159,7 @@ pub fn replace_missing_certificate(document: &mut Value) -> Option<String> {
     Some(kept)
 }
 
-/// Checks that a joining node has the other files for TLS that the member's PostgreSQL uses. (PKG-119)
+/// Checks that a joining node has the other files for TLS that the member's PostgreSQL uses.
 ///
 /// # Errors
 /// One is missing, and PostgreSQL would not start after its copy.
@@ -369,7 +369,6 @@ mod tests {
         adapt(document, server, "10.0.0.1", &[]).unwrap()
     }
 
-    /// Proves PKG-112, PKG-113.
     #[test]
     fn the_cluster_gets_the_settings_and_the_clients_keep_their_rules() {
         let mut server = server(&[
@@ -397,7 +396,6 @@ mod tests {
         assert!(adapt(new_file(), &server, "10.0.0.1", &[]).is_err());
     }
 
-    /// Proves CFG-806 (`hathi init`).
     #[test]
     fn a_server_with_citus_is_refused() {
         for (libraries, is_refused) in [
@@ -412,7 +410,6 @@ mod tests {
         }
     }
 
-    /// Proves PKG-166.
     #[test]
     fn a_floating_address_needs_all_addresses() {
         let mut file = new_file();
@@ -423,7 +420,6 @@ mod tests {
         assert!(changes.iter().any(|it| it.contains("listens on all other")), "{changes:?}");
     }
 
-    /// Proves PKG-114, PKG-119.
     #[test]
     fn only_a_real_certificate_is_kept() {
         for (ssl, file, used, mode) in [
@@ -445,7 +441,6 @@ mod tests {
         }
     }
 
-    /// Proves PKG-117 (the settings).
     #[test]
     fn a_standby_keeps_its_machine_its_upstream_and_its_rules() {
         let of_member = adapted(new_file(), &server(&[("shared_buffers", "8GB")])).document;
