@@ -106,7 +106,7 @@ bootstrap:
     check_timeline: true
     fast_failover: "on"
     failsafe_mode: true
-    {{- /* A count of 1 that is written out is the operator's, and the leader would not adjust it. (CFG-606) */}}
+    {{- /* A count of 1 that is written out is the operator's, and the leader would not adjust it. */}}
     {{- if gt $count 1 }}
     synchronous_node_count: {{ $count }}
     {{- end }}
@@ -139,7 +139,7 @@ bootstrap:
 postgresql:
   listen: 0.0.0.0:5432
   data_dir: /var/lib/postgresql/data
-  # The agent keeps the passwords in force beside this file, and the next Pod may need them. (PG-593)
+  # The agent keeps the passwords in force beside this file, and the next Pod may need them.
   pgpass: /var/lib/postgresql/pgpass
   authentication:
     {{- range $login, $user := dict "superuser" "postgres" "replication" "replicator" "rewind" "rewind_user" }}
