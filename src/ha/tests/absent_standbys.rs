@@ -1,5 +1,4 @@
 //! Standbys that are silent or have a backlog: commits do not wait for them in vain, and an election passes them over.
-//! (HA-841 … HA-849)
 
 use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, replica_at, standby};
@@ -43,7 +42,7 @@ fn miss(scene: Scenario, standbys: &[&str]) -> (Scenario, CycleOutcome) {
     (scene.remember(|state| state.sync.missed_rounds.clear()), came)
 }
 
-/// Proves HA-841 and HA-842. The primary is at 1000, so a standby at 900 holds its commits up.
+/// The primary is at 1000, so a standby at 900 holds its commits up.
 #[test]
 fn a_silent_standby_is_given_up_unless_a_wait_is_better() {
     let (one, spare) = (&[("b", 900)][..], &[("b", 900), ("c", 1000)][..]);
@@ -70,7 +69,7 @@ fn a_silent_standby_is_given_up_unless_a_wait_is_better() {
     }
 }
 
-/// Proves HA-843: the record of b says all the time that it streams, and its machine answers again.
+/// The record of b says all the time that it streams, and its machine answers again.
 #[test]
 fn a_silent_standby_is_named_again_when_its_sender_has_caught_up() {
     let scene = leader(Priority, &[("b", 900)]).set(|script| name(script, &["b"], 0, "b"));
@@ -108,7 +107,6 @@ fn promoted(strict: bool) -> Scenario {
     })
 }
 
-/// Proves HA-846 and HA-847 (the log).
 #[test]
 fn commits_wait_only_for_a_backlog_that_ends_in_a_moment() {
     for (what, strict, replayed, waits) in [
@@ -138,7 +136,6 @@ fn commits_wait_only_for_a_backlog_that_ends_in_a_moment() {
     assert!(scene.later(150).cycle().fired("HA-200"));
 }
 
-/// Proves HA-849.
 #[test]
 fn commits_do_not_wait_for_a_paused_replay() {
     for (strict, is_paused, waits) in
@@ -154,7 +151,6 @@ fn commits_do_not_wait_for_a_paused_replay() {
     }
 }
 
-/// Proves HA-845.
 #[test]
 fn commits_do_not_wait_for_the_leader_that_was_lost() {
     let wall = Scenario::leader().ports().clock.wall().fixed_offset();
@@ -209,7 +205,6 @@ fn replay_here(script: &mut TestWorld, bytes: u64) {
     }
 }
 
-/// Proves HA-848 (positions that move, and the limit).
 #[test]
 fn a_member_with_a_backlog_gives_way_for_a_while() {
     let race = || {
@@ -246,7 +241,6 @@ fn slow_stop(alive: &[&'static str], lsn: u64) -> Scenario {
     })
 }
 
-/// Proves HA-983.
 #[test]
 fn a_stop_gives_silent_members_up_and_keeps_the_lock_without_a_successor() {
     let switchover = || Task::Demote(Demotion::Graceful);
@@ -271,7 +265,7 @@ fn a_stop_gives_silent_members_up_and_keeps_the_lock_without_a_successor() {
     }
 }
 
-/// Proves HA-983: where no vote protects the commits, only another successor with all WAL ends the wait for a silent one.
+/// Where no vote protects the commits, only another successor with all WAL ends the wait for a silent one.
 #[test]
 fn a_stop_waits_for_a_silent_successor_that_could_lead_with_a_loss() {
     let changes: [fn(&mut TestWorld); 4] = [
@@ -298,7 +292,7 @@ fn a_stop_waits_for_a_silent_successor_that_could_lead_with_a_loss() {
     }
 }
 
-/// Proves HA-983: the vote of a silent member is not waited for, whatever the quorum.
+/// The vote of a silent member is not waited for, whatever the quorum.
 #[test]
 fn a_successor_with_all_wal_ends_the_wait_for_a_silent_voter() {
     for (quorum, behind, gives_up) in [(0, 0, true), (1, 0, true), (1, 1, false)] {
@@ -313,7 +307,6 @@ fn a_successor_with_all_wal_ends_the_wait_for_a_silent_voter() {
     }
 }
 
-/// Proves HA-984.
 #[test]
 fn a_stop_ends_slow_receivers_only_if_commits_wait_for_this_server() {
     for (mode, members, lsn, expected) in [
@@ -331,7 +324,7 @@ fn a_stop_ends_slow_receivers_only_if_commits_wait_for_this_server() {
     }
 }
 
-/// Proves REST-504 (`writes_accepted`): b streams after 300 ms.
+/// The standby b streams after 300 ms.
 #[test]
 fn the_time_without_writes_ends_when_a_commit_can_be_confirmed() {
     for (names, expected) in [("", Some(0)), ("ANY 1 (b,c)", Some(3)), ("ANY 2 (b,c)", None)] {
@@ -347,7 +340,6 @@ fn the_time_without_writes_ends_when_a_commit_can_be_confirmed() {
     }
 }
 
-/// Proves HA-862 (a switchover), and REST-504 (an election of several cycles).
 #[test]
 fn a_switchover_waits_for_no_member_outside_sync() {
     let mut scene = Scenario::leaderless().set(|script| {
@@ -369,7 +361,6 @@ fn a_switchover_waits_for_no_member_outside_sync() {
     assert_eq!(scene.loop_state.switchover.takeover_start.map(|(_, at)| at), Some(began));
 }
 
-/// Proves HA-461 (a switchover in a pause).
 #[test]
 fn a_candidate_needs_its_votes_in_a_pause_too() {
     for (lsn, leads) in [(1000, true), (2000, false)] {

@@ -1,4 +1,4 @@
-//! What a member advises when it does not stream, and what it asks before a new copy. (HA-611, HA-612, HA-614)
+//! What a member advises when it does not stream, and what it asks before a new copy.
 
 use crate::loop_state::rewind::RewindState;
 use crate::tests::effect::Effects;
@@ -28,7 +28,6 @@ fn problem_of(mut scene: Scenario) -> Option<Problem> {
     scene.loop_state.progress.problem()
 }
 
-/// Proves HA-611 (the command).
 #[test]
 fn a_new_copy_needs_consent_if_it_discards_something() {
     let with = |change: fn(&mut TestWorld)| Scenario::replica().set(change);
@@ -87,7 +86,6 @@ fn a_new_copy_needs_consent_if_it_discards_something() {
     }
 }
 
-/// Proves HA-611 (the advice), HA-612.
 #[test]
 fn a_delay_is_no_fault_and_no_reason_for_a_new_copy() {
     let scene = |holds_replay| Scenario::replica().set(|it| it.pg.server = idle(holds_replay));
@@ -105,7 +103,6 @@ fn a_delay_is_no_fault_and_no_reason_for_a_new_copy() {
     }
 }
 
-/// Proves HA-611 (WAL that does not replay).
 #[test]
 fn a_stream_that_does_not_replay_is_no_reason_for_a_new_copy() {
     for (received, oldest, is_advised) in
@@ -123,7 +120,7 @@ fn a_stream_that_does_not_replay_is_no_reason_for_a_new_copy() {
     }
 }
 
-/// Proves HA-614: a member that waits for its new upstream goes on streaming from the old one.
+/// A member that waits for its new upstream goes on streaming from the old one.
 #[test]
 fn only_a_stream_from_the_intended_upstream_counts() {
     let follower = |follow| {

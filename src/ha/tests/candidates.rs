@@ -60,8 +60,8 @@ impl Case {
     }
 }
 
-/// Proves HA-097, PG-283: a candidate is a running member that streams, in whatever spelling of its name. It accepts
-/// the role, is not this primary, and is not meant to stream from another standby.
+/// A candidate is a running member that streams, in whatever spelling of its name. It accepts the role, is not this
+/// primary, and is not meant to stream from another standby.
 #[test]
 fn candidates_are_running_members_that_stream() {
     let mut case = Case::new(&[
@@ -79,7 +79,7 @@ fn candidates_are_running_members_that_stream() {
     ]);
     case.sender("Cc").name = "cC".into();
     case.pg.replication.senders.push(sender("stranger", 1000));
-    // An explicit `nosync` alone decides. The priority of 0 ranks the member last. (CFG-152)
+    // An explicit `nosync` alone decides. The priority of 0 ranks the member last.
     assert_eq!(case.chosen(), "b Cc g h j");
     case.sender("g").streaming = false;
     let starting = member("h", r#"{"state":"starting","role":"replica"}"#);
@@ -92,8 +92,8 @@ fn candidates_are_running_members_that_stream() {
     assert_eq!(case.chosen(), "Cc f j");
 }
 
-/// Proves HA-340: a member is not chosen if another standby uses its name, whatever slots are in use. Nor is
-/// it chosen if only the other standby is connected.
+/// A member is not chosen if another standby uses its name, whatever slots are in use. Nor is it chosen if
+/// only the other standby is connected.
 #[test]
 fn a_member_with_a_namesake_is_not_chosen() {
     // The slots on the primary; the slots of the standbys that stream as "b"; whether b is chosen.
@@ -123,14 +123,13 @@ fn a_member_with_a_namesake_is_not_chosen() {
         case.pg.replication.senders.push(connecting);
         let expected = if is_chosen { "b c" } else { "c" };
         assert_eq!(case.chosen(), expected, "{slots:?} {streams:?}");
-        // The member's alias identifies it among all of them. (HA-341)
+        // The member's alias identifies it among all of them.
         case.pg.replication.senders.push(WalSender { alias: true, ..sender("b", 950) });
         assert_eq!(case.chosen(), "b c", "{slots:?} {streams:?} and the alias");
     }
 }
 
-/// Proves PG-283 (which position counts), PG-285: of the named standbys, those confirm that have the WAL up
-/// to the mark, in the way that a commit waits for.
+/// Of the named standbys, those confirm that have the WAL up to the mark, in the way that a commit waits for.
 #[test]
 fn a_standby_confirms_by_the_position_that_commits_wait_for() {
     let mut case = Case::new(&[("b", "{}", Some(900)), ("c", "{}", Some(910))]);
@@ -159,8 +158,8 @@ fn a_standby_confirms_by_the_position_that_commits_wait_for() {
     }
 }
 
-/// Proves PG-284, CFG-264: candidates are ordered by priority, then by their present role, then by position.
-/// A member that never becomes leader comes last, and a member that lags too far is left out.
+/// Candidates are ordered by priority, then by their present role, then by position. A member that never
+/// becomes leader comes last, and a member that lags too far is left out.
 #[test]
 fn the_best_candidates_come_first() {
     let mut case = Case::new(&[
@@ -193,7 +192,6 @@ fn the_best_candidates_come_first() {
     }
 }
 
-/// Proves HA-972 (`/sync`).
 #[test]
 fn a_standby_that_could_take_over_goes_first() {
     let first = r#"{"sync_priority":5}"#;

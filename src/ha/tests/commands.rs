@@ -52,7 +52,7 @@ fn restarts_as(came: &CycleOutcome) -> Option<StartMode> {
     }
 }
 
-/// Proves REST-220 (rows 6 and 7), HA-054 (its beginning), and the role in which the server starts again.
+/// The answer, the task, and the role in which the server starts again.
 #[test]
 fn a_restart_at_once() {
     let (came, answer) = Scenario::leader().asked(Some(&restart()));
@@ -71,7 +71,7 @@ fn a_restart_at_once() {
             && scene.loop_state.recovery.start_timeout_ms == Some(300_000)
     );
 
-    // The member's WAL may not be a part of the leader's. The leader is asked first. (PG-147)
+    // The member's WAL may not be a part of the leader's. The leader is asked first.
     let unsure = Scenario::replica()
         .set(|script| script.local_end = None)
         .remember(|loop_state| loop_state.rewind = RewindState::Needed)
@@ -106,7 +106,7 @@ fn a_restart_at_once() {
     );
 }
 
-/// Proves REST-220 (row 6: each filter, and that an unknown value satisfies none), PG-061.
+/// Each filter of the request is applied. An unknown value satisfies none.
 #[test]
 fn conditions_of_a_restart() {
     let change = PendingChange { old_value: "1".into(), new_value: "2".into() };
@@ -148,12 +148,12 @@ fn conditions_of_a_restart() {
             let Some(CommandReply::Now(answer)) = answer else { panic!("{name}: {answer:?}") };
             let expected = (503, "restart conditions are not satisfied");
             assert_eq!((answer.status, answer.text.as_str()), expected, "{name}");
-            assert_eq!(answer.reasons.len(), 1, "{name}: why (REST-463)");
+            assert_eq!(answer.reasons.len(), 1, "{name}: why");
         }
     }
 }
 
-/// Proves HA-133 (in pause an operator may restart a server, or start a stopped one), INV-19.
+/// Proves INV-19: in a pause an operator may restart a server, or start a stopped one.
 #[test]
 fn a_restart_in_pause() {
     let paused = |scene: Scenario| scene.set(|script| script.settings.pause = true);
@@ -180,7 +180,7 @@ fn a_restart_in_pause() {
 }
 
 /// Proves INV-21 in pause: another cluster's data, started by hand, is left alone although an operator
-/// orders its restart. (seed 3811 of the simulator)
+/// orders its restart.
 #[test]
 fn another_clusters_server_is_not_restarted() {
     let foreign = |script: &mut crate::tests::harness::TestWorld| {
@@ -197,8 +197,7 @@ fn another_clusters_server_is_not_restarted() {
     }
 }
 
-/// Proves HA-055 (refusals, the source, force), REST-245 (the texts), INV-20 (never the leader).
-/// Proves PG-090 (a second operation is refused) and PG-092 (`force`).
+/// Proves INV-20: the leader refuses. A second operation is refused, unless it is forced.
 #[test]
 fn reinitialize_at_once() {
     let leaderless = Scenario::leaderless().asked(Some(&reinitialize(true, false)));
@@ -229,7 +228,7 @@ fn reinitialize_at_once() {
     let (came, answer) = busy(Scenario::replica(), "restart", TaskKind::Restart { primary: false })
         .asked(Some(&reinitialize(false, false)));
     assert!(!came.did(Cancel));
-    assert_eq!(answer, said(503, "restart already in progress"), "REST-353");
+    assert_eq!(answer, said(503, "restart already in progress"));
     let mut scene = busy(Scenario::replica(), "running pg_rewind", TaskKind::Rewind);
     let (came, answer) = scene.asked(Some(&reinitialize(true, false)));
     assert!(came.did(Cancel) && came.task.is_none());
@@ -255,8 +254,7 @@ fn planned(ms: i64) -> ScheduledRestart {
     }
 }
 
-/// Proves HA-078 (when, once, and only while there is a leader), HA-074 (to the millisecond), REST-223,
-/// INV-24.
+/// Proves INV-24: it happens at its millisecond, once, and only while there is a leader.
 #[test]
 fn a_scheduled_restart() {
     let scene = |ms| {
@@ -306,7 +304,6 @@ fn a_scheduled_restart() {
     assert_eq!(restarts_as(&{ leader }.cycle()), Some(StartMode::AsPrimary));
 }
 
-/// Proves REST-220 (rows 2, 4, 5), REST-224, REST-099 and HA-121 (`scheduled_restart` of the record).
 #[test]
 fn schedules_come_and_go() {
     let command = |ms| MemberCommand::ScheduleRestart {
@@ -343,7 +340,7 @@ fn switchover(ms: i64) -> Stored<Failover> {
     Stored { value, version: Version(7) }
 }
 
-/// Proves HA-074, HA-070 (row 2), REST-195: a scheduled switchover begins at its time, or never.
+/// A scheduled switchover begins at its time, or never.
 #[test]
 fn a_scheduled_switchover() {
     let scene =
@@ -359,7 +356,7 @@ fn a_scheduled_switchover() {
     assert!(came.task.is_none() && came.did(WriteFailover("{}")), "{came:?}");
 }
 
-/// Proves HA-074 (in an election: a request outside its window has no effect).
+/// In an election, a request outside its window has no effect.
 #[test]
 fn a_schedule_decides_no_race_outside_its_window() {
     // The request names b, which answers and is healthy. So within the window a leaves the leader lock to b.
@@ -375,7 +372,6 @@ fn a_schedule_decides_no_race_outside_its_window() {
     }
 }
 
-/// Proves HA-056, HA-058 and HA-059 with a restart's own limit, HA-057, HA-060, HA-010, REST-222.
 #[test]
 fn a_start_has_the_limit_of_its_restart() {
     let starting = |scene: Scenario, own: Option<u64>| {
@@ -399,7 +395,7 @@ fn a_start_has_the_limit_of_its_restart() {
     let mut ready = Scenario::leader()
         .remember(|loop_state| loop_state.recovery.start_timeout_ms = Some(5_000));
     ready.cycle();
-    assert_eq!(ready.loop_state.recovery.start_timeout_ms, None, "HA-056");
+    assert_eq!(ready.loop_state.recovery.start_timeout_ms, None, "the limit ends with the start");
 
     let lost = starting(Scenario::leader(), None).set(|script| {
         script.view.leader = Some(hathi_dcs::Leader { name: "b".into(), version: Version(2) });

@@ -18,8 +18,8 @@ fn unknowns() -> [fn(&mut TestWorld); 2] {
     ]
 }
 
-/// Proves CFG-494: such a member takes part in no election, creates no cluster, and does not promote with a
-/// leader lock from before its restart. It does not overwrite the document with assumed values.
+/// Such a member takes part in no election, creates no cluster, and does not promote with a leader lock from
+/// before its restart. It does not overwrite the document with assumed values.
 #[test]
 fn a_member_without_the_configuration_does_not_lead() {
     for unknown in unknowns() {
@@ -61,8 +61,7 @@ fn a_member_without_the_configuration_does_not_lead() {
     }
 }
 
-/// Proves CFG-494 (a member that knows), HA-008: the last readable document stays in force, and a leader
-/// writes it back.
+/// The last readable document stays in force, and a leader writes it back.
 #[test]
 fn a_member_that_read_the_configuration_continues() {
     let garbage = |script: &mut TestWorld| script.view.unreadable_config = Some(Version(4));
@@ -79,7 +78,7 @@ fn a_member_that_read_the_configuration_continues() {
     assert!(came.did(WriteConfig), "{came:?}");
 }
 
-/// Proves CFG-494 (a running primary continues, unless another member may have confirmed more commits).
+/// A running primary continues, unless another member may have confirmed more commits.
 #[test]
 fn a_running_primary_without_the_configuration() {
     for unknown in unknowns() {
@@ -98,7 +97,7 @@ fn a_running_primary_without_the_configuration() {
     }
 }
 
-/// Proves CFG-495: there is no automatic failover, but an operator's request is carried out.
+/// There is no automatic failover, but an operator's request is carried out.
 #[test]
 fn a_pause_that_is_neither_on_nor_off() {
     let unclear = || Scenario::leaderless().set(|script| script.settings.pause_is_unclear = true);

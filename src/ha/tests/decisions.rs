@@ -1,4 +1,4 @@
-//! Decisions of one cycle, in the order of the sections of docs/spec/ha-loop.md.
+//! Decisions of one cycle: data, start, leader, follower, requests, election, outage of the DCS, tasks and pause.
 
 use crate::loop_state::rewind::RewindState;
 use crate::tests::effect::*;
@@ -35,7 +35,6 @@ fn starts(came: &CycleOutcome, kind: TaskKind) -> bool {
     came.task.as_ref().is_some_and(|task| task.kind() == kind)
 }
 
-/// Proves HA-030 (every row), HA-013 (the empty directory).
 #[test]
 fn an_empty_data_directory() {
     let empty = || {
@@ -68,7 +67,7 @@ fn an_empty_data_directory() {
     let came = new(empty()).set(|script| script.view.initialize = Some(String::new())).cycle();
     assert!(came.task.is_none() && came.line.contains("waiting for leader to bootstrap"));
 
-    // There is no leader, and a backup could supply the data. (PG-122)
+    // There is no leader, and a backup could supply the data.
     let with_backup = |initialize: Option<&str>, may_create: bool, configured: bool| {
         let initialize = initialize.map(str::to_owned);
         let scene = new(empty()).set(|script| {
@@ -108,7 +107,7 @@ fn an_empty_data_directory() {
     assert_eq!((source.name.as_str(), follow.name.as_str()), ("c", "b"));
 }
 
-/// Proves HA-013 (the leader lock without data), INV-20.
+/// Proves INV-20.
 #[test]
 fn a_leader_without_data_releases_the_lock() {
     let came = Scenario::leader()
@@ -121,7 +120,6 @@ fn a_leader_without_data_releases_the_lock() {
     assert!(came.did(Release) && came.task.is_none(), "{came:?}");
 }
 
-/// Proves HA-035, HA-036, HA-039 and PG-114 (data of another cluster, and data without an identifier).
 #[test]
 fn the_data_must_belong_to_the_cluster() {
     let unreadable = Scenario::replica().set(|script| script.pg.system_id = None).cycle();
@@ -133,7 +131,7 @@ fn the_data_must_belong_to_the_cluster() {
     assert!(Scenario::replica().cycle().line.starts_with("no action"));
 }
 
-/// Proves HA-038 and PG-114 (who gives the cluster its identifier).
+/// Only certain members may give the cluster its system identifier.
 #[test]
 fn a_cluster_without_identifier() {
     let unknown = |scene: Scenario| {
@@ -154,7 +152,6 @@ fn a_cluster_without_identifier() {
     assert!(came.did(WriteInitialize("7711467298858918990", Expect::Absent)), "{came:?}");
 }
 
-/// Proves HA-007, HA-008.
 #[test]
 fn a_leader_restores_deleted_records() {
     let came = Scenario::leader()
@@ -175,7 +172,6 @@ fn a_leader_restores_deleted_records() {
     );
 }
 
-/// Proves HA-002, HA-019 (once per version).
 #[test]
 fn a_changed_configuration_is_applied_once() {
     let mut scene = Scenario::replica().set(|script| {
@@ -192,7 +188,6 @@ fn a_changed_configuration_is_applied_once() {
     assert!(!bad.cycle().did(ApplyConfig), "said once");
 }
 
-/// Proves HA-041, HA-043.
 #[test]
 fn a_crashed_primary_starts_in_place() {
     let came = Scenario::crashed_leader().cycle();
@@ -223,7 +218,7 @@ fn told_first(done: &[Effect]) -> bool {
     done.has_in_order(&[like!(ReportDemotion), like!(Release)])
 }
 
-/// Proves HA-042, INV-23, PG-089.
+/// Proves INV-23.
 #[test]
 fn a_crashed_primary_fails_over_at_once_if_configured() {
     let impatient = |scene: Scenario| scene.set(|script| script.settings.primary_start_timeout = 0);
@@ -233,8 +228,8 @@ fn a_crashed_primary_fails_over_at_once_if_configured() {
     assert!(!alone.did(Release), "nobody can take over: {alone:?}");
 }
 
-/// Proves HA-026: a member that released the leader lock does not return before the others had their
-/// election. It waits no longer than that, and returns at once behind a new leader.
+/// A member that released the leader lock does not return before the others had their election. It waits no
+/// longer than that, and returns at once behind a new leader.
 #[test]
 fn the_lock_is_left_to_other_members() {
     let gave_up = || {
@@ -252,7 +247,7 @@ fn the_lock_is_left_to_other_members() {
     assert!(came.task.is_some(), "a new leader ends the wait: {came:?}");
 }
 
-/// Proves HA-044, PG-131 and PG-375 (ours: a restored backup is left alone on every version).
+/// A restored backup gets no crash recovery, on any version.
 #[test]
 fn crash_recovery_without_clients_once() {
     let crashed = || {
@@ -276,7 +271,6 @@ fn crash_recovery_without_clients_once() {
     assert!(!starts(&restored, TaskKind::SingleUser));
 }
 
-/// Proves HA-045.
 #[test]
 fn a_stopped_owner_of_the_lock_starts_as_a_standby_first() {
     let came = Scenario::crashed_leader()
@@ -289,7 +283,6 @@ fn a_stopped_owner_of_the_lock_starts_as_a_standby_first() {
     assert_eq!(came.task, expected, "{came:?}");
 }
 
-/// Proves HA-046, HA-049 and PG-066 (a stopped server).
 #[test]
 fn a_dead_replica_is_started_behind_the_leader() {
     let came = Scenario::replica().set(|script| down(&mut script.pg)).cycle();
@@ -330,7 +323,7 @@ fn diverged(scene: Scenario) -> Scenario {
     })
 }
 
-/// Proves HA-047, PG-154 (the wait), PG-161, PG-460 (the decision before the first start), INV-30.
+/// Proves INV-30.
 #[test]
 fn a_diverged_data_directory_is_rewound_before_it_starts() {
     let came = diverged(Scenario::replica()).cycle();
@@ -356,8 +349,7 @@ fn a_diverged_data_directory_is_rewound_before_it_starts() {
     assert!(!starts(&standby_leader, TaskKind::Rewind), "not against a node in recovery");
 }
 
-/// Proves HA-054, PG-089: a script that manages an address for this primary runs at its end, even if the
-/// leader lock is gone already.
+/// A script that manages an address for this primary runs at its end, even if the leader lock is gone already.
 #[test]
 fn a_failed_start_is_judged() {
     let owner = Scenario::crashed_leader()
@@ -372,7 +364,6 @@ fn a_failed_start_is_judged() {
     assert!(other.did(ReportDemotion), "{other:?}");
 }
 
-/// Proves HA-056, HA-057, HA-058, HA-059, HA-060.
 #[test]
 fn a_server_that_starts() {
     let starting = |scene: Scenario| {
@@ -404,7 +395,6 @@ fn a_server_that_starts() {
     assert_eq!(asked.task, Some(Task::Demote(Demotion::Graceful)), "{asked:?}");
 }
 
-/// Proves HA-062, HA-066, HA-018.
 #[test]
 fn a_leader_with_nothing_to_do() {
     let came = Scenario::leader().cycle();
@@ -423,7 +413,6 @@ fn a_leader_with_nothing_to_do() {
     );
 }
 
-/// Proves HA-017.
 #[test]
 fn a_primary_that_does_not_answer_is_not_demoted() {
     let came = Scenario::leader()
@@ -432,7 +421,7 @@ fn a_primary_that_does_not_answer_is_not_demoted() {
     assert!(came.task.is_none() && came.fired("HA-017"), "{came:?}");
 }
 
-/// Proves HA-063, HA-305, INV-31.
+/// Proves INV-31.
 #[test]
 fn a_lock_that_looks_lost_is_asked_for_once() {
     let elsewhere = |scene: Scenario| {
@@ -457,7 +446,6 @@ fn a_lock_that_looks_lost_is_asked_for_once() {
     assert!(standby.task.is_none(), "not promoted: {standby:?}");
 }
 
-/// Proves HA-065.
 #[test]
 fn a_primary_without_the_lock_stops() {
     let came = Scenario::replica()
@@ -469,7 +457,7 @@ fn a_primary_without_the_lock_stops() {
     assert_eq!(came.task, Some(Task::Demote(Demotion::LostLock)), "{came:?}");
 }
 
-/// Proves HA-125 and PG-066 (reload, restart, nothing).
+/// Another upstream needs a reload or a restart, and the same one needs nothing.
 #[test]
 fn a_replica_follows_the_leader() {
     for (change, done, task) in [
@@ -490,8 +478,8 @@ fn a_replica_follows_the_leader() {
     assert!(chosen.did(Follow(Some("c"))), "{chosen:?}");
 }
 
-/// Proves HA-125 (do better): a standby is observed again soon, not after `loop_wait`, until it streams
-/// from its new upstream. In the cycle of the change it still shows the old stream.
+/// A standby is observed again soon, not after `loop_wait`, until it streams from its new upstream. In the
+/// cycle of the change it still shows the old stream.
 #[test]
 fn a_standby_is_observed_until_it_streams() {
     for (change, streaming, again) in [
@@ -521,7 +509,6 @@ fn a_standby_is_observed_until_it_streams() {
     assert!(came.did(Follow(Some("c"))) && came.again_at.is_some(), "another one: {came:?}");
 }
 
-/// Proves HA-070.
 #[test]
 fn an_operators_request_on_the_leader() {
     let asked = |request| Scenario::leader().set(|script| script.view.failover = Some(request));
@@ -547,7 +534,6 @@ fn an_operators_request_on_the_leader() {
     assert!(lags.task.is_none() && lags.did(WriteFailover("{}")), "{lags:?}");
 }
 
-/// Proves HA-074.
 #[test]
 fn a_scheduled_switchover_waits_for_its_moment() {
     let at = |seconds: i64| {
@@ -563,7 +549,7 @@ fn a_scheduled_switchover_waits_for_its_moment() {
     assert!(stale.task.is_none() && stale.did(WriteFailover("{}")), "{stale:?}");
 }
 
-/// Proves HA-080, HA-081, HA-100 (step 5), INV-3.
+/// Proves INV-3.
 #[test]
 fn the_healthiest_member_acquires_the_lock_and_promotes() {
     let won = Scenario::leaderless().cycle();
@@ -579,7 +565,6 @@ fn the_healthiest_member_acquires_the_lock_and_promotes() {
     assert!(asked.did(WriteFailover("{}")), "the winner empties the request: {asked:?}");
 }
 
-/// Proves HA-082, HA-083, HA-085, HA-087, HA-089, HA-091, HA-094, HA-095 (in a cycle).
 #[test]
 fn a_less_healthy_member_leaves_the_lock() {
     let ahead = replica_at(2000);
@@ -654,9 +639,9 @@ fn a_less_healthy_member_leaves_the_lock() {
     assert_eq!(stale.task, Some(Task::Demote(Demotion::LostLock)), "{stale:?}");
 }
 
-/// Proves HA-095 (e): a former primary still sends WAL to two standbys. Each reads its own position before the other
-/// one answers. The member compares its position again, by what it has at that moment. One that is really behind
-/// does not lead, and neither does one of a lower priority with the same WAL.
+/// A former primary still sends WAL to two standbys. Each reads its own position before the other one answers. The
+/// member compares its position again, by what it has at that moment. One that is really behind does not lead, and
+/// neither does one of a lower priority with the same WAL.
 #[test]
 fn positions_are_compared_at_the_same_moment() {
     let race = |arrives: fn(&mut TestWorld), change: fn(&mut TestWorld)| {
@@ -696,10 +681,9 @@ fn positions_are_compared_at_the_same_moment() {
     assert!(!synchronous.did(Acquire), "{synchronous:?}");
 }
 
-/// Proves HA-087 and INV-14: a primary without the leader lock finds the lock free. Before it takes the lock,
-/// it asks the members whether there is another leader. (found by
-/// `etcd::whole_primary_frozen_past_its_lease`: an etcd leader that was frozen ends all leases when it wakes
-/// up, the new leader's among them)
+/// Proves INV-14: a primary without the leader lock finds the lock free. Before it takes the lock, it asks
+/// the members whether there is another leader. An etcd leader that was frozen ends all
+/// leases when it wakes up, the new leader's among them.
 #[test]
 fn a_primary_asks_before_it_acquires_a_free_lock() {
     let primary = || {
@@ -733,7 +717,6 @@ fn a_primary_asks_before_it_acquires_a_free_lock() {
     }
 }
 
-/// Proves HA-075.
 #[test]
 fn the_race_after_an_operators_request() {
     let asked = |request| Scenario::leaderless().set(|script| script.view.failover = Some(request));
@@ -760,8 +743,8 @@ fn the_race_after_an_operators_request() {
     assert!(last.cycle().did(Acquire), "nobody else is left");
 }
 
-/// Proves HA-075 (row 4, ours): a candidate that a rule keeps from the leader lock for good deletes the
-/// request. Patroni members would wait for it for ever, because it answers. (the simulator, seed 3668)
+/// A candidate that a rule keeps from the leader lock for good deletes the request. Patroni members would
+/// wait for it for ever, because it answers.
 #[test]
 fn an_ineligible_candidate_deletes_the_request() {
     let old = || {
@@ -822,8 +805,8 @@ fn an_ineligible_candidate_deletes_the_request() {
     }
 }
 
-/// Proves HA-075 (row 4, ours): a named candidate that answers and does not take the leader lock, for
-/// whatever reason, is waited for no longer than a ttl, by the old leader and by the others.
+/// A named candidate that answers and does not take the leader lock, for whatever reason, is waited for no
+/// longer than a ttl, by the old leader and by the others.
 #[test]
 fn an_absent_candidate_is_awaited_for_a_ttl() {
     for leader in ["a", "b"] {
@@ -838,7 +821,6 @@ fn an_absent_candidate_is_awaited_for_a_ttl() {
     }
 }
 
-/// Proves HA-307.
 #[test]
 fn a_replica_keeps_streaming_without_a_leader() {
     let mut scene = Scenario::leaderless().set(|script| {
@@ -848,7 +830,6 @@ fn a_replica_keeps_streaming_without_a_leader() {
     assert!(!scene.cycle().did(like!(Follow(_))));
 }
 
-/// Proves HA-150, HA-151, HA-152, HA-153, HA-159 (a standby does nothing), HA-304.
 #[test]
 fn a_dcs_outage() {
     let silent = |scene: Scenario| {
@@ -879,8 +860,8 @@ fn a_dcs_outage() {
     assert!(paused.task.is_none(), "in pause nothing happens: {paused:?}");
 }
 
-/// Proves HA-162 and HA-163: a promotion that takes too long may still succeed. So the server is stopped when the
-/// lease ends or another member leads, as a primary is. (the simulator, seed 3625)
+/// A promotion that takes too long may still succeed. So the server is stopped when the lease ends or another
+/// member leads, as a primary is.
 #[test]
 fn a_requested_promotion_is_not_left_alone() {
     let promotes = |scene: Scenario| {
@@ -904,8 +885,7 @@ fn a_requested_promotion_is_not_left_alone() {
     assert_eq!(beaten.task, Some(Task::Demote(Demotion::LostLock)), "{beaten:?}");
 }
 
-/// Proves HA-304 and HA-303: a stalled keeper does not cost a healthy leader its lease. The
-/// cycle renews it before the demotion would begin.
+/// A stalled keeper does not cost a healthy leader its lease. The cycle renews it before the demotion would begin.
 #[test]
 fn the_cycle_renews_when_the_keeper_does_not() {
     let mut early = Scenario::leader().later(20_000);
@@ -919,9 +899,8 @@ fn the_cycle_renews_when_the_keeper_does_not() {
     assert!(matches!(lost.task, Some(Task::Demote(Demotion::LostLock))), "{lost:?}");
 }
 
-/// Proves HA-080, INV-8 and INV-17: a member may win by old answers, because it or the DCS was frozen before
-/// it requested the leader lock. It releases the lock if there was another leader meanwhile. (the simulator,
-/// seed 8366)
+/// Proves INV-8, INV-17: a member may win by old answers, because it or the DCS was frozen before it
+/// requested the leader lock. It releases the lock if there was another leader meanwhile.
 #[test]
 fn a_winner_by_old_answers_releases_the_lock() {
     let with_key = |raced: fn(&mut hathi_dcs::ClusterView)| {
@@ -947,8 +926,7 @@ fn a_winner_by_old_answers_releases_the_lock() {
     }
 }
 
-/// Proves HA-075 with HA-090: in a switchover no member waits for a candidate that `/sync` keeps from the
-/// election. (the simulator, seed 4668)
+/// In a switchover no member waits for a candidate that `/sync` keeps from the election.
 #[test]
 fn an_ineligible_candidate_is_not_awaited() {
     let asked = |names: &str| {
@@ -966,8 +944,7 @@ fn an_ineligible_candidate_is_not_awaited() {
     assert!(came.did(Acquire), "{came:?}");
 }
 
-/// Proves INV-24: a request that could not be deleted does not demote the same primary
-/// twice. (the simulator, seed 2792)
+/// Proves INV-24: a request that could not be deleted does not demote the same primary twice.
 #[test]
 fn a_request_demotes_once() {
     let mut scene = Scenario::leader().set(|script| {
@@ -984,7 +961,6 @@ fn a_request_demotes_once() {
     assert_eq!(scene.cycle().task, Some(Task::Demote(Demotion::Graceful)), "another request");
 }
 
-/// Proves HA-161, HA-162, HA-009 and PG-451 (cycles go on beside a long task).
 #[test]
 fn while_a_task_runs() {
     let with = |scene: Scenario, kind| {
@@ -1005,7 +981,6 @@ fn while_a_task_runs() {
     assert!(!clone.did(Cancel) && clone.task.is_none(), "{clone:?}");
 }
 
-/// Proves HA-120 (when it is written).
 #[test]
 fn the_leader_writes_the_history_of_its_timeline() {
     let came = Scenario::leader()
@@ -1017,7 +992,6 @@ fn the_leader_writes_the_history_of_its_timeline() {
     assert!(!Scenario::leader().cycle().did(like!(WriteHistory(_))));
 }
 
-/// Proves HA-130, HA-131, HA-132.
 #[test]
 fn in_pause_nothing_is_started_stopped_or_promoted() {
     let paused = |scene: Scenario| scene.set(|script| script.settings.pause = true);
@@ -1038,7 +1012,6 @@ fn in_pause_nothing_is_started_stopped_or_promoted() {
     assert!(adopted.cycle().task.is_none());
 }
 
-/// Proves HA-005.
 #[test]
 fn after_a_pause_the_rewind_check_begins_anew() {
     let mut scene = Scenario::replica().remember(|loop_state| {
@@ -1050,7 +1023,6 @@ fn after_a_pause_the_rewind_check_begins_anew() {
     assert!(!scene.loop_state.get::<bool>("pause/was_paused"));
 }
 
-/// Proves HA-318.
 #[test]
 fn the_members_of_the_last_leader_are_remembered() {
     let mut scene = Scenario::leaderless();

@@ -11,7 +11,7 @@ use hathi_model::observation::{ControlState, DataDirContent, ServerStatus, Stand
 use hathi_model::task::{ReinitReason, Task, TaskOutcome};
 use hathi_model::upstream::Upstream;
 
-/// Proves HA-360 (a standby whose WAL is gone). The leader has WAL from position 2000 on.
+/// The leader has WAL from position 2000 on.
 #[test]
 fn only_a_standby_that_cannot_go_on_is_copied() {
     let waiting = || StandbyStatus { streaming: false, ..at(1_000) };
@@ -40,8 +40,8 @@ fn only_a_standby_that_cannot_go_on_is_copied() {
     }
 }
 
-/// Proves HA-316: the leader may remove WAL that the standby has received since the cycle began. Neither kind of copy
-/// follows from that.
+/// The leader may remove WAL that the standby has received since the cycle began. Neither kind of copy follows from
+/// that.
 #[test]
 fn wal_that_has_arrived_meanwhile_is_not_gone() {
     fn receives(script: &mut TestWorld, later_timelines: u32, lsn: u64) {
@@ -73,8 +73,8 @@ fn wal_that_has_arrived_meanwhile_is_not_gone() {
     }
 }
 
-/// Proves HA-316: the control file of a stopped standby shows how far it has replayed. One whose replay is delayed has much
-/// more WAL, and keeps its data after the start.
+/// The control file of a stopped standby shows how far it has replayed. One whose replay is delayed has much more WAL,
+/// and keeps its data after the start.
 #[test]
 fn the_control_file_does_not_prove_that_wal_is_gone() {
     let waiting = |script: &mut TestWorld| {
@@ -97,7 +97,6 @@ fn the_control_file_does_not_prove_that_wal_is_gone() {
     assert!(came.task.is_none() && !came.fired("HA-316"), "{came:?}");
 }
 
-/// Proves HA-360 (`full`) and PG-639 (a member that lags far behind is no source).
 #[test]
 fn a_reinitialize_chooses_its_way_and_its_source() {
     for (full, optime, expected) in
@@ -124,7 +123,7 @@ fn a_reinitialize_chooses_its_way_and_its_source() {
     }
 }
 
-/// Proves HA-360 and INV-20: the server stops only after the check, and the data go only with a permission.
+/// Proves INV-20: the server stops only after the check, and the data go only with a permission.
 #[test]
 fn a_refusal_removes_data_only_where_a_full_copy_may_follow() {
     let leader = Upstream {
@@ -166,7 +165,7 @@ fn a_refusal_removes_data_only_where_a_full_copy_may_follow() {
     }
 }
 
-/// Proves HA-360 (an archive that brings no progress): a delta copy follows, and never a full one.
+/// If the archive brings no progress, a delta copy follows, and never a full one.
 #[test]
 fn an_archive_gets_a_minute() {
     for (long_ago, expected) in [(1_000, true), (999, false)] {
@@ -192,7 +191,7 @@ fn an_archive_gets_a_minute() {
     }
 }
 
-/// Proves PG-635: a member with a half applied copy finishes it, and creates no new cluster in its place.
+/// A member with a half applied copy finishes it, and creates no new cluster in its place.
 #[test]
 fn a_half_applied_copy_needs_no_leader() {
     let mut scene = Scenario::replica().set(|script| {

@@ -1,4 +1,4 @@
-//! The detachment of the standbys, cycle by cycle: a follows b, whose lock is gone. (HA-410 … HA-414, HA-424, HA-426)
+//! The detachment of the standbys, cycle by cycle: a follows b, whose lock is gone.
 
 use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, replica_at};
@@ -38,7 +38,7 @@ fn after_detaching(of_c: Heartbeat) -> Scenario {
     scene
 }
 
-/// Proves HA-410: a standby detaches unless the former primary says that it will take its lock back, or has stopped.
+/// A standby detaches unless the former primary says that it will take its lock back, or has stopped.
 #[test]
 fn a_standby_detaches_from_a_primary_that_may_run() {
     let says =
@@ -60,7 +60,7 @@ fn a_standby_detaches_from_a_primary_that_may_run() {
     assert!(came.fired("HA-411") && scene.loop_state.detach.detachment.is_none(), "{came:?}");
 }
 
-/// Proves HA-411: only voters count that have detached from this primary, and are not ahead.
+/// Only voters count that have detached from this primary, and are not ahead.
 #[test]
 fn the_race_needs_a_detached_blocking_set() {
     for (of_c, races) in [
@@ -79,7 +79,6 @@ fn the_race_needs_a_detached_blocking_set() {
     }
 }
 
-/// Proves HA-411 (the exceptions, and a `/sync` that has outlived its mode).
 #[test]
 fn a_ttl_or_an_operator_replaces_the_detachment() {
     let mut scene =
@@ -93,7 +92,7 @@ fn a_ttl_or_an_operator_replaces_the_detachment() {
     assert_eq!(scene.cycle().task, Some(Task::Promote));
 }
 
-/// Proves HA-412: a voter that has returned to the primary before the acquisition ends the attempt.
+/// A voter that has returned to the primary before the acquisition ends the attempt.
 #[test]
 fn the_detachment_is_confirmed_with_the_lock() {
     let mut scene = after_detaching(detached("b", 1, 1000)).meanwhile(like!(Acquire), |script| {
@@ -106,8 +105,8 @@ fn the_detachment_is_confirmed_with_the_lock() {
     );
 }
 
-/// Proves HA-413: the promise ends one cycle before the standby follows its former primary again, and no member follows a
-/// primary that `/sync` shows as replaced.
+/// The promise ends one cycle before the standby follows its former primary again, and no member follows a primary that
+/// `/sync` shows as replaced.
 #[test]
 fn a_detached_standby_returns_only_after_a_new_read() {
     let led_by = |scene: Scenario, name: &str| {
@@ -128,7 +127,6 @@ fn a_detached_standby_returns_only_after_a_new_read() {
     assert!(!scene.cycle().did(like!(Follow(_))));
 }
 
-/// Proves HA-414.
 #[test]
 fn a_primary_does_not_take_over_the_record_of_its_successor() {
     let later = r#"[[1,900,"","","b"]]"#;
@@ -148,7 +146,6 @@ fn a_primary_does_not_take_over_the_record_of_its_successor() {
     }
 }
 
-/// Proves HA-424.
 #[test]
 fn no_election_waits_for_a_silent_primary() {
     for (silent, has_ended) in [(Some("b".into()), true), (None, false)] {
@@ -159,7 +156,7 @@ fn no_election_waits_for_a_silent_primary() {
     }
 }
 
-/// Proves HA-862: the voter c has died with the primary.
+/// The voter c has died with the primary.
 #[test]
 fn a_silent_standby_is_waited_for_only_if_its_vote_is_needed() {
     for (quorum, is_known, has_ended) in [(0, true, true), (0, false, false), (1, true, false)] {
@@ -176,7 +173,7 @@ fn a_silent_standby_is_waited_for_only_if_its_vote_is_needed() {
     }
 }
 
-/// Proves HA-862 (the detachments): a voter that was silent counts again after the first attempts.
+/// A voter that was silent counts again after the first attempts.
 #[test]
 fn a_silent_voter_is_asked_for_its_detachment_later() {
     let mut scene = after_detaching(detached("b", 1, 1000));
@@ -185,14 +182,13 @@ fn a_silent_voter_is_asked_for_its_detachment_later() {
     assert!(scene.later(3_000).cycle().did(Acquire));
 }
 
-/// Proves HA-863.
 #[test]
 fn no_write_delays_a_detachment() {
     let mut scene = lost_primary(Heartbeat::default());
     assert!(!scene.cycle().done.publishes("role") && scene.cycle().done.publishes("role"));
 }
 
-/// Proves HA-861, with a ttl of 30 s.
+/// The ttl is 30 s.
 #[test]
 fn only_a_series_of_failovers_makes_fast_failover_rest() {
     for (what, gaps_ms, then_ms, rests) in [
@@ -222,7 +218,6 @@ fn only_a_series_of_failovers_makes_fast_failover_rest() {
     }
 }
 
-/// Proves HA-426.
 #[test]
 fn sync_is_deleted_only_after_the_lock_is_rewritten() {
     let leaving =

@@ -1,4 +1,4 @@
-//! The leader switches over to a preferred member. (HA-920 … HA-926)
+//! The leader switches over to a preferred member.
 
 use crate::rules::failback::FailbackState;
 use crate::tests::effect::*;
@@ -70,7 +70,7 @@ fn history(times: &[u64]) -> History {
     History { entries: times.iter().zip(1..).map(row).collect::<Vec<_>>().into(), readable: true }
 }
 
-/// Proves HA-920 and HA-923: the reason, the request, and the ordinary switchover that follows it.
+/// The reason, the request, and the ordinary switchover that follows it.
 #[test]
 fn the_leader_hands_over_to_a_preferred_member() {
     let (scene, came) = cycle_after(with_preferred(), 0);
@@ -91,7 +91,7 @@ fn the_leader_hands_over_to_a_preferred_member() {
     assert_eq!(candidate(without_c), Some("b".into()));
 }
 
-/// Proves HA-920, HA-921, HA-922, HA-924 and CFG-790: each of these prevents a failback, and the rule that says so.
+/// Each of these prevents a failback, and the rule that says so.
 #[test]
 fn what_prevents_a_failback() {
     let table: [(Option<&str>, WorldChange); 23] = [
@@ -149,7 +149,7 @@ fn what_prevents_a_failback() {
     }
 }
 
-/// Proves HA-920: one cycle that does not find the member healthy starts the time again, also one without the DCS.
+/// One cycle that does not find the member healthy starts the time again, also one without the DCS.
 #[test]
 fn the_time_begins_again_after_any_interruption() {
     let table: [(WorldChange, WorldChange); 3] = [
@@ -168,7 +168,7 @@ fn the_time_begins_again_after_any_interruption() {
     }
 }
 
-/// Proves HA-925: each request that leaves this member the leader doubles the time.
+/// Each request that leaves this member the leader doubles the time.
 #[test]
 fn a_refused_failback_is_repeated_ever_more_seldom() {
     let mut scene = with_preferred();
@@ -181,7 +181,7 @@ fn a_refused_failback_is_repeated_ever_more_seldom() {
     }
 }
 
-/// Proves HA-926: a pause ends the leader's own request, and not the same request of an operator afterwards.
+/// A pause ends the leader's own request, and not the same request of an operator afterwards.
 #[test]
 fn a_pause_withdraws_a_failback() {
     let scene = until_request(with_preferred()).0.set(|it| it.settings.pause = true);
@@ -192,7 +192,7 @@ fn a_pause_withdraws_a_failback() {
     assert_eq!(cycle_after(scene, 0).1.task, Some(Task::Demote(Demotion::Graceful)));
 }
 
-/// Proves HA-924 and HA-925 (the times, in seconds).
+/// The times are in seconds.
 #[test]
 fn the_time_grows_with_promotions_and_attempts() {
     let (mut settings, _) = with_preferred().facts();
@@ -222,7 +222,7 @@ fn the_time_grows_with_promotions_and_attempts() {
 /// Each leader here is new and remembers nothing, and a preferred member is always healthy. A round leaves two rows if that
 /// member fails as the primary. It leaves one if its promotion fails, or if two members prefer each other.
 ///
-/// Proves HA-924: the number of failbacks in any day is bounded, however short `failback_after` is.
+/// The number of failbacks in any day is bounded, however short `failback_after` is.
 #[test]
 fn a_preferred_member_that_always_fails_cannot_make_the_cluster_flap() {
     let (mut settings, _) = with_preferred().facts();

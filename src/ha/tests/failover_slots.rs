@@ -1,4 +1,4 @@
-//! Failover slots, which PostgreSQL itself copies to the standbys. (PG-570 … PG-574)
+//! Failover slots, which PostgreSQL itself copies to the standbys.
 
 use crate::rules::failover_slots::wanted_synchronized_slots;
 use crate::switchover::request::await_outcome;
@@ -42,7 +42,7 @@ fn strings(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-/// Proves PG-570: consumers wait for the members that may take over, and for no others.
+/// Consumers wait for the members that may take over, and for no others.
 #[test]
 fn consumers_wait_for_possible_successors() {
     type Change = fn(&mut TestWorld);
@@ -133,7 +133,7 @@ fn consumers_wait_for_possible_successors() {
     assert!(!came.did(like!(ConsumersWaitFor(_))), "without failover slots: {came:?}");
 }
 
-/// Proves PG-570 (a new voter). The cycle may never end after its write of `/sync`. (the simulator, seeds 15796, 20960)
+/// The cycle may never end after its write of `/sync`.
 #[test]
 fn consumers_wait_for_a_standby_before_it_may_take_over() {
     for mode in [SynchronousMode::Priority, SynchronousMode::Quorum] {
@@ -156,7 +156,7 @@ fn consumers_wait_for_a_standby_before_it_may_take_over() {
     }
 }
 
-/// Proves PG-570 (the first list): the slots exist and are listed before a consumer can connect.
+/// The slots exist and are listed before a consumer can connect.
 #[test]
 fn the_first_list_precedes_the_promotion() {
     let candidate = |ready: &[&str], own: Option<Slot>| {
@@ -190,7 +190,7 @@ fn the_first_list_precedes_the_promotion() {
     );
 }
 
-/// Proves PG-571 (the warning): a slot in an operator's own list that no standby uses holds up all consumers.
+/// A slot in an operator's own list that no standby uses holds up all consumers.
 #[test]
 fn a_list_of_an_operator_is_checked() {
     let came = |names: &[&str]| {
@@ -221,8 +221,8 @@ fn switchover(request: Stored<Failover>, b: &[&str], c: &[&str]) -> Scenario {
 
 const GRACEFUL: Option<Task> = Some(Task::Demote(Demotion::Graceful));
 
-/// Proves PG-572: a switchover waits until the candidate has the failover slots, but not for ever, and then
-/// names the consumers that lose their place. A manual failover does not wait.
+/// A switchover waits until the candidate has the failover slots, but not for ever, and then names the
+/// consumers that lose their place. A manual failover does not wait.
 #[test]
 fn a_switchover_waits_for_the_failover_slots() {
     let to_b = || asked(Some("a"), Some("b"), 7);
@@ -264,7 +264,7 @@ fn a_switchover_waits_for_the_failover_slots() {
     );
 }
 
-/// Proves PG-572 (the copy): a standby copies the failover slots at once while a switchover waits for them.
+/// A standby copies the failover slots at once while a switchover waits for them.
 #[test]
 fn a_standby_copies_the_slots_that_a_switchover_needs() {
     let scene = |ready: &[&str], request: Option<Stored<Failover>>| {
@@ -288,8 +288,7 @@ fn a_standby_copies_the_slots_that_a_switchover_needs() {
     assert_eq!(scene.cycle().again_at, Some(soon), "until they are ready");
 }
 
-/// Proves PG-572 (the preference): without a named candidate, the member with the most failover slots becomes
-/// it.
+/// Without a named candidate, the member with the most failover slots becomes it.
 #[test]
 fn a_switchover_prefers_the_member_with_the_slots() {
     let anywhere = || asked(Some("a"), None, 7);
@@ -303,7 +302,6 @@ fn a_switchover_prefers_the_member_with_the_slots() {
     assert!(came.task == GRACEFUL && !came.did(like!(WriteFailover(_))), "both have it: {came:?}");
 }
 
-/// Proves PG-572 (the answer to the operator) and PG-574 (the record).
 #[test]
 fn the_operator_learns_which_slots_are_lost() {
     let scene = Scenario::replica().set(|script| {

@@ -1,4 +1,4 @@
-//! Failsafe mode, decision by decision. (section 13 of docs/spec/ha-loop.md)
+//! Failsafe mode, decision by decision.
 
 use crate::lease::lease_duration_ms;
 use crate::promise::PromiseGuard;
@@ -61,7 +61,7 @@ fn is_demoted(came: &CycleOutcome) -> bool {
     matches!(came.task, Some(Task::Demote(Demotion::Offline { .. })))
 }
 
-/// Proves HA-154, HA-155, HA-156, INV-16: every entry of the map must accept.
+/// Proves INV-16: every entry of the map must accept.
 #[test]
 fn every_member_must_accept() {
     let mut scene = cut_off(12_000);
@@ -94,9 +94,8 @@ fn every_member_must_accept() {
     }
 }
 
-/// Proves HA-154 and HA-304: a server that does not answer does not use up the time that the members
-/// promised. Of a lease of 3 s, half a second remains to ask them again and to demote, however long the slots
-/// take. (the simulator, seed 6501)
+/// A server that does not answer does not use up the time that the members promised. Of a lease of 3 s, half
+/// a second remains to ask them again and to demote, however long the slots take.
 #[test]
 fn the_promise_outlives_a_frozen_server() {
     for silent_load in [false, true] {
@@ -121,7 +120,7 @@ fn the_promise_outlives_a_frozen_server() {
     }
 }
 
-/// Proves HA-156: the map itself.
+/// The map itself.
 #[test]
 fn the_members_of_the_map_are_asked() {
     let with_map = |map: &'static str| {
@@ -142,7 +141,7 @@ fn the_members_of_the_map_are_asked() {
     }
 }
 
-/// Proves HA-156: a map whose write had no answer may be in force.
+/// A map whose write had no answer may be in force.
 #[test]
 fn members_of_both_possible_maps_are_asked() {
     let mut scene = in_failsafe_mode(Scenario::leader())
@@ -157,7 +156,6 @@ fn members_of_both_possible_maps_are_asked() {
     ));
 }
 
-/// Proves HA-066 (the third write) and HA-103 (its content).
 #[test]
 fn the_leader_keeps_the_map() {
     let mut scene = in_failsafe_mode(Scenario::leader());
@@ -184,8 +182,8 @@ fn the_leader_keeps_the_map() {
     assert!(!replica.cycle().did(like!(WriteFailsafe(_))), "only the leader");
 }
 
-/// Proves HA-154 and INV-28: the promised time counts from before the calls were sent, however long the
-/// answers take, and a second acceptance extends it again.
+/// Proves INV-28: the promised time counts from before the calls were sent, however long the answers take,
+/// and a second acceptance extends it again.
 #[test]
 fn the_extension_counts_from_the_request() {
     let mut scene = cut_off(12_000).set(|script| script.failsafe_replies_take = 4_000);
@@ -198,8 +196,8 @@ fn the_extension_counts_from_the_request() {
     assert_eq!(scene.lease().until(Millis(asked + 14_000)), Some(until.plus(14_000)));
 }
 
-/// Proves HA-304 and HA-306: the members are asked so early that a refusal leaves enough time for the
-/// demotion, and no answer is waited for longer.
+/// The members are asked so early that a refusal leaves enough time for the demotion, and no answer is waited
+/// for longer.
 #[test]
 fn asking_leaves_time_to_demote() {
     let by = |ms: u64| -> Option<u64> {
@@ -219,7 +217,7 @@ fn asking_leaves_time_to_demote() {
     assert!(goes_on(&came) && came.did(like!(CallFailsafe(..))), "{came:?}");
 }
 
-/// Proves INV-16 and HA-305: an answer of the DCS takes precedence over the members' promises.
+/// Proves INV-16: an answer of the DCS takes precedence over the members' promises.
 #[test]
 fn an_answer_of_the_dcs_ends_the_promises() {
     let mut scene = cut_off(12_000);
@@ -234,8 +232,7 @@ fn an_answer_of_the_dcs_ends_the_promises() {
     assert_eq!(scene.lease().until(Millis(1_017_000)), None);
 }
 
-/// Proves HA-154 and HA-305: the DCS comes back without the leader lock, and the primary takes the lock again
-/// without a demotion.
+/// The DCS comes back without the leader lock, and the primary takes the lock again without a demotion.
 #[test]
 fn the_lock_is_acquired_again_without_a_demotion() {
     let mut scene = cut_off(12_000);
@@ -250,7 +247,7 @@ fn the_lock_is_acquired_again_without_a_demotion() {
     assert!(scene.lease().failsafe_until(Millis(1_032_000)).is_none(), "the store's word is back");
 }
 
-/// Proves HA-153: without failsafe mode, or after the end of the lease, no member is asked.
+/// Without failsafe mode, or after the end of the lease, no member is asked.
 #[test]
 fn when_no_member_is_asked() {
     let off = cut_off(12_000).set(|script| script.settings.failsafe_mode = false).cycle();
@@ -271,7 +268,7 @@ fn promised(scene: Scenario) -> Scenario {
     })
 }
 
-/// Proves HA-103, INV-15: a fresh promise makes its caller the leader of the local view.
+/// Proves INV-15: a fresh promise makes its caller the leader of the local view.
 #[test]
 fn a_member_that_promised_does_not_race() {
     let promised = || {
@@ -284,7 +281,7 @@ fn a_member_that_promised_does_not_race() {
         assert!(!came.did(Acquire) && came.task.is_none(), "{ms}: {came:?}");
         assert!(came.line.contains("following a leader (b)"), "{ms}: {came:?}");
         let left = format!("for another {} s", (31_500_u64 - ms).div_ceil(1000));
-        assert!(came.reasons.concat().contains(&left), "REST-554, {ms}: {came:?}");
+        assert!(came.reasons.concat().contains(&left), "{ms}: {came:?}");
     }
     let mut scene = promised();
     scene.cycle();
@@ -293,7 +290,7 @@ fn a_member_that_promised_does_not_race() {
     assert!(!off.did(Acquire), "promised is promised, whatever the mode is now: {off:?}");
 }
 
-/// Proves HA-103: the caller may have no member key any more. It is followed by the address in its call.
+/// The caller may have no member key any more. It is followed by the address in its call.
 #[test]
 fn the_caller_is_followed_by_the_address_in_its_call() {
     let mut scene = promised(in_failsafe_mode(Scenario::leaderless()))
@@ -308,7 +305,7 @@ fn the_caller_is_followed_by_the_address_in_its_call() {
     assert!(came.did(Follow(Some("b"))), "{came:?}");
 }
 
-/// Proves HA-103 and INV-15: a leader lock that arrives late is released, not used.
+/// Proves INV-15: a leader lock that arrives late is released, not used.
 #[test]
 fn a_late_lock_is_not_used() {
     let came = promised(in_failsafe_mode(Scenario::replica()))
@@ -317,8 +314,8 @@ fn a_late_lock_is_not_used() {
     assert!(came.did(Release) && came.task.is_none() && came.fired("HA-103"), "{came:?}");
 }
 
-/// Proves HA-157: a member promises nothing from the beginning of its election until the outcome is known.
-/// After a lost election it promises again.
+/// A member promises nothing from the beginning of its election until the outcome is known. After a lost
+/// election it promises again.
 #[test]
 fn a_race_refuses_requests() {
     let scene = |acquire: Result<(), DcsError>| {
@@ -337,8 +334,7 @@ fn a_race_refuses_requests() {
     assert!(promise_guard(&lost).accept(call("b"), 30_000, now).is_ok(), "it lost");
 }
 
-/// Proves HA-018: a leader that the DCS confirms is bound by no promise of its own. A promise to another
-/// member stays.
+/// A leader that the DCS confirms is bound by no promise of its own. A promise to another member stays.
 #[test]
 fn a_confirmed_leader_forgets_the_promise() {
     let mut leader = promised(in_failsafe_mode(Scenario::leader()));
@@ -349,7 +345,7 @@ fn a_confirmed_leader_forgets_the_promise() {
     assert!(replica.promise_guard().current_promise(Millis(1_000_001)).is_some());
 }
 
-/// Proves HA-092, INV-13.
+/// Proves INV-13.
 #[test]
 fn no_member_outside_the_map_races() {
     let with = |map: &'static str| {
@@ -368,7 +364,7 @@ fn no_member_outside_the_map_races() {
     assert!(off.later(31_600).cycle().did(Acquire));
 }
 
-/// Proves HA-092: an agent that has not read the DCS for long cannot tell when the mode was switched off.
+/// An agent that has not read the DCS for long cannot tell when the mode was switched off.
 #[test]
 fn the_map_binds_from_the_first_view_without_the_mode() {
     let without_me = r#"{"b":"http://b:8008/patroni"}"#;
@@ -390,7 +386,7 @@ fn the_map_binds_from_the_first_view_without_the_mode() {
     }
 }
 
-/// Proves HA-323: an agent that started recently does not know what it promised before the restart.
+/// An agent that started recently does not know what it promised before the restart.
 #[test]
 fn a_restarted_agent_waits_for_silent_members() {
     let silent = || {
@@ -408,7 +404,6 @@ fn a_restarted_agent_waits_for_silent_members() {
     assert!(off.later(31_500).cycle().did(Acquire));
 }
 
-/// Proves HA-993.
 #[test]
 fn a_leader_that_needs_no_promise_ends_the_wait_of_a_restarted_agent() {
     let needs_none = |scene: &Scenario| scene.lease().needs_no_promise(scene.ports().clock.now());
@@ -431,7 +426,6 @@ fn a_leader_that_needs_no_promise_ends_the_wait_of_a_restarted_agent() {
     assert!(!promised(told()).cycle().did(Acquire), "a promise of this agent still binds");
 }
 
-/// Proves HA-999.
 #[test]
 fn a_promise_ends_when_its_member_waives_it() {
     for (why, is_locked, answer, ends) in [
@@ -458,7 +452,7 @@ fn a_promise_ends_when_its_member_waives_it() {
     }
 }
 
-/// Proves HA-999 and HA-411 (the word of the former primary): after a lost lock, the server may still run.
+/// After a lost lock, the server may still run.
 #[test]
 fn only_a_release_is_a_handover() {
     let scene =
@@ -476,7 +470,6 @@ fn only_a_release_is_a_handover() {
     lose();
 }
 
-/// Proves HA-999 (the promises that stay).
 #[test]
 fn a_member_waives_only_its_own_earlier_promise() {
     let namesake = FailsafeRequest { name: "b".into(), ..call("c") };
@@ -499,8 +492,7 @@ fn a_member_waives_only_its_own_earlier_promise() {
     }
 }
 
-/// Proves HA-323 with HA-075: an operator's request does not cancel a promise from before the restart either.
-/// (the simulator found two writers, seed 3403)
+/// An operator's request does not cancel a promise from before the restart either.
 #[test]
 fn a_restarted_candidate_waits_too() {
     let asked = |leader: Option<&str>, candidate: Option<&str>| {
@@ -529,8 +521,7 @@ fn a_restarted_candidate_waits_too() {
     assert!(!came.did(Acquire), "b goes on as a primary: {came:?}");
 }
 
-/// Proves HA-157: a former leader that starts as a standby may promise again. While it may still accept
-/// writes it does not. (the simulator, seed 4119)
+/// A former leader that starts as a standby may promise again. While it may still accept writes it does not.
 #[test]
 fn a_former_leader_promises_as_soon_as_it_cannot_write() {
     for (kind, promises) in
@@ -546,7 +537,7 @@ fn a_former_leader_promises_as_soon_as_it_cannot_write() {
     }
 }
 
-/// Proves HA-152: a replica keeps its stream, and its slots follow the caller's.
+/// A replica keeps its stream, and its slots follow the caller's.
 #[test]
 fn a_replica_without_the_dcs() {
     let mut scene = promised(in_failsafe_mode(Scenario::replica())).set(|script| {
@@ -561,7 +552,7 @@ fn a_replica_without_the_dcs() {
     assert!(!off.cycle().did(like!(SetSlots(_))), "only in failsafe mode");
 }
 
-/// Proves HA-043 with HA-103: a crashed primary does not start as one after it gave a promise.
+/// A crashed primary does not start as one after it gave a promise.
 #[test]
 fn a_promise_forbids_a_start_as_primary() {
     let came = promised(in_failsafe_mode(Scenario::crashed_leader())).cycle();
@@ -620,9 +611,8 @@ fn a_short_outage_costs_nothing_within_the_lease() {
     }
 }
 
-/// Proves HA-154 with HA-163: a restart that takes longer than the lease continues because the members
-/// promised. It ends with the lease if one of them refuses. (the simulator, seed 4144) Proves INV-31 for the
-/// end.
+/// A restart that takes longer than the lease continues because the members promised. It ends with the lease
+/// if one of them refuses. Proves INV-31 for the end.
 #[test]
 fn a_restart_continues_by_the_members_promises() {
     let restarting = |ms: u64, primary: bool| {
@@ -642,7 +632,7 @@ fn a_restart_continues_by_the_members_promises() {
     assert!(!came.did(Cancel) && came.again_at.is_some(), "there is time left: {came:?}");
     let came = scene.later(4_000).cycle();
     assert!(came.fired("HA-163") && came.did(Cancel), "{came:?}");
-    // The lease is valid and only unconfirmed, so no row may be lost. (INV-31; seeds 3259, 6583)
+    // The lease is valid and only unconfirmed, so no row may be lost. (INV-31)
     assert!(came.did(like!(Stop(Fast, _))) && !came.did(like!(Stop(Immediate, _))), "{came:?}");
     let came = restarting(29_000, true).set(refuses).cycle();
     assert!(came.did(Cancel) && came.did(like!(Stop(Immediate, _))), "the lease is over: {came:?}");
@@ -652,8 +642,8 @@ fn a_restart_continues_by_the_members_promises() {
     );
 }
 
-/// Proves HA-156 and PG-264: during a DCS outage, the slot of a member that streams from another standby
-/// moves with the position in the member's answers, not with its old member record.
+/// During a DCS outage, the slot of a member that streams from another standby moves with the position in the
+/// member's answers, not with its old member record.
 #[test]
 fn slots_move_with_the_answers() {
     let mut scene = cut_off(12_000).set(|script| script.settings.use_slots = true);

@@ -1,4 +1,4 @@
-//! What a member finds against itself, and what the others make of it. (HA-970, HA-972)
+//! What a member finds against itself, and what the others make of it.
 
 use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, replica_at};
@@ -19,7 +19,6 @@ fn race_with(c: PeerStatus) -> Scenario {
     })
 }
 
-/// Proves HA-970, HA-790 (the record).
 #[test]
 fn the_others_wait_for_a_member_only_if_it_would_lead() {
     type Fault = fn(&mut TestWorld);
@@ -48,7 +47,6 @@ fn the_others_wait_for_a_member_only_if_it_would_lead() {
     }
 }
 
-/// Proves HA-972 (the time limit).
 #[test]
 fn an_unfit_member_is_better_than_none() {
     let mut scene = race_with(replica_at(1000))
@@ -59,7 +57,6 @@ fn an_unfit_member_is_better_than_none() {
     assert!(came.did(Acquire), "c had its time: {came:?}");
 }
 
-/// Proves HA-975 (the election).
 #[test]
 fn only_an_operator_promotes_a_member_with_another_collation() {
     for (request, leads) in
@@ -77,7 +74,6 @@ fn only_an_operator_promotes_a_member_with_another_collation() {
     }
 }
 
-/// Proves HA-803.
 #[test]
 fn a_second_cycle_must_confirm_a_loss_of_wal() {
     let mut scene = Scenario::leaderless().set(|it| {

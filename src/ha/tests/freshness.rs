@@ -1,5 +1,5 @@
 //! The world may change while a cycle waits for an answer, so no irreversible step is taken on an old
-//! observation. (HA-325) A leader lock that is not wanted any more is released. (HA-326)
+//! observation. A leader lock that is not wanted any more is released.
 
 use crate::loop_state::rewind::RewindState;
 use crate::tests::effect::*;
@@ -111,7 +111,7 @@ fn has_data(script: &mut TestWorld) {
     script.pg.data_dir = DataDirContent::Present;
 }
 
-/// Proves HA-304: the question to the candidates of a switchover ends when the demotion is due. (the simulator, seed 1243)
+/// The question to the candidates of a switchover ends when the demotion is due.
 #[test]
 fn a_silent_candidate_does_not_use_up_the_lease() {
     let scene = asked_to_switch().set(|script| {
@@ -124,9 +124,8 @@ fn a_silent_candidate_does_not_use_up_the_lease() {
     assert_eq!(scene.lease_left(), Some(5_000));
 }
 
-/// Proves HA-325: each of these steps waits for something before it. If the observation is still young, the
-/// step is taken at once. If it is old, the state is observed again, and a changed state is left to the next
-/// cycle.
+/// Each of these steps waits for something before it. If the observation is still young, the step is taken at
+/// once. If it is old, the state is observed again, and a changed state is left to the next cycle.
 #[test]
 fn irreversible_steps_need_a_recent_observation() {
     type Change = fn(&mut TestWorld);
@@ -179,7 +178,6 @@ fn irreversible_steps_need_a_recent_observation() {
     }
 }
 
-/// Proves HA-325 (the removal of data).
 #[test]
 fn removing_data_needs_a_recent_observation() {
     let slow = || reinitializes().takes(like!(AskHistory(_)), OLD_AGE_MS);
@@ -194,8 +192,8 @@ fn removing_data_needs_a_recent_observation() {
     assert!(came.task.is_none() && came.fired("HA-325"), "{came:?}");
 }
 
-/// Proves HA-325 (the election): a member does not request the leader lock by a state of PostgreSQL from
-/// before a slow answer of the DCS. A DCS that cannot be read again is no reason to act.
+/// A member does not request the leader lock by a state of PostgreSQL from before a slow answer of the DCS. A
+/// DCS that cannot be read again is no reason to act.
 #[test]
 fn acquiring_the_lock_needs_a_recent_observation() {
     let slow = |change: fn(&mut TestWorld)| {
@@ -226,8 +224,7 @@ fn acquiring_the_lock_needs_a_recent_observation() {
     assert!(!came.did(Acquire) && came.fired("HA-325"), "{came:?}");
 }
 
-/// Proves HA-325 and INV-12: a primary that stood still while it acquired the lock leaves `/sync` to a later leader. (the
-/// simulator, seed 44222)
+/// Proves INV-12: a primary that stood still while it acquired the lock leaves `/sync` to a later leader.
 #[test]
 fn a_primary_does_not_act_on_a_lock_that_has_ended_since_it_was_acquired() {
     let has_successor: fn(&mut TestWorld) =
@@ -248,7 +245,7 @@ fn a_primary_does_not_act_on_a_lock_that_has_ended_since_it_was_acquired() {
     }
 }
 
-/// Proves HA-325: the lock of a dead PostgreSQL is released only while PostgreSQL is dead. (INV-23)
+/// The lock of a dead PostgreSQL is released only while PostgreSQL is dead. (INV-23)
 #[test]
 fn releasing_the_lock_needs_a_recent_observation() {
     let slow = |change: fn(&mut TestWorld)| {
@@ -265,8 +262,7 @@ fn releasing_the_lock_needs_a_recent_observation() {
     assert!(!came.did(Release) && came.fired("HA-325"), "{came:?}");
 }
 
-/// Proves HA-325: an operator's restart of a primary in pause is not done if there is another leader
-/// meanwhile.
+/// An operator's restart of a primary in pause is not done if there is another leader meanwhile.
 #[test]
 fn a_restart_needs_a_recent_observation() {
     let command = MemberCommand::Restart(RestartConditions::default());
@@ -285,7 +281,7 @@ fn a_restart_needs_a_recent_observation() {
     assert!(came.task.is_none() && came.fired("HA-325"), "{came:?}");
 }
 
-/// Proves HA-325 and HA-305: a lease that ended while the cycle waited is not renewed.
+/// A lease that ended while the cycle waited is not renewed.
 #[test]
 fn a_lease_that_ran_out_is_not_renewed() {
     let mut scene = Scenario::crashed_leader().later(22_000).set(|script| {
@@ -296,8 +292,8 @@ fn a_lease_that_ran_out_is_not_renewed() {
     assert!(!came.did(Renew) && kind(&came) != Some(TaskKind::StartAsPrimary), "{came:?}");
 }
 
-/// Proves HA-326: a leader lock that a delayed request brings back after its release is released again. Not
-/// by a primary, and not by a member that has requested the lock since.
+/// A leader lock that a delayed request brings back after its release is released again. Not by a primary,
+/// and not by a member that has requested the lock since.
 #[test]
 fn a_lock_that_comes_back_late_is_released() {
     let given_up = || {
@@ -342,7 +338,7 @@ fn a_lock_that_comes_back_late_is_released() {
     assert!(!came.fired("HA-326") && came.did(Renew), "{came:?}");
 }
 
-/// Proves HA-304 and INV-5: a step of a cycle that begins before the guard's deadline also ends before it.
+/// Proves INV-5: a step of a cycle that begins before the guard's deadline also ends before it.
 #[test]
 fn late_steps_end_before_the_guard_acts() {
     for ttl in [3, 5, 30] {
@@ -364,8 +360,8 @@ fn late_steps_end_before_the_guard_acts() {
     }
 }
 
-/// Proves HA-304 and INV-5: the guard keeps its deadline when the lock is lost, and so does a primary that asks for the
-/// lock again. (the simulator, seed 87083)
+/// Proves INV-5: the guard keeps its deadline when the lock is lost, and so does a primary that asks for the lock
+/// again.
 #[test]
 fn a_primary_that_lost_its_lock_asks_for_it_only_until_its_guard_would_act() {
     for (before_ms, acquires) in [(2_000, true), (1, true), (0, false)] {
@@ -394,7 +390,7 @@ fn a_primary_that_lost_its_lock_asks_for_it_only_until_its_guard_would_act() {
     assert_eq!(scene.lease().guarded_until(scene.now()), None, "a standby has no such limit");
 }
 
-/// Proves HA-387: a promotion that ends while the members are asked is not given up. (the simulator, seed 35615)
+/// A promotion that ends while the members are asked is not given up.
 #[test]
 fn a_late_promotion_is_not_stopped_after_its_end() {
     let overdue = || {
@@ -418,7 +414,7 @@ fn a_late_promotion_is_not_stopped_after_its_end() {
     assert_eq!(scene.cycle().task, None);
 }
 
-/// Proves HA-314 with HA-325: a disk that has returned during a slow cycle costs no primary. (the simulator, seed 54220)
+/// A disk that has returned during a slow cycle costs no primary.
 #[test]
 fn a_disk_is_not_judged_by_an_old_observation() {
     let slow = || {

@@ -1,4 +1,4 @@
-//! The gate before a primary, and the data that a member keeps. (HA-371 … HA-374, HA-378, HA-382)
+//! The gate before a primary, and the data that a member keeps.
 
 use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, down, replica_at, running};
@@ -21,7 +21,6 @@ fn answers(status: PeerStatus) -> impl FnOnce(&mut TestWorld) {
     |script| drop(script.probes.insert("c", status))
 }
 
-/// Proves HA-373.
 #[test]
 fn a_crashed_primary_starts_only_with_all_its_wal() {
     let far = PeerStatus { is_diverged: true, ..replica_at(5000) };
@@ -42,7 +41,7 @@ fn a_crashed_primary_starts_only_with_all_its_wal() {
     }
 }
 
-/// Proves HA-983: only the clean stop of a handover that has just failed spares the wait for the other members.
+/// Only the clean stop of a handover that has just failed spares the wait for the other members.
 #[test]
 fn a_leader_that_has_kept_its_lock_starts_without_asking() {
     for (role, state, has_failed, asks) in [
@@ -63,7 +62,7 @@ fn a_leader_that_has_kept_its_lock_starts_without_asking() {
     }
 }
 
-/// Proves HA-371, HA-373: the member that showed the loss may go away, and only an operator ends the wait.
+/// The member that showed the loss may go away, and only an operator ends the wait.
 #[test]
 fn a_primary_that_lost_wal_stays_down_until_it_is_named() {
     let mut scene = crashed_at(1000, 1000).set(answers(replica_at(1001)));
@@ -81,8 +80,7 @@ fn a_primary_that_lost_wal_stays_down_until_it_is_named() {
     assert_eq!(scene.cycle().task, Some(Task::SingleUser));
 }
 
-/// Proves HA-373: the standby may be a copy that was promoted by hand, and did not know that yet. (the simulator, seed
-/// 3000004592)
+/// The standby may be a copy that was promoted by hand, and did not know that yet.
 #[test]
 fn a_standby_that_has_diverged_takes_its_evidence_back() {
     let diverged = PeerStatus { is_diverged: true, ..replica_at(5000) };
@@ -107,7 +105,6 @@ fn a_standby_that_has_diverged_takes_its_evidence_back() {
     }
 }
 
-/// Proves HA-372, HA-374.
 #[test]
 fn a_lock_that_was_found_needs_the_word_of_the_members() {
     let found = |status| {
@@ -131,7 +128,6 @@ fn a_lock_that_was_found_needs_the_word_of_the_members() {
     }
 }
 
-/// Proves HA-371.
 #[test]
 fn a_member_that_began_a_later_timeline_does_not_run_without_it() {
     let race = |began: &str| {
@@ -150,8 +146,7 @@ fn a_member_that_began_a_later_timeline_does_not_run_without_it() {
     assert!(came.fired("HA-371") && !came.did(Acquire), "{came:?}");
 }
 
-/// Proves HA-382: a deposed primary that held the lock again for a moment does not bar the last leader. (The simulator,
-/// seed 5925)
+/// A deposed primary that held the lock again for a moment does not bar the last leader.
 #[test]
 fn the_last_leader_of_the_records_may_lead_although_it_has_diverged() {
     for (began, leads) in [("a", true), ("b", false)] {
@@ -173,7 +168,6 @@ fn the_last_leader_of_the_records_may_lead_although_it_has_diverged() {
     }
 }
 
-/// Proves HA-378.
 #[test]
 fn a_copy_waits_for_the_promotion() {
     for (role, copies) in [("replica", false), ("promoted", false), ("primary", true)] {

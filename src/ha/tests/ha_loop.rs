@@ -1,4 +1,4 @@
-//! The HA loop around a cycle, and the time limit of a cycle. (sections 2, 3 and 13 of docs/spec/ha-loop.md)
+//! The HA loop around a cycle, and the time limit of a cycle.
 
 use crate::cycle::perform::Outcome;
 use crate::events::Events;
@@ -12,8 +12,8 @@ use hathi_model::event::{Event, LoopExit};
 use hathi_model::observation::ServerStatus;
 use hathi_model::peers::PeerStatus;
 
-/// Proves HA-304 (the time limit of a cycle): the steps of a leader's cycle add up. The rest of the lease is
-/// for the members' promise or the demotion, and no further step begins.
+/// The steps of a leader's cycle add up. The rest of the lease is for the members' promise or the demotion,
+/// and no further step begins.
 #[test]
 fn a_cycle_ends_when_its_time_is_up() {
     // The lease is trusted for 28.5 s. The demotion needs the last 5, and asking the members 5 more.
@@ -52,8 +52,8 @@ fn a_cycle_ends_when_its_time_is_up() {
     assert!(replica.cycle().did(like!(WriteMember(_))));
 }
 
-/// Proves HA-022: the next cycle begins `loop_wait` after the begin of the last one. It begins earlier if a
-/// rule or the lease requires it, at once if the cycle took longer, and never in a tight loop.
+/// The next cycle begins `loop_wait` after the begin of the last one. It begins earlier if a rule or the
+/// lease requires it, at once if the cycle took longer, and never in a tight loop.
 #[test]
 fn the_start_of_the_next_cycle() {
     let now = Millis(1_000_000);
@@ -72,8 +72,8 @@ fn the_start_of_the_next_cycle() {
     assert_eq!(after(&leader, 1_000_000, None), 23_500);
 }
 
-/// Proves HA-020: whatever a port answers, the loop continues and demotes no primary. Only an error that an
-/// operator must mend ends the loop: PostgreSQL is stopped and the leader lock released on the way out.
+/// Whatever a port answers, the loop continues and demotes no primary. Only an error that an operator must
+/// mend ends the loop: PostgreSQL is stopped and the leader lock released on the way out.
 #[test]
 fn what_ends_the_loop() {
     let bad_day = |script: &mut TestWorld| {
@@ -96,7 +96,7 @@ fn what_ends_the_loop() {
     assert!(matches!(exit, Some(LoopExit::Fatal(_))), "{exit:?}");
     let done = foreign.done();
     assert!(done.has_in_order(&[like!(Stop(Fast, _)), like!(Release)]), "{done:?}");
-    // SIGTERM ends it the same way. (HA-140)
+    // SIGTERM ends it the same way.
     let leader = Scenario::leader();
     let (events, queue) = Events::new();
     events.post(Event::Shutdown);
@@ -106,7 +106,7 @@ fn what_ends_the_loop() {
     assert_eq!(exit, Some(LoopExit::Stopped));
 }
 
-/// Proves HA-102: the member record between the acquisition of the lock and the end of recovery.
+/// The member record between the acquisition of the lock and the end of recovery.
 #[test]
 fn the_record_of_a_promotion() {
     let promoting = |role: Role, server: ServerStatus| {
@@ -130,7 +130,7 @@ fn the_record_of_a_promotion() {
     assert!(after.contains(r#""checkpoint_after_promote":false"#), "{after}");
 }
 
-/// Proves HA-311: the first answer that decides ends the election. No further answer is waited for.
+/// The first answer that decides ends the election. No further answer is waited for.
 #[test]
 fn the_race_ends_with_the_first_answer_that_decides() {
     let silent = |script: &mut TestWorld| {
@@ -154,7 +154,7 @@ fn the_race_ends_with_the_first_answer_that_decides() {
     assert!(gone.cycle_at_once().expect("at once").did(Acquire));
 }
 
-/// Proves HA-003: the next cycle uses nothing of the last observation of PostgreSQL.
+/// The next cycle uses nothing of the last observation of PostgreSQL.
 #[test]
 fn every_cycle_observes_again() {
     let mut scene = Scenario::replica();
@@ -167,9 +167,9 @@ fn every_cycle_observes_again() {
     assert!(scene.cycle().fired("HA-065"), "and now it is a primary");
 }
 
-/// Proves HA-125 and HA-316 (a remedy that does not help): a setting may be overridden (`ALTER SYSTEM`, on
-/// PostgreSQL 13). Then a standby is restarted twice for it, and after that ever more rarely. The same holds
-/// for a copy whose WAL is gone again before it is complete. An operator's command does not wait.
+/// A setting may be overridden (`ALTER SYSTEM`, on PostgreSQL 13). Then a standby is restarted twice for it,
+/// and after that ever more rarely. The same holds for a copy whose WAL is gone again before it is complete.
+/// An operator's command does not wait.
 #[test]
 fn useless_repetitions_become_rare() {
     use hathi_model::task::{ReinitReason, Task};
@@ -210,7 +210,7 @@ fn useless_repetitions_become_rare() {
     }
 }
 
-/// Proves HA-317: the member stays in the DCS while each new copy fails.
+/// The member stays in the DCS while each new copy fails.
 #[test]
 fn the_record_is_written_while_a_task_is_held_back() {
     let scene = Scenario::replica().set(|script| {

@@ -1,5 +1,4 @@
 //! Handovers: what routers and operators are told before, during and after a planned change of the leader.
-//! (REST-500 … REST-508, CFG-499)
 
 use crate::loop_state::LoopState;
 use crate::shutdown;
@@ -45,8 +44,7 @@ fn asked_leader(change: impl FnOnce(&mut TestWorld)) -> Scenario {
 const STEPS: Pattern =
     like!(PrepareStop(_) | Announce(..) | AnnounceNothing | WaitForRouters(_) | Stop(..) | Release);
 
-/// Proves REST-500, REST-503 (the order): PostgreSQL is prepared first, then the routers are told and waited for,
-/// and only then it stops.
+/// PostgreSQL is prepared first, then the routers are told and waited for, and only then it stops.
 #[test]
 fn routers_are_told_before_the_stop() {
     let steps = |change: fn(&mut TestWorld)| {
@@ -67,8 +65,7 @@ fn routers_are_told_before_the_stop() {
     assert_eq!(steps(only_b), all(Some("b")), "no other member may lead");
 }
 
-/// Proves REST-503 (when a handover waits), CFG-499: never in a failover, in a pause, in a standby cluster, or if the
-/// cluster does not ask for it.
+/// No handover waits in a failover, in a pause, in a standby cluster, or if the cluster does not ask for it.
 #[test]
 fn when_a_handover_waits() {
     let waits = |change: fn(&mut TestWorld)| {
@@ -94,7 +91,7 @@ fn when_a_handover_waits() {
     }
 }
 
-/// Proves REST-503 (the lease): the wait ends while there is time for a fast stop.
+/// The wait ends while there is time for a fast stop.
 #[test]
 fn the_wait_never_costs_the_lease() {
     let scene = |later_ms: u64| {
@@ -112,7 +109,7 @@ fn the_wait_never_costs_the_lease() {
     }
 }
 
-/// Proves REST-503 (the lease): a long checkpoint does not use up the time for a fast stop, if the DCS does not answer.
+/// A long checkpoint does not use up the time for a fast stop, if the DCS does not answer.
 #[test]
 fn a_long_checkpoint_never_costs_the_lease() {
     let scene = asked_leader(|script| {
@@ -127,8 +124,7 @@ fn a_long_checkpoint_never_costs_the_lease() {
     assert_eq!(scene.now().since(began), 23_500, "5 s of the lease are left");
 }
 
-/// Proves REST-503 (the successor): if no member can take over any more when the preparation is done, PostgreSQL
-/// goes on.
+/// If no member can take over any more when the preparation is done, PostgreSQL goes on.
 #[test]
 fn a_handover_without_a_successor_is_given_up() {
     for (wait_ms, given_up) in [(2_000, true), (900, false)] {
@@ -143,9 +139,8 @@ fn a_handover_without_a_successor_is_given_up() {
     }
 }
 
-/// Proves PG-049 (SIGTERM on a leader with other members), REST-503: the planned end of the agent is announced as a
-/// switchover is. There is no checkpoint before it: the standbys may be stopped at the same moment, and would lack what
-/// clients write meanwhile.
+/// The planned end of the agent is announced as a switchover is. There is no checkpoint before it: the standbys may be
+/// stopped at the same moment, and would lack what clients write meanwhile.
 #[test]
 fn the_end_of_a_leaders_agent_is_announced() {
     let scene = asked_leader(|script| script.view.failover = None);
@@ -170,7 +165,6 @@ fn worker(change: impl FnOnce(&mut TestWorld)) -> Scenario {
     })
 }
 
-/// Proves REST-831 (which stops wait).
 #[test]
 fn only_a_planned_stop_waits_for_the_coordinator() {
     let waits = |task: Task, change: fn(&mut TestWorld)| {
@@ -198,7 +192,6 @@ fn only_a_planned_stop_waits_for_the_coordinator() {
     }
 }
 
-/// Proves REST-831 (the lease).
 #[test]
 fn a_silent_coordinator_never_costs_the_lease() {
     let mut scene = worker(|script| {
@@ -240,7 +233,7 @@ fn handed_over(view: &mut ClusterView, first: Option<HandoverPart>, second: Opti
     view.members[1].data.handover = second;
 }
 
-/// Proves REST-504: both members' parts make the whole, if they belong together.
+/// Both members' parts make the whole, if they belong together.
 #[test]
 fn the_parts_of_a_handover_belong_together() {
     let of = |first: Option<HandoverPart>, second: Option<HandoverPart>| {
@@ -260,7 +253,7 @@ fn the_parts_of_a_handover_belong_together() {
     assert_eq!(of(Some(unfinished), Some(second_part(7))), None);
 }
 
-/// Proves REST-504 (the old leader's part): the member record has it while the task runs.
+/// The member record has it while the task runs.
 #[test]
 fn the_old_leader_measures_its_part() {
     let scene = asked_leader(|script| {
@@ -280,8 +273,8 @@ fn the_old_leader_measures_its_part() {
     assert!(record.is_some_and(|record| record.contains(r#""lock_released":5"#)));
 }
 
-/// Proves REST-504 (the next leader's part), REST-508: a new primary is shown before the next cycle writes anything,
-/// and its promotion is measured from the moment at which it found the lock free.
+/// A new primary is shown before the next cycle writes anything, and its promotion is measured from the moment at
+/// which it found the lock free.
 #[test]
 fn the_next_leader_measures_its_part() {
     let mut scene = Scenario::leaderless().set(|script| {
@@ -314,8 +307,8 @@ fn the_next_leader_measures_its_part() {
     );
 }
 
-/// Proves REST-505: the answer to the operator comes when the next leader accepts writes, with the times. It does not
-/// wait for members that publish none.
+/// The answer to the operator comes when the next leader accepts writes, with the times. It does not wait for members
+/// that publish none.
 #[test]
 fn the_answer_comes_when_writes_are_accepted() {
     let asks = SwitchoverRequest {
@@ -359,7 +352,7 @@ fn the_answer_comes_when_writes_are_accepted() {
     assert_eq!(answer(slow), (None, 3_000), "a script delays the promotion");
 }
 
-/// Proves REST-505: a promotion is no success as long as commits wait for a standby.
+/// A promotion is no success as long as commits wait for a standby.
 #[test]
 fn a_primary_whose_commits_wait_is_no_success() {
     let asks = SwitchoverRequest {
@@ -380,7 +373,7 @@ fn a_primary_whose_commits_wait_is_no_success() {
     }
 }
 
-/// Proves REST-640: only the old leader's own record makes a new leader the success of a switchover.
+/// Only the old leader's own record makes a new leader the success of a switchover.
 #[test]
 fn a_crash_during_a_switchover_is_a_failover() {
     fn of_hathi(view: &mut ClusterView, part: Option<HandoverPart>) {

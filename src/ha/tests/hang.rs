@@ -1,4 +1,4 @@
-//! A leader whose PostgreSQL hangs, and a restart that must not be given up. (HA-470 … HA-473)
+//! A leader whose PostgreSQL hangs, and a restart that must not be given up.
 
 use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, control, running_task};
@@ -28,7 +28,7 @@ fn during(scene: Scenario, kind: TaskKind, for_ms: u64) -> Scenario {
     scene.remember(|state| state.task = Some(running_task("a stop", kind, since)))
 }
 
-/// Proves HA-470. The ttl is 30 s.
+/// The ttl is 30 s.
 #[test]
 fn a_silent_primary_is_replaced_after_the_limit() {
     for (silent_ms, timeout, pause, is_replaced) in [
@@ -50,7 +50,7 @@ fn a_silent_primary_is_replaced_after_the_limit() {
     assert_eq!(scene.cycle().again_at, Some(scene.now().plus(1_000)));
 }
 
-/// Proves HA-470: without a successor the server is ended once, and the member keeps the lock.
+/// Without a successor the server is ended once, and the member keeps the lock.
 #[test]
 fn a_hung_primary_without_a_successor_is_ended_once() {
     let mut scene = silent_for(30_000, 0).set(|script| script.probes.clear());
@@ -62,7 +62,7 @@ fn a_hung_primary_without_a_successor_is_ended_once() {
     assert!(!scene.cycle().did(like!(Stop(..))));
 }
 
-/// Proves HA-470 and PG-876: the lock is released when the server is gone or killed, and not before.
+/// The lock is released when the server is gone or killed, and not before.
 #[test]
 fn the_lock_is_released_only_after_the_kill() {
     let failed = || StopProgress::Failed("no permission".into());
@@ -79,7 +79,6 @@ fn the_lock_is_released_only_after_the_kill() {
     }
 }
 
-/// Proves HA-471.
 #[test]
 fn a_planned_stop_does_not_wait_for_a_hung_server() {
     let restart = TaskKind::Restart { primary: true };
@@ -123,7 +122,6 @@ fn a_planned_stop_does_not_wait_for_a_hung_server() {
     assert!(!came.did(like!(Stop(Immediate, _))), "the candidate does not answer: {came:?}");
 }
 
-/// Proves HA-472.
 #[test]
 fn a_failover_has_limits_and_a_switchover_needs_an_answer() {
     let (outcome, done) =
@@ -136,7 +134,7 @@ fn a_failover_has_limits_and_a_switchover_needs_an_answer() {
     assert!(came.task.is_none() && came.fired("HA-472"), "{came:?}");
 }
 
-/// Proves HA-473: a standby that comes up during a restart in place does not end it.
+/// A standby that comes up during a restart in place does not end it.
 #[test]
 fn a_restart_that_has_succeeded_is_not_given_up() {
     let mut probes = Default::default();

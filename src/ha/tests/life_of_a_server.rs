@@ -1,5 +1,4 @@
-//! What the HA loop asks of one PostgreSQL server: start, stop, promotion, bootstrap and rewind, as
-//! docs/spec/postgres.md has it.
+//! What the HA loop asks of one PostgreSQL server: start, stop, promotion, bootstrap and rewind.
 
 use crate::loop_state::LoopState;
 use crate::loop_state::rewind::RewindState;
@@ -22,8 +21,8 @@ fn upstream(name: &str) -> Upstream {
     Upstream { name: name.into(), conn_url, remote: false, alias: false, lacks_slot: false }
 }
 
-/// Proves PG-354 and HA-013 (a running server), INV-23: a server whose data directory vanished can still be
-/// written to, through its open files. It is stopped before another member can lead.
+/// Proves INV-23: a server whose data directory vanished can still be written to, through its open files. It
+/// is stopped before another member can lead.
 #[test]
 fn a_server_without_its_data_is_stopped_first() {
     for content in
@@ -41,7 +40,7 @@ fn a_server_without_its_data_is_stopped_first() {
     }
 }
 
-/// Proves PG-026 (the limits of the HA loop): `primary_start_timeout`, unless the request has one.
+/// The limit is `primary_start_timeout`, unless the request has one.
 #[test]
 fn a_start_has_a_time_limit() {
     let seven = |scene: Scenario| scene.set(|script| script.settings.primary_start_timeout = 7);
@@ -57,7 +56,7 @@ fn a_start_has_a_time_limit() {
     }
 }
 
-/// Proves PG-130: the states in which a crashed primary that owns the leader lock starts in place.
+/// The states in which a crashed primary that owns the leader lock starts in place.
 #[test]
 fn which_crashed_primaries_start_in_place() {
     let starts = |came: &CycleOutcome| matches!(came.task, Some(Task::StartAsPrimary { .. }));
@@ -83,8 +82,8 @@ fn which_crashed_primaries_start_in_place() {
     assert!(!starts(&came), "no time for a start: {came:?}");
 }
 
-/// Proves PG-049: how each cause stops PostgreSQL, and whether a checkpoint comes before it. (The restart for
-/// copied slots is that of `restart_with_slots`.)
+/// How each cause stops PostgreSQL, and whether a checkpoint comes before it. (The restart for copied slots
+/// is that of `restart_with_slots`.)
 #[test]
 fn every_cause_has_its_way_to_stop() {
     let source = || upstream("b");
@@ -132,7 +131,7 @@ fn every_cause_has_its_way_to_stop() {
     }
 }
 
-/// Proves PG-049 (SIGTERM) and PG-092 (the end of the agent): the running task is cancelled first.
+/// The running task is cancelled first.
 #[test]
 fn the_end_of_the_agent() {
     let scene = Scenario::leader();
@@ -147,7 +146,7 @@ fn the_end_of_the_agent() {
     assert!(scene.done().has_in_order(&[like!(Cancel), like!(Stop(Fast, _)), like!(Release)]));
 }
 
-/// Proves HA-140 (a pause that has begun or ended since the last cycle).
+/// The pause may have begun or ended since the last cycle.
 #[test]
 fn the_end_of_the_agent_follows_the_stored_pause() {
     for (is_applied, stored, is_readable, stops) in [
@@ -174,8 +173,8 @@ fn the_end_of_the_agent_follows_the_stored_pause() {
     }
 }
 
-/// Proves PG-065: a new primary makes a checkpoint unless its control file is on the new timeline already, and
-/// says so until that is done.
+/// A new primary makes a checkpoint unless its control file is on the new timeline already, and says so until
+/// that is done.
 #[test]
 fn a_promotion_ends_with_a_checkpoint() {
     for (of_control_file, is_due) in [(1, true), (2, false)] {
@@ -192,8 +191,7 @@ fn a_promotion_ends_with_a_checkpoint() {
     }
 }
 
-/// Proves HA-031, PG-112: what a new cluster needs, with the leader lock last, and nothing of it without a required
-/// watchdog.
+/// What a new cluster needs, with the leader lock last, and nothing of it without a required watchdog.
 #[test]
 fn a_new_cluster_is_written_to_the_dcs() {
     let new = || {
@@ -215,7 +213,7 @@ fn a_new_cluster_is_written_to_the_dcs() {
     assert!(done.has_in_order(&steps), "{done:?}");
 }
 
-/// Proves PG-129: the leader sees the record of a new member, and makes its slot, before the copy begins.
+/// The leader sees the record of a new member, and makes its slot, before the copy begins.
 #[test]
 fn a_member_is_known_before_it_is_copied() {
     let task = Task::Clone { source: upstream("c"), follow: upstream("b") };
@@ -229,7 +227,7 @@ fn a_member_is_known_before_it_is_copied() {
     assert!(done.has_in_order(&steps), "{done:?}");
 }
 
-/// Proves PG-142 (when a state leads to a new check, and which ones mean that pg_rewind ran).
+/// Some states lead to a new check, and some mean that pg_rewind ran.
 #[test]
 fn the_states_of_a_rewind() {
     use RewindState::{Check, Failed, Needed, NotNeeded, OtherHistory, Succeeded, Unchecked};
@@ -248,8 +246,8 @@ fn the_states_of_a_rewind() {
     }
 }
 
-/// Proves PG-160, HA-386: after two rounds of failed rewinds the data is copied again if that is configured, and otherwise
-/// the server starts all the same. After a pause the rewind is considered again.
+/// After two rounds of failed rewinds the data is copied again if that is configured, and otherwise the server starts
+/// all the same. After a pause the rewind is considered again.
 #[test]
 fn after_a_failed_rewind() {
     let came = |on_failure: bool, on_divergence: bool, rounds: u32, ago_ms: u64| {
@@ -279,7 +277,7 @@ fn after_a_failed_rewind() {
     assert!(came(false, false, 1, 20_000).did(AskHistory("b")));
 }
 
-/// Proves HA-880 and HA-881: a standby waits for the promotion in the one check of its cycle, and follows only a primary.
+/// A standby waits for the promotion in the one check of its cycle, and follows only a primary.
 #[test]
 fn a_standby_follows_in_the_cycle_that_sees_the_promotion() {
     for (state, is_promoted) in [
@@ -309,7 +307,6 @@ fn a_standby_follows_in_the_cycle_that_sees_the_promotion() {
     assert!(came.did(AskHistory("b")) && !came.did(AwaitPromotion("b")), "it starts: {came:?}");
 }
 
-/// Proves HA-880 (the position after the wait).
 #[test]
 fn a_replay_that_passes_the_switch_during_the_wait_has_diverged() {
     let scene = Scenario::replica().set(|script| {
@@ -326,7 +323,7 @@ fn a_replay_that_passes_the_switch_during_the_wait_has_diverged() {
     assert!(came.reasons.iter().any(|why| why.contains("I replayed past")), "{came:?}");
 }
 
-/// Proves PG-277 (not beside a long task, and not while the server starts).
+/// Slots are not handled beside a long task, nor while the server starts.
 #[test]
 fn slots_wait_for_other_work() {
     let leader = || Scenario::leader().set(|script| script.settings.use_slots = true);

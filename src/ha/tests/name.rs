@@ -1,4 +1,4 @@
-//! Two agents with one name, and a leader whose files were exchanged. (HA-440 … HA-446)
+//! Two agents with one name, and a leader whose files were exchanged.
 
 use crate::member_record::{Writer, record_writer};
 use crate::tests::effect::*;
@@ -34,7 +34,6 @@ fn lock_has_my_name(script: &mut TestWorld) {
     script.view.leader = Some(Leader { name: ME.into(), version: Version(7) });
 }
 
-/// Proves HA-440.
 #[test]
 fn the_writer_of_a_record() {
     let scene = Scenario::replica();
@@ -63,7 +62,7 @@ fn the_writer_of_a_record() {
     }
 }
 
-/// Proves HA-441: it neither leads, renews, releases nor overwrites, and its server stops confirming commits.
+/// It neither leads, renews, releases nor overwrites, and its server stops confirming commits.
 #[test]
 fn an_agent_whose_name_is_taken_stays_out() {
     let only_disarms = |done: &[Effect]| done.iter().all(|call| *call == WatchdogOff);
@@ -86,7 +85,7 @@ fn an_agent_whose_name_is_taken_stays_out() {
     );
 }
 
-/// Proves HA-441: a lease decides, unless the other agent goes on saying that it is the primary.
+/// A lease decides, unless the other agent goes on saying that it is the primary.
 #[test]
 fn a_leader_keeps_its_name() {
     for (role, goes_on) in [("replica", true), ("primary", false)] {
@@ -102,7 +101,7 @@ fn a_leader_keeps_its_name() {
     }
 }
 
-/// Proves HA-441: on Kubernetes only the silence of an agent shows that it has ended.
+/// On Kubernetes only the silence of an agent shows that it has ended.
 #[test]
 fn a_record_that_stays_is_replaced_when_its_agent_is_silent() {
     let mut scene = Scenario::replica().set(twin_writes("replica")).set(|script| {
@@ -119,7 +118,6 @@ fn a_record_that_stays_is_replaced_when_its_agent_is_silent() {
     assert!(came.fired("HA-441"), "the same record is back: {came:?}");
 }
 
-/// Proves HA-442.
 #[test]
 fn a_lock_that_was_not_asked_for_needs_proof() {
     let mut newcomer = Scenario::replica().set(remove_record);
@@ -146,7 +144,7 @@ fn a_lock_that_was_not_asked_for_needs_proof() {
     }
 }
 
-/// Proves HA-442: the record has expired, the lock has not, and the first observation does not show the role.
+/// The record has expired, the lock has not, and the first observation does not show the role.
 #[test]
 fn a_primary_that_is_observed_late_inherits_its_lock() {
     for (case, has_lock_at_start, has_twin, inherits) in [
@@ -162,7 +160,7 @@ fn a_primary_that_is_observed_late_inherits_its_lock() {
         });
         assert!(!scene.cycle().did(Renew), "{case}");
         if has_twin {
-            // It has the same volume, so HA-443 does not keep this agent out.
+            // It has the same volume, so this agent may take the vacant name.
             scene = scene
                 .set(twin_writes("primary"))
                 .set(|script| script.view.members[0].data.agent = id("mine", "2"));
@@ -177,7 +175,7 @@ fn a_primary_that_is_observed_late_inherits_its_lock() {
     }
 }
 
-/// Proves HA-443: only the time in which the DCS was readable shows that an agent keeps its record alive.
+/// Only the time in which the DCS was readable shows that an agent keeps its record alive.
 #[test]
 fn a_record_does_not_age_while_the_dcs_is_down() {
     let mut scene = Scenario::replica().set(twin_writes("replica"));
@@ -191,7 +189,6 @@ fn a_record_does_not_age_while_the_dcs_is_down() {
     }
 }
 
-/// Proves HA-443.
 #[test]
 fn a_vacant_name_is_taken_when_no_commit_depends_on_it() {
     for (case, has_leader, voter, has_data, takes_it) in [
@@ -224,7 +221,7 @@ fn wal_ends(timeline: u32, lsn: u64) -> impl FnOnce(&mut TestWorld) {
     }
 }
 
-/// Proves HA-445: the lease has never ended, and the cluster is on timeline 2.
+/// The lease has never ended, and the cluster is on timeline 2.
 #[test]
 fn a_leader_whose_files_went_back_does_not_start_in_place() {
     for (case, wal, checkpoint, promoted_to, starts) in [
@@ -252,7 +249,6 @@ fn a_leader_whose_files_went_back_does_not_start_in_place() {
     }
 }
 
-/// Proves HA-446.
 #[test]
 fn the_data_of_a_late_mount_must_catch_up() {
     let mut scene = Scenario::replica()

@@ -1,4 +1,4 @@
-//! A DCS that is older than the members, or empty. (HA-451 … HA-456)
+//! A DCS that is older than the members, or empty.
 
 use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, TestWorld, down, replica_at, running};
@@ -49,7 +49,6 @@ fn restore(lock: Option<&'static str>, leader: &'static str) -> impl FnOnce(&mut
     }
 }
 
-/// Proves HA-452, HA-453.
 #[test]
 fn the_primary_takes_its_lock_back_and_replaces_the_records() {
     let restored = || {
@@ -79,7 +78,7 @@ fn the_primary_takes_its_lock_back_and_replaces_the_records() {
     assert_eq!(scene.later(5_000).cycle().task, Some(Task::Demote(Demotion::LostLock)));
 }
 
-/// Proves HA-453 and INV-12: a primary that stood still between its two writes leaves `/sync` to a later leader.
+/// Proves INV-12: a primary that stood still between its two writes leaves `/sync` to a later leader.
 #[test]
 fn the_records_of_a_successor_are_not_replaced() {
     let has_successor: fn(&mut TestWorld) = |script| {
@@ -104,7 +103,7 @@ fn the_records_of_a_successor_are_not_replaced() {
     }
 }
 
-/// Proves HA-452: a higher timeline is no licence.
+/// A higher timeline is no licence.
 #[test]
 fn a_standby_that_was_promoted_by_hand_takes_no_lock() {
     let scene = after_failover(Scenario::replica()).set(restore(Some("c"), "c"));
@@ -117,7 +116,6 @@ fn a_standby_that_was_promoted_by_hand_takes_no_lock() {
     assert!(came.task == Some(Task::Demote(Demotion::LostLock)) && !came.did(Revoke), "{came:?}");
 }
 
-/// Proves HA-450, HA-453, HA-454.
 #[test]
 fn old_records_elect_no_standby_even_after_a_restart_of_its_agent() {
     let mut scene = after_failover(Scenario::replica())
@@ -138,7 +136,6 @@ fn old_records_elect_no_standby_even_after_a_restart_of_its_agent() {
     assert!(scene.cycle().did(Acquire), "an operator overrules it");
 }
 
-/// Proves HA-451 (the word of another member), HA-454.
 #[test]
 fn a_member_that_was_away_believes_a_report() {
     for (is_reported, leads) in [(false, true), (true, false)] {
@@ -155,8 +152,7 @@ fn a_member_that_was_away_believes_a_report() {
     }
 }
 
-/// Proves HA-451 (the wait for a report). The leader b and the member c are ahead, and neither would be a rival. (the
-/// simulator, seed 1000017679)
+/// The leader b and the member c are ahead, and neither would be a rival.
 #[test]
 fn a_member_that_was_away_gives_the_others_time_to_report() {
     let diverged = PeerStatus { is_diverged: true, ..replica_at(1001) };
@@ -185,7 +181,6 @@ fn a_member_that_was_away_gives_the_others_time_to_report() {
     }
 }
 
-/// Proves HA-456.
 #[test]
 fn a_member_that_has_seen_data_creates_a_cluster_only_when_asked() {
     let mut scene = Scenario::leaderless().set(|script| {
@@ -203,7 +198,7 @@ fn a_member_that_has_seen_data_creates_a_cluster_only_when_asked() {
     assert!(came.did(like!(WriteInitialize(..))), "{came:?}");
 }
 
-/// Proves HA-454 (the word of others). A deposed leader's note is as old as the records. (the simulator, seed 36631)
+/// A deposed leader's note is as old as the records.
 #[test]
 fn a_former_leader_waits_for_members_that_have_seen_more() {
     let mut scene = after_failover(Scenario::replica())
@@ -218,8 +213,7 @@ fn a_former_leader_waits_for_members_that_have_seen_more() {
     assert!(!came.did(Acquire) && came.line.contains("no answer from b, c"), "{came:?}");
 }
 
-/// Proves HA-460 for a member that has missed the promotion of its standby cluster. The remote cluster may have begun a
-/// timeline of the same number. (the simulator, seed 58151)
+/// The remote cluster may have begun a timeline of the same number.
 #[test]
 fn wal_of_the_remote_cluster_gets_no_votes() {
     for (led, acquires) in [(Timeline(2), true), (crate::rules::lineage::ANY_TIMELINE, false)] {

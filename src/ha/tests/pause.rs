@@ -1,4 +1,4 @@
-//! A paused cluster, decision by decision. (section 14 of docs/spec/ha-loop.md)
+//! A paused cluster, decision by decision.
 
 use crate::loop_state::rewind::RewindState;
 use crate::tests::effect::*;
@@ -27,8 +27,7 @@ fn asks(leader: Option<&str>, candidate: Option<&str>) -> Stored<Failover> {
     Stored { value, version: Version(7) }
 }
 
-/// Proves HA-017 and INV-23 in pause: a server that does not answer may be about to become a primary, so its
-/// leader lock is not released. (the simulator, seed 4630)
+/// Proves INV-23: a server that does not answer may be about to become a primary, so its leader lock is not released.
 #[test]
 fn a_silent_server_keeps_its_lock() {
     let quiet = paused(Scenario::leader()).set(|script| {
@@ -40,8 +39,8 @@ fn a_silent_server_keeps_its_lock() {
     assert!(came.fired("HA-017") && !came.did(Release) && came.task.is_none(), "{came:?}");
 }
 
-/// Proves HA-085 with HA-084: a candidate that an operator named in pause does not take the leader lock while
-/// its server does not answer, because its timeline is unknown. (the simulator, seed 4630)
+/// A candidate that an operator named in pause does not take the leader lock while its server does not
+/// answer, because its timeline is unknown.
 #[test]
 fn a_silent_candidate_acquires_no_lock() {
     let asked = || {
@@ -77,8 +76,8 @@ fn left_alone(came: &CycleOutcome) -> bool {
     came.task.is_none() && !came.exit && !came.did(touches)
 }
 
-/// Proves HA-130, HA-132, HA-004, INV-27: in any state of the lock, nothing is started, stopped or
-/// promoted, the guard is off, and the status line gives the reason.
+/// Proves INV-27: in any state of the lock, nothing is started, stopped or promoted, the guard is off, and
+/// the status line gives the reason.
 #[test]
 fn postgres_is_left_alone_in_every_state_of_the_lock() {
     let table = vec![
@@ -112,8 +111,8 @@ fn postgres_is_left_alone_in_every_state_of_the_lock() {
     }
 }
 
-/// Proves HA-086, HA-131: the owner keeps the lock while it is a primary. A primary takes the lock if there
-/// is no leader and its system identifier is the cluster's, or the cluster has none.
+/// The owner keeps the lock while it is a primary. A primary takes the lock if there is no leader and its
+/// system identifier is the cluster's, or the cluster has none.
 #[test]
 fn the_owner_of_the_lock_in_pause() {
     assert!(!paused(Scenario::leader()).cycle().did(Release));
@@ -131,7 +130,7 @@ fn the_owner_of_the_lock_in_pause() {
     };
     assert!(alone(Some("7711467298858918990")).did(Acquire));
     for empty in [None, Some("")] {
-        assert!(alone(empty).did(Acquire), "HA-086: {empty:?}");
+        assert!(alone(empty).did(Acquire), "{empty:?}");
     }
     let foreign = alone(Some("1234567890123"));
     assert!(!foreign.did(Acquire) && foreign.fired("HA-086"), "{foreign:?}");
@@ -139,7 +138,7 @@ fn the_owner_of_the_lock_in_pause() {
     assert!(!standby.did(Acquire) && standby.fired("HA-088"), "{standby:?}");
 }
 
-/// Proves HA-131 with an emptied DCS: the primary that takes the lock again restores what is missing.
+/// The primary that takes the lock again restores what is missing.
 #[test]
 fn deleted_records_are_written_again() {
     let mut scene = paused(Scenario::leader()).later(60_000).set(|script| {
@@ -158,7 +157,6 @@ fn deleted_records_are_written_again() {
     assert!(left_alone(&came), "{came:?}");
 }
 
-/// Proves HA-131 (standby cluster).
 #[test]
 fn a_standby_leader_in_pause() {
     let remote = |script: &mut crate::tests::harness::TestWorld| {
@@ -175,8 +173,8 @@ fn a_standby_leader_in_pause() {
     assert!(wiped.did(Acquire), "{wiped:?}");
 }
 
-/// Proves HA-040: a stopped server stays stopped, and its member releases the lock. Only a server that a
-/// requested failover stopped is started again.
+/// A stopped server stays stopped, and its member releases the lock. Only a server that a requested failover
+/// stopped is started again.
 #[test]
 fn a_stopped_server_stays_stopped() {
     let mut owner = paused(Scenario::crashed_leader());
@@ -201,8 +199,8 @@ fn a_stopped_server_stays_stopped() {
     assert!(leaderless.task.is_none(), "not before there is a leader: {leaderless:?}");
 }
 
-/// Proves HA-040 and HA-017 in pause: a server that hangs keeps its state and the leader lock. Once its
-/// postmaster is gone, its state is `stopped`, as with Patroni, and the lock is released.
+/// A server that hangs keeps its state and the leader lock. Once its postmaster is gone, its state is
+/// `stopped`, as with Patroni, and the lock is released.
 #[test]
 fn a_server_that_hangs_and_is_killed() {
     let mut scene = paused(Scenario::leader()).set(|script| {
@@ -221,7 +219,6 @@ fn a_server_that_hangs_and_is_killed() {
     );
 }
 
-/// Proves HA-013, HA-037 and PG-114 in pause, HA-135.
 #[test]
 fn data_of_another_cluster() {
     let empty = |script: &mut crate::tests::harness::TestWorld| {
@@ -241,7 +238,7 @@ fn data_of_another_cluster() {
     assert!(came.fired("HA-037") && left_alone(&came), "{came:?}");
 }
 
-/// Proves HA-133, HA-070 (rows for pause), HA-074: only to a named candidate, and nothing scheduled.
+/// Only to a named candidate, and nothing scheduled.
 #[test]
 fn a_failover_in_pause_needs_a_name() {
     let with = |request: Stored<Failover>| {
@@ -262,7 +259,6 @@ fn a_failover_in_pause_needs_a_name() {
     );
 }
 
-/// Proves HA-075 (rows for pause), HA-080 (the request kept), HA-084.
 #[test]
 fn the_named_candidate_is_promoted_in_pause() {
     let with = |scene: Scenario, request: Stored<Failover>| {
@@ -289,7 +285,6 @@ fn the_named_candidate_is_promoted_in_pause() {
     assert!(gone.did(WriteFailover("{}")) && gone.did(Acquire), "who is not there: {gone:?}");
 }
 
-/// Proves HA-061.
 #[test]
 fn an_unfinished_promotion_goes_on_in_pause() {
     let scene = || {
@@ -305,7 +300,7 @@ fn an_unfinished_promotion_goes_on_in_pause() {
     assert!(came.task.is_some_and(|task| task.kind() == TaskKind::Promote));
 }
 
-/// Proves HA-510: with `from`, the members would be rewound to the copy after the pause.
+/// With `from`, the members would be rewound to the copy after the pause.
 #[test]
 fn a_copy_that_is_named_in_a_pause_is_not_vouched_for() {
     for (timeline, has_from) in [(1, true), (2, false)] {
@@ -328,7 +323,7 @@ fn a_copy_that_is_named_in_a_pause_is_not_vouched_for() {
     }
 }
 
-/// Proves HA-134: another upstream by a reload, the role of a parallel primary kept.
+/// Another upstream by a reload, the role of a parallel primary kept.
 #[test]
 fn following_in_pause() {
     let came =
@@ -339,7 +334,7 @@ fn following_in_pause() {
     assert!(beside.did(SetRole(Role::Primary)) && beside.fired("HA-134"), "{beside:?}");
 }
 
-/// Proves HA-795: the callbacks hear of a promotion by hand when the member has the leader lock, and not before.
+/// The callbacks hear of a promotion by hand when the member has the leader lock, and not before.
 #[test]
 fn a_promotion_by_hand_is_reported() {
     let abstains = Scenario::leaderless().set(|script| {
@@ -359,7 +354,7 @@ fn a_promotion_by_hand_is_reported() {
     assert!(came.did(ReportRoleChange), "the role is older than the lock: {came:?}");
 }
 
-/// Proves HA-136: the member record shows the pause.
+/// The member record shows the pause.
 #[test]
 fn the_member_record_shows_the_pause() {
     let said = |came: &CycleOutcome| came.done.publishes(r#""pause":true"#);
@@ -369,7 +364,7 @@ fn the_member_record_shows_the_pause() {
     assert!(!said(&Scenario::leader().cycle()));
 }
 
-/// Proves HA-137: the slot of a member that is gone stays in pause.
+/// The slot of a member that is gone stays in pause.
 #[test]
 fn slots_in_pause() {
     let scene = |pause: bool| {
@@ -398,7 +393,7 @@ fn slots_in_pause() {
     assert!(dropped(scene(false)) && !dropped(scene(true)));
 }
 
-/// Proves HA-162 in pause: no task is cancelled because of the lock.
+/// No task is cancelled because of the lock.
 #[test]
 fn tasks_go_on_in_pause() {
     let came = lost(paused(Scenario::leader()))
@@ -409,8 +404,7 @@ fn tasks_go_on_in_pause() {
     assert!(!came.did(Cancel) && came.line == "PAUSE: promote in progress", "{came:?}");
 }
 
-/// Proves HA-138 and HA-005: the first cycle after a pause confirms the lock, which arms the guard,
-/// and checks again what was known before.
+/// The first cycle after a pause confirms the lock, which arms the guard, and checks again what was known before.
 #[test]
 fn the_first_cycle_after_a_pause() {
     let mut scene = paused(Scenario::leader());
@@ -430,7 +424,7 @@ fn the_first_cycle_after_a_pause() {
     assert_ne!(replica.loop_state.rewind, RewindState::Failed, "asked anew");
 }
 
-/// Proves HA-138 and HA-065: the end of a pause corrects what the pause left alone.
+/// The end of a pause corrects what the pause left alone.
 #[test]
 fn a_resume_recovers() {
     let resumed = |mut scene: Scenario| {
@@ -452,11 +446,10 @@ fn a_resume_recovers() {
         paused(Scenario::replica())
             .set(|script| script.pg.system_id = SystemId::parse("1234567890123")),
     );
-    assert!(foreign.cycle().exit, "HA-036 holds again");
+    assert!(foreign.cycle().exit, "foreign data end the agent again");
 }
 
-/// Proves HA-138 and INV-2: a server that was promoted in a pause is demoted after it, even if the server has
-/// not answered since. (the simulator, seed 81)
+/// Proves INV-2: a server that was promoted in a pause is demoted after it, even if the server has not answered since.
 #[test]
 fn a_resume_demotes_a_silent_primary() {
     let resumed = |state: ControlState, has_standby_signal: bool| {
@@ -474,8 +467,7 @@ fn a_resume_demotes_a_silent_primary() {
     assert_eq!(resumed(ControlState::InProduction, true), None, "a new copy of a primary");
 }
 
-/// Proves HA-075 in a pause: a leader that is cut off from the DCS has never read the request, and goes on without its lock.
-/// (the simulator, seed 51825)
+/// A leader that is cut off from the DCS has never read the request, and goes on without its lock.
 #[test]
 fn a_switchover_in_a_pause_makes_no_second_primary() {
     for (leader, is_primary, acquires) in

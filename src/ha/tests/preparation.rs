@@ -1,4 +1,4 @@
-//! A planned stop prepares, and then cuts. (HA-820 … HA-829)
+//! A planned stop prepares, and then cuts.
 
 use crate::loop_state::LoopState;
 use crate::rules::preparation::{Backlogs, Occasion, describe_wait};
@@ -59,7 +59,7 @@ fn cycle_after(scene: Scenario, ms: u64) -> (Scenario, CycleOutcome) {
     }
 }
 
-/// Proves HA-820 and HA-821: what a stop waits for at once, after 5 s without progress, and at the limit.
+/// What a stop waits for at once, after 5 s without progress, and at the limit.
 #[test]
 fn what_a_stop_waits_for() {
     use Occasion::{Restart, Shutdown, Switchover};
@@ -119,7 +119,7 @@ fn what_a_stop_waits_for() {
     }
 }
 
-/// Proves HA-821, HA-825 and HA-826: the leader serves, shows the backlog, and keeps the request from binding until the cut.
+/// The leader serves, shows the backlog, and keeps the request from binding until the cut.
 #[test]
 fn a_switchover_waits_for_the_replay() {
     assert_eq!(asked(with_backlogs(0, 0), TO_B).cycle().task, Some(GRACEFUL));
@@ -142,7 +142,6 @@ fn a_switchover_waits_for_the_replay() {
     assert_eq!(cycle_after(scene, 20).1.task, Some(GRACEFUL));
 }
 
-/// Proves HA-822 and REST-795.
 #[test]
 fn a_backlog_that_stays_refuses_the_switchover() {
     let (scene, _) = cycle_after(asked(with_backlogs(40 * MB, 0), TO_B), 0);
@@ -165,7 +164,6 @@ fn a_backlog_that_stays_refuses_the_switchover() {
     assert!(reply.reasons[0].starts_with("b has 40 MB of WAL to replay"), "{reply:?}");
 }
 
-/// Proves REST-796.
 #[test]
 fn the_answer_outlasts_the_preparation() {
     let scene = asked(Scenario::leader(), TO_B).set(|script| {
@@ -181,7 +179,6 @@ fn the_answer_outlasts_the_preparation() {
     assert_eq!(scene.now().since(began), 120_000);
 }
 
-/// Proves HA-823.
 #[test]
 fn a_member_that_is_ready_is_preferred() {
     let (scene, came) = cycle_after(asked(with_backlogs(40 * MB, 0), r#"{"leader":"a"}"#), 0);
@@ -191,7 +188,6 @@ fn a_member_that_is_ready_is_preferred() {
     assert_eq!(cycle_after(scene, 20).1.task, Some(GRACEFUL));
 }
 
-/// Proves HA-820 (an archiver that fails) and PG-710 (the port).
 #[test]
 fn a_failing_archiver_delays_nothing() {
     for is_failing in [false, true] {
@@ -203,7 +199,6 @@ fn a_failing_archiver_delays_nothing() {
     }
 }
 
-/// Proves HA-824.
 #[test]
 fn only_an_awaited_standby_ends_its_queries() {
     for (awaited, expected) in [("a", true), ("c", false)] {
@@ -216,7 +211,6 @@ fn only_an_awaited_standby_ends_its_queries() {
     }
 }
 
-/// Proves HA-827.
 #[test]
 fn a_backlog_from_the_time_of_the_checkpoint_is_waited_for() {
     let scene = |sleeps: fn(&mut TestWorld)| {
@@ -262,7 +256,7 @@ fn with_waiting_restart() -> Scenario {
     scene
 }
 
-/// Proves HA-828: a restart waits in the cycles, and they give up a synchronous standby that dies meanwhile.
+/// A restart waits in the cycles, and they give up a synchronous standby that dies meanwhile.
 #[test]
 fn a_restart_waits_in_the_cycles() {
     let mut scene = with_waiting_restart();
@@ -289,7 +283,7 @@ fn a_restart_waits_in_the_cycles() {
     assert!(matches!(came.task, Some(Task::Restart { .. })), "{came:?}");
 }
 
-/// Proves HA-828: what ends the wait of a restart.
+/// What ends the wait of a restart.
 #[test]
 fn a_restart_that_waits_is_given_up() {
     let (scene, _) = cycle_after(with_waiting_restart(), 25_000);
@@ -305,7 +299,7 @@ fn a_restart_that_waits_is_given_up() {
     assert_eq!((came.task, scene.loop_state.restart_wait), (None, None));
 }
 
-/// Proves HA-828: the agent waits, and ends all the same.
+/// The agent waits, and ends all the same.
 #[test]
 fn the_end_of_the_agent_waits_too() {
     let scene = with_late_voters().set(|script| script.sleeps = Some(|_| {}));
@@ -317,7 +311,7 @@ fn the_end_of_the_agent_waits_too() {
     assert!(scene.done().has_in_order(&steps), "{:?}", scene.done());
 }
 
-/// Proves HA-829: the standby asks, and the leader makes one checkpoint.
+/// The standby asks, and the leader makes one checkpoint.
 #[test]
 fn the_last_standby_asks_for_a_checkpoint() {
     for (strict, expected) in [(true, true), (false, false)] {
@@ -345,7 +339,6 @@ fn the_last_standby_asks_for_a_checkpoint() {
     }
 }
 
-/// Proves HA-972 (a switchover without a candidate).
 #[test]
 fn a_backlog_does_not_hand_the_switchover_to_an_unfit_standby() {
     for is_fit in [true, false] {

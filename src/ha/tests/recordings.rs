@@ -1,4 +1,4 @@
-//! A recorded cycle is replayed. (HA-320, INV-32)
+//! A recorded cycle is replayed. (INV-32)
 //!
 //! The harness asserts that every cycle of every decision test replays. The tests here are about recordings
 //! that do not fit, and about how many recordings are kept.
@@ -15,8 +15,7 @@ fn text(scene: &Scenario) -> String {
     String::from_utf8(scene.recording.as_ref().unwrap().as_bytes().to_vec()).unwrap()
 }
 
-/// Proves HA-320 and INV-32: line, reasons, task and loop state are the same again, and every call can
-/// be read.
+/// Proves INV-32: line, reasons, task and loop state are the same again, and every call can be read.
 #[test]
 fn a_cycle_with_a_task_replays() {
     let mut scene = Scenario::leaderless();
@@ -112,7 +111,7 @@ fn decision(number: u64, line: &str) -> DecisionEntry {
     }
 }
 
-/// Proves HA-320: the newest first, equal cycles in a row as one, and never more than the limit.
+/// The newest first, equal cycles in a row as one, and never more than the limit.
 #[test]
 fn the_decision_log_is_bounded_and_newest_first() {
     let decision_log = DecisionLog::default();
@@ -159,8 +158,8 @@ fn old_recordings_go_first() {
     assert_eq!(kept, (0..20).map(|at| at < fitting).collect::<Vec<_>>());
 }
 
-/// Proves HA-320 (its cost): an idle agent runs one cycle in `loop_wait`. Recording it costs far
-/// less than a thousandth of that, and a few kilobytes.
+/// An idle agent runs one cycle in `loop_wait`. Recording it costs far less than a thousandth of that, and a
+/// few kilobytes.
 #[test]
 fn recording_a_cycle_is_cheap() {
     let mut scene = Scenario::leader();

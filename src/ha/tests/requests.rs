@@ -1,5 +1,4 @@
-//! Switchover and failover as an operator requests them: the checks before the request is written, and the
-//! answers. (REST-190 … REST-192, REST-462 … REST-464)
+//! Switchover and failover as an operator requests them: the checks before the request is written, and the answers.
 
 use crate::switchover::request::{await_outcome, submit};
 use crate::tests::effect::*;
@@ -39,7 +38,7 @@ fn refused(change: impl FnOnce(&mut TestWorld), asks: &SwitchoverRequest) -> (u1
     answered(&Scenario::replica().set(change), asks).expect_err("refused")
 }
 
-/// Proves REST-190 (a pause) and CFG-024: the check reads `pause` as the HA loop does.
+/// The check reads `pause` as the HA loop does.
 #[test]
 fn a_pause_in_any_spelling_needs_a_candidate() {
     let specific = "Switchover is possible only to a specific candidate in a paused state";
@@ -52,8 +51,7 @@ fn a_pause_in_any_spelling_needs_a_candidate() {
     }
 }
 
-/// Proves REST-190 (rows 10 to 18), REST-457 (a DCS outage).
-/// Proves REST-462 (a schedule is checked as well), REST-463 (which members were refused, and why).
+/// A schedule is checked as well. A refusal names each member with its reason.
 #[test]
 fn what_is_checked_before_a_request_is_written() {
     let paused = |script: &mut TestWorld| {
@@ -114,7 +112,7 @@ fn what_is_checked_before_a_request_is_written() {
     assert_eq!(refusal.expect_err("refused").reasons, ["c: not reachable: down"]);
 }
 
-/// Proves REST-190 (rows 19 and 20), REST-191 (lag is not checked here).
+/// The lag is not checked before the request is written.
 #[test]
 fn what_is_written() {
     let scene = Scenario::replica().set(|script| script.probes = [("c", replica_at(1))].into());
@@ -130,7 +128,6 @@ fn what_is_written() {
     assert_eq!(scene.done(), [WriteFailover(record)]);
 }
 
-/// Proves REST-192 (the answers), REST-362, REST-464 (no waiting if the result is there already).
 #[test]
 fn the_outcome_is_reported() {
     for (leader, candidate, switchover, status, text) in [
@@ -148,7 +145,7 @@ fn the_outcome_is_reported() {
         let came = await_outcome(&ports, &asks, Some("b".into()), BY);
         assert_eq!(futures::executor::block_on(came), OperatorReply::new(status, text));
     }
-    // The leader reports what its stop waits for, and the answer repeats it. (PG-520)
+    // The leader reports what its stop waits for, and the answer repeats it.
     let scene = Scenario::replica().set(|script| {
         script.view.failover = Some(Stored {
             value: Failover { leader: Some("b".into()), ..Failover::default() },
@@ -166,7 +163,6 @@ fn the_outcome_is_reported() {
     assert_eq!(late.reasons.first().map(String::as_str), Some(why));
 }
 
-/// Proves HA-610 (a failover).
 #[test]
 fn no_member_is_promoted_beside_a_primary_without_its_agent() {
     let asks = asked(false, None, Some("c"), false);
@@ -184,7 +180,7 @@ fn no_member_is_promoted_beside_a_primary_without_its_agent() {
     assert_eq!(answered(&scene(None), &asks), Ok(None));
 }
 
-/// Proves HA-610: the answer of an agent counts for more than the store's opinion that it is gone.
+/// The answer of an agent counts for more than the store's opinion that it is gone.
 #[test]
 fn an_agent_that_has_returned_manages_its_primary() {
     for answers in [true, false] {
@@ -202,7 +198,6 @@ fn an_agent_that_has_returned_manages_its_primary() {
     }
 }
 
-/// Proves REST-505 (a failover without an old leader).
 #[test]
 fn the_lock_alone_is_no_success() {
     for (role, status) in [("replica", 503), ("promoted", 503), ("primary", 200)] {

@@ -33,7 +33,7 @@ fn stopped(step: &str, restoring: &str) -> Scenario {
     })
 }
 
-/// Proves HA-396: the order of the stops, and that nothing begins beside a server that may still run.
+/// The order of the stops, and that nothing begins beside a server that may still run.
 #[test]
 fn the_backup_is_restored_when_every_server_is_down() {
     let running = |world: &mut TestWorld| record(world, "running", "a");
@@ -64,7 +64,7 @@ fn the_backup_is_restored_when_every_server_is_down() {
     assert_eq!(promised.cycle().line, "waiting for c to stop for the restore");
 }
 
-/// Proves HA-396 and HA-397: a member without data neither creates a cluster nor restores a backup of its own.
+/// A member without data neither creates a cluster nor restores a backup of its own.
 #[test]
 fn no_other_member_makes_a_primary_meanwhile() {
     for (step, is_initialized) in [("running", false), ("running", true), ("starting", true)] {
@@ -78,7 +78,7 @@ fn no_other_member_makes_a_primary_meanwhile() {
     }
 }
 
-/// Proves HA-397 and HA-398: the record decides whether a restore that was begun here is kept or undone.
+/// The record decides whether a restore that was begun here is kept or undone.
 #[test]
 fn a_restore_that_was_begun_is_kept_or_undone() {
     let begun = |world: &mut TestWorld| world.pg.storage.restore.begun = Some("x".into());
@@ -103,7 +103,6 @@ fn former_leader(end: fn(&mut TestWorld)) -> Scenario {
     scene.set(end)
 }
 
-/// Proves HA-720 and HA-722.
 #[test]
 fn the_former_leader_starts_in_place_after_an_undo() {
     let ends: [fn(&mut TestWorld); 2] =
@@ -127,7 +126,7 @@ fn the_former_leader_starts_in_place_after_an_undo() {
     }
 }
 
-/// Proves HA-721: a standby waits for a former leader that comes back, and not for one that is gone.
+/// A standby waits for a former leader that comes back, and not for one that is gone.
 #[test]
 fn the_standbys_wait_for_the_former_leader() {
     const LINE: &str = "waiting for the former leader to return after the restore";
@@ -157,7 +156,6 @@ fn the_standbys_wait_for_the_former_leader() {
     }
 }
 
-/// Proves HA-399 and CFG-546.
 #[test]
 fn old_data_neither_lead_nor_follow() {
     let done = |world: &mut TestWorld| record(world, "done", "b");
@@ -181,7 +179,6 @@ fn old_data_neither_lead_nor_follow() {
     }
 }
 
-/// Proves HA-728 and HA-729.
 #[test]
 fn a_restore_knows_the_last_upgrade() {
     let crossing = |world: &mut TestWorld| {
@@ -202,7 +199,7 @@ fn a_restore_knows_the_last_upgrade() {
     let line = lacking.cycle().line;
     assert!(line.contains("PostgreSQL 15, whose programs are not found on b"), "{line}");
 
-    // The undo of an upgrade comes first. It waits if the DCS does not show the end of that upgrade. (HA-504)
+    // The undo of an upgrade comes first. It waits if the DCS does not show the end of that upgrade.
     for (undone, waits) in [("u", false), ("t", true)] {
         let mut scene = stopped("running", "a").set(|world| {
             world.pg.storage.begun_upgrade = Some("u".into());
@@ -224,7 +221,7 @@ fn restore_again(world: &mut TestWorld) {
     world.pg.storage.restore.origin = Some("y".into());
 }
 
-/// Proves HA-503 and HA-504: the copy on the disk corrects a DCS that is empty or has gone back, for new and old data.
+/// The copy on the disk corrects a DCS that is empty or has gone back, for new and old data.
 #[test]
 fn a_dcs_that_has_forgotten_a_restore_is_corrected() {
     let losses: [fn(&mut TestWorld); 3] = [
@@ -253,7 +250,7 @@ fn a_dcs_that_has_forgotten_a_restore_is_corrected() {
     }
 }
 
-/// Proves HA-503 and HA-504: no records pass from one cluster to another through a member.
+/// No records pass from one cluster to another through a member.
 #[test]
 fn another_cluster_neither_gets_nor_replaces_the_copy() {
     let keep_copy = |world: &mut TestWorld| {
@@ -273,7 +270,6 @@ fn another_cluster_neither_gets_nor_replaces_the_copy() {
     }
 }
 
-/// Proves HA-509.
 #[test]
 fn a_scheduled_restart_outlasts_a_restore() {
     let mut scene = stopped("running", "b").remember(|loop_state| {

@@ -1,4 +1,4 @@
-//! The choice of a leader during a rolling update. (HA-474)
+//! The choice of a leader during a rolling update.
 
 use crate::tests::effect::*;
 use crate::tests::harness::{Scenario, replica_at};
@@ -22,7 +22,6 @@ fn race(revisions: &'static str, c: PeerStatus) -> Scenario {
         })
 }
 
-/// Proves HA-474.
 #[test]
 fn among_equals_an_updated_member_leads() {
     for (revisions, c, wins) in [

@@ -17,8 +17,7 @@ fn busy(scene: Scenario) -> Scenario {
     })
 }
 
-/// Proves HA-009, HA-010, HA-012, HA-013, HA-014, HA-015, HA-016: each step ends the cycle before the
-/// next one is evaluated, in this order.
+/// Each step ends the cycle before the next one is evaluated, in this order.
 #[test]
 fn the_steps_come_in_their_order() {
     // Everything is wrong at first, and one thing after the other is corrected.
@@ -54,10 +53,9 @@ fn the_steps_come_in_their_order() {
         assert!(came.line.contains(line), "{mended}: {came:?}");
     }
     let dead = all(5).set(|script| down(&mut script.pg));
-    assert!({ dead }.cycle().line.contains("starting as a secondary"), "HA-015");
+    assert!({ dead }.cycle().line.contains("starting as a secondary"));
 }
 
-/// Proves HA-001 (the last view with a leader is kept for the election), HA-318.
 #[test]
 fn the_view_of_the_race_is_the_last_one_with_a_leader() {
     let mut scene = Scenario::replica();
@@ -73,7 +71,7 @@ fn the_view_of_the_race_is_the_last_one_with_a_leader() {
     assert_eq!((kept.leader_name().map(|name| name.as_str()), kept.members.len()), (Some("b"), 3));
 }
 
-/// Proves HA-006: a member key that was deleted is there again after one cycle.
+/// A member key that was deleted is there again after one cycle.
 #[test]
 fn a_vanished_member_key_is_written_again() {
     let mut scene = Scenario::replica();
@@ -85,8 +83,8 @@ fn a_vanished_member_key_is_written_again() {
     assert!(scene.cycle().did(like!(WriteMember(_))));
 }
 
-/// Proves HA-317: a cycle that begins a task does not wait until the DCS has stored the member record. The
-/// next cycle, which follows at once, writes it.
+/// A cycle that begins a task does not wait until the DCS has stored the member record. The next cycle, which
+/// follows at once, writes it.
 #[test]
 fn a_decision_does_not_wait_for_the_member_record() {
     let mut scene = Scenario::replica().set(|script| down(&mut script.pg));
@@ -97,8 +95,8 @@ fn a_decision_does_not_wait_for_the_member_record() {
     assert!(scene.cycle().did(like!(WriteMember(_))));
 }
 
-/// Proves HA-028, INV-28: the lease is counted from before the request, on a clock of its own, and is trusted
-/// for a twentieth less than the ttl.
+/// Proves INV-28: the lease is counted from before the request, on a clock of its own, and is trusted for a
+/// twentieth less than the ttl.
 #[test]
 fn the_lease_counts_from_before_the_request() {
     let scene = Scenario::leader().set(|script| script.renew_takes = 800);
@@ -106,7 +104,7 @@ fn the_lease_counts_from_before_the_request() {
     assert_eq!(scene.lease_left(), Some(30_000 - 1_500 - 800));
 }
 
-/// Proves HA-064: a renewal without an answer is no lost lock, and does not permit what needs the lock.
+/// A renewal without an answer is no lost lock, and does not permit what needs the lock.
 #[test]
 fn a_renewal_without_an_answer() {
     let silent = |scene: Scenario| scene.set(|script| script.renew = Err(unreachable()));
@@ -117,7 +115,7 @@ fn a_renewal_without_an_answer() {
     assert!(came.task.is_none() && came.line.contains("the leader with the lock"), "{came:?}");
 }
 
-/// Proves HA-034 (as far as the core goes), HA-011: while the cluster is created nothing else is done.
+/// While the cluster is created nothing else is done.
 #[test]
 fn nothing_beside_a_bootstrap() {
     let scene = Scenario::replica().set(|script| {
@@ -135,14 +133,14 @@ fn nothing_beside_a_bootstrap() {
     assert!(!came.did(like!(SetRole(_) | ReportRoleChange)), "{came:?}");
 }
 
-/// Proves HA-096 and HA-307: while there is no leader a standby keeps its upstream.
+/// While there is no leader a standby keeps its upstream.
 #[test]
 fn no_stream_is_cut_without_a_leader() {
     let came = Scenario::leaderless().set(|script| script.settings.nofailover = true).cycle();
     assert!(!came.did(like!(Follow(_))) && came.task.is_none(), "{came:?}");
 }
 
-/// Proves HA-106, PG-047: only a synchronous cluster limits the planned stop of its primary.
+/// Only a synchronous cluster limits the planned stop of its primary.
 #[test]
 fn the_limit_of_a_planned_stop() {
     for (mode, seconds, expected) in [
@@ -161,7 +159,7 @@ fn the_limit_of_a_planned_stop() {
     }
 }
 
-/// Proves CFG-420 (in a cycle): a standby waits, but a primary and an operator's candidate do not.
+/// A standby waits, but a primary and an operator's candidate do not.
 #[test]
 fn the_race_can_be_configured_to_wait() {
     let patient = |scene: Scenario| scene.set(|script| script.settings.primary_race_backoff = 30);
@@ -209,7 +207,7 @@ fn the_race_can_be_configured_to_wait() {
     assert!({ primary }.cycle().did(Acquire));
 }
 
-/// Proves HA-313 and CFG-490: no more starts in place than allowed, if another member can take over.
+/// No more starts in place than allowed, if another member can take over.
 #[test]
 fn a_primary_that_crashes_again_and_again() {
     let crash = |limit, times: u64| {
@@ -236,7 +234,7 @@ fn a_primary_that_crashes_again_and_again() {
     assert!(!alone.did(Release), "nobody can take over: {alone:?}");
 }
 
-/// Proves HA-315: after a rewind the server starts behind a leader, or waits for one.
+/// After a rewind the server starts behind a leader, or waits for one.
 #[test]
 fn after_a_rewind_it_waits_for_a_leader() {
     for state in [RewindState::Succeeded, RewindState::Failed] {
@@ -256,8 +254,7 @@ fn after_a_rewind_it_waits_for_a_leader() {
     }
 }
 
-/// Proves PG-143 (a standby that does not stream checks its timeline again) and INV-35 (it does not stay
-/// behind).
+/// Proves INV-35.
 #[test]
 fn a_standby_that_does_not_stream_checks_again() {
     let mut scene = Scenario::replica()
@@ -293,8 +290,8 @@ fn created(member_state: &str) -> Scenario {
     })
 }
 
-/// Proves HA-308, HA-033, INV-22 (in a decision): a dead node may leave `initialize` empty. Another member
-/// takes it over, by its version, when no member has bootstrapped for a ttl and two cycles.
+/// Proves INV-22: a dead node may leave `initialize` empty. Another member takes it over, by its version,
+/// when no member has bootstrapped for a ttl and two cycles.
 #[test]
 fn an_abandoned_initialize_is_taken_over() {
     let mut scene = created("stopped");
@@ -340,8 +337,8 @@ fn an_abandoned_initialize_is_taken_over() {
     assert!(lost.cycle().task.is_none(), "somebody was faster");
 }
 
-/// Proves INV-22 and HA-308: a member that was taken for dead does not finish a bootstrap that another member
-/// has taken over, and does not delete its key either.
+/// Proves INV-22: a member that was taken for dead does not finish a bootstrap that another member has taken
+/// over, and does not delete its key either.
 #[test]
 fn a_bootstrap_that_was_taken_over_ends() {
     let mut scene = created("stopped").set(|script| {
@@ -358,7 +355,7 @@ fn a_bootstrap_that_was_taken_over_ends() {
     assert!(done.has(SetAside) && !done.has(like!(DeleteInitialize | Take)), "{done:?}");
 }
 
-/// Proves HA-032: the data stay if the DCS may have their system identifier. (the simulator, seed 2121)
+/// The data stay if the DCS may have their system identifier.
 #[test]
 fn a_bootstrap_keeps_its_data_if_the_dcs_fails() {
     let mut scene = created("stopped").set(|script| {
@@ -375,7 +372,7 @@ fn a_bootstrap_keeps_its_data_if_the_dcs_fails() {
     );
 }
 
-/// Proves HA-324: a short ttl is in force while every member reports that it supports one.
+/// A short ttl is in force while every member reports that it supports one.
 #[test]
 fn a_short_ttl_is_agreed_on() {
     let short = |script: &mut crate::tests::harness::TestWorld| {
@@ -400,8 +397,8 @@ fn a_short_ttl_is_agreed_on() {
     assert!(!alone.cycle().did(like!(AllowShortTtl(_))), "the others do not say so");
 }
 
-/// Proves HA-321: a leader reports that a fast stop takes longer here than the lease allows, once
-/// for each value, and which ttl would suffice.
+/// A leader reports that a fast stop takes longer here than the lease allows, once for each value, and which
+/// ttl would suffice.
 #[test]
 fn a_slow_stop_is_reported() {
     // A ttl of 30 s leaves 5 s from the demotion to the end. The last 2.5 of them are for an immediate stop.
@@ -417,8 +414,8 @@ fn a_slow_stop_is_reported() {
     assert!(scene.cycle().fired("HA-321"), "another value");
 }
 
-/// Proves HA-314 (the decision): a disk that hangs costs a primary its role if another member can take over,
-/// and a standby its place in the election. The check is off by default.
+/// A disk that hangs costs a primary its role if another member can take over, and a standby its place in the
+/// election. The check is off by default.
 #[test]
 fn a_dead_disk() {
     let stalls = |scene: Scenario, ms: u64, timeout: u64| {
@@ -445,7 +442,7 @@ fn a_dead_disk() {
     assert!(came.fired("HA-314") && !came.did(Acquire), "{came:?}");
 }
 
-/// Proves HA-316: a standby whose WAL is gone reports it, and is copied again if that is configured.
+/// A standby whose WAL is gone reports it, and is copied again if that is configured.
 #[test]
 fn a_standby_whose_wal_is_gone() {
     let stuck = |wanted: bool, oldest: u64| {
@@ -484,8 +481,7 @@ pub(super) fn at(lsn: u64) -> StandbyStatus {
     standby
 }
 
-/// Proves PG-147 (a running standby): if the received WAL does not continue its own, the standby follows no
-/// server from then on, and stays up. (the simulator, seeds 4556, 7544)
+/// If the received WAL does not continue its own, the standby follows no server from then on, and stays up.
 #[test]
 fn a_stream_of_another_history_ends() {
     let mut scene = Scenario::replica()
@@ -504,8 +500,7 @@ fn a_stream_of_another_history_ends() {
     assert!(!scene.cycle().did(Follow(None)), "it is left alone once it follows nobody");
 }
 
-/// Proves HA-125 and PG-211 (`nostream` set while it streams): the standby stops streaming, by a reload where
-/// that suffices. Once it has no upstream it is left alone.
+/// The standby stops streaming, by a reload where that suffices. Once it has no upstream it is left alone.
 #[test]
 fn nostream_ends_a_stream() {
     for (change, does) in [

@@ -1,4 +1,4 @@
-//! Sites in the HA loop: elections, switchovers, copies and synchronous standbys. (HA-404 … HA-407)
+//! Sites in the HA loop: elections, switchovers, copies and synchronous standbys.
 
 use crate::rules::standby_names::PLACEHOLDER;
 use crate::switchover::request::{has_caught_up_member, submit, successors};
@@ -42,7 +42,6 @@ fn race(sites: &'static str, c: PeerStatus) -> Scenario {
     })
 }
 
-/// Proves HA-404.
 #[test]
 fn among_equals_the_current_site_leads() {
     let preferred = PeerStatus { failover_priority: 5, ..replica_at(1000) };
@@ -67,7 +66,6 @@ fn among_equals_the_current_site_leads() {
     assert!(came.did(Acquire), "c had a ttl: {came:?}");
 }
 
-/// Proves HA-405 (the election).
 #[test]
 fn after_a_switchover_the_requested_site_leads() {
     for (sites, wins) in
@@ -80,7 +78,6 @@ fn after_a_switchover_the_requested_site_leads() {
     }
 }
 
-/// Proves HA-405 (the leader), and HA-404 (`current_site`).
 #[test]
 fn a_leader_hands_over_to_the_requested_site_only() {
     let asked = |c: Option<u64>| {
@@ -113,7 +110,6 @@ fn a_leader_hands_over_to_the_requested_site_only() {
     }
 }
 
-/// Proves REST-567 (the refusals).
 #[test]
 fn a_site_without_a_candidate_is_refused() {
     for (site, is_synchronous, text) in [
@@ -138,7 +134,6 @@ fn a_site_without_a_candidate_is_refused() {
     }
 }
 
-/// Proves HA-406 (the choice).
 #[test]
 fn commits_wait_for_the_sites_that_the_mode_names() {
     for (mode, cross_site, count, sites, expected) in [
@@ -163,7 +158,6 @@ fn commits_wait_for_the_sites_that_the_mode_names() {
     }
 }
 
-/// Proves HA-406 (with HA-400).
 #[test]
 fn strict_mode_keeps_no_voter_of_an_excluded_site() {
     for (sites, voters, names) in [("xyx", &["b"][..], "b"), ("xxx", &[], PLACEHOLDER)] {
@@ -179,7 +173,6 @@ fn strict_mode_keeps_no_voter_of_an_excluded_site() {
     }
 }
 
-/// Proves HA-407.
 #[test]
 fn a_copy_comes_from_the_own_site() {
     // b leads, and c has the tag clonefrom.
@@ -197,7 +190,7 @@ fn a_copy_comes_from_the_own_site() {
     }
 }
 
-/// Proves HA-406 (the promotion): no commit of the next leader is confirmed in an excluded site.
+/// No commit of the next leader is confirmed in an excluded site.
 #[test]
 fn a_successor_keeps_no_voter_of_an_excluded_site() {
     for (sites, names) in [("yxz", "ANY 1 (b,c)"), ("yxy", PLACEHOLDER)] {

@@ -1,4 +1,4 @@
-//! Declared logical slots that are lost, or that a candidate lacks. (HA-730 … HA-734, PG-940, PG-941)
+//! Declared logical slots that are lost, or that a candidate lacks.
 
 use crate::switchover::failover_slots::report_missing_slots;
 use crate::tests::effect::*;
@@ -58,7 +58,7 @@ fn problem(scene: &Scenario) -> Option<ProblemKind> {
     scene.loop_state.slot_maintenance.missing.problem().map(|problem| problem.kind)
 }
 
-/// Proves HA-730, HA-731 and HA-732: what the leader does, records and reports.
+/// What the leader does, records and reports.
 #[test]
 fn a_lost_slot_waits_for_the_operator() {
     let invalid = || Some(Slot { lost: true, ..cdc() });
@@ -94,7 +94,7 @@ fn a_lost_slot_waits_for_the_operator() {
     assert_eq!(problem(&scene), None, "it is not declared any more");
 }
 
-/// Proves HA-590. The harness begins the timeline 2 at the position 100.
+/// The harness begins the timeline 2 at the position 100.
 #[test]
 fn a_consumer_that_is_ahead_loses_its_slot() {
     let at = |requested: Option<u64>| {
@@ -117,7 +117,6 @@ fn a_consumer_that_is_ahead_loses_its_slot() {
     }
 }
 
-/// Proves PG-335.
 #[test]
 fn a_slot_without_a_position_is_neither_published_nor_copied() {
     let logical = cdc().logical.map(|it| LogicalSlot { confirmed: None, ..it });
@@ -140,7 +139,6 @@ fn a_slot_without_a_position_is_neither_published_nor_copied() {
     }
 }
 
-/// Proves PG-334 (the copy goes with its declaration, and Patroni gets no failover slot).
 #[test]
 fn a_declared_slot_is_a_failover_slot() {
     let copy = Slot { waits_for_standbys: true, ..cdc() };
@@ -163,7 +161,6 @@ fn a_declared_slot_is_a_failover_slot() {
     }
 }
 
-/// Proves HA-735. The simulator found the case.
 #[test]
 fn no_slot_is_created_without_the_dcs() {
     let mut scene = declared(super::failsafe::cut_off(12_000), None, None);
@@ -171,7 +168,7 @@ fn no_slot_is_created_without_the_dcs() {
     assert!(came.fired("HA-154") && !creates(&came), "{came:?}");
 }
 
-/// Proves HA-502: after a conflict the change is made again, on the records of the other writer.
+/// After a conflict the change is made again, on the records of the other writer.
 #[test]
 fn a_write_of_the_key_is_repeated_after_a_conflict() {
     let other = json!({"removed_members": {"gone": {"at": ""}}});
@@ -184,7 +181,6 @@ fn a_write_of_the_key_is_repeated_after_a_conflict() {
     assert!(has_both, "{came:?}");
 }
 
-/// Proves HA-730 (without the key) and HA-733.
 #[test]
 fn a_loss_is_known_without_a_recorded_condition() {
     let came = declared(Scenario::leader(), None, None).set(publish).cycle();
@@ -204,7 +200,7 @@ fn a_loss_is_known_without_a_recorded_condition() {
     assert!(crate::rules::slot_loss::judge(&settings, &scene.view(), &pg).contains_key("cdc"));
 }
 
-/// Proves PG-940: no tag costs the last copy of a slot.
+/// No tag costs the last copy of a slot.
 #[test]
 fn a_tag_drops_no_slot() {
     let nofailover: fn(&mut TestWorld) = |script| script.settings.nofailover = true;
@@ -221,7 +217,6 @@ fn a_tag_drops_no_slot() {
     assert!(drops(Scenario::replica().set(publish), nostream), "its rows are not protected");
 }
 
-/// Proves HA-734.
 #[test]
 fn a_candidate_without_the_slot_is_a_problem() {
     for (slot, nofailover, expected) in
@@ -237,7 +232,6 @@ fn a_candidate_without_the_slot_is_a_problem() {
     }
 }
 
-/// Proves PG-941.
 #[test]
 fn a_switchover_does_not_lose_a_declared_slot() {
     let request = |leader: Option<&str>| Failover {

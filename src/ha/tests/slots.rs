@@ -1,4 +1,4 @@
-//! The replication slots that a server has. (PG-261 … PG-277, HA-016)
+//! The replication slots that a server has.
 
 use crate::rules::slots;
 use crate::tests::effect::*;
@@ -34,7 +34,7 @@ pub(super) fn logical(name: &str, confirmed: u64) -> Slot {
     Slot { logical: Some(logical), ..physical(name, confirmed) }
 }
 
-/// Runs a cycle, and the next one if the first only announced a copy of slots. (PG-458)
+/// Runs a cycle, and the next one if the first only announced a copy of slots.
 fn turn(scene: &mut Scenario) -> CycleOutcome {
     let came = scene.cycle();
     if scene.loop_state.slot_maintenance.announces_copy { scene.cycle() } else { came }
@@ -56,7 +56,6 @@ fn both() -> serde_json::Value {
     json!({"keep": null, "cdc": {"type": "logical", "database": "app", "plugin": "pgoutput"}})
 }
 
-/// Proves PG-269 (the meaning of an entry, and which entries are invalid).
 #[test]
 fn what_an_entry_means() {
     let parse = |value: serde_json::Value| PermanentSlot::parse("s", &value);
@@ -84,8 +83,7 @@ fn what_an_entry_means() {
     }
 }
 
-/// Proves HA-016 (slots are handled after the decision), PG-270, PG-271 and PG-276: the leader creates
-/// both kinds and publishes their positions.
+/// The leader creates both kinds and publishes their positions.
 #[test]
 fn a_leader_creates_and_publishes() {
     let mut scene = with_slots(Scenario::leader(), both());
@@ -105,12 +103,11 @@ fn a_leader_creates_and_publishes() {
     settings.member_slots_ttl = 0;
     let view = hathi_dcs::ClusterView::default();
     let only = slots::status(&settings, &view, &pg, &scene.loop_state.slots, scene.now()).unwrap();
-    assert_eq!(only.slots.keys().collect::<Vec<_>>(), ["cdc", "keep"], "PG-276");
+    assert_eq!(only.slots.keys().collect::<Vec<_>>(), ["cdc", "keep"]);
     assert!(only.retain_slots.is_empty());
 }
 
-/// Proves PG-271: a logical slot cannot have the name of a member's slot. A slot of another database
-/// stays until its loss is accepted.
+/// A logical slot cannot have the name of a member's slot. A slot of another database stays until its loss is accepted.
 #[test]
 fn slots_that_cannot_be_created() {
     let taken = json!({"b": {"database": "app", "plugin": "pgoutput"}});
@@ -134,8 +131,8 @@ fn slots_that_cannot_be_created() {
     assert!(scene.cycle().did(DropSlot("cdc")));
 }
 
-/// Proves PG-264, PG-272, PG-273 and HA-016: on a replica, existing slots move with the leader's, and
-/// never beyond the replayed WAL. A task copies missing slots from the leader.
+/// On a replica, existing slots move with the leader's, and never beyond the replayed WAL. A task copies
+/// missing slots from the leader.
 #[test]
 fn a_replica_follows_and_copies() {
     let known = |scene: Scenario| {
@@ -181,8 +178,8 @@ fn far() -> hathi_model::settings::RemotePrimary {
     hathi_model::settings::RemotePrimary { conn_url: Some("postgres://far:5432/postgres".into()) }
 }
 
-/// Proves PG-270 and PG-459: `cluster_type` is honoured; PG-269: there is no such slot on a node that never
-/// leads, nor under this node's own name.
+/// `cluster_type` is honoured. There is no such slot on a node that never leads, nor under this
+/// node's own name.
 #[test]
 fn where_a_permanent_slot_belongs() {
     let entries =
@@ -201,8 +198,8 @@ fn where_a_permanent_slot_belongs() {
     assert!(!came.did(like!(SetSlots(names) if names.contains(&"p"))), "{:?}", came.done);
 }
 
-/// Proves PG-267, PG-268, PG-013 and HA-137: with `unknown_slots_ttl: 0`, an unknown slot is dropped once in the lifetime of a server, and again
-/// after a pause. It stays during a pause, if it is ignored, and while it has a reader.
+/// With `unknown_slots_ttl: 0`, an unknown slot is dropped once in the lifetime of a server, and again after a pause.
+/// It stays during a pause, if it is ignored, and while it has a reader.
 #[test]
 fn unknown_slots() {
     let strange = |scene: Scenario| {
@@ -232,8 +229,8 @@ fn unknown_slots() {
     assert!(entry.matches(&logical("x", 1)) && !entry.matches(&physical("x", 1)));
 }
 
-/// Proves PG-456: an unknown slot is reported when it is first seen. With a grace period it is dropped after that time
-/// without a reader, whenever the server was started.
+/// An unknown slot is reported when it is first seen. With a grace period it is dropped after that time without a
+/// reader, whenever the server was started.
 #[test]
 fn unknown_slots_have_a_grace_period() {
     let scene = |ttl: u32| {
@@ -263,7 +260,7 @@ fn unknown_slots_have_a_grace_period() {
     assert!(scene.loop_state.slots.unknown_names().is_empty());
 }
 
-/// Proves PG-456 (as long as it exists): a slot that an operator drops in a pause is not reported any more.
+/// A slot that an operator drops in a pause is not reported any more.
 #[test]
 fn an_unknown_slot_is_forgotten_in_a_pause() {
     let mut scene = with_slots(Scenario::replica(), json!({})).set(|script| {
@@ -279,9 +276,8 @@ fn an_unknown_slot_is_forgotten_in_a_pause() {
     assert!(scene.loop_state.slots.unknown_names().is_empty());
 }
 
-/// Proves PG-262 and PG-264: a member that streams from another standby does not read its slot here, so the
-/// slot moves with the member's position. A slot that the member reads here waits for it, whatever the
-/// leader's position.
+/// A member that streams from another standby does not read its slot here, so the slot moves with the
+/// member's position. A slot that the member reads here waits for it, whatever the leader's position.
 #[test]
 fn slots_of_cascading_members_move_with_them() {
     let behind_b = r#"{"state":"running","role":"replica","tags":{"replicatefrom":"b"},"replay_lsn":1500,"receive_lsn":1600}"#;
@@ -304,9 +300,8 @@ fn slots_of_cascading_members_move_with_them() {
     assert_eq!(plan(Scenario::leader(), "b", Some(1700)), None, "its upstream");
 }
 
-/// Proves PG-266 and PG-265 (a useless slot is replaced, on the leader and on the others): a slot that
-/// PostgreSQL invalidated, one that keeps no WAL, one of the other kind, and one that keeps dead rows without
-/// a reader.
+/// A slot that PostgreSQL invalidated, one that keeps no WAL, one of the other kind, and one that keeps dead
+/// rows without a reader.
 #[test]
 fn a_useless_slot_is_created_again() {
     type Change = fn(&mut Slot);
@@ -363,7 +358,7 @@ fn a_useless_slot_is_created_again() {
     assert!(!came.did(like!(KeepLogical("cdc", ..))), "{came:?}");
 }
 
-/// Proves PG-276 (a lost slot has no position): no member copies it or moves with it.
+/// No member copies it or moves with it.
 #[test]
 fn a_lost_slot_is_not_published() {
     let mut scene = with_slots(Scenario::leader(), both()).set(|script| {
@@ -375,8 +370,7 @@ fn a_lost_slot_is_not_published() {
     assert!(status.contains(r#""slots":{"a":1000},"retain_slots":["a","b","c"]"#), "{status}");
 }
 
-/// Proves PG-273 (the delay applies to every reason): a slot that is lost again after each copy costs a
-/// standby few restarts, even if PostgreSQL loses it at once.
+/// A slot that is lost again after each copy costs a standby few restarts, even if PostgreSQL loses it at once.
 #[test]
 fn useless_copies_become_rare() {
     let mut scene = with_slots(Scenario::replica(), both()).set(|script| {
@@ -418,8 +412,7 @@ fn useless_copies_become_rare() {
     assert_eq!(done, [ReadSlots(&["cdc"], "b")], "neither a restart nor a word to the others");
 }
 
-/// Proves PG-267 (a slot that is removed from the configuration is dropped at once, on the leader and on the
-/// others). It stays in pause, if it is ignored, while it has a reader, and if this agent never managed it.
+/// It stays in pause, if it is ignored, while it has a reader, and if this agent never managed it.
 #[test]
 fn a_slot_goes_with_its_declaration() {
     let drops = |came: &CycleOutcome| -> Vec<Text> {
@@ -468,9 +461,8 @@ fn a_slot_goes_with_its_declaration() {
     }
 }
 
-/// Proves PG-261 (`nofailover`) and PG-263: a member that never leads has no slots for the members of other
-/// upstreams, however many the leader lists. It keeps the slot of its own reader, even if the reader is gone
-/// for a moment.
+/// A member that never leads has no slots for the members of other upstreams, however many the leader lists.
+/// It keeps the slot of its own reader, even if the reader is gone for a moment.
 #[test]
 fn a_member_that_never_leads_keeps_only_its_readers() {
     let mut scene = with_slots(Scenario::replica(), json!({})).set(|script| {
@@ -491,8 +483,8 @@ fn a_member_that_never_leads_keeps_only_its_readers() {
     assert!(!scene.cycle().did(like!(SetSlots(_))));
 }
 
-/// Proves PG-263: a declared slot is not among the retained slots of members. Without its declaration it
-/// stays while the member exists, and is dropped with it.
+/// A declared slot is not among the retained slots of members. Without its declaration it stays while the
+/// member exists, and is dropped with it.
 #[test]
 fn a_member_with_a_declared_slot() {
     let entries = json!({"b": null, "c": null, "a": null});
@@ -513,8 +505,7 @@ fn a_member_with_a_declared_slot() {
     assert_eq!(retained(&came).as_deref(), Some(r#"":["a","b"]}"#));
 }
 
-/// Proves PG-263 (the leader measures the time, and the others use its list): an unchanged list does not
-/// start the time again, and a new leader starts it once.
+/// An unchanged list does not start the time again, and a new leader starts it once.
 #[test]
 fn how_long_the_slot_of_an_absent_member_stays() {
     let listed = |scene: Scenario, names: &[&str]| {
@@ -544,8 +535,7 @@ fn how_long_the_slot_of_an_absent_member_stays() {
     }
 }
 
-/// Proves PG-261 with `member_slots_ttl` 0: if a member's upstream is gone, the server that it streams from
-/// has its slot.
+/// If a member's upstream is gone, the server that it streams from has its slot.
 #[test]
 fn without_retention_a_member_whose_upstream_is_gone_has_a_slot() {
     for (upstream, expected) in
@@ -562,8 +552,8 @@ fn without_retention_a_member_whose_upstream_is_gone_has_a_slot() {
     }
 }
 
-/// Proves DCS-060 (slots beside a leader of before 4.0, which publishes permanent ones only): they move with
-/// the members' own positions, or the WAL would be kept for ever.
+/// A leader of Patroni before 4.0 publishes only permanent slots.
+/// The others move with the members' own positions, or the WAL would be kept for ever.
 #[test]
 fn slots_beside_an_old_leader_move() {
     for (version, expected) in
@@ -579,7 +569,7 @@ fn slots_beside_an_old_leader_move() {
     }
 }
 
-/// Proves HA-741: a standby keeps the WAL that the leader has not archived, but no more than a gigabyte of it.
+/// A standby keeps the WAL that the leader has not archived, but no more than a gigabyte of it.
 #[test]
 fn a_standby_keeps_what_the_leader_has_not_archived() {
     const END: u64 = 5 << 30;
@@ -603,8 +593,8 @@ fn a_standby_keeps_what_the_leader_has_not_archived() {
     }
 }
 
-/// Proves PG-395: PostgreSQL does not copy a failover slot while this server still has one of that name from
-/// its time as a primary. The old slot is dropped if the leader has one. A reader or a pause keeps it.
+/// PostgreSQL does not copy a failover slot while this server still has one of that name from its time as a
+/// primary. The old slot is dropped if the leader has one. A reader or a pause keeps it.
 #[test]
 fn failover_slots_of_a_former_primary() {
     let scene = |active: bool, pause: bool| {
@@ -622,8 +612,7 @@ fn failover_slots_of_a_former_primary() {
     }
 }
 
-/// Proves PG-273 and INV-40: a logical slot does not follow a position that may lie on another timeline. (the
-/// simulator, seeds 4267, 8379)
+/// Proves INV-40: a logical slot does not follow a position that may lie on another timeline.
 #[test]
 fn a_logical_slot_advances_only_in_shared_wal() {
     let target = |change: fn(&mut TestWorld)| {
@@ -651,8 +640,8 @@ fn a_logical_slot_advances_only_in_shared_wal() {
     assert_eq!(of_former_leader, Some(Lsn(900)));
 }
 
-/// Proves PG-276 and INV-40: a leader that was copied while a member was away does not make the standbys
-/// remove the WAL of that member. (the simulator, seeds 3049, 5724)
+/// Proves INV-40: a leader that was copied while a member was away does not make the standbys remove the WAL
+/// of that member.
 #[test]
 fn a_leader_publishes_no_position_that_a_member_never_reached() {
     let publishes = |scene: &mut Scenario, entry: &str| {
@@ -673,7 +662,6 @@ fn a_leader_publishes_no_position_that_a_member_never_reached() {
     assert!(publishes(&mut read, r#""c":800"#));
 }
 
-/// Proves PG-996.
 #[test]
 fn a_standby_restarts_once_for_slots_that_appear_one_by_one() {
     for (published, later_ms, expected) in

@@ -1,5 +1,4 @@
-//! Dead rows that slots keep for standbys, and the turns of standbys that copy logical slots. (PG-265, PG-274,
-//! PG-457, PG-458)
+//! Dead rows that slots keep for standbys, and the turns of standbys that copy logical slots.
 
 use crate::tests::effect::*;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld};
@@ -45,8 +44,8 @@ fn releases(came: &CycleOutcome) -> Vec<Effect> {
     came.done.only(like!(ReleaseRows(..)))
 }
 
-/// Proves PG-457 (when): the slot of a member keeps dead rows for one more minute after its record is gone. Then
-/// it keeps only those of the catalogs, and its WAL.
+/// The slot of a member keeps dead rows for one more minute after its record is gone. Then it keeps only those
+/// of the catalogs, and its WAL.
 #[test]
 fn the_slot_of_an_absent_member_stops_keeping_rows() {
     let mut scene = with_slots(Scenario::leader(), vec![physical("b"), physical("c")]);
@@ -77,8 +76,8 @@ fn the_slot_of_an_absent_member_stops_keeping_rows() {
     }
 }
 
-/// Proves PG-265: a slot that no member reads on this standby keeps no rows. Through the feedback of this standby
-/// the primary would keep them, too.
+/// A slot that no member reads on this standby keeps no rows. Through the feedback of this standby the primary
+/// would keep them, too.
 #[test]
 fn an_idle_slot_of_a_standby_keeps_no_rows() {
     let published = |scene: Scenario| {
@@ -96,8 +95,7 @@ fn an_idle_slot_of_a_standby_keeps_no_rows() {
     assert_eq!(releases(&came), []);
 }
 
-/// Proves PG-274 (who compares, and the warning): a standby compares a copied slot with the leader's until it is
-/// safe, and again with the next leader.
+/// A standby compares a copied slot with the leader's until it is safe, and again with the next leader.
 #[test]
 fn a_promotion_warns_of_a_slot_that_is_not_safe() {
     let compared = |safe_with: Option<&str>, change: fn(&mut TestWorld)| {
@@ -128,8 +126,7 @@ fn a_promotion_warns_of_a_slot_that_is_not_safe() {
     assert!(came.task == Some(Task::Promote) && !came.fired("PG-274"), "{came:?}");
 }
 
-/// Proves PG-458 (one standby at a time): a standby says that it is about to restart, and restarts when no other
-/// one says so.
+/// A standby says that it is about to restart, and restarts when no other one says so.
 #[test]
 fn a_standby_announces_that_it_copies_slots() {
     let says = |came: &CycleOutcome| {
@@ -161,8 +158,8 @@ fn a_standby_announces_that_it_copies_slots() {
     assert_eq!((came.task.is_some(), says(&came)), (false, Some(false)), "{came:?}");
 }
 
-/// Proves PG-458 (17 and later): a declared slot that PostgreSQL synchronizes is neither created again nor copied.
-/// An older copy of it would be in the way. It goes with its declaration.
+/// A declared slot that PostgreSQL synchronizes is neither created again nor copied. An older copy of it would be
+/// in the way. It goes with its declaration.
 #[test]
 fn postgresql_synchronizes_a_declared_slot() {
     let mut scene = with_consumer(Scenario::leader()).set(|script| {

@@ -1,4 +1,4 @@
-//! A cluster that follows another one. (section 15 of docs/spec/ha-loop.md)
+//! A cluster that follows another one.
 
 use crate::loop_state::rewind::RewindState;
 use crate::rules::slots;
@@ -78,8 +78,8 @@ fn kind(task: Option<&Task>) -> Option<TaskKind> {
     task.map(Task::kind)
 }
 
-/// Proves HA-110 and HA-117: the owner of the lock follows the remote member as standby_leader,
-/// is never promoted, writes no history and makes no checkpoint. Its lease does not arm the guard.
+/// The owner of the lock follows the remote member as standby_leader, is never promoted, writes no history
+/// and makes no checkpoint. Its lease does not arm the guard.
 #[test]
 fn the_leader_follows_the_remote_member() {
     let mut scene = leader();
@@ -106,8 +106,8 @@ fn the_leader_follows_the_remote_member() {
     );
 }
 
-/// Proves HA-110: remains of synchronous replication have no effect here, and neither nostream nor
-/// replicatefrom makes a standby leader follow another member.
+/// Remains of synchronous replication have no effect here, and neither nostream nor replicatefrom makes a
+/// standby leader follow another member.
 #[test]
 fn the_leader_never_follows_a_member() {
     let came = leader().set(|script| script.settings.replicatefrom = Some("b".into())).cycle();
@@ -119,8 +119,8 @@ fn the_leader_never_follows_a_member() {
     );
 }
 
-/// Proves HA-111: the others follow the standby leader or the member in their tag. An unknown leader
-/// changes nothing. Without a leader they follow the remote member.
+/// The others follow the standby leader or the member in their tag. An unknown leader changes nothing.
+/// Without a leader they follow the remote member.
 #[test]
 fn the_others_cascade() {
     let came = replica().cycle();
@@ -148,8 +148,7 @@ fn the_others_cascade() {
     );
 }
 
-/// Proves HA-112 (and HA-080, HA-095 b for standby clusters), CFG-282: the election ignores timelines and
-/// synchronous members. The winner becomes the standby leader and is not promoted.
+/// The election ignores timelines and synchronous members. The winner becomes the standby leader and is not promoted.
 #[test]
 fn the_race() {
     let came = leaderless().cycle();
@@ -180,8 +179,8 @@ fn the_race() {
     assert!(!came.did(Acquire), "a primary that is not demoted yet: {came:?}");
 }
 
-/// Proves HA-113: after the section was removed the standby leader is promoted, but only with a lock that
-/// was confirmed after the guard was armed again.
+/// After the section was removed the standby leader is promoted, but only with a lock that was confirmed
+/// after the guard was armed again.
 #[test]
 fn without_the_section_it_is_promoted() {
     let mut scene = leader();
@@ -191,8 +190,7 @@ fn without_the_section_it_is_promoted() {
     assert_eq!(kind(came.task.as_ref()), Some(TaskKind::Promote), "{came:?}");
     assert!(came.did(Renew) && came.did(ArmFence), "armed before the promotion: {came:?}");
 
-    // A `/status` that it wrote itself as the standby leader does not indicate another leader. (the
-    // simulator, seed 2587)
+    // A `/status` that it wrote itself as the standby leader does not indicate another leader.
     let mut scene = leader().remember(|loop_state| {
         loop_state.set("election/race_view", hathi_dcs::ClusterView::default())
     });
@@ -201,7 +199,7 @@ fn without_the_section_it_is_promoted() {
     let came = scene.cycle();
     assert!(!came.fired("HA-080") && !came.did(Release), "{came:?}");
     assert_eq!(kind(came.task.as_ref()), Some(TaskKind::Promote), "{came:?}");
-    // No election here has used this `/sync` record. The members that it names have precedence. (HA-099)
+    // No election here has used this `/sync` record. The members that it names have precedence.
     let mut scene = leader();
     scene.cycle();
     let mut scene = scene.set(|script| {
@@ -225,7 +223,7 @@ fn without_the_section_it_is_promoted() {
     assert_eq!(kind(came.task.as_ref()), Some(TaskKind::Promote), "{came:?}");
 }
 
-/// Proves HA-113: a member that may not lead does not go on receiving the WAL of the remote primary.
+/// A member that may not lead does not go on receiving the WAL of the remote primary.
 #[test]
 fn a_promoted_cluster_without_a_leader_leaves_the_remote_primary() {
     let mut scene = leaderless().set(|script| script.settings.nofailover = true);
@@ -246,7 +244,7 @@ fn a_promoted_cluster_without_a_leader_leaves_the_remote_primary() {
     assert!(!came.did(like!(Follow(_))), "any other standby keeps its upstream: {came:?}");
 }
 
-/// Proves HA-113 and HA-002: a `/config` that is missing, empty or invalid never promotes a member.
+/// A `/config` that is missing, empty or invalid never promotes a member.
 #[test]
 fn a_deleted_config_promotes_no_member() {
     let documents = [None, Some(json!({})), Some(json!({"ttl": "refused"}))];
@@ -267,8 +265,8 @@ fn a_deleted_config_promotes_no_member() {
     }
 }
 
-/// Proves HA-114: the history file of the next timeline causes a check against the remote member,
-/// and a diverged server is rewound to it.
+/// The history file of the next timeline causes a check against the remote member, and a diverged server is
+/// rewound to it.
 #[test]
 fn the_remote_member_moved_on() {
     let stuck = || {
@@ -303,8 +301,8 @@ fn of(server: ServerStatus) -> StandbyStatus {
     }
 }
 
-/// Proves HA-047 (a standby cluster): a member is rewound to the remote member only. While that is
-/// unreachable, the standby leader's answer suffices to follow it, but not for a rewind. No data is removed.
+/// A member is rewound to the remote member only. While that is unreachable, the standby leader's answer
+/// suffices to follow it, but not for a rewind. No data is removed.
 #[test]
 fn the_sources_of_a_rewind() {
     let asking = || {
@@ -325,7 +323,7 @@ fn the_sources_of_a_rewind() {
         })
         .cycle();
     assert!(came.did(AskHistory("b")) && came.did(Follow(Some("b"))), "{came:?}");
-    assert!(!came.did(like!(AwaitPromotion(_))), "HA-880: {came:?}");
+    assert!(!came.did(like!(AwaitPromotion(_))), "{came:?}");
     let mut scene = asking().set(|script| {
         script.remote = Some(Err(away()));
         script.source = Ok(recovering(history(2, &[(1, 400)])));
@@ -349,8 +347,8 @@ fn the_sources_of_a_rewind() {
     assert!(came.did(Follow(Some("remote_member"))), "{came:?}");
 }
 
-/// Proves HA-116: a primary with the lock is demoted when the section appears, with the stop of a
-/// demotion to a standby cluster. Without the lock, HA-065 applies.
+/// A primary with the lock is demoted when the section appears, with the stop of a demotion to a standby
+/// cluster. Without the lock, it stops at once.
 #[test]
 fn the_section_appears_under_a_primary() {
     let mut scene = former_primary();
@@ -367,11 +365,11 @@ fn the_section_appears_under_a_primary() {
             script.pg.is_primary = true;
         })
         .cycle();
-    assert!(matches!(came.task, Some(Task::Demote(Demotion::LostLock))), "HA-065: {came:?}");
+    assert!(matches!(came.task, Some(Task::Demote(Demotion::LostLock))), "{came:?}");
 }
 
-/// Proves HA-116 (the task): the lock is released only to a member that has the shutdown checkpoint, and not
-/// at all with an archive. The segment with that checkpoint is archived.
+/// The lock is released only to a member that has the shutdown checkpoint, and not at all with an archive.
+/// The segment with that checkpoint is archived.
 #[test]
 fn demoting_a_cluster() {
     let tells = |script: &mut crate::tests::harness::TestWorld| {
@@ -396,8 +394,7 @@ fn demoting_a_cluster() {
     assert!(done.has_in_order(&[like!(Stop(..)), like!(ArchiveCheckpoint)]), "{done:?}");
 }
 
-/// Proves HA-045, HA-046 and HA-043 (a standby cluster): a stopped server starts behind the remote
-/// member, in the role that the lock gives, and never as a primary.
+/// A stopped server starts behind the remote member, in the role that the lock gives, and never as a primary.
 #[test]
 fn a_stopped_server_is_started() {
     let stopped = |scene: Scenario| {
@@ -432,9 +429,8 @@ fn a_stopped_server_is_started() {
     assert_ne!(kind(came.task.as_ref()), Some(TaskKind::StartAsPrimary), "{came:?}");
 }
 
-/// Proves HA-133 and HA-134 (a standby cluster): a candidate that an operator named in pause gets the leader
-/// lock. Steps that would stop its PostgreSQL wait for the end of the pause. It is not promoted either,
-/// whatever the request still contains. (the simulator, seeds 637, 1051, 4277)
+/// A candidate that an operator named in pause gets the leader lock. Steps that would stop its PostgreSQL
+/// wait for the end of the pause. It is not promoted either, whatever the request still contains.
 #[test]
 fn a_named_standby_leader_in_pause() {
     let asked = |script: &mut crate::tests::harness::TestWorld| {
@@ -456,8 +452,8 @@ fn a_named_standby_leader_in_pause() {
     assert!(came.task.is_none() && !came.fired("HA-061") && !came.did(Release), "{came:?}");
 }
 
-/// Proves HA-061, HA-131 and HA-134 (a standby cluster): in pause the standby leader keeps the lock
-/// and may change its upstream by a reload. No server is restarted, demoted or promoted.
+/// In pause the standby leader keeps the lock and may change its upstream by a reload. No server is
+/// restarted, demoted or promoted.
 #[test]
 fn in_pause() {
     let paused = |scene: Scenario| scene.set(|script| script.settings.pause = true);
@@ -471,8 +467,8 @@ fn in_pause() {
     assert!(came.task.is_none() && !came.did(Release), "{came:?}");
 }
 
-/// Proves HA-030 (bootstrap_standby_leader) and PG-115: the first node copies the remote member. After the task it is
-/// a standby leader with the lock, and neither users were created nor scripts run.
+/// The first node copies the remote member. After the task it is a standby leader with the lock, and neither users
+/// were created nor scripts run.
 #[test]
 fn the_first_node() {
     let empty = || {
@@ -513,7 +509,7 @@ fn a_wiped_dcs_gets_the_identifier_of_a_standby() {
     assert!(!came.exit && came.did(like!(WriteInitialize(..))), "{came:?}");
 }
 
-/// Proves HA-110 (what the leader writes): its own position and those of its slots, as a primary does.
+/// The standby leader writes its own position and those of its slots, as a primary does.
 #[test]
 fn the_status_of_a_standby_leader() {
     let scene = leader();
@@ -531,7 +527,7 @@ fn the_status_of_a_standby_leader() {
     );
 }
 
-/// Proves HA-117 (the member record): the same as Patroni's.
+/// The member record is the same as Patroni's.
 #[test]
 fn the_record_of_a_standby_leader() {
     let came = leader().cycle();
@@ -567,8 +563,8 @@ fn fed_by_an_archive() {
     let _ = (MemberName::from("a"), DcsError::conflict("x"));
 }
 
-/// Proves HA-117 (a former primary cluster): the old `/history` is deleted when the standby leader
-/// streams an older timeline, and not before. A cluster that never was a primary cluster writes none.
+/// The old `/history` is deleted when the standby leader streams an older timeline, and not before. A cluster
+/// that never was a primary cluster writes none.
 #[test]
 fn the_history_of_the_primary_cluster_is_removed() {
     let former = |script: &mut crate::tests::harness::TestWorld| {
@@ -601,8 +597,8 @@ fn the_history_of_the_primary_cluster_is_removed() {
     }
 }
 
-/// Proves PG-147 (a standby leader): a leader that cannot follow the remote member, and must not be copied
-/// again without an order, lets another member lead. (the simulator, seed 9856)
+/// A leader that cannot follow the remote member, and must not be copied again without an order, lets another
+/// member lead.
 #[test]
 fn a_leader_that_cannot_follow_gives_way() {
     let parted = || leader().remember(|loop_state| loop_state.rewind = RewindState::OtherHistory);

@@ -1,4 +1,4 @@
-//! Synchronous elections in which the usual successor cannot lead, or all standbys lag. (HA-460 … HA-467)
+//! Synchronous elections in which the usual successor cannot lead, or all standbys lag.
 
 use crate::switchover::request::candidate_criteria;
 use crate::tests::effect::*;
@@ -39,7 +39,6 @@ fn race(scene: &mut Scenario) -> CycleOutcome {
     scene.cycle()
 }
 
-/// Proves HA-460 and HA-094.
 #[test]
 fn a_member_outside_sync_leads_if_the_voter_may_not() {
     for mode in [Priority, Quorum] {
@@ -55,7 +54,7 @@ fn a_member_outside_sync_leads_if_the_voter_may_not() {
     assert!(came.fired("HA-094") && !came.did(Acquire), "the voter goes first: {came:?}");
 }
 
-/// Proves HA-460: under a record without voters, the former primary must say that it has stopped.
+/// Under a record without voters, the former primary must say that it has stopped.
 #[test]
 fn the_former_leader_votes_only_if_it_writes_no_more() {
     for may_write in [true, false] {
@@ -68,7 +67,6 @@ fn the_former_leader_votes_only_if_it_writes_no_more() {
     }
 }
 
-/// Proves HA-461 (the election).
 #[test]
 fn the_lag_binds_only_where_sync_proves_nothing() {
     let far = |script: &mut TestWorld| script.view.status.optime = Lsn(900_000_000);
@@ -93,7 +91,7 @@ fn the_lag_binds_only_where_sync_proves_nothing() {
     assert!(came.fired("HA-095") && !came.did(Acquire), "it has lost its own WAL: {came:?}");
 }
 
-/// Proves HA-570. The leader is at 1000, and its only voter at `flushed`.
+/// The leader is at 1000, and its only voter at `flushed`.
 #[test]
 fn the_leader_publishes_the_values_in_force() {
     use SynchronousCommit::{Flushed, Local};
@@ -117,7 +115,7 @@ fn the_leader_publishes_the_values_in_force() {
     }
 }
 
-/// Proves HA-571. The primary goes on writing, so its standby never has all of its WAL.
+/// The primary goes on writing, so its standby never has all of its WAL.
 #[test]
 fn a_repair_counts_when_the_standby_has_the_earlier_commits() {
     let mut scene = leader(Priority, &[("b", 0)]);
@@ -138,7 +136,6 @@ fn a_repair_counts_when_the_standby_has_the_earlier_commits() {
     }
 }
 
-/// Proves HA-461 (a request).
 #[test]
 fn a_switchover_to_a_voter_depends_on_votes_and_not_on_the_lag() {
     for (quorum, name, state, is_bound) in [
@@ -172,7 +169,6 @@ fn a_switchover_to_a_voter_depends_on_votes_and_not_on_the_lag() {
     }
 }
 
-/// Proves HA-462.
 #[test]
 fn a_candidate_fetches_what_a_voter_has_more() {
     let mut scene = after_death(Priority, &["c"], 0, 1200)
@@ -184,7 +180,7 @@ fn a_candidate_fetches_what_a_voter_has_more() {
     assert!(scene.cycle().did(Acquire));
 }
 
-/// Proves HA-462 (another timeline with the same number). The local timeline 2 begins at 100.
+/// The local timeline 2 begins at 100.
 #[test]
 fn a_candidate_fetches_no_wal_of_another_history() {
     use hathi_model::upstream::{FollowChange, TimelineEnd};
@@ -207,7 +203,7 @@ fn a_candidate_fetches_no_wal_of_another_history() {
     }
 }
 
-/// Proves HA-430 (names that the agent before this one has written and not reloaded).
+/// The previous agent may have written names and not reloaded them.
 #[test]
 fn a_new_agent_writes_the_names_before_it_adds_a_voter() {
     let mut scene = leader(Priority, &[("b", 1000)])
@@ -224,7 +220,7 @@ fn a_new_agent_writes_the_names_before_it_adds_a_voter() {
     );
 }
 
-/// Proves HA-414 and INV-29 (the agent of a deposed primary is stopped).
+/// Proves INV-29.
 #[test]
 fn a_deposed_primary_leaves_the_status_of_its_successor() {
     for (leader_of_sync, writes) in [("a", true), ("b", false)] {
@@ -243,7 +239,6 @@ fn a_deposed_primary_leaves_the_status_of_its_successor() {
     }
 }
 
-/// Proves HA-464.
 #[test]
 fn a_primary_that_has_just_started_keeps_its_voters() {
     for (mode, names) in [(Priority, "b"), (Quorum, "ANY 1 (b)")] {
@@ -260,7 +255,7 @@ fn a_primary_that_has_just_started_keeps_its_voters() {
     }
 }
 
-/// Proves HA-464 (after a long outage of the DCS).
+/// The records are written again after a long outage of the DCS.
 #[test]
 fn voters_stay_while_all_records_are_written_again() {
     let mut scene = leader(Priority, &[("b", 1000)]).set(|script| {
@@ -272,7 +267,6 @@ fn voters_stay_while_all_records_are_written_again() {
     assert_eq!(records(&scene).0, Some(recorded("a", &["b"], 0, 7).value));
 }
 
-/// Proves HA-466.
 #[test]
 fn a_better_member_that_does_not_lead_is_passed_over_after_a_ttl() {
     let mut scene = after_death(Priority, &["a", "c"], 0, 1200);
@@ -289,7 +283,6 @@ fn a_better_member_that_does_not_lead_is_passed_over_after_a_ttl() {
     assert!((0..9).all(|_| !scene.cycle().did(Acquire)), "never without a proof");
 }
 
-/// Proves HA-467.
 #[test]
 fn a_dead_wal_sender_makes_no_synchronous_standby() {
     for (state, sent, names) in [("", 900, ""), ("", 1000, "b"), ("streaming", 900, "b")] {
@@ -304,7 +297,6 @@ fn a_dead_wal_sender_makes_no_synchronous_standby() {
     }
 }
 
-/// Proves HA-066 (without failsafe mode).
 #[test]
 fn the_leader_empties_failsafe_when_the_mode_is_off() {
     let map = Failsafe([("a".to_owned(), "http://a:8008/patroni".to_owned())].into());

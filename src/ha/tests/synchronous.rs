@@ -1,4 +1,4 @@
-//! The leader's pass over `/sync` and `synchronous_standby_names`, cycle by cycle. (section 12)
+//! The leader's pass over `/sync` and `synchronous_standby_names`, cycle by cycle.
 //!
 //! `sync/exhaustive.rs` tests which change comes next. The tests here are about when a cycle makes it, when
 //! it stops, and what a refused write means.
@@ -56,7 +56,7 @@ pub(super) fn records(scene: &Scenario) -> (Option<SyncState>, String) {
     (scene.view().sync.map(|stored| stored.value), pg.replication.names)
 }
 
-/// Proves HA-325 and INV-49: the last voter is not given up by an old observation. (the simulator, seed 2139)
+/// Proves INV-49: the last voter is not given up by an old observation.
 #[test]
 fn a_standby_that_connects_during_a_slow_cycle_stays_a_voter() {
     let slow = || {
@@ -73,8 +73,8 @@ fn a_standby_that_connects_during_a_slow_cycle_stays_a_voter() {
     assert_eq!(written(&connects.cycle()), []);
 }
 
-/// Proves HA-093: a new primary continues with its passes. In the `loop_wait` after its promotion it removes
-/// members that are gone and adds members that connect, each within a cycle.
+/// A new primary continues with its passes. In the `loop_wait` after its promotion it removes members that
+/// are gone and adds members that connect, each within a cycle.
 #[test]
 fn the_passes_go_on_after_a_promotion() {
     let now = Scenario::leader().now();
@@ -111,7 +111,7 @@ fn the_passes_go_on_after_a_promotion() {
     assert!(scene.now().since(now) < 10_000, "all of it within loop_wait: {came:?}");
 }
 
-/// Proves HA-464 (further standbys). a has replaced the dead e. Under `ANY 1 (b)` an election would need all four voters.
+/// a has replaced the dead e. Under `ANY 1 (b)` an election would need all four voters.
 #[test]
 fn a_new_primary_keeps_the_count_while_further_standbys_connect() {
     let (now, all) = (Scenario::leader().now(), "ANY 2 (b,c,d,e)");
@@ -137,7 +137,6 @@ fn a_new_primary_keeps_the_count_while_further_standbys_connect() {
     }
 }
 
-/// Proves HA-800.
 #[test]
 fn a_new_primary_does_not_wait_for_removed_members() {
     let now = Scenario::leader().now();
@@ -161,9 +160,8 @@ fn a_new_primary_does_not_wait_for_removed_members() {
     }
 }
 
-/// Proves HA-198: without a confirmed standby, a primary in priority mode is alone in `/sync`, and is
-/// recorded so before its commits stop waiting. After its death only this member may lead again, or one that
-/// an operator names.
+/// Without a confirmed standby, a primary in priority mode is alone in `/sync`, and is recorded so before its
+/// commits stop waiting. After its death only this member may lead again, or one that an operator names.
 #[test]
 fn a_primary_without_standbys_stands_alone() {
     let mut scene = leader(Priority, &[]).set(|script| {
@@ -198,8 +196,6 @@ fn a_primary_without_standbys_stands_alone() {
     assert!(scene.cycle().did(Acquire), "the one that stood alone");
 }
 
-/// Proves HA-212 (an invalid input changes nothing; `sync/exhaustive.rs` shows that there is
-/// nothing to merge).
 #[test]
 fn an_invalid_input_changes_nothing() {
     let crowd: Vec<String> = (0..200).map(|n| format!("n{n}")).collect();
@@ -217,8 +213,8 @@ fn an_invalid_input_changes_nothing() {
     }
 }
 
-/// Proves HA-213: a pass that takes too long stops before its next change, whichever that is. So does a pass
-/// whose `/sync` write was refused. The next cycle begins with the state that it finds.
+/// A pass that takes too long stops before its next change, whichever that is. So does a pass whose `/sync`
+/// write was refused. The next cycle begins with the state that it finds.
 #[test]
 fn a_pass_ends_in_time_and_is_found_again() {
     // The change of the names takes eight seconds. With a ttl of 30, a pass has 7.5.
@@ -248,8 +244,8 @@ fn a_pass_ends_in_time_and_is_found_again() {
     assert_eq!(records(&scene), (Some(recorded("a", &[], 0, 0).value), String::new()));
 }
 
-/// Proves HA-214 and PG-390: in strict mode commits always wait for a standby: for one named standby at least, or
-/// until one can be named. Outside strict mode they do not wait then.
+/// In strict mode commits always wait for a standby: for one named standby at least, or until one can be named.
+/// Outside strict mode they do not wait then.
 #[test]
 fn strict_mode_always_waits_for_a_standby() {
     for (mode, standbys, strict, node_count, expected) in [
@@ -278,7 +274,7 @@ fn strict_mode_always_waits_for_a_standby() {
     }
 }
 
-/// Proves HA-400 and HA-401: without standbys, strict mode keeps the voters that still have every commit.
+/// Without standbys, strict mode keeps the voters that still have every commit.
 #[test]
 fn strict_mode_keeps_the_last_voters() {
     let strict = |mode, standbys: &[(&str, u64)], voters: &[&str], quorum, names: &str| {
@@ -316,7 +312,7 @@ fn strict_mode_keeps_the_last_voters() {
     }
 }
 
-/// Proves HA-402: in strict mode the successor's commits wait for the former leader and the other voters.
+/// In strict mode the successor's commits wait for the former leader and the other voters.
 #[test]
 fn a_strict_successor_keeps_the_former_leader() {
     for (strict, quorum, voters, names) in [
@@ -339,7 +335,7 @@ fn a_strict_successor_keeps_the_former_leader() {
     }
 }
 
-/// Proves HA-430: while commits may not wait, `/sync` has no voters. Afterwards a standby needs the WAL up to the proof.
+/// While commits may not wait, `/sync` has no voters. Afterwards a standby needs the WAL up to the proof.
 #[test]
 fn unproven_names_give_no_voters() {
     let alone = Some(recorded("a", &[], 0, 0).value);
@@ -369,7 +365,7 @@ fn unproven_names_give_no_voters() {
     }
 }
 
-/// Proves HA-431: without the proof a standby is promoted alone, and in strict mode not yet.
+/// Without the proof a standby is promoted alone, and in strict mode not yet.
 #[test]
 fn a_promotion_does_not_rely_on_unproven_names() {
     for (mode, strict, is_unproven, voters, promotes) in [
@@ -395,9 +391,9 @@ fn a_promotion_does_not_rely_on_unproven_names() {
     }
 }
 
-/// Proves HA-310: after a conflict on `/sync` the record is read again and the write repeated in the same
-/// cycle, once. Version 0 is a version, not the absence of the record. A member that reads that there is
-/// another leader writes nothing.
+/// After a conflict on `/sync` the record is read again and the write repeated in the same cycle, once.
+/// Version 0 is a version, not the absence of the record. A member that reads that there is another leader
+/// writes nothing.
 #[test]
 fn a_refused_write_is_repeated_in_the_same_cycle() {
     let shrinking = || {
@@ -435,7 +431,6 @@ fn a_refused_write_is_repeated_in_the_same_cycle() {
     assert_eq!(records(&scene).1, "b");
 }
 
-/// Proves HA-401 (the alias).
 #[test]
 fn a_kept_voter_keeps_its_alias() {
     let mut scene = leader(Priority, &[]).set(|script| {
@@ -447,7 +442,7 @@ fn a_kept_voter_keeps_its_alias() {
     assert!(written(&came).is_empty(), "{came:?}");
 }
 
-/// Proves HA-414 for a cycle that learns of the successor from a refused write of `/sync`. (the simulator, seeds 34653, 36631)
+/// The cycle learns of the successor from a refused write of `/sync`.
 #[test]
 fn a_deposed_primary_leaves_history_and_slots_alone() {
     for owner in [Some("a"), Some("b"), None] {

@@ -1,4 +1,4 @@
-//! Cycles while a task runs, and the steps of each task. (sections 9, 10 and 16 of docs/spec/ha-loop.md)
+//! Cycles while a task runs, and the steps of each task.
 
 use crate::tests::effect::*;
 use crate::tests::harness::running_task;
@@ -22,8 +22,8 @@ fn lost(scene: Scenario) -> Scenario {
     })
 }
 
-/// Proves HA-161 and HA-164 (the task continues), HA-162 (a promotion is cancelled), HA-163 (a primary
-/// that restarts is cancelled and stopped; once), HA-009, INV-18. Proves PG-092 (a promotion without the lock).
+/// Proves INV-18: a promotion is cancelled, and a primary that restarts is cancelled and stopped, once.
+/// Other tasks continue.
 #[test]
 fn the_lock_is_lost_while_a_task_runs() {
     for (kind, cancelled, stopped) in [
@@ -51,7 +51,6 @@ fn the_lock_is_lost_while_a_task_runs() {
     }
 }
 
-/// Proves HA-160, PG-134 and PG-092 (a crash recovery that takes too long).
 #[test]
 fn a_crash_recovery_that_takes_too_long() {
     let scene = |since: u64| {
@@ -85,7 +84,7 @@ fn standby_of_b() -> StartMode {
     }))
 }
 
-/// Proves PG-060 (the steps of a restart), REST-220 (rows 8 … 10), INV-19 (not after the lease ended).
+/// Proves INV-19: no restart starts a primary after the end of the lease.
 #[test]
 fn what_a_restart_does() {
     let task = |how| Task::Restart { how, timeout_ms: 7_000 };
@@ -115,7 +114,7 @@ fn what_a_restart_does() {
     assert!(!done.has(ANY_START), "it still runs: {done:?}");
 }
 
-/// Proves HA-055 (the steps: stop immediately, copy, start), PG-047.
+/// It stops the server immediately, copies, and starts.
 #[test]
 fn what_reinitialize_does() {
     let upstream = |name: &str| Upstream {
@@ -186,8 +185,7 @@ fn without_room_data_are_removed_only_with_consent_and_a_proved_source() {
     }
 }
 
-/// Proves HA-101 (the order, and that a refusal promotes nothing), HA-162 (the lease ended meanwhile).
-/// Proves HA-882.
+/// Nothing is promoted after a refusal, or after the end of the lease.
 #[test]
 fn what_a_promotion_does() {
     let (outcome, done) = Scenario::leader().perform(Task::Promote);
@@ -201,8 +199,7 @@ fn what_a_promotion_does() {
     assert!(matches!(outcome, TaskOutcome::Failed(_)) && done == [PrePromote], "{done:?}");
 }
 
-/// Proves HA-104 (safepoint before the guard is turned off), HA-105 (the early release, with the
-/// position to announce), INV-23, and the table of section 10.
+/// Proves INV-23: the guard is turned off only when no client is left, and an early release announces the position.
 #[test]
 fn what_a_demotion_does() {
     let steps = |done: &[Effect]| {
@@ -228,7 +225,6 @@ fn what_a_demotion_does() {
     assert_eq!(steps(&done), [Stop(Fast, None), demoted, Release, demoted]);
     // The checkpoint may still be on its way to the members when it is written. They are asked again while
     // the archiver hangs. Another member leads from then on, so the scripts run before the server is gone.
-    // (PG-089)
     let hanging = Scenario::leader().set(|script| {
         script.probes = [("b", replica_at(999))].into();
         script.stop = vec![shut_down(), StopProgress::Stopped];
@@ -263,7 +259,7 @@ fn what_a_demotion_does() {
     assert!(matches!(done.last(), Some(StartStandby(None, _))), "{done:?}");
 }
 
-/// Proves HA-032: the `initialize` key is deleted last, after PostgreSQL and its directory.
+/// The `initialize` key is deleted last, after PostgreSQL and its directory.
 #[test]
 fn what_a_cancelled_bootstrap_does() {
     let scene = Scenario::replica().set(|script| {

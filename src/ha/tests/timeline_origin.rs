@@ -1,4 +1,4 @@
-//! The origin of a server's timeline, if two members began timelines of the same number. (PG-147)
+//! The origin of a server's timeline, if two members began timelines of the same number.
 
 use crate::loop_state::LoopState;
 use crate::loop_state::rewind::RewindState;
@@ -70,10 +70,9 @@ fn back(was_primary: bool, from: Option<&str>, there: u32, began: &str) -> Cycle
         .cycle()
 }
 
-/// Proves PG-147 (twins): a member is copied again if its timeline came from one primary and another primary
-/// began a timeline of the same number, although the history files agree. The other primary is the leader
-/// itself if it is on that timeline, whatever `/history` still says. For an earlier timeline it is the member
-/// that `/history` names.
+/// A member is copied again if its timeline came from one primary and another primary began a timeline of the
+/// same number, although the history files agree. The other primary is the leader itself if it is on that
+/// timeline, whatever `/history` still says. For an earlier timeline it is the member that `/history` names.
 #[test]
 fn a_timeline_that_another_one_began() {
     let copied = |came: &CycleOutcome| matches!(came.task, Some(Task::Reinitialize { .. }));
@@ -117,8 +116,8 @@ fn streaming(b: (Role, u32), c: (Role, u32)) -> Scenario {
     })
 }
 
-/// Proves PG-147 (the origin of a timeline that is streamed): it is the only primary on that timeline. While
-/// there is a leader, only the leader counts. The origin does not change once it is noted.
+/// The origin of a streamed timeline is the only primary on it. While there is a leader, only the leader counts.
+/// The origin does not change once it is noted.
 #[test]
 fn whose_timeline_a_standby_streams() {
     let (primary, replica) = (Role::Primary, Role::Replica);
@@ -163,8 +162,7 @@ fn whose_timeline_a_standby_streams() {
     assert_eq!(noted(silent).get::<Origin>("origin/current"), of(2, "a"));
 }
 
-/// Proves PG-147 (the next timeline): if a server on a later timeline can be followed, that timeline will
-/// come from it.
+/// If a server on a later timeline can be followed, that timeline will come from it.
 #[test]
 fn whose_timeline_comes_next() {
     let mut scene = Scenario::replica()
@@ -179,9 +177,8 @@ fn whose_timeline_comes_next() {
     assert_eq!(scene.loop_state.get::<Origin>("origin/expected"), of(2, "b"));
 }
 
-/// Proves PG-147 (the origin at an agent's start): a standby has its timeline from the member that `/history`
-/// names, unless there is a leader on it or on a later one. A dead primary began its timeline itself, unless
-/// it had begun the next one.
+/// A standby has its timeline from the member that `/history` names, unless there is a leader on it or on a
+/// later one. A dead primary began its timeline itself, unless it had begun the next one.
 #[test]
 fn whose_timeline_an_agent_finds() {
     let first = |leads_on: Option<u32>| {
@@ -230,9 +227,8 @@ fn whose_timeline_an_agent_finds() {
     }
 }
 
-/// Proves HA-120 (ours): `/history` may name another member for the timeline to which this leader was
-/// promoted. The leader writes its own name there, also after a promotion by hand. A former name of its own
-/// stays.
+/// `/history` may name another member for the timeline to which this leader was promoted. The leader writes
+/// its own name there, also after a promotion by hand. A former name of its own stays.
 #[test]
 fn a_row_with_another_members_name_is_corrected() {
     let leads = |began: Option<u32>, row: &str| {
@@ -257,8 +253,6 @@ fn a_row_with_another_members_name_is_corrected() {
 
 /// A standby began its timeline itself, and the cluster continued on another timeline of that number. While
 /// there is no leader to copy from, its position counts as one on the timeline before.
-///
-/// Proves PG-147 (the simulator, seed 9602).
 #[test]
 fn a_standby_knows_that_the_cluster_went_on_without_it() {
     let (_, pg) = Scenario::replica().facts();
@@ -286,7 +280,7 @@ fn a_standby_knows_that_the_cluster_went_on_without_it() {
     }
 }
 
-/// Proves HA-512: a standby that was promoted by hand at the position of the cluster's promotion has the same history file.
+/// A standby that was promoted by hand at the position of the cluster's promotion has the same history file.
 #[test]
 fn a_twin_that_was_promoted_by_hand_does_not_lead() {
     for (from, began, is_kept) in [("a", "d", true), ("a", "a", false), ("d", "d", false)] {
@@ -310,7 +304,7 @@ fn a_twin_that_was_promoted_by_hand_does_not_lead() {
     }
 }
 
-/// Proves HA-512: the note does not vouch for a timeline that the data have not reached, as those of a delayed standby.
+/// The note does not vouch for a timeline that the data have not reached, as those of a delayed standby.
 #[test]
 fn the_note_has_the_timeline_of_the_data() {
     let mut scene = Scenario::replica()

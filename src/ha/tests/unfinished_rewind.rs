@@ -51,8 +51,7 @@ fn is_copied(came: &CycleOutcome) -> bool {
     matches!(came.task, Some(Task::Reinitialize { why: ReinitReason::RewindFailed, .. }))
 }
 
-/// Proves HA-350 and PG-160: the member is rewound again by the same leader, and copied anew when that is not
-/// possible, with both options off.
+/// The member is rewound again by the same leader, and copied anew when that is not possible, with both options off.
 #[test]
 fn a_half_written_directory_is_rewound_again_or_copied() {
     let again = half_written(Scenario::replica()).cycle();
@@ -87,8 +86,8 @@ fn a_half_written_directory_is_rewound_again_or_copied() {
     );
 }
 
-/// Proves HA-350: without a leader, and while the leader does not answer, nothing is started in the directory:
-/// neither a standby nor a crash recovery. The member says what it waits for.
+/// Without a leader, and while the leader does not answer, nothing is started in the directory: neither a
+/// standby nor a crash recovery. The member says what it waits for.
 #[test]
 fn nothing_is_started_in_a_half_written_directory() {
     for state in [RewindState::Unchecked, RewindState::Needed, RewindState::Failed] {
@@ -116,7 +115,7 @@ fn nothing_is_started_in_a_half_written_directory() {
     assert!(no_dcs.task.is_none(), "{no_dcs:?}");
 }
 
-/// Proves INV-20 and HA-350: the owner of the leader lock removes no data. It releases the lock first.
+/// Proves INV-20: the owner of the leader lock removes no data. It releases the lock first.
 #[test]
 fn the_owner_of_the_lock_releases_it_first() {
     let owner = half_written(Scenario::leader())
@@ -150,8 +149,8 @@ fn starting(stalls_ms: u64) -> Scenario {
     })
 }
 
-/// Proves HA-351: a standby whose start makes no progress is rewound if its data diverged, and otherwise follows
-/// the leader of today. One that makes progress is left alone, however long it takes.
+/// A standby whose start makes no progress is rewound if its data diverged, and otherwise follows the leader of
+/// today. One that makes progress is left alone, however long it takes.
 #[test]
 fn a_start_without_progress_leads_to_a_decision() {
     let busy =
@@ -177,8 +176,7 @@ fn a_start_without_progress_leads_to_a_decision() {
     assert!(leaderless.task.is_none() && !leaderless.did(Acquire), "{leaderless:?}");
 }
 
-/// Proves HA-351 and HA-316: a standby that cannot start because its next WAL was removed is copied again if
-/// that is configured.
+/// A standby that cannot start because its next WAL was removed is copied again if that is configured.
 #[test]
 fn a_start_that_waits_for_removed_wal() {
     for wanted in [true, false] {

@@ -1,4 +1,4 @@
-//! Tests of the watchdog: when it is armed, kept alive and disabled. (section 17 of docs/spec/ha-loop.md)
+//! Tests of the watchdog: when it is armed, kept alive and disabled.
 
 use crate::tests::effect::*;
 use crate::tests::harness::*;
@@ -9,7 +9,7 @@ fn bad() -> Option<String> {
     Some("/dev/watchdog: no such file".into())
 }
 
-/// Proves HA-172 (armed before a promotion) and HA-100 step 1 (a replica that won releases the leader lock).
+/// A replica that has won and cannot arm the watchdog releases the leader lock.
 #[test]
 fn armed_before_a_promotion_or_no_promotion() {
     let came = Scenario::leaderless().cycle();
@@ -28,7 +28,7 @@ fn armed_before_a_promotion_or_no_promotion() {
     assert!(scene.loop_state.get::<Option<serde_json::Value>>("election/released_at").is_some());
 }
 
-/// Proves HA-100 step 1 for a primary, and INV-26: the watchdog is armed in every cycle of a leader.
+/// Proves INV-26: the watchdog is armed in every cycle of a leader.
 #[test]
 fn a_primary_without_the_required_one_is_demoted() {
     assert!(Scenario::leader().cycle().did(WatchdogOn));
@@ -37,15 +37,13 @@ fn a_primary_without_the_required_one_is_demoted() {
     assert_eq!(came.line, "Demoting self because watchdog could not be activated");
 }
 
-/// Proves HA-091.
 #[test]
 fn without_the_required_one_there_is_no_race() {
     let came = Scenario::leaderless().set(|script| script.bad_watchdog = bad()).cycle();
     assert!(came.fired("HA-091") && !came.did(Acquire) && came.task.is_none(), "{came:?}");
 }
 
-/// Proves HA-172: only a confirmed renewal keeps the watchdog alive, with the moment up to which the lease is
-/// confirmed.
+/// Only a confirmed renewal keeps the watchdog alive, with the moment up to which the lease is confirmed.
 #[test]
 fn kept_alive_by_renewals_only() {
     let mut scene = Scenario::leader().later(20_000);
@@ -60,7 +58,7 @@ fn kept_alive_by_renewals_only() {
     assert!(came.did(Renew) && !came.did(like!(WatchdogAlive(_))), "{:?}", came.done);
 }
 
-/// Proves HA-004 and HA-174 (pause), HA-013 (the data directory is gone), HA-044 and HA-054 (down).
+/// The watchdog is disabled in a pause, without a data directory, and while the server is down.
 #[test]
 fn disabled_when_nothing_can_be_written() {
     let came = Scenario::leader().set(|script| script.settings.pause = true).cycle();
@@ -86,7 +84,7 @@ fn disabled_when_nothing_can_be_written() {
     assert!(came.fired("HA-054") && came.did(WatchdogOff), "{came:?}");
 }
 
-/// Proves HA-043 with HA-172: a crashed primary that starts in place stays watched.
+/// A crashed primary that starts in place stays watched.
 #[test]
 fn a_primary_that_starts_in_place_stays_watched() {
     let came = Scenario::crashed_leader().cycle();
@@ -96,9 +94,9 @@ fn a_primary_that_starts_in_place_stays_watched() {
     assert!(!matches!(came.task, Some(Task::StartAsPrimary { .. })), "{came:?}");
 }
 
-/// Proves HA-179 (a DCS outage): a watchdog that a killed agent left armed is disabled by the next agent's
-/// first observation of a standby, before the DCS answers. Not under a primary, and not later. (the
-/// simulator, seed 18332: the machine of a standby was reset while its new agent waited)
+/// A watchdog that a killed agent left armed is disabled by the next agent's first observation of a standby,
+/// before the DCS answers. Not under a primary, and not later. Otherwise the machine of a
+/// standby would be reset while its new agent waits.
 #[test]
 fn a_watchdog_left_armed_does_not_wait_for_the_dcs() {
     let silent = |script: &mut TestWorld| script.load = Err(unreachable());
