@@ -103,7 +103,7 @@ impl World {
     }
 }
 
-/// Proves INV-53, HA-840, HA-841, HA-843. The standby is back long before its dead sender has ended.
+/// Proves INV-53. The standby is back long before its dead sender has ended.
 #[test]
 fn a_dead_synchronous_standby_is_replaced_at_once() {
     let clusters = [(2, Priority), (2, Quorum), (3, Priority), (3, Quorum)];
@@ -132,7 +132,7 @@ fn a_dead_synchronous_standby_is_replaced_at_once() {
     }
 }
 
-/// Proves INV-53 and HA-840 (a sign of life).
+/// Proves INV-53.
 #[test]
 fn a_standby_without_its_agent_stays_synchronous() {
     for seed in 1..=SEEDS {
@@ -145,7 +145,7 @@ fn a_standby_without_its_agent_stays_synchronous() {
     }
 }
 
-/// Proves INV-53 and HA-842, with the mutations as the control.
+/// Proves INV-53.
 #[test]
 fn a_primary_that_is_cut_from_all_standbys_keeps_its_voters() {
     let keeps_voters = |seed: u64, mode: SynchronousMode| {
@@ -172,7 +172,7 @@ fn a_primary_that_is_cut_from_all_standbys_keeps_its_voters() {
     }
 }
 
-/// Proves HA-464 (further standbys): at no moment after a failover does an election need the old or the new primary.
+/// At no moment after a failover does an election need the old or the new primary.
 #[test]
 fn five_members_could_elect_at_any_moment_after_a_failover() {
     for seed in 1..=4 * SEEDS {
@@ -199,7 +199,7 @@ fn five_members_could_elect_at_any_moment_after_a_failover() {
     }
 }
 
-/// Proves INV-54, HA-845, HA-846, HA-848. Without these rules commits would wait for `loop_wait` after the promotion.
+/// Proves INV-54. Without these rules commits would wait for `loop_wait` after the promotion.
 #[test]
 fn a_backlog_delays_no_failover() {
     for seed in 1..=SEEDS {

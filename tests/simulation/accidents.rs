@@ -1,6 +1,6 @@
-//! What other people's machines, archives and rules do to a cluster: WAL that is on a disk and not replayed, a disk or a DCS
-//! that goes back in time, a shared archive with history files, logins that fail by role, strangers at old addresses.
-//! (HA-370 … HA-389, INV-41, INV-42)
+//! What other people's machines, archives and rules do to a cluster: WAL that is on a disk and not replayed, a disk or
+//! a DCS that goes back in time, a shared archive with history files, logins that fail by role, strangers at old
+//! addresses. (INV-41, INV-42)
 //!
 //! The conditions that lose no data come on top of the other faults of a run. An accident has a run of its own: a member
 //! that has lost WAL can be found out only while a member with that WAL answers.

@@ -43,7 +43,7 @@ pub fn base_settings() -> HaSettings {
     }
 }
 
-/// Settings under this dynamic configuration, and under the lease that the members agreed on. (HA-324)
+/// Settings under this dynamic configuration, and under the lease that the members agreed on.
 fn configured(
     settings: &HaSettings,
     dynamic: &Map<String, Value>,
@@ -141,7 +141,7 @@ impl World {
             api_url: format!("http://{host}:8008/patroni"),
             ..self.base.clone()
         };
-        // The settings that the last agent process saved, until this one has read `/config`. (HA-019)
+        // The settings that the last agent process saved, until this one has read `/config`.
         let dynamic = machine.cached.clone().unwrap_or_else(|| dynamic_of(&settings));
         let fits = self.watchdog_settings_for(settings.timing);
         let settings = configured(&settings, &dynamic, false, &fits);

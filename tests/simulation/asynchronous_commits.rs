@@ -121,7 +121,7 @@ fn run(seed: u64, mode: SynchronousMode, is_role: bool, course: Course) -> Resul
     }
 }
 
-/// Proves INV-61, HA-570, HA-571.
+/// Proves INV-61.
 #[test]
 fn the_limit_of_the_lag_protects_commits_that_did_not_wait() {
     for (seed, mode) in (1..=4).flat_map(|seed| [(seed, Priority), (seed, Quorum)]) {

@@ -131,7 +131,7 @@ impl World {
         if !self.slots.consumer.reads {
             return;
         }
-        // A deposed primary may have the lock back until its next cycle (HA-414). The router prefers the later timeline.
+        // A deposed primary may have the lock back until its next cycle. The router prefers the later timeline.
         let is_deposed = |node: usize| {
             self.watched.revoked_leases.contains_key(&node) && self.lacks_confirmed_commits(node)
         };
@@ -176,7 +176,7 @@ impl World {
         }
     }
 
-    /// True if `/sync` names a member that has been gone for so long that its slot was dropped. (PG-570)
+    /// True if `/sync` names a member that has been gone for so long that its slot was dropped.
     fn lacks_slot_of_voter(&self, node: usize) -> bool {
         let Some(data) = &self.nodes[node].server.data else { return false };
         let has_lost_slot = |voter: &MemberName| {
@@ -185,7 +185,7 @@ impl World {
         self.record().is_some_and(|record| record.voters.iter().any(has_lost_slot))
     }
 
-    /// True if commits wait for members that are gone. So do consumers. (PG-570)
+    /// True if commits wait for members that are gone. So do consumers.
     fn keeps_only_gone_voters(&self) -> bool {
         let is_gone = |voter| !self.store.members.contains_key(voter);
         let has_no_standby = self.nodes.iter().all(|it| it.nosync || !it.server.streaming);

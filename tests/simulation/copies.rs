@@ -1,5 +1,5 @@
 //! The model of a copy that is cut short, by a failure of its method or by the end of its agent or its machine. What it
-//! leaves looks like a whole data directory. (INV-57, PG-601)
+//! leaves looks like a whole data directory. (INV-57)
 
 use crate::server::Data;
 use crate::world::{SECOND, World};

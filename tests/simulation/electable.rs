@@ -86,7 +86,7 @@ impl World {
         let has_standby = self.watched.fit_standbys.0.iter().any(|((primary, _), since)| {
             *primary == node && since + NOTICE_US < self.now_us && self.is_healthy(node, NOTICE_US)
         });
-        // Safety comes first: the old record must be true, and stay so. (HA-201, HA-463)
+        // Safety comes first: the old record must be true, and stay so.
         let is_copying = |voter| {
             let seen_at = self.node_of(voter).and_then(|it| self.watched.copying_at.get(&it));
             seen_at.is_some_and(|at| at + NOTICE_US > self.now_us)

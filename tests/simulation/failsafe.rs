@@ -1,5 +1,5 @@
 //! Failsafe mode in the simulated world: POST /failsafe over the links, the outages that the mode is made
-//! for, and the rules that must hold. (INV-13, INV-15, INV-16, HA-154)
+//! for, and the rules that must hold. (INV-13, INV-15, INV-16)
 
 use crate::agent::AgentPorts;
 use crate::random::Random;
@@ -20,7 +20,7 @@ pub struct GivenPromises {
     /// The last promise of each node: to which node, when, from which agent process, and for how long it
     /// binds.
     given: BTreeMap<usize, (usize, u64, u64, u64)>,
-    /// The time of the last promise of a member to each other one. A late request of a third ends none. (seed 8692)
+    /// The time of the last promise of a member to each other one. A late request of a third ends none.
     given_at: BTreeMap<(usize, usize), u64>,
     mode_changed_at: u64,
     pub licences: u64,
@@ -268,8 +268,7 @@ impl World {
     /// INV-15 and INV-13: checks the node that gets the leader lock against the promises.
     pub fn check_promise(&mut self, node: usize) {
         if let Some(other) = self.goes_on_without_store(node).filter(|_| self.is_patroni(node)) {
-            // The node is outside the map and the mode was switched off. Only our members wait for another
-            // ttl then. (HA-092)
+            // The node is outside the map and the mode was switched off. Only our members wait for another ttl then.
             let other = &self.nodes[other].name;
             let what = format!("{} gets the key while {other} goes on", self.nodes[node].name);
             return self.twin_breaks_its_promise(node, what);
@@ -292,7 +291,7 @@ impl World {
             }
             return self.violation("INV-15", what);
         }
-        // A standby leader takes its lock back in a pause, and writes a new map. (HA-131)
+        // A standby leader takes its lock back in a pause, and writes a new map.
         let is_former_leader = self.is_paused(node) && self.follows_another_cluster();
         if self.is_outside_the_map(node) && self.nodes[node].server.recovering && !is_former_leader
         {
@@ -312,7 +311,7 @@ impl World {
         })
     }
 
-    /// HA-092: true if the mode is on here and the map does not name this node.
+    /// True if the mode is on here and the map does not name this node.
     pub fn is_outside_the_map(&self, node: usize) -> bool {
         let agent = self.nodes[node].agent.as_ref();
         let outside = self.store.failsafe.as_ref().is_some_and(|map| {
@@ -340,7 +339,7 @@ impl World {
         }
     }
 
-    /// HA-154: no primary stops for an outage during which every member would promise.
+    /// No primary stops for an outage during which every member would promise.
     pub fn check_failsafe_held(&mut self, node: usize) {
         let Some(agent) = &self.nodes[node].agent else { return };
         let ttl = agent.settings.timing.ttl_ms() * MS;
@@ -364,7 +363,7 @@ impl World {
             });
         if agreed {
             let what = format!("{} stops although every member would agree", self.nodes[node].name);
-            self.violation("HA-154", what);
+            self.violation("failsafe mode holds", what);
         }
     }
 

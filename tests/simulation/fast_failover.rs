@@ -150,7 +150,7 @@ impl World {
 
     /// Notes that a standby deletes the leader lock. Its owner may be a primary beside the next one for a while.
     pub fn note_revocation(&mut self) {
-        // A leader that was started by hand on a lower timeline writes records that look like old ones. (HA-452)
+        // A leader that was started by hand on a lower timeline writes records that look like old ones.
         let is_behind = |owner: usize| {
             (0..self.members()).any(|it| {
                 self.nodes[it].server.writable()
@@ -199,7 +199,7 @@ impl World {
     /// INV-44: a deposed primary does not take `/sync` or `/history` back while its successor has commits that it lacks.
     pub fn check_record_writer(&mut self, node: usize) {
         let was_deposed = self.watched.revoked_leases.contains_key(&node);
-        // A pause stops no primary, so the successor only keeps those commits for the operator. (HA-382, HA-414)
+        // A pause stops no primary, so the successor only keeps those commits for the operator.
         if was_deposed && self.is_paused(node) && self.lacks_confirmed_commits(node) {
             self.watched.confirmed.forget();
         }
@@ -219,7 +219,7 @@ impl World {
         }
     }
 
-    /// True if this primary may stop at once, however much of its lease is left. (HA-414, HA-425)
+    /// True if this primary may stop at once, however much of its lease is left.
     pub fn may_step_down(&self, node: usize) -> bool {
         let leader = self.store.sync.as_ref().and_then(|(record, _)| record.leader.as_ref());
         self.base.fast_failover == FastFailoverMode::On
@@ -258,7 +258,7 @@ impl World {
             if self.is_patroni(node) {
                 Some(Heartbeat { has_lease, cannot_detach: true, ..Heartbeat::default() })
             } else if ping.is_some() {
-                // The real answer is one byte. (REST-835)
+                // The real answer is one byte.
                 agent.heartbeats.answer(ping, self.local(node));
                 Some(Heartbeat { has_lease: true, may_write: true, ..Heartbeat::default() })
             } else {
@@ -326,7 +326,7 @@ impl AgentPorts {
     }
 }
 
-/// Proves INV-27 for the heartbeats: the cycle that has read the pause waits for the DCS, and ends late. (seed 33791)
+/// Proves INV-27 for the heartbeats: the cycle that has read the pause waits for the DCS, and ends late.
 #[test]
 fn a_primary_that_has_read_a_pause_does_not_step_down() {
     let mut run = crate::absent_standbys::Run::start_with(

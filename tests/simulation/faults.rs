@@ -136,7 +136,7 @@ pub fn plan(world: &mut World, seed: u64) {
     }
 }
 
-/// Turns the disk watchdog on for some runs, and plans disks that hang. (HA-314)
+/// Turns the disk watchdog on for some runs, and plans disks that hang.
 pub fn plan_disks(world: &mut World, seed: u64) {
     let mut random = Random::new(seed ^ 0xD15C);
     if !random.percent(8) {
@@ -316,7 +316,7 @@ impl World {
         self.pg_die(node, "its disk was replaced");
         self.watched.has_lost_disk = true;
         self.nodes[node].server.data = None;
-        // Whatever cluster the old data belonged to, the new copy comes from this one. (seeds 17247, 17812)
+        // Whatever cluster the old data belonged to, the new copy comes from this one.
         self.nodes[node].foreign = false;
     }
 

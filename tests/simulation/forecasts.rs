@@ -255,7 +255,7 @@ fn run(shared: &Shared, seed: u64) -> Result<&'static str, String> {
     }
 }
 
-/// Proves INV-51, HA-570, HA-760, HA-762, HA-763, HA-970, HA-972.
+/// Proves INV-51.
 #[test]
 fn each_forecast_comes_true() {
     let count = (crate::number("SIM_SEEDS", 2_000) / 5).clamp(100, 4_000);

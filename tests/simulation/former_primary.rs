@@ -69,7 +69,7 @@ fn cut_off(seed: u64, is_citus_group: bool) -> Outcome {
     outcome
 }
 
-/// Proves INV-59, HA-550, HA-551. A cluster without Citus does not wait.
+/// Proves INV-59. A cluster without Citus does not wait.
 #[test]
 fn a_former_primary_has_stopped_before_its_successor_serves() {
     let mut compared = 0;

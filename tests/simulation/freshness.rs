@@ -1,5 +1,4 @@
-//! Age of the observations that an agent acts on, and requests that the network delivers late. (HA-325,
-//! HA-326)
+//! Age of the observations that an agent acts on, and requests that the network delivers late.
 
 use crate::random::Random;
 use crate::store::RequestSender;
@@ -105,7 +104,7 @@ impl World {
             return;
         }
         self.expire_sessions();
-        // If a DCS does not keep DCS-027, the late renewal may bring back a deleted key. It neither binds the
+        // In some DCS a late renewal may bring back a deleted key. It neither binds the
         // key to another lease nor shortens a lease.
         if self.store.leader.is_some() {
             return;

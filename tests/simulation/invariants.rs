@@ -1,5 +1,4 @@
-//! The invariants, checked against the true state that only the simulated world knows. (section 21 of
-//! ha-loop.md)
+//! The invariants, checked against the true state that only the simulated world knows.
 
 use crate::judge::{KEPT_DATA, LOST_ALL_DATA, NO_LEADER, TWINS};
 use crate::wal::Tip;
@@ -120,7 +119,7 @@ impl World {
     pub fn check_writers(&mut self) {
         let writers: Vec<usize> = (0..self.members())
             .filter(|node| self.nodes[*node].server.writable() && !self.in_hands(*node))
-            // The server of a bootstrap is not the cluster's before it has the lock. (HA-032)
+            // The server of a bootstrap is not the cluster's before it has the lock.
             .filter(|node| self.holds_key(*node) || !self.runs(*node, "bootstrap"))
             .collect();
         let excused = self.now_us < self.watched.apart_until;
@@ -249,7 +248,7 @@ impl World {
         self.check_synchronous_promotion(node, at);
         let timeline = self.timeline(node);
         let cluster = Timeline::to_wire(self.store.history.cluster_timeline());
-        // In a standby cluster `/history` holds rows of its time as a primary cluster. (HA-117)
+        // In a standby cluster `/history` holds rows of its time as a primary cluster.
         if self.any_in_operators_hands() || self.remote.is_some() {
             self.watched.clean = None;
             return;
@@ -304,7 +303,7 @@ impl World {
         let standby = self.nodes[node].server.recovering;
         if let Some(peer) = &agent.saw_primary
             && standby
-            // A switchover does not wait for the answer of a member outside `/sync`. (HA-862)
+            // A switchover does not wait for the answer of a member outside `/sync`.
             && self.node_of(peer).is_none_or(|it| self.may_be_elected(it) || !self.in_hands(it))
         {
             let what =
@@ -323,7 +322,7 @@ impl World {
     /// Checks that the new owner of the leader lock was eligible. (INV-8, INV-13, INV-14, INV-17)
     pub fn check_acquire(&mut self, node: usize) {
         self.watched.unfit = None;
-        // An operation takes the lock without an election, to reset the records. (HA-397, PG-832)
+        // An operation takes the lock without an election, to reset the records.
         if self.operations.is_decided() && self.works_on_operation(node)
             || self.begins_rollback(node)
         {
@@ -356,7 +355,7 @@ impl World {
         let manual = self.is_election_requested();
         let behind = self.store.status.optime.0.saturating_sub(tip.lsn);
         let most = agent.settings.maximum_lag_on_failover;
-        // Under `/sync` no confirmed commit may be missing, which INV-6 and INV-7 check. (HA-461)
+        // Under `/sync` no confirmed commit may be missing, which INV-6 and INV-7 check.
         let is_bound = self.is_synchronous()
             && self.store.sync.is_some()
             && self.store.status.do_commits_wait()
@@ -411,8 +410,8 @@ impl World {
             let ahead = self
                 .tip(peer)
                 .is_some_and(|theirs| theirs.branch == tip.branch && theirs.lsn > tip.lsn + 20_000);
-            // The node does not wait for a peer that `/sync` or `/failsafe` keeps from winning. (8.2, HA-092)
-            // The map binds for a while after the mode was switched off.
+            // The node does not wait for a peer that `/sync` or `/failsafe` keeps from winning. The map binds
+            // for a while after the mode was switched off.
             let is_excluded =
                 self.store.failsafe.as_ref().is_some_and(|map| map.excludes(&other.name));
             let may_win = self.may_be_elected(peer) && !is_excluded;
@@ -421,14 +420,14 @@ impl World {
             let answers = other.server.recovering && other.server.clients;
             // In a standby cluster the peers receive WAL without a leader, also after they were probed.
             let stands_still = self.remote.is_none();
-            // With every confirmed commit it does not wait for ever for a peer that cannot win. (HA-466)
+            // With every confirmed commit it does not wait for ever for a peer that cannot win.
             let is_stuck = self.is_synchronous() && !self.sees_store(peer);
             let waits =
                 ahead && may_win && !other.nofailover && answers && stands_still && !is_stuck;
             if waits && !other.server.streaming {
                 self.violation_by(
                     node,
-                    "HA-095",
+                    "the best member leads",
                     format!("{us} gets the key while {them} is further ahead"),
                 );
                 return;
@@ -453,8 +452,8 @@ impl World {
             let what = format!("{} writes optime {optime} and is not there", self.name(node));
             self.violation_by(node, "INV-29", what);
         }
-        // A standby leader follows the remote primary, whose position may go back in a failover.
-        // An operation empties `/status` after its decision. (PG-832)
+        // A standby leader follows the remote primary, whose position may go back in a failover. An operation
+        // empties `/status` after its decision.
         let may_go_back =
             self.remote.is_some() || (optime == Lsn(0) && self.operations.is_decided());
         if !self.holds_key(node) {
@@ -494,7 +493,7 @@ impl World {
                     self.violation_by(node, "INV-24", what);
                 }
             }
-            // A start that took too long may have ended while the cycle decided to stop it. (HA-058)
+            // A start that took too long may have ended while the cycle decided to stop it.
             StopMode::Immediate
                 if server.writable() && server.ready_since + 5 * SECOND < self.now_us =>
             {
@@ -503,26 +502,26 @@ impl World {
                     .agent
                     .as_ref()
                     .is_some_and(|agent| agent.tasks.contains(&"bootstrap"));
-                // A primary that an operator promoted without its watchdog has to stop. (HA-100)
+                // A primary that an operator promoted without its watchdog has to stop.
                 let unwatched = self.in_hands(node) && self.watchdog_failed(node);
-                // So does one that finds its lock again beside the work of an operator, or whose new agent finds a deposed
-                // primary. (HA-372)
+                // So does one that finds its lock again beside the work of an operator, or whose new agent finds a
+                // deposed primary.
                 let is_rival = |other: usize| {
                     let is_primary = other != node && self.nodes[other].server.writable();
                     is_primary || self.timeline(other) > self.timeline(node)
                 };
                 let may_have_rival =
                     self.any_in_operators_hands() || !self.is_healthy(node, SECOND);
-                // So does one that was promoted by hand, and has not written `/history` in the pause. (HA-512)
+                // So does one that was promoted by hand, and has not written `/history` in the pause.
                 let outdated = may_have_rival && (0..self.members()).any(is_rival)
                     || self.in_hands(node)
                         && self.tip(node).is_some_and(|tip| self.is_unrecorded(tip));
-                // So does a primary whose disk hangs, or that hung in an observation that is still fresh. (HA-314, HA-325, HA-470)
+                // So does a primary whose disk hangs, or that hung in an observation that is still fresh.
                 let dead_disk = self.nodes[node].disk_hangs_since.is_some()
                     || self.nodes[node]
                         .thawed_at
                         .is_some_and(|at| at + self.ttl_us(node) / 6 > self.now_us);
-                // So does one whose planned stop holds up an operator's failover. (HA-471)
+                // So does one whose planned stop holds up an operator's failover.
                 let is_failed_over = self
                     .store
                     .failover
@@ -563,7 +562,7 @@ impl World {
     pub fn check_fence_fired(&mut self, node: usize) {
         self.check_paused_fence(node);
         // An agent that just started may not know yet whether it owns the lock. A stop for a switchover may
-        // take longer than the lease; a restart ends before the lease does. (HA-163)
+        // take longer than the lease; a restart ends before the lease does.
         let server = &self.nodes[node].server;
         let hands_over = server.stopping && !self.runs(node, "restart");
         let writes = server.writable() || server.starts_as_primary();
@@ -618,7 +617,7 @@ impl World {
             let theirs = machine.server.data.as_ref();
             *other != node && theirs.is_some_and(|theirs| theirs.system_id == data.system_id)
         });
-        // A cluster whose bootstrap has not finished has no data to lose. (HA-032)
+        // A cluster whose bootstrap has not finished has no data to lose.
         let unborn = self.runs(node, "bootstrap");
         if copies.count() == 0 && valid && !unborn {
             let text = format!("the last copy, on {}, is {what}", self.name(node));
@@ -629,13 +628,13 @@ impl World {
     /// INV-21: an agent does nothing to the data of another cluster.
     pub fn check_effect(&mut self, node: usize, what: &'static str) {
         self.check_not_replaced(node, what);
-        // An upgraded standby starts before the DCS has its system identifier. (PG-821)
+        // An upgraded standby starts before the DCS has its system identifier.
         if self.has_upgraded_data(node) {
             return;
         }
         let Some(data) = &self.nodes[node].server.data else { return };
         let Some((cluster, _)) = &self.store.initialize else { return };
-        // An operator ordered a new copy of this cluster in place of that data. (HA-055)
+        // An operator ordered a new copy of this cluster in place of that data.
         if self.runs(node, "reinitialize") {
             return;
         }
@@ -651,7 +650,7 @@ impl World {
         let busy: Vec<String> = others
             .filter(|other| {
                 let agent = self.nodes[*other].agent.as_ref();
-                // One that has given up may still wait for the answer to its deletion of the key. (HA-032)
+                // One that has given up may still wait for the answer to its deletion of the key.
                 agent
                     .is_some_and(|it| it.tasks.contains(&"bootstrap") && it.state != State::Stopped)
             })
@@ -721,7 +720,6 @@ impl World {
             .is_some_and(|data| !self.watched.founded.contains(data.system_id.as_str()));
         if let (LoopExit::Fatal(_), true) = (exit, bootstrapped && unfinished) {
             // The others took the node for dead while it created a cluster. Its data belongs to no cluster.
-            // (HA-308)
             if std::mem::replace(&mut self.nodes[node].foreign, true) {
                 return;
             }
@@ -739,8 +737,8 @@ impl World {
         }
     }
 
-    /// Takes a member that keeps its data out of the last checks, because only an operator may discard them. That is right only
-    /// if the leader lacks some of that WAL. (HA-382)
+    /// Takes a member that keeps its data out of the last checks, because only an operator may discard them. That is
+    /// right only if the leader lacks some of that WAL.
     pub fn set_aside_if_data_are_kept(&mut self, node: usize, leader: usize) {
         let data = self.nodes[node].server.data.as_ref();
         let Some(kept) = data.filter(|data| data.kept.is_some()).map(|data| data.tip) else {

@@ -30,7 +30,7 @@ pub enum Obstacle {
     NoData,
     /// The watchdog is required, and its machine has none.
     NoWatchdog,
-    /// `/failsafe` does not list it, so a primary may go on without its consent. (HA-092)
+    /// `/failsafe` does not list it, so a primary may go on without its consent.
     OutsideFailsafe,
     Nofailover,
     /// No leader has begun its timeline.
@@ -42,7 +42,7 @@ pub enum Obstacle {
     CannotShowCommits,
     /// It lacks more WAL than `maximum_lag_on_failover` allows, and no `/sync` binds the election or commits may not have waited.
     Lags,
-    /// The rules of Patroni keep it waiting, or make it wait for a member that follows them. (HA-322)
+    /// The rules of Patroni keep it waiting, or make it wait for a member that follows them.
     RulesOfPatroni,
 }
 
@@ -103,7 +103,7 @@ impl World {
         };
         let has_leader = record.leader.as_ref().is_some_and(|it| named.contains(&it));
         // If `/status` is far ahead, the leader of the record has lost WAL, and its position shows nothing.
-        // Another member believes it only if it has reached `/status`. (HA-460)
+        // Another member believes it only if it has reached `/status`.
         let is_short = self.other_tips(node).any(|(peer, theirs)| {
             record.leader.as_ref() == Some(&self.nodes[peer].name)
                 && theirs.lsn < self.store.status.optime.0
@@ -117,8 +117,8 @@ impl World {
     fn is_held_by_patroni(&self, node: usize, tip: Tip) -> bool {
         let place = |tip: Tip| (self.wal.timeline(tip), tip.lsn);
         let mut rivals = self.other_tips(node).filter(|(peer, _)| !self.nodes[*peer].nofailover);
-        // Patroni reserves no timeline. If it has stopped before it wrote `/history`, our members distrust that timeline
-        // (HA-512), and Patroni may wait for them.
+        // Patroni reserves no timeline. If it has stopped before it wrote `/history`, our members distrust that
+        // timeline, and Patroni may wait for them.
         let is_distrusted = |it: usize| {
             !self.is_patroni(it) && self.usable_tip(it).is_some_and(|it| self.is_unrecorded(it))
         };
@@ -164,7 +164,7 @@ impl World {
         });
         let record = self.record().filter(|_| self.is_synchronous() && !is_standby_cluster);
         // A member that has missed the demotion of its cluster takes the records for outdated, and then the members
-        // without data are missing as witnesses. (HA-454, INV-8)
+        // without data are missing as witnesses. (INV-8)
         let lacks_witnesses = self.remote.is_some_and(|it| it.demoted)
             && self.other_tips(node).any(|(_, theirs)| self.is_unrecorded(theirs))
             && self.other_tips(node).count() + 1 < self.members();

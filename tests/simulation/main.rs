@@ -127,13 +127,11 @@ fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// Under random faults; each ends the run that breaks it (invariants.rs, operators.rs).
-/// Proves INV-2, INV-4, INV-5, INV-8, INV-12, INV-13, INV-17, INV-18, INV-20, INV-21, INV-22, INV-24.
-/// Proves INV-25, INV-26, INV-27, INV-29, INV-30, INV-33, INV-34, INV-36, INV-37, INV-38, INV-39, INV-40, HA-350.
-/// Proves INV-41, INV-42, HA-370, HA-372, HA-373, HA-374, HA-375, HA-376, HA-380, HA-385.
-/// Proves INV-46 (synchronous.rs), and INV-47, HA-441, HA-443, HA-445 (namesakes.rs).
-/// Proves INV-57 (copies.rs).
-/// Proves INV-44, INV-45, HA-410, HA-411, HA-412, HA-413, HA-414, HA-421, HA-422, HA-423, HA-425 (fast_failover.rs).
+/// Checks the invariants under random faults. A run ends at the first one that it breaks.
+///
+/// Proves INV-2, INV-4, INV-5, INV-8, INV-12, INV-13, INV-17, INV-18, INV-20, INV-21, INV-22, INV-24, INV-25, INV-26,
+/// INV-27, INV-29, INV-30, INV-33, INV-34, INV-36, INV-37, INV-38, INV-39, INV-40, INV-41, INV-42, INV-44, INV-45,
+/// INV-46, INV-47 and INV-57.
 #[test]
 fn seeds() {
     match std::env::var("SIM_SEED").ok().and_then(|text| text.parse().ok()) {
@@ -155,8 +153,8 @@ fn replay_one(seed: u64) {
     assert_eq!(run.failed, None, "seed {seed}");
 }
 
-/// Proves HA-320 and INV-32: every cycle of a run, whatever goes wrong in it, replays from its
-/// recording to the identical line, reasons, task, effects and loop state.
+/// Proves INV-32: every cycle of a run, whatever goes wrong in it, replays from its recording to the
+/// identical line, reasons, task, effects and loop state.
 #[test]
 fn every_cycle_replays() {
     let mut replayed = 0;

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Events that the model justifies one by one. If they become more frequent, the agents lead the cluster there.
-/// The number is the usual count in 10,000 runs. Half of the kept data are those of servers
-/// that were promoted by hand, or of members whose leader has promotions without a time in `/history`. (HA-512, HA-513)
+/// Events that the model justifies one by one. If they become more frequent, the agents lead the cluster there. The
+/// number is the usual count in 10,000 runs. Half of the kept data are those of servers that were promoted by hand, or
+/// of members whose leader has promotions without a time in `/history`.
 const RARE_EVENTS: [(&str, u64); 5] =
     [(CHOSEN_LEADER, 25), (KEPT_DATA, 90), (TWINS, 25), (PATRONI_BROKE, 40), (LOST_ALL_DATA, 6)];
 

@@ -14,14 +14,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Mutations, each with `true` if the guard runs, and with the seed that found it last. The guard hides two of
 /// them, because it stops PostgreSQL before the broken rule is evaluated.
 ///
-/// `CountUnconfirmed` is not in the list, because 10,000 seeds do not find it: a standby that was counted too
-/// early would have to become leader in the moment before it confirms. `KeepsALateKey` is not found by the
-/// default seeds: the key is free for an instant after a release, and a renewal would have to arrive in that
-/// instant. The decision has a test of its own (HA-326). So have `DetachmentIsNotConfirmed` and `AttachesByOldView`: a primary
-/// would have to get its lock back and lose it again, without writing `/status` in between.
-/// `CutPrimaryGoesOnAlone` and `NeverRewritesLock` need the dead WAL senders of absent_standbys.rs, which looks for them.
-/// former_primary.rs does the same for the two mutations of Citus.
-/// `SlotSpeaksForConsumer` needs a calm cluster after the failover, so transcript.rs looks for it.
+/// `CountUnconfirmed` is not in the list, because 10,000 seeds do not find it: a standby that was counted too early
+/// would have to become leader in the moment before it confirms. `KeepsALateKey` is not found by the default seeds: the
+/// key is free for an instant after a release, and a renewal would have to arrive in that instant. The decision has a
+/// test of its own. So have `DetachmentIsNotConfirmed` and `AttachesByOldView`: a primary would have to get its lock
+/// back and lose it again, without writing `/status` in between. `CutPrimaryGoesOnAlone` and `NeverRewritesLock` need
+/// the dead WAL senders of absent_standbys.rs, which looks for them. former_primary.rs does the same for the two
+/// mutations of Citus. `SlotSpeaksForConsumer` needs a calm cluster after the failover, so transcript.rs looks for it.
 const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::PromoteWithoutLock, true, 1),
     (Mutation::IgnoreLeaseDeadline, true, 3),

@@ -1,5 +1,5 @@
 //! A second machine with the name of a member, and a leader that finds the files of another server in its data
-//! directory. (HA-440 … HA-445, INV-47)
+//! directory. (INV-47)
 //!
 //! Like an accident, each has a run of its own.
 

@@ -1,4 +1,4 @@
-//! A DCS that comes back from a backup, or empty. (HA-450 … HA-456, INV-48)
+//! A DCS that comes back from a backup, or empty. (INV-48)
 //!
 //! ```text
 //!  backup ─► the cluster changes ─► one standby lags ─► an outage, or none ─► the old records ─► who is there?

@@ -1,5 +1,4 @@
-//! Operators who restart, reinitialise and schedule at bad moments, and the rules that must hold. (INV-20,
-//! INV-24, HA-055, HA-074, HA-078)
+//! Operators who restart, reinitialise and schedule at bad moments, and the rules that must hold. (INV-20, INV-24)
 
 use crate::agent::AgentPorts;
 use crate::dcs_port::patience;
@@ -146,7 +145,7 @@ impl World {
     }
 
     /// Cuts the node from the DCS during a restart. The stop succeeds, but the start takes long and the lease
-    /// ends before it does. (HA-163)
+    /// ends before it does.
     fn lose_store_in_mid_restart(&mut self, node: usize, random: &mut Random) {
         let at = random.between(100, 900) * MS;
         let ttl = self.base.timing.ttl_ms() * MS;
@@ -162,7 +161,6 @@ impl World {
     }
 
     /// Destroys the machine that creates the cluster, with all its data. Another machine replaces it later.
-    /// (HA-308)
     fn abandon_bootstrap(&mut self, back: u64) {
         let creates = |node: &usize| {
             let agent = self.nodes[*node].agent.as_ref();
@@ -228,7 +226,7 @@ impl World {
                             let mut plan = plans.remove(found);
                             plan.accepted = true;
                             plan.epoch = plan.epoch.filter(|then| Some(*then) == now);
-                            // A restart that is due may still wait for a standby. (HA-828)
+                            // A restart that is due may still wait for a standby.
                             plans.retain(|it| {
                                 !it.accepted || shown.is_some_and(|ms| is_due(it.at, ms, window))
                             });
@@ -249,7 +247,7 @@ impl World {
         self.spawned.push((process, work.boxed()));
     }
 
-    /// INV-24, HA-078: checks that an operator asked for a task that only operators can ask for.
+    /// INV-24: checks that an operator asked for a task that only operators can ask for.
     pub fn check_ordered(&mut self, node: usize, task: &'static str) {
         let life = self.nodes[node].lives;
         match task {
@@ -266,7 +264,7 @@ impl World {
         }
         let name = self.nodes[node].name.clone();
         let plans = orders.planned.remove(&(node, life)).unwrap_or_default();
-        // The agent may take a schedule that is still on its way after this restart has begun. (seed 892)
+        // The agent may take a schedule that is still on its way after this restart has begun.
         let on_its_way = plans.iter().filter(|plan| !plan.accepted).copied().collect();
         orders.planned.insert((node, life), on_its_way);
         let window = self.window_us(node);
@@ -282,9 +280,9 @@ impl World {
         // A server that died while the cycle that ordered this waited for the DCS has no successor yet. If
         // several schedules are due, the agent may have dropped those that were meant for an earlier server.
         let Some(now) = self.life_of_server(node) else { return };
-        // While the answer to a schedule travels, its time of acceptance is unknown. (seed 13972)
+        // While the answer to a schedule travels, its time of acceptance is unknown.
         if due.iter().all(|plan| plan.accepted && plan.epoch.is_some_and(|epoch| epoch != now)) {
-            self.violation("HA-078", format!("{name} restarts a server that came after"));
+            self.violation("scheduled restart", format!("{name} restarts a server that came after"));
         }
     }
 

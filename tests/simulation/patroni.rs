@@ -1,4 +1,4 @@
-//! A member that behaves like Patroni 4.1.5 as docs/spec/ha-loop.md describes it. It polls, and it has its
+//! A member that behaves like Patroni 4.1.5. It polls, and it has its
 //! own rules for elections, the leader lock, release and following, and its own member record. It has no
 //! guard: its watchdog keeps the node from writing after its lease has ended. (INV-36)
 //!
@@ -47,7 +47,7 @@ pub fn draw(world: &mut World, seed: u64, guarded: bool) {
     world.base.failsafe_mode = false;
     world.base.synchronous = Default::default();
     if world.base.timing.ttl < 20 {
-        // Beside Patroni members the minimum of 20 s holds. (HA-324)
+        // Beside Patroni members the minimum of 20 s holds.
         world.count("short ttl beside Patroni's members");
     }
     world.watchdogs.mode = None;
@@ -59,7 +59,7 @@ impl World {
         self.nodes.get(node).is_some_and(|node| node.patroni)
     }
 
-    /// Reports that this node broke a rule of section 21. A Patroni member does so by following its own
+    /// Reports that this node broke an invariant. A Patroni member does so by following its own
     /// rules: that is counted, and its consequences are not blamed on our members.
     pub fn violation_by(&mut self, node: usize, rule: &str, what: String) {
         if !self.is_patroni(node) {
@@ -71,7 +71,7 @@ impl World {
         }
     }
 
-    /// Models the watchdog of a Patroni member: the lock was not renewed, so the machine is reset. (HA-171)
+    /// Models the watchdog of a Patroni member: the lock was not renewed, so the machine is reset.
     pub fn reset_patroni(&mut self, node: usize) {
         self.fault("machine of a member of Patroni's reset");
         self.kill_agent(node);
@@ -85,7 +85,7 @@ impl World {
     }
 }
 
-/// The safety margin of its watchdog, in milliseconds. (HA-171)
+/// The safety margin of its watchdog, in milliseconds.
 const MARGIN_MS: u64 = 5_000;
 pub const PROBE_MS: u64 = 2_000;
 const CHECKPOINT: &str = "checkpoint after promotion";
@@ -94,7 +94,7 @@ const CHECKPOINT: &str = "checkpoint after promotion";
 pub struct PatroniMember {
     pub it: AgentPorts,
     events: mpsc::Receiver<Event>,
-    /// The last view that had a leader. (HA-001)
+    /// The last view that had a leader.
     old_view: Option<Arc<ClusterView>>,
     task: Option<oneshot::Receiver<()>>,
     task_name: &'static str,
@@ -106,7 +106,7 @@ pub struct PatroniMember {
     pub failsafe: Option<hathi_dcs::Failsafe>,
 }
 
-/// Runs the member until it is asked to stop, or exits as Patroni does. (section 2 of ha-loop.md)
+/// Runs the member until it is asked to stop, or exits as Patroni does.
 pub async fn run(it: AgentPorts, events: mpsc::Receiver<Event>) -> LoopExit {
     let mut me = PatroniMember {
         it,
@@ -152,7 +152,7 @@ impl PatroniMember {
     }
 
     /// Sleeps until `until`. A change of the leader key wakes members that do not own it, and the end of a
-    /// task wakes every member. (HA-022, HA-180) Returns `true` if the member was asked to stop.
+    /// task wakes every member. Returns `true` if the member was asked to stop.
     async fn nap(&mut self, until: Millis) -> bool {
         loop {
             let mut time = self.it.sleep(until).fuse();
@@ -210,7 +210,7 @@ impl PatroniMember {
         });
     }
 
-    /// Runs one cycle, with the steps in the order of section 2.
+    /// Runs one cycle, with the steps in Patroni's order.
     async fn cycle(&mut self) -> Option<LoopExit> {
         let view = match self.it.load(Freshness::Latest, self.by()).await {
             Ok(view) => Arc::new(view),
@@ -249,7 +249,7 @@ impl PatroniMember {
         }
     }
 
-    /// Renews the lock while a task runs, and cancels the task if that fails. (HA-160 … HA-164)
+    /// Renews the lock while a task runs, and cancels the task if that fails.
     async fn while_task_runs(&mut self) {
         if self.owner && self.renew().await {
             return;
@@ -294,7 +294,7 @@ impl PatroniMember {
         if let (Some(mine), Some(theirs)) = (&pg.system_id, view.system_id())
             && *mine != theirs
         {
-            return Some(LoopExit::Fatal("system ID mismatch".into())); // foreign data (HA-036)
+            return Some(LoopExit::Fatal("system ID mismatch".into())); // foreign data
         }
         if !pg.alive {
             self.not_running(view, pg).await;
@@ -312,7 +312,7 @@ impl PatroniMember {
         None
     }
 
-    /// Handles a DCS outage. (section 13)
+    /// Handles a DCS outage.
     async fn store_is_silent(&mut self) {
         let node = self.it.process.node;
         let primary = {
@@ -327,7 +327,7 @@ impl PatroniMember {
         }
     }
 
-    /// Renews the leader lock. Only that keeps its watchdog alive. (HA-066, HA-172)
+    /// Renews the leader lock. Only that keeps its watchdog alive.
     async fn renew(&mut self) -> bool {
         let sent = self.now();
         match self.it.renew_leader(self.by()).await {
@@ -348,7 +348,7 @@ impl PatroniMember {
         self.it.world().nodes[self.it.process.node].fence = None;
     }
 
-    /// Handles a PostgreSQL that does not run. (section 5)
+    /// Handles a PostgreSQL that does not run.
     async fn not_running(&mut self, view: &Arc<ClusterView>, pg: &Observation) {
         let control = self.it.control(Deadline(self.now().plus(2_000))).await;
         let state = control.as_ref().map(|control| control.state);
@@ -442,13 +442,13 @@ impl PatroniMember {
         });
     }
 
-    /// Runs for leader. (section 8)
+    /// Runs for leader.
     async fn race(&mut self, view: &Arc<ClusterView>, pg: &Observation) {
         if !self.is_healthiest(view, pg).await {
             if pg.is_primary {
                 self.demote_at_once().await;
             } else {
-                // Cuts the stream from a primary that may still be alive. (HA-096)
+                // Cuts the stream from a primary that may still be alive.
                 let by = Deadline(self.now().plus(2_000));
                 let _ = self.it.follow_by_reload(None, by).await;
             }
@@ -472,13 +472,13 @@ impl PatroniMember {
         }
     }
 
-    /// True if this member may take the leader lock. (sections 8.2, 8.3 and 11.3)
+    /// True if this member may take the leader lock.
     async fn is_healthiest(&mut self, view: &Arc<ClusterView>, pg: &Observation) -> bool {
         let settings = self.settings();
         let me = self.name();
         let cluster = view.history.cluster_timeline();
         let standby = match &pg.server {
-            // A primary may take the lock unless its timeline is old. (HA-087)
+            // A primary may take the lock unless its timeline is old.
             ServerStatus::Primary { timeline, .. } => return Some(*timeline) >= cluster,
             ServerStatus::Standby(standby) => standby.clone(),
             ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => {
@@ -486,7 +486,7 @@ impl PatroniMember {
             }
         };
         if settings.nofailover || self.is_outside_the_map(view) {
-            return false; // tags, /failsafe (HA-089, HA-092)
+            return false; // tags, /failsafe
         }
         let request = view.pending_failover().map(|stored| stored.value.clone());
         let request = request.filter(|request| request.scheduled_at.is_none());
@@ -549,8 +549,8 @@ impl PatroniMember {
         true
     }
 
-    /// HA-076: true if another member can take over. `only` restricts the search to one candidate, `without`
-    /// excludes a member. A member that lags, or is on an older timeline than `/history`, cannot take over.
+    /// True if another member can take over. `only` restricts the search to one candidate, `without` excludes
+    /// a member. A member that lags, or is on an older timeline than `/history`, cannot take over.
     async fn target(
         &self,
         view: &ClusterView,
@@ -583,7 +583,7 @@ impl PatroniMember {
         false
     }
 
-    /// HA-075 row 4: neither the candidate's position nor its timeline is checked.
+    /// True if a named candidate is waited for. Neither the candidate's position nor its timeline is checked.
     async fn is_fit(&self, view: &ClusterView, candidate: &MemberName) -> bool {
         let mut answers = self.ask(view.member(candidate).into_iter());
         let fit = |probe: &Probe| matches!(probe, Probe::Answered(answer) if !answer.fitness.has(Unfit::Nofailover) && !answer.fitness.has(Unfit::Watchdog));
@@ -602,14 +602,14 @@ impl PatroniMember {
         self.it.probe(members, Deadline(self.now().plus(PROBE_MS)))
     }
 
-    /// Runs a cycle as the owner of the leader lock. (section 7)
+    /// Runs a cycle as the owner of the leader lock.
     async fn with_lock(&mut self, view: &Arc<ClusterView>, pg: &Observation) {
         let sent = self.now();
         match self.it.renew_leader(self.by()).await {
             Ok(()) => self.keep_alive(sent),
             Err(DcsError::NotOwner { .. }) => {
                 if pg.is_primary {
-                    self.demote_at_once().await; // lock lost (HA-063)
+                    self.demote_at_once().await; // lock lost
                 }
                 return;
             }
@@ -638,7 +638,7 @@ impl PatroniMember {
         self.enforce_primary(view, pg).await;
     }
 
-    /// Handles an operator's request. (HA-070) Returns `true` if this member is demoting.
+    /// Handles an operator's request. Returns `true` if this member is demoting.
     async fn manual_failover(
         &mut self,
         view: &Arc<ClusterView>,
@@ -702,7 +702,7 @@ impl PatroniMember {
         }
     }
 
-    /// Makes the owner of the lock a primary, by promotion if necessary. (HA-100)
+    /// Makes the owner of the lock a primary, by promotion if necessary.
     async fn enforce_primary(&mut self, view: &Arc<ClusterView>, pg: &Observation) {
         match &pg.server {
             ServerStatus::Primary { timeline, .. } => {
@@ -739,7 +739,7 @@ impl PatroniMember {
                         is_trusted: false,
                     };
                     let mut new = hathi_ha::merge_history(&view.history, source, 0);
-                    // Patroni writes no row for skipped numbers. (HA-511)
+                    // Patroni writes no row for skipped numbers.
                     new.entries = new.promotions().to_vec().into();
                     let _ = self.it.write_history(&new, self.by()).await;
                 }
@@ -755,7 +755,7 @@ impl PatroniMember {
         }
     }
 
-    /// Follows the owner of the leader lock. (HA-065, HA-125)
+    /// Follows the owner of the leader lock.
     async fn follow(&mut self, view: &Arc<ClusterView>, pg: &Observation, leader: &MemberName) {
         self.watchdog_off_if_standby(pg);
         if pg.is_primary {
@@ -783,7 +783,7 @@ impl PatroniMember {
         }
     }
 
-    /// Demotes in the mode immediate-nolock of section 10: the loop waits for the stop. A later cycle starts
+    /// Demotes in Patroni's mode `immediate-nolock`: the loop waits for the stop. A later cycle starts
     /// PostgreSQL again.
     async fn demote_at_once(&mut self) {
         self.say("demoting self: the lock is not mine");
@@ -796,7 +796,7 @@ impl PatroniMember {
         self.watchdog_off();
     }
 
-    /// Writes the member record. (HA-121)
+    /// Writes the member record.
     async fn touch_member(&mut self) {
         let settings = self.settings();
         let pg = self.it.last_known();
@@ -827,7 +827,7 @@ impl PatroniMember {
         let _ = self.it.write_member(&data, self.by()).await;
     }
 
-    /// Stops PostgreSQL and releases the leader lock. (HA-140)
+    /// Stops PostgreSQL and releases the leader lock.
     async fn shut_down(&mut self) {
         if self.busy() {
             Postgres::cancel(&self.it);
@@ -869,7 +869,7 @@ async fn stop_and_wait(it: &AgentPorts, mode: StopMode, checkpoint: bool) {
     }
 }
 
-/// Turns the watchdog off once no client is left. (HA-104)
+/// Turns the watchdog off once no client is left.
 fn disarm_watchdog(it: &AgentPorts, step: &StopProgress) {
     if let StopProgress::SafePoint | StopProgress::Stopped = step {
         it.world().nodes[it.process.node].fence = None;
@@ -877,7 +877,7 @@ fn disarm_watchdog(it: &AgentPorts, step: &StopProgress) {
 }
 
 /// Stops PostgreSQL and releases the leader lock: early, when a candidate has the shutdown checkpoint, or
-/// else when the server is down. (HA-105)
+/// else when the server is down.
 async fn hand_over(
     it: &AgentPorts,
     view: &ClusterView,

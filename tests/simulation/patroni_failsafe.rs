@@ -1,4 +1,4 @@
-//! Failsafe mode of a member that behaves like Patroni 4.1.5. (HA-103, HA-154 … HA-157, HA-092)
+//! Failsafe mode of a member that behaves like Patroni 4.1.5.
 //!
 //! The member keeps the last call for a ttl, and regards the caller as the leader meanwhile. After a restart
 //! it does not remember what it accepted. It also misses a call that arrives between its reading of the DCS
@@ -25,7 +25,7 @@ pub struct PatroniPromises {
 }
 
 impl World {
-    /// Answers POST /failsafe. A member that is no primary accepts. (HA-157)
+    /// Answers POST /failsafe. A member that is no primary accepts.
     pub fn patroni_reply(&mut self, node: usize, call: &FailsafeRequest) -> FailsafeReply {
         if self.nodes[node].server.writable() {
             return FailsafeReply::Refused("500 Running as a leader".into());
@@ -52,7 +52,7 @@ impl World {
 }
 
 impl PatroniMember {
-    /// HA-103: while the last call is fresh, its sender is the leader in this view.
+    /// While the last call is fresh, its sender is the leader in this view.
     pub fn with_caller(&self, view: Arc<ClusterView>) -> Arc<ClusterView> {
         let settings = self.settings();
         if !settings.failsafe_mode {
@@ -71,7 +71,7 @@ impl PatroniMember {
         with_promised_leader(view, promise, &settings.me)
     }
 
-    /// HA-154 … HA-156: true if all members of the last map accept. The time counts from the answers.
+    /// True if all members of the last map accept. The time counts from the answers.
     pub async fn all_accept(&mut self) -> bool {
         let settings = self.settings();
         let Some(Failsafe(map)) = self.failsafe.clone().filter(|_| settings.failsafe_mode) else {
@@ -110,7 +110,7 @@ impl PatroniMember {
         true
     }
 
-    /// Writes `/failsafe`, the third write of the lock's owner, and keeps it as the last known map. (HA-066)
+    /// Writes `/failsafe`, the third write of the lock's owner, and keeps it as the last known map.
     pub async fn write_map(&mut self, view: &ClusterView) {
         let settings = self.settings();
         if !settings.failsafe_mode {
@@ -130,7 +130,7 @@ impl PatroniMember {
         }
     }
 
-    /// True if the mode is on and the map does not name this member. (HA-092)
+    /// True if the mode is on and the map does not name this member.
     pub fn is_outside_the_map(&self, view: &ClusterView) -> bool {
         let settings = self.settings();
         let map = view.failsafe.as_ref().filter(|_| settings.failsafe_mode);

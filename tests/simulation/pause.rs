@@ -1,5 +1,4 @@
-//! Operators who pause the cluster and change PostgreSQL meanwhile, and the rules that must hold then.
-//! (section 14 of ha-loop.md, INV-27)
+//! Operators who pause the cluster and change PostgreSQL meanwhile, and the rules that must hold then. (INV-27)
 //!
 //! While an agent is paused, the operator is responsible for its PostgreSQL. What is written there is no
 //! fault of the core, and neither is what happens until the first cycle after the pause has corrected it.
@@ -18,7 +17,6 @@ use std::collections::BTreeSet;
 #[derive(Default)]
 pub struct Pause {
     /// Nodes whose PostgreSQL was stopped for a failover that names them in pause. It may be started again.
-    /// (HA-040)
     owed: BTreeSet<usize>,
     /// The last node that got the leader lock because an operator named it.
     elected: Option<usize>,
@@ -95,7 +93,7 @@ impl World {
             .is_some_and(|(config, _)| config.get("pause") == Some(&true.into()))
     }
 
-    /// Notes that an agent has ended and left its server to the operator, for a pause that no cycle has seen. (HA-140)
+    /// Notes that an agent has ended and left its server to the operator, for a pause that no cycle has seen.
     pub fn note_end_in_pause(&mut self, node: usize) {
         if self.is_paused_in_store() && self.nodes[node].server.alive() {
             self.nodes[node].hands_until = u64::MAX;
@@ -294,7 +292,7 @@ impl World {
     /// INV-27: nothing is stopped without a task either.
     pub fn check_paused_stop(&mut self, node: usize) {
         let Some(agent) = &self.nodes[node].agent else { return };
-        // An agent that ends asks the DCS, where the pause may be over. (HA-140)
+        // An agent that ends asks the DCS, where the pause may be over.
         let is_resumed = agent.shutting_down && !self.is_paused_in_store();
         if agent.tasks.is_empty() && self.is_paused(node) && !is_resumed {
             let what = format!("{} stops its PostgreSQL in pause", self.nodes[node].name);
@@ -302,7 +300,7 @@ impl World {
         }
     }
 
-    /// HA-130: the guard does not act in pause, even if the lease ends.
+    /// The guard does not act in pause, even if the lease ends.
     pub fn check_paused_fence(&mut self, node: usize) {
         if self.is_paused(node) && self.is_healthy(node, self.base.timing.ttl_ms() * MS) {
             let what = format!("the guard of {} kills in pause", self.nodes[node].name);

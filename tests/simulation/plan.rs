@@ -183,7 +183,7 @@ fn draw_cluster(world: &mut World, random: &mut Random) {
 }
 
 /// Gives some clusters without Patroni members a short lease. Uses a random stream of its own, so that all
-/// other choices of the run stay the same. (HA-324)
+/// other choices of the run stay the same.
 fn draw_short_ttl(world: &mut World, seed: u64) {
     let mut random = Random::new(seed ^ 0x771);
     if !random.percent(8) {

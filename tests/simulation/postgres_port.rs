@@ -191,7 +191,6 @@ impl AgentPorts {
             ServerStatus::Primary { .. } => true,
             ServerStatus::Standby(_) => false,
             // As the real port does: until the server answers, its role is the one that it was started with.
-            // (HA-057)
             ServerStatus::Starting | ServerStatus::Unresponsive(_) => {
                 matches!(role, Role::Primary | Role::Promoted)
             }
@@ -696,7 +695,7 @@ impl Postgres for AgentPorts {
             }
         }
         if primary {
-            self.set_role(Role::Primary); // As the real port does. (HA-057; seed 8558)
+            self.set_role(Role::Primary); // As the real port does.
         }
         self.start_now(primary, upstream, by).await
     }

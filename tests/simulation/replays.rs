@@ -1,4 +1,4 @@
-//! Records every cycle of some runs and replays it on the spot. (HA-320, INV-32)
+//! Records every cycle of some runs and replays it on the spot. (INV-32)
 
 use crate::world::World;
 use hathi_ha::replay;
@@ -15,7 +15,7 @@ impl World {
     /// INV-32: a cycle replays from its recording to the identical result.
     pub fn check_replay(&mut self, node: usize, decision: &DecisionEntry) {
         let Some(recording) = &decision.recording else {
-            return self.violation("HA-320", format!("turn {} is not recorded", decision.number));
+            return self.violation("INV-32", format!("turn {} is not recorded", decision.number));
         };
         let went_wrong = match replay(recording.as_bytes()) {
             Ok(replayed) if replayed.is_identical() => {

@@ -15,7 +15,7 @@ pub const FAULTS: &[FaultKind] = &[
         strike: |world, it| {
             world.fault("switchover requested");
             let LeaderChange { leader, candidate, through, .. } = world.draw_change(it);
-            // The leader then waits, and other faults meet its preparation. (HA-821)
+            // The leader then waits, and other faults meet its preparation.
             if it.random.percent(25) {
                 for node in 0..world.members() {
                     if it.random.percent(70) {

@@ -1,5 +1,5 @@
 //! The model of pg_rewind, which first compares and then writes. A run that is cut short while it writes leaves
-//! a data directory in which no server may start. (HA-350, PG-610)
+//! a data directory in which no server may start.
 
 use crate::postgres_port::{answers, failed};
 use crate::random::Random;
@@ -141,14 +141,14 @@ impl World {
         });
     }
 
-    /// HA-350: no server starts in a data directory that pg_rewind left half written.
+    /// No server starts in a data directory that pg_rewind left half written.
     pub fn check_whole(&mut self, node: usize, what: &'static str) {
         self.check_copy_has_ended(node, what);
         let data = self.nodes[node].server.data.as_ref();
         if let Some(half) = data.and_then(|data| data.half_written.as_ref()) {
             let name = &self.nodes[node].name;
             let text = format!("{what} on {name}, half rewound to {}", half.rewind.source);
-            self.violation("HA-350", text);
+            self.violation("no start after half a rewind", text);
         }
     }
 }

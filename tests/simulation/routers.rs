@@ -1,4 +1,4 @@
-//! Routers that pause their clients before a handover: some soon, some late, some never. (REST-503)
+//! Routers that pause their clients before a handover: some soon, some late, some never.
 
 use crate::agent::AgentPorts;
 use crate::random::Random;
@@ -52,7 +52,7 @@ impl World {
         at
     }
 
-    /// REST-503: a wait leaves time for a fast stop before the lease ends, and there is none in a pause.
+    /// A wait leaves time for a fast stop before the lease ends, and there is none in a pause.
     fn check_wait(&mut self, it: &AgentPorts, by: Deadline) {
         let node = it.process.node;
         let Some(agent) = self.agent(it.process) else { return };
@@ -60,10 +60,10 @@ impl World {
         let until = lease.until(self.local(node));
         if until.is_none_or(|until| by.0 >= until) {
             let what = format!("a wait until {by:?} with a lease until {until:?}");
-            self.violation("REST-503", what);
+            self.violation("the wait for routers", what);
         }
         if settings.router_pause_timeout_ms == 0 {
-            self.violation("REST-503", "a wait that the configuration does not allow");
+            self.violation("the wait for routers", "a wait that the configuration does not allow");
         }
     }
 }

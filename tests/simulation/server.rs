@@ -33,9 +33,9 @@ pub struct Data {
     pub kept: Option<DivergedData>,
     /// The agent's note of the newest records.
     pub records: Option<hathi_model::cluster_notes::RecordsNote>,
-    /// The agent's copy of the key `operation`. (HA-503)
+    /// The agent's copy of the key `operation`.
     pub operations: Option<std::sync::Arc<hathi_model::operation::Operations>>,
-    /// The restore from which these data descend. (PG-681)
+    /// The restore from which these data descend.
     pub origin: Option<String>,
 }
 
@@ -57,16 +57,16 @@ pub struct Server {
     pub recovering: bool,
     /// Clients may connect and write. Ends when a stop disconnects them.
     pub clients: bool,
-    /// pg_hba.conf admits only standbys, and not even the agent. (PG-834)
+    /// pg_hba.conf admits only standbys, and not even the agent.
     pub locks_clients_out: bool,
     pub frozen: bool,
     /// Grows with each start and each death. Events that were scheduled for an earlier epoch are ignored.
     pub epoch: u64,
-    /// An operator started the server, not the agent. The agent takes it as it is. (PG-014)
+    /// An operator started the server, not the agent. The agent takes it as it is.
     pub joins: bool,
     /// An operator promoted or started the server in its current epoch.
     pub by_hand: bool,
-    /// The upstream from which the standby was told to stream without a slot. (HA-462)
+    /// The upstream from which the standby was told to stream without a slot.
     pub slotless_upstream: Option<usize>,
     pub streaming: bool,
     /// The WAL receiver has run since the start.
@@ -104,7 +104,7 @@ pub struct Server {
     pub replay_lag: u64,
     /// The primary that still shows a WAL sender for this standby, and the position in it. That sender has the slot.
     pub dead_sender: Option<(usize, u64)>,
-    /// Its primary sees a backlog in its replay until this time. (HA-820)
+    /// Its primary sees a backlog in its replay until this time.
     pub backlog_until: u64,
 }
 
@@ -223,7 +223,7 @@ impl World {
         let latest = self.wal.newest_in_archive().map_or(0, |tip| self.wal.timeline(tip));
         let backlog = self.draw_backlog();
         if !as_primary {
-            self.slots.waits_for.remove(&node); // (PG-570)
+            self.slots.waits_for.remove(&node);
         }
         let dirty = {
             let server = &mut self.nodes[node].server;
@@ -242,7 +242,7 @@ impl World {
             server.waiting = None;
             server.slotless_upstream = None;
             if !as_primary {
-                server.written_names.clear(); // as a standby (PG-288)
+                server.written_names.clear(); // as a standby
             }
             server.names.clone_from(&server.written_names);
             server.names_read_at = None;

@@ -115,7 +115,7 @@ fn link_fails(world: &mut World, primary: usize, random: &mut Random) {
     world.expect_primary_stays(primary, 150 * SECOND);
 }
 
-/// The election takes as long as that of the embedded store may. (DCS-391)
+/// The election takes as long as that of the embedded store may.
 fn store_leader_dies(world: &mut World, primary: usize, _: &mut Random) {
     let voter = world.store.sync.as_ref().and_then(|(record, _)| record.voters.first().cloned());
     let standby = voter.and_then(|name| world.node_of(&name));
@@ -229,7 +229,7 @@ impl World {
     }
 }
 
-/// Proves INV-50, HA-470, HA-471, HA-473, HA-861.
+/// Proves INV-50.
 #[test]
 fn a_hung_primary_is_replaced_and_a_healthy_one_is_not() {
     let count = crate::number("SIM_SEEDS", 2_000).min(600);

@@ -1,4 +1,4 @@
-//! Sites: clusters in several places, of which whole ones lose power or their network. (HA-404 … HA-406, INV-43)
+//! Sites: clusters in several places, of which whole ones lose power or their network. (INV-43)
 
 use crate::random::Random;
 use crate::wal::Tip;
@@ -92,7 +92,7 @@ impl World {
         let settings = self.base.synchronous;
         let Some(site) = &self.nodes[node].site else { return };
         // The server of a bootstrap has its names only when the bootstrap ends, and its commits wait only when its
-        // checkpointer has read them. (HA-031, INV-46)
+        // checkpointer has read them. (INV-46)
         if !settings.strict
             || self.timeline(node) == 1 && self.has_unread_names(node)
             || self.store.initialize.as_ref().is_none_or(|(id, _)| id.is_empty())

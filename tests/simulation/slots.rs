@@ -1,5 +1,5 @@
 //! The model of replication slots: what each one keeps, the WAL that a server removes, logical slots that the
-//! agents copy, and failover slots that PostgreSQL 17 synchronizes. (section 16 of postgres.md, INV-40)
+//! agents copy, and failover slots that PostgreSQL 17 synchronizes. (INV-40)
 //!
 //! The consumer that reads from the logical slot is in `consumer.rs`.
 
@@ -29,10 +29,10 @@ const SINCE_CHECKPOINT: u64 = 100_000;
 /// How the standbys get the logical slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogicalSlots {
-    /// The agents copy it. (PG-272)
+    /// The agents copy it.
     #[default]
     Copied,
-    /// PostgreSQL 17 synchronizes it. (PG-570)
+    /// PostgreSQL 17 synchronizes it.
     Synchronized,
 }
 
@@ -47,7 +47,7 @@ pub struct DiskSlot {
     lost: bool,
     /// `None`: a physical slot.
     logical: Option<Decoding>,
-    /// The leader that keeps the rows which this copy needs. (PG-274)
+    /// The leader that keeps the rows which this copy needs.
     safe_with: Option<MemberName>,
 }
 
@@ -93,8 +93,8 @@ impl SlotDirectory {
         Self { oldest: self.redo(end), ..Self::default() }
     }
 
-    /// Applies pg_rewind, and what the agent does about slots before the next start. (PG-573)
-    /// `shared`: the last position that both histories have.
+    /// Applies pg_rewind, and what the agent does about slots before the next start. `shared`: the last
+    /// position that both histories have.
     fn rewind_to(&mut self, source: &Self, shared: u64) {
         self.oldest = source.oldest;
         for from in self.kept_from.values_mut() {
@@ -125,7 +125,7 @@ pub struct SlotModel {
     /// and in standby clusters.
     pub on: bool,
     pub logical: LogicalSlots,
-    /// The slot is created as a failover slot, whichever component copies it. (PG-334)
+    /// The slot is created as a failover slot, whichever component copies it.
     pub has_failover_slots: bool,
     /// `max_slot_wal_keep_size` in bytes.
     pub limit: Option<u64>,
@@ -194,7 +194,7 @@ impl World {
         self.consumer_reads();
     }
 
-    /// The condition of the consumer's slot in the store. (HA-730)
+    /// The condition of the consumer's slot in the store.
     pub fn slot_condition(&self) -> Option<SlotCondition> {
         let (value, _) = self.store.operation.as_ref()?;
         slot_conditions::parse(value.get(slot_conditions::FIELD)).get(CONSUMERS_SLOT).copied()
@@ -366,7 +366,7 @@ impl World {
         let Some(data) = &server.data else { return Vec::new() };
         let readers = self.readers(node);
         let slots = data.slots.slots.iter();
-        // PostgreSQL itself keeps failover slots, except for those of a former primary. (PG-268, PG-395)
+        // PostgreSQL itself keeps failover slots, except for those of a former primary.
         let seen = slots.filter(|(_, slot)| match slot.logical {
             None | Some(Decoding::Plain) => true,
             Some(Decoding::Failover) => server.recovering,
@@ -424,7 +424,7 @@ impl World {
         }
     }
 
-    /// The logical slots with which a consumer could continue on the node. (PG-941)
+    /// The logical slots with which a consumer could continue on the node.
     pub fn ready_logical_slots(&self, node: usize) -> Vec<String> {
         let observed = self.observed_slots(node).into_iter();
         let copies = observed.filter(|slot| slot.logical.is_some() && !slot.lost && !slot.unsynced);
@@ -507,7 +507,7 @@ impl World {
         }
     }
 
-    /// Drops the slot of a former primary, if the leader has one of that name. (PG-395)
+    /// Drops the slot of a former primary, if the leader has one of that name.
     fn drop_unsynced(&mut self, node: usize) {
         let Some(leader) = self.upstream_of(node).filter(|leader| self.is_primary(*leader)) else {
             return;
@@ -519,7 +519,7 @@ impl World {
         }
     }
 
-    /// Returns the files of the usable ones of these slots. (PG-272)
+    /// Returns the files of the usable ones of these slots.
     pub fn slot_files(&mut self, node: usize, names: &[String]) -> Result<SlotFiles, PgError> {
         let Some(directory) = self.slot_directory(node) else { return Ok(SlotFiles::new()) };
         let usable = directory.slots.iter().filter(|(name, slot)| {
@@ -533,7 +533,7 @@ impl World {
         Ok(files)
     }
 
-    /// PG-458: one standby at a time restarts for slots.
+    /// One standby at a time restarts for slots.
     pub fn check_copies_apart(&mut self, node: usize) {
         let copies = |other: &usize| {
             let machine = &self.nodes[*other];
@@ -549,11 +549,11 @@ impl World {
         if let Some(other) = (0..self.members()).find(copies) {
             let (one, other) = (&self.nodes[node].name, &self.nodes[other].name);
             let what = format!("{one} restarts for logical slots while {other} does");
-            self.violation("PG-458", what);
+            self.violation("one restart for slots at a time", what);
         }
     }
 
-    /// Writes the slots to a stopped server, with the WAL that they need. (PG-272, PG-575)
+    /// Writes the slots to a stopped server, with the WAL that they need.
     pub fn write_slot_files(&mut self, node: usize, files: &SlotFiles) {
         let Some(directory) = self.slot_directory(node) else { return };
         for (name, state) in files {
@@ -651,7 +651,7 @@ impl World {
         }
     }
 
-    /// The end of what a primary sends to consumers of failover slots: what all listed standbys have. (PG-570)
+    /// The end of what a primary sends to consumers of failover slots: what all listed standbys have.
     pub fn sent_to_consumers(&self, node: usize) -> u64 {
         let Some(data) = &self.nodes[node].server.data else { return 0 };
         let confirmed = |name: &String| {

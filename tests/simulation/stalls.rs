@@ -1,5 +1,5 @@
 //! Stalls one part of an agent while the rest runs: the thread of the keeper gets no CPU, or the HA loop
-//! hangs in a call that never ends. (HA-303, HA-304)
+//! hangs in a call that never ends.
 
 use crate::random::Random;
 use crate::world::{MS, Process, SECOND, Shared, World};

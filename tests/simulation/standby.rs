@@ -1,6 +1,5 @@
 //! A standby cluster: the remote primary, which runs, dies and fails over independently; the operator who
-//! promotes this cluster and demotes it again; and the rules that must hold. (section 15 of ha-loop.md,
-//! INV-37)
+//! promotes this cluster and demotes it again; and the rules that must hold. (INV-37)
 
 use crate::random::Random;
 use crate::server::Postmaster;
@@ -43,7 +42,7 @@ pub fn draw(world: &mut World, seed: u64) {
     let node = world.add_node(NAME, 1_000, 0);
     world.remote = Some(Remote { node, wanted: true, since: 0, down: false, demoted: false });
     world.base.standby_cluster = Some(section());
-    // Without pg_rewind, a diverged member is left to the operator. (HA-047)
+    // Without pg_rewind, a diverged member is left to the operator.
     world.watched.can_rewind = true;
     let data = world.fresh_data();
     let timeline = world.wal.timeline(data.tip);
@@ -58,7 +57,6 @@ pub fn draw(world: &mut World, seed: u64) {
 impl World {
     /// INV-37: the `/sync` record of its time as a primary cluster is deleted only when the standby leader
     /// has no WAL that the remote primary lacks. From then on a member can lead without being in the record.
-    /// (HA-117)
     pub fn check_forgotten_record(&mut self, node: usize) {
         let Some(remote) = self.remote else { return };
         if !self.nodes[node].server.recovering {
@@ -106,8 +104,8 @@ impl World {
         self.remote.is_some_and(|remote| remote.wanted)
     }
 
-    /// True if this WAL shares only the number of its timeline with that of the remote primary. A new copy across sites is
-    /// the operator's decision. (PG-147, HA-047)
+    /// True if this WAL shares only the number of its timeline with that of the remote primary. A new copy across sites
+    /// is the operator's decision.
     pub fn has_left_the_remote(&self, tip: Tip) -> bool {
         let far = self.remote.filter(|remote| remote.wanted).and_then(|it| self.tip(it.node));
         far.is_some_and(|far| self.wal.only_share_the_number(far, tip))
@@ -216,7 +214,7 @@ impl World {
         let _ = self.op_config(config, Expect::Anything);
     }
 
-    /// Notes what `/config` says now. It counts even if a leader restored its saved configuration. (HA-008)
+    /// Notes what `/config` says now. It counts even if a leader restored its saved configuration.
     pub fn note_section(&mut self, config: &Map<String, Value>) {
         let (now, wanted) = (self.now_us, config.contains_key("standby_cluster"));
         if let Some(remote) = &mut self.remote
@@ -229,7 +227,7 @@ impl World {
         }
     }
 
-    /// Empties `/config` or deletes it. Neither orders anything. (HA-002, HA-113)
+    /// Empties `/config` or deletes it. Neither orders anything.
     fn wipe_config(&mut self, gone: bool) {
         // In pause there may be no leader to restore it.
         let paused = self.store.config.as_ref().is_some_and(|(map, _)| map.contains_key("pause"));
@@ -249,7 +247,7 @@ impl World {
     pub fn check_standby_promotes(&mut self, node: usize) {
         let Some(remote) = self.remote.filter(|remote| remote.wanted) else { return };
         let known = remote.since + (self.base.timing.ttl_ms() + 15_000) * MS < self.now_us;
-        // After `/config` was emptied, the configuration that each member knew last counts. (HA-002)
+        // After `/config` was emptied, the configuration that each member knew last counts.
         let section = |map: &Map<String, Value>| map.contains_key("standby_cluster");
         let stands = self.store.config.as_ref().is_some_and(|(map, _)| section(map));
         let knows = self.nodes[node].agent.as_ref().is_some_and(|agent| section(&agent.dynamic));

@@ -362,7 +362,7 @@ impl World {
         if self.store.status != status {
             meets(expect, self.store.status_version, "status")?;
             self.store.status_version = Some(self.store.revision + 1);
-            // A reservation leaves the positions of the former leader as they are. (HA-510)
+            // A reservation leaves the positions of the former leader as they are.
             if (Status { reservation: status.reservation.clone(), ..self.store.status.clone() })
                 != status
             {

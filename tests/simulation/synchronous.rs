@@ -259,7 +259,7 @@ impl World {
         }
         // The guard trusts a revoked lease to its end. To the other members the lease has expired.
         let revoked = self.watched.revoked_leases.get(&node).copied();
-        // Patroni's members do not detach, and an operator's failover waits for no detachment. (HA-411)
+        // Patroni's members do not detach, and an operator's failover waits for no detachment.
         let skips_detachment = self.is_mixed() || self.watched.confirmed.manual;
         if skips_detachment && revoked.is_some_and(|until| self.now_us < until) {
             return self.count("commits confirmed under a revoked lease");
@@ -372,7 +372,7 @@ impl World {
         }
         let name = self.nodes[node].name.clone();
         let priority = self.base.synchronous.mode == SynchronousMode::Priority;
-        // A member of ours outside `/sync` may lead with all WAL of a member of it. (HA-460)
+        // A member of ours outside `/sync` may lead with all WAL of a member of it.
         let has_proof = !self.is_patroni(node)
             && (0..self.members()).filter(|peer| self.may_be_elected(*peer)).any(|peer| {
                 self.tip(node).zip(self.tip(peer)).is_some_and(|(mine, theirs)| {
@@ -473,7 +473,7 @@ impl World {
             StandbyNames::List { names, .. } => names.len(),
             StandbyNames::All | StandbyNames::Empty | StandbyNames::Placeholder => 0,
         };
-        // Strict mode keeps its last voters if no standby is left. (HA-400)
+        // Strict mode keeps its last voters if no standby is left.
         let (expected, quorum) = if self.base.synchronous.strict && others.is_empty() {
             (record.voters.len(), record.quorum as usize)
         } else {

@@ -1,5 +1,4 @@
-//! Timelines that no leader has begun, and leaders that die before the others know their timeline. (HA-510 … HA-513, INV-55,
-//! INV-56)
+//! Timelines that no leader has begun, and leaders that die before the others know their timeline. (INV-55, INV-56)
 //!
 //! Such a run has no other faults.
 
@@ -143,7 +142,7 @@ impl World {
     }
 }
 
-/// Proves INV-55, INV-56, HA-510, HA-512, HA-513.
+/// Proves INV-55, INV-56.
 #[test]
 fn only_timelines_of_leaders_lead_and_none_comes_twice() {
     let seeds = FIRST_SEED..FIRST_SEED + (crate::number("SIM_SEEDS", 0) / 10).max(60);

@@ -159,7 +159,7 @@ impl World {
 
     /// INV-26: the watchdog is disabled only when PostgreSQL accepts no writes any more.
     fn check_disabled(&mut self, node: usize) {
-        // An agent that ends reads the pause from the store, even if no cycle has applied it yet. (HA-140)
+        // An agent that ends reads the pause from the store, even if no cycle has applied it yet.
         let paused = self.is_paused(node) || self.is_paused_in_store();
         if self.nodes[node].server.writable() && !paused {
             let what =
@@ -168,7 +168,7 @@ impl World {
         }
     }
 
-    /// INV-26: no promotion without the watchdog, where it is required. (HA-100)
+    /// INV-26: no promotion without the watchdog, where it is required.
     pub fn check_watched(&mut self, node: usize) {
         let device = &self.watchdogs.devices[node];
         if self.watchdogs.required() && device.resets_at.is_none() && !self.in_hands(node) {
@@ -204,7 +204,7 @@ impl World {
         }
     }
 
-    /// INV-26: no reset of a standby that has not led for long, whichever agent armed the device. (HA-179)
+    /// INV-26: no reset of a standby that has not led for long, whichever agent armed the device.
     fn check_reset_of_a_standby(&mut self, node: usize) {
         let long = 15 * SECOND;
         let earlier = self.local_at(node, self.now_us.saturating_sub(long));

@@ -83,7 +83,7 @@ pub struct Agent {
     pub copy: Option<(u64, Arc<ClusterView>)>,
     pub settings: Arc<HaSettings>,
     pub dynamic: Map<String, Value>,
-    /// The members agreed on a ttl below Patroni's floor. (HA-324)
+    /// The members agreed on a ttl below Patroni's floor.
     pub short_ttl: bool,
     /// The state of its PostgreSQL, as the agent knows it.
     pub state: State,
@@ -151,7 +151,7 @@ pub struct Node {
     pub suspended: bool,
     /// Until this time the node's PostgreSQL may be as an operator left it. (pause.rs)
     pub hands_until: u64,
-    /// The dynamic configuration that its last agent saved beside the data directory. (HA-019)
+    /// The dynamic configuration that its last agent saved beside the data directory.
     pub cached: Option<Map<String, Value>>,
     /// The service manager may not restart the agent.
     pub held_down: bool,

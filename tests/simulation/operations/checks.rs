@@ -15,7 +15,7 @@ pub(super) fn step_in(value: &Map<String, Value>, id: &str) -> Option<OperationS
     all.find::<Restore>(id).map(|it| it.step).or(all.find::<Upgrade>(id).map(|it| it.step))
 }
 
-/// Lists the moves of HA-501 once more, so that the product's own list is not its judge. `None`: there is no record.
+/// Lists the legal moves once more, so that the product's own list is not its judge. `None`: there is no record.
 fn is_legal(is_upgrade: bool, from: Option<OperationStep>, to: Option<OperationStep>) -> bool {
     use OperationStep::*;
     match (from, to) {
@@ -32,7 +32,7 @@ fn is_legal(is_upgrade: bool, from: Option<OperationStep>, to: Option<OperationS
 }
 
 impl World {
-    /// HA-501: checks a value that the DCS is about to store under the key `operation`.
+    /// Checks a value that the DCS is about to store under the key `operation`.
     pub fn check_operation_write(&mut self, value: &Map<String, Value>) {
         if self.operations.case.is_none() {
             return;
@@ -42,14 +42,14 @@ impl World {
         if from != to {
             self.say(usize::MAX, 101, |_| format!("STORE /operation: {from:?} becomes {to:?}"));
         }
-        // A member's copy may be several steps ahead of a damaged DCS. (HA-504)
+        // A member's copy may be several steps ahead of a damaged DCS.
         let is_allowed = if self.operations.is_store_damaged {
             if self.operations.is_decided { is_decided && from <= to } else { to.is_none() }
         } else {
             is_legal(self.operations.is(OperationKind::Upgrade), from, to)
         };
         if !is_allowed {
-            self.violation("HA-501", format!("the record moves from {from:?} to {to:?}"));
+            self.violation("legal steps", format!("the record moves from {from:?} to {to:?}"));
         }
         if is_decided && !self.operations.is_decided {
             self.note_decision();
@@ -65,7 +65,7 @@ impl World {
         }
         // A restore discards commits on purpose. An upgrade has taken them into WAL of its own.
         if let Some(source) = self.operations.upgraded.as_ref().map(|(source, _)| *source) {
-            self.check_acknowledged("PG-820", source, "the data that were upgraded");
+            self.check_acknowledged("complete source", source, "the data that were upgraded");
         }
         self.watched.forget_commits();
         self.check_old_data();
@@ -92,12 +92,12 @@ impl World {
         if !self.operations.is_decided {
             let before = self.operations.before.as_ref()?;
             let is_other = (&data.system_id, &data.origin) != (&before.system_id, &before.origin);
-            return (is_other && !self.has_new_data(node)).then_some("HA-725");
+            return (is_other && !self.has_new_data(node)).then_some("the right programs");
         }
         if self.operations.is_rolled_back {
-            return (self.has_old_records() && self.has_upgraded_data(node)).then_some("PG-836");
+            return (self.has_old_records() && self.has_upgraded_data(node)).then_some("rollback");
         }
-        let rule = if self.operations.is(OperationKind::Upgrade) { "PG-835" } else { "HA-399" };
+        let rule = if self.operations.is(OperationKind::Upgrade) { "upgrade" } else { "restore" };
         (!self.has_new_data(node)).then_some(rule)
     }
 
@@ -118,7 +118,7 @@ impl World {
         self.has_upgraded_data(node) || origin.is_some_and(|id| *id == self.operations.id())
     }
 
-    /// HA-399, PG-835: old data do not run after the decision. PG-831: new data take no write before it.
+    /// Old data do not run after the decision. New data take no write before it.
     pub fn check_old_data(&mut self) {
         if self.operations.case.is_none() {
             return;
@@ -141,12 +141,12 @@ impl World {
                 self.violation(rule, what);
             } else if is_new && is_primary && !self.operations.is_decided {
                 let what = format!("{name} is a primary with the new data before the decision");
-                self.violation("PG-831", what);
+                self.violation("no write before the decision", what);
             }
         }
     }
 
-    /// HA-399, PG-835: after the decision old data are neither started, nor recovered, nor rewound.
+    /// After the decision old data are neither started, nor recovered, nor rewound.
     pub fn check_not_replaced(&mut self, node: usize, what: &str) {
         if let Some(rule) =
             self.rule_against_data(node).filter(|_| !self.operations.is_store_damaged)
@@ -176,7 +176,7 @@ impl World {
             && (0..self.members()).filter(|node| Some(*node) != self.operations.away).all(is_idle)
     }
 
-    /// HA-720: a restore that is cancelled late, or whose recovery fails, leaves the primary on its timeline.
+    /// A restore that is cancelled late, or whose recovery fails, leaves the primary on its timeline.
     fn check_undo_is_no_failover(&mut self) {
         let operations = &self.operations;
         let is_plain = operations.struck.as_ref().is_none_or(|place| {
@@ -189,12 +189,11 @@ impl World {
             && !operations.is_sequence
             && self.primary().and_then(|node| self.tip(node)).map(|tip| tip.branch) != before
         {
-            self.violation("HA-720", "the undo of the restore was a failover".to_owned());
+            self.violation("undo in place", "the undo of the restore was a failover".to_owned());
         }
     }
 
-    /// Checks the end of every run, and that the primary has every commit that the operation has not discarded. (HA-396,
-    /// PG-833)
+    /// Checks the end of every run, and that the primary has every commit that the operation has not discarded.
     pub(super) fn check_operation_end(&mut self) {
         self.check_end();
         self.check_undo_is_no_failover();
@@ -206,7 +205,7 @@ impl World {
                 .and_then(|node| self.tip(node))
                 .is_some_and(|tip| self.wal.holds(tip, source))
         {
-            self.violation("PG-836", "the rollback has lost WAL of the old version".to_owned());
+            self.violation("rollback", "the rollback has lost WAL of the old version".to_owned());
         }
     }
 
@@ -214,7 +213,7 @@ impl World {
         let may_lose = self.operations.has_fault(Fault::PowerLost) && !self.is_synchronous();
         if let Some(tip) = self.primary().and_then(|node| self.tip(node)).filter(|_| !may_lose) {
             let is_upgrade = self.operations.is(OperationKind::Upgrade);
-            let rule = if is_upgrade { "PG-833" } else { "HA-396" };
+            let rule = if is_upgrade { "complete data after an upgrade" } else { "complete data after a restore" };
             self.check_acknowledged(rule, tip, "the data of the last primary");
         }
     }

@@ -1,5 +1,4 @@
-//! A restore and a major upgrade of the whole cluster, in the real HA loop. (HA-395 … HA-399, HA-500 … HA-504,
-//! PG-830 … PG-835)
+//! A restore and a major upgrade of the whole cluster, in the real HA loop.
 //!
 //! ```text
 //!  operator ──► /operation ──► HA loop ─┬─► Postgres::restore ──► restore.rs ─┬─► effect ──► the disk
@@ -230,12 +229,12 @@ impl World {
         Some(fault)
     }
 
-    /// Makes the backup of the DCS at the effect with this number. HA-591: once the backup is put back, no member stops its
+    /// Makes the backup of the DCS at the effect with this number. Once the backup is put back, no member stops its
     /// server or touches its data.
     fn watch_undone_operation(&mut self, node: usize, what: &str, effect: Effect, number: usize) {
         let place = format!("{}: {what}", self.nodes[node].name);
         if self.operations.is_store_damaged && effect != Effect::Request {
-            self.violation("HA-591", format!("the operation begins again ({place})"));
+            self.violation("an undone operation stays undone", format!("the operation begins again ({place})"));
         } else if !self.operations.is_store_damaged
             && self.operations.step == Some(OperationStep::Running)
         {
@@ -268,7 +267,7 @@ impl World {
 
     fn damage_store(&mut self) {
         self.operations.is_store_damaged = true;
-        // The leader gives up its voters for a moment, even if the old `/sync` is the right one. (HA-453)
+        // The leader gives up its voters for a moment, even if the old `/sync` is the right one.
         self.watched.fit_standbys = Default::default();
         self.restore_store(self.operations.old_store.clone());
         let value = self.store.operation.as_ref().map(|(value, _)| value);

@@ -206,7 +206,7 @@ impl World {
             }
         });
         if let Err(why) = requested {
-            self.violation("HA-500", format!("the request is refused: {why}"));
+            self.violation("outcome", format!("the request is refused: {why}"));
         }
     }
 
@@ -248,7 +248,7 @@ impl World {
         }
     }
 
-    /// Does what `--finish` or `--rollback` does first, unless the upgrade was undone. (PG-836)
+    /// Does what `--finish` or `--rollback` does first, unless the upgrade was undone.
     fn end_hold_back(&mut self, node: usize, rolls_back: bool) {
         self.operations.held_back = None;
         if !self.operations.is_decided {
@@ -257,7 +257,7 @@ impl World {
         self.say(usize::MAX, 106, |_| format!("OPERATOR ends the hold; rollback: {rolls_back}"));
         let (id, name) = (self.operations.id(), self.nodes[node].name.clone());
         if self.nodes[node].server.alive() || self.has_upgraded_data(node) {
-            self.violation("PG-836", format!("{name} does not wait with its old data"));
+            self.violation("rollback", format!("{name} does not wait with its old data"));
         }
         if rolls_back {
             self.operations.is_rolled_back = true;
@@ -275,7 +275,7 @@ impl World {
             changed.map(drop)
         });
         if let Err(why) = ended {
-            self.violation("PG-836", format!("the request is refused: {why}"));
+            self.violation("rollback", format!("the request is refused: {why}"));
         }
     }
 
@@ -303,7 +303,7 @@ impl World {
         });
     }
 
-    /// Puts back the copy that would begin the operation again, if the records in `/config` counted. (HA-500)
+    /// Puts back the copy that would begin the operation again, if the records in `/config` counted.
     fn restore_running_config(&mut self) {
         let running = Some(OperationStep::Running);
         if let Some(number) = self.operations.saved_configs.iter().position(|it| it.0 == running) {

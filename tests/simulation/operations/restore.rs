@@ -13,7 +13,7 @@ use hathi_model::task::RestoreWork;
 pub(super) const RECOVERY: &str = "the recovery";
 
 impl AgentPorts {
-    /// Does one part of a restore. (PG-681 … PG-683)
+    /// Does one part of a restore.
     pub async fn do_restore_work(&self, work: &RestoreWork) -> Result<(), String> {
         let result = match work {
             RestoreWork::Recover { id, .. } => self.recover_backup(id).await,
@@ -57,7 +57,7 @@ impl World {
         Ok(())
     }
 
-    /// An archive recovery ends on a new timeline, and its server is stopped cleanly. (PG-684)
+    /// An archive recovery ends on a new timeline, and its server is stopped cleanly.
     fn end_recovery(&mut self, node: usize, id: &str) -> Result<(), String> {
         let target = self.tip(node).ok_or("the backup is gone")?;
         let branch = self.wal.fork(target);

@@ -1,4 +1,4 @@
-//! Runs with several operations, one after the other. A seed chooses them, and the fault of each. (HA-725 … HA-729)
+//! Runs with several operations, one after the other. A seed chooses them, and the fault of each.
 //!
 //! Each operation is checked as in a run of its own. Between them members are copied, agents are killed, and one member
 //! may stay away for any number of operations.
@@ -160,7 +160,7 @@ impl World {
                 Ok(())
             });
             if let Err(why) = finished {
-                self.violation("HA-501", format!("--finish is refused: {why}"));
+                self.violation("legal steps", format!("--finish is refused: {why}"));
             }
         }
         let present = self.primary().and_then(|node| self.nodes[node].server.data.clone());
@@ -179,17 +179,17 @@ impl World {
         let _ = self.op_operation(all.into(), Expect::Anything);
     }
 
-    /// HA-725: the records tell a member with an empty data directory which programs it needs.
+    /// The records tell a member with an empty data directory which programs it needs.
     fn check_major(&mut self) {
         let (all, real) = (self.stored_operations(), self.operations.major());
         if all.major() != all.last::<Upgrade>().map(|_| real) {
             let what = format!("the records say {:?}, and the data are of {real}", all.major());
-            self.violation("HA-725", what);
+            self.violation("the right programs", what);
         }
     }
 }
 
-/// Proves HA-725 and HA-726. `SIM_SEQUENCE` runs one seed.
+/// `SIM_SEQUENCE` runs one seed.
 #[test]
 fn random_sequences_of_operations() {
     let count = if crate::number("SIM_SEEDS", 0) >= 10_000 { 400 } else { 24 };

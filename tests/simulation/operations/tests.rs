@@ -42,7 +42,7 @@ impl Report {
         // Neither a saved configuration nor an absent member may end an operation.
         let should_decide = !matches!(case.scenario, Scenario::CancelledLate | Scenario::FailsLate);
         let is_wrong = !has_struck && run.is_decided != should_decide;
-        let wrong = is_wrong.then(|| ("HA-500".to_owned(), format!("decided: {}", run.is_decided)));
+        let wrong = is_wrong.then(|| ("outcome".to_owned(), format!("decided: {}", run.is_decided)));
         if let Some((rule, what)) = run.failed.or(wrong) {
             let place = run.struck.unwrap_or_else(|| "no effect".to_owned());
             let failure = format!("{case:?} at \"{place}\": {rule}: {what}");
@@ -81,7 +81,7 @@ fn sweep(kind: OperationKind, scenario: Scenario, sweeps: &[Sweep]) -> Report {
     report
 }
 
-/// Proves HA-395, HA-397, HA-399, HA-500, PG-832 and PG-835: also while an operator puts saved configurations back.
+/// Also while an operator puts saved configurations back.
 #[test]
 fn operations_without_a_fault() {
     run_without_faults();
@@ -106,21 +106,18 @@ pub fn run_without_faults() {
     report.assert_passed();
 }
 
-/// Proves HA-396, HA-397, HA-398, HA-399, HA-501 and HA-720.
 #[test]
 fn a_restore_with_a_fault_at_each_effect() {
     let report = sweep(Restore, Scenario::Plain, AT_EACH_EFFECT);
     assert!(report.decided > 25 && report.undone > 5, "the faults miss the restore");
 }
 
-/// Proves PG-821, PG-830, PG-831, PG-832, PG-833 and HA-501.
 #[test]
 fn an_upgrade_with_a_fault_at_each_effect() {
     let report = sweep(Upgrade, Scenario::Plain, AT_EACH_EFFECT);
     assert!(report.decided > 30 && report.undone > 30, "the faults miss the upgrade");
 }
 
-/// Proves PG-835 and PG-836.
 #[test]
 fn a_member_is_held_back_with_a_fault_at_each_effect() {
     let sweeps =
@@ -130,7 +127,7 @@ fn a_member_is_held_back_with_a_fault_at_each_effect() {
     }
 }
 
-/// Proves HA-398 and PG-833: the way back can be repeated.
+/// The way back can be repeated.
 #[test]
 fn a_cancelled_operation_with_a_fault_at_each_effect() {
     for kind in [Restore, Upgrade] {
@@ -139,7 +136,6 @@ fn a_cancelled_operation_with_a_fault_at_each_effect() {
     }
 }
 
-/// Proves HA-503 and HA-504.
 #[test]
 fn a_restore_outlasts_the_records_of_the_dcs() {
     assert!(
@@ -148,7 +144,6 @@ fn a_restore_outlasts_the_records_of_the_dcs() {
     );
 }
 
-/// Proves HA-503 and HA-504.
 #[test]
 fn an_upgrade_outlasts_the_records_of_the_dcs() {
     assert!(
@@ -157,7 +152,6 @@ fn an_upgrade_outlasts_the_records_of_the_dcs() {
     );
 }
 
-/// Proves HA-591.
 #[test]
 fn an_old_store_does_not_begin_an_undone_operation_again() {
     for kind in [Restore, Upgrade] {

@@ -211,13 +211,13 @@ impl World {
         Ok(())
     }
 
-    /// PG-821: the new data share their files with the old ones, so those must be the ones that pg_upgrade has read.
+    /// The new data share their files with the old ones, so those must be the ones that pg_upgrade has read.
     fn move_new_data(&mut self, node: usize) {
         let Some(new) = self.disk(node).new.take() else { return };
         let own = self.disk(node).old.as_ref().map(|old| old.tip);
         if own != self.operations.upgraded.as_ref().map(|(source, _)| *source) {
             let what = format!("{} upgrades data that end at {own:?}", self.nodes[node].name);
-            self.violation("PG-821", what);
+            self.violation("unchanged shared files", what);
         }
         self.replace_data(node, Some(new));
     }
@@ -251,7 +251,7 @@ impl AgentPorts {
         Postgres::start(self, how, by).await.map(drop).map_err(|why| why.to_string())
     }
 
-    /// Answers the check, and ends the upgrade once the leader serves. (PG-810, PG-840)
+    /// Answers the check, and ends the upgrade once the leader serves.
     async fn serve_upgrade(self) {
         use OperationStep::{Analyzing, Checking, Connecting, Done, Starting};
         let node = self.process.node;
