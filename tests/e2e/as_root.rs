@@ -141,7 +141,6 @@ impl Machine {
     }
 }
 
-/// Proves CFG-700, CFG-704, CTL-700.
 #[test]
 fn the_programs_of_a_file_run_as_its_owner() {
     let it = Machine::new();
@@ -162,7 +161,7 @@ fn the_programs_of_a_file_run_as_its_owner() {
     assert_eq!(it.notes(), expected, "the default file is root's: {}", said(&output));
 }
 
-/// Proves CFG-700 and PKG-171, for the commands that run no program: each is refused a file that only root may read.
+/// Each command that runs no program is refused a file that only root may read.
 #[test]
 fn no_command_reads_for_postgres_what_only_root_may_read() {
     let it = Machine::new();
@@ -189,7 +188,7 @@ fn no_command_reads_for_postgres_what_only_root_may_read() {
     assert_eq!(it.run("ctl -c FILE health", &link).status.code(), Some(3), "the state is unknown");
 }
 
-/// Proves CFG-701. `fence` runs no program, so the file names a secret that only root may read.
+/// `fence` runs no program, so the file names a secret that only root may read.
 #[test]
 fn the_owner_is_the_user_who_can_change_the_path() {
     let it = Machine::new();
@@ -248,7 +247,6 @@ fn the_owner_is_the_user_who_can_change_the_path() {
     }
 }
 
-/// Proves CFG-702, CFG-703.
 #[test]
 fn a_file_of_root_is_used_as_the_user_of_what_it_names() {
     let it = Machine::new();
@@ -288,7 +286,7 @@ fn a_file_of_root_is_used_as_the_user_of_what_it_names() {
     assert!(text.contains("Permission denied") && !text.contains("a line for root"), "{text}");
 }
 
-/// Proves CFG-705. `script` provides the terminal, and its shell leads the session, as root's would.
+/// `script` provides the terminal, and its shell leads the session, as root's would.
 #[test]
 fn the_programs_of_a_file_do_not_get_the_terminal_of_root() {
     let it = Machine::new();
@@ -308,7 +306,6 @@ fn the_programs_of_a_file_do_not_get_the_terminal_of_root() {
     }
 }
 
-/// Proves CFG-706.
 #[test]
 fn root_that_cannot_change_its_user_runs_nothing() {
     let it = Machine::new();
@@ -320,7 +317,6 @@ fn root_that_cannot_change_its_user_runs_nothing() {
     assert_eq!((output.status.code(), it.notes()), (Some(1), Vec::new()));
 }
 
-/// Proves PKG-101, for the commands that write a configuration.
 #[test]
 fn root_writes_through_no_link_of_postgres() {
     let it = Machine::new();

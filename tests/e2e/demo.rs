@@ -94,7 +94,6 @@ async fn leader(demo: &Demo) -> Result<String, String> {
     }
 }
 
-/// Proves CTL-600 (with `--api-url`), CTL-602.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_demo_cluster_recovers_from_failures() {
     let mut demo = Demo::start(&["--nodes", "3", "--haproxy"]);

@@ -162,8 +162,8 @@ async fn a_sleeping_guard_is_woken_in_time() {
     end(client, &page);
 }
 
-/// Proves PG-856: a log that is closed or full delays no signal, also to a server that ignores the first one. The guard
-/// outlives that, and does its work again.
+/// A log that is closed or full delays no signal, also to a server that ignores the first one. The guard outlives that,
+/// and does its work again.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_guard_needs_no_log() {
     use rustix::fs::{Mode, OFlags};
@@ -208,8 +208,8 @@ async fn the_guard_needs_no_log() {
     }
 }
 
-/// Proves PG-495: if the postmaster's parent is killed during a lease, the kernel stops the server, whatever
-/// the server is. Without a lease, on a standby and in a pause, the server goes on.
+/// If the postmaster's parent is killed during a lease, the kernel stops the server, whatever the server is.
+/// Without a lease, on a standby and in a pause, the server goes on.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_ends_with_its_parent_only_during_a_lease() {
     let _only = ONE_CLIENT.lock().await;

@@ -142,19 +142,16 @@ async fn each_leads_in_turn_by_the_real_patronictl() {
     each_leads_in_turn(Store::Etcd { members: 1 }, &[0, 1, 2, 1, 0]).await;
 }
 
-/// Proves DCS-T10 (a real Patroni as leader and as replica, and its patronictl) and DCS-350 on etcd's v2 API.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn each_leads_in_turn_on_etcd_v2() {
     each_leads_in_turn(Store::EtcdV2 { members: 1 }, &[0, 1, 2]).await;
 }
 
-/// Proves DCS-T10 (a real Patroni as leader and as replica, and its patronictl) on Consul.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn each_leads_in_turn_on_consul() {
     each_leads_in_turn(Store::Consul { members: 1 }, &[0, 1, 2]).await;
 }
 
-/// Proves DCS-T10 (a real Patroni as leader and as replica, and its patronictl) on ZooKeeper.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn each_leads_in_turn_on_zookeeper() {
     each_leads_in_turn(Store::ZooKeeper { members: 1 }, &[0, 1, 2]).await;
@@ -251,7 +248,6 @@ async fn each_takes_over_from_the_others_dead_leader() {
     each_takes_over(Store::Etcd { members: 1 }).await;
 }
 
-/// Proves DCS-352 beside Patroni.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn each_takes_over_from_a_dead_leader_on_etcd_v2() {
     each_takes_over(Store::EtcdV2 { members: 1 }).await;
@@ -334,7 +330,7 @@ async fn members_are_restarted_and_reinitialised_by_the_real_patronictl() {
 /// etcd hangs for twice the lease: a Patroni primary continues because hathi replicas promise, and a hathi
 /// primary because Patroni replicas do.
 ///
-/// Proves HA-156, HA-157 and INV-36 (failsafe mode) with real members of both kinds.
+/// Proves INV-36.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn failsafe_mode_holds_across_both() {
     let cluster = failsafe_cluster_of([Agent::Hathi, Agent::Patroni, Agent::Hathi]).await;
@@ -342,7 +338,7 @@ async fn failsafe_mode_holds_across_both() {
     writers.accepts_after(Instant::now()).await.expect("a write");
     let etcd = cluster.etcd.as_ref().expect("its etcd");
     for leader in [1, 0] {
-        // A leader that runs Patroni ends no promise early (HA-999), and a ttl is as long as it waits for its successor.
+        // A leader that runs Patroni ends no promise early, and a ttl is as long as it waits for its successor.
         let is_free = || async {
             let status = cluster.get(leader, "/patroni").await?.json();
             if status["failsafe_mode_is_active"] == true { Err(status.to_string()) } else { Ok(()) }
@@ -467,7 +463,6 @@ async fn quorum_commit_holds_across_both() {
     check::same_rows_everywhere(&cluster).await;
 }
 
-/// Proves DCS-T10 (a real Patroni as leader and as replica, and its patronictl) on Kubernetes, in Endpoints.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn each_leads_in_turn_on_kubernetes() {
     each_leads_in_turn(Store::Kubernetes { endpoints: true }, &[0, 1, 2]).await;
@@ -479,7 +474,7 @@ async fn each_leads_in_turn_on_kubernetes_config_maps() {
     each_leads_in_turn(Store::Kubernetes { endpoints: false }, &[1, 2, 0]).await;
 }
 
-/// Proves CTL-611: a member of Patroni would go on with its old data, so the upgrade is refused.
+/// A member of Patroni would go on with its old data, so the upgrade is refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_major_upgrade_is_refused_beside_patroni() {
     let cluster = synchronous_cluster_of(&[Agent::Hathi, Agent::Patroni], json!({})).await;

@@ -33,7 +33,6 @@ fn each_compose_file_makes_a_cluster() {
     succeeds("docker-smokes", &[]);
 }
 
-/// Proves HA-391, HA-474 and PG-881 on real Pods.
 #[test]
 fn each_operation_on_pods_keeps_the_rows() {
     succeeds("manifests", &["--check"]);
@@ -42,7 +41,6 @@ fn each_operation_on_pods_keeps_the_rows() {
     succeeds("../docker/smoke", &Vec::from_iter(arguments.split(' ')));
 }
 
-/// Proves CFG-810, PKG-177, PKG-178, PKG-179 and PKG-180 on real Pods.
 #[test]
 fn each_operation_of_the_book_works_on_pods() {
     succeeds("docker-bases", &["--debian"]);
@@ -75,7 +73,6 @@ fn the_packages_are_installed_on_debian_13() {
     check_row("Debian", &oldest, &newest, "[other systems](install.md#what-has-been-tested)");
 }
 
-/// Proves PKG-189.
 #[test]
 fn the_packages_are_installed_from_a_signed_repository() {
     succeeds("repository-smoke", &[crate::hathi()]);
@@ -86,13 +83,11 @@ fn the_packages_are_installed_by_rpm() {
     succeeds("package-smoke", &["rpm", crate::hathi(), &crate::earlier_hathi().to_string_lossy()]);
 }
 
-/// Proves PKG-185, PKG-186 and CTL-893, and PKG-182 to PKG-184 under systemd.
 #[test]
 fn the_packages_are_installed_by_ansible() {
     succeeds("ansible-smoke", &[crate::hathi()]);
 }
 
-/// Proves PKG-008.
 #[test]
 fn a_release_needs_a_clean_checkout_and_a_changelog() {
     let checkout = tempfile::tempdir().expect("a directory");

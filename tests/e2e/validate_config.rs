@@ -60,7 +60,6 @@ fn stderr(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).unwrap()
 }
 
-/// Proves CFG-121, CFG-098 (loopback is a warning), CFG-468, CFG-484 (nothing on stdout).
 #[test]
 fn a_good_file_is_accepted() {
     let node = Node::new();
@@ -75,13 +74,13 @@ fn a_good_file_is_accepted() {
         assert!(notes.contains(&format!("set {setting}")), "{notes}");
     }
     assert_eq!(warnings.lines().count(), 4, "{warnings}");
-    assert!(warnings.contains("every user may read"), "CFG-530: {warnings}");
+    assert!(warnings.contains("every user may read"), "{warnings}");
     assert!(warnings.lines().all(|line| line.starts_with("warning: ")), "{warnings}");
     assert!(!node.dir.path().join("data").exists(), "something was touched");
     assert!(!node.dir.path().join("raft").exists(), "something was touched");
 }
 
-/// Proves CFG-484: a value that is not filled in is named.
+/// A value that is not filled in is named.
 #[test]
 fn an_open_value_is_named() {
     let mut node = Node::new();
@@ -95,8 +94,8 @@ fn an_open_value_is_named() {
     );
 }
 
-/// Proves CFG-463, PG-192: the installed PostgreSQL checks the parameters of the file and of the
-/// environment. A parameter that it does not accept is a warning, and so is a library that is not installed.
+/// The installed PostgreSQL checks the parameters of the file and of the environment. A parameter that it
+/// does not accept is a warning, and so is a library that is not installed.
 #[test]
 fn refused_parameters_are_reported() {
     let mut node = Node::new();
@@ -124,7 +123,7 @@ fn refused_parameters_are_reported() {
     assert!(!node.dir.path().join("data").exists(), "something was touched");
 }
 
-/// Proves CFG-121: `-p` prints the merged configuration as YAML.
+/// `-p` prints the merged configuration as YAML.
 #[test]
 fn print_shows_the_merged_file() {
     let node = Node::new();
@@ -135,7 +134,7 @@ fn print_shows_the_merged_file() {
     assert!(text.contains("    superuser:\n      username: postgres\n"), "{text}");
 }
 
-/// Proves CFG-460: `--effective` prints each value with the place that sets it, secrets masked.
+/// `--effective` prints each value with the place that sets it, secrets masked.
 #[test]
 fn effective_values_have_their_place() {
     let mut node = Node::new();
@@ -158,7 +157,7 @@ fn effective_values_have_their_place() {
     }
 }
 
-/// Proves CFG-484, CFG-482, CFG-121, CFG-123, CFG-124, CFG-461, CFG-469: one line each, naming file, line and path.
+/// One line each, naming file, line and path.
 #[test]
 fn problems_and_warnings_are_lines() {
     for (path, value, code, words) in [
@@ -221,8 +220,8 @@ fn what_patroni_accepts_and_this_agent_does_not_is_said() {
     assert!(text.contains(":1: bootstrap.dcs: ") && text.contains("the limit is"), "{text}");
 }
 
-/// Proves PG-486: a passfile in the home directory of another user is detected before any file is
-/// created, by the check and by the start. The line names the setting.
+/// A passfile in the home directory of another user is detected before any file is created, by the check and
+/// by the start. The line names the setting.
 #[test]
 fn a_foreign_home_costs_no_initdb() {
     let node = Node::new();
@@ -239,8 +238,7 @@ fn a_foreign_home_costs_no_initdb() {
     }
 }
 
-/// Proves CFG-138 and CFG-144: the sample goes to the standard output or to a file; without a place for it there is
-/// one line, and exit 1.
+/// The sample goes to the standard output or to a file; without a place for it there is one line, and exit 1.
 #[test]
 fn a_sample_is_printed_or_written() {
     let dir = tempfile::tempdir().unwrap();
@@ -260,7 +258,7 @@ fn a_sample_is_printed_or_written() {
     assert!(text.starts_with("hathi: ") && text.contains("below-a-file"), "{text}");
 }
 
-/// Proves CFG-144, CFG-145: without a server, or with a file in the way, there is one line, exit 1 and no new file.
+/// Without a server, or with a file in the way, there is one line, exit 1 and no new file.
 #[test]
 fn a_server_that_cannot_be_taken_over_is_named() {
     let dir = tempfile::tempdir().unwrap();
@@ -284,7 +282,7 @@ fn a_server_that_cannot_be_taken_over_is_named() {
     assert_eq!(std::fs::read(dir.path().join("node.yml")).unwrap(), b"mine");
 }
 
-/// Proves CFG-010: `hathi ctl` reads the user's own file, unless a variable or an option names another one.
+/// `hathi ctl` reads the user's own file, unless a variable or an option names another one.
 #[test]
 fn the_operators_file_is_found() {
     let dir = tempfile::tempdir().unwrap();
@@ -312,7 +310,6 @@ fn the_operators_file_is_found() {
     }
 }
 
-/// Proves CFG-122, CFG-124 (ports).
 #[test]
 fn ports_in_use_are_seen_and_can_be_ignored() {
     let node = Node::new();
@@ -326,7 +323,7 @@ fn ports_in_use_are_seen_and_can_be_ignored() {
     }
 }
 
-/// Proves CFG-163: the existing content of the data directory.
+/// The existing content of the data directory.
 #[test]
 fn a_foreign_data_directory_is_refused() {
     let node = Node::new();
@@ -341,7 +338,6 @@ fn a_foreign_data_directory_is_refused() {
     assert!(stderr(&node.validate()).contains("holds no PG_VERSION"));
 }
 
-/// Proves CFG-124 (the DCS), CFG-006, CFG-126 (one line, not one for each kind of DCS).
 #[test]
 fn the_dcs_is_checked() {
     let mut node = Node::new();
@@ -359,7 +355,6 @@ fn the_dcs_is_checked() {
     assert_eq!(output.status.code(), Some(1));
 }
 
-/// Proves CFG-001, CFG-005, CFG-116 (before there is a log, problems go to stderr).
 #[test]
 fn files_that_cannot_be_used() {
     let dir = tempfile::tempdir().unwrap();
@@ -469,7 +464,7 @@ fn version_and_usage() {
     assert_eq!(run("--nonsense").status.code(), Some(2));
 }
 
-/// Proves CFG-563: what a later step may bring stops only our own spelling; what Patroni refuses stops both.
+/// What a later step may bring stops only our own spelling; what Patroni refuses stops both.
 #[test]
 fn patronis_spelling_passes_what_patroni_passes() {
     let closed = format!("127.0.0.1:{}", ports::free_port());
@@ -499,7 +494,6 @@ fn patronis_spelling_passes_what_patroni_passes() {
     assert!(output.status.success(), "a new volume is empty: {}", stderr(&output));
 }
 
-/// Proves CFG-564.
 #[test]
 fn patronis_names_have_patronis_version() {
     use std::os::unix::process::CommandExt;

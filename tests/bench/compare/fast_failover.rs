@@ -52,7 +52,7 @@ pub fn compare(rounds: usize, builds: &[(Contender, String)], is_wanted: impl Fn
         for &(case, _, row) in &cases {
             let applies = match case {
                 Case::Direct | Case::Haproxy => true,
-                // The leader of the embedded store does not stay beside the primary. (DCS-195)
+                // The leader of the embedded store does not stay beside the primary.
                 Case::StoreLeader => who.store != Store::Raft,
                 Case::NineMembers => who.agent == Agent::Hathi,
             };

@@ -80,7 +80,6 @@ fn put(path: &Path, content: &[u8]) {
     hathi_test_support::osuser::give(path);
 }
 
-/// Proves PG-953 and HA-742, and PG-950 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_half_written_segment_is_a_gap_and_the_others_are_archived() {
     let mut cluster = with_strict_archive(true).await;
@@ -99,7 +98,6 @@ async fn a_half_written_segment_is_a_gap_and_the_others_are_archived() {
     has_no_problem(&cluster, 1).await;
 }
 
-/// Proves PG-952, and PG-951 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_segment_neither_stops_the_archiver_nor_is_a_gap() {
     let mut cluster = with_strict_archive(false).await;
@@ -113,7 +111,6 @@ async fn a_refused_segment_neither_stops_the_archiver_nor_is_a_gap() {
     has_no_problem(&cluster, 1).await;
 }
 
-/// Proves PG-955.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_archives_nothing_twice() {
     let mut cluster = with_strict_archive(false).await;
@@ -144,7 +141,7 @@ async fn leave_unfinished_segment(cluster: &mut Cluster) -> String {
     let names = names.filter_map(|entry| entry.file_name().into_string().ok());
     let name = names.filter(|name| name.len() == 24 && name.starts_with("00000001")).max();
     let name = name.expect("a segment of the first timeline");
-    // A crash recovery removes all marks. (PG-132)
+    // A crash recovery removes all marks.
     fs::remove_file(wal.join(format!("archive_status/{name}.done"))).expect("a mark");
     switch_over(cluster, 1, 0).await;
     for n in 0..10 {
@@ -158,7 +155,6 @@ async fn leave_unfinished_segment(cluster: &mut Cluster) -> String {
     name
 }
 
-/// Proves PG-950 (a replaced segment) on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replaced_segment_does_not_stop_the_archiver() {
     let mut cluster = with_strict_archive(false).await;
@@ -174,7 +170,6 @@ async fn a_replaced_segment_does_not_stop_the_archiver() {
     is_archived(&cluster, &finish_segment(&cluster, 0, "b").await).await;
 }
 
-/// Proves PG-132 and PG-950 (a replaced segment before and after a rewind).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replaced_segment_is_not_archived_before_a_rewind() {
     let mut cluster = with_strict_archive(false).await;

@@ -23,7 +23,6 @@ async fn follow_advice(cluster: &Cluster) {
     assert_forecast(cluster, "all", "without lost commits").await;
 }
 
-/// Proves PG-496, PG-497 and HA-570 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_opt_out_is_named_with_its_repair() {
     let mut cluster =

@@ -186,8 +186,7 @@ async fn cluster_with_pgbackrest(options: ClusterOptions) -> (Cluster, String) {
     (cluster, stanza)
 }
 
-/// Proves PG-123, PG-684 and CFG-545 with the real pgBackRest, on the embedded store.
-/// Proves PG-600: the newest backup is of the history that the cluster left, so the standby is made by the next method.
+/// The newest backup is of the history that the cluster left, so the standby is made by the next method.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn pgbackrest_makes_a_standby_and_restores_a_point_in_time() {
     let (cluster, stanza) = cluster_with_pgbackrest(options(Store::Raft)).await;
@@ -206,8 +205,8 @@ async fn pgbackrest_makes_a_standby_and_restores_a_point_in_time() {
     has_rows(&cluster, 1, "1 2 9 10").await;
 }
 
-/// Proves PG-824 and PG-835 with the real pgBackRest: the hooks keep the archive going. A backup of the old version makes no
-/// standby, and the one that the hook takes does.
+/// The hooks keep the archive going. A backup of the old version makes no standby, and the one that the hook takes
+/// does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn pgbackrest_follows_a_major_upgrade_from_14() {
     // The pgBackRest of Debian 12 knows no version after 15.
@@ -263,7 +262,7 @@ async fn pgbackrest_follows_a_major_upgrade_from_14() {
     has_rows(&cluster, 1, "1 2 3").await;
 }
 
-/// Proves PG-123, PG-682 and CTL-760 with the real Barman. The latest backup is newer than the target of the restore.
+/// The latest backup is newer than the target of the restore.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn barman_makes_a_standby_and_restores_a_point_in_time() {
     const SECTION: &str = "Back up with Barman";
@@ -351,9 +350,8 @@ async fn barman_makes_a_standby_and_restores_a_point_in_time() {
     restore_to(&cluster, &moment).await;
 }
 
-/// Proves PG-461, PG-602, CFG-510 and REST-520: of three methods one fails half-way and one hangs; the third is used, and
-/// meanwhile the member says what failed. Proves PG-113: a bootstrap script that fails half-way leaves the cluster to
-/// another member.
+/// Of three methods one fails half-way and one hangs; the third is used, and meanwhile the member says what failed. A
+/// bootstrap script that fails half-way leaves the cluster to another member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_script_that_fails_or_hangs_is_followed_by_the_next_method() {
     let mut options = options(Store::Etcd { members: 1 });
@@ -413,7 +411,7 @@ async fn a_script_that_fails_or_hangs_is_followed_by_the_next_method() {
     assert_eq!(execute(&cluster, 1, timeline).await, "1", "the leader led all the time");
 }
 
-/// Proves PG-603: a switchover while the archive is out of reach leaves no gap in the archive.
+/// A switchover while the archive is out of reach leaves no gap in the archive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_switchover_without_the_archive_leaves_no_gap_in_it() {
     let mut options = options(Store::Etcd { members: 1 });

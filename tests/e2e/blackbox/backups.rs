@@ -15,8 +15,7 @@ async fn shows(cluster: &Cluster, i: usize, command: &str, words: &str) {
     cluster.wait(words, probe).await;
 }
 
-/// Proves HA-751, HA-752, HA-755, HA-756, CTL-760, CTL-761, CTL-762 and DCS-740. It waits a minute and a half for the end of
-/// a claim and for the pause after it.
+/// The test waits a minute and a half for the end of a claim and for the pause after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_outlasts_a_failure_and_its_runner() {
     let mut options = options(Store::Etcd { members: 1 });

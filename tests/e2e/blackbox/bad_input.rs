@@ -95,8 +95,6 @@ async fn an_unknown_backend() {
 
 /// Outside of a Pod and without a kubeconfig, the address of the API server is unknown. One line lists what
 /// was looked for, and the agent waits, because either may appear later.
-///
-/// Proves DCS-177 (outside of a Pod) and DCS-077.
 #[tokio::test(flavor = "multi_thread")]
 async fn kubernetes_cannot_be_found() {
     let section = json!({"labels": {"application": "patroni"}});
@@ -166,8 +164,6 @@ async fn the_stores_port_in_use() {
 
 /// An agent does not join, start or change the data directory of another cluster. An agent with the name and
 /// the address of the leader ends before it changes the leader lock.
-///
-/// Proves REST-345 and CFG-009 on a real cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_data_directory_of_another_cluster() {
     let mut one_node = options(Store::Raft);
@@ -222,8 +218,8 @@ async fn the_data_directory_of_another_cluster() {
     writers.accepts_after(Instant::now()).await.expect("ours serves on");
 }
 
-/// Proves PKG-144: the power has failed when the beginning of the node's file was overwritten.
-/// Proves HA-475: in a Pod the agent outlasts its REST API, which it closes after the stop of PostgreSQL.
+/// The power has failed when the beginning of the node's file was overwritten. In a Pod the agent outlasts
+/// its REST API, which it closes after the stop of PostgreSQL.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pod_starts_from_a_torn_file_and_ends_late() {
     let cluster = node(json!({})).await;

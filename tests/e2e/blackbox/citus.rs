@@ -16,8 +16,7 @@ async fn start(options: ClusterOptions, sizes: &[usize]) -> Formation {
     Formation::start(options, Extension::StandIn, sizes).await
 }
 
-/// Proves DCS-062, CFG-802, PG-111, PG-200, HA-941, HA-942, HA-951 and REST-831 with whole groups, and HA-947 (the
-/// server's limits), without which the stand-in refuses a row.
+/// The stand-in refuses a row unless the server has the deadline of the call.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_formation_begins_and_a_worker_switches_over() {
     let formation = start(options(ETCD), &[2, 2]).await;
@@ -39,7 +38,7 @@ async fn a_formation_begins_and_a_worker_switches_over() {
     formation.switch_over_unnoticed(1).await;
 }
 
-/// Proves HA-940 and HA-941: the new primary takes over its own row, and the announcements of the workers.
+/// The new primary takes over its own row, and the announcements of the workers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_coordinator_fails_over() {
     let options = ClusterOptions { dcs: json!({"primary_start_timeout": 0}), ..options(ETCD) };
@@ -50,7 +49,7 @@ async fn the_coordinator_fails_over() {
     formation.switch_over_unnoticed(1).await;
 }
 
-/// Proves HA-552. The stand-in counts the recoveries. In strict mode a primary without a standby is like a replaced one.
+/// The stand-in counts the recoveries. In strict mode a primary without a standby is like a replaced one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_primary_whose_commits_are_confirmed_recovers() {
     const RECOVERIES: &str = "SELECT coalesce(pg_sequence_last_value('citus_recoveries'), 0)";
@@ -67,7 +66,6 @@ async fn only_a_primary_whose_commits_are_confirmed_recovers() {
     shows(&formation.cluster, 0, &format!("SELECT ({RECOVERIES}) > 0"), "t").await;
 }
 
-/// Proves HA-953 and HA-954, and PG-111 for a database that has to be created.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_or_stopped_group_holds_up_no_other() {
     // No wait of this test lasts until the end of a pause or of a lease.
@@ -96,7 +94,7 @@ async fn a_paused_or_stopped_group_holds_up_no_other() {
     shows(&formation.cluster, 0, PAUSED_GROUPS, "").await;
 }
 
-/// Proves HA-948. A prepared transaction stands for a session that cannot be ended.
+/// A prepared transaction stands for a session that cannot be ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_that_stays_keeps_no_row_from_moving() {
     let options = ClusterOptions { dcs: json!({"primary_start_timeout": 0}), ..options(ETCD) };
@@ -109,7 +107,6 @@ async fn a_lock_that_stays_keeps_no_row_from_moving() {
     assert_eq!(formation.execute(0, PAUSED_GROUPS).await, ["1"]);
 }
 
-/// Proves HA-960, HA-961, HA-962 and HA-963 with whole groups.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_problem_is_reported_and_ends() {
     let mut formation = start(options(ETCD), &[2, 1]).await;
@@ -163,7 +160,7 @@ async fn start_with_patroni() -> Formation {
     start(ClusterOptions { agent: Agent::Patroni, ..options(ETCD) }, &[2, 2]).await
 }
 
-/// Proves REST-833: Patroni's coordinator holds and releases the writes for hathi's workers.
+/// Patroni's coordinator holds and releases the writes for hathi's workers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_formation_moves_from_patroni_with_the_worker_first() {
     let mut formation = start_with_patroni().await;
@@ -172,7 +169,7 @@ async fn a_formation_moves_from_patroni_with_the_worker_first() {
     formation.switch_over_unnoticed(1).await;
 }
 
-/// Proves REST-255: hathi's coordinator holds and releases the writes for Patroni's workers.
+/// hathi's coordinator holds and releases the writes for Patroni's workers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_formation_moves_from_patroni_with_the_coordinator_first() {
     let mut formation = start_with_patroni().await;
@@ -184,7 +181,7 @@ async fn a_formation_moves_from_patroni_with_the_coordinator_first() {
     formation.move_from_patroni(1).await;
 }
 
-/// Proves DCS-021 with agents: the coordinator finds the worker, and the worker the coordinator.
+/// The coordinator finds the worker, and the worker the coordinator.
 macro_rules! on_other_stores {
     ($($name:ident: $store:expr),* $(,)?) => {
         $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -62,7 +62,6 @@ async fn differences_are_found(major: u32) {
     prints(&cluster, "edit-config --force -p work_mem=6MB", 0, "overrides work_mem on node1").await;
 }
 
-/// Proves HA-974, HA-975 (the problem) and HA-977.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_difference_counts_until_it_is_declared() {
     differences_are_found(17).await;
@@ -78,7 +77,6 @@ async fn differences_on_19() {
     differences_are_found(19).await;
 }
 
-/// Proves HA-975 (collations) and HA-976 (without a leader).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_collation_is_remembered_until_it_is_repaired() {
     let mut cluster = faults::prepare(2, json!({})).await;

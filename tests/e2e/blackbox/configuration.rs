@@ -29,7 +29,6 @@ async fn refusal(cluster: &Cluster, node: usize, change: &Value) -> String {
     cluster.wait("a refusal", is_refused).await
 }
 
-/// Proves REST-566 and CFG-561.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_node_can_be_told_to_store_every_change() {
     let mut one_node = options(Store::Raft);
@@ -52,9 +51,8 @@ async fn has_tags(cluster: &Cluster, expected: &Value) {
         .await;
 }
 
-/// Proves REST-476, REST-477, CFG-460, CFG-463 and PG-249 on a live cluster: a change that no member's PostgreSQL accepts
-/// is refused with the reason. With `force` it is stored, and each member shows what it does not use. A change
-/// with one good value takes effect. `/settings` names the place of each value.
+/// A change that no member's PostgreSQL accepts is refused with the reason. With `force` it is stored, and each member
+/// shows what it does not use. A change with one good value takes effect. `/settings` names the place of each value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_change_that_no_member_accepts_is_refused() {
     let mut two_nodes = options(Store::Etcd { members: 1 });
@@ -135,7 +133,7 @@ async fn a_change_that_no_member_accepts_is_refused() {
     assert!(altered["origin"].to_string().contains("postgresql.auto.conf:"), "{altered}");
 }
 
-/// Proves PG-392 and CFG-421 on a live cluster: the settings of a role go with the role.
+/// The settings of a role go with the role.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn settings_follow_the_role() {
     let mut two_nodes = options(Store::Etcd { members: 1 });
@@ -159,8 +157,8 @@ async fn settings_follow_the_role() {
     assert!(told.contains("must be the same on all members"), "{told}");
 }
 
-/// Proves CFG-070, CFG-071, CFG-072, CFG-073 and CFG-075 on a live member: SIGHUP and `POST /reload` apply a
-/// changed file, one that cannot be read changes nothing, and the running agent and its server stay.
+/// SIGHUP and `POST /reload` apply a changed file, one that cannot be read changes nothing, and the running
+/// agent and its server stay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_changed_file_is_applied() {
     let mut one_node = options(Store::Raft);
@@ -205,8 +203,8 @@ async fn a_changed_file_is_applied() {
     assert_eq!((node.agent_pid(), node.postmaster()), (agent, server), "{}", cluster.report());
 }
 
-/// Proves REST-477, PG-008 and PG-544: commands, programs and memory that no machine has are refused. Stored by force, they
-/// keep neither a former primary nor a new member from starting. The operator's `custom_conf` stays in force.
+/// Commands, programs and memory that no machine has are refused. Stored by force, they keep neither a former primary
+/// nor a new member from starting. The operator's `custom_conf` stays in force.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn no_document_keeps_a_member_down() {
     let mut two_nodes = options(Store::Etcd { members: 1 });

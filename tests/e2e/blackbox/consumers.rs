@@ -89,7 +89,7 @@ fn assert_has(printed: &str, texts: &[&str]) {
     }
 }
 
-/// Proves CTL-751: with the steps of the page no row is doubled or missed.
+/// With the steps of the page no row is doubled or missed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_subscription_is_carried_over_a_major_upgrade() {
     let (cluster, outside) = (Cluster::start(logical(1)).await, Cluster::start(logical(1)).await);
@@ -111,7 +111,7 @@ async fn a_subscription_is_carried_over_a_major_upgrade() {
     own.has_rows("prices", "1 2 3 4").await;
 }
 
-/// Proves CTL-752, CTL-753 and PG-946: the standby has the failover slot at the moment of the success, and both directions go on.
+/// The standby has the failover slot at the moment of the success, and both directions go on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_major_upgrade_waits_for_the_failover_slot_from_18_to_19() {
     let mut options = logical(2).postgresql(18);
@@ -191,8 +191,8 @@ async fn restorable_cluster() -> Cluster {
     cluster
 }
 
-/// Proves CTL-750, CTL-753, CTL-754, PG-945, PG-946 and PG-947: the plan of a restore names all that depends on the data, an
-/// archive that fails is no success, and with the steps of the page every copy is right again.
+/// The plan of a restore names all that depends on the data, an archive that fails is no success, and with the steps of
+/// the page every copy is right again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_consumers_of_a_restored_cluster_start_again() {
     let (cluster, outside) = (restorable_cluster().await, Cluster::start(logical(1)).await);

@@ -8,8 +8,6 @@ use serde_json::json;
 use std::time::{Duration, Instant};
 
 /// Kills the primary's postmaster, as `kill -9` does: the primary starts again in place, and no row is lost.
-///
-/// Proves HA-043 and HA-301 on a real server.
 pub async fn postmaster_of_the_primary_killed(store: Store) {
     let cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
@@ -27,8 +25,6 @@ pub async fn postmaster_of_the_primary_killed(store: Store) {
 }
 
 /// The same with primary_start_timeout 0: another member takes over, and the old primary follows it.
-///
-/// Proves HA-042 and HA-300 (the postmaster's exit) on a real server.
 pub async fn postmaster_killed_with_failover_at_once(store: Store) {
     let cluster = impatient_cluster(store).await;
     let old = cluster.leader().await.expect("the leader of a healthy cluster");
@@ -66,8 +62,6 @@ pub async fn node_of_the_primary_killed(store: Store) {
 
 /// The same with a ttl of 6 s, on which our members agree: clients wait for seconds, not for half a minute.
 /// And while nothing is wrong, a cluster with such a short lease never stops accepting writes.
-///
-/// Proves HA-324 on a real store.
 pub async fn node_of_the_primary_killed_with_a_short_lease(store: Store) {
     let mut options = options(store);
     options.dcs = json!({"ttl": 6, "loop_wait": 1, "retry_timeout": 2});
@@ -118,8 +112,6 @@ async fn killed_and_back(
 /// A former primary is being rewound when the new primary dies. It holds half of each, so it must not start with
 /// that, and copies the third member, although no option permits to remove its data. A relation of the source
 /// cannot be read, so that pg_rewind always ends after its first changes, on a machine of any speed.
-///
-/// Proves HA-350 and PG-160 on a real cluster.
 pub async fn source_of_a_rewind_lost(store: Store) {
     let mut cluster = cluster(store).await;
     let old = cluster.leader().await.expect("the leader of a healthy cluster");
@@ -159,8 +151,6 @@ pub async fn source_of_a_rewind_lost(store: Store) {
 
 /// Tests the shortest lease that the DCS supports: writes continue for as long as ten leases while nothing is
 /// wrong, and the death of the primary's node costs little more than the lease and a promotion.
-///
-/// Proves HA-324 for the shortest lease of the DCS.
 pub async fn the_shortest_lease_is_kept(store: Store, mut ttl: u32) {
     let cluster = cluster(store).await;
     let mut old = cluster.leader().await.expect("the leader of a healthy cluster");

@@ -64,8 +64,6 @@ fn read(path: &Path) -> String {
 /// The archiver hangs, and a reader of changes and a standby have stopped reading. Without limits of the agent a stop
 /// would not end within this test. A switchover and a restart of the primary do end, the log names what they
 /// waited for, and the scripts of the old primary hear that it is no leader any more while its server still hangs.
-///
-/// Proves HA-105, PG-044, PG-089, PG-520 and PG-521 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn hanging_processes_do_not_delay_a_planned_stop() {
     let mut options = options(Store::Etcd { members: 1 });

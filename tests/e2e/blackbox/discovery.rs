@@ -24,8 +24,6 @@ fn validated(cluster: &Cluster, names: &NameServer) -> (Option<i32>, String) {
 /// wait, and then form a cluster. The death of one server of the DCS has no effect. Later an agent starts
 /// beside its running PostgreSQL while DNS does not answer again: PostgreSQL is not touched until DNS is
 /// back, nor after.
-///
-/// Proves CFG-303, DCS-073 and DCS-077 end to end.
 pub async fn etcd_is_known_to_dns_alone() {
     let names = NameServer::start_on_its_port();
     names.behaviour(DnsBehaviour::Silent);

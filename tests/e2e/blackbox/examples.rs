@@ -119,7 +119,6 @@ async fn raft_yml() {
     example.leads().await;
 }
 
-/// Proves PKG-051 (the example, and `validate-config`).
 #[test]
 fn witness_yml() {
     let file = crate::checkout().join("config-examples/witness.yml");

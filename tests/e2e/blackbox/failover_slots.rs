@@ -115,7 +115,6 @@ async fn list_is(cluster: &Cluster, i: usize, expected: &str) {
         .await;
 }
 
-/// Proves PG-395, PG-570 and PG-573 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_consumer_misses_nothing() {
     follow_consumer(17, 10).await;
@@ -204,8 +203,6 @@ async fn follow_consumer(major: u32, switchovers: usize) {
 }
 
 /// PostgreSQL's own subscription follows the primary through a switchover and a death, and has every row once.
-///
-/// Proves PG-395 and PG-572 with a consumer that streams.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_subscription_follows_the_primary() {
     let mut subscribing = copying(1);
@@ -264,8 +261,6 @@ async fn until_synchronized(cluster: &Cluster, leader: usize, standby: usize) {
 }
 
 /// A dead standby holds up no consumer. An operator's own list stays as it is, without the leader's own slot.
-///
-/// Proves PG-570 and PG-571 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn consumers_wait_only_for_members_that_stream() {
     let mut cluster = Cluster::start(copying(3)).await;
@@ -298,8 +293,6 @@ async fn consumers_wait_only_for_members_that_stream() {
 }
 
 /// PostgreSQL brings a slot that is declared with `failover` to the standby, which does not restart for it. The consumer continues there.
-///
-/// Proves PG-458 (17 and later) on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_declared_slot_is_synchronized() {
     let mut options = copying(2);
@@ -339,7 +332,7 @@ async fn a_declared_slot_is_synchronized() {
     }
 }
 
-/// Proves PG-570, PG-572 and PG-395 where the leader itself has no `sync_replication_slots`: the slot is not overlooked.
+/// The leader itself has no `sync_replication_slots`, and does not overlook the slot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_slot_that_is_not_copied_is_named() {
     let mut options = copying(2);

@@ -46,7 +46,7 @@ async fn await_promises(cluster: &Cluster) {
         .await;
 }
 
-/// Proves HA-999 on real servers. With this ttl, a promise that ran its time would outlast the switchover's own limit.
+/// With this ttl, a promise that ran its time would outlast the switchover's own limit.
 pub async fn a_switchover_follows_a_dcs_outage(store: Store) {
     let cluster = cluster_with(store, json!({"failsafe_mode": true, "ttl": 45})).await;
     let leader = cluster.healthy().await;
@@ -60,9 +60,6 @@ pub async fn a_switchover_follows_a_dcs_outage(store: Store) {
 
 /// The DCS hangs for twice the lease: the primary continues to accept writes, there is no other leader, and
 /// PostgreSQL is not restarted, neither then nor after the outage. Old information is reported with its age.
-///
-/// Proves HA-154, HA-156, HA-157, HA-158 (the same outage), HA-103, HA-307, REST-093 and DCS-020 on a real
-/// server.
 pub async fn the_primary_outlives_a_dcs_outage(store: Store) {
     let cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
@@ -88,7 +85,7 @@ pub async fn the_primary_outlives_a_dcs_outage(store: Store) {
     for i in 0..cluster.nodes.len() {
         let seen = cluster.get(i, "/patroni").await.expect("an answer").json();
         let seen = seen["dcs_last_seen"].as_u64().expect("a time");
-        // A watch that does not report any more is trusted for less than a lease. (DCS-074)
+        // A watch that does not report any more is trusted for less than a lease.
         let believed = wall - TTL.as_secs()..wall + TTL.as_secs();
         assert!(believed.contains(&seen), "seen at {seen}, silent since {wall}");
     }
@@ -115,8 +112,6 @@ pub async fn the_primary_outlives_a_dcs_outage(store: Store) {
 
 /// The agent of a standby starts again during an outage, so it has never read the DCS. It still knows the primary,
 /// and no stranger.
-///
-/// Proves REST-554 (the file of members) and REST-552 on a real server.
 pub async fn a_restarted_agent_knows_the_primary(store: Store) {
     let mut cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
@@ -155,8 +150,6 @@ fn unix_time() -> u64 {
 
 /// One member does not answer: the primary stops accepting writes within its lease, as without failsafe mode.
 /// With the embedded store the members are the store, so every outage of the DCS is of this kind.
-///
-/// Proves HA-155 and HA-304 on a real server.
 pub async fn a_member_down_at_the_same_time(store: Store) {
     let cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");

@@ -11,8 +11,6 @@ use serde_json::json;
 use std::fs;
 
 /// No member admits the user for pg_rewind. After a switchover the former primary and the other standby both follow.
-///
-/// Proves HA-375 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_replication_login_is_enough_to_follow() {
     let mut cluster = prepare(3, json!({})).await;
@@ -28,8 +26,6 @@ async fn the_replication_login_is_enough_to_follow() {
 }
 
 /// The primary of another cluster gets both addresses of the dead leader. It even has the same scope and name.
-///
-/// Proves HA-376 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stranger_at_the_old_address_stops_no_election() {
     let mut cluster = prepare(2, json!({"ttl": LONG_TTL})).await;
@@ -57,8 +53,6 @@ async fn a_stranger_at_the_old_address_stops_no_election() {
 
 /// The agent of the upstream lives, and its PostgreSQL cannot start. Without `member_slots_ttl` the leader has no slot for
 /// the standby behind it until it comes to the same result as that standby.
-///
-/// Proves HA-377 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upstream_without_a_server_is_passed_over() {
     let mut cluster = prepare(3, json!({"member_slots_ttl": 0})).await;
@@ -84,8 +78,6 @@ async fn an_upstream_without_a_server_is_passed_over() {
 }
 
 /// An empty member joins while `pre_promote` holds the owner of the leader lock back.
-///
-/// Proves HA-378 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_copy_begins_during_a_promotion() {
     let mut cluster = prepare(3, json!({})).await;
@@ -110,8 +102,6 @@ async fn no_copy_begins_during_a_promotion() {
 }
 
 /// The lock blocks every new login on the standby, and its new agent has no session from before.
-///
-/// Proves PG-652 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_catalog_lock_of_the_dead_primary_stops_no_promotion() {
     let mut cluster = prepare(2, json!({"synchronous_mode": true})).await;
@@ -142,8 +132,6 @@ async fn a_catalog_lock_of_the_dead_primary_stops_no_promotion() {
 }
 
 /// PostgreSQL would let the reader hold back the replay for ever, and with it the change of the upstream.
-///
-/// Proves PG-654 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_does_not_keep_a_standby_from_the_new_leader() {
     let parameters = json!({"max_standby_streaming_delay": -1, "max_standby_archive_delay": -1});
@@ -168,7 +156,6 @@ async fn a_reader_does_not_keep_a_standby_from_the_new_leader() {
     assert_eq!(cluster.nodes[2].postmaster(), postmaster, "{}", cluster.report());
 }
 
-/// Proves HA-611 and HA-612 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delayed_standby_is_healthy_after_a_switchover() {
     let mut cluster = prepare(3, json!({})).await;

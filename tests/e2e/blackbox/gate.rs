@@ -38,8 +38,6 @@ pub async fn overrule(cluster: &Cluster, i: usize) {
 }
 
 /// A delayed standby has replayed less than the other one, and is the only one that has confirmed the last commit.
-///
-/// Proves HA-370 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_standby_runs_with_the_wal_on_its_disk() {
     let mut cluster = prepare(3, json!({"synchronous_mode": "quorum"})).await;
@@ -63,8 +61,6 @@ async fn a_restarted_standby_runs_with_the_wal_on_its_disk() {
 }
 
 /// `/sync` names the standby, but its slot in `/status` shows that it once had more.
-///
-/// Proves HA-371 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_synchronous_standby_from_a_snapshot_leads_only_by_order() {
     let mut cluster = prepare(2, json!({"synchronous_mode": true})).await;
@@ -85,8 +81,6 @@ async fn a_synchronous_standby_from_a_snapshot_leads_only_by_order() {
 }
 
 /// The primary boots with an empty mount point, and finds its leader lock.
-///
-/// Proves HA-371 and PG-651 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_without_its_tablespace_stays_down() {
     let mut cluster = prepare(2, json!({"ttl": LONG_TTL})).await;
@@ -130,8 +124,6 @@ async fn the_standby_takes_over(cluster: &Cluster) {
 }
 
 /// The DCS has not heard of the last commit, so only the standby can tell that the primary has lost it.
-///
-/// Proves HA-372 and HA-373 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_from_a_snapshot_gives_up_its_lock() {
     let mut cluster = prepare(2, json!({"ttl": LONG_TTL})).await;
@@ -150,8 +142,6 @@ async fn a_primary_from_a_snapshot_gives_up_its_lock() {
 }
 
 /// To the agent this looks like a crash, after which a primary starts in place.
-///
-/// Proves HA-373 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_goes_back_under_a_running_agent() {
     let mut cluster = prepare(2, json!({"ttl": LONG_TTL, "synchronous_mode": true})).await;
@@ -170,8 +160,6 @@ async fn a_disk_goes_back_under_a_running_agent() {
 }
 
 /// No other member runs, so `/status` is the only evidence, and only an operator can accept the loss.
-///
-/// Proves HA-371 and HA-373 on a real server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lone_primary_from_a_snapshot_leads_only_by_order() {
     let mut cluster = prepare(2, json!({"ttl": LONG_TTL})).await;
@@ -192,8 +180,6 @@ async fn a_lone_primary_from_a_snapshot_leads_only_by_order() {
 }
 
 /// All machines are down when the backup is restored. It has the lock of the first leader, and nothing of the second.
-///
-/// Proves HA-372 and HA-374 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_from_a_backup_brings_no_former_leader_back() {
     let mut cluster = prepare(2, json!({"ttl": LONG_TTL})).await;

@@ -93,8 +93,6 @@ async fn finish(cluster: Cluster, writers: Writers, old: usize, fenced: Loss) {
 }
 
 /// An agent that is started again before the lease ends finds its PostgreSQL running and remains the leader.
-///
-/// Proves PG-014 and PG-023 with a whole cluster.
 pub async fn agent_back_in_time_takes_over_its_postgres(store: Store) {
     let mut cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
@@ -134,8 +132,6 @@ async fn all_but_postgres(cluster: &Cluster) -> Vec<u32> {
 /// Fencing without an agent and guards. If all of them are killed at once, the kernel stops PostgreSQL. If
 /// all of them are frozen, systemd runs `hathi fence`. systemd detects that because a leader sends its
 /// watchdog messages only after renewals.
-///
-/// Proves PG-495 on a real server, and what docker/systemd/hathi.service relies on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn nothing_is_left_that_could_stop_postgres() {
     let mut one_node = options(Store::Raft);
@@ -143,7 +139,7 @@ async fn nothing_is_left_that_could_stop_postgres() {
     survives_the_loss_of_agent_and_guards(&mut Cluster::start(one_node).await).await;
 }
 
-/// Proves PG-900: the guards, the next agent and `hathi fence` find the same place.
+/// The guards, the next agent and `hathi fence` find the same place.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_guard_needs_no_writable_dev_shm() {
     let mut one_node = options(Store::Raft);

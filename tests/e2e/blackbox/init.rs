@@ -139,7 +139,6 @@ fn assert_calm_log(agent: &Process) {
     assert_eq!(log.lines().filter(is_alarming).collect::<Vec<_>>(), [""; 0], "{log}");
 }
 
-/// Proves CFG-593, PKG-040, PKG-041, PKG-042, PKG-043, PKG-047, PKG-048, PKG-052, with curl, psql and openssl as the clients.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_commands_make_a_cluster() {
     let machines = Machines::new();
@@ -188,7 +187,7 @@ async fn three_commands_make_a_cluster() {
     };
     let doctor = wait::until("each server answers doctor", read_all_certificates).await.unwrap();
     assert!(doctor.contains("in 19 days") && doctor.contains("renew-certificate"), "{doctor}");
-    // CTL-720: the other nodes lack the new name.
+    // The other nodes lack the new name.
     assert!(doctor.contains("orders.yml --hosts 127.0.0.3,db.example.org"), "{doctor}");
     assert!(run(1, "hathi renew-certificate hathi-orders.yml").unwrap().contains("db.example.org"));
 }
@@ -244,8 +243,8 @@ impl Nodes {
     }
 }
 
-/// Proves PKG-049, PKG-050, PKG-051, CTL-572, PG-670, PG-671: three nodes become five, one of them is replaced by a
-/// witness, and two leave. One session of psql writes all the time, through the printed connection string.
+/// Three nodes become five, one of them is replaced by a witness, and two leave. One session of psql writes all the
+/// time, through the printed connection string.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_come_and_go_under_a_writer() {
     let machines = Machines::new();
@@ -354,7 +353,6 @@ async fn nodes_come_and_go_under_a_writer() {
     assert_eq!([primary, stays].map(|n| nodes.postmaster(n)), postmasters);
 }
 
-/// Proves PKG-040 (host names).
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_name_is_an_address() {
     let machines = Machines::new();
@@ -376,14 +374,12 @@ async fn a_host_name_is_an_address() {
     assert!(said.unwrap().contains("pg_hba_members: has no effect on this node"));
 }
 
-/// Proves PKG-043 for a store with servers of its own, and without TLS.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_commands_make_a_cluster_on_etcd() {
     let etcd = Etcd::start(EtcdVersion::V35, 1).await;
     Machines::new().make_cluster(&format!("etcd\n{}\nno", etcd.hosts())).await;
 }
 
-/// Proves PKG-044, PKG-045.
 #[test]
 fn a_mistake_is_one_line_and_writes_nothing() {
     let machines = Machines::new();
@@ -434,7 +430,7 @@ fn a_mistake_is_one_line_and_writes_nothing() {
     refused("-y", "", "in use");
 }
 
-/// Proves CFG-513: the other server listens on no address, so only its socket is in the way.
+/// The other server listens on no address, so only its socket is in the way.
 #[test]
 fn the_socket_of_another_server_is_found() {
     let machines = Machines::new();
@@ -452,7 +448,7 @@ fn the_socket_of_another_server_is_found() {
     machines.run(0, &init, "").unwrap();
 }
 
-/// Proves PKG-040: at a terminal a mistake costs one answer.
+/// At a terminal a mistake costs one answer.
 #[test]
 fn a_person_is_asked_again() {
     let machines = Machines::new();

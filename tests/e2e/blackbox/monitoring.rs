@@ -88,7 +88,6 @@ fn has_results(cluster: &Cluster, pages: &str, queries: &[String]) {
     assert!(output.status.success(), "{output:?}");
 }
 
-/// Proves REST-750, REST-770 and REST-790.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_book_describes_the_metrics_that_members_serve() {
     let mut options = options(Store::Etcd { members: 1 });

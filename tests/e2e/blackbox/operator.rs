@@ -49,8 +49,6 @@ async fn started_at(cluster: &Cluster, node: usize) -> Result<DateTime<Utc>, Str
 }
 
 /// Restarts primary and replica: the answer comes when the restart is complete, in place, with every row.
-///
-/// Proves REST-220, REST-221, PG-060 and HA-163 (that nothing of it is needed) on a real server.
 pub async fn restarts(store: Store) {
     let cluster = slow_loop_cluster(store).await;
     let leader = cluster.leader().await.expect("a leader");
@@ -87,8 +85,6 @@ pub async fn restarts(store: Store) {
 }
 
 /// A replica gets a new copy. The leader's data is never removed.
-///
-/// Proves REST-245 and HA-055 on a real server.
 pub async fn reinitialize(store: Store) {
     let cluster = slow_loop_cluster(store).await;
     let leader = cluster.leader().await.expect("a leader");
@@ -115,8 +111,6 @@ pub async fn reinitialize(store: Store) {
 }
 
 /// Schedules are shown, deleted, and carried out at their time, not in the next regular cycle.
-///
-/// Proves HA-074, HA-078, REST-195, REST-223, REST-224 on a real server.
 pub async fn schedules(store: Store) {
     let cluster = slow_loop_cluster(store).await;
     let leader = cluster.leader().await.expect("a leader");
@@ -194,8 +188,6 @@ async fn planned(cluster: &Cluster, asked: usize, of: usize, wanted: bool) {
 }
 
 /// Every event starts a cycle at once, on every member, without waiting for the next regular one.
-///
-/// Proves HA-180, HA-300, HA-301, HA-302, HA-077 on a real server.
 pub async fn events_start_a_cycle_at_once(store: Store) {
     let mut cluster = slow_loop_cluster(store).await;
     let first = cluster.leader().await.expect("a leader");
@@ -260,8 +252,6 @@ pub async fn events_start_a_cycle_at_once(store: Store) {
 
 /// What an answer says, the member that gave it shows at once: the new leader in `/cluster`, the new
 /// configuration in `/config`.
-///
-/// Proves REST-475 on a real server.
 pub async fn an_answer_is_shown_at_once(store: Store) {
     let cluster = cluster(store).await;
     let leader_of = async |i: usize| {

@@ -8,8 +8,6 @@ use std::time::{Duration, Instant};
 
 /// All servers of the DCS freeze. With raft the other two agents do, so that the primary's own has no
 /// majority left. The primary stops accepting writes before another member could get the lease.
-///
-/// Proves HA-153 and HA-304 on a real server.
 pub async fn dcs_out_of_reach(store: Store) {
     let cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
@@ -69,8 +67,6 @@ fn freeze(cluster: &Cluster, leader: usize, on: bool) {
 
 /// etcd is full: leases are kept alive, and nothing is written. The primary keeps the leader lock for as long
 /// as that lasts, well beyond the lease, although its other records fail. They are written afterwards.
-///
-/// Proves DCS-022, DCS-023, DCS-034 and DCS-311 (records never delay the renewal) on a real server.
 pub async fn a_full_dcs_costs_no_primary() {
     let cluster = cluster(Store::Etcd { members: 1 }).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
@@ -106,8 +102,6 @@ pub async fn a_full_dcs_costs_no_primary() {
 
 /// The DCS is down when an agent starts beside a running PostgreSQL. One line lists what was tried, and the
 /// agent retries. PostgreSQL is not touched until the DCS is back, nor after.
-///
-/// Proves DCS-077 on a real store.
 pub async fn dcs_down_at_start(store: Store) {
     let mut options = options(store);
     options.nodes = 2;

@@ -1,4 +1,4 @@
-//! New passwords for the agent's own users, node by node, while the cluster serves. (PG-590 … PG-593)
+//! New passwords for the agent's own users, node by node, while the cluster serves.
 
 use super::cluster;
 use hathi_test_support::wait::PATIENCE;
@@ -103,10 +103,9 @@ async fn restart(cluster: &Cluster, node: usize) {
     assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
 }
 
-/// Proves PG-590, PG-591, PG-592 on three nodes: whichever file has the new passwords first, the old ones are in force
-/// until the last file has them. No health check fails, the writer goes on, and each standby
-/// streams again after a restart, before the change is complete as well as after it. Proves PG-593: an agent that was
-/// not running when its file changed logs in as well.
+/// Whichever file has the new passwords first, the old ones are in force until the last file has them. No health check
+/// fails, the writer goes on, and each standby streams again after a restart, before the change is complete as well as
+/// after it. An agent that was not running when its file changed logs in as well.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn passwords_change_in_any_order() {
     let mut cluster = cluster(Store::Etcd { members: 1 }).await;

@@ -49,8 +49,6 @@ async fn stays(cluster: &Cluster, what: &str, holds: impl AsyncFn() -> Result<()
 
 /// Kills the primary's postmaster in pause, as `kill -9` does. No server is started or promoted, for longer
 /// than any lease. The end of the pause restores the cluster.
-///
-/// Proves HA-040, HA-088, HA-130 and HA-138 on a real server.
 pub async fn killed_postgres_stays_down_in_pause(store: Store) {
     let cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
@@ -107,8 +105,6 @@ async fn no_promotion_is_accepted(cluster: &Cluster, primary: usize) {
 
 /// Every agent ends and comes back in pause. The primary's agent is killed and stays away for longer than the
 /// lease. No PostgreSQL is touched, not even by the guard.
-///
-/// Proves HA-135, HA-131, HA-004 and HA-610 on a real server.
 pub async fn agents_come_and_go_in_pause(store: Store) {
     let mut cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
@@ -145,8 +141,6 @@ pub async fn agents_come_and_go_in_pause(store: Store) {
 
 /// A switchover in pause needs a named candidate. With one it happens, and the old primary comes back as a
 /// replica although the cluster is paused.
-///
-/// Proves HA-133, HA-070, HA-075 and HA-040 (what a request stopped) on a real server.
 pub async fn only_a_named_candidate_in_pause(store: Store) {
     let cluster = cluster(store).await;
     let old = cluster.leader().await.expect("the leader of a healthy cluster");
@@ -168,8 +162,6 @@ pub async fn only_a_named_candidate_in_pause(store: Store) {
 }
 
 /// The operator stops the primary and promotes the standby. A callback may move the clients' address, so it must run.
-///
-/// Proves HA-795 and PG-975 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promotion_by_hand_runs_the_callback() {
     let mut cluster = prepare(2, json!({})).await;
@@ -195,8 +187,6 @@ async fn a_promotion_by_hand_runs_the_callback() {
 
 /// The postmaster's parent, which is a guard, is killed in pause. PostgreSQL goes on, and is still the same
 /// server after the pause.
-///
-/// Proves PG-495 and HA-130 on a real server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn postgres_outlives_its_parent_in_pause() {
     let mut one_node = options(Store::Raft);

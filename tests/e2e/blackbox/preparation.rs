@@ -36,8 +36,6 @@ async fn switch_over(cluster: &Cluster) {
 }
 
 /// PostgreSQL would let the report hold the replay for an hour.
-///
-/// Proves HA-821 and HA-824 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_report_is_ended_before_the_cut() {
     let parameters = json!({"max_standby_streaming_delay": -1});
@@ -59,7 +57,6 @@ async fn a_report_is_ended_before_the_cut() {
     has_marks(&cluster, 1, "first second").await;
 }
 
-/// Proves CTL-820, and HA-822 and REST-795 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refusal_names_the_backlog_and_changes_nothing() {
     let cluster = two_nodes(json!({"catch_up_timeout": 8})).await;
@@ -80,8 +77,6 @@ async fn a_refusal_names_the_backlog_and_changes_nothing() {
 }
 
 /// Only the former primary can confirm the commits of its successor, and it cannot stop before its archiver is done.
-///
-/// Proves HA-821 (the archiver) and HA-826 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_strict_pair_serves_until_its_archiver_is_done() {
     let command = "while test -e ../slow; do sleep 0.2; done";
@@ -103,7 +98,6 @@ async fn a_strict_pair_serves_until_its_archiver_is_done() {
     has_marks(&cluster, 0, "before during after").await;
 }
 
-/// Proves HA-829 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_standby_restarts_from_a_new_checkpoint() {
     let cluster = strict_pair(json!({"max_wal_size": "1GB"})).await;

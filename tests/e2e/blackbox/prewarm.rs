@@ -14,7 +14,6 @@ async fn switch_over(cluster: &Cluster, old: usize, new: usize) {
     assert_eq!(cluster.healthy().await, new);
 }
 
-/// Proves HA-890, PG-785, PG-786 and PG-787.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_new_primary_has_the_pages_of_the_old_one() {
     let cluster = cluster(Store::Etcd { members: 1 }).await;

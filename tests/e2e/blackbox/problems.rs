@@ -86,7 +86,7 @@ async fn recovers(cluster: &Cluster) -> usize {
     cluster.healthy().await
 }
 
-/// Proves HA-780 and HA-781: a login that only an emergency would have used is found wrong before one.
+/// A login that only an emergency would have used is found wrong before one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_login_between_members_is_reported() {
     let mut cluster = two_nodes(json!({})).await;
@@ -145,7 +145,6 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Proves PG-620, PG-622 and REST-521 (a full disk).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_disk_of_the_primary_is_full() {
     let mut cluster = two_nodes(json!({})).await;
@@ -172,8 +171,6 @@ async fn the_disk_of_the_primary_is_full() {
 }
 
 /// The preferred standby has a full disk, and the other one lacks its watchdog at first.
-///
-/// Proves HA-970, HA-971 and HA-972 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_with_a_full_disk_comes_last() {
     let mut cluster = faults::prepare(3, json!({"synchronous_mode": true})).await;
@@ -209,7 +206,7 @@ async fn prints(cluster: &Cluster, arguments: &[&str], words: &str) {
     cluster.wait(words, probe).await;
 }
 
-/// Proves DCS-328: the embedded store shares the full disk, and the leader keeps its lease.
+/// The embedded store shares the full disk, and the leader keeps its lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_disk_of_the_embedded_store_is_full() {
     let mut cluster = Cluster::prepare(options(Store::Raft)).await;
@@ -237,7 +234,6 @@ pub fn set_mode(path: &Path, mode: u32) {
     fs::set_permissions(path, Permissions::from_mode(mode)).expect("the mode");
 }
 
-/// Proves PG-620 (the archive, a server that answers nothing, permissions) and PG-622.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn archive_server_and_permissions_fail_in_turn() {
     let parameters = json!({"archive_mode": "on", "archive_command": "test ! -e ../no-archive"});
@@ -295,7 +291,6 @@ async fn archive_server_and_permissions_fail_in_turn() {
     assert_eq!(recovers(&cluster).await, 1);
 }
 
-/// Proves PG-961, HA-790 and REST-775 on a cluster, and that the advice can be followed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_lets_no_new_session_in() {
     let mut cluster = two_nodes(json!({})).await;
@@ -326,7 +321,7 @@ async fn a_primary_lets_no_new_session_in() {
     assert_eq!(recovers(&cluster).await, 1);
 }
 
-/// Proves PG-964: the mounts of the process count, and not those of the agent, nor the directory in which it was started.
+/// The mounts of the process count, and not those of the agent, nor the directory in which it was started.
 #[test]
 fn a_read_only_file_system_is_found() {
     use hathi_postgres::data_dir::disk_space::find_read_only;
@@ -356,7 +351,6 @@ fn a_read_only_file_system_is_found() {
     }
 }
 
-/// Proves PG-620 (scripts) and PG-621.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scripts_do_not_end() {
     let mut cluster = two_nodes(json!({})).await;
@@ -403,7 +397,7 @@ async fn scripts_do_not_end() {
     let order = json!({"leader": cluster.nodes[1].name, "candidate": cluster.nodes[0].name});
     let answer =
         rest::request("POST", cluster.nodes[1].rest(), "/switchover", Some(&order), PATIENCE);
-    // As with Patroni, the answer tells which member got the leader lock, not how its promotion ends. (REST-192)
+    // As with Patroni, the answer tells which member got the leader lock, not how its promotion ends.
     answer.await.expect("an answer");
     cluster.logged(1, "before_stop was not done within").await;
     cluster.logged(0, "pre_promote was not done within").await;
@@ -411,7 +405,6 @@ async fn scripts_do_not_end() {
     assert_ne!(cluster.nodes[1].postmaster(), stopped);
 }
 
-/// Proves PG-623.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_agent_is_killed_during_a_base_backup() {
     let mut cluster = two_nodes(json!({})).await;

@@ -23,7 +23,6 @@ async fn ctl_prints(cluster: &Cluster, command: &str, words: &str) -> Option<i32
     cluster.wait(&format!("{words:?} from ctl {command}"), probe).await
 }
 
-/// Proves HA-385, PG-655 and CTL-560 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_cannot_stream_says_why() {
     let mut cluster = prepare(2, json!({})).await;
@@ -67,8 +66,6 @@ async fn with_diverged_primary(dcs: Value, rejected: Option<&str>) -> Cluster {
 }
 
 /// The login fails for a while, and its sessions are read-only by default. Neither is a reason to remove the data.
-///
-/// Proves HA-375 and HA-386 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rewind_waits_for_its_login() {
     let dcs = json!({"postgresql": {"remove_data_directory_on_rewind_failure": true}});
@@ -86,8 +83,6 @@ async fn a_rewind_waits_for_its_login() {
 }
 
 /// All attempts of a round fail before they change anything.
-///
-/// Proves HA-386 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_rewind_is_repeated_after_a_pause() {
     let mut cluster = with_diverged_primary(json!({}), None).await;
@@ -105,8 +100,6 @@ async fn a_failed_rewind_is_repeated_after_a_pause() {
 }
 
 /// The startup process of the winner stands still, as on a disk that hangs.
-///
-/// Proves HA-387 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promotion_that_never_ends_gives_way() {
     let mut cluster = prepare(3, json!({"primary_start_timeout": 12})).await;
@@ -124,8 +117,6 @@ async fn a_promotion_that_never_ends_gives_way() {
 }
 
 /// The page of the guard outlives the processes, as `/dev/shm` of a pod outlives its container.
-///
-/// Proves HA-388 and HA-456 on a real server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deadline_of_an_earlier_life_stops_no_bootstrap() {
     let mut cluster = prepare(2, yaml::timing(8)).await;
@@ -145,7 +136,6 @@ async fn a_deadline_of_an_earlier_life_stops_no_bootstrap() {
     assert_never_logged(&cluster, 0, "Failed to bootstrap");
 }
 
-/// Proves HA-389 on a real store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_over_its_quota_is_named() {
     let mut cluster = prepare(2, json!({})).await;
@@ -163,8 +153,6 @@ async fn a_store_over_its_quota_is_named() {
 }
 
 /// A power cut leaves one lock file with its length and without its content, and the other one empty.
-///
-/// Proves PG-653 on a real server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blank_lock_files_keep_no_member_down() {
     let mut cluster = prepare(2, json!({})).await;

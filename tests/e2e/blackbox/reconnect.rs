@@ -5,7 +5,7 @@ use hathi_test_support::{Cluster, Store, process, sql};
 use rustix::process::Signal;
 use serde_json::json;
 
-/// Proves PG-624: by itself PostgreSQL would try again after an hour.
+/// By itself PostgreSQL would try again after an hour.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_is_back_with_its_primary() {
     let mut options = options(Store::Etcd { members: 1 }).postgresql(17);
@@ -33,7 +33,7 @@ async fn a_standby_is_back_with_its_primary() {
     assert_eq!(standby.postmaster(), before);
 }
 
-/// Proves PG-764, and HA-880 on real servers: the log has each step of a switchover, up to the first standby.
+/// The log has each step of a switchover, up to the first standby.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_steps_of_a_switchover_are_logged() {
     let mut options = options(Store::Etcd { members: 1 });
@@ -55,7 +55,7 @@ async fn the_steps_of_a_switchover_are_logged() {
     }
 }
 
-/// Proves PG-640. The test holds the startup process, so that the end of the stream and the request reach it together.
+/// The test holds the startup process, so that the end of the stream and the request reach it together.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promotion_does_not_wait_for_the_next_attempt_to_stream() {
     let mut options = options(Store::Etcd { members: 1 });

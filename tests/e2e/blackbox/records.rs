@@ -8,8 +8,6 @@ use serde_json::{Value, json};
 /// Every member publishes a version of at least Patroni 4. So no member writes the old key, or takes the
 /// positions of members for those of slots. The slot of a member that died is kept, on the members and in
 /// `status`: the next leader keeps it too, until its time is over.
-///
-/// Proves DCS-060 and DCS-061 on a real server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn versions_and_slots_of_members() {
     let mut cluster = Cluster::start(options(Store::Etcd { members: 1 })).await;
@@ -66,7 +64,6 @@ async fn versions_and_slots_of_members() {
         .await;
 }
 
-/// Proves PG-693.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_log_names_the_method_of_a_copy() {
     let mut two_nodes = options(Store::Etcd { members: 1 });

@@ -4,9 +4,8 @@ use super::options;
 use hathi_test_support::{Cluster, Store, sql};
 use serde_json::json;
 
-/// Proves CFG-463, PG-192, PG-241 and PG-467 on PostgreSQL 17: parameters that it does not know or accept are
-/// left out and reported, at the first start, on a change and at a restart. A promoted member is ready for
-/// the next command at once.
+/// Parameters that PostgreSQL 17 does not know or accept are left out and reported, at the first start, on a change and
+/// at a restart. A promoted member is ready for the next command at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn parameters_of_other_releases_stop_no_member() {
     let mut options = options(Store::Etcd { members: 1 }).postgresql(17);

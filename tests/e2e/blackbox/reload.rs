@@ -16,8 +16,8 @@ fn change(cluster: &Cluster, section: &str, key: &str, value: &Value) {
     std::fs::write(&file, whole.to_string()).expect("the node's file");
 }
 
-/// Proves REST-453: the REST API moves to a new address without a restart. If that address is not available,
-/// the old listener continues to serve, and the log says so.
+/// The REST API moves to a new address without a restart. If that address is not available, the old listener
+/// continues to serve, and the log says so.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_rest_api_moves_or_stays() {
     let mut one_node = options(Store::Raft);
@@ -58,8 +58,8 @@ async fn the_rest_api_moves_or_stays() {
     assert_eq!(cluster.nodes[0].agent_pid(), agent, "the same process");
 }
 
-/// Proves CFG-730, DCS-713 and DCS-714 on a running agent: a half-written password is noticed without a reload, and is a
-/// problem. With the whole one the agent outlasts the change of the password in etcd.
+/// A half-written password is noticed without a reload, and is a problem. With the whole one the agent outlasts the
+/// change of the password in etcd.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_password_of_the_store_changes_under_the_primary() {
     let mut one_node = options(Store::Etcd { members: 1 });
@@ -103,7 +103,6 @@ async fn the_password_of_the_store_changes_under_the_primary() {
     assert_eq!((cluster.healthy().await, cluster.nodes[0].postmaster()), (0, postmaster));
 }
 
-/// Proves CFG-732.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_witness_takes_a_new_password_at_sighup() {
     let dir = osuser::server_dir("hathi-witness-");
@@ -133,8 +132,8 @@ async fn a_witness_takes_a_new_password_at_sighup() {
     wait::until("the witness answers", is_reached).await.expect("the new password");
 }
 
-/// Proves PG-544 and REST-600 on a real cluster: a value of `/config` that only a start refuses is named with PostgreSQL's
-/// own words, the primary is back after the restart, and a wrong line of pg_hba is reported once.
+/// A value of `/config` that only a start refuses is named with PostgreSQL's own words, the primary is back after the
+/// restart, and a wrong line of pg_hba is reported once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_restart_survives_what_postgresql_refuses() {
     let mut one_node = options(Store::Raft);
@@ -184,7 +183,7 @@ async fn a_restart_survives_what_postgresql_refuses() {
     );
 }
 
-/// Proves CFG-481 (a reload): the value in force stays.
+/// The value in force stays.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn an_unreadable_value_is_not_reloaded() {
     let mut one_node = options(Store::Raft);
@@ -205,8 +204,8 @@ async fn an_unreadable_value_is_not_reloaded() {
     assert_eq!(shown["values"]["postgresql.script_timeout"]["value"], 120, "{shown}");
 }
 
-/// Proves PG-690: a line that the operator adds to a file of PostgreSQL takes effect by either kind of reload, although
-/// no value of the agent has changed, and also if the agent's own file is refused.
+/// A line that the operator adds to a file of PostgreSQL takes effect by either kind of reload, although no value of
+/// the agent has changed, and also if the agent's own file is refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_reload_always_reaches_postgresql() {
     let mut one_node = options(Store::Raft);
@@ -234,7 +233,7 @@ async fn a_reload_always_reaches_postgresql() {
     }
 }
 
-/// Proves REST-565 by the server's own clock, so that a slow client changes nothing.
+/// The time is measured by the server's own clock, so that a slow client changes nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_client_has_a_moment_before_the_reload() {
     let mut one_node = options(Store::Raft);

@@ -57,12 +57,10 @@ async fn remove(cluster: &Cluster) {
         if code == 0 { Ok(()) } else { Err(said) }
     };
     cluster.wait("a healthy cluster of two", is_healthy).await;
-    // Proves CTL-894 and DCS-798 with each store.
     ctl(cluster, "clusters", 0, "their problems.\nhathi-test  healthy  ").await;
     sql::query(cluster.nodes[0].pg(), "CREATE TABLE t (); DROP TABLE t").await.unwrap();
 }
 
-/// Proves CTL-710, CTL-711, CTL-714, HA-710, HA-711, HA-712.
 async fn a_node_is_removed_taken_back_and_replaced(store: Store) {
     let mut cluster = start(store).await;
     let name = cluster.nodes[LEAVING].name.clone();
@@ -113,7 +111,7 @@ on_stores! {
     with_redis: Store::Redis,
 }
 
-/// Proves HA-711 (in a pause): the node stops, commits go on, and the slot waits for the end of the pause.
+/// The node stops, commits go on, and the slot waits for the end of the pause.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_synchronous_standby_is_removed_in_a_pause() {
     let mut cluster = start(Store::Etcd { members: 1 }).await;

@@ -13,7 +13,6 @@ fn replacements(cluster: &Cluster, i: usize) -> usize {
     log.matches("replaces the previous agent").count()
 }
 
-/// Proves PKG-020, PKG-023, PKG-025.
 pub async fn agents_are_replaced_under_writers(store: Store) {
     let (installed, staged) = (osuser::server_dir("hathi-old-"), osuser::server_dir("hathi-new-"));
     let path = program::copy(&crate::earlier_hathi(), installed.path());
@@ -54,7 +53,6 @@ pub async fn agents_are_replaced_under_writers(store: Store) {
     check::verify(&cluster, &writers.stop().await, &[]).await;
 }
 
-/// Proves PKG-021, PKG-022.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_replacement_is_refused_or_waits() {
     let mut options = options(Store::Raft);

@@ -133,9 +133,9 @@ async fn cluster_with_backup(store: Store) -> (Cluster, usize, [String; 2]) {
     (cluster, leader, times)
 }
 
-/// Proves CTL-580, CTL-582, CTL-583, HA-396, HA-397 and HA-399: the cluster is restored while its former leader is down,
-/// keeps its configuration and its old data, and is then restored to a time that the first restore has discarded.
-/// Proves HA-500: a configuration that was saved between the two, with the record of the first, changes only settings.
+/// The cluster is restored while its former leader is down, keeps its configuration and its old data, and is then
+/// restored to a time that the first restore has discarded. A configuration that was saved between the two, with the
+/// record of the first, changes only settings.
 async fn back_and_forth(store: Store) {
     let (mut cluster, absent, [first, second]) = cluster_with_backup(store).await;
     cluster.stop_agent(absent).await;
@@ -211,7 +211,7 @@ on_stores! {
     on_kubernetes: Store::Kubernetes { endpoints: true },
 }
 
-/// Proves PG-682 and CTL-582: the command and the agents are killed at each step, and the restore is finished.
+/// The command and the agents are killed at each step, and the restore is finished.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_restore_that_is_killed_at_each_step_is_finished() {
     let (mut cluster, leader, [first, _]) = cluster_with_backup(Store::Raft).await;
@@ -277,7 +277,6 @@ async fn a_restore_that_is_killed_at_each_step_is_finished() {
     assert_eq!([0, 1, 2].map(|i| beside_data(&cluster, i).len()), [1; 3]);
 }
 
-/// Proves CTL-581, CTL-584, HA-395, HA-398, HA-720, PG-683, PG-921 and PG-923.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing() {
     let (mut cluster, leader, [first, _]) = cluster_with_backup(Store::Raft).await;
@@ -340,9 +339,8 @@ async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing() {
     assert_eq!([0, 1, 2].map(|i| beside_data(&cluster, i).len()), [0; 3]);
 }
 
-/// Proves PG-682 and PG-684 for a cluster that has lost all its data: without a time, the whole archive is replayed.
-/// Proves PG-922: the latest timeline of the archive is not followed, because it is not the cluster's.
-/// Proves PG-925 and PG-926: a recovery that ends at a gap fails, and leaves no timeline in the archive.
+/// Without a time, the whole archive is replayed. The latest timeline of the archive is not followed, because it is
+/// not the cluster's. A recovery that ends at a gap fails, and leaves no timeline in the archive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_cluster_without_any_data_is_restored() {
     let (mut cluster, leader, _) = cluster_with_backup(Store::Etcd { members: 1 }).await;

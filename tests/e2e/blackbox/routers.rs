@@ -1,4 +1,4 @@
-//! A router follows a cluster through a switchover. (REST-500 … REST-505)
+//! A router follows a cluster through a switchover.
 
 use super::options;
 use hathi_test_support::wait::PATIENCE;
@@ -52,8 +52,6 @@ impl EventStream {
 
 /// The old leader accepts writes until the router has paused its clients. The answer and an event tell how long each
 /// step took, and the new leader accepts writes when the answer comes.
-///
-/// Proves REST-500, REST-502, REST-503, REST-504, REST-505 on a real server.
 pub async fn a_switchover_waits_for_a_router(store: Store) {
     let mut options = options(store);
     options.dcs = json!({"router_pause_timeout": 10});

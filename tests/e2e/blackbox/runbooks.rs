@@ -283,7 +283,7 @@ fn a_lost_dcs() {
     });
 }
 
-/// Proves CTL-573, CTL-800, DCS-345. The survivor is one standby of a quorum, and the former primary returns with its old store.
+/// The survivor is one standby of a quorum, and the former primary returns with its old store.
 #[test]
 fn a_lost_majority() {
     on_machines(3, |network| async move {

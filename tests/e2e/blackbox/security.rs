@@ -32,7 +32,7 @@ async fn change_node_by_node(cluster: &Cluster, writers: &Writers, change: &Valu
     }
 }
 
-/// Proves DCS-332 and CFG-730, by the steps of docs/change-passwords.md and docs/turn-tls-on.md.
+/// The test follows the steps of docs/change-passwords.md and docs/turn-tls-on.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_store_changes_its_credentials_under_writers() {
     let mut options = options(Store::Raft);
@@ -52,7 +52,7 @@ async fn the_store_changes_its_credentials_under_writers() {
     check::verify(&cluster, &writers.stop().await, &[]).await;
 }
 
-/// Proves DCS-330 and REST-451 together: for longer than a lease, strangers move no leader.
+/// For longer than a lease, strangers move no leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_flood_moves_no_leader() {
     let cluster = cluster(Store::Raft).await;
@@ -72,8 +72,8 @@ async fn a_flood_moves_no_leader() {
     assert!(log.matches("refused").count() < 20, "{log}");
 }
 
-/// Proves CFG-004, PG-661 with real programs: a secret of the environment reaches no callback, and outlives a replacement;
-/// pg_basebackup opens its key without the password in its arguments. Proves REST-552 (a refusal).
+/// A secret of the environment reaches no callback, and outlives a replacement; pg_basebackup opens its key without the
+/// password in its arguments.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn secrets_stay_with_the_agent() {
     let mut options = options(Store::Etcd { members: 1 });
@@ -128,8 +128,7 @@ async fn secrets_stay_with_the_agent() {
     cluster.logged(1, "/reload is refused to 127.").await;
 }
 
-/// Proves PG-024: an operator who has exported the superuser's password starts the agent of a new standby.
-/// Proves PG-901 (the copy).
+/// An operator who has exported the superuser's password starts the agent of a new standby.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_password_in_the_environment_is_not_used_for_replication() {
     let mut cluster = super::problems::two_nodes(json!({})).await;

@@ -18,9 +18,8 @@ async fn both_have(cluster: &Cluster, major: u32, rows: &str) {
     }
 }
 
-/// Proves HA-725, HA-726, PG-930, PG-931, PG-932, PG-933, PG-934, CTL-740 and CTL-741: a standby is copied before
-/// `--finish`; the backup from before the upgrade is restored, although the agent is killed meanwhile; and the cluster is
-/// upgraded again.
+/// A standby is copied before `--finish`; the backup from before the upgrade is restored, although the agent is killed
+/// meanwhile; and the cluster is upgraded again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn an_upgrade_is_undone_by_a_restore_and_made_again() {
     let mut options = options(Store::Etcd { members: 1 }).postgresql(15);

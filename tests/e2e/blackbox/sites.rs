@@ -48,8 +48,7 @@ async fn ctl_says(cluster: &Cluster, node: usize, words: &str, text: &str) {
     cluster.wait(&format!("{text:?} from {words}"), probe).await;
 }
 
-/// Proves HA-405, HA-406, CFG-580, CFG-581, REST-567, CTL-594 and CTL-595 on real servers: what `doctor` promises for the
-/// loss of a site comes true.
+/// What `doctor` promises for the loss of a site comes true.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_cluster_outlives_its_site() {
     let mut cluster = start(Store::Redis, "local_only").await;
@@ -87,7 +86,7 @@ async fn a_cluster_outlives_its_site() {
     check::verify(&cluster, &writers.stop().await, &[]).await;
 }
 
-/// Proves HA-404 and HA-405 on the store that keeps `current_site` and the request in annotations.
+/// This store keeps `current_site` and the request in annotations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_leader_stays_in_its_site_on_kubernetes() {
     let mut cluster = start(Store::Kubernetes { endpoints: true }, "any").await;

@@ -79,8 +79,6 @@ async fn in_step(cluster: &Cluster, leader: usize, standbys: &[usize]) {
 
 /// A reader of changes gets every row in spite of a switchover and the death of a primary: its slot is copied
 /// to the standbys and moves on there.
-///
-/// Proves PG-199, PG-269, PG-271, PG-272, PG-273, PG-276, HA-016 (slots) and CFG-275 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_reader_of_changes_misses_nothing() {
     let mut options = options(Store::Etcd { members: 1 });
@@ -97,7 +95,7 @@ async fn a_reader_of_changes_misses_nothing() {
     for i in 0..3 {
         has(&cluster, i, both).await;
         let feedback = sql::value(cluster.nodes[i].pg(), "SHOW hot_standby_feedback").await;
-        assert_eq!(feedback.as_deref(), Ok("on"), "PG-199");
+        assert_eq!(feedback.as_deref(), Ok("on"));
     }
     cluster.healthy().await;
     run(&cluster, leader, "CREATE TABLE told (n int PRIMARY KEY)").await;
@@ -173,8 +171,7 @@ async fn a_reader_of_changes_misses_nothing() {
     }
 }
 
-/// Proves PG-575: a slot that is older than the standbys, and from which nothing was read, is whole on the next
-/// leader.
+/// A slot that is older than the standbys, and from which nothing was read, is whole on the next leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_slot_older_than_the_standbys_is_whole() {
     let mut options = options(Store::Raft);
@@ -203,8 +200,7 @@ async fn value(cluster: &Cluster, i: usize, query: &str) -> String {
     cluster.wait(query, || sql::value(cluster.nodes[i].pg(), query)).await
 }
 
-/// Proves PG-334 and PG-335 on real servers: the slot is copied once when its creation has ended, and on each leader its
-/// consumer waits for the standby.
+/// The slot is copied once when its creation has ended, and on each leader its consumer waits for the standby.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_consumer_of_a_copied_slot_waits_for_the_standby() {
     let mut options = options(Store::Etcd { members: 1 }).postgresql(17);
@@ -253,7 +249,7 @@ async fn the_consumer_of_a_copied_slot_waits_for_the_standby() {
     }
 }
 
-/// Proves HA-590 on real servers: a consumer asks the new primary for a position in WAL that it has never had.
+/// A consumer asks the new primary for a position in WAL that it has never had.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_consumer_that_is_ahead_is_reported() {
     let mut options = options(Store::Etcd { members: 1 });
@@ -284,8 +280,6 @@ async fn a_consumer_that_is_ahead_is_reported() {
 }
 
 /// No standby copies a slot in a pause, so a switchover would lose it. Then the slot is dropped by hand.
-///
-/// Proves PG-941, HA-731 and CTL-745 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_declared_slot_is_not_lost_in_silence() {
     let mut options = options(Store::Etcd { members: 1 });
@@ -314,9 +308,6 @@ async fn a_declared_slot_is_not_lost_in_silence() {
 
 /// With `unknown_slots_ttl: 0`, undeclared slots are dropped when the server starts again, ignored slots stay, declared slots are created
 /// and dropped with the configuration, and slots that PostgreSQL invalidated are created again.
-///
-/// Proves PG-266, PG-267, PG-268, PG-270 (do better), PG-275 (`nostream`), HA-137 and CFG-276 on real
-/// servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn unknown_slots_are_dropped_and_ignored_ones_stay() {
     let mut options = options(Store::Raft);
@@ -434,8 +425,6 @@ async fn lost_slots_come_back(cluster: &Cluster, leader: usize) {
 }
 
 /// A member is away for long. The primary keeps the WAL that the member needs, and no dead rows for it.
-///
-/// Proves PG-457 and PG-263 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn an_absent_member_holds_up_no_vacuum() {
     let mut options = options(Store::Etcd { members: 1 });
@@ -483,8 +472,8 @@ async fn an_absent_member_holds_up_no_vacuum() {
     answers(&cluster, &rows, "t").await;
 }
 
-/// Proves PG-266 for the reasons `idle_timeout` (on the primary) and `rows_removed` (on a standby). The member's agent
-/// stands still meanwhile, because it would prevent both.
+/// The reasons are `idle_timeout` on the primary, and `rows_removed` on a standby.
+/// The member's agent stands still meanwhile, because it would prevent both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn slots_come_back_after_other_invalidations_on_18() {
     let mut options = options(Store::Etcd { members: 1 }).postgresql(18);
@@ -546,7 +535,7 @@ async fn slots_come_back_after_other_invalidations_on_18() {
     }
 }
 
-/// Proves PG-273 (one session for each database). The names of the slots alternate between two databases.
+/// The names of the slots alternate between two databases.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_slots_of_a_database_share_a_session() {
     let mut options = options(Store::Raft);

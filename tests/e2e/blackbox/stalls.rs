@@ -15,7 +15,7 @@ async fn start(cluster: &mut Cluster) -> (usize, usize) {
     (leader, 1 - leader)
 }
 
-/// Proves PG-985 on real servers. The standby's agent answers, so nothing else shows the fault.
+/// The standby's agent answers, so nothing else shows the fault.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_commit_that_waits_names_its_standby() {
     let mut cluster = two_nodes(json!({"synchronous_mode": true})).await;
@@ -41,7 +41,6 @@ async fn a_commit_that_waits_names_its_standby() {
     has_no_problem(&cluster, leader).await;
 }
 
-/// Proves PG-986 and PG-987 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_command_that_fails_is_reported_without_its_output() {
     let mut cluster =

@@ -102,10 +102,8 @@ fn start_as_a_new_member(cluster: &mut Cluster, i: usize) {
     cluster.start_agent(i);
 }
 
-/// Proves CFG-038 on real servers (a new member becomes the leader under a document that it can read only in
-/// part), and HA-030 (bootstrap_standby_leader), HA-110, HA-111, HA-112 and HA-113 on real servers: the
-/// second cluster is a copy of the first and cascades. Its leader's node dies, and there is another leader.
-/// Neither half a section nor an empty one promotes a member. Without the section it accepts writes.
+/// The second cluster is a copy of the first and cascades. Its leader's node dies, and there is another
+/// leader. Neither half a section nor an empty one promotes a member. Without the section it accepts writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn standby_cluster_follows_fails_over_and_is_promoted() {
     let primary = primary_cluster().await;
@@ -159,8 +157,8 @@ async fn standby_cluster_follows_fails_over_and_is_promoted() {
     }
 }
 
-/// Proves HA-116 on real servers: PATCH /config makes a primary cluster with rows of its own follow another
-/// one. From then on it is never writable again. Before that, the same request had made it a primary cluster.
+/// PATCH /config makes a primary cluster with rows of its own follow another one. From then on it is never
+/// writable again. Before that, the same request had made it a primary cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn primary_cluster_becomes_a_standby_cluster() {
     let primary = primary_cluster().await;
@@ -206,7 +204,6 @@ async fn standby_cluster_with_a_real_patroni() {
     no_node_is_writable(&cluster).await;
 }
 
-/// Proves REST-641 and HA-614 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_demotion_checks_its_source() {
     let (mut two, stranger) = (options(Store::Raft), primary_cluster().await);

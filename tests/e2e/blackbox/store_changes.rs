@@ -79,7 +79,6 @@ async fn move_to(
     says(cluster, 0, "health", 0, "is healthy").await;
 }
 
-/// Proves CTL-576, HA-390.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_cluster_moves_to_etcd_and_back() {
     let mut options = options(Store::Raft);
@@ -143,7 +142,7 @@ async fn a_cluster_moves_to_etcd_and_back() {
     check::verify(&cluster, &written, &[]).await;
 }
 
-/// Proves CTL-590, CTL-591, CTL-592: the whole way from Patroni on etcd's v2 API to the v3 API of the same server.
+/// The whole way from Patroni on etcd's v2 API to the v3 API of the same server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_cluster_of_patroni_moves_from_etcd_v2_to_v3() {
     let mut options = options(Store::EtcdV2 { members: 1 });
@@ -184,7 +183,6 @@ async fn a_cluster_of_patroni_moves_from_etcd_v2_to_v3() {
     check::verify(&cluster, &written, &[]).await;
 }
 
-/// Proves CTL-570, CTL-571, DCS-342, DCS-343, DCS-344, REST-560, under writers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_node_moves_dies_and_is_removed() {
     let mut cluster = cluster(Store::Raft).await;
@@ -241,7 +239,7 @@ async fn a_node_moves_dies_and_is_removed() {
     for i in [leader, moved] {
         super::problems::shows(&cluster, i, &slots, "0").await;
     }
-    // Both of the two voters are needed. (CTL-781)
+    // Both of the two voters are needed.
     says(&cluster, leader, "health", 1, "The cluster survives no failure").await;
 
     for _again in 0..2 {
@@ -272,7 +270,7 @@ async fn a_node_moves_dies_and_is_removed() {
     assert_eq!(cluster.nodes[lost].postmaster(), None);
 }
 
-/// Proves CTL-574, CTL-575: all members lose the store, and the file brings back what they cannot know.
+/// All members lose the store, and the file brings back what they cannot know.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_saved_store_is_restored() {
     let mut cluster = cluster(Store::Raft).await;
@@ -304,8 +302,6 @@ async fn a_saved_store_is_restored() {
     sql::query(cluster.nodes[leader].pg(), "CREATE TABLE t ()").await.unwrap();
 }
 
-/// Proves CTL-570 for the stores that tell their voters and one that does not, HA-391, and CTL-710 for a member
-/// whose record has expired.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn other_stores_tell_what_they_know() {
     for (store, expected) in [
@@ -346,7 +342,7 @@ async fn other_stores_tell_what_they_know() {
     says(&cluster, leader, "health", 0, "survives 1 failure").await;
 }
 
-/// Proves HA-900, HA-902, CTL-830 and REST-810 on a cluster. The record of the dead member outlasts the test.
+/// The record of the dead member outlasts the test.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_tells_what_etcd_does_not() {
     let mut cluster = super::problems::two_nodes(json!({"ttl": 600})).await;

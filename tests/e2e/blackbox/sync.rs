@@ -59,7 +59,7 @@ async fn synchronous_now(
 ) -> Result<(usize, Vec<usize>), String> {
     let leader = cluster.leader().await?;
     let state = kind.state();
-    // Without the prefix of an alias. (HA-341)
+    // Without the prefix of an alias.
     let rows = format!(
         "SELECT ltrim(application_name, '/') FROM pg_stat_replication \
          WHERE sync_state = '{state}' AND state = 'streaming' ORDER BY 1"
@@ -112,7 +112,7 @@ async fn whole(cluster: &Cluster, writers: Writers) {
 
 /// The primary's machine dies, twice. The synchronous standby takes over, and no row is lost.
 ///
-/// Proves HA-094, HA-098, HA-099, INV-6 and PG-282 on real servers.
+/// Proves INV-6.
 pub async fn a_dead_primary_costs_no_row(store: Store) {
     let mut cluster = cluster_with(store, json!({"synchronous_mode": true})).await;
     let (mut leader, mut standbys) = synchronous(&cluster, Kind::Priority, 1).await;
@@ -133,7 +133,7 @@ pub async fn a_dead_primary_costs_no_row(store: Store) {
 
 /// The same in quorum mode, with the crash of PostgreSQL alone.
 ///
-/// Proves HA-095 (g), HA-201, INV-7 and INV-10 on real servers.
+/// Proves INV-7, INV-10.
 pub async fn a_crashed_primary_costs_no_row_by_quorum(store: Store) {
     let dcs = json!({"synchronous_mode": "quorum", "primary_start_timeout": 0});
     let cluster = cluster_with(store, dcs).await;
@@ -152,8 +152,6 @@ pub async fn a_crashed_primary_costs_no_row_by_quorum(store: Store) {
 }
 
 /// A switchover goes only to the synchronous standby, and the roles change accordingly.
-///
-/// Proves HA-076, HA-197 and REST-190 (a candidate outside `/sync`) on real servers.
 pub async fn switchover_goes_to_the_synchronous_standby(store: Store) {
     let cluster = cluster_with(store, json!({"synchronous_mode": true})).await;
     let (leader, standbys) = synchronous(&cluster, Kind::Priority, 1).await;
@@ -212,8 +210,6 @@ fn namesake(cluster: &Cluster, leader: usize, name: &str) -> Process {
 /// `synchronous_mode_strict: false` says (with a DCS that outlives the nodes).
 ///
 /// Meanwhile another standby uses the name of the first synchronous one. Its confirmations must not count.
-///
-/// Proves HA-098 (steps 3 to 8), HA-340 and HA-341 on real servers.
 pub async fn a_lost_standby_is_replaced(store: Store) {
     let mut cluster = cluster_with(store, json!({"synchronous_mode": true})).await;
     let (leader, standbys) = synchronous(&cluster, Kind::Priority, 1).await;
@@ -257,8 +253,6 @@ pub async fn a_lost_standby_is_replaced(store: Store) {
 }
 
 /// Strict mode: without a standby no commit is confirmed, and nothing is lost when one is back.
-///
-/// Proves HA-098 (strict) on real servers.
 pub async fn strict_waits_for_a_standby(store: Store) {
     let dcs = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
     let cluster = cluster_with(store, dcs).await;
@@ -299,9 +293,6 @@ pub async fn strict_waits_for_a_standby(store: Store) {
 /// The mode is turned on, changed to quorum and turned off while clients write, with one document each.
 ///
 /// Before and after it the user's own value is in force. A standby has none in priority mode, and a placeholder in quorum mode.
-///
-/// Proves HA-196, HA-202, PG-198, PG-280, PG-288, PG-391 and PG-287 (do better: the text changes with the mode at once)
-/// on real servers.
 pub async fn switched_on_and_off(store: Store) {
     let own = json!({"postgresql": {"parameters": {"synchronous_standby_names": "ANY 1 (*)"}}});
     let cluster = cluster_with(store, own).await;
@@ -346,8 +337,6 @@ pub async fn switched_on_and_off(store: Store) {
 }
 
 /// Everything loses power at once. The next leader is a member that `/sync` names, and every row is there.
-///
-/// Proves HA-094 after a restart of everything.
 pub async fn a_power_cut_costs_no_row(store: Store) {
     let mut cluster = cluster_with(store, json!({"synchronous_mode": true})).await;
     synchronous(&cluster, Kind::Priority, 1).await;

@@ -20,8 +20,7 @@ fn notified(socket: &UnixDatagram, expected: &str) -> String {
     }
 }
 
-/// Proves PG-360 on an agent that waits for a cluster to join: `systemctl start`, `reload` and `stop` wait for these
-/// notifications.
+/// `systemctl start`, `reload` and `stop` wait for these notifications.
 #[tokio::test(flavor = "multi_thread")]
 async fn systemd_is_notified() {
     let mut options = options(Store::Raft);

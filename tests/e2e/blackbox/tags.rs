@@ -27,8 +27,6 @@ const STREAMING_STANDBYS_QUERY: &str = "SELECT coalesce(string_agg(application_n
 
 /// The leader's node dies while both replicas have all of its WAL. The preferred replica takes over, and an
 /// excluded one never does, although it has the same position.
-///
-/// Proves HA-095 (f) and HA-089 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_preferred_replica_takes_over() {
     let mut cluster = Cluster::start(options(Store::Raft)).await;
@@ -60,7 +58,6 @@ async fn the_preferred_replica_takes_over() {
     }
 }
 
-/// Proves HA-920 and HA-923 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_goes_back_to_the_preferred_node() {
     let mut cluster = prepare(2, json!({"failback_after": 1})).await;
@@ -76,9 +73,6 @@ async fn the_leader_goes_back_to_the_preferred_node() {
 
 /// A third node is copied from the replica that offers itself. It streams from the configured member, from
 /// the leader while that member is down, and from no server with `nostream`. The slots follow.
-///
-/// Proves PG-120 (`clonefrom`), HA-125 (`replicatefrom`, `nostream`), PG-211, PG-261, PG-262 and PG-264
-/// on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn replicas_stream_from_the_configured_member() {
     let mut cluster = Cluster::prepare(options(Store::Etcd { members: 1 })).await;

@@ -195,9 +195,9 @@ fn edit(old: impl Display, new: impl Display) -> String {
     format!("s#{old}#{new}#")
 }
 
-/// Proves CFG-142, CFG-143, PG-014: a server with its configuration elsewhere, an include directory, ALTER SYSTEM, a socket
-/// alone, SCRAM, TLS, an ident map, a role with settings of its own and a slot without a reader is led by an agent: the
-/// same process, with every setting as before. It keeps them when the agent starts it again, and a standby follows.
+/// A server with its configuration elsewhere, an include directory, ALTER SYSTEM, a socket alone, SCRAM, TLS, an ident
+/// map, a role with settings of its own and a slot without a reader is led by an agent: the same process, with every
+/// setting as before. It keeps them when the agent starts it again, and a standby follows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_generated_file_keeps_every_setting() {
     let etcd = Etcd::start(EtcdVersion::V35, 1).await;
@@ -319,8 +319,8 @@ async fn a_generated_file_keeps_every_setting() {
     assert_eq!(reached, ["taken over", "restarted"]);
 }
 
-/// Proves HA-036 (ours), HA-038, PG-014, CFG-142 (a standby): whoever starts an agent too early, or under the name of another
-/// cluster, reads one line, and the server goes on. In the right order the standby is taken over, too.
+/// Whoever starts an agent too early, or under the name of another cluster, reads one line, and the server goes on. In
+/// the right order the standby is taken over, too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn mistakes_cost_no_server() {
     let etcd = Etcd::start(EtcdVersion::V35, 1).await;
@@ -375,7 +375,7 @@ async fn mistakes_cost_no_server() {
     assert_eq!(look(&machine), before, "{}", machine.logs());
 }
 
-/// Proves CFG-142 (other encodings): a comment does no harm, and a value is refused and not changed.
+/// In another encoding a comment does no harm, and a value is refused and not changed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_value_in_latin1_is_refused() {
     let machine = Machine::new();
@@ -392,8 +392,8 @@ async fn a_value_in_latin1_is_refused() {
     machine.run(&format!("{refusal} && ! test -e bad.yml"), &server);
 }
 
-/// Proves PKG-050, PKG-110, PKG-111, PKG-112, PKG-113, PKG-115, PKG-120: a server with settings, a password and rules of its own
-/// becomes a cluster with TLS and quorum commit, after some attempts that must leave it alone.
+/// A server with settings, a password and rules of its own becomes a cluster with TLS and quorum commit, after some
+/// attempts that must leave it alone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn init_makes_a_cluster_of_a_server() {
     let mut machine = Machine::new();

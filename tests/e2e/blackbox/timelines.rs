@@ -49,8 +49,6 @@ fn assert_second_timeline_is_skipped(cluster: &Cluster, i: usize) {
 }
 
 /// The archive keeps the history file of the mistake. The standby follows the leader all the same, and the next one, too.
-///
-/// Proves HA-380 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_was_promoted_by_mistake_follows_again() {
     let mut cluster = with_shared_archive().await;
@@ -77,8 +75,6 @@ async fn a_standby_that_was_promoted_by_mistake_follows_again() {
 
 /// The last member has the history file of a leader that died at once, and not the WAL that leads there. Both former
 /// leaders come back, and end with the rows of the new one.
-///
-/// Proves HA-381 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promotion_names_no_timeline_that_was_never_reached() {
     let mut cluster = with_shared_archive().await;
@@ -105,8 +101,6 @@ async fn a_promotion_names_no_timeline_that_was_never_reached() {
 
 /// No other member and no archive has heard of the first successor. It comes back by a rewind, and a standby of the first
 /// timeline finds its way past the skipped number.
-///
-/// Proves HA-510, HA-511, PG-225 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_successor_passes_over_the_timeline_of_its_predecessor() {
     let mut cluster = with_shared_archive().await;
@@ -134,8 +128,6 @@ async fn a_successor_passes_over_the_timeline_of_its_predecessor() {
 }
 
 /// The copy has more WAL and a higher timeline than any member, and is the first one back after a power cut.
-///
-/// Proves HA-512, HA-513 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_that_was_promoted_by_hand_leads_only_if_it_is_named() {
     let removal = json!({"remove_data_directory_on_diverged_timelines": true});
@@ -167,8 +159,6 @@ async fn a_copy_that_was_promoted_by_hand_leads_only_if_it_is_named() {
 }
 
 /// The leader's disk goes back while the standby is away, so nothing keeps it from a start in place on the same timeline.
-///
-/// Proves HA-382 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_ahead_of_its_leader_keeps_its_data() {
     let removal = json!({
@@ -213,8 +203,6 @@ async fn a_standby_ahead_of_its_leader_keeps_its_data() {
 }
 
 /// The leader has passed the standby's position with other WAL before the two meet, so no position shows the loss.
-///
-/// Proves HA-611 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_cannot_replay_its_leader_is_not_replaced_unasked() {
     let mut cluster = prepare(2, json!({})).await;
@@ -240,8 +228,6 @@ async fn a_standby_that_cannot_replay_its_leader_is_not_replaced_unasked() {
 }
 
 /// The standby runs all the time, and its receiver streams from the restored leader without an error.
-///
-/// Proves HA-382 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_standby_finds_that_its_leader_went_back() {
     let mut cluster = prepare(2, json!({"ttl": LONG_TTL})).await;
@@ -312,7 +298,7 @@ async fn a_source_is_lost_after_a_rewind(is_killed: bool) {
     lose(&mut cluster, &[1]).await;
     fs::remove_file(&last).expect("our file");
     cluster.logged(0, "waiting for WAL to become available").await;
-    // A running agent would come to the same point after a minute without progress. (HA-351)
+    // A running agent would come to the same point after a minute without progress.
     if is_killed {
         power_off(&mut cluster, 0).await;
     } else {
@@ -329,13 +315,13 @@ async fn a_source_is_lost_after_a_rewind(is_killed: bool) {
     has_no_problem(&cluster, 0).await;
 }
 
-/// Proves PG-612 on real servers. pg_rewind would fail each time.
+/// pg_rewind would fail each time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_was_stopped_before_consistency_is_copied() {
     a_source_is_lost_after_a_rewind(false).await;
 }
 
-/// Proves PG-612 on real servers. A crash recovery would end with the WAL, as if nothing were missing.
+/// A crash recovery would end with the WAL, as if nothing were missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_was_killed_before_consistency_is_copied() {
     a_source_is_lost_after_a_rewind(true).await;

@@ -176,7 +176,7 @@ async fn promote_and_write(cluster: &Cluster, from: usize) {
             .and_then(|it| if it.status == 200 { Ok(()) } else { Err(it.body) })
     };
     cluster.wait("a switchover", switch).await;
-    // The answer waits for the promotion for three seconds at most. (REST-505)
+    // The answer waits for the promotion for three seconds at most.
     leads(cluster, to).await;
     for text in ["UPDATE plain SET text = text", "INSERT INTO unlogged VALUES (3)", "VACUUM"] {
         statement(cluster, to, text).await;
@@ -194,10 +194,8 @@ async fn replace_config(cluster: &Cluster, i: usize, stored: &mut u32) {
     }
 }
 
-/// Proves HA-500: an operator replaces `/config` meanwhile.
-/// Proves CTL-610, CTL-612, PG-801, PG-810, PG-813, PG-820, PG-821, PG-825, PG-831, PG-832, PG-834, PG-840 and PG-841.
-/// Proves PG-842: the check changes nothing, the upgrade loses no row and copies no standby, and agents that start again find the
-/// new programs. A standby can take over afterwards.
+/// An operator replaces `/config` meanwhile. The check changes nothing, the upgrade loses no row and copies no standby,
+/// and agents that start again find the new programs. A standby can take over afterwards.
 async fn under_writers(store: Store, from: u32, to: u32) {
     let mut options = quorum(store).postgresql(from);
     options.dcs["fast_failover"] = json!("on");
@@ -268,8 +266,8 @@ upgrades! {
     on_etcd_v2_from_18_to_19: Store::EtcdV2 { members: 1 }, 18, 19;
 }
 
-/// Proves PG-822 and PG-823 on real servers: a tablespace and the WAL elsewhere, the configuration outside of the data
-/// directory as on Debian, a cascade, no checksums, and a second database. A second upgrade follows the first.
+/// A tablespace and the WAL elsewhere, the configuration outside of the data directory as on Debian, a cascade, no
+/// checksums, and a second database. A second upgrade follows the first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn other_layouts_are_upgraded_twice_by_16() {
     let mut cluster = Cluster::prepare(options(ETCD).postgresql(14)).await;
@@ -408,8 +406,8 @@ async fn standbys_run(cluster: &Cluster, leader: usize, major: u32) {
     }
 }
 
-/// Proves PG-830 and PG-833: whatever ends an upgrade before the decision, all nodes go on with the old version, without a
-/// copy and without a lost row.
+/// Whatever ends an upgrade before the decision, all nodes go on with the old version, without a copy and without a
+/// lost row.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_killed_agent_or_a_failure_leads_back() {
     let mut cluster = Cluster::start(quorum(Store::Raft)).await;
@@ -457,8 +455,8 @@ async fn a_killed_agent_or_a_failure_leads_back() {
     no_row_is_lost(&cluster, writers).await;
 }
 
-/// Proves PG-830, PG-831 and PG-832: when the leader's machine dies, a standby takes over: with the old version before the
-/// decision, and with the new one after it. The former leader joins without a copy.
+/// When the leader's machine dies, a standby takes over: with the old version before the decision, and with the new one
+/// after it. The former leader joins without a copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_standby_takes_over_before_and_after_the_decision() {
     let mut options = quorum(ETCD);
@@ -483,7 +481,7 @@ async fn a_standby_takes_over_before_and_after_the_decision() {
     no_row_is_lost(&cluster, writers).await;
 }
 
-/// Proves PG-835, PG-836 and CTL-613: the standby that is held back joins without a copy, and one that was away is copied.
+/// The standby that is held back joins without a copy, and one that was away is copied.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn members_with_old_data_join_later() {
     let mut options = options(ETCD);
@@ -519,7 +517,7 @@ async fn members_with_old_data_join_later() {
     assert_eq!(leftovers(&cluster), [""; 0]);
 }
 
-/// Proves CTL-614 and PG-836: the cluster returns to the data of the standby that was held back, and can be upgraded again.
+/// The cluster returns to the data of the standby that was held back, and can be upgraded again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn an_upgrade_is_rolled_back() {
     let cluster = Cluster::start(quorum(Store::Raft)).await;
@@ -538,7 +536,7 @@ async fn an_upgrade_is_rolled_back() {
     all_are_whole(&cluster, 17, &contents).await;
 }
 
-/// Proves CTL-611, PG-811, PG-812, PG-813 and REST-580: each obstacle is named, and the primary is never stopped.
+/// Each obstacle is named, and the primary is never stopped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn obstacles_are_named_before_the_stop() {
     let mut options = options(ETCD);
@@ -615,8 +613,7 @@ async fn obstacles_are_named_before_the_stop() {
     assert_eq!(stranger.expect("an answer").status, 403);
 }
 
-/// Proves PG-911, PG-912, PG-914, PG-915 and CTL-730 on real servers. Debian builds the two versions with different releases
-/// of ICU, and pg_prewarm has a worker.
+/// Debian builds the two versions with different releases of ICU, and pg_prewarm has a worker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_check_uses_the_real_rules_and_warns_of_indexes() {
     let mut options = options(ETCD);
@@ -669,8 +666,7 @@ async fn the_check_uses_the_real_rules_and_warns_of_indexes() {
     cluster.wait("the workers of the real server", runs).await;
 }
 
-/// Proves PG-811 and PG-820 (the archive): an archive that begins to hang after the check ends the upgrade, and gets all WAL
-/// later.
+/// An archive that begins to hang after the check ends the upgrade, and gets all WAL later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn wal_that_is_not_archived_ends_the_upgrade() {
     let mut options = options(ETCD);
@@ -694,7 +690,7 @@ async fn wal_that_is_not_archived_ends_the_upgrade() {
     cluster.wait("the last WAL in the archive", is_archived).await;
 }
 
-/// Proves PG-811 (logical slots): from PostgreSQL 17 on a consumer goes on, and receives every row once.
+/// From PostgreSQL 17 on a consumer goes on, and receives every row once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_logical_slot_is_kept_from_18_to_19() {
     let mut options = options(ETCD).postgresql(18);

@@ -67,7 +67,6 @@ struct Life {
     written: u32,
 }
 
-/// Proves PG-068, PG-153, PG-190, PG-271, PG-272, PG-273, PG-373 and REST-245 on every major version.
 async fn life_of_a_cluster(major: u32) -> Vec<TableCell> {
     let mut options = options(Store::Etcd { members: 1 }).postgresql(major);
     options.nodes = 2;

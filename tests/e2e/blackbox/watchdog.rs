@@ -97,9 +97,8 @@ impl Device {
     }
 }
 
-/// Proves HA-172 and INV-26 on a real cluster (armed by bootstrap, a keepalive with each renewal
-/// and none from a frozen agent), HA-004 (pause), HA-104 and HA-174 (the magic close of a clean stop is the
-/// last message), CFG-148.
+/// Proves INV-26: the bootstrap arms the watchdog, each renewal keeps it alive, and a frozen agent does not.
+/// A pause disables it, and the magic close of a clean stop is the last message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_watchdog_is_kept_alive_by_renewals_only() {
     let device = Device::new();
@@ -154,8 +153,7 @@ async fn the_watchdog_is_kept_alive_by_renewals_only() {
     assert!(text.ends_with('V') && text.matches('V').count() == 2, "{text:?}");
 }
 
-/// Proves HA-320, INV-32 and REST-471 on a real cluster: a cycle that the REST API returns is replayed
-/// in another process with the same result.
+/// Proves INV-32: a cycle that the REST API returns is replayed in another process with the same result.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_cycle_of_a_real_cluster_replays() {
     let mut one_node = options(Store::Raft);

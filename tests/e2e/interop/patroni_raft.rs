@@ -13,7 +13,6 @@ use std::time::Instant;
 const SLOTS: &str = "SELECT string_agg(slot_name, ',' ORDER BY slot_name) FROM pg_replication_slots \
                      WHERE slot_name LIKE 'kept%'";
 
-/// Proves DCS-360, DCS-361, DCS-362, DCS-363, DCS-365.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn three_nodes_move_without_a_failed_write() {
     let slots = json!({
@@ -40,7 +39,6 @@ async fn three_nodes_move_without_a_failed_write() {
     wait_for_slots(&cluster).await;
 }
 
-/// Proves DCS-363 in strict mode, DCS-364 and DCS-365.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_witness_replaces_the_controller() {
     let mut cluster =

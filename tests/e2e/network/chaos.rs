@@ -64,7 +64,7 @@ runs! {
     kubernetes_quorum: 7, Store::Kubernetes { endpoints: true }, Quorum;
 }
 
-/// Proves DCS-343 among other faults.
+/// The members of the store change among other faults.
 #[test]
 fn raft_members() {
     let faults = [
@@ -76,7 +76,7 @@ fn raft_members() {
     ends_clean(15, Store::Raft, Mode::Quorum, &faults);
 }
 
-/// Proves HA-411 and HA-423 among the faults that can end in a revocation.
+/// The faults are those that can end in a revocation of the lock.
 #[test]
 fn raft_revocations() {
     let faults = [Fault::PrimaryCut, Fault::PrimaryMute, Fault::PrimaryDeaf, Fault::PrimaryKilled];
@@ -99,19 +99,16 @@ mod forecasts {
         });
     }
 
-    /// Proves HA-978 (the store).
     #[test]
     fn a_closed_port_of_the_store() {
         comes_true("store-port-closed+store-port-of-voter-closed", "would have no majority");
     }
 
-    /// Proves HA-978 (PostgreSQL).
     #[test]
     fn a_closed_port_of_postgresql() {
         comes_true("postgres-port-closed", "outage");
     }
 
-    /// Proves HA-979.
     #[test]
     fn a_directory_that_takes_no_file() {
         comes_true("data-directory-read-only", "cannot write");
@@ -136,7 +133,7 @@ mod long {
         }
     }
 
-    /// Proves HA-421: stalls of up to half of `fast_failover_timeout` cause no failover.
+    /// Stalls of up to half of `fast_failover_timeout` cause no failover.
     #[test]
     fn short_stalls_move_nothing() {
         let lasts = Duration::from_secs(60 * number("CHAOS_MINUTES").unwrap_or(1));

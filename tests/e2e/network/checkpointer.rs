@@ -29,7 +29,7 @@ async fn set_mode(test: &NetworkTest, mode: &str) {
     answer.expect("an answer");
 }
 
-/// Proves PG-855 with a whole cluster: the commits of a successor wait although its checkpointer has read nothing.
+/// The commits of a successor wait although its checkpointer has read nothing.
 #[test]
 fn a_successor_waits_without_its_checkpointer() {
     on_machines(3, |network| async move {
@@ -54,7 +54,7 @@ fn a_successor_waits_without_its_checkpointer() {
     });
 }
 
-/// Proves HA-430 and PG-853 with a whole cluster: the first names count when the checkpointer has read them.
+/// The first names count when the checkpointer has read them.
 #[test]
 fn first_names_wait_for_the_checkpointer() {
     on_machines(3, |network| async move {

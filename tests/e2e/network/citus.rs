@@ -14,7 +14,7 @@ use serde_json::json;
 /// Its one member is on the machine of the first node, which no test kills.
 const ETCD: Store = Store::Etcd { members: 1 };
 
-/// Proves REST-348 with a login, TLS and an allowlist. A refused announcement would cost the writer errors.
+/// A refused announcement would cost the writer errors.
 #[test]
 fn a_worker_passes_the_access_checks_of_the_coordinator() {
     on_machines(3, |network| async move {
@@ -34,7 +34,6 @@ fn a_worker_passes_the_access_checks_of_the_coordinator() {
     });
 }
 
-/// Proves HA-550 and HA-551 with real agents, in a worker group.
 #[test]
 fn a_primary_that_is_cut_off_stops_before_its_successor_serves() {
     on_machines(3, |network| async move {
@@ -98,7 +97,6 @@ async fn survives_a_death(formation: &mut Formation, group: usize) {
     formation.verify(writers).await;
 }
 
-/// Proves HA-942 and HA-951 on Citus.
 #[test]
 fn real_citus_hides_a_switchover_and_a_restart_of_a_worker() {
     on_real_citus(&[1, 2, 1], async |formation| {
@@ -109,7 +107,6 @@ fn real_citus_hides_a_switchover_and_a_restart_of_a_worker() {
     });
 }
 
-/// Proves CFG-804, HA-946 and HA-948 on Citus.
 #[test]
 fn real_citus_outlives_the_machine_of_a_worker() {
     on_real_citus(&[1, 3, 1], async |mut formation| survives_a_death(&mut formation, 1).await);
@@ -136,7 +133,7 @@ fn real_citus_is_mixed_with_patroni() {
     });
 }
 
-/// Proves HA-978 (the login): the port is open and the agents' own logins work, but no distributed query does.
+/// The port is open and the agents' own logins work, but no distributed query does.
 #[test]
 fn real_citus_reports_a_login_that_fails() {
     on_real_citus(&[1, 1], async |formation| {
@@ -165,7 +162,6 @@ async fn is_committed(formation: &Formation, holder: usize, number: usize) {
     formation.cluster.wait("the commit", || formation.query(leader, &query)).await;
 }
 
-/// Proves HA-994 and HA-995.
 #[test]
 fn real_citus_finishes_what_is_left_and_forgets_no_commit() {
     on_real_citus(&[1, 2, 1], async |formation| {

@@ -12,8 +12,6 @@ use std::time::{Duration, Instant};
 /// The wall clock jumps an hour forward and two back, on the primary, then on a replica, then on all
 /// machines. The lease does not depend on wall clocks, so the leader stays and clients notice nothing. Then
 /// there is a takeover, while every machine has another wall clock.
-///
-/// Proves DCS-T14, DCS-026 and DCS-310 with a whole cluster, and PG-498 on real servers.
 pub async fn wall_clocks_jump(network: Arc<Network>, store: Store) {
     let mut options = options(&network, store);
     options.wall_clocks = true;

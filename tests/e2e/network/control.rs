@@ -5,10 +5,10 @@ use hathi_test_support::{Agent, Network, Store};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Proves HA-177: with `guard.mode: off` the primary's agent is frozen for longer than its lease. The chaos run
-/// must end with «two writers». With the guard the same run is clean.
+/// With `guard.mode: off` the primary's agent is frozen for longer than its lease. The chaos run must end with
+/// «two writers». With the guard the same run is clean.
 ///
-/// Proves HA-095 (e) as well: the old primary still sends WAL to both replicas, and one of them leads all the same.
+/// The old primary still sends WAL to both replicas, and one of them leads all the same.
 pub async fn without_a_guard_two_writers_are_found(network: Arc<Network>, store: Store) {
     assert_eq!(verdict_of(network, store, false).await, Verdict::TwoWriters);
 }

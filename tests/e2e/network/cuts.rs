@@ -18,7 +18,7 @@ pub async fn primary_cut_from_everything(network: Arc<Network>, store: Store) {
 
 /// No standby holds the commits of this primary back, so it has to stop before another member could get its lease.
 ///
-/// Proves HA-304 and INV-1 behind a real cut.
+/// Proves INV-1.
 pub async fn asynchronous_primary_cut_from_everything(network: Arc<Network>, store: Store) {
     let test = NetworkTest::start_on(network, store, Mode::Async.dcs()).await;
     let loss = replace_cut_primary(&test).await;
@@ -146,10 +146,7 @@ pub async fn two_cuts_healed_in_another_order(network: Arc<Network>, store: Stor
 
 /// A former primary may have lost more rows than its successor wrote. It must not become the leader when the
 /// successor is gone, too. The other replica has the newer timeline and becomes the leader, although its WAL
-/// is shorter, and the rows of the successor are kept. (Found by `scripts/chaos --seed 2 --store etcd --mode async`: two
-/// timelines of the same number.)
-///
-/// Proves HA-322 and, since the dead primary leaves no receiver to ask, PG-312 on a real server.
+/// is shorter, and the rows of the successor are kept. Otherwise two timelines would have one number.
 pub async fn more_wal_on_an_older_timeline_does_not_lead(network: Arc<Network>, store: Store) {
     let mut test = NetworkTest::start_on(network, store, Mode::Async.dcs()).await;
     let old = test.primary;

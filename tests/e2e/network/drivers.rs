@@ -104,13 +104,11 @@ async fn follow_primary(
     wait_for_rows(&cluster, &[1, 2], survivors).await;
 }
 
-/// Proves CTL-895.
 #[test]
 fn each_driver_follows_a_list_of_members() {
     on_machines(3, |network| follow_primary(network, None, &DRIVERS[1..]));
 }
 
-/// Proves CTL-895.
 #[test]
 fn each_driver_follows_the_floating_address() {
     on_machines(3, |network| follow_primary(network, Some(ADDRESS), &DRIVERS));

@@ -58,7 +58,6 @@ async fn lose_primary(mut test: NetworkTest) -> (usize, std::time::Duration) {
     (new, took)
 }
 
-/// Proves HA-461 on real servers.
 #[test]
 fn unconfirmed_wal_of_the_dead_primary_blocks_no_election() {
     on_machines(3, |network| async move {
@@ -81,8 +80,6 @@ fn unconfirmed_wal_of_the_dead_primary_blocks_no_election() {
 }
 
 /// The standby that remains cannot catch up, so the change of `/sync` stays half done.
-///
-/// Proves HA-463 on real servers.
 #[test]
 fn the_primary_dies_while_a_voter_leaves() {
     on_machines(3, |network| async move {
@@ -98,7 +95,6 @@ fn the_primary_dies_while_a_voter_leaves() {
     });
 }
 
-/// Proves HA-460 and HA-462 on real servers.
 #[test]
 fn a_standby_outside_sync_gets_the_last_rows_from_a_voter() {
     on_machines(3, |network| async move {
@@ -129,7 +125,6 @@ fn with_long_timeouts(mode: Value) -> Value {
     json!({"synchronous_mode": mode, "fast_failover": "on", "ttl": 600, "postgresql": postgresql})
 }
 
-/// Proves HA-840, HA-841 and HA-843 on real servers.
 #[test]
 fn a_dead_only_standby_is_given_up() {
     on_machines(3, |network| async move {
@@ -138,7 +133,6 @@ fn a_dead_only_standby_is_given_up() {
     });
 }
 
-/// Proves HA-841 and HA-842 on real servers, in strict mode.
 #[test]
 fn a_dead_synchronous_standby_is_replaced() {
     on_machines(3, |network| async move {
@@ -148,7 +142,6 @@ fn a_dead_synchronous_standby_is_replaced() {
     });
 }
 
-/// Proves HA-845 and HA-846 on real servers.
 #[test]
 fn commits_do_not_wait_for_the_backlog_of_the_other_standby() {
     on_machines(3, |network| async move {
@@ -196,7 +189,6 @@ async fn scale_down(mut test: NetworkTest, voter_count: usize, staying: usize) {
     test.end(&[]).await;
 }
 
-/// Proves HA-465 on real servers.
 #[test]
 fn the_primary_stops_together_with_its_synchronous_standby() {
     on_machines(5, |network| async move {
@@ -213,7 +205,6 @@ fn the_primary_stops_together_with_its_synchronous_standby() {
     });
 }
 
-/// Proves HA-465 on real servers.
 #[test]
 fn the_primary_stops_together_with_one_of_two_voters() {
     on_machines(3, |network| async move {
@@ -221,7 +212,6 @@ fn the_primary_stops_together_with_one_of_two_voters() {
     });
 }
 
-/// Proves PG-652 and PG-871 on real servers, for a standby that has a standby of its own.
 #[test]
 fn locked_catalogs_do_not_delay_a_fast_failover() {
     on_machines(3, |network| async move {

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 /// A report can be late by one cycle, and `hathi init` writes a `loop_wait` of 10 seconds.
 const LATE_REPORTS: Duration = Duration::from_secs(12);
 
-/// Proves PG-993.
 #[test]
 fn a_rolling_restart_and_a_switchover_raise_no_problem() {
     on_machines(3, |network| async move {

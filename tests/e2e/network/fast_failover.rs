@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 /// Duration of a fault that outlasts `fast_failover_timeout` several times, and ends long before the lease.
 const PAST_THE_SILENCE: Duration = Duration::from_secs(4);
-/// Time before the end of its lease at which a primary begins to stop in any case. (HA-304)
+/// Time before the end of its lease at which a primary begins to stop in any case.
 const DEMOTION_MARGIN: Duration = Duration::from_secs(5);
 
 async fn wait_until_armed(test: &NetworkTest) {
@@ -93,7 +93,6 @@ async fn end_under(mut test: NetworkTest, new: usize) {
     test.end(&[]).await;
 }
 
-/// Proves HA-420, HA-421, HA-423 and REST-571 on real servers.
 async fn replace_dead_machine(mut test: NetworkTest) {
     let (old, lease_end) = (test.primary, lease_end(&test).await);
     test.cluster.power_off(old);
@@ -125,7 +124,7 @@ dead_machines! {
     a_dead_machine_in_priority_mode: Store::Raft, true;
 }
 
-/// Proves HA-993 on real servers. Otherwise each agent would wait for a ttl after its start.
+/// Otherwise each agent would wait for a ttl after its start.
 #[test]
 fn new_agents_replace_a_dead_machine_in_failsafe_mode() {
     const TTL: Duration = Duration::from_secs(60);
@@ -146,7 +145,6 @@ fn new_agents_replace_a_dead_machine_in_failsafe_mode() {
     });
 }
 
-/// Proves HA-861 on real servers.
 #[test]
 fn a_second_dead_machine() {
     on_machines(3, |network| async move {
@@ -169,7 +167,7 @@ fn a_second_dead_machine() {
     });
 }
 
-/// Proves HA-423 where the only standby has no other member to ask.
+/// The only standby has no other member to ask.
 #[test]
 fn a_dead_machine_of_two_with_a_witness() {
     on_machines(3, |network| async move {
@@ -181,8 +179,6 @@ fn a_dead_machine_of_two_with_a_witness() {
 }
 
 /// HAProxy's own checks are too rare to notice anything, and the dead machine closes no connection.
-///
-/// Proves HA-423 for the clients of `hathi route`.
 #[test]
 fn a_dead_machine_behind_haproxy() {
     on_machines(3, |network| async move {
@@ -220,8 +216,6 @@ fn a_dead_machine_behind_haproxy() {
 /// Cuts the primary from everything. It reaches the standbys again as soon as one is promoted, and the DCS only after it
 /// has stopped. Returns its successor. The cluster needs a short `loop_wait`: with an old lease, the end of that lease
 /// could explain the stop too.
-///
-/// Proves HA-410, HA-411, HA-425 and PG-700 behind a real cut.
 async fn replace_cut_primary(test: &NetworkTest) -> usize {
     let (old, lease_end) = (test.primary, lease_end(test).await);
     let answers = |nodes: Vec<usize>, status: u16| async move {
@@ -290,8 +284,6 @@ fn a_cut_primary_and_a_long_report() {
 
 /// The kernel of a paused machine is silent too, hence the cut. The primary wakes up with a lease that has not ended by
 /// its own clock, and with statements of its client.
-///
-/// Proves HA-411 and HA-423.
 #[test]
 fn a_paused_machine_is_thawed() {
     on_machines(3, |network| async move {
@@ -324,7 +316,7 @@ async fn assert_unmoved(test: &NetworkTest, before: &[Option<u32>], fault: &str)
     );
 }
 
-/// Proves HA-421 (a living PostgreSQL), HA-422 (a primary that reaches the DCS alone) and HA-423 (all have to agree).
+/// A living PostgreSQL, a primary that reaches only the DCS, and a single standby's doubt cause no failover.
 #[test]
 fn lesser_faults_move_nothing() {
     on_machines(3, |network| async move {
@@ -361,7 +353,7 @@ fn lesser_faults_move_nothing() {
     });
 }
 
-/// Proves REST-701: pings in the names of the standbys, without a login, do not keep a primary that is cut off in service.
+/// Pings in the names of the standbys, without a login, do not keep a primary that is cut off in service.
 #[test]
 fn a_stranger_keeps_no_cut_primary_in_service() {
     on_machines(3, |network| async move {
@@ -386,7 +378,7 @@ fn a_stranger_keeps_no_cut_primary_in_service() {
     });
 }
 
-/// Proves HA-700, as in a change of the password that reaches the standbys first.
+/// A change of the password that reaches the standbys first has this effect.
 #[test]
 fn refused_pings_disarm_the_cluster_and_move_nothing() {
     on_machines(3, |network| async move {
@@ -443,7 +435,6 @@ pub async fn survives_short_stalls(network: Arc<Network>, lasts: Duration) {
     test.end(&[]).await;
 }
 
-/// Proves HA-423 and REST-571 for `observe`.
 #[test]
 fn observe_leaves_the_failover_to_the_lease() {
     on_machines(3, |network| async move {
@@ -461,8 +452,7 @@ fn observe_leaves_the_failover_to_the_lease() {
 }
 
 /// To one standby the primary seems gone, while the other one goes on confirming its commits.
-///
-/// Proves HA-410 and HA-411 with `fast_failover: off`.
+/// The test runs with `fast_failover: off`.
 #[test]
 fn a_deleted_lock_costs_no_row() {
     on_machines(3, |network| async move {
@@ -488,8 +478,8 @@ fn a_deleted_lock_costs_no_row() {
     });
 }
 
-/// Proves HA-983 on real servers. PostgreSQL itself would wait for the dead standby without end, and the new primary's
-/// commits would wait for the old one.
+/// PostgreSQL itself would wait for the dead standby without end, and the new primary's commits would wait for the old
+/// one.
 #[test]
 fn a_switchover_does_not_wait_for_a_dead_standby() {
     on_machines(3, |network| async move {
@@ -507,7 +497,6 @@ fn a_switchover_does_not_wait_for_a_dead_standby() {
     });
 }
 
-/// Proves HA-983 for a standby that is still a voter when the agent of the primary is stopped.
 #[test]
 fn a_shutdown_does_not_wait_for_a_dead_voter() {
     on_machines(3, |network| async move {

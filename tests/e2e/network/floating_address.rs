@@ -325,13 +325,11 @@ async fn switchover_and_dead_machine(network: Arc<Network>, address: IpAddr) {
     test.end().await;
 }
 
-/// Proves CTL-851, CTL-858.
 #[test]
 fn the_address_follows_the_primary() {
     on_machines(3, |network| switchover_and_dead_machine(network, ADDRESS));
 }
 
-/// Proves CTL-859.
 #[test]
 fn an_ipv6_address_follows_the_primary() {
     on_machines(3, |network| {
@@ -340,8 +338,8 @@ fn an_ipv6_address_follows_the_primary() {
     });
 }
 
-/// Proves CTL-851, CTL-853, HA-425: a primary that is cut off and comes back, and one whose router is frozen during a switchover. The lease is
-/// long, so that no lifetime ends meanwhile.
+/// A primary that is cut off and comes back, and one whose router is frozen during a switchover. The lease is long, so
+/// that no lifetime ends meanwhile.
 #[test]
 fn clients_leave_an_old_holder_that_still_answers() {
     on_machines(3, |network| async move {
@@ -376,7 +374,7 @@ fn clients_leave_an_old_holder_that_still_answers() {
     });
 }
 
-/// Proves CTL-852: a frozen router, a frozen agent, and a reboot.
+/// A frozen router, a frozen agent, and a reboot.
 #[test]
 fn the_kernel_removes_an_address_that_is_not_renewed() {
     /// Time by which Linux may be late in removing an address.
@@ -422,8 +420,8 @@ fn the_kernel_removes_an_address_that_is_not_renewed() {
     });
 }
 
-/// Proves CTL-851, CTL-854: the address stays through a restart of PostgreSQL, and a session lasts through restarts of the
-/// router and the agent, a pause, and a new authority.
+/// The address stays through a restart of PostgreSQL, and a session lasts through restarts of the router and the agent,
+/// a pause, and a new authority.
 #[test]
 fn maintenance_moves_no_address_and_drops_no_session() {
     on_machines(3, |network| async move {
@@ -464,7 +462,6 @@ fn maintenance_moves_no_address_and_drops_no_session() {
     });
 }
 
-/// Proves CTL-892 and CTL-897.
 #[test]
 fn a_removed_address_comes_back() {
     for (address, bits) in [(ADDRESS, 32), (ADDRESS_V6, 128)] {
@@ -499,7 +496,7 @@ fn a_removed_address_comes_back() {
     }
 }
 
-/// Proves CTL-855, CTL-857, in a cluster that gets its address later. The stranger's machine then joins, and gets it too.
+/// The stranger's machine then joins, and gets it too.
 #[test]
 fn an_existing_cluster_gets_an_address_a_stranger_and_a_node() {
     const STRANGER: &str = "02:00:00:00:00:99";
@@ -544,7 +541,7 @@ fn an_existing_cluster_gets_an_address_a_stranger_and_a_node() {
     });
 }
 
-/// Proves PKG-164. The member's file belongs to the agent's user, and the third machine is no member.
+/// The member's file belongs to the agent's user, and the third machine is no member.
 #[test]
 fn root_names_the_address_of_a_node_that_joins() {
     on_machines(3, |network| async move {
@@ -584,7 +581,7 @@ fn root_names_the_address_of_a_node_that_joins() {
     });
 }
 
-/// Proves CTL-850: `init` and the router refuse in one line, and change nothing.
+/// `init` and the router refuse in one line, and change nothing.
 #[test]
 fn bad_input_gets_one_line() {
     on_machines(2, |network| async move {

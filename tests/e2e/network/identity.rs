@@ -23,8 +23,6 @@ fn run(command: &mut Command) {
 }
 
 /// A standby comes back under the name of the primary, whose REST API it cannot reach.
-///
-/// Proves HA-440, HA-441, HA-443 and HA-444 on real servers.
 #[test]
 fn a_namesake_of_the_primary_stays_out() {
     on_machines(3, |network| async move {
@@ -108,7 +106,7 @@ impl Drop for Container {
     }
 }
 
-/// Proves PG-860 and PG-861 on real servers: first the agent keeps the container out, and then its server alone.
+/// First the agent keeps the container out, and then its server alone.
 #[test]
 fn a_second_container_waits_for_the_data_directory() {
     on_machines(3, |network| async move {
@@ -143,8 +141,6 @@ impl Drop for Mount {
 }
 
 /// The volume has the data that the primary had when it was last stopped.
-///
-/// Proves PG-862, PG-863 and HA-446 on real servers.
 #[test]
 fn an_older_volume_is_mounted_under_the_primary() {
     on_machines(3, |network| async move {
@@ -178,8 +174,6 @@ async fn switch_over(test: &mut NetworkTest, to: usize, name: &str) {
 }
 
 /// A server of another container has written its control file last, as it may where the file system has no locks.
-///
-/// Proves HA-445 on real servers.
 #[test]
 fn a_primary_with_an_old_control_file_does_not_start_in_place() {
     on_machines(3, |network| async move {

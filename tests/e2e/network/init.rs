@@ -47,7 +47,7 @@ async fn survives_two_deaths(test: &mut NetworkTest, standby: usize) {
     test.led_by(new).await;
 }
 
-/// Proves CFG-605, in strict mode, and where the standby that dies leads the store.
+/// In strict mode, and where the standby that dies leads the store.
 #[test]
 fn five_nodes_survive_any_two() {
     on_machines(5, |network| async move {
@@ -59,7 +59,7 @@ fn five_nodes_survive_any_two() {
     });
 }
 
-/// Proves CFG-606: three nodes get a fourth one and a witness, survive two deaths, and lose the witness again.
+/// Three nodes get a fourth one and a witness, survive two deaths, and lose the witness again.
 #[test]
 fn joins_and_removals_adjust_the_node_count() {
     on_machines(5, |network| async move {

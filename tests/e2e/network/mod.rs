@@ -105,7 +105,7 @@ fn a_router_cut_from_the_cluster() {
     on_machines(5, |network| router::a_router_cut_from_the_cluster(network, Store::Raft));
 }
 
-/// Proves PG-670 where each node has an address of its own: no other line admits replication.
+/// Each node has an address of its own, and no other line admits replication.
 #[test]
 fn members_admit_each_other() {
     on_machines(3, |network| async move {

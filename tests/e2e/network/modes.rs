@@ -16,7 +16,7 @@ const HOUR: i64 = 3600;
 /// The longest time that a client waits while the primary is healthy.
 const MAX_WRITE_GAP: Duration = Duration::from_secs(8);
 
-/// Proves HA-304, INV-2, INV-6 and INV-12 behind real cuts, one synchronous standby.
+/// Proves INV-2, INV-6, INV-12.
 pub async fn faults_in_synchronous_mode(network: Arc<Network>, store: Store) {
     faults_in_turn(network, store, Mode::Sync).await;
 }
@@ -26,8 +26,7 @@ pub async fn faults_in_quorum_mode(network: Arc<Network>, store: Store) {
     faults_in_turn(network, store, Mode::Quorum).await;
 }
 
-/// Proves INV-2 and HA-154 behind real cuts: while the members promise, the primary continues without the
-/// DCS. Without their promises it stops.
+/// Proves INV-2: while the members promise, the primary continues without the DCS. Without their promises it stops.
 pub async fn faults_in_failsafe_mode(network: Arc<Network>, store: Store) {
     faults_in_turn(network, store, Mode::Failsafe).await;
 }
@@ -80,7 +79,7 @@ async fn faults_in_turn(network: Arc<Network>, store: Store, mode: Mode) {
 /// In pause no member is promoted or stopped, whatever is cut, frozen or killed except PostgreSQL itself.
 /// Afterwards everything is as before.
 ///
-/// Proves HA-130, HA-150 and INV-2 behind real cuts.
+/// Proves INV-2.
 pub async fn faults_in_pause(network: Arc<Network>, store: Store) {
     let mut test = begin(network, store, Mode::Async.dcs()).await;
     let primary = test.primary;

@@ -21,8 +21,6 @@ const PAST_THE_LAST_REPORT: Duration = Duration::from_secs(15);
 /// The router does not hear of a switchover. HAProxy's own checks find the new primary, and the router undoes nothing,
 /// although it believes for some seconds in the old one. When the link is back, it knows the new one,
 /// and leads PgBouncer there.
-///
-/// Proves CTL-526 behind a real cut.
 pub async fn a_router_cut_from_the_cluster(network: Arc<Network>, store: Store) {
     let cluster = Cluster::start(ClusterOptions { nodes: 3, ..options(&network, store) }).await;
     let haproxy = Haproxy::start(&HaproxyOptions {

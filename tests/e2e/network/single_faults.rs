@@ -17,7 +17,7 @@ async fn assert_primary_stayed(test: &NetworkTest, postmaster: Option<u32>) {
     assert_eq!(now, (test.primary, 1, postmaster), "{}", test.cluster.report());
 }
 
-/// Proves HA-470 and REST-585 where `primary_start_timeout` is less than the ttl.
+/// `primary_start_timeout` is less than the ttl.
 #[test]
 fn a_hung_primary_is_replaced_after_the_ttl() {
     on_machines(3, |network| async move {
@@ -47,7 +47,7 @@ fn a_hung_primary_is_replaced_after_the_ttl() {
     });
 }
 
-/// Proves HA-472: the server answers, and neither its checkpoint nor its fast stop can end.
+/// The server answers, and neither its checkpoint nor its fast stop can end.
 #[test]
 fn a_failover_does_not_wait_for_a_stopped_checkpointer() {
     on_machines(3, |network| async move {
@@ -64,8 +64,8 @@ fn a_failover_does_not_wait_for_a_stopped_checkpointer() {
     });
 }
 
-/// Proves DCS-390 and HA-422 where one standby alone could revoke the lock: the rewrite of the lock has to go through the
-/// witness, or through that standby. Each link of the primary fails in turn, so one of them is that to the store's leader.
+/// The rewrite of the lock has to go through the witness, or through that standby. Each link of the primary fails in
+/// turn, so one of them is that to the store's leader.
 #[test]
 fn no_single_link_stops_the_primary() {
     on_machines(3, |network| async move {
@@ -87,7 +87,7 @@ fn no_single_link_stops_the_primary() {
     });
 }
 
-/// Proves DCS-765 from the agent to the store: the primary misses the pings of the standby that led the store.
+/// The primary misses the pings of the standby that led the store.
 #[test]
 fn the_primary_reports_a_dead_leader_of_the_store() {
     on_machines(3, |network| async move {
@@ -102,7 +102,7 @@ fn the_primary_reports_a_dead_leader_of_the_store() {
     });
 }
 
-/// Proves DCS-391 with a lease that is shorter than the store's usual election.
+/// The lease is shorter than the store's usual election.
 #[test]
 fn the_death_of_the_stores_leader_does_not_stop_the_primary() {
     on_machines(3, |network| async move {

@@ -12,8 +12,7 @@ async fn pair(major: u32, postgresql: Value) -> DeltaCluster {
     prepared.start().await
 }
 
-/// Proves PG-634: pages of which no summary tells are found and replaced. Proves PG-631: a reinitialize does not keep
-/// a damaged page. Proves CFG-511 (`required`) and CTL-405 (`--full`).
+/// Pages of which no summary tells are found and replaced. A reinitialize does not keep a damaged page.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_pages_do_not_survive_on_18() {
     let mut it = pair(18, json!({"delta_copy": "required"})).await;
@@ -59,8 +58,7 @@ async fn wrong_pages_do_not_survive_on_18() {
     it.compare(1).await;
 }
 
-/// Proves PG-631 and PG-636: each obstacle gets its line, the old data go on serving, and a full copy follows only
-/// with a permission.
+/// Each obstacle gets its line, the old data go on serving, and a full copy follows only with a permission.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn obstacles_leave_the_old_data_on_19() {
     let mut it = pair(19, json!({})).await;
@@ -115,8 +113,8 @@ async fn obstacles_leave_the_old_data_on_19() {
     it.compare(1).await;
 }
 
-/// Proves PG-636 (a source that disappears costs no data), PG-638 (the copy reads the member's slot) and PG-635 (an
-/// agent that is killed while it applies the copy continues).
+/// A source that disappears costs no data, the copy reads the member's slot, and an agent that is killed while it
+/// applies the copy continues.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interruptions_cost_no_data() {
     let mut it = pair(17, json!({})).await;
@@ -161,8 +159,8 @@ async fn interruptions_cost_no_data() {
     panic!("the agent was never killed in time");
 }
 
-/// Proves PG-634: a page that the leader changes between the fetch and the audit hides an outdated one. The member serves
-/// no reader before it has the WAL of that change.
+/// A page that the leader changes between the fetch and the audit hides an outdated one. The member serves no reader
+/// before it has the WAL of that change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_page_that_was_not_compared_is_not_read_on_19() {
     let mut it = pair(19, json!({})).await;
@@ -184,8 +182,9 @@ async fn a_page_that_was_not_compared_is_not_read_on_19() {
     it.compare(1).await;
 }
 
-/// Proves PG-632 and PG-636 where a full copy is permitted: the delta copy is chosen, also for a lost slot and under load,
-/// and only an error of its own kind leads to a full copy.
+/// Where a full copy is permitted, the delta copy is chosen, also for a lost slot and under load.
+/// Only an error of its own kind leads to a full
+/// copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_copy_is_the_last_choice_on_18() {
     let mut it = pair(
@@ -232,7 +231,7 @@ async fn a_full_copy_is_the_last_choice_on_18() {
     it.compare(1).await;
 }
 
-/// Proves PG-637: a promotion wakes the summarizer. The test stops that process, so the signal stays pending.
+/// A promotion wakes the summarizer. The test stops that process, so the signal stays pending.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promotion_wakes_the_summarizer() {
     let mut it =
@@ -250,7 +249,7 @@ async fn a_promotion_wakes_the_summarizer() {
     tokio::join!(it.switch_over(1), woken);
 }
 
-/// Proves PG-633 (the stage of an earlier agent): a standby that needs no copy any more does not keep its files.
+/// A standby that needs no copy any more does not keep its files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_abandoned_fetch_is_removed_beside_a_running_standby() {
     let mut it = pair(17, json!({})).await;

@@ -16,8 +16,8 @@ async fn trio(major: u32, local: Value) -> DeltaCluster {
     it
 }
 
-/// Proves PG-631 and HA-360: a standby that is ahead of the promoted one, and a killed primary, return without their lost
-/// rows, although the archive has none of the WAL. Then a gap in the summaries leaves the old data.
+/// A standby that is ahead of the promoted one, and a killed primary, return without their lost rows, although the
+/// archive has none of the WAL. Then a gap in the summaries leaves the old data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_rows_do_not_return_on_18() {
     let mut it =
@@ -45,7 +45,7 @@ async fn lost_rows_do_not_return_on_18() {
     assert_eq!(it.value(1, "SELECT count(*) FROM kept").await, "20700");
 }
 
-/// Proves PG-641: the source goes after the copy, and the next leader is older than the copy.
+/// The source goes after the copy, and the next leader is older than the copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_of_a_lost_history_is_replaced_on_19() {
     let mut it = trio(19, json!({})).await;

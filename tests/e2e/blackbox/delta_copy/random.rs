@@ -55,7 +55,7 @@ impl Dice {
     }
 }
 
-/// Proves PG-630 … PG-635 together: whatever happened, the member ends equal to the leader.
+/// Whatever happened, the member ends equal to the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_always_ends_equal_to_the_leader_on_18() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect(name));

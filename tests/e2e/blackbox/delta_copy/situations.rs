@@ -30,8 +30,7 @@ const SECOND_SEGMENT_CUT: &str = "DELETE FROM large WHERE n > 132000
 VACUUM large
 COPY large (n) FROM PROGRAM 'seq 9000'";
 
-/// Proves PG-630, PG-633, PG-635 and HA-360 with tablespaces that are new, kept and dropped, WAL in another
-/// directory, and TLS.
+/// With tablespaces that are new, kept and dropped, WAL in another directory, and TLS.
 async fn a_standby_returns(major: u32) {
     let it = DeltaCluster::prepare(major, 2, json!({})).await;
     let certs = Certs::make(it.cluster.dir());
@@ -55,7 +54,7 @@ async fn a_standby_returns(major: u32) {
     let mut it = it.start().await;
     let stranger =
         it.cluster.send(0, "POST", "/page_lsns", json!({"member": "node1", "ranges": []})).await;
-    assert_eq!(stranger.unwrap().status, 401, "REST-530");
+    assert_eq!(stranger.unwrap().status, 401);
     std::fs::create_dir(&there).unwrap();
     osuser::give(&there);
     let create = format!(
@@ -92,8 +91,7 @@ async fn a_standby_returns(major: u32) {
     assert!(it.cluster.nodes[1].data().join("pg_wal").is_symlink());
 }
 
-/// Proves PG-637 (a member that was copied later serves a delta copy) and HA-360 (after pg_rewind), without data
-/// checksums and across timelines.
+/// A member that was copied later serves a delta copy, also after pg_rewind, without checksums and across timelines.
 async fn the_leader_changes(major: u32) {
     let checksums = if major >= 18 { "no-data-checksums" } else { "no-instructions" };
     let local = json!({"bootstrap": {"initdb": [{"wal-segsize": "1"}, checksums]}});

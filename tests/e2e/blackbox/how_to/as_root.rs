@@ -2,7 +2,6 @@
 
 use super::machines::Machines;
 
-/// Proves PKG-100, PKG-101, PKG-102, PKG-103, CFG-704, CTL-700, CTL-701, CTL-702 (`dcs save`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn root_acts_as_postgres_on_a_node() {
     let mut machines = Machines::new();

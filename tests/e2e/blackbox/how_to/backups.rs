@@ -52,7 +52,6 @@ impl Machines {
     }
 }
 
-/// Proves PKG-175, PKG-176 and HA-985.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_cluster_is_rebuilt() {
     let mut machines = Machines::with_one_node().await;
@@ -80,7 +79,6 @@ async fn a_lost_cluster_is_rebuilt() {
     machines.follow(&mut page, "3. Check the result", &[4]).await;
 }
 
-/// Proves CTL-889, CTL-890 (the end of the archive), PG-997 and PG-998.
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_a_restore_and_a_copy() {
     let mut machines = Machines::with_cluster("").await;
@@ -130,7 +128,6 @@ async fn backups_a_restore_and_a_copy() {
     machines.has(1, outside, "f|f|on").await;
 }
 
-/// Proves HA-987, HA-991, PG-999 and CTL-890.
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_in_a_repository_is_found() {
     const VERIFY: &str = "hathi ctl backup --verify";
@@ -212,7 +209,6 @@ async fn damage_in_a_repository_is_found() {
     );
 }
 
-/// Proves HA-989 (the cancellation) and CTL-891 (the warning).
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_that_hangs_is_named_and_cancelled() {
     let machines = Machines::with_one_node().await;
@@ -305,7 +301,6 @@ async fn live_on_s3(tool: &str, newest: bool) -> Machines {
     machines
 }
 
-/// Proves HA-992, and HA-991 with a wrong key.
 #[tokio::test(flavor = "multi_thread")]
 async fn s3_with_debians_pgbackrest() {
     let machines = live_on_s3("pgbackrest", false).await;
@@ -313,7 +308,6 @@ async fn s3_with_debians_pgbackrest() {
     machines.refuses(4, "hathi ctl backup --verify", "cannot be read").await;
 }
 
-/// Proves CFG-809 (the archive hook).
 #[tokio::test(flavor = "multi_thread")]
 async fn s3_with_the_newest_pgbackrest() {
     live_on_s3("pgbackrest", true).await;

@@ -130,7 +130,6 @@ impl Machines {
     }
 }
 
-/// Proves PKG-187, HA-996, PG-579, CTL-898 (backups) and CTL-899 on the stand-in.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_formation_is_made_and_restored() {
     let machines = Machines::for_citus(3).await;
@@ -164,7 +163,7 @@ async fn a_formation_is_made_and_restored() {
     }
 }
 
-/// Proves CFG-812 and CTL-898 (passwords), with the death of a worker in the middle of the rebalance.
+/// A worker dies in the middle of the rebalance.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_formation_grows_on_real_citus() {
     for programs in real_programs() {
@@ -243,7 +242,6 @@ async fn a_formation_grows_on_real_citus() {
     }
 }
 
-/// Proves HA-996, HA-997 and PKG-188 under transfers that the coordinator and a worker decide.
 #[tokio::test(flavor = "multi_thread")]
 async fn transfers_are_restored_whole_on_real_citus() {
     for programs in real_programs() {

@@ -60,7 +60,6 @@ impl Client {
     }
 }
 
-/// Proves CTL-770, and PKG-130 (healthy sessions).
 #[tokio::test(flavor = "multi_thread")]
 async fn sessions_outlast_a_replacement_and_a_stall() {
     let machines = cluster_with_balancers().await;
@@ -81,7 +80,7 @@ async fn sessions_outlast_a_replacement_and_a_stall() {
     }
 }
 
-/// Proves CTL-771, CTL-772 and PKG-130. Without a remedy a client waits far longer for the dead machine than this test.
+/// Without a remedy a client waits far longer for the dead machine than this test.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_peers_stay_and_a_dead_machine_is_left() {
     let machines = cluster_with_balancers().await;

@@ -13,7 +13,6 @@ async fn password(machines: &Machines, pointer: &str) -> String {
 
 const SUPERUSER: &str = "/postgresql/authentication/superuser/password";
 
-/// Proves PG-224 (on a real server).
 #[tokio::test(flavor = "multi_thread")]
 async fn the_tutorial() {
     let mut machines = Machines::new();
@@ -142,7 +141,6 @@ async fn balancers_clients_and_monitoring() {
     machines.run(4, &format!("{} check config prometheus.yml", promtool.display())).await;
 }
 
-/// Proves PKG-165, PKG-167 (the certificate and the service), PKG-170.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_floating_address() {
     let mut page = Runbook::open("floating-address.md");
@@ -261,7 +259,6 @@ async fn start_debians_server(machines: &Machines, n: usize, fill: &str) {
     machines.run(n, &line).await;
 }
 
-/// Proves PKG-112, PKG-116, PKG-117, PKG-118 (the steps run for root), with Debian's own servers and tools.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_server_and_its_standby() {
     let mut machines = Machines::new();
@@ -302,7 +299,6 @@ async fn a_running_server_and_its_standby() {
     machines.has(1, "TABLE orders", "8").await;
 }
 
-/// Proves PKG-121.
 #[tokio::test(flavor = "multi_thread")]
 async fn enter_at_each_question() {
     let mut machines = Machines::new();
@@ -313,7 +309,6 @@ async fn enter_at_each_question() {
     machines.shows(1, "hathi ctl list", "Leader").await;
 }
 
-/// Proves PKG-182, PKG-184 and CTL-893, with machines that are set up at the same time.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_clusters_on_three_machines() {
     let mut machines = Machines::new();

@@ -35,7 +35,7 @@ impl Machines {
     }
 }
 
-/// Proves PKG-182, CFG-811 and CTL-896. The third node comes when the passwords no longer follow from the secret.
+/// The third node comes when the passwords no longer follow from the secret.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_command_sets_up_and_extends_a_cluster() {
     let machines = Machines::new();
@@ -75,7 +75,6 @@ async fn one_command_sets_up_and_extends_a_cluster() {
     assert!(!ctl("show-config").unwrap().contains("work_mem"));
 }
 
-/// Proves PKG-181, PKG-183, PKG-184 and CFG-811.
 #[test]
 fn a_refusal_and_a_dry_run_leave_the_machine_as_it_was() {
     let machines = Machines::new();

@@ -59,7 +59,6 @@ async fn end_all(agents: Vec<Process>, signal: Signal) {
     }
 }
 
-/// Proves HA-450, HA-452, HA-453, HA-456, CFG-601.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_store_stops_no_primary_and_lost_volumes_create_no_cluster() {
     let machines = Machines::new();

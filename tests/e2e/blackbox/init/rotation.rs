@@ -96,8 +96,8 @@ async fn assert_writes(application: &mut Process) {
     assert!(application.running());
 }
 
-/// Proves PKG-141, PKG-142, PKG-143, PKG-145, PKG-146, PKG-147, PKG-148, PKG-149: a rotation is interrupted and finished, with a
-/// witness, under a client that verifies the first authority. What a machine had before then opens nothing.
+/// A rotation is interrupted and finished, with a witness, under a client that verifies the first authority. What a
+/// machine had before then opens nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_secret_is_replaced_under_a_client() {
     let mut nodes = Nodes::with_cluster("\n").await;
@@ -190,8 +190,7 @@ async fn the_secret_is_replaced_under_a_client() {
     nodes.shows(&format!("{CTL} health"), "3 replicas stream").await;
 }
 
-/// Proves PKG-049, PKG-143 with an external store and without TLS, also in a pause: a node with a wrong file stops the command
-/// before any change, and a new node gets today's passwords.
+/// A node with a wrong file stops the command before any change, and a new node gets today's passwords.
 #[tokio::test(flavor = "multi_thread")]
 async fn passwords_change_and_a_node_joins_on_etcd() {
     let etcd = Etcd::start(EtcdVersion::V35, 1).await;

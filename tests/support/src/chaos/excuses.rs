@@ -1,4 +1,4 @@
-//! The problems that each fault can cause. Any other problem is a false alarm. (HA-908)
+//! The problems that each fault can cause. Any other problem is a false alarm.
 
 use crate::chaos::Fault;
 use crate::chaos::faults::Roles;
@@ -160,7 +160,6 @@ impl Excuses {
 mod tests {
     use super::*;
 
-    /// Proves HA-908.
     #[test]
     fn a_fault_excuses_only_what_it_can_cause() {
         let problem = |node: &str, kind: &str, what: &str| RaisedProblem {

@@ -15,7 +15,7 @@ CREATE TABLE pg_dist_node (
     metadatasynced bool NOT NULL,
     isactive bool NOT NULL DEFAULT true,
     UNIQUE (nodename, nodeport),
-    -- Not a rule of Citus: hathi must give the server the deadline of each of its calls. (HA-947)
+    -- Not a rule of Citus: hathi must give the server the deadline of each of its calls.
     CONSTRAINT has_time_limits CHECK (
         current_setting('application_name') <> 'hathi citus'
         OR '0' NOT IN (current_setting('statement_timeout'), current_setting('idle_in_transaction_session_timeout'))
