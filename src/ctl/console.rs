@@ -1,4 +1,4 @@
-//! What a command says and asks: results on stdout, everything else on stderr. (CTL-004, CTL-005)
+//! What a command says and asks: results on stdout, everything else on stderr.
 
 use crate::outcome::{CtlError, Outcome};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
@@ -16,7 +16,7 @@ pub fn wants_colours() -> bool {
 }
 
 /// Writes control characters out, as `\x1b`, but for tabs and ends of lines. Text from the DCS or from a member must not
-/// command the terminal. (CTL-561)
+/// command the terminal.
 pub fn escape_controls(text: &str) -> Cow<'_, str> {
     let is_hidden = |c: char| c.is_control() && !matches!(c, '\n' | '\t');
     if !text.contains(is_hidden) {
@@ -28,7 +28,7 @@ pub fn escape_controls(text: &str) -> Cow<'_, str> {
 }
 
 /// Returns a value as one word of a shell, for a command that the operator may copy and run as root. Names and paths come
-/// from the DCS or from a file of the agent's user. (PKG-174)
+/// from the DCS or from a file of the agent's user.
 pub fn shell_word(value: impl std::fmt::Display) -> String {
     shell_words::quote(&value.to_string()).into_owned()
 }
@@ -84,7 +84,7 @@ impl Console {
         }
     }
 
-    /// Prints a warning on stderr, as `patronictl` logs one. (CTL-004)
+    /// Prints a warning on stderr, as `patronictl` logs one.
     pub fn warn(&self, text: impl AsRef<str>) {
         if self.is_silent {
             self.print_line(text);
@@ -94,7 +94,7 @@ impl Console {
     }
 
     /// Prints a line on stderr that belongs to no log: a notice of a server, or a failure after which the command
-    /// goes on. The document of `--json` has it, too. (CTL-352)
+    /// goes on. The document of `--json` has it, too.
     pub fn print_notice(&self, text: impl AsRef<str>) {
         if !self.is_silent {
             write_stderr(&format!("{}\n", text.as_ref()));
@@ -111,7 +111,7 @@ impl Console {
         }
     }
 
-    /// Asks for a text. An empty answer means the default; without one the question is repeated. (CTL-005)
+    /// Asks for a text. An empty answer means the default; without one the question is repeated.
     ///
     /// # Errors
     /// `CtlError::Aborted` at the end of stdin.
@@ -127,7 +127,7 @@ impl Console {
         }
     }
 
-    /// Asks a question that is answered by yes or no; no is the default. (CTL-005)
+    /// Asks a question that is answered by yes or no; no is the default.
     ///
     /// # Errors
     /// As for [`Console::ask`].

@@ -7,7 +7,6 @@
 //!                 └──► Console, output/*: lines, questions, tables, JSON, YAML
 //! ```
 //! This crate never starts an agent, decides about leadership, or has a client of its own for a DCS or for HTTP.
-//! Requirements: docs/spec/ctl.md.
 
 mod commands;
 mod connection;
@@ -53,7 +52,7 @@ impl CtlArguments {
     }
 
     /// Names the default file, unless the options name one. This happens once, and for the user who started the command,
-    /// so that the file that is read is the one whose owner was found. (CTL-700)
+    /// so that the file that is read is the one whose owner was found.
     pub fn find_default_file(&mut self, mut matches: &clap::ArgMatches) {
         while let Some((_, inner)) = matches.subcommand() {
             matches = inner;
@@ -75,7 +74,7 @@ impl CtlArguments {
     }
 }
 
-/// The files that a command reads, for the choice of its user. (CTL-700, CTL-701)
+/// The files that a command reads, for the choice of its user.
 #[derive(Clone, Debug, Default)]
 pub struct CtlFiles {
     /// `None`: the options and the environment alone.
@@ -88,7 +87,7 @@ pub struct CtlFiles {
     pub runs_postgres: bool,
 }
 
-/// The command line of a link called `patronictl` or `hathictl`. (CTL-391)
+/// The command line of a link called `patronictl` or `hathictl`.
 #[derive(Clone, Debug, clap::Parser)]
 #[command(name = "patronictl", version, about = "Shows and controls a PostgreSQL cluster")]
 pub struct LinkedProgram {
@@ -96,13 +95,13 @@ pub struct LinkedProgram {
     pub arguments: CtlArguments,
 }
 
-/// True if the program was started by a name that means `hathi ctl`. (CTL-391)
+/// True if the program was started by a name that means `hathi ctl`.
 pub fn is_called_by(program: &std::ffi::OsStr) -> bool {
     let name = std::path::Path::new(program).file_name().and_then(|name| name.to_str());
     matches!(name, Some("patronictl" | "hathictl"))
 }
 
-/// Runs one command. Everything that goes wrong is one line on stderr. (CTL-003, CTL-352)
+/// Runs one command. Everything that goes wrong is one line on stderr.
 ///
 /// `program` returns the definition of the command line of `hathi`, of which this crate knows only its own part.
 /// `refusal` is the reason why the command must not run, which is reported like a wrong configuration.

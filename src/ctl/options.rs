@@ -3,7 +3,7 @@
 use hathi_dcs::CitusGroup;
 use std::path::PathBuf;
 
-/// The options that stand before the command, as `patronictl` has them. (CTL-002)
+/// The options that stand before the command, as `patronictl` has them.
 #[derive(Clone, Debug, clap::Args)]
 pub struct GlobalOptions {
     /// Configuration file: patronictl.yaml, or the file of a node

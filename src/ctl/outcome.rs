@@ -1,4 +1,6 @@
-//! How a command ends, and the exit code of each end. (CTL-003, CTL-350)
+//! How a command ends, and the exit code of each end.
+//!
+//! `patronictl` exits with 0 when a member refuses, so that a script goes on. Here that is a failure.
 
 /// The end of a command that was carried out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +28,7 @@ impl Outcome {
     }
 
     /// The exit code. `PATRONICTL_LEGACY_EXIT_CODES=1` gives 0 for [`Outcome::Failed`] and
-    /// [`Outcome::Unknown`], as `patronictl` does. (CTL-350)
+    /// [`Outcome::Unknown`], as `patronictl` does.
     pub fn exit_code(self) -> u8 {
         let legacy =
             || std::env::var("PATRONICTL_LEGACY_EXIT_CODES").is_ok_and(|value| value == "1");
@@ -47,7 +49,7 @@ pub enum CtlError {
     /// `Error: <text>`, exit code 1.
     #[error("{0}")]
     Refused(String),
-    /// As `Refused`: the DCS has Citus groups, and neither `--group` nor the configuration names one. (CTL-881)
+    /// As `Refused`: the DCS has Citus groups, and neither `--group` nor the configuration names one.
     #[error("{0}")]
     NeedsGroup(String),
     /// `Error: <text>`, exit code 2: the command line is incomplete.
@@ -64,7 +66,7 @@ impl CtlError {
         Self::Refused(text.into())
     }
 
-    /// The exit code. (CTL-003)
+    /// The exit code.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Refused(_) | Self::NeedsGroup(_) | Self::Aborted => 1,

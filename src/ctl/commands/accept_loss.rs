@@ -1,4 +1,4 @@
-//! Accepts a loss that the cluster reports as a problem. (CTL-745)
+//! Accepts a loss that the cluster reports as a problem.
 
 use super::dcs::poll;
 use crate::connection::{Cluster, Context};
@@ -39,7 +39,7 @@ pub async fn run(
     }
 }
 
-/// Removes the gap that is open now, and no later one. (HA-743)
+/// Removes the gap that is open now, and no later one.
 async fn accept_archive_gap(context: &Context<'_>, cluster: &Cluster) -> Result<Outcome, CtlError> {
     let Some(gap) = ArchiveGap::open(&cluster.load_view().await?) else {
         context.console.print_line("No gap in the archive is reported; nothing was changed");

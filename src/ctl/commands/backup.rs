@@ -1,4 +1,4 @@
-//! Asks the agents for a backup or its verification, or lists the last ones. (CTL-760, CTL-761)
+//! Asks the agents for a backup or its verification, or lists the last ones.
 
 mod turn_on;
 
@@ -111,7 +111,7 @@ pub async fn run(context: &Context<'_>, arguments: &BackupArguments) -> Result<O
 }
 
 /// Prints the last restore point of a Citus formation. With the names of the backups that its groups have just `taken`, it
-/// waits for a point that those can reach. (CTL-898)
+/// waits for a point that those can reach.
 async fn show_restore_point(
     context: &Context<'_>,
     cluster: &Cluster,
@@ -180,7 +180,7 @@ pub fn describe_verification(result: &BackupResult) -> Option<String> {
     ))
 }
 
-/// Prints the record, and what the primary and the repository say now. (CTL-761, CTL-891)
+/// Prints the record, and what the primary and the repository say now.
 async fn list(
     context: &Context<'_>,
     cluster: &Cluster,
@@ -235,7 +235,7 @@ async fn list(
     Ok(Outcome::Done)
 }
 
-/// Asks the member to end its run, and waits until the claim is gone. (HA-989)
+/// Asks the member to end its run, and waits until the claim is gone.
 async fn cancel(console: &Console, cluster: &Cluster) -> Result<Outcome, CtlError> {
     let asked = Operations::update(&*cluster.dcs, cluster.deadline(), |all, _| {
         all.backups.is_cancelled = true;
@@ -406,7 +406,6 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Proves CTL-761.
     #[test]
     fn the_list_has_the_newest_backup_last() {
         let started = "2026-08-01T02:00:00.5Z";

@@ -1,4 +1,4 @@
-//! Shows many clusters, with one line for each. (CTL-894)
+//! Shows many clusters, with one line for each.
 
 use super::health::{self, Health};
 use crate::connection::{Context, node_files};
@@ -171,7 +171,7 @@ async fn read_machine(context: &Context<'_>, names: &[String]) -> Vec<Row> {
     rows
 }
 
-/// Examines a cluster in a process of its own, which becomes the owner of the file. (CTL-700)
+/// Examines a cluster in a process of its own, which becomes the owner of the file.
 async fn read_file(context: &Context<'_>, name: &str, file: &Path) -> Vec<Row> {
     let mut command = tokio::process::Command::new("/proc/self/exe");
     let limit = format!("--time-limit={}", context.limit.as_secs_f64());

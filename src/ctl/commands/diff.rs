@@ -1,4 +1,4 @@
-//! Shows how the standbys differ from the leader. (HA-977)
+//! Shows how the standbys differ from the leader.
 
 use crate::connection::Context;
 use crate::model::dynamic_settings;
@@ -69,7 +69,7 @@ pub(super) async fn fetch_profile(
     let answer = context.members.send(member, Method::GET, "profile", None).await;
     let answer = answer.map_err(|error| error.why)?;
     serde_json::from_slice(&answer.body).map_err(|_| match String::from_utf8_lossy(&answer.body) {
-        // An unknown path is a health check. (REST-031)
+        // An agent answers a path that it does not know as a health check.
         text if text.starts_with('{') => "its version of hathi does not tell".to_owned(),
         text => format!("{}: {text:.200}", answer.status),
     })
@@ -104,7 +104,6 @@ fn describe(
 mod tests {
     use super::*;
 
-    /// Proves HA-977 (rules).
     #[test]
     fn equal_rules_are_left_out() {
         for (own, expected) in

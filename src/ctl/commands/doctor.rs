@@ -1,4 +1,4 @@
-//! Finds what is wrong, or will be, with a cluster and this node. (CTL-382)
+//! Finds what is wrong, or will be, with a cluster and this node.
 
 use crate::connection::Context;
 use crate::doctor::{Severity, run_checks};
@@ -38,7 +38,6 @@ fn outcome(worst: Option<Severity>) -> Outcome {
 mod tests {
     use super::*;
 
-    /// Proves CTL-382 (the exit code).
     #[test]
     fn the_worst_finding_is_the_exit_code() {
         for (worst, code) in [

@@ -1,4 +1,4 @@
-//! Prints how to connect to a member. (CTL-063)
+//! Prints how to connect to a member.
 
 use crate::connection::{Cluster, Context};
 use crate::model::cluster_health::vanished_names;
@@ -52,7 +52,7 @@ pub async fn run(context: &Context<'_>, arguments: &DsnArguments) -> Result<Outc
     Ok(Outcome::Done)
 }
 
-/// Names the floating address if the leader has one, and otherwise all members. (CTL-895)
+/// Names the floating address if the leader has one, and otherwise all members.
 fn print_connection_string(
     context: &Context<'_>,
     cluster: &Cluster,

@@ -1,4 +1,4 @@
-//! Changes the dynamic configuration. (CTL-210 … CTL-218, CTL-360)
+//! Changes the dynamic configuration.
 //!
 //! ```text
 //!  DCS ─► arguments (changes) or editor ─► difference ─► check ─► question ─► compare-and-set ─► DCS
@@ -135,7 +135,7 @@ async fn warn_of_overrides(context: &Context<'_>, view: &ClusterView, patch: &Ma
     }
 }
 
-/// Returns the configuration in the DCS. One that is no mapping can only be replaced. (CTL-210)
+/// Returns the configuration in the DCS. One that is no mapping can only be replaced.
 fn stored_config(
     cluster: &Cluster,
     view: ClusterView,
@@ -154,7 +154,7 @@ fn stored_config(
     }
 }
 
-/// Shows the change, checks it, and asks. False: nothing has to be stored. (CTL-215 … CTL-218)
+/// Shows the change, checks it, and asks. False: nothing has to be stored.
 async fn confirm_change(
     context: &Context<'_>,
     arguments: &EditConfigArguments,
@@ -208,7 +208,7 @@ enum WriteOutcome {
     Unknown(DcsError),
 }
 
-/// Writes the configuration if it is still as it was read. (CTL-218)
+/// Writes the configuration if it is still as it was read.
 async fn write_config(
     cluster: &Cluster,
     before: &Stored<Map<String, Value>>,
@@ -237,7 +237,7 @@ fn conflict_error() -> CtlError {
 }
 
 /// Shows what another client changed meanwhile, and returns the configuration with both changes, which the operator
-/// confirms anew. (CTL-218, CTL-374)
+/// confirms anew.
 async fn merge_concurrent_change(
     context: &Context<'_>,
     arguments: &EditConfigArguments,

@@ -1,5 +1,4 @@
-//! Tells why a member is the leader, or is not, and who would lead after a loss. (CTL-376, CTL-377, CTL-380, CTL-381,
-//! CTL-783)
+//! Tells why a member is the leader, or is not, and who would lead after a loss.
 //!
 //! ```text
 //!  GET /decisions of a member of ours ─► decisions ─┐
@@ -142,13 +141,13 @@ fn named_members<'a>(
     Ok(members)
 }
 
-/// True if the member decided last before the leader changed. (CTL-377)
+/// True if the member decided last before the leader changed.
 fn is_outdated(view: &ClusterView, name: &MemberName, log: &[DecisionDocument]) -> bool {
     log.first().is_some_and(|last| !decisions::knows_leader(last, name, view.leader_name()))
 }
 
 /// True if the member had been silent at `at` for so long that its lease may have ended. Its last decision may then claim a
-/// leader lock that another member had. (CTL-381)
+/// leader lock that another member had.
 fn is_expired(view: &ClusterView, last: &DecisionDocument, at: DateTime<Utc>) -> bool {
     let timing = dynamic_settings::timing(view);
     let (ttl, loop_wait) = (u64::from(timing.ttl), u64::from(timing.loop_wait));
@@ -170,7 +169,7 @@ async fn fetch_decisions(
     log.flatten().ok_or_else(|| "it keeps no decisions, as members that run Patroni".to_owned())
 }
 
-/// Returns one line for each problem that a member reports now. (PG-620)
+/// Returns one line for each problem that a member reports now.
 async fn fetch_problems(context: &Context<'_>, member: &Member) -> Vec<String> {
     let problems = fetch_status(context, member).await.unwrap_or_default().problems.into_iter();
     problems.map(|problem| format!("problem: {}; {}", problem.what, problem.advice)).collect()
@@ -294,7 +293,7 @@ mod tests {
     use hathi_model::decision::LockState::{Mine, Other};
     use serde_json::json;
 
-    /// Proves CTL-380 (members of ours): the decision in force, its reasons, and whether the member could take over.
+    /// The decision in force, its reasons, and whether the member could take over.
     #[test]
     fn a_member_of_ours_explains_itself() {
         let record_at = |lsn: u64| {
@@ -319,7 +318,6 @@ mod tests {
         assert!(actual[2].starts_with("  it could not take over if p1 were lost: "), "{actual:?}");
     }
 
-    /// Proves CTL-803.
     #[test]
     fn without_a_leader_none_is_followed() {
         let line = "following a different leader because i am not the healthiest node: x";
@@ -329,7 +327,7 @@ mod tests {
         assert!(text.contains("not running for leader") && !text.contains("different"), "{text}");
     }
 
-    /// Proves CTL-381: the last decision of a frozen leader does not last for ever.
+    /// The last decision of a frozen leader does not last for ever.
     #[test]
     fn a_silent_member_is_no_leader_by_its_own_word() {
         let log =
@@ -341,7 +339,6 @@ mod tests {
         assert!(actual(100).notes.iter().any(|note| note.contains("decided nothing since")));
     }
 
-    /// Proves CTL-377 (a member that does not learn of the change).
     #[test]
     fn an_outdated_decision_is_marked() {
         let log = Ok(vec![entry(60, (Other, Some("p3")), "no action", &[])]);
@@ -350,7 +347,6 @@ mod tests {
         assert_eq!(actual(DateTime::from_timestamp(61, 0)), [""; 0], "it was right at that time");
     }
 
-    /// Proves CTL-380 (members that keep no decisions, or none of that time), CTL-381.
     #[test]
     fn the_dcs_tells_what_a_member_does_not() {
         let view = cluster(&[]);

@@ -1,4 +1,4 @@
-//! Discards what is scheduled. (CTL-170, CTL-171)
+//! Discards what is scheduled.
 
 use crate::connection::{Cluster, Context};
 use crate::model::groups::Groups;
@@ -42,12 +42,12 @@ pub async fn run(context: &Context<'_>, arguments: &FlushArguments) -> Result<Ou
     let (group, view) = groups.first();
     match target {
         "restart" => flush_restarts(context, &groups, names, arguments).await,
-        // Of all groups, `patronictl` takes the coordinator. (CTL-880)
+        // Of all groups, `patronictl` takes the coordinator.
         _ => flush_switchover(context, &context.connect_to_group(&cluster, *group)?, view).await,
     }
 }
 
-/// Discards scheduled restarts, those of all members at the same time. (CTL-170, CTL-354)
+/// Discards scheduled restarts, those of all members at the same time.
 async fn flush_restarts(
     context: &Context<'_>,
     groups: &Groups,
@@ -85,7 +85,7 @@ async fn flush_restarts(
     Ok(replies.finish())
 }
 
-/// Discards a scheduled switchover. (CTL-171)
+/// Discards a scheduled switchover.
 async fn flush_switchover(
     context: &Context<'_>,
     cluster: &Cluster,
@@ -128,7 +128,7 @@ async fn flush_switchover(
     clear_failover_key(context, cluster, scheduled.version).await
 }
 
-/// Empties the record in the DCS, unless it changed. (CTL-171)
+/// Empties the record in the DCS, unless it changed.
 async fn clear_failover_key(
     context: &Context<'_>,
     cluster: &Cluster,

@@ -1,4 +1,4 @@
-//! Tells whether a cluster is healthy, for monitoring. (CTL-363)
+//! Tells whether a cluster is healthy, for monitoring.
 
 use crate::connection::Context;
 use crate::model::cluster_health::{
@@ -34,7 +34,7 @@ pub(super) enum Health {
     Degraded,
     /// No member has the leader lock, or the primary of a paused cluster runs without its agent.
     NoLeader,
-    /// A member has the leader lock, and no write is possible. (CTL-788)
+    /// A member has the leader lock, and no write is possible.
     NoWrites,
     /// The DCS does not tell.
     Unknown,
@@ -72,7 +72,7 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
     Ok(health.outcome())
 }
 
-/// Prints how each group is. Returns the worst state, and the findings of all groups. (CTL-884)
+/// Prints how each group is. Returns the worst state, and the findings of all groups.
 async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>) {
     let console = context.console;
     let results = join_all(groups.views.iter().map(|(_, view)| examine(context, view))).await;
@@ -116,7 +116,7 @@ async fn report(context: &Context<'_>, groups: &Groups) -> (Health, Vec<String>)
     (worst, all_findings)
 }
 
-/// Returns all that is said of a healthy cluster. The members are left out if the line has no room for them. (CTL-781)
+/// Returns all that is said of a healthy cluster. The members are left out if the line has no room for them.
 fn healthy_line(name: &str, survival: Option<&str>, view: &ClusterView) -> String {
     let short =
         format!("{name} is healthy{}", survival.unwrap_or_default().replacen(SUBJECT, " and", 1));
@@ -144,7 +144,7 @@ pub(super) async fn examine(
     if reported.stops_writes {
         health = Health::NoWrites;
     }
-    // The records promise too much while a member is dead and its record has not expired. (CTL-789)
+    // The records promise too much while a member is dead and its record has not expired.
     let is_in_doubt = reported.stops_writes || !reported.silent.is_empty();
     if reported.names_gone_members {
         let said_better = vanished_members(view);
@@ -163,7 +163,7 @@ pub(super) async fn examine(
     )
 }
 
-/// Returns how the cluster is, and a sentence for everything that is wrong. (CTL-363, CTL-781, CTL-788)
+/// Returns how the cluster is, and a sentence for everything that is wrong.
 pub(super) fn assess_health(
     view: &ClusterView,
     survival: &SurvivalDocument,
@@ -197,13 +197,13 @@ pub(super) fn assess_health(
     (health, findings)
 }
 
-/// Returns the sentence on the failures that a cluster with a leader survives, unless it is among the findings. (CTL-781)
+/// Returns the sentence on the failures that a cluster with a leader survives, unless it is among the findings.
 pub(super) fn survival_note(health: Health, survival: &SurvivalDocument) -> Option<&str> {
     let accepts_writes = !matches!(health, Health::NoLeader | Health::NoWrites);
     (accepts_writes && !survival.is_at_risk).then_some(survival.summary.as_str())
 }
 
-/// Returns a line if the promise rests on a successor that was not compared with the leader. (CTL-781)
+/// Returns a line if the promise rests on a successor that was not compared with the leader.
 fn unknown_note(view: &ClusterView, survival: &SurvivalDocument) -> Option<String> {
     let leader = view.leader_name().filter(|_| survival.failures > 0)?;
     describe_uncompared(&uncompared_candidates(view, &forecast(view, std::slice::from_ref(leader))))
@@ -227,7 +227,6 @@ mod tests {
     use crate::model::cluster_health::tests::{cluster, complete_cluster};
     use serde_json::json;
 
-    /// Proves CTL-363.
     #[test]
     fn health_is_an_exit_code_and_a_line_per_finding() {
         let paused = ("config", Some(json!({"pause": true})));
@@ -251,7 +250,6 @@ mod tests {
         assert_eq!(summary(&cluster(&[])), "p1 leads, 2 replicas stream");
     }
 
-    /// Proves CTL-788 (records).
     #[test]
     fn a_leader_that_accepts_no_writes_is_critical() {
         let strict = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
@@ -273,7 +271,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-781.
     #[test]
     fn several_machines_must_survive_a_failure() {
         let voters = |names: &[&str]| {
@@ -314,7 +311,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-781 (unknown).
     #[test]
     fn a_successor_that_was_not_compared_is_named() {
         let mut view = complete_cluster(&[]);
@@ -326,7 +322,6 @@ mod tests {
         assert!(note(&view).unwrap().contains("whether p2 or p3 differs"));
     }
 
-    /// Proves HA-610 (`health`).
     #[test]
     fn a_primary_without_its_agent_is_no_reason_to_resume() {
         let paused = ("config", Some(json!({"pause": true})));

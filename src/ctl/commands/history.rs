@@ -1,4 +1,4 @@
-//! Shows the end of each timeline. (CTL-064)
+//! Shows the end of each timeline.
 
 use crate::connection::Context;
 use crate::outcome::{CtlError, Outcome};
@@ -29,9 +29,9 @@ pub async fn run(context: &Context<'_>, arguments: &HistoryArguments) -> Result<
     Ok(Outcome::Done)
 }
 
-/// Returns the table. Old entries end after the reason, which leaves empty text. (CTL-064)
+/// Returns the table. Old entries end after the reason, which leaves empty text.
 fn table(history: &History, format: Format) -> Table {
-    // PostgreSQL's text adds nothing to the cause, so only the formats for programs keep it. (CTL-724)
+    // PostgreSQL's text adds nothing to the cause, so only the formats for programs keep it.
     let suffix = if format == Format::Pretty { format!(" ({NO_TARGET})") } else { String::new() };
     let row = |entry: &HistoryEntry| -> Vec<Value> {
         let leader = entry.new_leader.as_ref().map_or("", |name| name.as_str());
@@ -68,7 +68,6 @@ fn document(entry: &HistoryEntry) -> Value {
 mod tests {
     use super::*;
 
-    /// Proves CTL-724.
     #[test]
     fn only_programs_get_the_words_of_postgresql_after_the_cause() {
         let history = History::parse(r#"[[1,5,"switchover (no recovery target specified)"]]"#);
@@ -77,7 +76,6 @@ mod tests {
         assert!(text(Format::Tsv).contains("switchover (no recovery target specified)"));
     }
 
-    /// Proves CTL-064.
     #[test]
     fn short_entries_are_filled_with_empty_text() {
         let history = History::parse(

@@ -1,4 +1,4 @@
-//! Shows the members of a cluster. (CTL-060, CTL-061)
+//! Shows the members of a cluster.
 
 use crate::connection::{Cluster, ClusterChanges, Context};
 use crate::console::Console;
@@ -65,7 +65,7 @@ pub struct Listing<'a> {
     pub layout: Layout,
     pub extended: bool,
     pub timestamp: bool,
-    /// Only the members of this site are shown. (CTL-593)
+    /// Only the members of this site are shown.
     pub site: Option<&'a str>,
 }
 
@@ -93,12 +93,12 @@ impl Listing<'_> {
 }
 
 /// Returns the last line of the footer. The output for programs, and that for a cluster in which only
-/// Patroni runs, remain patronictl's to the letter. (CTL-780)
+/// Patroni runs, remain patronictl's to the letter.
 fn survival_line(view: &ClusterView, layout: Layout) -> Option<String> {
     (layout.is_pretty() && has_hathi(view)).then(|| SurvivalDocument::of(view).summary)
 }
 
-/// Returns a warning if members may be dead whose records do not show it. (CTL-789)
+/// Returns a warning if members may be dead whose records do not show it.
 fn doubt_line(view: &ClusterView, silent: &[String]) -> Option<String> {
     (!silent.is_empty() && has_hathi(view)).then(|| {
         let doubt = match SurvivalDocument::of(view).failures {
@@ -113,7 +113,7 @@ fn has_hathi(view: &ClusterView) -> bool {
     view.members.iter().any(|member| member.data.agent.is_some())
 }
 
-/// Returns the time between two rounds; `None`: the result is shown once. (CTL-061)
+/// Returns the time between two rounds; `None`: the result is shown once.
 pub fn watch_interval(refresh: bool, watch: Option<f64>) -> Option<Duration> {
     let seconds = watch.filter(|seconds| *seconds > 0.0).or(refresh.then_some(DEFAULT_INTERVAL))?;
     Some(Duration::from_secs_f64(seconds.clamp(MIN_INTERVAL, 1e9)))
@@ -180,7 +180,7 @@ async fn load_views(clusters: &[Cluster]) -> Result<Vec<Groups>, CtlError> {
 }
 
 /// Shows the clusters again after each change, and at least once a round. After the first round an unreachable DCS
-/// does not end it: the operator may be waiting for its return. (CTL-061, CTL-355)
+/// does not end it: the operator may be waiting for its return.
 async fn watch(
     console: &Console,
     clusters: &[Cluster],
@@ -217,7 +217,7 @@ async fn watch(
     }
 }
 
-/// Where a watch shows its rounds: in place on a terminal, else one after the other. (CTL-061)
+/// Where a watch shows its rounds: in place on a terminal, else one after the other.
 struct Screen<'a> {
     console: &'a Console,
     is_terminal: bool,
@@ -259,7 +259,6 @@ mod tests {
     use super::*;
     use crate::model::cluster_health::tests::complete_cluster;
 
-    /// Proves CTL-780, CTL-789, REST-811.
     #[test]
     fn the_footer_tells_the_failures_that_are_survived() {
         let mut view = complete_cluster(&[]);
@@ -276,7 +275,6 @@ mod tests {
         assert!(doubt_line(&view, &["p2".to_owned()]).unwrap().starts_with("The table may be"));
     }
 
-    /// Proves CTL-061 (the time between two rounds, and the terminal).
     #[test]
     fn rounds_and_their_place() {
         let seconds =

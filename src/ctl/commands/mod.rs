@@ -141,7 +141,7 @@ impl CtlCommand {
         Some(files)
     }
 
-    /// Returns the refusal of a command that would have to act on all Citus groups at once. (CTL-886)
+    /// Returns the refusal of a command that would have to act on all Citus groups at once.
     fn refusal_with_citus(&self) -> Option<CtlError> {
         let (command, instead) = match self {
             Self::Upgrade(_) => ("upgrade", "follow docs/citus-by-hand.md"),

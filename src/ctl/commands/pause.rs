@@ -1,4 +1,4 @@
-//! Pauses and resumes the management of a cluster. (CTL-200 … CTL-203, CTL-358)
+//! Pauses and resumes the management of a cluster.
 
 use crate::connection::{Cluster, Context, MemberError};
 use crate::model::cluster_health::vanished_names;
@@ -34,7 +34,7 @@ pub struct ResumeArguments {
     pub force: bool,
 }
 
-/// Pauses the cluster, or resumes it. `force`: without the checks before the end of a pause. (CTL-200)
+/// Pauses the cluster, or resumes it. `force`: without the checks before the end of a pause.
 pub async fn run(
     context: &Context<'_>,
     arguments: &PauseArguments,
@@ -62,7 +62,7 @@ pub async fn run(
     let document = json!({ "pause": if pause { Value::Bool(true) } else { Value::Null } });
     let mut may_have_acted = false;
     for member in selection::leader_first(&view) {
-        // A frozen member would carry the change out when it wakes, perhaps after the opposite one. (CTL-407)
+        // A frozen member would carry the change out when it wakes, perhaps after the opposite one.
         let answer = match context.members.send(member, Method::GET, "config", None).await {
             Ok(_) => context.members.send(member, Method::PATCH, "config", Some(&document)).await,
             Err(error) => Err(MemberError { may_have_acted: false, ..error }),
@@ -96,7 +96,7 @@ pub async fn run(
     Err(CtlError::refused("Can not find accessible cluster member"))
 }
 
-/// Checks that the end of the pause neither makes a second primary nor discards the commits of one. (HA-610)
+/// Checks that the end of the pause neither makes a second primary nor discards the commits of one.
 async fn check_resume(context: &Context<'_>, view: &ClusterView) -> Result<(), CtlError> {
     dangers::check_no_unmanaged_primary(context, view, "; --force ends it all the same").await?;
     let Some(leader) = view.leader_name() else {
@@ -121,7 +121,7 @@ fn action_name(pause: bool) -> &'static str {
     if pause { "pause" } else { "resume" }
 }
 
-/// Reports success, with `--wait` only after every member has confirmed. (CTL-201, CTL-202, CTL-358)
+/// Reports success, with `--wait` only after every member has confirmed.
 async fn report_success(
     context: &Context<'_>,
     cluster: &Cluster,
@@ -156,7 +156,7 @@ async fn report_success(
     Ok(Outcome::Done)
 }
 
-/// Waits until every member that has a record says so itself, and returns those that did not in time. (CTL-358)
+/// Waits until every member that has a record says so itself, and returns those that did not in time.
 async fn wait_for_members(
     context: &Context<'_>,
     cluster: &Cluster,

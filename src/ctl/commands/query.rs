@@ -1,4 +1,4 @@
-//! Runs SQL on a member. (CTL-070 … CTL-077, CTL-357)
+//! Runs SQL on a member.
 //!
 //! ```text
 //!  DCS ─► members with the role ─► StatementSession ─► results ─► json_values ─► Table
@@ -21,7 +21,7 @@ use hathi_process::owner;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Time limit of a login, in milliseconds. (CTL-071)
+/// Time limit of a login, in milliseconds.
 const CONNECT_MS: u64 = 5_000;
 
 /// `query`
@@ -103,7 +103,7 @@ pub async fn run(context: &Context<'_>, arguments: &QueryArguments) -> Result<Ou
     }
 }
 
-/// Returns the SQL of `--command` or `--file`. (CTL-070)
+/// Returns the SQL of `--command` or `--file`.
 async fn read_sql(arguments: &QueryArguments) -> Result<String, CtlError> {
     let file = match (&arguments.command, &arguments.file) {
         (Some(_), Some(_)) => {
@@ -154,7 +154,7 @@ struct Query<'a> {
 }
 
 impl Query<'_> {
-    /// Reads the cluster, runs the SQL on the member that has the role now, and shows the results. (CTL-077)
+    /// Reads the cluster, runs the SQL on the member that has the role now, and shows the results.
     async fn run_once(&self) -> Result<Outcome, CtlError> {
         let groups = self.cluster.load_groups().await?;
         let (role, name) = (self.arguments.role, self.arguments.member.as_deref());
@@ -269,7 +269,7 @@ impl Query<'_> {
         Err(failure)
     }
 
-    /// Connects. `None`: the server is not in recovery, or is, against what its role says. (CTL-072)
+    /// Connects. `None`: the server is not in recovery, or is, against what its role says.
     async fn connect(&self, target: &ClientTarget) -> Result<Option<StatementSession>, SqlError> {
         let by = Deadline::in_ms(CONNECT_MS);
         let mut session = StatementSession::open(target, by).await?;
@@ -305,7 +305,7 @@ impl Query<'_> {
         console.set_json_field("results", answer.results.iter().map(document).collect::<Vec<_>>());
     }
 
-    /// Returns a result as a table; `None` for a command tag that is shown as it is. (CTL-357)
+    /// Returns a result as a table; `None` for a command tag that is shown as it is.
     fn table(&self, result: &StatementResult) -> Option<Table> {
         let is_text = matches!(self.arguments.format, Format::Pretty | Format::Tsv);
         let delimiter = Some(self.arguments.delimiter.clone());
@@ -337,7 +337,6 @@ impl Query<'_> {
     }
 
     /// Prints the time and an error in place of a result, as `patronictl` does. JSON and YAML have no place for it.
-    /// (CTL-075)
     fn print_error(&self, text: &str) {
         let console = self.context.console;
         let time = chrono::Local::now().format("%Y-%m-%d %H:%M:%S").to_string();
@@ -384,7 +383,6 @@ fn document(result: &StatementResult) -> Value {
 
 #[cfg(test)]
 mod tests {
-    /// Proves CTL-356 (the values of a query).
     #[test]
     fn different_values_stay_different() {
         assert_eq!(super::escape("a\tb\r\n\\n, ä;", "\t"), r"a\tb\r\n\\n, ä;");

@@ -1,4 +1,4 @@
-//! Makes members copy the leader's data anew. (CTL-160 … CTL-162, CTL-359)
+//! Makes members copy the leader's data anew.
 
 use crate::connection::Context;
 use crate::operations::new_copy::{self, NewCopy};
@@ -37,7 +37,7 @@ pub struct ReinitArguments {
     force: bool,
 }
 
-/// Runs the command. (CTL-160)
+/// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &ReinitArguments) -> Result<Outcome, CtlError> {
     let console = context.console;
     let cluster = context.connect(&arguments.cluster_name).await?;
@@ -89,7 +89,7 @@ pub async fn run(context: &Context<'_>, arguments: &ReinitArguments) -> Result<O
 }
 
 /// Sends the request, and again with `force` if the operator wants to cancel what is in its way, or accepts the loss
-/// that the member has named. Returns whether the member took it. (CTL-161, HA-611)
+/// that the member has named. Returns whether the member took it.
 async fn reinitialize(
     context: &Context<'_>,
     member: &Member,

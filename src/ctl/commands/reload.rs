@@ -1,4 +1,4 @@
-//! Reloads the configuration of members. (CTL-140, CTL-141)
+//! Reloads the configuration of members.
 
 use crate::connection::Context;
 use crate::model::dynamic_settings;
@@ -18,7 +18,7 @@ pub struct ReloadArguments {
     force: bool,
 }
 
-/// Runs the command. The members are asked at the same time. (CTL-354)
+/// Runs the command. The members are asked at the same time.
 pub async fn run(context: &Context<'_>, arguments: &ReloadArguments) -> Result<Outcome, CtlError> {
     let cluster = context.connect(&arguments.members.cluster_name).await?;
     let groups = cluster.load_groups().await?;

@@ -1,4 +1,4 @@
-//! Removes a cluster from the DCS. (CTL-220, CTL-364)
+//! Removes a cluster from the DCS.
 
 use crate::connection::Context;
 use crate::console::Console;
@@ -8,7 +8,7 @@ use crate::output::Format;
 use crate::output::cluster_table;
 use hathi_dcs::{DcsError, History, MemberName};
 
-/// What the operator has to type. (CTL-220)
+/// What the operator has to type.
 const CONFIRMATION_PHRASE: &str = "Yes I am aware";
 
 /// `remove`
@@ -62,7 +62,7 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
     }
     let remove = async {
         cluster.dcs.delete_cluster(cluster.deadline()).await?;
-        // The empty history tells the members that no records were lost, so they may create a new cluster. (HA-457)
+        // The empty history tells the members that no records were lost, so they may create a new cluster.
         let no_rows = History { entries: Vec::new().into(), readable: true };
         cluster.dcs.write_history(&no_rows, cluster.deadline()).await
     };
@@ -85,7 +85,7 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
     }
 }
 
-/// Asks for the names of the cluster and of its leader, and for a sentence. (CTL-220)
+/// Asks for the names of the cluster and of its leader, and for a sentence.
 async fn confirm_removal(
     console: &Console,
     name: &str,

@@ -1,4 +1,4 @@
-//! Restarts PostgreSQL on members. (CTL-150 … CTL-156)
+//! Restarts PostgreSQL on members.
 
 mod blocker;
 mod progress;
@@ -64,7 +64,7 @@ impl RestartArguments {
     }
 }
 
-/// Runs the command. (CTL-150)
+/// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<Outcome, CtlError> {
     if arguments.rolling {
         return rolling::run(context, arguments).await;
@@ -140,7 +140,7 @@ fn keep_random_member(members: &mut Vec<&Member>) {
     members.truncate(1);
 }
 
-/// Asks whether to restart, now or later. (CTL-083, CTL-152)
+/// Asks whether to restart, now or later.
 async fn confirm_restart(
     console: &Console,
     members: &[&Member],
@@ -176,7 +176,7 @@ async fn ask_version(console: &Console, arguments: &RestartArguments) -> Result<
     Ok(text)
 }
 
-/// Returns the body of the request. (CTL-153)
+/// Returns the body of the request.
 fn request_body(
     arguments: &RestartArguments,
     at: Option<&DateTime<FixedOffset>>,
@@ -198,7 +198,7 @@ fn request_body(
     Value::Object(body)
 }
 
-/// Deletes the schedule that a new one replaces, silently if that succeeds. (CTL-154)
+/// Deletes the schedule that a new one replaces, silently if that succeeds.
 async fn discard_schedule(context: &Context<'_>, member: &Member, replies: &mut Replies<'_>) {
     match context.members.send(member, Method::DELETE, "restart", None).await {
         // The schedule may have ended by itself.
@@ -208,7 +208,7 @@ async fn discard_schedule(context: &Context<'_>, member: &Member, replies: &mut 
     }
 }
 
-/// Restarts one member, or schedules it. (CTL-151)
+/// Restarts one member, or schedules it.
 pub(super) async fn restart_member(
     context: &Context<'_>,
     member: &Member,
@@ -253,7 +253,6 @@ mod tests {
         arguments: RestartArguments,
     }
 
-    /// Proves CTL-153.
     #[test]
     fn the_body_has_what_was_given() {
         let at = DateTime::parse_from_rfc3339("2027-01-01T10:00:00+03:00").ok();
@@ -278,7 +277,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-150 (`--any`).
     #[test]
     fn any_keeps_one_of_all() {
         let member =

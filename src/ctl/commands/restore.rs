@@ -1,4 +1,4 @@
-//! Restores the whole cluster to a point in time. (CTL-580 … CTL-584)
+//! Restores the whole cluster to a point in time.
 
 mod formation;
 
@@ -144,7 +144,7 @@ fn describe(target: &RestoreTarget) -> String {
     [point].into_iter().chain(timeline).chain(backup).collect()
 }
 
-/// Refuses a cluster in which the members would not do their parts. (CTL-581)
+/// Refuses a cluster in which the members would not do their parts.
 fn check_cluster(view: &ClusterView) -> Result<(), String> {
     let why = if view.config.is_none() || view.system_id().is_none() {
         "the DCS has no such cluster: check its name; `hathi init --from-backup` makes a new cluster from a backup"
@@ -197,7 +197,7 @@ fn new_restore(
     })
 }
 
-/// Checks that every member that has a record is ready for the restore. (CTL-581)
+/// Checks that every member that has a record is ready for the restore.
 fn check_ready(restore: &Restore, view: &ClusterView) -> Result<(), String> {
     check_cluster(view)?;
     for name in view.members.iter().map(|member| &member.name).chain([&restore.member]) {
@@ -214,7 +214,7 @@ fn check_ready(restore: &Restore, view: &ClusterView) -> Result<(), String> {
     major.map_or(Ok(()), |major| restore.check_programs(major))
 }
 
-/// The request for a new restore. (CTL-580)
+/// The request for a new restore.
 struct RestoreRequest<'a> {
     arguments: &'a RestoreArguments,
     target: RestoreTarget,
@@ -222,7 +222,7 @@ struct RestoreRequest<'a> {
 }
 
 impl RestoreRequest<'_> {
-    /// Refuses a target that the archive cannot give, before anything stops. (CTL-890)
+    /// Refuses a target that the archive cannot give, before anything stops.
     async fn check_archive(
         &self,
         context: &Context<'_>,
@@ -310,7 +310,7 @@ impl OperationRequest for RestoreRequest<'_> {
 }
 
 /// Returns the places of each member's old data, as words of a shell. The members report them, and root may delete them, so
-/// only the absolute path of a directory that a restore has set aside counts. (PKG-174)
+/// only the absolute path of a directory that a restore has set aside counts.
 fn old_data(restore: &Restore) -> impl Iterator<Item = (&MemberName, String)> {
     restore.checks.iter().filter_map(|(name, check)| match check {
         RestoreCheck::Ready { old_data, .. } => {
@@ -356,7 +356,7 @@ fn print_plan(driver: &Driver<'_>, restore: &Restore) {
     }
 }
 
-/// Removes a restore that has not replaced the data. (CTL-584)
+/// Removes a restore that has not replaced the data.
 async fn cancel(driver: &Driver<'_>, view: &ClusterView) -> Result<Outcome, CtlError> {
     let Some(restore) = Restore::pending(view) else {
         return Err(CtlError::refused(match Restore::last(view) {
@@ -405,7 +405,7 @@ fn progress(restore: &Restore, view: &ClusterView) -> Option<String> {
     })
 }
 
-/// Returns the line that says where a recovery without `--time` has ended. (PG-925)
+/// Returns the line that says where a recovery without `--time` has ended.
 fn describe_end(restore: &Restore) -> Option<String> {
     let end = restore.positions.recovered.filter(|_| restore.target.time.is_none())?;
     Some(match restore.positions.written.filter(|written| end < *written) {
@@ -417,7 +417,7 @@ fn describe_end(restore: &Restore) -> Option<String> {
     })
 }
 
-/// Prints the progress until the cluster is as safe as before. (CTL-582)
+/// Prints the progress until the cluster is as safe as before.
 async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
     let (restore, view) = driver.wait(id, progress).await?;
     if restore.step == OperationStep::Failed {
@@ -462,7 +462,6 @@ mod tests {
     use hathi_dcs::{Version, ViewBuilder};
     use serde_json::{Value, json};
 
-    /// Proves PKG-174 (the advice after a restore).
     #[test]
     fn only_old_data_are_named_for_deletion() {
         assert!(is_set_aside("/srv/my data.before-20261228T084749431"));
@@ -492,7 +491,7 @@ mod tests {
         }
     }
 
-    /// Proves CTL-581. A member that runs Patroni is one that does not answer.
+    /// A member that runs Patroni is one that does not answer.
     #[test]
     fn every_member_must_be_ready() {
         let ready = json!({"ready": {"old_data": []}});

@@ -1,4 +1,4 @@
-//! `rotate-secret` and `change-passwords`: lead all nodes through the steps of a rotation. (PKG-143 … PKG-148)
+//! `rotate-secret` and `change-passwords`: lead all nodes through the steps of a rotation.
 //!
 //! The command keeps no state. This node is the first to learn the new secrets and the last to finish, so its file has
 //! an interrupted rotation for as long as any other file does, and each step can be taken again.
@@ -239,7 +239,7 @@ impl RotationRun<'_> {
         }
     }
 
-    /// A witness has no secret and no REST API, so it gets the store's password through the store's port. (PKG-147)
+    /// A witness has no secret and no REST API, so it gets the store's password through the store's port.
     async fn tell_witnesses(
         &self,
         witnesses: &[&StoreServer],

@@ -1,4 +1,4 @@
-//! Prints the dynamic configuration. (CTL-065)
+//! Prints the dynamic configuration.
 
 use crate::connection::Context;
 use crate::outcome::{CtlError, Outcome};

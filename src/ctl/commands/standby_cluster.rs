@@ -1,4 +1,4 @@
-//! Makes a cluster follow another one, and ends that. (CTL-230 … CTL-233, CTL-361)
+//! Makes a cluster follow another one, and ends that.
 
 use crate::connection::{Cluster, Context, FORCED_CONFIG};
 use crate::console::Console;
@@ -16,7 +16,7 @@ use http::{Method, StatusCode};
 use serde_json::{Map, Value};
 use std::time::{Duration, Instant};
 
-/// Time that a new standby leader has to stream from its source. (HA-614)
+/// Time that a new standby leader has to stream from its source.
 const STREAM_LIMIT: Duration = Duration::from_secs(30);
 
 /// `demote-cluster`
@@ -77,7 +77,7 @@ struct RoleChange<'a> {
     is_checked: bool,
 }
 
-/// Makes the cluster a standby of another one. (CTL-230)
+/// Makes the cluster a standby of another one.
 pub async fn demote(
     context: &Context<'_>,
     arguments: &DemoteClusterArguments,
@@ -108,7 +108,7 @@ pub async fn demote(
     change_role(context, &change).await
 }
 
-/// Makes the cluster independent. (CTL-231)
+/// Makes the cluster independent.
 pub async fn promote(
     context: &Context<'_>,
     arguments: &PromoteClusterArguments,
@@ -127,7 +127,7 @@ pub async fn promote(
     change_role(context, &change).await
 }
 
-/// Stores the change, and waits until the leader has its new role. (CTL-232)
+/// Stores the change, and waits until the leader has its new role.
 async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<Outcome, CtlError> {
     let (console, verb, noun) = (context.console, change.verb, change.noun);
     context.require_named_group()?;
@@ -172,7 +172,7 @@ async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<O
     Ok(outcome)
 }
 
-/// Tells each second how far the cluster is, until it is done or the time is up. (CTL-233, CTL-361)
+/// Tells each second how far the cluster is, until it is done or the time is up.
 async fn wait_for_role(
     console: &Console,
     cluster: &Cluster,
@@ -265,7 +265,7 @@ mod tests {
     use hathi_dcs::{Version, ViewBuilder};
     use serde_json::json;
 
-    /// Proves CTL-233 (the lines, and when it is done), as patronictl 4.1.5 told it of the same records.
+    /// The lines are those that patronictl 4.1.5 prints of the same records.
     #[test]
     fn progress_is_told_and_judged() {
         for (leader, a, b, is_demotion, is_done, describe) in [

@@ -1,4 +1,4 @@
-//! Changes the leader: switchover and failover. (CTL-180 … CTL-193)
+//! Changes the leader: switchover and failover.
 
 use crate::connection::{Cluster, Context, GROUP_IS_REQUIRED};
 use crate::console::Console;
@@ -72,7 +72,7 @@ pub async fn failover(
     change_leader(context, &options, false).await
 }
 
-/// Asks what the arguments leave open, shows the plan, and sends the request. (CTL-181)
+/// Asks what the arguments leave open, shows the plan, and sends the request.
 async fn change_leader(
     context: &Context<'_>,
     options: &SwitchoverArguments,
@@ -112,7 +112,7 @@ async fn change_leader(
     send_and_report(context, &cluster, &view, &request).await
 }
 
-/// Returns the Citus group whose leader changes. It has no default. (CTL-181)
+/// Returns the Citus group whose leader changes. It has no default.
 async fn ask_group(console: &Console, force: bool) -> Result<CitusGroup, CtlError> {
     if force {
         return Err(CtlError::refused(GROUP_IS_REQUIRED));
@@ -126,7 +126,7 @@ async fn ask_group(console: &Console, force: bool) -> Result<CitusGroup, CtlErro
     }
 }
 
-/// Returns the leader that hands over, which an operator has to name or to accept. (CTL-182)
+/// Returns the leader that hands over, which an operator has to name or to accept.
 async fn ask_leader(
     console: &Console,
     cluster: &str,
@@ -147,7 +147,7 @@ async fn ask_leader(
     Ok(leader.clone())
 }
 
-/// Returns the next leader, if one is named. (CTL-183, CTL-184)
+/// Returns the next leader, if one is named.
 async fn ask_candidate(
     console: &Console,
     cluster: &str,
@@ -196,7 +196,7 @@ async fn ask_candidate(
             "Member {name} does not exist in {place} or is tagged as nofailover"
         )));
     }
-    // The agents refuse a member that cannot lead at all. (HA-972)
+    // The agents refuse a member that cannot lead at all.
     let fitness = view.member(&name).map(|member| member.data.fitness()).unwrap_or_default();
     let binding = if is_switchover { fitness } else { fitness.overruled() };
     if let (Ok(()), Err(why)) = (binding.to_lead(), fitness.to_take_over()) {
@@ -214,7 +214,7 @@ async fn ask_candidate(
     Ok(Some(name))
 }
 
-/// Returns the time of a scheduled switchover; `None`: at once. (CTL-186)
+/// Returns the time of a scheduled switchover; `None`: at once.
 async fn ask_schedule(
     console: &Console,
     view: &ClusterView,
@@ -231,7 +231,7 @@ async fn ask_schedule(
     Ok(at)
 }
 
-/// Asks whether a member may lead that perhaps lacks commits. (CTL-185)
+/// Asks whether a member may lead that perhaps lacks commits.
 async fn confirm_asynchronous(
     console: &Console,
     view: &ClusterView,
@@ -248,7 +248,7 @@ async fn confirm_asynchronous(
     console.require_consent(force, &question, "Aborting failover").await
 }
 
-/// Asks the last question. (CTL-187)
+/// Asks the last question.
 async fn confirm_leader_change(
     console: &Console,
     cluster: &str,
@@ -277,7 +277,7 @@ async fn confirm_leader_change(
     console.require_consent(force, &question, &aborted).await
 }
 
-/// Sends the request, and returns how it ended. Ctrl-C meanwhile says that the cluster goes on. (CTL-361)
+/// Sends the request, and returns how it ended. Ctrl-C meanwhile says that the cluster goes on.
 pub(super) async fn send_request(
     context: &Context<'_>,
     cluster: &Cluster,
@@ -293,7 +293,7 @@ pub(super) async fn send_request(
     reply
 }
 
-/// Tells on stderr how long no member accepted writes, and how long each step took. (CTL-389)
+/// Tells on stderr how long no member accepted writes, and how long each step took.
 fn print_handover_times(console: &Console, times: HandoverTimes) {
     let steps: Vec<String> = times
         .steps()
@@ -307,7 +307,7 @@ fn print_handover_times(console: &Console, times: HandoverTimes) {
     console.set_json_field("without_writes_ms", without_writes_ms);
 }
 
-/// Sends the request, and tells how it ended. (CTL-189 … CTL-193)
+/// Sends the request, and tells how it ended.
 pub(super) async fn send_and_report(
     context: &Context<'_>,
     cluster: &Cluster,
@@ -321,7 +321,7 @@ pub(super) async fn send_and_report(
     console.set_json_field("reasons", reply.reasons.clone());
     if matches!(reply.status, 200 | 202) {
         console.print_line(format!("{} {}", schedule::message_timestamp(), reply.text));
-        // A switchover that succeeded may have cost consumers their slots. (PG-572)
+        // A switchover that succeeded may have cost consumers their slots.
         replies::print_reasons(console, &reply.reasons);
         if let Some(times) = reply.times {
             print_handover_times(console, times);

@@ -1,4 +1,4 @@
-//! Shows a cluster live in the terminal, and takes the requests that operators need most. (CTL-379)
+//! Shows a cluster live in the terminal, and takes the requests that operators need most.
 //!
 //! ```text
 //!  DCS watch ─► ClusterView ─► TopState ─► picture ─► terminal

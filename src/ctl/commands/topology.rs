@@ -1,4 +1,4 @@
-//! Shows which member streams from which. (CTL-062)
+//! Shows which member streams from which.
 
 use super::list::{self, Listing};
 use crate::connection::Context;

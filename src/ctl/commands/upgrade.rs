@@ -1,4 +1,4 @@
-//! Upgrades the cluster to another major version of PostgreSQL. (CTL-610 … CTL-614)
+//! Upgrades the cluster to another major version of PostgreSQL.
 
 use crate::connection::Context;
 use crate::console::shell_word;
@@ -97,7 +97,7 @@ pub async fn run(context: &Context<'_>, arguments: &UpgradeArguments) -> Result<
         arguments.to.is_none_or(|to| to == upgrade.request.to) && !arguments.check
     };
     let running = pending.clone().filter(|it| it.step == OperationStep::Running);
-    // A restore may have returned the cluster to another version. (CTL-741)
+    // A restore may have returned the cluster to another version.
     let last = last.filter(|it| Operations::of(&view).major() == Some(it.major()));
     let made = running
         .or(last.filter(|it| !it.is_rolled_back || arguments.to.is_none()))
@@ -123,7 +123,7 @@ pub async fn run(context: &Context<'_>, arguments: &UpgradeArguments) -> Result<
     }
 }
 
-/// Returns the leader of a cluster that can be upgraded as far as the DCS shows. (CTL-611)
+/// Returns the leader of a cluster that can be upgraded as far as the DCS shows.
 fn check_cluster(view: &ClusterView, held_back: Option<&MemberName>) -> Result<MemberName, String> {
     let leader = working_leader(view)?;
     let refusals = [
@@ -168,7 +168,7 @@ fn check_cluster(view: &ClusterView, held_back: Option<&MemberName>) -> Result<M
     Ok(leader.name.clone())
 }
 
-/// Returns what the members' checks have found, and what only all of them together show. (CTL-611)
+/// Returns what the members' checks have found, and what only all of them together show.
 fn obstacles(upgrade: &Upgrade, view: &ClusterView) -> Vec<String> {
     let of_leader = upgrade.checks.get(&upgrade.leader);
     let mut obstacles = Vec::new();
@@ -191,7 +191,7 @@ fn obstacles(upgrade: &Upgrade, view: &ClusterView) -> Vec<String> {
     obstacles
 }
 
-/// Refuses a rollback after which no member could lead. (CTL-614)
+/// Refuses a rollback after which no member could lead.
 fn check_rollback(
     upgrade: &Upgrade,
     view: &ClusterView,
@@ -215,7 +215,7 @@ fn first_problem(view: &ClusterView) -> Option<String> {
     working_leader(view).err().or_else(|| streaming_problems(view).into_iter().next())
 }
 
-/// The request for a new upgrade. (CTL-610)
+/// The request for a new upgrade.
 struct NewUpgrade {
     request: UpgradeRequest,
     only_checks: bool,
@@ -306,7 +306,7 @@ fn print_plan(driver: &Driver<'_>, upgrade: &Upgrade) {
     }
 }
 
-/// Prints the progress until the cluster is upgraded, or serves with the old version again. (CTL-612)
+/// Prints the progress until the cluster is upgraded, or serves with the old version again.
 async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
     let (upgrade, _) = driver
         .wait(id, |upgrade: &Upgrade, view| match upgrade.step {
@@ -342,7 +342,7 @@ async fn watch(driver: &Driver<'_>, id: &str) -> Result<Outcome, CtlError> {
     Ok(outcome)
 }
 
-/// The bundle is removed with the old data, so the member that was held back joins first. (CTL-613)
+/// The bundle is removed with the old data, so the member that was held back joins first.
 async fn finish(driver: &Driver<'_>, last: &Upgrade) -> Result<Outcome, CtlError> {
     if last.step < OperationStep::Done {
         return Err(CtlError::refused(
@@ -391,7 +391,7 @@ async fn finish(driver: &Driver<'_>, last: &Upgrade) -> Result<Outcome, CtlError
     Ok(Outcome::Done)
 }
 
-/// (CTL-614)
+/// Makes the member that was held back the leader. All writes since the upgrade are lost, and the others are copied.
 async fn roll_back(driver: &Driver<'_>, last: &Upgrade) -> Result<Outcome, CtlError> {
     if last.is_rolled_back {
         return watch(driver, &last.id).await;
@@ -451,7 +451,6 @@ mod tests {
         builder.build()
     }
 
-    /// Proves CTL-611 (what the DCS shows).
     #[test]
     fn clusters_that_are_refused() {
         let behind = r#"{"state":"running","role":"replica","replication_state":"streaming","replay_lsn":1}"#;
@@ -472,7 +471,7 @@ mod tests {
         assert_eq!(check_cluster(&quorum, Some(&"b".into())), Ok("a".into()));
     }
 
-    /// Proves CTL-614 (the refusals): a member that has lost its disk was copied with the new version.
+    /// A member that has lost its disk was copied with the new version.
     #[test]
     fn a_rollback_needs_the_old_data() {
         let request = UpgradeRequest { held_back: Some("c".into()), ..UpgradeRequest::default() };
@@ -490,7 +489,6 @@ mod tests {
         assert!(check(tagged).unwrap_err().contains("forbid it to lead"));
     }
 
-    /// Proves CTL-730 and CTL-731.
     #[test]
     fn warnings_are_named_once_and_only_a_primary_serves() {
         let mut upgrade =
@@ -505,7 +503,6 @@ mod tests {
         assert!(upgrade.describe_progress(&failed).contains("no primary runs"));
     }
 
-    /// Proves CTL-611 (the members together).
     #[test]
     fn all_members_must_answer_and_have_the_same_checksums() {
         let mut upgrade =

@@ -1,4 +1,4 @@
-//! Prints the version of this program and of members. (CTL-066)
+//! Prints the version of this program and of members.
 
 use crate::connection::{Context, MemberClient};
 use crate::doctor::format_version;
@@ -19,7 +19,7 @@ pub struct VersionArguments {
     member_names: Vec<String>,
 }
 
-/// Runs the command. All members are asked at the same time. (CTL-354)
+/// Runs the command. All members are asked at the same time.
 pub async fn run(context: &Context<'_>, arguments: &VersionArguments) -> Result<Outcome, CtlError> {
     let console = context.console;
     // Scripts read the version of the commands and texts, which are those of this patronictl.
@@ -57,7 +57,7 @@ pub async fn run(context: &Context<'_>, arguments: &VersionArguments) -> Result<
             }
         };
         let is_shared = groups.with_member(member.name.as_str()).len() > 1;
-        let prefix = group.filter(|_| is_shared).map(|group| format!("{group}/")); // CTL-883
+        let prefix = group.filter(|_| is_shared).map(|group| format!("{group}/"));
         documents.insert(prefix.unwrap_or_default() + member.name.as_str(), document);
     }
     console.set_json_field("members", documents);
@@ -76,7 +76,7 @@ impl MemberVersions {
         Some(Self { patroni: status.patroni?.version?, postgresql: status.server_version })
     }
 
-    /// Returns `Patroni 4.1.5 PostgreSQL 16.4`. (CTL-066)
+    /// Returns `Patroni 4.1.5 PostgreSQL 16.4`.
     fn text(&self) -> String {
         let postgresql = self.postgresql.map(|version| format!(" {}", format_version(version)));
         format!("Patroni {}{}", self.patroni, postgresql.unwrap_or_default())
@@ -95,7 +95,6 @@ async fn fetch_versions(client: &MemberClient, member: &Member) -> Result<Member
 mod tests {
     use super::*;
 
-    /// Proves CTL-066.
     #[test]
     fn versions_are_shown_as_patronictl_does() {
         for (server_version, expected) in [

@@ -42,7 +42,7 @@ pub struct WaitArguments {
     timeout: f64,
 }
 
-/// Runs the command: 0 as soon as the condition holds, 1 when the time is over. (CTL-375)
+/// Runs the command: 0 as soon as the condition holds, 1 when the time is over.
 pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Outcome, CtlError> {
     let console = context.console;
     let name = context.cluster_name(arguments.cluster_name.as_deref())?;
@@ -95,7 +95,7 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
 }
 
 /// Returns the name in the file of the command, if that is the file of a node of this cluster. Right after `hathi init`,
-/// nothing else knows of the node. (CTL-721)
+/// nothing else knows of the node.
 fn name_of_this_node(context: &Context<'_>, cluster: &Cluster) -> Option<MemberName> {
     let local = context.config_file.as_ref().and_then(|_| context.load_local_of(cluster))?;
     Some(local.name.clone())
@@ -142,7 +142,6 @@ mod tests {
     use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
-    /// Proves CTL-721.
     #[test]
     fn a_node_that_joins_does_not_stream_yet() {
         let store = |is_witness: bool| {
@@ -170,7 +169,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-802.
     #[test]
     fn a_removed_member_is_no_leader() {
         let view = cluster(&[("store", Some(json!({"removed": ["p1"]})))]);
@@ -178,7 +176,7 @@ mod tests {
         assert_eq!(missing, ["p1 is removed, and its leader lock has not expired yet"]);
     }
 
-    /// Proves CTL-375: each condition, met and not met.
+    /// Each condition, met and not met.
     #[test]
     fn conditions_hold_or_name_what_is_missing() {
         let pending = json!({"state": "running", "role": "primary", "pending_restart": true});

@@ -1,4 +1,4 @@
-//! The value of `--api-url`: `[scheme://][user:password@]host:port`. (CTL-406)
+//! The value of `--api-url`: `[scheme://][user:password@]host:port`.
 
 use crate::outcome::CtlError;
 use hathi_config::{BasicAuth, Secret};
@@ -30,7 +30,6 @@ pub fn parse(text: &str) -> Result<(String, Option<BasicAuth>), CtlError> {
 mod tests {
     use super::*;
 
-    /// Proves CTL-406 (the login).
     #[test]
     fn the_login_leaves_the_url() {
         for (text, url, password) in [

@@ -1,4 +1,4 @@
-//! Waits for the next change of a cluster, through the watch of its DCS. (CTL-355)
+//! Waits for the next change of a cluster, through the watch of its DCS.
 
 use super::Cluster;
 use futures::stream::{BoxStream, select_all};
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
     use futures::stream;
 
-    /// Proves CTL-355: a change ends a wait, those that come together count as one, and a quiet or broken watch
+    /// A change ends a wait, those that come together count as one, and a quiet or broken watch
     /// leaves the time limit.
     #[tokio::test]
     async fn changes_end_a_wait_early() {

@@ -1,4 +1,4 @@
-//! Requests to the members' REST APIs. (CTL-020 … CTL-024, CTL-351, CTL-352)
+//! Requests to the members' REST APIs.
 
 use hathi_config::Ctl;
 use hathi_dcs::{Deadline, Member, MemberName};
@@ -50,7 +50,7 @@ pub struct MemberClient {
 
 impl MemberClient {
     /// Builds the client. Certificates of members are verified unless `insecure` or `ctl.insecure`; with a client
-    /// certificate those two only leave the host's name unchecked. (CTL-021, CTL-022)
+    /// certificate those two only leave the host's name unchecked.
     ///
     /// # Errors
     /// The operator has to correct section `ctl`.
@@ -81,7 +81,7 @@ impl MemberClient {
     }
 
     /// Sends a request that may take long (restart, switchover), and waits as long as the member answers other
-    /// requests meanwhile, but never longer than `longest`. (CTL-351)
+    /// requests meanwhile, but never longer than `longest`.
     ///
     /// # Errors
     /// See [`MemberError`].
@@ -114,7 +114,7 @@ impl MemberClient {
     }
 
     /// Returns where a request goes. One for the whole cluster goes to `--api-url`: behind a tunnel the members' own
-    /// addresses may be out of reach. (CTL-406)
+    /// addresses may be out of reach.
     fn url_of(&self, member: &Member, path: &str) -> Result<String, MemberError> {
         match &self.api_url {
             Some(api_url)
@@ -140,7 +140,7 @@ impl MemberClient {
     }
 }
 
-/// The path of a change of the configuration that the member stores without its checks. (REST-477)
+/// The path of a change of the configuration that the member stores without its checks.
 pub const FORCED_CONFIG: &str = "config?force=true";
 
 /// Returns the text of an answer, as `patronictl` shows it.
@@ -176,7 +176,7 @@ fn member_error(member: &Member, error: &HttpError) -> MemberError {
 mod tests {
     use super::*;
 
-    /// Proves CTL-352 (what to do): each line about a member ends with the next step.
+    /// Each line about a member ends with the next step.
     #[test]
     fn an_error_names_the_next_step() {
         for (why, may_have_acted, advice) in [

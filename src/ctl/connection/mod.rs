@@ -1,4 +1,4 @@
-//! Ways to a cluster: its DCS, or the REST API of one member. (CTL-010 … CTL-018)
+//! Ways to a cluster: its DCS, or the REST API of one member.
 
 mod api_url;
 mod changes;
@@ -32,13 +32,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The stores that a configuration may name, as `patronictl` lists them. (CTL-015)
+/// The stores that a configuration may name, as `patronictl` lists them.
 const STORES: &str = "consul, etcd, etcd3, kubernetes, raft, redis, zookeeper";
 
 /// What to do if the DCS does not answer.
 const CHECK_DCS: &str = "check that the DCS runs and that its address is right";
 
-/// The refusal of `patronictl`, with its slip, because scripts may match on it. (CTL-181, CTL-220)
+/// The refusal of `patronictl`, with its slip, because scripts may match on it.
 pub const GROUP_IS_REQUIRED: &str = "For Citus clusters the --group must me specified";
 
 /// What every command has: the configuration, the console, and the clients.
@@ -129,7 +129,7 @@ impl<'a> Context<'a> {
         Self { named_group: group, ..self.clone() }
     }
 
-    /// Refuses `--group` for a command that acts on all groups, for this reason. (CTL-898)
+    /// Refuses `--group` for a command that acts on all groups, for this reason.
     ///
     /// # Errors
     /// The option was given.
@@ -179,7 +179,7 @@ impl<'a> Context<'a> {
         self.config.dcs.is_some() || self.api_url.is_some()
     }
 
-    /// Checks that the command is not left to guess among the clusters of this machine. (CTL-893)
+    /// Checks that the command is not left to guess among the clusters of this machine.
     ///
     /// # Errors
     /// It has no store, and the machine has several files of nodes.
@@ -199,7 +199,7 @@ impl<'a> Context<'a> {
         )))
     }
 
-    /// Returns the name that a command was given, or the default of the configuration. (CTL-016)
+    /// Returns the name that a command was given, or the default of the configuration.
     ///
     /// # Errors
     /// There is neither.
@@ -217,13 +217,13 @@ impl<'a> Context<'a> {
     }
 
     /// Returns the group of a command that acts on one: that of `--group`, or of the configuration. Behind `--api-url` the
-    /// member's group appears as a cluster without Citus, because the REST API does not name it. (CTL-880, CTL-885)
+    /// member's group appears as a cluster without Citus, because the REST API does not name it.
     pub fn group(&self) -> Option<CitusGroup> {
         let of_file = self.config.citus.as_ref().map(|citus| citus.group);
         self.named_group.or(of_file).filter(|_| self.api_url.is_none())
     }
 
-    /// Refuses to take the group from the configuration, for a command that is too grave for a default. (CTL-880)
+    /// Refuses to take the group from the configuration, for a command that is too grave for a default.
     ///
     /// # Errors
     /// Only the configuration names a group.
@@ -235,7 +235,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Connects to a cluster, and with Citus to the group of [`Self::group`]. (CTL-013, CTL-015)
+    /// Connects to a cluster, and with Citus to the group of [`Self::group`].
     ///
     /// # Errors
     /// No DCS is configured, or its client cannot be made.
@@ -243,7 +243,7 @@ impl<'a> Context<'a> {
         self.connect_with_retries(name, Instant::now()).await
     }
 
-    /// Like [`Self::connect`], but waits until `end` for an answer from `--api-url`. (CTL-406)
+    /// Like [`Self::connect`], but waits until `end` for an answer from `--api-url`.
     pub async fn connect_with_retries(
         &self,
         name: &str,
@@ -333,7 +333,7 @@ impl<'a> Context<'a> {
     }
 }
 
-/// Checks that the named file exists, and that the operator may read it. (CTL-011)
+/// Checks that the named file exists, and that the operator may read it.
 ///
 /// # Errors
 /// The line of `patronictl`.
@@ -384,7 +384,7 @@ impl Cluster {
         Groups::one(&self.name, self.group, view.clone())
     }
 
-    /// Returns the moment by which a request to the DCS must be answered. (CTL-351)
+    /// Returns the moment by which a request to the DCS must be answered.
     pub fn deadline(&self) -> Deadline {
         Deadline::in_ms(u64::try_from(self.limit.as_millis()).unwrap_or(u64::MAX))
     }
@@ -409,7 +409,7 @@ impl Cluster {
         Ok(view)
     }
 
-    /// Reads the cluster now; with Citus, the group of `--group`, or else all groups. (CTL-880, CTL-881)
+    /// Reads the cluster now; with Citus, the group of `--group`, or else all groups.
     ///
     /// # Errors
     /// The DCS does not answer in time, or refuses.
@@ -423,7 +423,7 @@ impl Cluster {
         Ok(found.unwrap_or_else(|| Groups::one(&self.name, self.group, view)))
     }
 
-    /// Checks that no Citus groups lie below a cluster for which none is named. (CTL-881)
+    /// Checks that no Citus groups lie below a cluster for which none is named.
     ///
     /// # Errors
     /// `NeedsGroup` if some do; or the DCS does not answer.
@@ -528,7 +528,7 @@ impl From<DcsError> for CtlError {
 mod tests {
     use super::*;
 
-    /// Proves CTL-352 (a DCS or a member that does not answer): what, where, why, and what to do.
+    /// What, where, why, and what to do.
     #[test]
     fn an_unreachable_dcs_is_one_line() {
         for (store, tried_ms, expected) in [

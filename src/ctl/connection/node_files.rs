@@ -1,4 +1,4 @@
-//! The files of the nodes on this machine, and the choice among them. (CTL-578, CTL-893)
+//! The files of the nodes on this machine, and the choice among them.
 
 use crate::options::GlobalOptions;
 use rustix::fs::{Access, access};
@@ -36,7 +36,7 @@ pub fn cluster_of(file: &Path) -> String {
     read(file).get("scope").map_or_else(name, hathi_config::python_text)
 }
 
-/// Returns the user's `patronictl.yaml`, if it exists. (CTL-010)
+/// Returns the user's `patronictl.yaml`, if it exists.
 pub(crate) fn of_user() -> Option<PathBuf> {
     let home =
         std::env::var_os("XDG_CONFIG_HOME").filter(|home| !home.is_empty()).map(PathBuf::from);
@@ -68,7 +68,6 @@ pub(crate) fn hint() -> String {
 mod tests {
     use super::*;
 
-    /// Proves CTL-578.
     #[test]
     fn only_files_of_nodes_count() {
         let dir = tempfile::tempdir().unwrap();

@@ -175,7 +175,7 @@ fn view_of(
         builder.put("operation", &json!(operation).to_string(), Version(0));
     }
     builder.put("history", &history.to_string(), Version(0));
-    // Patroni sends no records, so the rest of this function infers them. (CTL-785)
+    // Patroni sends no records, so the rest of this function infers them.
     if !cluster.records.is_empty() {
         for (key, value) in &cluster.records {
             builder.put(key, value, Version(0));
@@ -242,7 +242,7 @@ fn view_of(
         });
         builder.put(&format!("members/{name}"), &without_nulls(record), Version(0));
     }
-    // A member that runs Patroni tells no slots. (REST-531)
+    // A member that runs Patroni tells no slots.
     let status = json!({
         "optime": optime.0,
         "slots": cluster.slots,
@@ -272,7 +272,7 @@ fn view_of(
     builder.build()
 }
 
-/// Returns the verdict of the member that answered. A member without one does not take part itself. (CTL-600)
+/// Returns the verdict of the member that answered. A member without one does not take part itself.
 fn fast_failover_verdict(cluster: &ClusterDocument, own: &StatusDocument) -> FastFailoverDocument {
     let name = own.patroni.as_ref().and_then(|agent| agent.name.clone());
     cluster.fast_failover.clone().unwrap_or_else(|| FastFailoverDocument {
@@ -395,7 +395,6 @@ mod tests {
         view_of(cluster, &config, &json!([]), &own)
     }
 
-    /// Proves CTL-785, REST-761.
     #[test]
     fn the_records_give_the_result_of_the_dcs() {
         let voter = |name: &str| json!({"name": name, "is_voter": true});
@@ -424,7 +423,6 @@ mod tests {
         );
     }
 
-    /// Proves DCS-734.
     #[test]
     fn the_record_of_the_operations_is_in_the_view() {
         for operation in [None, json!({"id": "a"}).as_object().cloned()] {
@@ -435,7 +433,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-600 (through the REST API).
     #[test]
     fn the_verdict_on_fast_failover_is_that_of_the_dcs() {
         for changes in [

@@ -1,4 +1,4 @@
-//! Requests to the members with the cluster's secret, which the file of a node has. (PKG-140)
+//! Requests to the members with the cluster's secret, which the file of a node has.
 
 use super::Context;
 use crate::outcome::CtlError;

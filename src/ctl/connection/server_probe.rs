@@ -1,4 +1,4 @@
-//! Detects that no server of the DCS accepts connections. (CTL-368)
+//! Detects that no server of the DCS accepts connections.
 //!
 //! The clients of the agent repeat a request until its time limit, because a DCS may come back meanwhile. An operator
 //! who named a wrong port learns it within two seconds. A server that is only slow gets the whole time limit.
@@ -86,7 +86,7 @@ mod tests {
             .unwrap()
     }
 
-    /// Proves CTL-368: all servers have to refuse, and a server that accepts connections may be as slow as it likes.
+    /// All servers have to refuse, and a server that accepts connections may be as slow as it likes.
     #[tokio::test]
     async fn closed_ports_are_told_and_slow_servers_are_not() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -1,4 +1,4 @@
-//! The age of the last good backup, and the problem that the members report about their backups. (CTL-762)
+//! The age of the last good backup, and the problem that the members report about their backups.
 
 use super::finding::{Check, Finding};
 use super::member::MemberFacts;
@@ -35,7 +35,7 @@ pub fn check(backups: &Backups, members: &[MemberFacts], now: DateTime<Utc>) -> 
     })
 }
 
-/// Tells what the loss of all members would cost. (HA-988)
+/// Tells what the loss of all members would cost.
 pub fn check_unarchived(member: &MemberFacts) -> Option<Finding> {
     let metrics = member.metrics.as_ref().ok()?;
     let (seconds, what) = metrics.unarchived_age()?;
@@ -56,7 +56,6 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Proves CTL-762.
     #[test]
     fn the_age_and_the_problem_are_one_line() {
         let good = json!({"member": "a", "reason": "first", "started": "2026-08-01T02:00:00Z", "data": ""});

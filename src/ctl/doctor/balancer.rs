@@ -1,4 +1,4 @@
-//! What a load balancer sees: the health checks of all members, asked at the same time. (CTL-388)
+//! What a load balancer sees: the health checks of all members, asked at the same time.
 
 use super::finding::{Check, Finding};
 use crate::connection::Context;
@@ -103,7 +103,6 @@ mod tests {
     use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
-    /// Proves CTL-388.
     #[test]
     fn there_is_exactly_one_primary() {
         let good = (Severity::Good, "primary p1, replicas p2, p3");

@@ -1,4 +1,4 @@
-//! Certificates in the files that the configuration names, and when they end. (CTL-387)
+//! Certificates in the files that the configuration names, and when they end.
 
 use super::finding::{Check, Finding};
 use chrono::{DateTime, Utc};
@@ -68,7 +68,6 @@ mod tests {
     use super::super::finding::Severity;
     use super::*;
 
-    /// Proves CTL-387 (certificates).
     #[test]
     fn a_certificate_that_ends_is_told_in_time() {
         let now = DateTime::from_timestamp(1_800_000_000, 0).unwrap();
@@ -88,7 +87,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-387 (the files, each once).
     #[test]
     fn files_are_those_of_the_configuration() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Compares the certificates that the members' PostgreSQL servers show to clients. (CTL-720)
+//! Compares the certificates that the members' PostgreSQL servers show to clients.
 //!
 //! A client with `sslmode=verify-full` that connects through a balancer needs the balancer's name in the certificate of
 //! every member. A member that lacks it fails only when it becomes the leader.
@@ -148,7 +148,6 @@ mod tests {
     use super::super::finding::tests::assert_findings;
     use super::*;
 
-    /// Proves CTL-720 (a member's own names).
     #[test]
     fn the_addresses_of_a_name_decide_before_its_first_label() {
         let [own, other] = [1, 2].map(|n| IpAddr::from([10, 0, 0, n]));
@@ -162,7 +161,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-720.
     #[test]
     fn a_name_that_only_some_members_have_is_a_finding() {
         let has = |own: &str, shared: &[&str]| -> Answer {

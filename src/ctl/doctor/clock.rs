@@ -1,4 +1,4 @@
-//! The members' clocks against the one of this machine, by the date of their answers. (CTL-385)
+//! The members' clocks against the one of this machine, by the date of their answers.
 //!
 //! Leases do not depend on the time of day, but schedules, certificates and the order of events in logs do.
 
@@ -81,7 +81,6 @@ mod tests {
     use http::HeaderValue;
     use serde_json::json;
 
-    /// Proves CTL-385.
     #[test]
     fn the_clock_that_differs_is_named() {
         for (ahead, expected) in [
@@ -108,7 +107,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-385 (the time that an answer takes is no difference).
     #[test]
     fn a_slow_answer_is_no_wrong_clock() {
         let mut headers = HeaderMap::new();

@@ -1,4 +1,4 @@
-//! The DCS: whether it answers, how quickly, and whether it has this cluster. (CTL-383)
+//! The DCS: whether it answers, how quickly, and whether it has this cluster.
 
 use super::finding::{Check, Finding};
 use crate::connection::Context;
@@ -74,7 +74,7 @@ fn check_latency(subject: &str, latency: Duration, view: &ClusterView) -> Findin
     }
 }
 
-/// Warns of etcd's v2 API, which an upgrade of etcd takes away. (CTL-591)
+/// Warns of etcd's v2 API, which an upgrade of etcd takes away.
 fn check_api(section: &DcsSection) -> Option<Finding> {
     let what = "uses the v2 API, which etcd 3.6 does not have";
     let advice = "when all members run hathi, and before you upgrade etcd: hathi ctl dcs move --to etcd3://HOST:2379";
@@ -82,7 +82,7 @@ fn check_api(section: &DcsSection) -> Option<Finding> {
         .then(|| Finding::warning(Check::Dcs, section.name(), what, advice))
 }
 
-/// Reports a server of another DCS that does not take part. (CTL-577)
+/// Reports a server of another DCS that does not take part.
 fn check_servers(subject: &str, servers: &[ServerStatus]) -> Option<Finding> {
     let absent = servers.iter().find(|status| !status.takes_part())?;
     let what = format!(
@@ -93,7 +93,7 @@ fn check_servers(subject: &str, servers: &[ServerStatus]) -> Option<Finding> {
     Some(Finding::warning(Check::Dcs, subject, what, "see hathi ctl dcs status"))
 }
 
-/// Warns of an etcd that keeps its old revisions, once it has as many as one busy cluster writes in six hours. (CTL-888)
+/// Warns of an etcd that keeps its old revisions, once it has as many as one busy cluster writes in six hours.
 fn check_compaction(subject: &str, servers: &[ServerStatus]) -> Option<Finding> {
     let count =
         servers.iter().find_map(|it| it.uncompacted_revisions).filter(|it| *it >= 10_000)?;
@@ -104,7 +104,7 @@ fn check_compaction(subject: &str, servers: &[ServerStatus]) -> Option<Finding> 
     Some(Finding::warning(Check::Dcs, subject, what, advice))
 }
 
-/// Compares this node's file with the members. A difference does no harm while the file names one of them. (CTL-577)
+/// Compares this node's file with the members. A difference does no harm while the file names one of them.
 fn check_partners(store: &StoreRecord, own: &Address, partners: &[Address]) -> Option<Finding> {
     let sorted = |addresses: &mut dyn Iterator<Item = String>| -> std::collections::BTreeSet<_> {
         addresses.filter(|address| *address != own.to_string()).collect()
@@ -148,7 +148,6 @@ mod tests {
     use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
-    /// Proves CTL-383.
     #[test]
     fn a_slow_store_is_told_by_retry_timeout() {
         let send = cluster(&[]);
@@ -165,7 +164,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-383 (the dynamic configuration).
     #[test]
     fn mistakes_of_the_configuration_are_told() {
         assert_findings(&check_configuration(&cluster(&[])), &[]);
@@ -175,7 +173,6 @@ mod tests {
         assert_findings(&check_configuration(&garbage), &[(Severity::Error, "not a JSON object")]);
     }
 
-    /// Proves CTL-577.
     #[test]
     fn a_file_may_differ_from_the_store() {
         let address = |n: &u8| Address { host: format!("db{n}"), port: 1 };
@@ -205,7 +202,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-888 (the warning).
     #[test]
     fn an_etcd_without_compaction_is_told() {
         for (uncompacted_revisions, warns) in

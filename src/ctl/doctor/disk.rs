@@ -1,4 +1,4 @@
-//! The space that is left for the data directory and its WAL on this node. (CTL-387)
+//! The space that is left for the data directory and its WAL on this node.
 
 use super::finding::{Check, Finding};
 use hathi_config::size_text;
@@ -39,7 +39,6 @@ mod tests {
     use super::super::finding::Severity;
     use super::*;
 
-    /// Proves CTL-387 (disk).
     #[test]
     fn little_space_is_told() {
         for (free_mb, total_mb, free_inodes, severity) in [

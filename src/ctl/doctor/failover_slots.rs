@@ -1,4 +1,4 @@
-//! Failover slots (PostgreSQL 17 and later): which of them each candidate has ready. (CTL-369)
+//! Failover slots (PostgreSQL 17 and later): which of them each candidate has ready.
 //!
 //! PostgreSQL copies these slots to the standbys by itself. After a failover to a standby that does not have a slot
 //! ready, the slot's consumer has lost its place.
@@ -7,7 +7,7 @@ use super::finding::{Check, Finding};
 use super::member::MemberFacts;
 use hathi_dcs::{ClusterView, Member, State};
 
-/// Compares the slots of the leader with those of each member that may take over, as their records tell. (PG-574)
+/// Compares the slots of the leader with those of each member that may take over, as their records tell.
 pub fn check_slots(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
     let Some(leader) = view.leader_member() else { return Vec::new() };
     let slots = leader.data.failover_slots.as_slice();
@@ -80,14 +80,12 @@ mod tests {
         Some(json!({"state": "running", "failover_slots": slots, "tags": tags}))
     }
 
-    /// Proves CTL-630 (a leader that does not tell its failover slots).
     #[test]
     fn the_slots_of_a_leader_of_patroni_are_a_skipped_check() {
         let findings = check_slots(&cluster(&[]), &[answered("p1", json!({}))]);
         assert_findings(&findings, &[(Severity::Skipped, "p1: its failover slots are unknown")]);
     }
 
-    /// Proves CTL-369.
     #[test]
     fn each_candidate_is_compared_with_the_leader() {
         let messages = |slots: Value, tags: Value, members: &[MemberFacts]| {

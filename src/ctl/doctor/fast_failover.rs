@@ -1,4 +1,4 @@
-//! Whether the cluster is armed for fast failover, as the records in the DCS tell. (CTL-601)
+//! Whether the cluster is armed for fast failover, as the records in the DCS tell.
 
 use super::finding::{Check, Finding};
 use super::replication::pause_advice;
@@ -61,7 +61,6 @@ mod tests {
     use crate::model::cluster_health::tests::{armed_cluster, cluster};
     use serde_json::json;
 
-    /// Proves CTL-601.
     #[test]
     fn only_an_obstacle_that_lasts_is_a_warning() {
         assert_eq!(check_cluster(&cluster(&[])), None);

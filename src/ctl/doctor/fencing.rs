@@ -1,4 +1,4 @@
-//! What stops a PostgreSQL whose agent cannot: watchdog, guard and lease. (CTL-387)
+//! What stops a PostgreSQL whose agent cannot: watchdog, guard and lease.
 //!
 //! Members tell only that a required watchdog does not work, and how long their lease is. Whether their guard is
 //! switched on is in their own files.
@@ -82,7 +82,6 @@ mod tests {
     use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
-    /// Proves CTL-387 (members).
     #[test]
     fn a_primary_without_lease_or_watchdog_is_told() {
         let paused = cluster(&[("config", Some(json!({"pause": true})))]);
@@ -110,7 +109,6 @@ mod tests {
         );
     }
 
-    /// Proves CTL-387 (this node).
     #[test]
     fn a_node_that_nothing_fences_is_told() {
         for (watchdog, has_device, guard, severity) in [

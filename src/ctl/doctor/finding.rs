@@ -1,4 +1,4 @@
-//! One finding of a check: how bad, what, where, and what to do. (CTL-382)
+//! One finding of a check: how bad, what, where, and what to do. A check that cannot run is skipped, and never passed.
 
 use crate::model::groups::with_group_option;
 use hathi_dcs::CitusGroup;
@@ -89,7 +89,7 @@ impl Finding {
         Self { severity: Severity::Error, ..Self::warning(check, subject, what, advice) }
     }
 
-    /// Marks the finding as one about this Citus group. (CTL-884)
+    /// Marks the finding as one about this Citus group.
     pub fn in_group(self, group: Option<CitusGroup>) -> Self {
         let Some(number) = group else { return self };
         let advice = self.advice.as_deref().map(|advice| with_group_option(number, advice));
@@ -133,7 +133,6 @@ pub(super) mod tests {
         }
     }
 
-    /// Proves CTL-382 (the line, and the fields of `--json`).
     #[test]
     fn a_finding_says_what_where_and_what_to_do() {
         let finding = Finding::warning(Check::Clock, "p1", "late", "set it");

@@ -1,5 +1,4 @@
 //! Whether the floating address can follow the primary. The members report the faults of their routers themselves.
-//! (CTL-872 … CTL-875)
 
 use super::finding::{Check, Finding};
 use crate::output::cluster_document::api_document;
@@ -153,7 +152,6 @@ mod tests {
         assert_findings(&Vec::from_iter(finding), &expected);
     }
 
-    /// Proves CTL-872.
     #[test]
     fn a_held_address_must_accept_connections() {
         for (outcome, reaches_holder, expected) in [
@@ -167,7 +165,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-873.
     #[test]
     fn a_cloud_is_known_by_its_firmware() {
         for (file, text, part) in [
@@ -181,7 +178,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-874.
     #[test]
     fn the_members_must_share_the_subnet() {
         let entry = |address, mask| InterfaceAddress { address: ip(address), netmask: ip(mask) };
@@ -203,7 +199,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-875.
     #[test]
     fn each_candidate_needs_the_address() {
         let agent = json!({"volume": "v", "mount": "m"});

@@ -1,4 +1,4 @@
-//! The members' agents: whether their REST APIs answer, their HA loops work, and they reach the DCS. (CTL-384)
+//! The members' agents: whether their REST APIs answer, their HA loops work, and they reach the DCS.
 
 use super::clock::ClockReading;
 use super::dcs::is_slow;
@@ -66,7 +66,7 @@ pub fn check_agents(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding>
     findings
 }
 
-/// Tells when each check of an agent had its last result. One that hangs would otherwise seem to have found nothing. (HA-973)
+/// Tells when each check of an agent had its last result. One that hangs would otherwise seem to have found nothing.
 fn describe_checks(member: &MemberFacts) -> Option<Finding> {
     let metrics = member.metrics.as_ref().ok()?;
     let list = |metric, least: f64| {
@@ -118,7 +118,7 @@ fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
         let what = "its HA loop is not checked: GET /liveness has no answer";
         findings.push(Finding::skipped(Check::Member, name, what));
     }
-    // This line is also that of `fencing`, which reads the same page. (CTL-630)
+    // This line is also that of `fencing`, which reads the same page.
     if let Err(why) = &member.metrics {
         let what = format!("its lease and its requests to the DCS are not checked: {why}");
         findings.push(Finding::skipped(Check::Member, name, what));
@@ -149,7 +149,7 @@ fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
     findings
 }
 
-/// Returns the mean duration of a member's requests to the DCS. Only members of ours measure it. (REST-469)
+/// Returns the mean duration of a member's requests to the DCS. Only members of ours measure it.
 fn mean_request(metrics: &Metrics) -> Option<Duration> {
     let count = metrics.sum("hathi_dcs_request_seconds_count").filter(|count| *count > 0.0)?;
     Duration::try_from_secs_f64(metrics.sum("hathi_dcs_request_seconds_sum")? / count).ok()
@@ -176,7 +176,6 @@ pub(super) mod tests {
         }
     }
 
-    /// Proves CTL-630 (`/liveness` and `/metrics`).
     #[test]
     fn a_page_without_an_answer_is_a_skipped_check() {
         let good = answered("p1", json!({}));
@@ -185,7 +184,6 @@ pub(super) mod tests {
         assert_findings(&check_agents(&cluster(&[]), &[member]), &expected);
     }
 
-    /// Proves HA-973 (`doctor`).
     #[test]
     fn a_check_that_hangs_is_a_warning() {
         for (pending, expected) in
@@ -200,7 +198,6 @@ pub(super) mod tests {
         }
     }
 
-    /// Proves CTL-384.
     #[test]
     fn an_agent_that_does_not_work_is_an_error() {
         let view = cluster(&[]);

@@ -1,5 +1,5 @@
 //! Limits of memory on this node: whether the guard stays in memory, and how near PostgreSQL is to the limit of its
-//! control group. (CTL-378)
+//! control group.
 
 use super::finding::{Check, Finding};
 use hathi_config::size_text;
@@ -113,7 +113,6 @@ mod tests {
     use super::super::finding::tests::assert_findings;
     use super::*;
 
-    /// Proves CTL-378 (the guard).
     #[test]
     fn a_guard_that_may_be_swapped_out_is_told() {
         let status = |name: &str, locked: u64| {
@@ -133,7 +132,6 @@ mod tests {
         assert_eq!(check_guard_memory(""), None);
     }
 
-    /// Proves CTL-378 (the control group).
     #[test]
     fn a_control_group_that_is_nearly_full_is_told() {
         let details = "anon 80\nfile 900\nkernel 5\nshmem 15\nanon_thp 7\n";
@@ -145,7 +143,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-630 (memory).
     #[test]
     fn a_limit_that_cannot_be_read_is_a_skipped_check() {
         for groups in ["1:cpu:/x\n", "4:memory:/x\n0::/\n", "0::/no-such-group\n"] {

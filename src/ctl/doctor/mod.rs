@@ -1,4 +1,4 @@
-//! The checks of `doctor`. (CTL-382 … CTL-388)
+//! The checks of `doctor`.
 //!
 //! ```text
 //!  DCS ─► view of the cluster ─┬─► REST APIs of all members ─┐
@@ -69,7 +69,7 @@ async fn check_group(context: &Context<'_>, name: &str, (group, view): &Group) -
     let mut findings = dcs::check_configuration(view);
     findings.extend(sites::check_sites(view));
     findings.extend(replication::check_cluster(view));
-    // The figure does not count on a member that is known to be gone. (CTL-789)
+    // The figure does not count on a member that is known to be gone.
     let mut answers = view.members.iter().zip(&members);
     let do_all_answer = answers.all(|(it, facts)| facts.status.is_ok() || view.is_gone(&it.name));
     findings.extend(replication::check_survival(view, do_all_answer));

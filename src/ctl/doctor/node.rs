@@ -1,5 +1,4 @@
 //! The configuration of this node, if the file of the command is that of a node, and what PostgreSQL needs here.
-//! (CTL-383)
 
 use super::finding::{Check, Finding};
 use super::run_blocking;
@@ -156,7 +155,6 @@ mod tests {
         assert_eq!(describe_issue("conf.d", &issue), "a.yml:7: x: unknown key");
     }
 
-    /// Proves CTL-383 (the file of a node).
     #[test]
     fn warnings_of_the_first_configuration_end_with_it() {
         let warning = |path: &str| ConfigIssue::warning(None, path, "unknown key");

@@ -1,4 +1,4 @@
-//! PostgreSQL of each member, as its status document shows it: version, system identifier, replay. (CTL-386)
+//! PostgreSQL of each member, as its status document shows it: version, system identifier, replay.
 
 use super::finding::{Check, Finding};
 use super::member::MemberFacts;
@@ -99,7 +99,6 @@ mod tests {
     use crate::model::cluster_health::tests::cluster;
     use serde_json::{Value, json};
 
-    /// Proves CTL-386.
     #[test]
     fn servers_that_differ_are_told() {
         let good =
@@ -136,7 +135,7 @@ mod tests {
         assert_eq!(format_version(90_624), "PostgreSQL 9.6.24");
     }
 
-    /// Proves CTL-386 (pending restarts): a restart that has failed on one member is not advised for the others.
+    /// A restart that has failed on one member is not advised for the others.
     #[test]
     fn no_restart_is_advised_after_a_failed_start() {
         let view = cluster(&[("members/p2", Some(json!({"pending_restart": true})))]);

@@ -1,4 +1,4 @@
-//! Leader, replicas and slots, as the records in the DCS tell. (CTL-386)
+//! Leader, replicas and slots, as the records in the DCS tell.
 
 use super::finding::{Check, Finding};
 use crate::console::shell_word;
@@ -64,12 +64,12 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
     findings
 }
 
-/// Returns what to do about a pause. (HA-610)
+/// Returns what to do about a pause.
 pub(super) fn pause_advice(view: &ClusterView) -> String {
     find_unmanaged_primary(view).map_or_else(|| "hathi ctl resume".to_owned(), |it| it.advice())
 }
 
-/// Tells the failures that the cluster survives. A cluster without members has its finding already. (CTL-786, CTL-789)
+/// Tells the failures that the cluster survives. A cluster without members has its finding already.
 pub fn check_survival(view: &ClusterView, do_all_answer: bool) -> Option<Finding> {
     if view.members.is_empty() {
         return None;
@@ -85,7 +85,7 @@ pub fn check_survival(view: &ClusterView, do_all_answer: bool) -> Option<Finding
     })
 }
 
-/// Warns of WAL that a standby has received and not replayed. A delayed standby has the tag `nosync`. (HA-847)
+/// Warns of WAL that a standby has received and not replayed. A delayed standby has the tag `nosync`.
 fn check_backlog(member: &Member) -> Option<Finding> {
     let streams = member.data.is_streaming();
     let bytes = recorded_backlog(&member.data)?;
@@ -100,7 +100,7 @@ fn check_backlog(member: &Member) -> Option<Finding> {
     Some(Finding::warning(Check::Replication, &member.name, what, advice))
 }
 
-/// Warns of a `synchronous_node_count` that is too low for the number of nodes. (CTL-620)
+/// Warns of a `synchronous_node_count` that is too low for the number of nodes.
 fn check_node_count(view: &ClusterView) -> Option<Finding> {
     let current = dynamic_settings::read(view).synchronous.node_count.max(1);
     let count = hathi_ha::node_count::recommended(view).filter(|count| *count > current)?;
@@ -158,7 +158,6 @@ mod tests {
     use crate::model::cluster_health::tests::{cluster, complete_cluster, complete_record};
     use serde_json::{Value, json};
 
-    /// Proves CTL-386 (leader, replicas, pause).
     #[test]
     fn a_cluster_without_protection_is_told() {
         let good = (Severity::Good, "p1 leads, and all replicas stream");
@@ -179,7 +178,7 @@ mod tests {
         }
     }
 
-    /// Proves CTL-786, CTL-789: five nodes survive two failures only if each commit waits for two standbys.
+    /// Five nodes survive two failures only if each commit waits for two standbys.
     #[test]
     fn the_failures_that_are_survived_are_told() {
         let findings = |quorum: u32, is_paused: bool| {
@@ -200,7 +199,6 @@ mod tests {
         assert_findings(&findings(2, true), &[(Severity::Warning, "survives no failure")]);
     }
 
-    /// Proves HA-847 (`doctor`).
     #[test]
     fn a_backlog_is_told() {
         let findings = |state: &str, megabytes: u64, nosync: bool| {
@@ -216,7 +214,6 @@ mod tests {
         assert_findings(&findings("streaming", 60, true), &[]);
     }
 
-    /// Proves CTL-620.
     #[test]
     fn a_node_count_that_is_too_low_is_told() {
         let findings = |count: u32| {
@@ -231,7 +228,6 @@ mod tests {
         assert_findings(&findings(3), &[]);
     }
 
-    /// Proves CTL-386 (slots).
     #[test]
     fn late_and_missing_slots_are_told() {
         let config = json!({"slots": {

@@ -1,4 +1,4 @@
-//! What the loss of each site would cost now. (CTL-595)
+//! What the loss of each site would cost now.
 //!
 //! `ha::survival` gives the result, as it does for `explain --if-lost`.
 
@@ -89,7 +89,6 @@ mod tests {
         check_sites(&view)
     }
 
-    /// Proves CTL-595.
     #[test]
     fn the_cost_of_each_site_is_told() {
         let own = ["p1", "p2", "p3"];

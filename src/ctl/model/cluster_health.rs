@@ -1,4 +1,4 @@
-//! What a cluster lacks, as its records in the DCS tell: for `health` and `wait`. (CTL-363, CTL-375)
+//! What a cluster lacks, as its records in the DCS tell: for `health` and `wait`.
 //!
 //! Each function returns sentences for the operator. None of them asks a member: a member whose agent or network is
 //! gone loses its record after the `ttl`.
@@ -28,7 +28,7 @@ pub fn working_leader(view: &ClusterView) -> Result<&Member, String> {
         });
     };
     if view.store.as_ref().is_some_and(|store| store.removed.contains(name)) {
-        return Err(format!("{name} is removed, and its leader lock has not expired yet")); // CTL-802
+        return Err(format!("{name} is removed, and its leader lock has not expired yet"));
     }
     let Some(leader) = view.leader_member() else {
         return Err(format!("{name} has the leader lock, but no record: its agent does not run"));
@@ -52,7 +52,7 @@ pub fn working_leader(view: &ClusterView) -> Result<&Member, String> {
 }
 
 /// Returns a sentence for each replica that does not stream on the leader's timeline, unless its delay explains that, and
-/// for a standby leader that does not stream from its source. (HA-612, HA-614)
+/// for a standby leader that does not stream from its source.
 pub fn streaming_problems(view: &ClusterView) -> Vec<String> {
     streaming_problems_by_name(view).into_iter().map(|(_, sentence)| sentence).collect()
 }
@@ -65,7 +65,8 @@ pub fn streaming_problems_by_name(view: &ClusterView) -> Vec<(&MemberName, Strin
     let problem = |member: &Member| {
         let data = &member.data;
         let name = &member.name;
-        let is_silent = view.is_silent(name); // CTL-830
+        // The record of a dead standby says `streaming` until it expires.
+        let is_silent = view.is_silent(name);
         if awaited_delay(view, member).is_some() {
             return None;
         }
@@ -93,7 +94,7 @@ pub fn streaming_problems_by_name(view: &ClusterView) -> Vec<(&MemberName, Strin
     of_source.into_iter().chain(of_replicas).collect()
 }
 
-/// Returns a sentence if the standby leader should stream from a remote server, and does not. (HA-614)
+/// Returns a sentence if the standby leader should stream from a remote server, and does not.
 pub fn missing_source(view: &ClusterView) -> Option<String> {
     let host = dynamic_settings::read(view).standby_cluster.as_ref()?.host.clone()?;
     let Member { name, data } = view.leader_member()?;
@@ -108,7 +109,7 @@ fn awaited_delay<'a>(view: &ClusterView, member: &'a Member) -> Option<&'a str> 
     member.data.awaited_delay.as_deref().filter(|_| is_explained)
 }
 
-/// Returns a sentence for each replica that does not stream because of its delay, which is no fault. (HA-612)
+/// Returns a sentence for each replica that does not stream because of its delay, which is no fault.
 pub fn delayed_replicas(view: &ClusterView) -> Vec<String> {
     let replicas = view.members.iter().filter(|member| Some(&member.name) != view.leader_name());
     let sentence = |member: &Member| {
@@ -163,7 +164,7 @@ pub fn missing_synchronous_standbys(view: &ClusterView) -> Option<String> {
     synchronous_standbys(view).err().filter(|_| is_synchronous(view) && !is_single)
 }
 
-/// Returns why a failover may lose commits although the cluster is synchronous, and what to do. (CTL-783)
+/// Returns why a failover may lose commits although the cluster is synchronous, and what to do.
 pub fn explain_asynchronous_commits(view: &ClusterView) -> Option<&'static str> {
     if !is_synchronous(view) {
         return None;
@@ -195,7 +196,7 @@ pub fn vanished_members(view: &ClusterView) -> Vec<String> {
     vanished_names(view).into_iter().map(sentence).collect()
 }
 
-/// Returns the successors in this forecast that have not compared themselves with the leader. (HA-976)
+/// Returns the successors in this forecast that have not compared themselves with the leader.
 pub fn uncompared_candidates(view: &ClusterView, forecast: &Forecast) -> Vec<String> {
     let Forecast::Failover { candidates, .. } = forecast else { return Vec::new() };
     // The standbys keep their last result while the leader cannot read its own profile.
@@ -225,7 +226,7 @@ pub fn vanished_names(view: &ClusterView) -> Vec<&str> {
 }
 
 /// Returns a sentence for each node that is joining: the embedded store lists it, it has a Pod, or it is `this_node`, and it
-/// has neither a record nor a slot yet. (CTL-721)
+/// has neither a record nor a slot yet.
 pub fn joining_members(view: &ClusterView, this_node: Option<&MemberName>) -> Vec<String> {
     let servers = view.store.iter().flat_map(|store| &store.servers);
     let servers = servers.filter(|server| !server.is_witness && server.gone_since.is_none());
@@ -317,7 +318,6 @@ pub(crate) mod tests {
         }
     }
 
-    /// Proves CTL-363 (no leader), CTL-375 (leader).
     #[test]
     fn a_leader_works_or_the_reason_is_told() {
         assert_eq!(leader(&[]), "p1");
@@ -346,14 +346,12 @@ pub(crate) mod tests {
         assert!(working_leader(&ClusterView::default()).unwrap_err().contains("no such cluster"));
     }
 
-    /// Proves HA-790 (the tools).
     #[test]
     fn a_leader_that_lets_no_session_in_does_not_work() {
         let record = json!({"state": "running", "role": "primary", "unfit": ["sessions"]});
         assert!(leader(&[("members/p1", Some(record))]).ends_with("lets no new session in"));
     }
 
-    /// Proves CTL-363 (replicas), CTL-367 (`top`), CTL-375 (all-streaming, no-pending-restart).
     #[test]
     fn each_replica_that_lags_behind_is_named() {
         assert!(streaming_problems(&cluster(&[])).is_empty());
@@ -416,7 +414,6 @@ pub(crate) mod tests {
         }
     }
 
-    /// Proves CTL-363 (synchronous standbys), CTL-375 (sync).
     #[test]
     fn synchronous_standbys_must_stream_and_be_enough() {
         let sync = |leader: &str, names: &str| {
@@ -442,7 +439,6 @@ pub(crate) mod tests {
         }
     }
 
-    /// Proves CTL-363 (members that vanished).
     #[test]
     fn a_vanished_member_is_noticed() {
         assert!(vanished_members(&cluster(&[])).is_empty());
@@ -450,7 +446,6 @@ pub(crate) mod tests {
         assert!(actual.len() == 1 && actual[0].contains("slot p3"), "{actual:?}");
     }
 
-    /// Proves HA-612 (the tools).
     #[test]
     fn a_delay_is_named_and_is_no_fault() {
         let mut record = json!({"state": "running", "timeline": 1, "awaited_delay": "1h"});
@@ -463,7 +458,6 @@ pub(crate) mod tests {
         assert_eq!((streaming_problems(&view).len(), delayed_replicas(&view).len()), (1, 0));
     }
 
-    /// Proves HA-614 (the tools).
     #[test]
     fn a_standby_leader_must_stream_from_its_source() {
         for (section, state, count) in [

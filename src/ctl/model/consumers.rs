@@ -1,4 +1,4 @@
-//! What a restore, an upgrade or its rollback does to slots, subscriptions and other receivers of WAL. (CTL-750 … CTL-752)
+//! What a restore, an upgrade or its rollback does to slots, subscriptions and other receivers of WAL.
 //!
 //! The tests in `tests/e2e/blackbox/consumers.rs` follow each piece of advice.
 
@@ -41,7 +41,7 @@ pub fn is_declared(view: &ClusterView, slot: &str) -> bool {
     entry.is_some_and(|it| it.found_on.is_none() || it.is_logical_on_primary())
 }
 
-/// Returns a line for each slot, subscription and receiver of these reports, and for what is not known. (CTL-750)
+/// Returns a line for each slot, subscription and receiver of these reports, and for what is not known.
 pub fn consequences(change: DataChange, reports: &Reports, view: &ClusterView) -> Vec<String> {
     let primary = reports.values().find(|report| report.archiving.is_some());
     let mut lines = Vec::new();
@@ -152,7 +152,11 @@ fn describe_subscription(change: DataChange, subscription: &Subscription) -> Str
     )
 }
 
-/// Returns what the reports show that prevents this upgrade. (CTL-751, CTL-752)
+/// Returns what the reports show that prevents this upgrade.
+///
+/// Up to PostgreSQL 16, pg_upgrade forgets the tables and the position of a subscription, so a refresh would copy the
+/// rows again or skip changes. After a rollback an enabled subscription would go on at once, without the changes that
+/// the new version has received.
 pub fn upgrade_obstacles(upgrade: &Upgrade, view: &ClusterView) -> Vec<String> {
     let (leader, from, reports) = (&upgrade.leader, upgrade.from(), upgrade.replication.answers());
     let report = reports.get(leader);
@@ -189,7 +193,7 @@ pub fn upgrade_obstacles(upgrade: &Upgrade, view: &ClusterView) -> Vec<String> {
     report.subscriptions.iter().filter_map(obstacle).chain(slots).collect()
 }
 
-/// True for a logical slot that an agent drops after a start of PostgreSQL, because it has no reader yet. (PG-267)
+/// True for a logical slot that an agent drops after a start of PostgreSQL, because it has no reader yet.
 fn is_dropped_at_start(slot: &ReportedSlot, view: &ClusterView) -> bool {
     let Some(database) = slot.database.clone() else { return false };
     let plugin = slot.plugin.clone().unwrap_or_default();
@@ -227,7 +231,7 @@ mod tests {
         serde_json::from_value(reports).unwrap()
     }
 
-    /// Proves CTL-750: each is named once, with what becomes of it.
+    /// Each is named once, with what becomes of it.
     #[test]
     fn every_slot_subscription_and_receiver_is_named() {
         let feed = json!({"type": "logical", "database": "shop", "plugin": "pgoutput"});
@@ -257,7 +261,6 @@ mod tests {
         assert!(consequences(DataChange::Return, &Reports::new(), &view)[0].contains("No primary"));
     }
 
-    /// Proves CTL-751 and CTL-752.
     #[test]
     fn consumers_that_would_miss_changes_are_obstacles() {
         for (leader, from, held_back, ignored, expected) in [

@@ -1,4 +1,4 @@
-//! The progress of a member's copy in words. (CTL-367)
+//! The progress of a member's copy in words.
 
 use hathi_config::size_text;
 use hathi_dcs::{CopyProgress, CopyStep};
@@ -37,7 +37,6 @@ pub fn format_duration(seconds: u64) -> String {
 mod tests {
     use super::*;
 
-    /// Proves CTL-367 (percentage and remaining time).
     #[test]
     fn the_progress_is_told_as_far_as_it_is_known() {
         const GB: u64 = 1 << 30;

@@ -1,4 +1,4 @@
-//! The connection strings of the common drivers, which give the same words different meanings. (CTL-895)
+//! The connection strings of the common drivers, which give the same words different meanings.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -18,7 +18,7 @@ pub enum Driver {
 
 impl Driver {
     /// Returns a URI that finds the primary among `servers`, each of which is `HOST:PORT`. `authority` is the file with
-    /// which the client verifies them. (PKG-050, PKG-130)
+    /// which the client verifies them.
     pub fn connection_string(
         self,
         user: Option<&str>,
@@ -49,7 +49,7 @@ impl Driver {
             Self::Pgjdbc => ("jdbc:postgresql", "targetServerType=primary"),
             _ => ("postgresql", "target_session_attrs=read-write"),
         };
-        // The name may come from a file of the agent's user, and root runs the command. (PKG-174)
+        // The name may come from a file of the agent's user, and root runs the command.
         let user =
             user.map(|it| format!("{}@", utf8_percent_encode(it, RESERVED))).unwrap_or_default();
         format!("{scheme}://{user}{}/postgres?{target}{tls}{timeouts}", servers.join(","))

@@ -1,4 +1,4 @@
-//! The dynamic configuration in the DCS as the members read it. No key is parsed here, and no default is set. (CTL-410)
+//! The dynamic configuration in the DCS as the members read it. No key is parsed here, and no default is set.
 
 use hathi_config::SynchronousMode;
 use hathi_dcs::{ClusterView, Timing};
@@ -10,7 +10,7 @@ pub fn read(view: &ClusterView) -> Arc<ClusterSettings> {
     ClusterSettings::stored(view)
 }
 
-/// Returns the timing in force. A short lease applies only while every member supports it. (HA-324)
+/// Returns the timing in force. A short lease applies only while every member supports it.
 pub fn timing(view: &ClusterView) -> Timing {
     let settings = read(view);
     if view.members.iter().all(|member| member.data.short_ttl) {
@@ -30,7 +30,7 @@ pub fn is_standby_cluster(view: &ClusterView) -> bool {
     read(view).standby_cluster.is_some()
 }
 
-/// Returns whether commits wait for synchronous standbys, which a standby cluster has none of. (CFG-282)
+/// Returns whether commits wait for synchronous standbys, which a standby cluster has none of.
 pub fn is_synchronous(view: &ClusterView) -> bool {
     read(view).synchronous.mode != SynchronousMode::Off
 }
@@ -48,7 +48,7 @@ mod tests {
         builder.build()
     }
 
-    /// Proves CTL-410: also where a value is missing, unreadable or corrected.
+    /// Also where a value is missing, unreadable or corrected.
     #[test]
     fn the_tool_and_a_member_read_the_same_settings() {
         let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../config-examples/raft.yml");
@@ -72,7 +72,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-410 (a short lease).
     #[test]
     fn a_short_lease_needs_every_member() {
         let config = json!({"ttl": 10, "loop_wait": 2, "retry_timeout": 3});

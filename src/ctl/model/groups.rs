@@ -1,4 +1,4 @@
-//! The Citus groups that a command covers. A cluster without Citus is one group without a number. (CTL-880)
+//! The Citus groups that a command covers. A cluster without Citus is one group without a number.
 
 use crate::outcome::CtlError;
 use hathi_dcs::{CitusGroup, ClusterView, GroupViews, Member};
@@ -22,7 +22,7 @@ impl Groups {
         Self { cluster_name: cluster_name.to_owned(), is_all: false, views: vec![(group, view)] }
     }
 
-    /// Takes the groups that exist. The coordinator always counts, because no cluster is healthy without it. (CTL-882)
+    /// Takes the groups that exist. The coordinator always counts, because no cluster is healthy without it.
     pub fn all(cluster_name: &str, mut views: GroupViews) -> Self {
         views.retain(|_, view| exists(view));
         views.entry(CitusGroup::COORDINATOR).or_default();
@@ -46,7 +46,7 @@ impl Groups {
         self.views.iter().filter_map(|(group, view)| group.filter(|_| has_it(view))).collect()
     }
 
-    /// Checks that a name means at most one member. Names are unique only within a group. (CTL-883)
+    /// Checks that a name means at most one member. Names are unique only within a group.
     ///
     /// # Errors
     /// Several groups have a member of this name.
@@ -76,7 +76,7 @@ impl Groups {
     }
 }
 
-/// False for what `remove` leaves of a group: an empty history. (HA-457)
+/// False for what `remove` leaves of a group: an empty history.
 pub fn exists(view: &ClusterView) -> bool {
     view.initialize.is_some() || view.config.is_some() || !view.members.is_empty()
 }
@@ -94,7 +94,7 @@ pub fn label(cluster_name: &str, group: Option<CitusGroup>) -> String {
     }
 }
 
-/// Returns a line about one group among those about others: `group 1: ...`. (CTL-884)
+/// Returns a line about one group among those about others: `group 1: ...`.
 pub fn line_about(group: Option<CitusGroup>, line: &str) -> String {
     match group {
         Some(group) => format!("group {group}: {}", with_group_option(group, line)),
@@ -106,7 +106,7 @@ pub fn line_about(group: Option<CitusGroup>, line: &str) -> String {
 const FORMATION_COMMANDS: [&str; 4] =
     ["restore", "backup --repository", "change-passwords", "rotate-secret"];
 
-/// Adds `--group` to the commands in an advice, which would otherwise act on the group of the reader's file. (CTL-884)
+/// Adds `--group` to the commands in an advice, which would otherwise act on the group of the reader's file.
 pub fn with_group_option(group: CitusGroup, advice: &str) -> String {
     let option = format!("hathi ctl --group {group} ");
     FORMATION_COMMANDS.iter().fold(advice.replace("hathi ctl ", &option), |text, command| {
@@ -130,7 +130,6 @@ pub(crate) mod tests {
         Groups::all("s", [(CitusGroup(0), cluster(&[])), (CitusGroup(1), worker)].into())
     }
 
-    /// Proves CTL-882 (which groups count).
     #[test]
     fn the_coordinator_counts_and_a_removed_group_does_not() {
         let views = [(CitusGroup(2), ClusterView::default()), (CitusGroup(10), cluster(&[]))];
@@ -138,7 +137,6 @@ pub(crate) mod tests {
         assert_eq!(numbers(groups.views.iter().filter_map(|(group, _)| *group)), "0, 10");
     }
 
-    /// Proves CTL-883.
     #[test]
     fn equal_members_of_two_groups_are_told_apart() {
         let groups = two_groups();
@@ -151,7 +149,6 @@ pub(crate) mod tests {
         assert_eq!(parts.iter().map(|(it, _)| it.0).collect::<Vec<_>>(), [Some(CitusGroup(1))]);
     }
 
-    /// Proves CTL-884 (the lines).
     #[test]
     fn an_advice_names_its_group() {
         let line = "it is paused; run `hathi ctl resume`";

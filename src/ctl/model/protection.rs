@@ -1,4 +1,4 @@
-//! What a cluster lacks after a restore or an upgrade to be as safe as before. (CTL-753)
+//! What a cluster lacks after a restore or an upgrade to be as safe as before.
 
 use crate::model::cluster_health::{streaming_problems, working_leader};
 use crate::model::consumers::{DataChange, is_declared};
@@ -56,7 +56,7 @@ impl Expectation<'_> {
     }
 
     /// True while a standby is copied or starts, which may take hours, unless it has had to begin again too often.
-    /// `attempts`: what the earlier calls have seen. (CTL-754)
+    /// `attempts`: what the earlier calls have seen.
     pub fn is_standby_at_work(&self, view: &ClusterView, attempts: &mut Attempts) -> bool {
         let mut is_at_work = false;
         for name in self.standbys(view) {
@@ -214,7 +214,6 @@ mod tests {
         missing.into_iter().map(|it| it.what).collect::<Vec<_>>().join("; ")
     }
 
-    /// Proves CTL-753 (the standbys).
     #[test]
     fn the_standbys_stream_and_are_synchronous_again() {
         let before = baseline(json!({}));
@@ -237,7 +236,7 @@ mod tests {
         }
     }
 
-    /// Proves CTL-754 (what counts as progress). Each number is the bytes copied at one look; 0: the copy has failed.
+    /// Each number is the bytes copied at one look; 0: the copy has failed.
     #[test]
     fn a_copy_that_begins_again_and_again_is_no_progress() {
         let before = baseline(json!({}));
@@ -268,7 +267,7 @@ mod tests {
         }
     }
 
-    /// Proves CTL-753 (the slots and the archive). Only p2 had a copy of the failover slot.
+    /// Only p2 had a copy of the failover slot.
     #[test]
     fn the_slots_and_the_archive_are_as_before() {
         let cdc = json!([{"name": "cdc", "database": "shop", "is_failover": true}]);

@@ -1,4 +1,4 @@
-//! What the operator is told about a restore of a cluster that was upgraded. (CTL-740)
+//! What the operator is told about a restore of a cluster that was upgraded.
 
 use hathi_dcs::ClusterView;
 use hathi_model::operation::Operations;
@@ -41,7 +41,6 @@ mod tests {
     use hathi_dcs::{Version, ViewBuilder};
     use serde_json::json;
 
-    /// Proves CTL-740, HA-727 and HA-728 (before the stop).
     #[test]
     fn the_version_is_the_one_of_that_time() {
         let upgraded = json!({

@@ -1,5 +1,4 @@
-//! Times that operators type and read: ISO 8601, a time of day, and a distance from now. (CTL-035, CTL-155, CTL-156,
-//! CTL-371)
+//! Times that operators type and read: ISO 8601, a time of day, and a distance from now.
 //!
 //! All other forms are refused, because a switchover at a wrong time is worse than a second question.
 
@@ -37,7 +36,7 @@ pub fn parse(text: &str) -> Result<Option<DateTime<FixedOffset>>, CtlError> {
 }
 
 /// Reads a moment in the past, such as `03:00`, `yesterday 03:00` or `2 hours ago`; `None` for `now` and an empty text.
-/// A time of day alone means its last occurrence. (CTL-376)
+/// A time of day alone means its last occurrence.
 ///
 /// # Errors
 /// The text has none of the accepted forms.
@@ -96,12 +95,12 @@ fn last_occurrence(text: &str, now: DateTime<Local>) -> Option<DateTime<FixedOff
     }
 }
 
-/// Returns the time in an hour, which questions show as an example: `2026-11-23T21:14`. (CTL-150, CTL-186)
+/// Returns the time in an hour, which questions show as an example: `2026-11-23T21:14`.
 pub fn next_hour() -> String {
     (Local::now() + TimeDelta::hours(1)).format("%Y-%m-%dT%H:%M").to_string()
 }
 
-/// Returns the time with which messages of a switchover begin: `2026-11-23 20:52:51.85863`. (CTL-035)
+/// Returns the time with which messages of a switchover begin: `2026-11-23 20:52:51.85863`.
 pub fn message_timestamp() -> String {
     let now = Local::now();
     format!("{}.{:05}", now.format("%Y-%m-%d %H:%M:%S"), now.timestamp_subsec_micros() / 10)
@@ -206,7 +205,7 @@ fn split_date(text: &str, today: NaiveDate) -> Option<(NaiveDate, &str)> {
 mod tests {
     use super::*;
 
-    /// Proves CTL-156 (the forms, the zone of this machine), CTL-371: on Tuesday, 22 December 2026.
+    /// On Tuesday, 22 December 2026.
     #[test]
     fn the_accepted_forms_are_read() {
         let today = NaiveDate::from_ymd_opt(2026, 12, 22).unwrap();
@@ -247,7 +246,7 @@ mod tests {
         assert_eq!(utc.as_deref(), Some("2036-07-01T10:00:00+00:00"));
     }
 
-    /// Proves CTL-155 (a time that cannot be read), CTL-371: patronictl 4.1.5 reads the second half of the list.
+    /// `patronictl` 4.1.5 reads the second half of the list.
     #[test]
     fn other_forms_are_refused() {
         for text in [
@@ -295,7 +294,7 @@ mod tests {
         }
     }
 
-    /// Proves CTL-376 (the zone of this machine). The zone belongs to the process, so the test runs in one of its own.
+    /// The zone belongs to the process, so the test runs in one of its own.
     #[test]
     fn times_are_read_as_the_log_and_date_print_them() {
         const BERLIN: &str = "CET-1CEST,M3.5.0,M10.5.0/3";
@@ -329,7 +328,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-371 (times from now on), CTL-376 (times before now).
     #[test]
     fn a_distance_from_now_is_a_time() {
         let minutes_ahead = |at: Result<Option<DateTime<FixedOffset>>, CtlError>| {
@@ -350,7 +348,7 @@ mod tests {
         }
     }
 
-    /// Proves CTL-376: on Tuesday, 22 December 2026, at 10:00.
+    /// On Tuesday, 22 December 2026, at 10:00.
     #[test]
     fn a_time_of_day_means_its_last_occurrence() {
         let now = Local.with_ymd_and_hms(2026, 12, 22, 10, 0, 0).earliest().expect("a time");

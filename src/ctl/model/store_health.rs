@@ -1,4 +1,4 @@
-//! What the servers of a DCS have answered, as a verdict. (CTL-570)
+//! What the servers of a DCS have answered, as a verdict.
 
 use hathi_dcs::{ServerStatus, Voters};
 

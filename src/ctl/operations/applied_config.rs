@@ -1,4 +1,4 @@
-//! Reads a cluster after its members have applied the last change of `/config`. (CTL-404)
+//! Reads a cluster after its members have applied the last change of `/config`.
 //!
 //! A script that changes a parameter asks for pending restarts milliseconds later, when no record shows one yet.
 
@@ -27,7 +27,7 @@ async fn hash_of_masked(context: &Context<'_>, config: &Map<String, Value>) -> O
 }
 
 /// Returns a view whose member records show what `/config` leaves pending. Members that do not tell what they have applied
-/// are not waited for: those of Patroni, and those that do not answer, which a warning names. (CTL-630)
+/// are not waited for: those of Patroni, and those that do not answer, which a warning names.
 ///
 /// # Errors
 /// The DCS does not answer, or a member has not applied the configuration by `by`.

@@ -1,6 +1,5 @@
 //! Rules out, before a command acts, that it makes a second primary or stops writes in vain. The agents check a
 //! demotion too, but a command may write to the DCS itself, or reach a member that runs Patroni.
-//! (HA-610, REST-641)
 
 use crate::connection::{Context, is_open};
 use crate::operations::selection;

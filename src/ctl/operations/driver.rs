@@ -1,4 +1,4 @@
-//! Drives a restore or an upgrade: request, wait for the checks, show the plan, confirm, watch, cancel. (CTL-580, CTL-610)
+//! Drives a restore or an upgrade: request, wait for the checks, show the plan, confirm, watch, cancel.
 //!
 //! The command writes the record and watches; the agents do the work. So it may end at any moment.
 //! The agents report slots, subscriptions and the archive in the record. The reports from before the start are the
@@ -164,7 +164,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Prints each new line of `progress` until it returns none. Only each read has a time limit, because the work may take
-    /// hours. (CTL-582, CTL-612)
+    /// hours.
     pub async fn wait<R: OperationRecord>(
         &self,
         id: &str,
@@ -191,7 +191,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Removes an operation that is not decided. (CTL-584, CTL-613)
+    /// Removes an operation that is not decided.
     pub async fn cancel(&self, id: &str) -> Result<(), CtlError> {
         let (too_late, remains) = match self.kind {
             OperationKind::Restore => ("has ended", "its old data"),

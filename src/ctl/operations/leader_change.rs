@@ -1,4 +1,4 @@
-//! Sends a switchover or a failover to the members, and finds out how it ended. (CTL-188 … CTL-191, CTL-366)
+//! Sends a switchover or a failover to the members, and finds out how it ended.
 //!
 //! ```text
 //!  REST API of the leader ─► of each other member ─► /failover in the DCS     the next one if the last does not answer
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time between two reads of the leader's preparation.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// Text of a server that is too old for `/switchover`. (REST-352)
+/// Text of a server that is too old for `/switchover`.
 const UNSUPPORTED: &str = "Server does not support this operation";
 
 /// Sends the request and returns how it ended, with the status and the text of the REST API.
@@ -38,7 +38,7 @@ pub async fn request_and_wait(
     with_preparation_shown(context, cluster, send_and_wait(context, cluster, view, request)).await
 }
 
-/// Awaits the answer to a request that may stop the leader, and tells meanwhile what that waits for. (CTL-820)
+/// Awaits the answer to a request that may stop the leader, and tells meanwhile what that waits for.
 pub async fn with_preparation_shown<T>(
     context: &Context<'_>,
     cluster: &Cluster,
@@ -50,7 +50,7 @@ pub async fn with_preparation_shown<T>(
     }
 }
 
-/// Tells what the leader waits for, whenever that changes. Continues until it is dropped. (CTL-820)
+/// Tells what the leader waits for, whenever that changes. Continues until it is dropped.
 async fn show_preparation(context: &Context<'_>, cluster: &Cluster) -> Infallible {
     let mut shown = String::new();
     loop {
@@ -75,7 +75,7 @@ async fn send_and_wait(
         Some(reply) => reply,
         None => write_to_dcs(context, cluster, request).await?,
     };
-    // Patroni answers with success for any new leader. (REST-640)
+    // Patroni answers with success for any new leader.
     if reply.status == 200 && reply.times.is_none() && request.is_switchover() {
         let verdict = judge_new_leader(cluster, view, request).await;
         return Ok(verdict.filter(|it| it.status != 200).unwrap_or(reply));
@@ -91,7 +91,7 @@ async fn send_and_wait(
 }
 
 /// Waits until the records show how the present leader got the lock. `None`: they show no other leader than `before`, or
-/// cannot be read. (REST-640)
+/// cannot be read.
 async fn judge_new_leader(
     cluster: &Cluster,
     before: &ClusterView,
@@ -109,7 +109,7 @@ async fn judge_new_leader(
     }
 }
 
-/// True if the end of the request is not known yet. (CTL-190)
+/// True if the end of the request is not known yet.
 pub fn is_unknown(reply: &OperatorReply) -> bool {
     reply.text.contains("status unknown")
 }
@@ -119,7 +119,6 @@ fn unknown_reply(request: &SwitchoverRequest) -> OperatorReply {
 }
 
 /// Asks one member after the other until one answers: first the leader, and without a leader the candidate.
-/// (CTL-188, CTL-366)
 async fn send_to_members(
     context: &Context<'_>,
     cluster: &Cluster,
@@ -163,7 +162,7 @@ async fn send_to_member(
     Ok(OperatorReply { times: steps_ms(&answer), ..reply })
 }
 
-/// Returns the body of the request. (CTL-188)
+/// Returns the body of the request.
 fn request_body(request: &SwitchoverRequest) -> Value {
     let failover = &request.failover;
     let mut document = json!({ "candidate": failover.candidate });
@@ -196,7 +195,7 @@ async fn recover_lost_reply(
     }
 }
 
-/// Writes the request into the DCS, where the leader finds it. (CTL-191)
+/// Writes the request into the DCS, where the leader finds it.
 async fn write_to_dcs(
     context: &Context<'_>,
     cluster: &Cluster,
@@ -220,7 +219,6 @@ async fn write_to_dcs(
 }
 
 /// Waits until the DCS shows how the request ended, as long as a member would wait. `None`: it does not show it.
-/// (CTL-366)
 async fn wait_for_result(
     context: &Context<'_>,
     cluster: &Cluster,
@@ -275,7 +273,7 @@ mod tests {
     use chrono::DateTime;
     use hathi_dcs::Failover;
 
-    /// Proves CTL-188 (the body), as patronictl 4.1.5 sends it.
+    /// The bodies are those that patronictl 4.1.5 sends.
     #[test]
     fn the_body_names_what_is_wanted() {
         let at = DateTime::parse_from_rfc3339("2027-01-01T10:00:00+03:00").ok();

@@ -1,4 +1,4 @@
-//! Follows members while they replace their data by a new copy. (CTL-162, CTL-359, CTL-367)
+//! Follows members while they replace their data by a new copy.
 //!
 //! A member says `running` also before it begins and while it stops. The copy is there when a server runs that was
 //! started later than the one before, and streams. Members that run Patroni do not tell how much is copied.
@@ -52,7 +52,7 @@ impl<'a> NewCopy<'a> {
     /// Notes how the member is, before the request is sent.
     ///
     /// # Errors
-    /// The member does not tell, so its old server could pass for the new copy. Send no request. (CTL-630)
+    /// The member does not tell, so its old server could pass for the new copy. Send no request.
     pub async fn before_request(
         context: &Context<'_>,
         member: &'a Member,
@@ -202,7 +202,7 @@ mod tests {
     use hathi_dcs::{MemberData, MemberName};
     use serde_json::{from_value, json};
 
-    /// Proves CTL-359 (the end of a copy): neither the old server nor one that stops is the new copy.
+    /// Neither the old server nor one that stops is the new copy.
     #[test]
     fn only_a_new_server_that_streams_is_the_end() {
         let member = Member { name: MemberName::from("a"), data: MemberData::default() };
@@ -245,6 +245,6 @@ mod tests {
         let status = json!({"state": "creating replica", "copy_progress": {"copied_bytes": 9}});
         let progress = CopyProgress { copied_bytes: 9, ..CopyProgress::default() };
         let expected = CopyState::Ongoing("creating replica".to_owned(), Some(progress));
-        assert_eq!(copy_state(&status, json!([])), expected, "CTL-367");
+        assert_eq!(copy_state(&status, json!([])), expected, "the progress of the copy");
     }
 }

@@ -1,4 +1,4 @@
-//! An operation that the cluster carries out by itself, also if the command ends before it. (CTL-361)
+//! An operation that the cluster carries out by itself, also if the command ends before it.
 
 /// Guard of a wait: dropped before [`OngoingOperation::finish`], as by Ctrl-C, it tells what goes on.
 #[derive(Debug)]

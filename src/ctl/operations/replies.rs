@@ -1,5 +1,4 @@
 //! What members answered to a command: a line each for people, `members` of `--json`, and the exit code of all.
-//! (CTL-141, CTL-151, CTL-161, CTL-350, CTL-352, CTL-353)
 
 use crate::connection::MemberError;
 use crate::console::Console;
@@ -36,7 +35,7 @@ impl<'a> Replies<'a> {
         self.add(Outcome::Failed, member, Some(answer.status.as_u16()), text, &reasons);
     }
 
-    /// Reports a refusal: `Failed: restart for member a, status code=503, (restart failed)`. (CTL-141)
+    /// Reports a refusal: `Failed: restart for member a, status code=503, (restart failed)`.
     pub fn report_refusal(&mut self, action: &str, member: &Member, answer: &HttpAnswer) {
         let (name, code) = (&member.name, answer.status.as_u16());
         let text =
@@ -44,7 +43,7 @@ impl<'a> Replies<'a> {
         self.report_failure(name, answer, &text);
     }
 
-    /// Reports a member that did not answer. (CTL-352)
+    /// Reports a member that did not answer.
     pub fn report_no_answer(&mut self, error: &MemberError) {
         let text = format!("Error: {error}");
         self.console.print_notice(&text);
@@ -91,19 +90,19 @@ impl<'a> Replies<'a> {
     }
 }
 
-/// Returns the body of an answer as it came, which is how `patronictl` prints it. (REST-354)
+/// Returns the body of an answer as it came, which is how `patronictl` prints it.
 pub fn body(answer: &HttpAnswer) -> String {
     String::from_utf8_lossy(&answer.body).into_owned()
 }
 
-/// Returns the reasons that a member of ours gave beside its answer. (REST-463)
+/// Returns the reasons that a member of ours gave beside its answer.
 pub fn reasons(answer: &HttpAnswer) -> Vec<String> {
     let warnings = answer.headers.get_all(WARNING).iter().filter_map(|value| value.to_str().ok());
     let quoted = warnings.filter_map(|text| Some(text.split_once('"')?.1.rsplit_once('"')?.0));
     quoted.map(str::to_owned).collect()
 }
 
-/// Returns the duration of each step of a switchover that a member of ours measured, in milliseconds. (REST-505)
+/// Returns the duration of each step of a switchover that a member of ours measured, in milliseconds.
 pub fn steps_ms(answer: &HttpAnswer) -> Option<HandoverTimes> {
     let text = answer.headers.get(SERVER_TIMING)?.to_str().ok()?;
     let entries: Vec<(&str, u64)> = text
@@ -120,7 +119,7 @@ pub fn steps_ms(answer: &HttpAnswer) -> Option<HandoverTimes> {
     Some(times)
 }
 
-/// Prints reasons on stderr, where scripts that read the answer do not find them. (CTL-353)
+/// Prints reasons on stderr, where scripts that read the answer do not find them.
 pub fn print_reasons(console: &Console, reasons: &[String]) {
     for reason in reasons {
         console.print_notice(format!("  {reason}"));
@@ -142,7 +141,6 @@ mod tests {
         HttpAnswer { status, headers, body: Bytes::from_static(b"no") }
     }
 
-    /// Proves CTL-353 (the reasons of a refusal).
     #[test]
     fn reasons_are_read() {
         let messages =
@@ -150,7 +148,7 @@ mod tests {
         assert_eq!(reasons(&messages), ["b: lags 3 bytes", "a"]);
     }
 
-    /// Proves REST-505 (the header): what the API writes is read.
+    /// What the API writes is read.
     #[test]
     fn the_steps_of_a_switchover_are_read() {
         let mut answer = answer(200, &[]);
@@ -163,7 +161,6 @@ mod tests {
         assert_eq!(steps_ms(&answer), None);
     }
 
-    /// Proves CTL-350 (one member of several refused, or did not answer).
     #[test]
     fn the_worst_reply_counts() {
         let console = Console::new(true);

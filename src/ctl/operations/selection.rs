@@ -1,4 +1,4 @@
-//! Members that a command acts on: by role, by name, and after a question. (CTL-034, CTL-080 … CTL-084)
+//! Members that a command acts on: by role, by name, and after a question.
 
 use crate::console::Console;
 use crate::model::groups::Groups;
@@ -7,7 +7,7 @@ use crate::output::cluster_table;
 use clap::ValueEnum;
 use hathi_dcs::{ClusterView, Member, Role};
 
-/// `-r`. (CTL-034)
+/// The values of `--role`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum RoleFilter {
     Leader,
@@ -25,7 +25,7 @@ impl RoleFilter {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
-    /// Returns the members with this role, in the order of the DCS. (CTL-034)
+    /// Returns the members with this role, in the order of the DCS.
     pub fn members(self, view: &ClusterView) -> Vec<&Member> {
         let has_role = |member: &&Member| {
             let leads = view.leader_name() == Some(&member.name);
@@ -54,7 +54,7 @@ pub struct MemberArguments {
 }
 
 /// Prints the cluster, and returns the members with this role and one of these names; without names all with the
-/// role. (CTL-080 … CTL-082)
+/// role.
 ///
 /// # Errors
 /// No member is left, or a name is not unique.
@@ -67,7 +67,7 @@ pub fn select<'a>(
     select_by_role_and_name(console, groups, role, names, &format!("'{}'", role.name()))
 }
 
-/// As [`select`], for a command that acts on replicas only. (CTL-080, CTL-082)
+/// As [`select`], for a command that acts on replicas only.
 ///
 /// # Errors
 /// No member is left.
@@ -113,7 +113,7 @@ fn select_by_role_and_name<'a>(
 }
 
 /// Returns the members that may answer `dsn` or `query`: the one with this name, or else those with the role. They belong
-/// to the first group that has any, so that a query whose connection fails does not go on to another group. (CTL-883)
+/// to the first group that has any, so that a query whose connection fails does not go on to another group.
 ///
 /// # Errors
 /// The name is not unique.
@@ -132,7 +132,7 @@ pub fn candidates<'a>(
     Ok(by_group.find(|members| !members.is_empty()).unwrap_or_default())
 }
 
-/// Asks whether to act on these members. (CTL-083)
+/// Asks whether to act on these members.
 ///
 /// # Errors
 /// The answer is no.
@@ -173,7 +173,6 @@ mod tests {
         builder.build()
     }
 
-    /// Proves CTL-034.
     #[test]
     fn roles_choose_members() {
         for (leader, role_of_a, role, expected) in [
@@ -199,7 +198,6 @@ mod tests {
         assert_eq!(names(&leader_first(&view("b", "replica"))), "b, a, c");
     }
 
-    /// Proves CTL-883.
     #[test]
     fn members_are_chosen_among_all_groups() {
         let groups = crate::model::groups::tests::two_groups();
@@ -213,7 +211,6 @@ mod tests {
         assert_eq!(chosen(None, Some("p2")), None);
     }
 
-    /// Proves CTL-080, CTL-082, CTL-084 (the order).
     #[test]
     fn names_choose_among_candidates() {
         let groups = Groups::one("x", None, view("a", "primary"));

@@ -1,5 +1,5 @@
-//! Asks the members for their slots, subscriptions and archive: for the plan of a restore or an upgrade, and afterwards until
-//! the cluster is as safe as before. (CTL-750, CTL-753, CTL-754)
+//! Asks the members for their slots, subscriptions and archive: for the plan of a restore or an upgrade, and afterwards
+//! until the cluster is as safe as before. The agents report them, because the command may have no login to PostgreSQL.
 
 use crate::model::consumers::{self, DataChange};
 use crate::model::protection::{Attempts, Expectation, Shortfall};
@@ -25,7 +25,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 const UNPROTECTED_EXIT_CODE: u8 = 3;
 
 impl Driver<'_> {
-    /// Asks the members for new reports, and returns the record when they have answered or the time is up. (PG-945)
+    /// Asks the members for new reports, and returns the record when they have answered or the time is up.
     pub async fn survey<R: OperationRecord>(&self, id: &str) -> Result<(R, ClusterView), CtlError> {
         let (dcs, by) = (&*self.cluster.dcs, self.cluster.deadline());
         let asked = operation::update(dcs, id, by, |record: &mut R, view| {
@@ -42,7 +42,7 @@ impl Driver<'_> {
         self.wait(id, awaited).await
     }
 
-    /// Prints what will become of each slot, subscription and receiver that the members have reported. (CTL-750)
+    /// Prints what will become of each slot, subscription and receiver that the members have reported.
     pub fn print_consequences<R: OperationRecord>(
         &self,
         record: &R,
@@ -56,8 +56,9 @@ impl Driver<'_> {
         consumers::section(lines).iter().for_each(|line| self.console.print_line(line));
     }
 
-    /// Ends an operation that is done: waits until the cluster is as safe as before, and prints `result` as a success, or
-    /// with what is missing. `result`: a clause such as "cluster main runs PostgreSQL 17". (CTL-753, CTL-754)
+    /// Ends an operation that is done: waits until the cluster is as safe as before, and prints `result` as a success,
+    /// or with what is missing. The outcome is then unknown, because a failure would mean that the old data are back.
+    /// `result`: a clause such as "cluster main runs PostgreSQL 17".
     pub async fn conclude<R: OperationRecord>(
         &self,
         id: &str,

@@ -1,4 +1,4 @@
-//! A cluster as one JSON object: `-f json-full`, and the field `cluster` of `--json`. (CTL-304, CTL-355)
+//! A cluster as one JSON object: `-f json-full`, and the field `cluster` of `--json`.
 
 use crate::model::groups::Groups;
 use hathi_dcs::ClusterView;
@@ -18,7 +18,7 @@ fn cluster_document(name: &str, view: &ClusterView) -> Map<String, Value> {
     document
 }
 
-/// Describes the cluster as `GET /cluster` does, but a member with `is_gone` has the state `gone`. (REST-160, CTL-830)
+/// Describes the cluster as `GET /cluster` does, but a member with `is_gone` has the state `gone`.
 pub fn api_document(name: &str, view: &ClusterView) -> ClusterDocument {
     let mut document = ClusterDocument::new(name, view, &ClusterSettings::stored(view));
     for member in document.members.iter_mut().filter(|member| member.is_gone) {
@@ -27,7 +27,7 @@ pub fn api_document(name: &str, view: &ClusterView) -> ClusterDocument {
     document
 }
 
-/// Returns the document of each group, which with Citus has the field `group`. (CTL-882)
+/// Returns the document of each group, which with Citus has the field `group`.
 pub fn group_documents(groups: &Groups, site: Option<&str>) -> Vec<Value> {
     let documents = groups.views.iter().map(|(group, view)| {
         let mut document = site_document(&groups.cluster_name, view, site);
@@ -38,7 +38,7 @@ pub fn group_documents(groups: &Groups, site: Option<&str>) -> Vec<Value> {
 }
 
 /// As `cluster_document`, with only the members of this site if one is given. The records of the other sites still tell
-/// which members are gone. (CTL-593, CTL-841)
+/// which members are gone.
 pub fn site_document(name: &str, view: &ClusterView, site: Option<&str>) -> Map<String, Value> {
     let mut document = cluster_document(name, view);
     if let Some(Value::Array(members)) = document.get_mut("members") {

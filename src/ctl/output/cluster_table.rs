@@ -1,4 +1,4 @@
-//! The table of a cluster's members: `list`, `topology`, and what other commands show first. (CTL-040 … CTL-057)
+//! The table of a cluster's members: `list`, `topology`, and what other commands show first.
 
 use crate::console::Console;
 use crate::model::groups::Groups;
@@ -14,9 +14,9 @@ use hathi_rest::cluster::{ClusterDocument, Lag, MemberDocument};
 use serde_json::Value;
 use std::collections::{BTreeMap, HashSet};
 
-/// Columns that are there only if they say something, or with `--extended`. (CTL-054)
+/// Columns that are there only if they say something, or with `--extended`.
 const EXTRA: [&str; 4] = ["Pending restart", "Pending restart reason", "Scheduled restart", "Tags"];
-/// Longest change of a parameter that a pretty table shows. (CTL-051)
+/// Longest change of a parameter that a pretty table shows.
 const LONGEST_CHANGE: usize = 50;
 
 /// What a cluster is printed as.
@@ -47,7 +47,7 @@ pub fn print(console: &Console, groups: &Groups, format: Format) {
     }
 }
 
-/// Prints the pretty table with which commands that act begin and end. (CTL-081)
+/// Prints the pretty table with which commands that act begin and end.
 pub fn print_pretty(console: &Console, groups: &Groups) {
     print(console, groups, Format::Pretty);
 }
@@ -86,9 +86,9 @@ fn table(
     site: Option<&str>,
 ) -> Table {
     let members: Vec<_> = documents.iter().flat_map(|document| &document.members).collect();
-    // A pretty table of one group has the group in its title. (CTL-041)
+    // A pretty table of one group has the group in its title.
     let with_group = groups.is_all || (groups.first().0.is_some() && !layout.is_pretty());
-    // A site that all members share is in the title. (CTL-593)
+    // A site that all members share is in the title.
     let first_site = members.first().and_then(|member| member.site.as_ref());
     let with_site = members.iter().any(|member| member.site.as_ref() != first_site);
     let common_site = first_site.filter(|_| !with_site).map(|site| format!("Site: {site}, "));
@@ -98,7 +98,7 @@ fn table(
     };
     let extra: Vec<_> = (0..EXTRA.len()).filter(|column| extended || has_value(*column)).collect();
     let with_port = needs_port(&members);
-    // A pretty table has the holder in its footer. (CTL-871)
+    // A pretty table has the holder in its footer.
     let with_address =
         !layout.is_pretty() && members.iter().any(|member| member.floating_address.is_some());
     let mut rows: Vec<(_, String, &MemberDocument)> = Vec::new();
@@ -142,7 +142,7 @@ fn table(
     }
 }
 
-/// Names the cluster, and the group if the table has one. (CTL-055)
+/// Names the cluster, and the group if the table has one.
 fn title(groups: &Groups) -> String {
     let (name, (group, view)) = (&groups.cluster_name, groups.first());
     let initialize = match view.initialize.as_deref() {
@@ -163,7 +163,7 @@ fn columns<'a>(
     with_site: bool,
     extra: impl Iterator<Item = &'a str>,
 ) -> Vec<Column> {
-    // A pretty table has no room for the whole title; the column before says which lag it is. (CTL-048)
+    // A pretty table has no room for the whole title; the column before says which lag it is.
     let (receive, replay) =
         if layout.is_pretty() { ("Lag", "Lag") } else { ("Receive Lag", "Replay Lag") };
     let cluster = if layout.is_pretty() { None } else { Some(Column::left("Cluster")) };
@@ -184,7 +184,7 @@ fn columns<'a>(
     place.chain(fixed).chain(extra.map(Column::left)).collect()
 }
 
-/// Returns whether the hosts alone would not tell the members apart. (CTL-043)
+/// Returns whether the hosts alone would not tell the members apart.
 fn needs_port(members: &[&MemberDocument]) -> bool {
     let hosts: Vec<_> = members.iter().filter_map(|member| member.host.as_ref()).collect();
     members.iter().any(|member| member.port.is_some_and(|port| port != 5432))
@@ -199,7 +199,7 @@ fn host(member: &MemberDocument, with_port: bool) -> String {
     }
 }
 
-/// Returns `Sync Standby` for `sync_standby`. (CTL-044)
+/// Returns `Sync Standby` for `sync_standby`.
 pub fn role(member: &MemberDocument) -> String {
     let words = member.role.split('_').map(|word| match word.split_at_checked(1) {
         Some((first, rest)) => first.to_uppercase() + rest,
@@ -208,7 +208,7 @@ pub fn role(member: &MemberDocument) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// Returns both positions, each with its lag. (CTL-047 … CTL-049)
+/// Returns both positions, each with its lag.
 fn positions(member: &MemberDocument) -> [Value; 4] {
     let is_unknown = |lsn: &Option<String>| lsn.as_deref() == Some("unknown");
     let mut receive = (&member.receive_lsn, member.receive_lag);
@@ -222,12 +222,12 @@ fn positions(member: &MemberDocument) -> [Value; 4] {
     [receive.0.as_deref().into(), lag(receive.1), replay.0.as_deref().into(), lag(replay.1)]
 }
 
-/// Rounds half to even, as Python does. (CTL-048)
+/// Rounds half to even, as Python does.
 fn mebibytes(bytes: u64) -> u64 {
     (bytes as f64 / 1_048_576.0).round_ties_even() as u64
 }
 
-/// Returns the values of the columns [`EXTRA`]. (CTL-050 … CTL-053)
+/// Returns the values of the columns [`EXTRA`].
 fn extra_values(member: &MemberDocument, layout: Layout) -> [Option<Value>; 4] {
     let restart = member.scheduled_restart.as_ref().map(|restart| {
         let at = restart.get("schedule").and_then(Value::as_str).unwrap_or_default();
@@ -247,7 +247,7 @@ fn extra_values(member: &MemberDocument, layout: Layout) -> [Option<Value>; 4] {
     [member.pending_restart.then(|| "*".into()), reason, restart, tags]
 }
 
-/// Returns a line for each parameter that waits for a restart. (CTL-051)
+/// Returns a line for each parameter that waits for a restart.
 fn changes(member: &MemberDocument, hides_long: bool) -> String {
     let lines = member.pending_restart_reason.iter().map(|(parameter, change)| {
         let line = format!("{parameter}: {}->{}", change.old_value, change.new_value);
@@ -260,7 +260,7 @@ fn changes(member: &MemberDocument, hides_long: bool) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Orders the members as a tree, and returns each with its name as the tree shows it. (CTL-062)
+/// Orders the members as a tree, and returns each with its name as the tree shows it.
 pub fn order_by_topology(members: &[MemberDocument]) -> Vec<(String, &MemberDocument)> {
     let leads = |member: &MemberDocument| member.role.ends_with("leader");
     let leader = members.iter().find(|member| leads(member));
@@ -293,7 +293,7 @@ pub fn order_by_topology(members: &[MemberDocument]) -> Vec<(String, &MemberDocu
     rows
 }
 
-/// Returns the lines below the table, each after an end of line. (CTL-056, CTL-600)
+/// Returns the lines below the table, each after an end of line.
 fn footer(view: &ClusterView, document: &ClusterDocument) -> String {
     let mut footer = String::new();
     if document.pause {
@@ -307,7 +307,7 @@ fn footer(view: &ClusterView, document: &ClusterDocument) -> String {
             Err(why) => footer.push_str(&format!(", not armed: {why}")),
             Ok(primary) => {
                 footer.push_str(", armed");
-                // The standbys watch the primary even if none of them could replace it. (CTL-832)
+                // The standbys watch the primary even if none of them could replace it.
                 if let Forecast::Outage(_) = forecast(view, std::slice::from_ref(&primary.name)) {
                     footer.push_str(", but writes would stop if the primary were lost");
                 }
@@ -323,7 +323,7 @@ fn footer(view: &ClusterView, document: &ClusterDocument) -> String {
     footer + &floating_address_lines(view, &document.members)
 }
 
-/// Returns a line with the holders of each floating address, after an end of line. (CTL-870)
+/// Returns a line with the holders of each floating address, after an end of line.
 pub fn floating_address_lines(view: &ClusterView, members: &[MemberDocument]) -> String {
     let mut holders: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for member in members {
@@ -374,9 +374,7 @@ mod tests {
         builder.build()
     }
 
-    /// Proves CTL-040, CTL-042, CTL-043, CTL-044, CTL-045, CTL-046, CTL-047, CTL-048, CTL-049, CTL-050, CTL-051.
-    /// Proves CTL-052, CTL-053, CTL-054, CTL-055, CTL-056, CTL-057, CTL-062: patronictl_tables.json has the keys of
-    /// clusters in the DCS, and what `output_members` of patronictl 4.1.5 prints of each.
+    /// patronictl_tables.json has the keys of clusters in the DCS, and what patronictl 4.1.5 prints of each.
     #[test]
     fn every_cluster_is_printed_as_patronictl_does() {
         let cases: Vec<Value> =
@@ -394,12 +392,12 @@ mod tests {
                 (Layout::Members(Format::Json), "json"),
                 (Layout::Members(Format::Yaml), "yaml"),
             ] {
-                // Rows with several lines are not copied. (CTL-356)
+                // Rows with several lines are not copied.
                 let Some(lines) = case["output"][key].as_array() else { continue };
                 let lines: Vec<_> = lines.iter().map(|line| line.as_str().unwrap()).collect();
                 let expected = lines.join("\n");
                 let printed = text(name, &view, layout, extended, None) + "\n";
-                // Text of several lines has other quotes, and the same value. (CTL-409)
+                // Text of several lines has other quotes, and the same value.
                 let values = |yaml: &str| hathi_config::parse_yaml("", yaml).unwrap();
                 let is_equivalent = key == "yaml"
                     && printed.contains("\\n")
@@ -415,7 +413,6 @@ mod tests {
         assert!(wrong.is_empty(), "{} differ\n{}", wrong.len(), wrong.join("\n"));
     }
 
-    /// Proves CTL-041, CTL-055, CTL-056, CTL-882 (the documents), with Citus.
     #[test]
     fn groups_are_in_a_column_or_in_the_title() {
         let all = two_groups();
@@ -437,7 +434,6 @@ mod tests {
         assert_eq!(numbers, [Some(0), Some(1)]);
     }
 
-    /// Proves CTL-356 (in the cluster's own table).
     #[test]
     fn tsv_has_one_line_a_member() {
         let reason = json!({
@@ -452,7 +448,6 @@ mod tests {
         assert!(tsv.ends_with("\t*\ta: 1->2, b: 3->4"), "{tsv}");
     }
 
-    /// Proves CTL-355 (json-full).
     #[test]
     fn json_full_has_what_the_other_formats_leave_out() {
         let view = view_of(&json!({ "members/p1": "{}", "initialize": "7277694203142172922" }));
@@ -466,7 +461,6 @@ mod tests {
         assert!(full["dcs_last_seen"].as_i64().unwrap() > 1_700_000_000);
     }
 
-    /// Proves CTL-830.
     #[test]
     fn a_member_that_the_leader_has_lost_is_gone() {
         let mut view = crate::model::cluster_health::tests::complete_cluster(&[]);
@@ -484,7 +478,6 @@ mod tests {
         assert!(view.is_gone(&"p3".into()));
     }
 
-    /// Proves CTL-841.
     #[test]
     fn a_dead_member_is_gone_in_each_format() {
         let mut view = crate::model::cluster_health::tests::complete_cluster(&[]);
@@ -497,7 +490,6 @@ mod tests {
         assert!(tsv.contains("\tReplica\tgone\t"), "{tsv}");
     }
 
-    /// Proves CTL-600 (the line), CTL-832.
     #[test]
     fn the_footer_tells_whether_fast_failover_is_armed() {
         // Its standbys neither stream nor have a position.
@@ -524,7 +516,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-870, CTL-871.
     #[test]
     fn the_holder_of_the_floating_address_is_shown() {
         // For each member: H holds the address, c only has it configured, - runs Patroni.
@@ -558,7 +549,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-593.
     #[test]
     fn sites_are_in_a_column_or_in_the_title() {
         let shown = |sites: [&str; 3], format, only| {

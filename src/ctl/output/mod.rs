@@ -1,5 +1,4 @@
 //! Formats of results: tables, TSV, JSON and YAML, as `patronictl` prints them.
-//! (CTL-030 … CTL-033)
 
 pub mod cluster_document;
 pub mod cluster_table;
@@ -9,7 +8,7 @@ mod table;
 pub use hathi_rest::python_json::text as python_json;
 pub use table::{Column, Table};
 
-/// `-f`. (CTL-030 … CTL-033, CTL-355)
+/// The values of `--format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
     Pretty,

@@ -1,4 +1,4 @@
-//! Rows and columns, and the formats in which they are printed. (CTL-030 … CTL-033)
+//! Rows and columns, and the formats in which they are printed.
 
 use super::{Format, python_json};
 use crate::console::{Console, escape_controls};
@@ -41,12 +41,12 @@ impl Column {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Table {
     /// Shown in the first rule of a pretty table: ` Cluster: batman (7277694203142172922) `. With a title, JSON and
-    /// YAML leave out empty values. (CTL-032)
+    /// YAML leave out empty values.
     pub title: Option<String>,
     pub columns: Vec<Column>,
     /// One value a column. `Null` is no value.
     pub rows: Vec<Vec<Value>>,
-    /// What separates the values of TSV; a tab unless given. (CTL-031)
+    /// What separates the values of TSV; a tab unless given.
     pub delimiter: Option<String>,
 }
 
@@ -71,7 +71,7 @@ impl Table {
         }
     }
 
-    /// Returns an object for each row, its fields in the order of the columns. (CTL-032)
+    /// Returns an object for each row, its fields in the order of the columns.
     pub fn records(&self) -> Value {
         let is_shown = |value: &Value| {
             self.title.is_none() || !(value.is_null() || value.as_str() == Some(""))
@@ -84,7 +84,7 @@ impl Table {
         self.rows.iter().map(record).collect()
     }
 
-    /// Writes a line for each row. What would end a line or a column early is replaced. (CTL-031, CTL-356)
+    /// Writes a line for each row. What would end a line or a column early is replaced.
     fn tsv(&self) -> String {
         let delimiter = self.delimiter.as_deref().unwrap_or("\t");
         let titles = self
@@ -104,7 +104,7 @@ impl Table {
         lines.collect::<Vec<_>>().join("\n")
     }
 
-    /// Draws the box. If a value has several lines, a rule stands below every row. (CTL-030)
+    /// Draws the box. If a value has several lines, a rule stands below every row.
     fn pretty(&self) -> String {
         let rows: Vec<Vec<String>> = self
             .rows
@@ -212,7 +212,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-561.
     #[test]
     fn control_characters_are_shown() {
         let table = table(None, vec![vec![json!(1), json!("a\x1b[31m"), json!("b\r\u{9b}")]]);
@@ -222,7 +221,7 @@ mod tests {
         }
     }
 
-    /// Proves CTL-030: the boxes are those of patronictl 4.1.5.
+    /// The boxes are those of patronictl 4.1.5.
     #[test]
     fn boxes_are_those_of_patronictl() {
         let empty = "\
@@ -258,7 +257,6 @@ mod tests {
         assert_eq!(table(Some(title), rows).text(Format::Pretty), titled);
     }
 
-    /// Proves CTL-031, CTL-356.
     #[test]
     fn tsv_has_one_line_a_row() {
         let mut table = table(None, vec![vec![json!(1), Value::Null, json!("a: 1\nb:\t2\n")]]);
@@ -269,7 +267,6 @@ mod tests {
         assert_eq!(table.text(Format::Tsv), "TL|LSN|Reason");
     }
 
-    /// Proves CTL-032, CTL-033 (which values stay).
     #[test]
     fn only_tables_with_a_title_leave_out_empty_values() {
         let rows = vec![vec![json!(1), Value::Null, json!("")]];

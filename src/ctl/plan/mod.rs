@@ -1,4 +1,4 @@
-//! The plan of an operation that stops writes, which the operator sees before the last question. (CTL-353, CTL-370)
+//! The plan of an operation that stops writes, which the operator sees before the last question.
 //!
 //! ```text
 //!  GET /patroni, /decisions of all members ─► MemberReport ─► Plan ─► stderr, or the field `plan` of --json
@@ -28,7 +28,7 @@ use std::time::Duration;
 
 /// Time in which a member has to answer for the plan, as in a leader race. A plan waits for no member longer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Why a member is no candidate. (CTL-183)
+/// Why a member is no candidate.
 pub const FORBIDDEN_BY_TAGS: &str =
     "its tags forbid it to lead (nofailover, or failover_priority 0)";
 
@@ -61,7 +61,7 @@ impl<'a> PlannedOperation<'a> {
     }
 }
 
-/// Names the backup that runs on one of these members, also for scripts. (CTL-891)
+/// Names the backup that runs on one of these members, also for scripts.
 pub fn warn_of_backup<'a>(
     console: &crate::Console,
     view: &ClusterView,
@@ -79,7 +79,7 @@ pub fn warn_of_backup<'a>(
 }
 
 /// Shows the plan to people and to readers of `--json`. Scripts that read `patronictl` see nothing of it: it goes to
-/// stderr, only if that is a terminal, and with `--force` only if stdout is one, too. (CTL-370)
+/// stderr, only if that is a terminal, and with `--force` only if stdout is one, too.
 pub async fn print_plan(
     context: &Context<'_>,
     view: &ClusterView,
@@ -143,9 +143,9 @@ struct MemberReport {
     has_status: bool,
     /// Receivers of its WAL, members or not: the name and the state of each.
     receivers: Vec<(String, String)>,
-    /// Its slots that belong to no member and are not declared. (REST-479)
+    /// Its slots that belong to no member and are not declared.
     unknown_slots: Vec<String>,
-    /// Its problem `slot_copy`, which names the declared logical slots that it lacks. (HA-734)
+    /// Its problem `slot_copy`, which names the declared logical slots that it lacks.
     slot_problem: Option<String>,
     /// Empty for members that keep no decisions.
     decisions: Vec<DecisionDocument>,
@@ -222,7 +222,7 @@ struct Plan {
     unknown_slots: Vec<String>,
     /// Connections for replication that end and belong to no member.
     other_receivers: Vec<String>,
-    /// True if the leader does not answer, so that the two lists above are unknown. (CTL-630)
+    /// True if the leader does not answer, so that the two lists above are unknown.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_leader_silent: bool,
     /// Seconds for which the last operations of this kind stopped writes here, the newest first.
@@ -259,7 +259,7 @@ impl Plan {
                 plan.earlier_write_stops = write_stop::of_switchovers(&logs);
             }
             PlannedOperation::ClusterDemotion => {
-                // The leader may release its lock, and takes part in the race for it. (HA-116)
+                // The leader may release its lock, and takes part in the race for it.
                 let request = SwitchoverRequest { switchover: true, failover: Failover::default() };
                 plan.action = CLUSTER_DEMOTION;
                 plan.candidates = candidates(view, &request, reports);
@@ -396,7 +396,7 @@ impl Plan {
     }
 }
 
-/// Judges all members but the leader. (HA-076)
+/// Judges all members but the leader.
 fn candidates(
     view: &ClusterView,
     request: &SwitchoverRequest,
@@ -429,14 +429,16 @@ fn candidates(
         } else if !is_synchronous {
             Some("not a synchronous standby".to_owned())
         } else if request.is_switchover() && report.slot_problem.is_some() {
-            report.slot_problem.clone() // PG-941
+            // The leader refuses a switchover to a member that lacks a declared logical slot.
+            report.slot_problem.clone()
         } else {
             let probe =
                 if is_forced { &overrule_gate(report.probe.clone(), view) } else { &report.probe };
             let is_lag_harmless = !dynamic_settings::is_standby_cluster(view)
                 && record
                     .is_some_and(|record| hathi_ha::is_lag_harmless(view, &record.value, name));
-            let maximum_lag = if is_lag_harmless { u64::MAX } else { maximum_lag }; // HA-461
+            // No limit binds a synchronous standby that has every confirmed commit.
+            let maximum_lag = if is_lag_harmless { u64::MAX } else { maximum_lag };
             hathi_ha::can_take_over(probe, head, maximum_lag, timeline).err()
         };
         let lag = lsn_of(report).map(|Lsn(lsn)| head.0.saturating_sub(lsn));
@@ -446,7 +448,7 @@ fn candidates(
     candidates.collect()
 }
 
-/// Returns the failover slots that the leader's record has and the member's has not. (PG-574)
+/// Returns the failover slots that the leader's record has and the member's has not.
 fn missing_failover_slots(view: &ClusterView, name: &MemberName) -> Vec<String> {
     let slots_of = |name: &MemberName| view.member(name).map(|member| &member.data.failover_slots);
     let ready = slots_of(name);
@@ -455,7 +457,7 @@ fn missing_failover_slots(view: &ClusterView, name: &MemberName) -> Vec<String> 
 }
 
 /// Returns the members of which one will lead: the named one, or those of the first site and the highest priority, as all have the same
-/// WAL by then. (HA-095)
+/// WAL by then.
 fn next_leaders(
     view: &ClusterView,
     request: &SwitchoverRequest,
@@ -475,7 +477,7 @@ fn next_leaders(
     first.map(|candidate| candidate.name.clone()).collect()
 }
 
-/// Returns the permanent slots of the configuration, without those of members. (PG-269)
+/// Returns the permanent slots of the configuration, without those of members.
 pub fn permanent_slots(view: &ClusterView) -> Vec<String> {
     let settings = dynamic_settings::read(view);
     let is_members =
@@ -534,7 +536,6 @@ mod tests {
         SwitchoverRequest { switchover: is_switchover, failover }
     }
 
-    /// Proves CTL-370 (who will lead, lag, slots, receivers), CTL-353 (why a member is no candidate).
     #[test]
     fn a_switchover_is_told_before_it_begins() {
         let config = json!({ "slots": { "audit": { "type": "physical" }, "b": {} } });
@@ -559,7 +560,6 @@ mod tests {
         assert_eq!(plan.lines()[1], "  next leader: b or c, whichever is first");
     }
 
-    /// Proves CTL-370 and PG-574 (failover slots that are not ready on a candidate).
     #[test]
     fn missing_failover_slots_are_told() {
         let mut view = view("a", &json!({}));
@@ -579,7 +579,6 @@ mod tests {
         assert_eq!(lines.iter().filter(|line| line.contains("slots that")).count(), 1, "{lines:?}");
     }
 
-    /// Proves PG-941 (the plan).
     #[test]
     fn a_member_without_a_declared_slot_is_no_candidate_of_a_switchover() {
         let mut reports = reports([9; 4]);
@@ -592,7 +591,7 @@ mod tests {
         }
     }
 
-    /// Proves CTL-370 (slots that are not declared): only those of the leader have consumers.
+    /// Only those of the leader have consumers.
     #[test]
     fn unknown_slots_of_the_leader_are_told() {
         let mut reports = reports([9; 4]);
@@ -605,7 +604,6 @@ mod tests {
         assert!(lines.contains("not declared, and may be lost: plain;"), "{lines}");
     }
 
-    /// Proves CTL-630 (the plan).
     #[test]
     fn a_leader_that_does_not_answer_is_told() {
         let mut reports = reports([9; 4]);
@@ -617,7 +615,7 @@ mod tests {
         assert!(lines.contains("a does not answer, so its slots"), "{lines}");
     }
 
-    /// Proves CTL-370 (synchronous standbys): only they may lead, unless an operator wants another one.
+    /// Only they may lead, unless an operator wants another one.
     #[test]
     fn synchronous_standbys_are_told() {
         let view_of = |leader| view(leader, &json!({ "synchronous_mode": true }));
@@ -641,7 +639,6 @@ mod tests {
         );
     }
 
-    /// Proves CTL-370 (demote-cluster and promote-cluster).
     #[test]
     fn a_new_role_of_the_cluster_is_told() {
         let view = view("a", &json!({ "synchronous_mode": true }));
@@ -664,7 +661,6 @@ mod tests {
         assert!(actual[3].contains("stop or demote the remote primary first"), "{actual:?}");
     }
 
-    /// Proves CTL-370 (a restart).
     #[test]
     fn a_restart_is_told_if_commits_wait_for_it() {
         let view = view("a", &json!({ "synchronous_mode": true }));

@@ -1,7 +1,7 @@
-//! The order in which the members of a cluster restart one after the other. (CTL-400, PG-468)
+//! The order in which the members of a cluster restart one after the other.
 //!
 //! Replay stops on a standby that has a lower limit than the primary whose WAL it gets. So the standbys restart first
-//! for a limit that was raised, and the primary restarts first for one that was lowered. (PG-190, PG-191)
+//! for a limit that was raised, and the primary restarts first for one that was lowered.
 
 use hathi_dcs::{ClusterView, Member};
 use serde::Serialize;
@@ -222,7 +222,7 @@ mod tests {
         Ok(names.join(" "))
     }
 
-    /// Proves CTL-400, PG-191, PG-468: the order by what was changed, and by who has restarted already.
+    /// The order by what was changed, and by who has restarted already.
     #[test]
     fn changed_limits_decide_about_the_order() {
         let cases: [([&[Change]; 3], &str); 7] = [
@@ -242,7 +242,7 @@ mod tests {
         }
     }
 
-    /// Proves CTL-400: what a standby cannot have before the leader does not count as missing.
+    /// What a standby cannot have before the leader does not count as missing.
     #[test]
     fn a_lowered_limit_waits_for_the_leader() {
         let both = [RAISED, LOWERED];
@@ -256,7 +256,7 @@ mod tests {
         assert_eq!(steps[0].to_string(), "b restarts: a standby, so writes go on");
     }
 
-    /// Proves CTL-400: members that do not agree may not know the configuration yet.
+    /// Members that do not agree may not know the configuration yet.
     #[test]
     fn members_that_do_not_know_a_changed_limit_are_noticed() {
         assert!(have_same_limits_pending(&cluster([&[], &[OTHER], &[]])));
@@ -264,7 +264,7 @@ mod tests {
         assert!(!have_same_limits_pending(&cluster([&[RAISED], &[RAISED], &[]])));
     }
 
-    /// Proves CTL-400: orders that would stop a standby, or change nothing, are refused.
+    /// Orders that would stop a standby, or change nothing, are refused.
     #[test]
     fn an_unsafe_order_is_refused() {
         let raised = cluster([&[RAISED], &[RAISED], &[RAISED]]);

@@ -1,4 +1,4 @@
-//! For how long earlier operations stopped writes, by the decisions that the members of ours keep. (REST-471)
+//! For how long earlier operations stopped writes, by the decisions that the members of ours keep.
 //!
 //! The history in the DCS has only the moment of each promotion, and a member of Patroni keeps nothing: without
 //! decisions the time is unknown.
@@ -71,7 +71,6 @@ mod tests {
         serde_json::from_value(entry).unwrap()
     }
 
-    /// Proves CTL-370 (how long writes stop in a switchover).
     #[test]
     fn a_switchover_lasts_from_demotion_to_promotion() {
         let a = [
@@ -92,7 +91,6 @@ mod tests {
         assert_eq!(of_switchovers(&[&crash, &b[2..]]), [0.0; 0], "a crash is no plan");
     }
 
-    /// Proves CTL-370 (how long writes stop in a restart).
     #[test]
     fn a_restart_lasts_until_its_task_ends() {
         let log = [

@@ -9,7 +9,7 @@ use http::Method;
 pub struct Metrics(pub String);
 
 impl Metrics {
-    /// Returns the age in seconds of the oldest commit that a primary has not archived, and a sentence. (HA-988)
+    /// Returns the age in seconds of the oldest commit that a primary has not archived, and a sentence.
     pub fn unarchived_age(&self) -> Option<(u64, String)> {
         let seconds = self.sum("hathi_unarchived_age_seconds")? as u64;
         let age = crate::model::copy_progress::format_duration(seconds);
@@ -19,7 +19,7 @@ impl Metrics {
     /// Asks the member.
     ///
     /// # Errors
-    /// Why the metrics are unknown. The caller must not take the member for one of Patroni. (CTL-630)
+    /// Why the metrics are unknown. The caller must not take the member for one of Patroni.
     pub async fn read(context: &Context<'_>, member: &Member) -> Result<Self, String> {
         let answer = context.members.send(member, Method::GET, "metrics", None).await;
         let answer = answer.map_err(|error| error.why)?;

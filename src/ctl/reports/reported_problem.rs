@@ -1,4 +1,4 @@
-//! The problems that a member reports in its status document. (REST-521)
+//! The problems that a member reports in its status document.
 
 use crate::connection::Context;
 use hathi_dcs::{ClusterView, Member};
@@ -18,20 +18,20 @@ pub const LONG_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct ReportedProblems {
     /// Three lines for each problem: what it is, its effect, and what to do.
     pub known: Vec<String>,
-    /// A line for each member that does not answer. (CTL-630)
+    /// A line for each member that does not answer.
     pub unknown: Vec<String>,
     /// A line for each thing that a rewind or a new copy has kept. That is no problem.
     pub kept_data: Vec<String>,
     /// A known problem of the whole cluster names the members that are gone.
     pub names_gone_members: bool,
-    /// The members that do not answer, and that the records do not show as gone. (CTL-789)
+    /// The members that do not answer, and that the records do not show as gone.
     pub silent: Vec<String>,
-    /// A problem of the leader, which its record may not show yet, stops all writes. (CTL-788)
+    /// A problem of the leader, which its record may not show yet, stops all writes.
     pub stops_writes: bool,
 }
 
 /// Asks all members, and waits for `limit` at most. The records in the DCS do not have the problems, because a DCS that
-/// refuses writes is one of them. (CTL-560)
+/// refuses writes is one of them.
 pub async fn of_cluster(
     context: &Context<'_>,
     view: &ClusterView,
@@ -53,7 +53,7 @@ async fn fetch_problems(
     let answer = answer.map_err(|_| "no answer in time".to_owned())?.map_err(|error| error.why)?;
     let status: StatusDocument = serde_json::from_slice(&answer.body)
         .map_err(|_| format!("GET /health: {}, and no status document", answer.status))?;
-    // Another server may have got the address. (HA-376)
+    // Another server may have got the address.
     let is_own = |reported: Option<String>, expected: Option<&str>| {
         reported.zip(expected).is_none_or(|(reported, expected)| reported == expected)
     };
@@ -127,7 +127,6 @@ mod tests {
     use crate::model::cluster_health::tests::cluster;
     use hathi_dcs::Unfit;
 
-    /// Proves CTL-630 (`health`).
     #[test]
     fn a_silent_member_has_unknown_problems() {
         let answers =
@@ -138,7 +137,6 @@ mod tests {
         assert_eq!(reported.silent, ["p2"]);
     }
 
-    /// Proves CTL-560 (the lines).
     #[test]
     fn a_cause_is_shown_without_what_follows_from_it() {
         let problem = |kind: &str| ProblemDocument {
@@ -154,7 +152,6 @@ mod tests {
         assert_eq!(reported.known, [start.as_str(), "p1 has a problem (later): a b\n   Fix: act"]);
     }
 
-    /// Proves CTL-788 (problems).
     #[test]
     fn a_problem_of_the_leader_may_stop_writes() {
         for (member, reason, expected) in [

@@ -274,7 +274,7 @@ pub fn without_accidents(cluster: &Cluster, output: &Output) -> Output {
         }
         text.replace(&cluster.dir().display().to_string(), "DIR")
     };
-    // Only a slow machine gives the leader time to tell what it waits for. (CTL-820)
+    // Only a slow machine gives the leader time to tell what it waits for.
     let lines = output.stderr.split_inclusive('\n');
     let stderr: String = lines.filter(|line| !line.contains("the leader still serves")).collect();
     Output { code: output.code, stdout: text(&output.stdout), stderr: text(&stderr) }
@@ -302,7 +302,7 @@ fn without_numbers(text: &str) -> String {
 }
 
 /// Leaves out what depends on the moment: the lines of a wait, and the members' states in the table after a change of
-/// the leader. (CTL-193, CTL-233)
+/// the leader.
 fn steady(text: &str) -> String {
     let mut out = String::new();
     let mut lines = text.split_inclusive('\n');

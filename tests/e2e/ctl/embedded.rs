@@ -43,7 +43,7 @@ async fn call(cluster: &Cluster, way: &Way, line: &str) -> Output {
     without_accidents(cluster, &output)
 }
 
-/// Proves CTL-013, CTL-362, CTL-785: a node's file, the address of the embedded store and the REST API of a member lead to the
+/// A node's file, the address of the embedded store and the REST API of a member lead to the
 /// same cluster, for reading and for changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_ways_lead_to_the_same_cluster() {
@@ -76,7 +76,7 @@ async fn all_ways_lead_to_the_same_cluster() {
         cluster.nodes[0].name, cluster.nodes[1].name
     );
     for way in &ways {
-        // Only the record of the store's voters tells that this is an outage. (CTL-785)
+        // Only the record of the store's voters tells that this is an outage.
         let output = call(&cluster, way, &format!("--json {lost}")).await;
         assert!(output.code == 0 && output.stdout.contains("\"outage\""), "{output:?}");
     }
@@ -101,7 +101,7 @@ async fn all_ways_lead_to_the_same_cluster() {
     cluster.healthy().await;
 }
 
-/// Proves CTL-406, CTL-408 and REST-531: no wrong answer with the exit code 0.
+/// No wrong answer with the exit code 0.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failures_are_not_taken_for_success() {
     let options = ClusterOptions::new(Agent::Hathi, Store::Raft, crate::hathi());
@@ -138,7 +138,7 @@ async fn failures_are_not_taken_for_success() {
     cluster.wait("the member is missed", is_missed).await;
 }
 
-/// Proves CTL-406: through a tunnel, whose address no member has, the login in the URL permits a change.
+/// Through a tunnel, whose address no member has, the login in the URL permits a change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_login_works_through_a_tunnel() {
     let mut options = ClusterOptions::new(Agent::Hathi, Store::Raft, crate::hathi());

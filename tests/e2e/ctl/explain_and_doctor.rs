@@ -45,7 +45,6 @@ async fn explain_and_doctor_tell_the_present_state() {
     a_closed_port_costs_no_time_limit(&cluster).await;
 }
 
-/// Proves CTL-369 on live members.
 async fn doctor_names_ready_failover_slots(cluster: &Cluster) {
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
     let (port, standby) = (cluster.nodes[leader].pg_port, 1 - leader);
@@ -77,7 +76,7 @@ async fn doctor_names_ready_failover_slots(cluster: &Cluster) {
         .await;
 }
 
-/// Proves CTL-377: a decision from before the switchover is not told as the present one.
+/// A decision from before the switchover is not told as the present one.
 async fn explain_knows_the_new_leader(cluster: &Cluster) {
     for _ in 0..3 {
         cluster.healthy().await;
@@ -96,7 +95,7 @@ async fn explain_knows_the_new_leader(cluster: &Cluster) {
     }
 }
 
-/// Proves CTL-368: the time limit is longer than this test waits for a command.
+/// The time limit is longer than this test waits for a command.
 async fn a_closed_port_costs_no_time_limit(cluster: &Cluster) {
     let closed = format!("127.0.0.1:{}", ports::free_port());
     let url = format!("etcd3://{closed}");

@@ -23,8 +23,7 @@ fn assert_refused(output: &Output, text: &str) {
     assert!(output.stderr.contains(text), "{output:?}");
 }
 
-/// Proves CTL-880, CTL-881, CTL-882, CTL-883, CTL-884, CTL-885, CTL-886, CTL-887. Both groups have members of the same
-/// names.
+/// Both groups have members of the same names.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_cover_all_groups_or_ask_for_one() {
     let cluster = &records::without_agents().await;

@@ -27,9 +27,7 @@ mod watched_query;
 
 use pair::{Pair, Step};
 
-/// Proves CTL-001, CTL-003, CTL-004, CTL-005, CTL-006, CTL-014, CTL-016 (the default name), CTL-034, CTL-035, CTL-040.
-/// Proves CTL-042, CTL-043, CTL-044, CTL-045, CTL-046, CTL-047, CTL-048, CTL-055, CTL-057, CTL-060, CTL-062, CTL-063.
-/// Proves CTL-064, CTL-065, CTL-066, on a healthy cluster.
+/// Commands that only read, on a healthy cluster.
 const READING: &[Step] = &[
     Step::Call("list"),
     Step::Call("list hathi-test no-such-cluster"),
@@ -66,8 +64,7 @@ const READING: &[Step] = &[
     Step::Call("flush hathi-test everything"),
 ];
 
-/// Proves CTL-070, CTL-071, CTL-073, CTL-074, CTL-075, CTL-076, CTL-350, CTL-357, CTL-389.
-/// Proves CTL-072: the leader of the cluster `misplaced` is a standby, and its replica the primary.
+/// The leader of the cluster `misplaced` is a standby, and its replica the primary.
 const QUERIES: &[Step] = &[
     Step::Call("query"),
     Step::Call("query -c 'SELECT 1 AS one, 2 AS two'"),
@@ -96,9 +93,7 @@ const QUERIES: &[Step] = &[
     Step::Call("query misplaced -r replica -c 'SELECT 8'"),
 ];
 
-/// Proves CTL-005, CTL-080, CTL-081, CTL-082, CTL-083, CTL-150, CTL-152, CTL-155, CTL-180, CTL-181, CTL-182, CTL-183.
-/// Proves CTL-184, CTL-186, CTL-187, CTL-192, CTL-220, CTL-230, CTL-231, CTL-232, CTL-372: questions, refusals, and answers
-/// that stop a command. Nothing is changed.
+/// Questions, refusals, and answers that stop a command. Nothing is changed.
 const REFUSED: &[Step] = &[
     Step::Call("switchover"),
     Step::Answered("switchover", "node2\n"),
@@ -137,8 +132,6 @@ const REFUSED: &[Step] = &[
     Step::Call("promote-cluster --force"),
 ];
 
-/// Proves CTL-056, CTL-186, CTL-189, CTL-200, CTL-201, CTL-202, CTL-210, CTL-211, CTL-212, CTL-213, CTL-214, CTL-215.
-/// Proves CTL-216, CTL-217, CTL-218, CTL-350, CTL-352.
 const CONFIGURATION: &[Step] = &[
     Step::Call("pause"),
     Step::Call("pause"),
@@ -167,7 +160,6 @@ const CONFIGURATION: &[Step] = &[
     Step::Call("show-config"),
 ];
 
-/// Proves CTL-050, CTL-051, CTL-052, CTL-056, CTL-140, CTL-150, CTL-151, CTL-170, CTL-171, CTL-187, CTL-189.
 const RESTARTS_AND_SCHEDULES: &[Step] = &[
     Step::Call("reload hathi-test --force"),
     // The leader restarts first. With a parameter that a standby must match, such as max_connections, Patroni's member
@@ -193,8 +185,7 @@ const RESTARTS_AND_SCHEDULES: &[Step] = &[
     Step::Call("flush hathi-test switchover"),
 ];
 
-/// Proves CTL-160, CTL-162, CTL-181, CTL-187, CTL-188, CTL-189, CTL-193, CTL-365 (the width of each time is compared). The
-/// third node runs Patroni.
+/// The width of each time is compared. The third node runs Patroni.
 const CHANGES_OF_THE_LEADER: &[Step] = &[
     Step::Answered("switchover", "\nnode3\n\ny\n"),
     Step::Call("topology"),
@@ -204,7 +195,7 @@ const CHANGES_OF_THE_LEADER: &[Step] = &[
     Step::Call("reinit hathi-test node2 --force --wait"),
 ];
 
-/// Proves CTL-053, CTL-182, CTL-230, CTL-231, CTL-232, CTL-233. Only the second node may take over.
+/// Only the second node may take over.
 const STANDBY_CLUSTER: &[Step] = &[
     Step::Call("demote-cluster --restore-command false --force"),
     Step::Call("list"),

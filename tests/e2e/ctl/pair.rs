@@ -178,7 +178,7 @@ impl<'a> Pair<'a> {
         let mut difference = compare(&theirs, &ours, &mut self.intended).err().unwrap_or_default();
         if let Some([first, second]) = &self.scripted {
             let (theirs, mut ours) = (first.take_requests(), second.take_requests());
-            // Before a pause, hathi ctl finds out whether the member answers. (CTL-407)
+            // Before a pause, hathi ctl finds out whether the member answers.
             ours.retain(|request| request.line != "GET /config");
             if theirs != ours {
                 difference +=

@@ -64,8 +64,7 @@ async fn assert_limit(cluster: &Cluster, expected: &str) {
     }
 }
 
-/// Proves CTL-400, CTL-401, CTL-402, CTL-403, PG-191 and PG-468 on live members: a raised limit, a lowered one, a
-/// switchover, and a member that does not answer.
+/// A raised limit, a lowered one, a switchover, and a member that does not answer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_restart_follows_the_parameters_and_stops_at_a_doubt() {
     let mut cluster = cluster().await;
@@ -93,7 +92,7 @@ async fn a_rolling_restart_follows_the_parameters_and_stops_at_a_doubt() {
     assert_eq!(cluster.nodes[leader].postmaster(), postmaster, "{refused:#}");
 }
 
-/// Proves CTL-404, REST-522 and PG-243 (a value that is withdrawn): a script needs no pause between its commands.
+/// A script needs no pause between its commands.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pending_restart_is_known_right_after_the_change() {
     let mut options = ClusterOptions::new(Agent::Hathi, Store::Raft, crate::hathi());

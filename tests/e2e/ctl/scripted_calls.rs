@@ -4,8 +4,7 @@
 use super::pair::{Pair, Step};
 use hathi_test_support::Cluster;
 
-/// Proves CTL-002, CTL-010, CTL-011, CTL-012, CTL-014, CTL-015: the title of each table names the source of its scope.
-/// Proves CTL-003, CTL-004 (the variables of the log level), CTL-016 (commands that need a name), CTL-060 (no name).
+/// Files, variables and options. The title of each table names the source of its scope.
 const SOURCES: &[Step] = &[
     Step::With(&[], "list"),
     Step::With(&[], "list no-such-cluster"),
@@ -42,8 +41,8 @@ const SOURCES: &[Step] = &[
     Step::With(&[], "flush restart"),
 ];
 
-/// Proves CTL-017, CTL-181, CTL-220, CTL-392, CTL-880: the group that each command takes. The file names group 1, whose
-/// members are scripted; groups 0 and 10 are records only.
+/// The group that each command takes. The file names group 1, whose members are scripted; groups 0 and 10 are records
+/// only.
 const GROUPS: &[Step] = &[
     Step::File("citus.yaml", "{etcd3: {hosts: 'ETCD'}, citus: {group: 1, database: app}}"),
     Step::Record("demo/0/initialize", "7277694203142172900"),
@@ -85,7 +84,7 @@ const GROUPS: &[Step] = &[
     Step::Call("-c DIR/citus.yaml remove demo"),
 ];
 
-/// Proves CTL-041, CTL-055, CTL-056, CTL-882, on the records that `GROUPS` has written.
+/// On the records that `GROUPS` has written.
 const TABLES_OF_GROUPS: &[Step] = &[
     Step::Call("-c DIR/citus.yaml list demo"),
     Step::Call("-c DIR/citus.yaml list demo -f tsv"),
@@ -99,8 +98,7 @@ const TABLES_OF_GROUPS: &[Step] = &[
     Step::Call("list demo --group 7"),
 ];
 
-/// Proves CTL-018, CTL-020, CTL-066, CTL-140, CTL-141, CTL-151, CTL-153, CTL-154, CTL-160, CTL-161, CTL-170, CTL-171.
-/// Proves CTL-081, CTL-084, CTL-188, CTL-189, CTL-203, CTL-232, CTL-350, CTL-358. The requests of both are compared, too.
+/// What both programs make of each answer of a member. Their requests are compared, too.
 const REPLIES: &[Step] = &[
     Step::Call("dsn scripted -m b"),
     Step::Replies(&[
@@ -174,7 +172,7 @@ const REPLIES: &[Step] = &[
     Step::Call("version scripted a c"),
 ];
 
-/// Proves CTL-214 (the editor fails, or there is none), CTL-215.
+/// The editor fails, or there is none.
 const EDITORS: &[Step] = &[
     Step::With(&[("EDITOR", "/bin/false")], "edit-config scripted"),
     Step::With(&[("EDITOR", "/bin/true")], "edit-config scripted"),
@@ -182,8 +180,7 @@ const EDITORS: &[Step] = &[
     Step::With(&[("EDITOR", ""), ("PATH", "DIR/nowhere")], "edit-config scripted"),
 ];
 
-/// Proves CTL-021, CTL-022, CTL-023. The certificate of `b` does not name its address, and `c` and `d` want one of their
-/// clients, too.
+/// The certificate of `b` does not name its address, and `c` and `d` want one of their clients, too.
 const CERTIFICATES: &[Step] = &[
     Step::Call("reload secure a --force"),
     Step::Call("-k reload secure a --force"),
@@ -212,14 +209,13 @@ const KNOWN_CLIENT: &[(&str, &str)] = &[
     ("PATRONI_CTL_KEYFILE_PASSWORD", "open"),
 ];
 
-/// Proves CTL-191: no member of the cluster answers, and the DCS gets the same request from both programs.
+/// No member of the cluster answers, and the DCS gets the same request from both programs.
 const REQUEST_IN_THE_DCS: &[Step] = &[
     Step::Call("switchover scripted --force --candidate b --scheduled 2131-01-01T10:00+00:00"),
     Step::Call("list scripted"),
 ];
 
-/// Proves CTL-030, CTL-031, CTL-032, CTL-033, CTL-050, CTL-051, CTL-052, CTL-053, CTL-054, CTL-056, CTL-062, CTL-064.
-/// Proves CTL-356, with all that a table can show.
+/// All that a table can show.
 const TABLES: &[Step] = &[
     Step::Call("list absent"),
     Step::Call("list absent -f tsv"),
@@ -234,7 +230,7 @@ const TABLES: &[Step] = &[
     Step::Call("dsn absent -m c"),
 ];
 
-/// Proves CTL-171, CTL-183, CTL-185, CTL-200, CTL-220, CTL-352: members that do not answer.
+/// Members that do not answer.
 const ABSENT_MEMBERS: &[Step] = &[
     Step::Answered("switchover absent", "\nc\n"),
     Step::Answered("failover absent --candidate d", "n\n"),

@@ -227,7 +227,7 @@ async fn answer(
     });
     let mut response = Response::new(Full::from(reply.1));
     *response.status_mut() = StatusCode::from_u16(reply.0).expect("a status");
-    // A real member has these times only if the promotion ends within three seconds (REST-505).
+    // A real member has these times only if the promotion ends within three seconds.
     if reply.1.starts_with("Successfully failed over") {
         let times = "routers_paused;dur=1, writes_stopped;dur=2, checkpoint_received;dur=3, \
                      lock_released;dur=4, promoted;dur=5, writes_accepted;dur=6";

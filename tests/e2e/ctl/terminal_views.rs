@@ -6,7 +6,7 @@ use super::terminal::Terminal;
 use hathi_test_support::Cluster;
 use serde_json::{Value, json};
 
-/// Proves CTL-061, CTL-355: a watch draws the cluster in place of the last one as soon as it changes, long before the
+/// A watch draws the cluster in place of the last one as soon as it changes, long before the
 /// next round, and ends by Ctrl-C.
 #[tokio::test]
 async fn a_watch_is_drawn_in_place() {
@@ -31,7 +31,7 @@ async fn set_config(cluster: &Cluster, config: &Value) {
     records::write(cluster, "demo/config", config).await;
 }
 
-/// Proves CTL-005, CTL-370: enter takes the default of a question, and the plan stands before the last one.
+/// Enter takes the default of a question, and the plan stands before the last one.
 #[tokio::test]
 async fn questions_show_their_defaults_and_the_plan() {
     let cluster = records::without_agents().await;
@@ -56,7 +56,7 @@ async fn questions_show_their_defaults_and_the_plan() {
     assert!(places[0].is_some() && places.is_sorted(), "{screen}");
 }
 
-/// Proves CTL-003 (Ctrl-C), CTL-071 (a password is not shown), CTL-361 (Ctrl-C during a wait).
+/// Ctrl-C ends a question and a wait, and a password is not shown.
 #[tokio::test]
 async fn a_command_can_be_interrupted() {
     let cluster = records::without_agents().await;
@@ -93,7 +93,7 @@ read -r change
 sed -i "$change" "$2"
 "#;
 
-/// Proves CTL-214, CTL-216, CTL-218, CTL-360, CTL-374: the editor opens again after a mistake, the difference has colours,
+/// The editor opens again after a mistake, the difference has colours,
 /// and a change of another client is kept.
 #[tokio::test]
 async fn a_configuration_is_edited() {
@@ -137,7 +137,7 @@ async fn asks_after(terminal: &Terminal<'_>, text: &str) -> String {
     terminal.waits(&format!("a question after {text:?}"), asks).await
 }
 
-/// Proves CTL-379: the cluster is drawn on 80 columns, a key sends its request after a yes, and the terminal is as before
+/// The cluster is drawn on 80 columns, a key sends its request after a yes, and the terminal is as before
 /// once the program ends.
 #[tokio::test]
 async fn top_shows_a_cluster_and_takes_requests() {

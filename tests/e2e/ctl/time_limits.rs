@@ -13,7 +13,7 @@ fn contains(output: &Output, texts: &[&str]) -> bool {
     texts.iter().all(|text| all.contains(text))
 }
 
-/// Proves CTL-024, CTL-025, CTL-351, CTL-352, CTL-407: each of these calls ends by itself, and names what it waited for.
+/// Each of these calls ends by itself, and names what it waited for.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silence_costs_a_time_limit() {
     let cluster = records::without_agents().await;
@@ -103,7 +103,7 @@ async fn a_silent_dcs(cluster: &Cluster) {
     assert!(contains(&output, &[&expected]), "{output:?}");
 }
 
-/// Proves CTL-354: each member answers only when the last one has its request, too. The lines have their usual order.
+/// Each member answers only when the last one has its request, too. The lines have their usual order.
 #[tokio::test]
 async fn members_are_asked_at_the_same_time() {
     let cluster = records::without_agents().await;
@@ -127,8 +127,7 @@ async fn members_are_asked_at_the_same_time() {
     }
 }
 
-/// Proves CTL-190, CTL-366: a request whose end no member tells is followed in the DCS. It is written there only after
-/// all members were asked. Proves REST-640 (the command).
+/// A request whose end no member tells is followed in the DCS. It is written there only after all members were asked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_dcs_shows_how_a_switchover_ends() {
     let cluster = records::without_agents().await;
@@ -221,7 +220,7 @@ async fn an_end_that_stays_unknown(cluster: &Cluster) {
     assert!(contains(&output, &[expected]), "{output:?}");
 }
 
-/// Proves CTL-361 (`--timeout`): a command that gives up waiting tells that the cluster goes on.
+/// A command that gives up waiting tells that the cluster goes on.
 #[tokio::test]
 async fn a_wait_ends_before_the_cluster_is_ready() {
     let cluster = records::without_agents().await;
@@ -247,7 +246,7 @@ async fn a_wait_ends_before_the_cluster_is_ready() {
     }
 }
 
-/// Proves CTL-630 (`reinit --wait`): without the start of the old server, the end of a copy cannot be told.
+/// Without the start of the old server, the end of a copy cannot be told.
 #[tokio::test]
 async fn a_member_without_a_status_is_not_reinitialized() {
     let cluster = records::without_agents().await;
@@ -258,7 +257,7 @@ async fn a_member_without_a_status_is_not_reinitialized() {
     assert!(requests.iter().all(|received| received.line.starts_with("GET ")), "{requests:?}");
 }
 
-/// Proves CTL-364: without questions, only a cluster without a leader is removed.
+/// Without questions, only a cluster without a leader is removed.
 #[tokio::test]
 async fn a_cluster_with_a_leader_is_not_removed_by_force() {
     let cluster = records::without_agents().await;

@@ -7,7 +7,7 @@ use serde_json::json;
 use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-/// Proves CTL-077: each round runs on the member that leads then. Only the record of the leader changes.
+/// Each round runs on the member that leads then. Only the record of the leader changes.
 pub async fn follows_the_leader(cluster: &Cluster) {
     for (member, role, node) in [("a", "primary", 0), ("b", "replica", 1)] {
         let record = records::of_node(&cluster.nodes[node], role);

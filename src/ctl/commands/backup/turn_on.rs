@@ -1,4 +1,4 @@
-//! `backup --repository`: gives all members a repository. (CTL-889)
+//! `backup --repository`: gives all members a repository.
 
 use super::BackupArguments;
 use crate::connection::{Context, ask_member};

@@ -1,4 +1,4 @@
-//! Changes the members of the embedded store. (CTL-571 … CTL-573)
+//! Changes the members of the embedded store.
 
 use super::promotion::{self, Consent};
 use super::{confirm, poll, status};
@@ -192,7 +192,6 @@ pub async fn recover(
 }
 
 /// Checks that the last primary in the survivor's copy of the records does not run: a lost agent is no lost server.
-/// (HA-610)
 async fn check_no_other_primary(
     context: &Context<'_>,
     copy: &ClusterView,
@@ -260,7 +259,6 @@ mod tests {
     use super::*;
     use hathi_dcs::StoreServer;
 
-    /// Proves CTL-573.
     #[test]
     fn only_a_survivor_without_a_majority_recovers() {
         // The first server is this node's. `D` has data, `E` is empty, and `-` does not answer.

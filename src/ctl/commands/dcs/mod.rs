@@ -1,4 +1,4 @@
-//! `hathi ctl dcs`: the store itself. (CTL-570 … CTL-577)
+//! `hathi ctl dcs`: the store itself.
 
 mod members;
 mod promotion;

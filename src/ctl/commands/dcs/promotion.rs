@@ -1,4 +1,4 @@
-//! Offers the promotion that no election will make after `dcs recover`. (CTL-800, CTL-801)
+//! Offers the promotion that no election will make after `dcs recover`.
 
 use super::members::CHANGE_LIMIT_MS;
 use super::poll;
@@ -20,7 +20,7 @@ pub enum Consent {
     Withheld,
 }
 
-/// True if this view shows that the member has every commit that was confirmed to a client. (CTL-801)
+/// True if this view shows that the member has every commit that was confirmed to a client.
 pub fn has_every_commit(view: &ClusterView, name: &MemberName) -> bool {
     let binds = dynamic_settings::is_synchronous(view) && view.status.do_commits_wait();
     let is_synchronous = view.sync.as_ref().is_some_and(|sync| {
@@ -32,7 +32,7 @@ pub fn has_every_commit(view: &ClusterView, name: &MemberName) -> bool {
 }
 
 /// True if the survivor has the leader lock, or if the lock is free and the survivor runs as a standby. The forecast
-/// counts no other member, although one that starts, or that still runs as a primary, may lead a moment later. (CTL-800)
+/// counts no other member, although one that starts, or that still runs as a primary, may lead a moment later.
 fn is_settled(view: &ClusterView, name: &MemberName) -> bool {
     let Some(member) = view.member(name) else { return false };
     let is_standby = member.data.state == Some(State::Running)
@@ -41,7 +41,7 @@ fn is_settled(view: &ClusterView, name: &MemberName) -> bool {
     view.leader_name().map_or(is_standby, |leader| leader == name)
 }
 
-/// Tells whether the survivor `name` will lead, and otherwise promotes it if the operator agrees. (CTL-800)
+/// Tells whether the survivor `name` will lead, and otherwise promotes it if the operator agrees.
 pub async fn offer(
     context: &Context<'_>,
     cluster: &Cluster,
@@ -102,7 +102,6 @@ mod tests {
     use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
-    /// Proves CTL-800 (the wait).
     #[test]
     fn a_survivor_that_starts_is_not_judged() {
         for (leader, state, role, expected) in [
@@ -119,7 +118,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-801.
     #[test]
     fn a_loss_is_announced_only_if_commits_may_be_elsewhere() {
         let quorum_mode = json!({"synchronous_mode": "quorum"});

@@ -1,4 +1,4 @@
-//! Moves a running cluster to another DCS. (CTL-576)
+//! Moves a running cluster to another DCS.
 //!
 //! ```text
 //! pause ─► save the records ─► copy them ─► the operator switches each agent ─► all are there ─► resume
@@ -61,7 +61,7 @@ pub async fn run(
     let target_name =
         format!("{} at {} in /{}", section.name(), servers.join(", "), namespace.trim_matches('/'));
     let is_embedded = matches!(section, DcsSection::Raft(_));
-    // Root's working directory is seldom one in which the new user may write. (CTL-702)
+    // Root's working directory is seldom one in which the new user may write.
     let directory = owner::assumed_user().map(|user| user.home.clone()).unwrap_or_default();
     let default = || directory.join(format!("hathi-{}.move", source.name));
     let file = arguments.progress_file.as_deref().map_or_else(default, owner::resolve);
@@ -112,7 +112,7 @@ pub async fn run(
                 )));
             }
             Some(_) => {}
-            // No refusal: an embedded store loses its majority during every move. (CTL-630)
+            // No refusal: an embedded store loses its majority during every move.
             None => console.print_notice(
                 "The old DCS does not answer, so it is not checked that the cluster is still paused there.",
             ),
@@ -227,7 +227,7 @@ async fn check_target(
 }
 
 /// True until the member is in the new DCS, and the leader has written its own copies of `initialize` and `config`
-/// there (HA-007, HA-008). If this command wrote them first, it would race with the leader, whose late `config` would
+/// there. If this command wrote them first, it would race with the leader, whose late `config` would
 /// pause the cluster again.
 fn is_missing(view: &ClusterView, name: &MemberName) -> bool {
     let has_records = view.system_id().is_some() && view.config.is_some();
@@ -312,7 +312,6 @@ fn instructions(section: &DcsSection, cluster: &str) -> String {
 mod tests {
     use crate::model::cluster_health::tests::cluster;
 
-    /// Proves CTL-576 (the leader writes first).
     #[test]
     fn a_move_waits_for_the_records_of_the_leader() {
         let complete = cluster(&[]);
@@ -323,7 +322,6 @@ mod tests {
         assert!(views.iter().all(|view| super::is_missing(view, &name)));
     }
 
-    /// Proves CTL-576 (the node's file names the new store already, whose leader has not written `config` yet).
     #[test]
     fn a_store_without_a_configuration_is_not_resumed() {
         let mut view = cluster(&[]);

@@ -1,4 +1,4 @@
-//! Removes a node from the cluster. (CTL-571, CTL-710 … CTL-714)
+//! Removes a node from the cluster.
 //!
 //! The embedded store keeps a list of its members, and removes one itself. With any other store the removal is one write
 //! of the key `operation`, on which the agents act.
@@ -66,7 +66,7 @@ async fn change_removals(
 }
 
 /// Lowers the count and the strictness that hathi has chosen. It follows the removal, because before it the leader would
-/// raise the count again. A command that ends between the two writes does this when it is repeated. (CFG-606, CTL-710)
+/// raise the count again. A command that ends between the two writes does this when it is repeated.
 async fn lower_node_count(cluster: &Cluster, name: &MemberName) -> Result<(), CtlError> {
     cluster.change_config(|config, view| node_count::lower_after_removal(config, view, name)).await
 }
@@ -213,7 +213,7 @@ fn check_removal<'a>(
     }
 }
 
-/// Refuses to remove the only standby that confirms commits in strict mode. (CTL-712)
+/// Refuses to remove the only standby that confirms commits in strict mode.
 pub(super) fn check_commits(view: &ClusterView, name: &MemberName) -> Result<(), String> {
     let may_confirm = |member: &&Member| {
         Some(&member.name) != view.leader_name()
@@ -264,7 +264,6 @@ mod tests {
     use crate::model::cluster_health::tests::cluster;
     use serde_json::{Value, json};
 
-    /// Proves CTL-711, CTL-712, CTL-713.
     #[test]
     fn a_removal_that_would_do_harm_or_nothing_is_refused() {
         let of_hathi =
@@ -297,7 +296,6 @@ mod tests {
         assert_eq!(check_removal(&cluster(&[]), &"p4".into(), true), Ok(None));
     }
 
-    /// Proves CTL-710 (what stays).
     #[test]
     fn a_slot_that_stays_is_mentioned() {
         let leader = ("members/p1", Some(json!({"agent": {"volume": "v", "mount": "m"}})));

@@ -1,4 +1,4 @@
-//! Saves the lasting records of a cluster to a file, and puts them back. (CTL-574, CTL-575)
+//! Saves the lasting records of a cluster to a file, and puts them back.
 
 use super::confirm;
 use crate::connection::{Cluster, Context};
@@ -34,7 +34,7 @@ pub struct RestoreArguments {
 /// The records that the members cannot make again. The others describe a moment, and would mislead an election.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Snapshot {
-    /// With its Citus group, so that the file fits no other group. (CTL-887)
+    /// With its Citus group, so that the file fits no other group.
     pub cluster: String,
     saved_at: String,
     pub initialize: String,
@@ -94,7 +94,7 @@ impl Snapshot {
         if view.initialize.is_none() {
             dcs.write_initialize(&self.initialize, Expect::Absent, cluster.deadline()).await?;
         }
-        // A record that the DCS has is newer than any copy, and stays. (DCS-733)
+        // A record that the DCS has is newer than any copy, and stays.
         if let Some(operation) = &self.operation {
             match dcs.write_operation(operation, Expect::Absent, cluster.deadline()).await {
                 Ok(_) | Err(DcsError::Conflict { .. }) => {}
@@ -179,7 +179,7 @@ pub async fn restore(
     snapshot.check_fits(cluster, &view)?;
     let present = view.config.map(|config| config.value).unwrap_or_default();
     keep_pause(&mut snapshot.config, &present);
-    // Work that was under way must not begin again, and a removed name may belong to a new member by now. (CFG-740)
+    // Work that was under way must not begin again, and a removed name may belong to a new member by now.
     snapshot.operation = snapshot.operation.take().map(|saved| {
         let mut saved = Operations::from(saved).without_pending();
         saved.removed.clear();
@@ -218,7 +218,6 @@ fn keep_pause(saved: &mut Map<String, Value>, present: &Map<String, Value>) {
 mod tests {
     use serde_json::{Value, json};
 
-    /// Proves CTL-575 (the pause).
     #[test]
     fn an_old_pause_does_not_come_back() {
         for (saved, present, expected) in [

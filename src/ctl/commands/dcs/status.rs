@@ -1,4 +1,4 @@
-//! Shows the servers of the DCS. (CTL-570)
+//! Shows the servers of the DCS.
 
 use crate::connection::{Cluster, Context};
 use crate::model::store_health::count_voters;

@@ -1,4 +1,4 @@
-//! Makes and withdraws the tokens with which a node joins. (CTL-572, PKG-142)
+//! Makes and withdraws the tokens with which a node joins.
 
 use crate::connection::{Cluster, Context, ask_member};
 use crate::outcome::{CtlError, Outcome};

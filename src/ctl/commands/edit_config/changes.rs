@@ -1,4 +1,4 @@
-//! The changes that arguments ask for, and what two editors changed. (CTL-211 … CTL-213, CTL-374)
+//! The changes that arguments ask for, and what two editors changed.
 
 use super::EditConfigArguments;
 use crate::outcome::CtlError;
@@ -81,7 +81,7 @@ fn parameter_value(text: &str) -> Value {
 }
 
 /// Applies `a.b=value`. The value is YAML, and null removes the key. Below `postgresql.parameters`, and the parameters
-/// of one role, the value is text, and the rest of the path is one name, because extensions have dots in theirs. (CTL-212)
+/// of one role, the value is text, and the rest of the path is one name, because extensions have dots in theirs.
 fn apply_setting(
     document: &mut Map<String, Value>,
     setting: &str,
@@ -173,7 +173,7 @@ mod tests {
         value.as_object().unwrap().clone()
     }
 
-    /// Proves CTL-212. Each line is what `patronictl` 4.1.5 made of it.
+    /// Each line is what `patronictl` 4.1.5 made of it.
     #[test]
     fn settings_are_applied() {
         for (before, settings, after) in [
@@ -220,7 +220,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-212 (the value of a parameter).
     #[test]
     fn a_parameter_keeps_its_spelling() {
         for text in [
@@ -247,7 +246,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-211 (the order) and CTL-213.
     #[tokio::test]
     async fn changes_follow_one_another() {
         let directory = tempfile::tempdir().unwrap();
@@ -275,7 +273,7 @@ mod tests {
         assert!(apply_arguments(&list, &Map::new()).await.is_err());
     }
 
-    /// Proves CTL-374 (the merge): both changes are kept, and a collision is named.
+    /// Both changes are kept, and a collision is named.
     #[test]
     fn two_changes_are_merged() {
         let base = map(json!({"ttl": 30, "a": {"b": 1, "c": 2}, "x": 1}));

@@ -1,4 +1,4 @@
-//! Checks a new configuration before it is stored, with the checks of the agents. (CTL-360, CTL-306)
+//! Checks a new configuration before it is stored, with the checks of the agents.
 //!
 //! Every operator gets the checks of keys and types. If the configuration file of the command is that of a node of this
 //! cluster, the node's PostgreSQL checks its parameters, too.
@@ -54,7 +54,7 @@ impl ConfigCheck {
         new
     }
 
-    /// Names the changed keys of `postgresql` that this node's file replaces as a whole. (CFG-034)
+    /// Names the changed keys of `postgresql` that this node's file replaces as a whole.
     fn overridden_keys(
         &self,
         before: &Map<String, Value>,
@@ -137,7 +137,6 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Proves CTL-360 (a change without effect).
     #[test]
     fn a_change_without_effect_is_named() {
         let dir = tempfile::tempdir().unwrap();
@@ -162,7 +161,6 @@ mod tests {
         assert!(check.ineffective_parameters(after, after).is_empty());
     }
 
-    /// Proves CTL-360 (only what is new is held against a change) and CTL-306.
     #[tokio::test]
     async fn old_mistakes_do_not_stop_a_change() {
         let check = ConfigCheck { local: None, warns_if_unchecked: false };

@@ -1,5 +1,5 @@
 //! The difference of two configurations, as `patronictl` shows it: a unified difference of their YAML, in colour and
-//! through a pager on a terminal. (CTL-216, CTL-307)
+//! through a pager on a terminal.
 
 use super::programs;
 use crate::console::{Console, wants_colours};
@@ -85,7 +85,7 @@ mod tests {
         unified_diff(&lines(old), &lines(new)).join("\n")
     }
 
-    /// Proves CTL-216. Python's `difflib.unified_diff` gives these texts.
+    /// Python's `difflib.unified_diff` gives these texts.
     #[test]
     fn differences_are_those_of_python() {
         assert_eq!(difference("a b", "a b"), "");

@@ -1,4 +1,4 @@
-//! The configuration in the operator's editor, which opens again after a mistake. (CTL-214, CTL-360)
+//! The configuration in the operator's editor, which opens again after a mistake.
 
 use super::check::ConfigCheck;
 use super::programs;
@@ -151,7 +151,7 @@ fn save_rejected_text(fault: &TextFault, file: NamedTempFile, text: &str) -> Ctl
 mod tests {
     use super::*;
 
-    /// Proves CTL-360: the message stands in the file, names the line there, and vanishes from the text.
+    /// The message stands in the file, names the line there, and vanishes from the text.
     #[test]
     fn a_fault_is_told_in_the_file() {
         let text = "ttl: 30\nloop_wait: [1\n";
@@ -165,7 +165,6 @@ mod tests {
         assert_eq!(without_marks(&file), text);
     }
 
-    /// Proves CTL-360 (an emptied file is no change).
     #[test]
     fn an_emptied_file_is_no_configuration() {
         for text in ["", "\n \n", "# only a comment\n"] {

@@ -1,4 +1,4 @@
-//! The operator's own programs: editor and pager. (CTL-214, CTL-216)
+//! The operator's own programs: editor and pager.
 
 use std::path::Path;
 
@@ -26,7 +26,6 @@ fn split_command(text: &str) -> Option<Vec<String>> {
 mod tests {
     use super::*;
 
-    /// Proves CTL-360 (`EDITOR` is split like a shell does).
     #[test]
     fn variables_are_command_lines() {
         let split = |text: &str| split_command(text).map(|split_command| split_command.join("|"));

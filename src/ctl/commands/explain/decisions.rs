@@ -1,4 +1,4 @@
-//! Explains a member by the decisions that it keeps. Pure functions. (CTL-380, CTL-381)
+//! Explains a member by the decisions that it keeps. Pure functions.
 
 use super::{Explanation, Source, local_time, reason};
 use chrono::{DateTime, Utc};
@@ -46,7 +46,7 @@ pub fn explain(
 }
 
 /// True if this decision of the member `name` was made with knowledge of the present leader, or while the member could
-/// not read the DCS. (CTL-377)
+/// not read the DCS.
 pub fn knows_leader(
     decision: &DecisionDocument,
     name: &MemberName,
@@ -151,7 +151,7 @@ pub(super) mod tests {
         )
     }
 
-    /// Proves CTL-380: the member led, lost an election, and leads again.
+    /// The member led, lost an election, and leads again.
     #[test]
     fn the_decision_in_force_answers_and_the_change_before_it_gives_the_cause() {
         let log = [
@@ -178,7 +178,6 @@ pub(super) mod tests {
         assert_eq!(explain(&"b".into(), &[], None), None);
     }
 
-    /// Proves CTL-377 (which decisions are from before the change).
     #[test]
     fn a_decision_knows_the_present_leader_or_not() {
         for (lock, of_itself, of_a, of_nobody) in [
@@ -201,7 +200,6 @@ pub(super) mod tests {
         }
     }
 
-    /// Proves CTL-380 (every state of the leader lock has an answer).
     #[test]
     fn every_state_of_the_lock_has_an_answer() {
         for (lock, role, is_leader, rule, words) in [

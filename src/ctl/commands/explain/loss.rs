@@ -1,4 +1,4 @@
-//! Tells what would happen if members or sites were lost: `explain --if-lost`. Pure functions. (CTL-783)
+//! Tells what would happen if members or sites were lost: `explain --if-lost`. Pure functions.
 
 use crate::model::cluster_health::{
     describe_uncompared, explain_asynchronous_commits, uncompared_candidates,
@@ -19,7 +19,7 @@ pub struct Loss {
     omits_store: bool,
     /// Why synchronous replication does not protect every commit.
     loss_reason: Option<&'static str>,
-    /// The possible successors that have not been compared with the leader. (HA-976)
+    /// The possible successors that have not been compared with the leader.
     unknown: Vec<String>,
 }
 
@@ -67,13 +67,13 @@ impl Loss {
         if let Forecast::Outage(cause) = &self.forecast {
             lines.push(format!("  {}", cause.advice()));
         } else if self.omits_store {
-            lines.push(format!("  {STORE_NOT_COUNTED}")); // REST-811
+            lines.push(format!("  {STORE_NOT_COUNTED}"));
         }
         lines.extend(describe_uncompared(&self.unknown).map(|line| format!("  {line}")));
         lines
     }
 
-    /// Returns a warning if the forecast counts on members that do not answer. (CTL-789)
+    /// Returns a warning if the forecast counts on members that do not answer.
     pub fn doubt(&self, silent: &[String]) -> Option<String> {
         let is_counted_on = |name: &&str| !self.lost.contains(&MemberName::from(*name));
         let names: Vec<&str> = silent.iter().map(String::as_str).filter(is_counted_on).collect();
@@ -113,7 +113,6 @@ mod tests {
     use super::*;
     use crate::model::cluster_health::tests::complete_cluster;
 
-    /// Proves CTL-789 (`--if-lost`).
     #[test]
     fn a_silent_member_puts_a_forecast_in_doubt() {
         let view = complete_cluster(&[]);
@@ -122,7 +121,6 @@ mod tests {
         assert!(loss.doubt(&["p1".to_owned()]).unwrap().ends_with("no answer from p1"));
     }
 
-    /// Proves CTL-783 (the reason for a loss).
     #[test]
     fn a_synchronous_cluster_says_why_it_may_lose_commits() {
         for (commits, words) in [
@@ -149,7 +147,6 @@ mod tests {
         Loss::of(&view, &names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>())
     }
 
-    /// Proves CTL-783.
     #[test]
     fn a_loss_of_members_or_sites_has_a_forecast() {
         for (names, lost, result, leaders) in [

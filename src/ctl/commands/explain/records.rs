@@ -1,5 +1,4 @@
 //! Explains a member by its record and the history in the DCS: for members that keep no decisions. Pure functions.
-//! (CTL-380, CTL-381)
 
 use super::{Explanation, Source, local_time, reason};
 use chrono::{DateTime, Utc};
@@ -55,7 +54,7 @@ pub fn explain_past(view: &ClusterView, name: &MemberName, at: DateTime<Utc>) ->
     }
 }
 
-/// Returns whether a member could take over, and why not; `None` for the leader. (CTL-782, CTL-831)
+/// Returns whether a member could take over, and why not; `None` for the leader.
 pub fn take_over_verdict(view: &ClusterView, name: &MemberName) -> Option<DecisionReason> {
     if view.leader_name() == Some(name) {
         return None;
@@ -104,7 +103,6 @@ mod tests {
     use crate::model::cluster_health::tests::{cluster, complete_cluster};
     use serde_json::json;
 
-    /// Proves CTL-380 (what the DCS tells: tags, lag, timeline, state).
     #[test]
     fn a_record_tells_who_leads_and_who_could() {
         let primary = json!({"state": "running", "role": "primary", "timeline": 2, "xlog_location": 20_000_000});
@@ -157,7 +155,7 @@ mod tests {
         );
     }
 
-    /// Proves CTL-782: the only survivor of a quorum is never elected, though a switchover to it would be allowed.
+    /// The only survivor of a quorum is never elected, though a switchover to it would be allowed.
     #[test]
     fn a_lone_quorum_standby_could_not_take_over() {
         let view = complete_cluster(&[
@@ -171,7 +169,6 @@ mod tests {
         assert!(why.starts_with("it could not take over now: "), "{why}");
     }
 
-    /// Proves CTL-381 (the history).
     #[test]
     fn the_history_tells_who_led() {
         let history = json!([

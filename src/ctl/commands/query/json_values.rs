@@ -1,4 +1,4 @@
-//! Values as JSON: what PostgreSQL's own `to_json` makes of them, from their text. (CTL-357)
+//! Values as JSON: what PostgreSQL's own `to_json` makes of them, from their text.
 
 use super::array_text::{ArrayElement, parse};
 use serde_json::{Number, Value};
@@ -78,7 +78,6 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Proves CTL-357 (types and ISO times in JSON).
     #[test]
     fn values_have_their_types() {
         for (of, text, expected) in [

@@ -1,4 +1,4 @@
-//! What forbids the next step of a rolling restart. (CTL-402)
+//! What forbids the next step of a rolling restart.
 
 use crate::plan::restart_order::RestartStep;
 use hathi_dcs::{Member, MemberName};
@@ -42,7 +42,9 @@ pub fn check_cluster(
     {
         let name = &member.name;
         let status = status_of(answers, name)?;
-        let is_delayed = status.awaited_delay.is_some(); // HA-612
+        // A standby whose replay waits for `recovery_min_apply_delay` may not stream for hours.
+        // It blocks nothing.
+        let is_delayed = status.awaited_delay.is_some();
         let needs_no_stream =
             is_delayed || member.data.tag_is_truthy("nostream") && status.is_running();
         if !status.is_streaming() && !needs_no_stream {
@@ -174,7 +176,7 @@ mod tests {
         check(&answers)
     }
 
-    /// Proves CTL-402: a cluster that is at work, and what it may lack.
+    /// A cluster that is at work, and what it may lack.
     #[test]
     fn the_whole_cluster_has_to_work() {
         let a = MemberName::from("a");
@@ -214,7 +216,7 @@ mod tests {
         assert!(matches!(behind, Err(Blocker::Transient(_))), "{behind:?}");
     }
 
-    /// Proves CTL-402: the old server is not taken for the new one, and a parameter that no restart changes ends the
+    /// The old server is not taken for the new one, and a parameter that no restart changes ends the
     /// wait.
     #[test]
     fn the_member_has_to_be_a_new_server_with_its_parameters() {
@@ -241,7 +243,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-612 (a rolling restart).
     #[test]
     fn a_delayed_standby_blocks_no_restart() {
         let [leader, _] = healthy();

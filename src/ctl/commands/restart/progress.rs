@@ -1,5 +1,4 @@
 //! How far a rolling restart is. However the command ends, also by Ctrl-C, it names what is done and what is left.
-//! (CTL-403)
 
 use crate::console::Console;
 use crate::outcome::Outcome;
@@ -166,7 +165,7 @@ mod tests {
     use crate::plan::restart_order::RestartAction;
     use hathi_dcs::{Member, MemberData, MemberName};
 
-    /// Proves CTL-403: after each end the operator knows what is done, what is left, and the next command.
+    /// After each end the operator knows what is done, what is left, and the next command.
     #[test]
     fn the_summary_names_what_is_left() {
         let members = ["b", "c", "a"]

@@ -1,4 +1,4 @@
-//! Restarts one member after the other, and stops at the first blocker. (CTL-400 … CTL-403)
+//! Restarts one member after the other, and stops at the first blocker.
 //!
 //! ```text
 //!  records in the DCS ─► plan::restart_order ─► plan, question ─► for each step: restart or switchover ─► wait
@@ -41,7 +41,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The same at the beginning of a wait: most waits end within some tens of milliseconds.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Runs `restart --rolling`. (CTL-400)
+/// Runs `restart --rolling`.
 pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<Outcome, CtlError> {
     let console = context.console;
     let limit = parse_timeout(arguments.timeout.as_deref())?;
@@ -90,7 +90,7 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
 }
 
 /// Reads the cluster. If the members do not wait for the same limits, some may have restarted already. Or some have not
-/// read the changed configuration yet: these get the time for that, because the order depends on it. (CTL-400)
+/// read the changed configuration yet: these get the time for that, because the order depends on it.
 async fn load_settled_view(
     context: &Context<'_>,
     cluster: &Cluster,
@@ -125,7 +125,7 @@ fn refusal(why: String) -> CtlError {
     CtlError::refused(format!("no member was restarted: {why}"))
 }
 
-/// Prints the order with the reason for each place, and how long writes will stop. (CTL-401)
+/// Prints the order with the reason for each place, and how long writes will stop.
 async fn print_plan(
     context: &Context<'_>,
     view: &ClusterView,
@@ -232,7 +232,7 @@ impl RollingRestart<'_> {
     }
 
     /// Waits until the member of this step has restarted and the whole cluster works. `so_far`: the steps up to this
-    /// one. (CTL-402)
+    /// one.
     ///
     /// # Errors
     /// The blocker that time did not remove.
@@ -302,7 +302,6 @@ impl RollingRestart<'_> {
 mod tests {
     use super::*;
 
-    /// Proves CTL-402 (the time limit).
     #[test]
     fn the_time_limit_is_read_as_members_read_it() {
         assert_eq!(parse_timeout(None), Ok(DEFAULT_LIMIT));

@@ -1,6 +1,6 @@
-//! Restores all groups of a Citus formation to a restore point that they share. (CTL-899)
+//! Restores all groups of a Citus formation to a restore point that they share.
 //!
-//! Each group has the record of an ordinary restore. That of the coordinator starts first, and decides for all. (HA-997)
+//! Each group has the record of an ordinary restore. That of the coordinator starts first, and decides for all.
 
 use super::{RestoreArguments, RestoreRequest, cancel, watch};
 use crate::connection::Context;

@@ -68,7 +68,6 @@ mod tests {
     use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
-    /// Proves CTL-379 (the events).
     #[test]
     fn changes_are_told_once() {
         let before = cluster(&[]);

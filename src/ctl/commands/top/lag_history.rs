@@ -63,7 +63,6 @@ fn bar(lag: u64, limit: u64) -> char {
 mod tests {
     use super::*;
 
-    /// Proves CTL-379 (the graphs).
     #[test]
     fn a_column_has_the_least_lag_of_its_time() {
         let mut history = LagHistory::default();

@@ -47,7 +47,7 @@ impl Operation {
         }
     }
 
-    /// Returns what it will do to the cluster; nothing if no commit waits for it. (CTL-370)
+    /// Returns what it will do to the cluster; nothing if no commit waits for it.
     pub async fn plan(&self, context: &Context<'_>, view: &ClusterView) -> Vec<String> {
         match self {
             Self::Switchover { leader, candidate } => {

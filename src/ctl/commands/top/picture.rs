@@ -27,7 +27,7 @@ pub fn draw(frame: &mut Frame<'_>, state: &TopState) {
     let attention: Vec<String> = attention.iter().flat_map(|text| wrap_text(text, width)).collect();
     let foot = footer_lines(state, width, usize::from(area.height) / 2);
     let mut header = vec![header_line(state, health)];
-    // A promise from an old view may be false. (CTL-784)
+    // A promise from an old view may be false.
     let note = health::survival_note(health, &state.survival).filter(|_| state.outdated.is_none());
     header.extend(note.into_iter().flat_map(|text| wrap_text(text, width)).map(Line::from));
     if state.outdated.is_none() {
@@ -263,7 +263,6 @@ mod tests {
         state
     }
 
-    /// Proves CTL-379 (80 columns and 24 lines), CTL-784.
     #[test]
     fn a_healthy_cluster_fits_80_by_24() {
         let expected = "\
@@ -284,7 +283,6 @@ p1     Leader         running            2
         assert_eq!(drawn(&state, 80, 24), expected);
     }
 
-    /// Proves CTL-379 (a question, its plan, and what needs attention).
     #[test]
     fn a_question_shows_its_plan() {
         let mut state = state();
@@ -332,7 +330,6 @@ Switch over from p1 to p2?  y: yes   n: no
         }
     }
 
-    /// Proves CTL-379 (an unreachable DCS is told).
     #[test]
     fn an_old_view_is_marked() {
         let mut state = state();

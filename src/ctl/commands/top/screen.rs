@@ -105,7 +105,6 @@ mod tests {
     use super::*;
     use ratatui::style::Stylize;
 
-    /// Proves CTL-379 (NO_COLOR).
     #[test]
     fn without_colours_the_chosen_line_is_seen() {
         let mut buffer = Buffer::with_lines(["a".red().on_blue().reversed()]);
@@ -113,7 +112,6 @@ mod tests {
         assert_eq!(buffer, Buffer::with_lines(["a".reversed()]));
     }
 
-    /// Proves CTL-379 (the keys).
     #[test]
     fn keys_have_one_meaning() {
         let plain = |code| TopKey::of(&KeyEvent::new(code, KeyModifiers::NONE));

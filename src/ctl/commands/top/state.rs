@@ -208,7 +208,7 @@ impl TopState {
         Step::Continue
     }
 
-    /// Returns the switchover to the chosen member, or why there is none. (CTL-182 … CTL-184)
+    /// Returns the switchover to the chosen member, or why there is none.
     fn switchover(&self) -> Result<Operation, String> {
         let Some(leader) = self.view.leader_name() else {
             return Err("no leader could hand over: `failover` promotes a member".to_owned());
@@ -353,7 +353,6 @@ mod tests {
     use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
-    /// Proves CTL-379 (requests need a yes, and name what the operator saw).
     #[test]
     fn a_request_is_sent_after_a_yes() {
         let mut state = TopState::new("demo", cluster(&[]));
@@ -376,7 +375,6 @@ mod tests {
         assert_eq!((state.events[0].text.as_str(), state.ongoing.len()), ("first", 0));
     }
 
-    /// Proves CTL-379 (no, and what cannot be requested).
     #[test]
     fn a_no_sends_nothing() {
         let tags = json!({"state": "running", "tags": {"nofailover": true}});
@@ -398,7 +396,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-379 (what is pending).
     #[test]
     fn what_is_pending_is_told() {
         let restart = json!({"schedule": "2027-01-01T10:00:00+00:00"});
