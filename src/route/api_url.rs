@@ -58,7 +58,6 @@ impl fmt::Display for ApiUrl {
 mod tests {
     use super::*;
 
-    /// Proves CTL-500 (the members' addresses).
     #[test]
     fn addresses_and_urls_are_understood() {
         for (text, expected) in [

@@ -19,7 +19,7 @@ pub struct Server {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterStatus {
     /// False before the first answer, and when the members' answers are too old or too few to act on. Drivers then
-    /// leave everything to the checks of the balancer. (CTL-506)
+    /// leave everything to the checks of the balancer.
     pub is_known: bool,
     /// The server that accepts writes; `None` also when two members claim to.
     pub primary: Option<Server>,
@@ -31,7 +31,7 @@ pub struct ClusterStatus {
     pub switchover: Option<AnnouncedSwitchover>,
 }
 
-/// A driver has paused its clients for this switchover, so that the old leader need not wait any longer. (REST-502)
+/// A driver has paused its clients for this switchover, so that the old leader need not wait any longer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PauseNotice {
     pub switchover: String,

@@ -1,4 +1,4 @@
-//! Reads server-sent events from the pieces in which they arrive. (CTL-503)
+//! Reads server-sent events from the pieces in which they arrive.
 
 /// The largest event that is read, in bytes. One with a hundred members has some twenty thousand.
 pub const MAX_EVENT_BYTES: usize = 256 * 1024;
@@ -89,7 +89,7 @@ mod tests {
         StreamMessage::Event { name: name.to_owned(), data: data.to_owned() }
     }
 
-    /// Proves CTL-503: however a stream is cut into pieces, its messages are the same.
+    /// However a stream is cut into pieces, its messages are the same.
     #[test]
     fn events_arrive_in_pieces() {
         let text = ":\n\nevent: traffic\ndata: {\"name\": \"ä\"}\n\nretry: 5\r\ndata:a\r\ndata: b\r\n\r\nevent: cut";
@@ -103,7 +103,7 @@ mod tests {
         }
     }
 
-    /// Proves CTL-503: an endless event does not fill the memory, and events that are small may be many.
+    /// An endless event does not fill the memory, and events that are small may be many.
     #[test]
     fn an_event_has_a_limit() {
         let mut reader = EventReader::default();
@@ -118,7 +118,7 @@ mod tests {
     }
 
     proptest! {
-        /// Proves CTL-503: whatever arrives, the cuts do not matter.
+        /// Whatever arrives, the cuts do not matter.
         #[test]
         fn any_bytes_can_be_read(
             bytes in prop::collection::vec(prop::sample::select(b":\r\n datevn\xff{}\"".to_vec()), 0..200),

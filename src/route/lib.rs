@@ -8,7 +8,6 @@
 //! ```
 //! The router is no part of the cluster. It knows the members by their REST API only: it never uses the DCS, and never
 //! carries data of clients. The balancer's own checks remain in force, and remain alone when the router ends.
-//! (docs/spec/router.md)
 
 pub mod api_url;
 pub mod cluster_status;

@@ -1,5 +1,4 @@
-//! Follows the REST API of one member: its events, or its answers if it has no events for balancers. (CTL-502,
-//! CTL-504)
+//! Follows the REST API of one member: its events, or its answers if it has no events for balancers.
 
 use super::api_url::ApiUrl;
 use super::event_stream::{EventReader, StreamMessage};
@@ -40,7 +39,7 @@ pub struct MemberUpdate {
     pub report: Option<TrafficDocument>,
 }
 
-/// The way to the agent on this machine that needs neither TLS nor the network. (REST-836)
+/// The way to the agent on this machine that needs neither TLS nor the network.
 #[derive(Debug)]
 pub struct LocalAgent {
     pub address: std::net::IpAddr,
@@ -67,7 +66,7 @@ pub struct MemberFollower {
     pub scope: String,
     /// The Citus group that it must belong to if it names one; `None`: any.
     pub group: Option<CitusGroup>,
-    /// The name under which this router registers as one that pauses its clients. (REST-502)
+    /// The name under which this router registers as one that pauses its clients.
     pub pauses_as: Option<String>,
     pub updates: mpsc::Sender<MemberUpdate>,
 }
@@ -119,7 +118,7 @@ impl MemberFollower {
         }
     }
 
-    /// Reads the member's events until the connection ends. (CTL-502, CTL-503)
+    /// Reads the member's events until the connection ends.
     async fn read_events(&self, logged: &mut LoggedState) -> EndReason {
         let mut path = "events?select=traffic".to_owned();
         if let Some(name) = &self.pauses_as {
@@ -191,7 +190,6 @@ impl MemberFollower {
     }
 
     /// Asks the member for some time what it is. `why`: the reason for which it is not followed by its events.
-    /// (CTL-504)
     async fn poll(
         &self,
         poll_state: &mut PollState,
@@ -256,7 +254,7 @@ impl MemberFollower {
         }
     }
 
-    /// Refuses the reports of another cluster: its member may have got the address of one of ours. (CTL-500)
+    /// Refuses the reports of another cluster: its member may have got the address of one of ours.
     fn check_scope(&self, report: &TrafficDocument) -> Result<(), EndReason> {
         let TrafficDocument { name, scope, citus_group, .. } = report;
         if *scope != self.scope {
@@ -296,7 +294,7 @@ fn traffic_data(message: StreamMessage) -> Option<String> {
     }
 }
 
-/// Returns why a member does not wait for our paused clients, if it says so. (REST-502)
+/// Returns why a member does not wait for our paused clients, if it says so.
 fn warning_header(stream: &HttpStream) -> Option<String> {
     stream.headers.get(WARNING).map(|text| String::from_utf8_lossy(text.as_bytes()).into_owned())
 }
@@ -323,7 +321,6 @@ fn describe_error(error: &HttpError) -> String {
 mod tests {
     use super::*;
 
-    /// Proves REST-836 (the router).
     #[tokio::test]
     async fn only_the_owner_of_the_authority_is_believed() {
         let address = std::net::Ipv4Addr::from(std::process::id()).into();

@@ -1,4 +1,4 @@
-//! Follows all members of the cluster at once, and publishes what follows from their reports. (CTL-502)
+//! Follows all members of the cluster at once, and publishes what follows from their reports.
 //!
 //! ```text
 //!  MemberFollower, one for each REST API ─ MemberUpdate ─► Members ─ ServerSelector ─► ClusterStatus ─► drivers
@@ -147,7 +147,7 @@ impl Members {
         }
     }
 
-    /// Begins to follow the members that joined, and ends it for those that left. (CTL-502)
+    /// Begins to follow the members that joined, and ends it for those that left.
     fn sync_followers(&mut self, now: Millis) {
         let urls = self.urls_to_follow(now);
         let configured = &self.clients.settings.members;
@@ -218,7 +218,7 @@ impl Members {
         self.status.send_replace(Arc::new(status));
     }
 
-    /// Tells the old leader that it need not wait for our clients any longer. (CTL-508)
+    /// Tells the old leader that it need not wait for our clients any longer.
     fn send_pause_notice(&mut self, notice: PauseNotice) {
         let status = self.status.borrow().clone();
         let switchover =

@@ -207,7 +207,7 @@ impl Router {
     }
 }
 
-/// Proves CTL-505: while two members claim to accept writes, and neither claim is known to be the later one, no
+/// While two members claim to accept writes, and neither claim is known to be the later one, no
 /// server gets writes.
 #[tokio::test]
 async fn two_members_claim_writes() {
@@ -221,7 +221,7 @@ async fn two_members_claim_writes() {
     router.sees_primary("b").await;
 }
 
-/// Proves CTL-502, CTL-506: a member that freezes (its connection stays open, and nothing comes) is asked anew, and
+/// A member that freezes (its connection stays open, and nothing comes) is asked anew, and
 /// when no member answers, the cluster is unknown. It is known again with the first answer of a primary.
 #[tokio::test]
 async fn a_silent_cluster_is_unknown() {
@@ -240,7 +240,7 @@ async fn a_silent_cluster_is_unknown() {
     router.sees_primary("a").await;
 }
 
-/// Proves CTL-502, CTL-503: an event in pieces is one event; members are learned from others, and left when the
+/// An event in pieces is one event; members are learned from others, and left when the
 /// cluster no longer has them.
 #[tokio::test]
 async fn members_come_and_go() {
@@ -265,7 +265,7 @@ async fn members_come_and_go() {
     router.sees_primary("a").await;
 }
 
-/// Proves CTL-500: all groups of a Citus formation have one scope.
+/// All groups of a Citus formation have one scope.
 #[tokio::test]
 async fn a_member_of_another_citus_group_is_refused() {
     let (a, b) = (ScriptedMember::new().await, ScriptedMember::new().await);
@@ -278,7 +278,7 @@ async fn a_member_of_another_citus_group_is_refused() {
     router.sees_primary("a").await;
 }
 
-/// Proves CTL-503, CTL-504: a member without events for balancers, and one with an event that is too large, are asked
+/// A member without events for balancers, and one with an event that is too large, are asked
 /// what they are.
 #[tokio::test]
 async fn members_without_usable_events_are_polled() {
@@ -306,7 +306,7 @@ async fn members_without_usable_events_are_polled() {
     router.sees("no primary", |status| status.is_known && status.primary.is_none()).await;
 }
 
-/// Proves CTL-508: the old leader is told that the clients are paused.
+/// The old leader is told that the clients are paused.
 #[tokio::test]
 async fn the_old_leader_learns_of_paused_clients() {
     let a = ScriptedMember::new().await;

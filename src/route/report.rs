@@ -1,5 +1,5 @@
 //! What one member says about itself and its cluster: its event `traffic`, or the same from the answers of a member
-//! that does not have it. (CTL-502, CTL-504)
+//! that does not have it.
 
 use super::api_url::ApiUrl;
 use super::cluster_status::Server;
@@ -78,12 +78,15 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Proves CTL-502 (the example of the specification).
+    /// An event of release 0.2.0. A router and its agents are upgraded one after the other.
     #[test]
     fn an_event_is_read() {
-        let spec = include_str!("../../docs/spec/router.md");
-        let example =
-            spec.split("```json").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
+        let example = r#"{"name": "node1", "scope": "main", "host": "10.0.0.1", "port": 5432,
+            "writes": true, "reads": false, "primary_until": 86428500, "timeline": 3, "lag": null,
+            "switchover": {"id": "1766391000123-node1", "at": "2025-12-22T08:10:00.123000+00:00",
+                           "reason": "switchover", "from": "node1", "to": "node2"},
+            "members": [{"name": "node1", "host": "10.0.0.1", "port": 5432,
+                         "api_url": "http://10.0.0.1:8008/patroni"}]}"#;
         let report = from_event(example).unwrap();
         assert_eq!((report.writes, report.reads, report.lag), (true, false, None));
         assert_eq!(report.timeline, Some(3));
@@ -92,7 +95,7 @@ mod tests {
         assert!(from_event("{\"name\": 1}").unwrap_err().contains("not understood"));
     }
 
-    /// Proves CTL-504: the answers of Patroni 4.1.5 make the same report.
+    /// The answers of Patroni 4.1.5 make the same report.
     #[test]
     fn answers_of_patroni_make_a_report() {
         let golden = include_str!("../../tests/golden/rest/01-fresh/rest.json");
@@ -115,7 +118,7 @@ mod tests {
         }
     }
 
-    /// Proves CTL-502: only an address is used as one.
+    /// Only an address is used as one.
     #[test]
     fn a_server_has_an_address() {
         for (host, expected) in [
@@ -135,7 +138,7 @@ mod tests {
     }
 
     proptest! {
-        /// Proves CTL-504 (answers of another program): none panics.
+        /// None panics.
         #[test]
         fn any_answer_can_be_read(
             own in r#"(\{"name": ("a"|7|null), "scope": ("s"|\[\])\}|7|null)"#,

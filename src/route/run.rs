@@ -1,4 +1,4 @@
-//! Runs the router: the members, a driver for each balancer, and the signals. (CTL-509)
+//! Runs the router: the members, a driver for each balancer, and the signals.
 
 use super::cluster_status::{ClusterStatus, PauseNotice};
 use super::floating_address::{self, AddressError, FloatingSettings};

@@ -1,4 +1,4 @@
-//! Chooses the servers for clients from the members' reports. (CTL-505, CTL-506, CTL-507)
+//! Chooses the servers for clients from the members' reports.
 //!
 //! ```text
 //!  report, confirmation, time ──► ServerSelector ──► ClusterStatus, and the moment at which time alone changes it
@@ -156,7 +156,7 @@ impl ServerSelector {
         self.listed.get(name).and_then(server_of)
     }
 
-    /// Returns the member that accepts writes. (CTL-505)
+    /// Returns the member that accepts writes.
     ///
     /// Of several members that claim to, the one on the highest timeline is taken, but only if its claim is also the
     /// latest: then the others are former primaries that have not noticed it, or whose last report is out of date. In
@@ -172,7 +172,7 @@ impl ServerSelector {
     }
 
     /// True if the cluster has no primary, or two; false if one may exist that the router does not see. Called when
-    /// there is no server for writes. (CTL-506)
+    /// there is no server for writes.
     fn is_vacant(&mut self, now: Millis) -> bool {
         let last = self.last_primary.as_ref().and_then(|name| self.reports.get(name));
         let has_stopped = last.is_some_and(|last| last.claim.is_none());
@@ -183,7 +183,7 @@ impl ServerSelector {
         !self.reports.is_empty() && (has_claims || have_all_reported || is_recent)
     }
 
-    /// Returns the servers for read-only clients. (CTL-507)
+    /// Returns the servers for read-only clients.
     fn select_replicas(&mut self, now: Millis) -> Vec<Server> {
         let standbys =
             self.reports.values().filter(|last| last.report.reads && !last.report.writes);

@@ -52,7 +52,6 @@ fn summarize(status: &ClusterStatus) -> Expected {
     }
 }
 
-/// Proves CTL-505, CTL-506.
 #[test]
 fn one_server_at_most_gets_writes() {
     use Step::{Confirm, Nothing, Report};
@@ -159,7 +158,7 @@ fn one_server_at_most_gets_writes() {
     }
 }
 
-/// Proves CTL-506: the caller learns when time alone changes the status.
+/// The caller learns when time alone changes the status.
 #[test]
 fn the_next_change_has_a_moment() {
     let mut selector = ServerSelector::new(LagLimit::default());
@@ -171,7 +170,7 @@ fn the_next_change_has_a_moment() {
     assert_eq!(summarize(&selector.select_servers(at).status), Expected::Unknown);
 }
 
-/// Proves CTL-505 (a cluster without its DCS, in pause or in failsafe mode): the primary is what it says it is, and
+/// The primary is what it says it is, and
 /// the members remain known.
 #[test]
 fn an_outage_of_the_dcs_changes_nothing() {
@@ -192,7 +191,6 @@ fn an_outage_of_the_dcs_changes_nothing() {
     assert_eq!(selector.select_servers(Millis(2)).status.members.len(), 2);
 }
 
-/// Proves CTL-507.
 #[test]
 fn replicas_leave_and_return_by_their_lag() {
     let mut selector = ServerSelector::new(LagLimit { maximum: 100, return_after_ms: 1000 });

@@ -1,4 +1,4 @@
-//! The router's YAML file. (CTL-500, CTL-501)
+//! The router's YAML file.
 
 use super::api_url::ApiUrl;
 use super::floating_address::FloatingSettings;
@@ -60,7 +60,7 @@ impl RouterSettings {
     }
 }
 
-/// Decides which replicas get clients. (CTL-507)
+/// Decides which replicas get clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LagLimit {
     /// A replica that lags more, in bytes, gets no clients.

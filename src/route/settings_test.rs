@@ -9,7 +9,7 @@ fn loaded(yaml: &str) -> Result<(RouterSettings, Vec<ConfigIssue>), ConfigError>
     load(&file, &environment)
 }
 
-/// Proves CTL-500: three lines are enough.
+/// Three lines are enough.
 #[test]
 fn a_short_file_is_enough() {
     let (settings, warnings) =
@@ -25,7 +25,7 @@ fn a_short_file_is_enough() {
     assert_eq!((settings.pgbouncer, settings.replicas), (None, LagLimit::default()));
 }
 
-/// Proves CTL-500: every key.
+/// Every key.
 #[test]
 fn every_key_is_read() {
     let yaml = "
@@ -68,7 +68,7 @@ log: {level: debug}
     assert_eq!(settings.log.level, tracing::Level::DEBUG);
 }
 
-/// Proves CTL-501: each mistake is one line with file, line and key.
+/// Each mistake is one line with file, line and key.
 #[test]
 fn mistakes_are_named_with_their_place() {
     let yaml = "members: [ftp://a]\nhaproxy: {socket: nonsense}\npgbouncer: {databases: {app: {host: h}}}\n";
@@ -94,7 +94,6 @@ fn mistakes_are_named_with_their_place() {
     assert!(warnings[0].to_string().contains("postgresql: unknown key"), "{warnings:?}");
 }
 
-/// Proves CTL-850.
 #[test]
 fn a_floating_address_follows_the_first_member() {
     let (settings, warnings) =
@@ -110,7 +109,7 @@ fn a_floating_address_follows_the_first_member() {
     );
 }
 
-/// Proves CTL-500 (config-examples/route.yml): the example is understood, and what stands in its comments is, too.
+/// The example is understood, and what stands in its comments is, too.
 #[test]
 fn the_example_shows_every_setting() {
     let example = include_str!("../../config-examples/route.yml");

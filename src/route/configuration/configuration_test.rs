@@ -28,7 +28,7 @@ fn members_of(body: &str) -> Result<(String, Vec<Member>), String> {
     parse_members(body.as_bytes())
 }
 
-/// Proves CTL-510: HAProxy accepts what is printed, without a warning.
+/// HAProxy accepts what is printed, without a warning.
 #[test]
 #[ignore = "needs HAProxy; scripts/test runs it"]
 fn haproxy_accepts_its_configuration() {
@@ -69,14 +69,13 @@ fn haproxy_accepts_its_configuration() {
     );
 }
 
-/// Proves CTL-770 (the compose files).
 #[test]
 fn the_containers_have_the_same_timing() {
     let file = include_str!("../../../docker/haproxy.cfg");
     assert!(file.contains(HAPROXY_TIMING) && !file.contains("\n    timeout check"));
 }
 
-/// Proves CTL-511: PgBouncer starts with what is printed, and lets no client of a cluster with TLS in without it.
+/// PgBouncer starts with what is printed, and lets no client of a cluster with TLS in without it.
 #[test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]
 fn pgbouncer_starts_with_its_configuration() {
@@ -121,7 +120,7 @@ fn pgbouncer_starts_with_its_configuration() {
     }
 }
 
-/// Proves CTL-510 (what the members answer): it becomes no line of its own.
+/// It becomes no line of its own.
 #[test]
 fn only_addresses_are_taken_over() {
     let body = |scope: &str, host: &str| {
@@ -164,7 +163,7 @@ fn scripted_replica(name: &'static str) -> (Member, Arc<AtomicI32>) {
     (member, checks)
 }
 
-/// Proves CTL-524 with the printed file: a replica that lags leaves, returns after several checks, and serves if all lag.
+/// A replica that lags leaves, returns after several checks, and serves if all lag.
 #[test]
 #[ignore = "needs HAProxy; scripts/test runs it"]
 fn haproxy_takes_a_lagging_replica_out() {

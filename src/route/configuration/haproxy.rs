@@ -1,4 +1,4 @@
-//! The configuration of HAProxy. (CTL-510)
+//! The configuration of HAProxy.
 
 use super::{Cluster, Member};
 use crate::haproxy::server_name;
@@ -9,8 +9,8 @@ use std::net::IpAddr;
 /// Servers without an address, which the router gives to members that join later.
 const SPARE_SERVERS: u32 = 3;
 
-/// The time limits and the rhythm of the checks, for each configuration of HAProxy that hathi writes. A silent agent gets
-/// more than the 10 s for which its replacement may keep a check waiting (PKG-023). (CTL-770)
+/// The time limits and the rhythm of the checks, for each configuration of HAProxy that hathi writes. A silent agent
+/// gets more than the 10 s for which its replacement may keep a check waiting.
 pub const HAPROXY_TIMING: &str = concat!(
     "    # A new connection that finds no server, or one that refuses it, is tried again every 100 ms for 10 s, so that a\n",
     "    # client sees no error in a switchover. For servers that are more than 30 ms away take a longer `timeout connect`.\n",

@@ -1,5 +1,5 @@
 //! `hathi route --config`: whole configurations of HAProxy and PgBouncer for a cluster, made from what its members
-//! answer. (CTL-510, CTL-511)
+//! answer.
 
 mod haproxy;
 mod pgbouncer;

@@ -1,4 +1,4 @@
-//! The configuration of PgBouncer. (CTL-511)
+//! The configuration of PgBouncer.
 
 use super::Cluster;
 use crate::settings::PgbouncerSettings;

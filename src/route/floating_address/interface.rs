@@ -1,4 +1,4 @@
-//! Finds the interface for the address, and adds and removes the address there, through netlink. (CTL-850, CTL-852)
+//! Finds the interface for the address, and adds and removes the address there, through netlink.
 
 use super::AddressError;
 use super::neighbours::HardwareAddress;
@@ -146,7 +146,7 @@ pub async fn release(address: IpAddr) -> io::Result<bool> {
 }
 
 /// Returns a stream with an item for each removal of the address, whatever its cause is. The kernel drops its notices
-/// when they come too fast, so the caller must renew the address in any case. (CTL-892)
+/// when they come too fast, so the caller must renew the address in any case.
 pub fn watch_removals(address: IpAddr) -> BoxStream<'static, ()> {
     let group =
         if address.is_ipv4() { MulticastGroup::Ipv4Ifaddr } else { MulticastGroup::Ipv6Ifaddr };
@@ -190,7 +190,6 @@ where
 mod tests {
     use super::*;
 
-    /// Proves CTL-850.
     #[test]
     fn the_address_needs_room_in_a_subnet() {
         let locals = [

@@ -1,4 +1,4 @@
-//! Gives this machine an address while its PostgreSQL is the primary. (docs/spec/router.md, section 2.5)
+//! Gives this machine an address while its PostgreSQL is the primary.
 //!
 //! ```text
 //!  /events of the own agent ─► Grant ─► plan ─► Step ─┬─► interface    the address, with a lifetime
@@ -115,7 +115,7 @@ pub async fn check_unused(address: IpAddr) -> Result<(), AddressError> {
     Ok(())
 }
 
-/// Checks all that the router needs, and changes nothing. (CTL-850)
+/// Checks all that the router needs, and changes nothing.
 pub(crate) async fn check(settings: &FloatingSettings) -> Result<(), AddressError> {
     let FloatingSettings { address, agent, .. } = settings.clone();
     if !is_permitted() {
@@ -139,7 +139,7 @@ pub(crate) async fn check(settings: &FloatingSettings) -> Result<(), AddressErro
         .ok_or(AddressError::ForeignAgent { address, agent })
 }
 
-/// Follows the agent until `shutdown` changes. The address then stays until its lifetime ends. (CTL-854)
+/// Follows the agent until `shutdown` changes. The address then stays until its lifetime ends.
 pub(crate) async fn drive(settings: FloatingSettings, mut shutdown: watch::Receiver<bool>) {
     let mut timer = match BoottimeTimer::new() {
         Ok(timer) => timer,

@@ -1,5 +1,5 @@
 //! Announces the address, and hears other machines that use it: by ARP for IPv4 (RFC 826, RFC 5227), and by neighbour
-//! discovery for IPv6 (RFC 4861). (CTL-853)
+//! discovery for IPv6 (RFC 4861).
 
 use super::interface::Interface;
 use nix::sys::socket::{bind, setsockopt, sockopt::BindToDevice};
@@ -150,7 +150,7 @@ fn claimant(packet: &[u8], address: IpAddr) -> Option<HardwareAddress> {
 mod tests {
     use super::*;
 
-    /// Proves CTL-853: only a whole packet that claims this address names a rival. A probe claims nothing.
+    /// Only a whole packet that claims this address names a rival. A probe claims nothing.
     #[test]
     fn a_claim_is_recognized() {
         let own = [2, 0, 0, 0, 0xab, 7];

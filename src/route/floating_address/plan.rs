@@ -1,4 +1,4 @@
-//! Decides when the address is added, announced and removed. (CTL-851 … CTL-853, CTL-855)
+//! Decides when the address is added, announced and removed.
 //!
 //! No socket and no clock in here: the caller says what arrived and when. All times are on this machine's
 //! [`hathi_dcs::boottime`], which is also the agent's.
@@ -10,7 +10,7 @@ use hathi_rest::traffic::TrafficDocument;
 /// Linux rounds the end of a lifetime up by at most this many milliseconds.
 const EXPIRY_DELAY_MS: u64 = 250;
 /// The lease in milliseconds of a member that does not tell its own. It outlasts the pause between two confirmations,
-/// and is shorter than the 10 s that a leading Patroni has left with its default settings. (CTL-856)
+/// and is shorter than the 10 s that a leading Patroni has left with its default settings.
 const ASSUMED_LEASE_MS: u64 = 8_000;
 /// Shortest time in milliseconds after which the address is renewed for the same lease.
 const MIN_RENEWAL_INTERVAL_MS: u64 = 500;
@@ -45,7 +45,7 @@ pub enum Grant {
 
 impl Grant {
     /// Reads a report that the agent has confirmed at `now`. `None`: the agent has just started, and has not read the
-    /// DCS yet, so the lease of the agent before it stands. (CTL-854)
+    /// DCS yet, so the lease of the agent before it stands.
     pub fn of(report: &TrafficDocument, now: Millis) -> Option<Self> {
         Some(match (report.writes, report.primary_until.map(Millis)) {
             (true, until) => Self::Take {
@@ -72,7 +72,7 @@ pub enum Step {
     Probe,
 }
 
-/// Returns the whole seconds for which an address may be added at `now`; `None`: less than one. (CTL-852)
+/// Returns the whole seconds for which an address may be added at `now`; `None`: less than one.
 pub fn lifetime(lease_until: Millis, now: Millis) -> Option<u32> {
     let left_ms = lease_until.minus(EXPIRY_DELAY_MS).since(now);
     // The kernel's timers are coarser the longer they run, and fire up to about an eighth of their time late.
@@ -90,7 +90,7 @@ fn renewal_time(lease_until: Millis, now: Millis) -> Millis {
 /// The state of the address on this machine.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// `None` before the first report. An address that an earlier router has left stays until then. (CTL-854)
+    /// `None` before the first report. An address that an earlier router has left stays until then.
     grant: Option<Grant>,
     /// When the agent has last sent or confirmed the grant.
     confirmed_at: Millis,
@@ -159,7 +159,7 @@ impl Plan {
         }
     }
 
-    /// Notes that another machine has used the address. (CTL-853, CTL-855)
+    /// Notes that another machine has used the address.
     ///
     /// A new holder answers each time. A settled one waits for its agent's next confirmation: if that agent is dead, the
     /// other machine is the successor, and this one would reset the sessions of the neighbours that it took back.
@@ -172,7 +172,7 @@ impl Plan {
         }
     }
 
-    /// Notes that the machine has lost the address. Returns whether it will be added again. (CTL-892)
+    /// Notes that the machine has lost the address. Returns whether it will be added again.
     pub fn record_removal(&mut self, now: Millis) -> bool {
         let due_at = now.plus(REPAIR_DELAY_MS);
         let is_running =

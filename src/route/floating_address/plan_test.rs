@@ -35,7 +35,7 @@ fn times_of(step: Step, plan: &mut Plan, end: u64) -> Vec<u64> {
     times
 }
 
-/// Proves CTL-852: also with the kernel's delay, the address ends before the lease.
+/// Also with the kernel's delay, the address ends before the lease.
 #[test]
 fn the_lifetime_never_outlasts_the_lease() {
     for left in 0..60_000 {
@@ -52,7 +52,7 @@ fn the_lifetime_never_outlasts_the_lease() {
     assert_eq!(Plan::default().record_grant(take(28_500), Millis(28_000)), []);
 }
 
-/// Proves CTL-852: without news, the address lasts until shortly before the end of the lease.
+/// Without news, the address lasts until shortly before the end of the lease.
 #[test]
 fn a_lifetime_is_renewed_before_it_ends() {
     for until in (43_000..100_000).step_by(700) {
@@ -69,7 +69,6 @@ fn a_lifetime_is_renewed_before_it_ends() {
     }
 }
 
-/// Proves CTL-851, CTL-854.
 #[test]
 fn the_address_follows_the_reports() {
     let keep = Grant::Keep { lease_until: Millis(30_000) };
@@ -97,7 +96,6 @@ fn the_address_follows_the_reports() {
     assert_eq!(times_of(Step::Release, &mut restarted_agent, 60_000), [28_750]);
 }
 
-/// Proves CTL-853.
 #[test]
 fn the_neighbours_are_told_while_an_earlier_holder_may_exist() {
     let mut plan = holding();
@@ -119,7 +117,7 @@ fn the_neighbours_are_told_while_an_earlier_holder_may_exist() {
     assert_eq!(times_of(Step::Announce, &mut plan, 41_500), [41_100]);
 }
 
-/// Proves CTL-853: a router that was frozen announces nothing before it has read its agent's news.
+/// A router that was frozen announces nothing before it has read its agent's news.
 #[test]
 fn a_thawed_router_does_not_announce_at_once() {
     let mut plan = holding();
@@ -127,7 +125,7 @@ fn a_thawed_router_does_not_announce_at_once() {
     assert!(!plan.take_due_steps(Millis(5_000)).contains(&Step::Announce));
 }
 
-/// Proves CTL-853, CTL-855: the router of a dead agent leaves the neighbours to the successor.
+/// The router of a dead agent leaves the neighbours to the successor.
 #[test]
 fn a_router_without_its_agent_does_not_defend_the_address() {
     for (mut plan, times) in [(settled(), 40_000..60_000), (holding(), 6_000..28_000)] {
@@ -138,7 +136,6 @@ fn a_router_without_its_agent_does_not_defend_the_address() {
     }
 }
 
-/// Proves CTL-855.
 #[test]
 fn a_stranger_is_reported_while_it_answers() {
     let mut plan = settled();
@@ -150,7 +147,7 @@ fn a_stranger_is_reported_while_it_answers() {
     assert_eq!(plan.stranger(), None);
 }
 
-/// Proves CTL-856: each confirmation of a member without a lease renews the address.
+/// Each confirmation of a member without a lease renews the address.
 #[test]
 fn a_member_that_tells_no_lease_gets_a_short_one() {
     let event = r#"{"name": "a", "scope": "main", "writes": true, "reads": false, "timeline": 3}"#;
@@ -159,7 +156,6 @@ fn a_member_that_tells_no_lease_gets_a_short_one() {
     assert_eq!(lifetime(Millis(9_000), Millis(1_000)), Some(6));
 }
 
-/// Proves CTL-854.
 #[test]
 fn an_agent_without_a_view_changes_nothing() {
     for (members, expected) in [("[]", None), (r#"[{"name": "a"}]"#, Some(Grant::Nothing))] {
@@ -170,7 +166,7 @@ fn an_agent_without_a_view_changes_nothing() {
     }
 }
 
-/// Proves CTL-892: a removed address comes back, but not after the kernel has fenced it.
+/// A removed address comes back, but not after the kernel has fenced it.
 #[test]
 fn a_removal_is_repaired_within_the_lease() {
     let mut plan = settled();

@@ -1,4 +1,4 @@
-//! Tells the agent of this machine what the router has found. (CTL-857)
+//! Tells the agent of this machine what the router has found.
 
 use hathi_rest::floating_address::{RouterStatus, socket_name};
 use rustix::net::{SendFlags, send};

@@ -1,4 +1,4 @@
-//! The addresses of members whose record has a host name. HAProxy shows the addresses of its servers. (CTL-523)
+//! The addresses of members whose record has a host name. HAProxy shows the addresses of its servers.
 
 use crate::cluster_status::Server;
 use hathi_dcs::{Millis, boottime};
@@ -79,7 +79,6 @@ mod tests {
         Server { name: MemberName::from("a"), host: host.to_owned(), port: 5432, api_port: None }
     }
 
-    /// Proves CTL-523 (members with a name in place of an address).
     #[tokio::test]
     async fn names_are_looked_up_once() {
         let mut addresses = Addresses::default();

@@ -158,7 +158,7 @@ async fn greeting(port: u16) -> (TcpStream, String) {
     (client, String::from_utf8_lossy(&text[..length]).into_owned())
 }
 
-/// Proves CTL-522 on a real HAProxy: the new primary gets the clients, and the sessions of the old one end.
+/// The new primary gets the clients, and the sessions of the old one end.
 #[tokio::test]
 #[ignore = "needs HAProxy; scripts/test runs it"]
 async fn the_new_primary_gets_the_clients() {
@@ -182,7 +182,7 @@ async fn the_new_primary_gets_the_clients() {
     .unwrap();
 }
 
-/// Proves CTL-526 on a real HAProxy: what a router says that is gone, or wrong, is corrected by the next checks, in both
+/// What a router says that is gone, or wrong, is corrected by the next checks, in both
 /// directions.
 #[tokio::test]
 #[ignore = "needs HAProxy; scripts/test runs it"]
@@ -203,7 +203,7 @@ async fn checks_overrule_the_router() {
     haproxy.has_up(WRITES, &["a"]).await;
 }
 
-/// Proves CTL-527 on a real HAProxy: a new process, after a reload or a restart, is told again. It takes every server for
+/// A new process, after a reload or a restart, is told again. It takes every server for
 /// good, because no check is answered.
 #[tokio::test]
 #[ignore = "needs HAProxy; scripts/test runs it"]
@@ -221,7 +221,7 @@ async fn a_reloaded_haproxy_is_told_again() {
     haproxy.has_up(WRITES, &["a"]).await;
 }
 
-/// Proves CTL-527 on a real HAProxy: the router still has the report of a primary whose API is gone, and the reloaded
+/// The router still has the report of a primary whose API is gone, and the reloaded
 /// HAProxy has checked it.
 #[tokio::test]
 #[ignore = "needs HAProxy; scripts/test runs it"]
@@ -250,7 +250,7 @@ async fn a_reload_brings_no_refused_server_back() {
     assert_eq!(haproxy.up(WRITES), Ok(Vec::new()));
 }
 
-/// Proves CTL-525 on a real HAProxy: the spare servers are configured with the primary's API, as on one machine.
+/// The spare servers are configured with the primary's API, as on one machine.
 #[tokio::test]
 #[ignore = "needs HAProxy; scripts/test runs it"]
 async fn a_spare_server_checks_its_own_member() {
@@ -267,7 +267,7 @@ async fn a_spare_server_checks_its_own_member() {
     assert_eq!(haproxy.up(WRITES), Ok(vec!["a".to_owned()]));
 }
 
-/// Proves CTL-528 on two real HAProxies: two routers serve both, and none undoes what the other did.
+/// Two routers serve both, and none undoes what the other did.
 #[tokio::test]
 #[ignore = "needs HAProxy; scripts/test runs it"]
 async fn two_routers_agree() {
@@ -294,7 +294,7 @@ async fn two_routers_agree() {
     }
 }
 
-/// Proves CTL-528 on a real HAProxy: a router that looks in the middle of another one's line does not put the old primary
+/// A router that looks in the middle of another one's line does not put the old primary
 /// back. The test stands between router and socket, and is that other router.
 #[tokio::test]
 #[ignore = "needs HAProxy; scripts/test runs it"]
@@ -342,7 +342,6 @@ async fn haproxy_all_up(all: &[Haproxy], primary: &str) {
     }
 }
 
-/// Proves CTL-525 on a real HAProxy.
 #[tokio::test]
 #[ignore = "needs HAProxy; scripts/test runs it"]
 async fn a_new_member_gets_a_spare_server() {
@@ -381,7 +380,7 @@ async fn a_new_member_gets_a_spare_server() {
     haproxy.has_up(WRITES, &["a"]).await;
 }
 
-/// Proves CTL-520 on a real HAProxy (a socket that refuses): the checks go on, and the reason is told.
+/// The checks go on, and the reason is told.
 #[tokio::test]
 #[ignore = "needs HAProxy; scripts/test runs it"]
 async fn a_socket_that_refuses_is_told() {

@@ -1,5 +1,4 @@
-//! Tells HAProxy of each change at once, through its runtime socket. HAProxy's own checks stay in force. (CTL-520 …
-//! CTL-528)
+//! Tells HAProxy of each change at once, through its runtime socket. HAProxy's own checks stay in force.
 //!
 //! ```text
 //!  ClusterStatus ──────────────┐
@@ -38,7 +37,7 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 const STANDSTILL_MS: u64 = 1_000;
 
 /// Drives all sockets of the settings until `shutdown` becomes true. Nothing has to be undone then, nor after a kill: the
-/// next health checks correct whatever the router said. (CTL-526)
+/// next health checks correct whatever the router said.
 pub async fn drive(
     settings: HaproxySettings,
     status: watch::Receiver<Arc<ClusterStatus>>,
@@ -135,7 +134,7 @@ impl SocketDriver {
         let view = self.read_view().await?;
         let applied = self.applied.clone();
         // A reload is no news: all servers are up then, and one that is down was refused by a check that may know more
-        // than the router. (CTL-527)
+        // than the router.
         let is_new =
             applied.as_ref().is_none_or(|applied| applied.status.primary != cluster.primary);
         let same_process = applied.as_ref().filter(|applied| applied.process == view.process);
@@ -153,7 +152,7 @@ impl SocketDriver {
         let mut commands = plan(&view);
         if phase != Phase::New && !commands.is_empty() {
             // HAProxy answers between two commands of another router's line, when one server is down and the next
-            // not up yet. So only what a second view confirms is corrected. (CTL-528)
+            // not up yet. So only what a second view confirms is corrected.
             let second_view = self.read_view().await?;
             let confirmed = plan(&second_view);
             commands.retain(|command| confirmed.contains(command));

@@ -1,4 +1,4 @@
-//! Decides what HAProxy has to be told. (CTL-522 … CTL-527)
+//! Decides what HAProxy has to be told.
 //!
 //! ```text
 //!  ClusterStatus, HaproxyView ──► commands ──► Vec<Command>
@@ -104,7 +104,8 @@ pub fn commands(
     addresses: &Addresses,
 ) -> Vec<Command> {
     if !cluster.is_known {
-        return Vec::new(); // CTL-526
+        // HAProxy's checks decide alone.
+        return Vec::new();
     }
     let servers = |backend: Option<&str>| {
         let in_backend =
@@ -139,7 +140,7 @@ pub fn primary_without_server<'a>(
 /// A server, and the member that it leads to.
 type MappedServer<'a> = (&'a BackendServer, Option<&'a MemberName>);
 
-/// Returns the changes in the backend for writes. Servers go down before another one comes up. (CTL-522)
+/// Returns the changes in the backend for writes. Servers go down before another one comes up.
 fn write_backend_commands(
     servers: &[MappedServer<'_>],
     cluster: &ClusterStatus,
@@ -161,7 +162,7 @@ fn write_backend_commands(
     down.chain(to_open.map(|(server, _)| Command::Up(ServerId::of(server)))).collect()
 }
 
-/// Returns the changes in the backend for reads: a new replica goes up at once. (CTL-524)
+/// Returns the changes in the backend for reads: a new replica goes up at once.
 ///
 /// HAProxy's checks alone take one out. They may have another limit for the lag or none, or allow the primary: what the
 /// router takes out they would put back a moment later, without its sessions.
@@ -181,7 +182,7 @@ fn read_backend_commands(
     new_replicas.map(|(server, _)| Command::Up(ServerId::of(server))).collect()
 }
 
-/// Gives spare servers to members without a server, and takes those of former members back. (CTL-525)
+/// Gives spare servers to members without a server, and takes those of former members back.
 fn spare_commands(
     servers: &[MappedServer<'_>],
     cluster: &ClusterStatus,
@@ -209,7 +210,7 @@ fn spare_commands(
     released.chain(assigned).collect()
 }
 
-/// Returns the member that a server leads to. (CTL-523)
+/// Returns the member that a server leads to.
 ///
 /// The address decides. HAProxy may know another one than the members, behind an address translation or a pooler
 /// beside PostgreSQL: then the name does, or the machine if only one member is there.

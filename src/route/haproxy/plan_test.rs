@@ -59,7 +59,7 @@ fn planned(
     commands.iter().map(Command::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Proves CTL-522, CTL-526, CTL-528: the servers of the backend for writes that are up, the primary, and what HAProxy is
+/// The servers of the backend for writes that are up, the primary, and what HAProxy is
 /// told when the primary is new, right after that, and later.
 #[test]
 fn one_server_at_most_gets_writes() {
@@ -86,7 +86,6 @@ fn one_server_at_most_gets_writes() {
     }
 }
 
-/// Proves CTL-522 (the sessions of the old primary end).
 #[test]
 fn commands_are_haproxys() {
     let commands = commands(
@@ -108,7 +107,6 @@ fn commands_are_haproxys() {
     assert_eq!(lines, expected);
 }
 
-/// Proves CTL-524.
 #[test]
 fn a_new_replica_gets_readers_at_once() {
     for (up, before, now, expected) in [
@@ -125,7 +123,6 @@ fn a_new_replica_gets_readers_at_once() {
     }
 }
 
-/// Proves CTL-522, CTL-524 (an operator's maintenance, and servers without a check).
 #[test]
 fn what_belongs_to_the_operator_stays() {
     let mut view = view("a", "b");
@@ -136,7 +133,6 @@ fn what_belongs_to_the_operator_stays() {
     assert_eq!(planned(&view, &status("b", "c"), Some(&before), Phase::New), "");
 }
 
-/// Proves CTL-525.
 #[test]
 fn members_come_and_go() {
     let mut view = view("a", "bc");
@@ -179,7 +175,6 @@ fn members_come_and_go() {
     assert_eq!(planned(&view, &now, None, Phase::Settled), "r/spare1 is spare again");
 }
 
-/// Proves CTL-523.
 #[test]
 fn servers_are_found_by_address_name_or_machine() {
     let server = |name: &str, address: Option<&str>, host: Option<&str>, port| BackendServer {

@@ -1,4 +1,4 @@
-//! The client of HAProxy's runtime socket. (CTL-520)
+//! The client of HAProxy's runtime socket.
 //!
 //! Each exchange has a connection of its own. An open one would keep a reloaded HAProxy's old process alive, and the
 //! router would talk to that one.
@@ -93,7 +93,7 @@ mod tests {
         Deadline::in_ms(u64::try_from(PATIENCE.as_millis()).unwrap())
     }
 
-    /// Proves CTL-520: several commands are one line; silence, a refusal and endless answers are errors.
+    /// Several commands are one line; silence, a refusal and endless answers are errors.
     #[tokio::test]
     async fn an_exchange_has_an_answer_or_an_error() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! What HAProxy says about itself and its servers. (CTL-521)
+//! What HAProxy says about itself and its servers.
 
 use std::net::IpAddr;
 
@@ -159,7 +159,6 @@ mod tests {
 
 ";
 
-    /// Proves CTL-521 (which servers are HAProxy's own, the operator's, and spare).
     #[test]
     fn servers_and_their_control() {
         let view = HaproxyView::parse(ANSWER).unwrap();
@@ -183,7 +182,6 @@ mod tests {
         assert_eq!((view.servers[4].address, view.servers[5].address), (None, None));
     }
 
-    /// Proves CTL-521 (an answer that is none).
     #[test]
     fn refusals_are_told_in_haproxys_words() {
         for (response, expected) in [

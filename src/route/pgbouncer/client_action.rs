@@ -1,4 +1,4 @@
-//! What the clients of PgBouncer need, from the status of the cluster. (CTL-543, CTL-544)
+//! What the clients of PgBouncer need, from the status of the cluster.
 
 use crate::cluster_status::{ClusterStatus, Server};
 
@@ -36,7 +36,7 @@ mod tests {
     use hathi_dcs::MemberName;
     use hathi_rest::traffic::AnnouncedSwitchover;
 
-    /// Proves CTL-543, CTL-544, CTL-548: a switchover from a to b, step by step, and a crash.
+    /// A switchover from a to b, step by step, and a crash.
     #[test]
     fn clients_wait_while_no_server_accepts_writes() {
         let server = |name: &str| Server {

@@ -1,5 +1,5 @@
 //! PgBouncer's console: the database `pgbouncer`, which understands commands of its own and only the simple query
-//! protocol. (CTL-540)
+//! protocol.
 
 use crate::settings::AdminConsole;
 use fallible_iterator::FallibleIterator;

@@ -1,4 +1,4 @@
-//! The file of databases that PgBouncer includes and the router writes. (CTL-541, CTL-542)
+//! The file of databases that PgBouncer includes and the router writes.
 
 use crate::cluster_status::Server;
 use crate::settings::PoolSettings;
@@ -12,7 +12,7 @@ use std::path::Path;
 pub const HEADER: &str =
     ";; Written by `hathi route` at each change of the cluster.\n[databases]\n";
 /// A database that leads to the primary if `*` does. PgBouncer does not show `*`, so only this one tells whether it has
-/// loaded the file. (CTL-541)
+/// loaded the file.
 pub const MARKER: &str = "hathi_primary";
 /// Options may hold passwords.
 const MODE: u32 = 0o640;
@@ -116,7 +116,7 @@ mod tests {
         Server { name: MemberName::from(name), host: host.to_owned(), port, api_port: None }
     }
 
-    /// Proves CTL-541: PgBouncer's own syntax, one line a database.
+    /// PgBouncer's own syntax, one line a database.
     #[test]
     fn every_database_has_its_server() {
         let pool = |dbname: Option<&str>, reads, options: &[(&str, &str)]| PoolSettings {
@@ -155,7 +155,6 @@ mod tests {
         assert!(text(&databases, &server("a", "x\n[pgbouncer]", 1), &[]).is_err());
     }
 
-    /// Proves CTL-542.
     #[test]
     fn the_file_is_replaced_whole_and_keeps_its_mode() {
         let dir = tempfile::tempdir().unwrap();

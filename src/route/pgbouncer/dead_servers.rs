@@ -1,4 +1,4 @@
-//! Finds and ends the transactions that wait for a dead machine. (CTL-772)
+//! Finds and ends the transactions that wait for a dead machine.
 //!
 //! After `RELOAD` a transaction keeps its server. Keepalives do not end it once a statement is on its way, so it would
 //! hold its place in the pool until the kernel gives up, after a quarter of an hour. `tcp_user_timeout` is no remedy,
@@ -49,7 +49,7 @@ pub async fn kill(admin: &AdminConsole, databases: &[String]) -> Result<(), SqlE
 }
 
 /// Returns the servers on which transactions from before a `RELOAD` still run, each with their databases. A database that
-/// an operator has paused is left out, because it has to stay so. (CTL-547)
+/// an operator has paused is left out, because it has to stay so.
 fn former_servers(servers: &[Row], databases: &[Row]) -> BTreeMap<SocketAddr, Vec<String>> {
     let has = |row: &Row, column: &str, value: &str| row.get(column).is_some_and(|it| it == value);
     let transaction = |row: &Row| {
@@ -82,7 +82,6 @@ mod tests {
         columns.map(str::to_owned).into_iter().zip(values.map(str::to_owned)).collect()
     }
 
-    /// Proves CTL-772 (which connections count).
     #[test]
     fn only_transactions_on_former_servers_count() {
         let servers = [
@@ -98,7 +97,6 @@ mod tests {
         assert_eq!(former_servers(&servers, &databases), BTreeMap::from([expected]));
     }
 
-    /// Proves CTL-772 (a running machine is left alone).
     #[tokio::test]
     async fn a_machine_that_accepts_or_refuses_is_running() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

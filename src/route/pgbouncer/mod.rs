@@ -1,5 +1,4 @@
-//! Leads PgBouncer's clients to the server that accepts writes, and lets them wait while there is none. (CTL-540 …
-//! CTL-551)
+//! Leads PgBouncer's clients to the server that accepts writes, and lets them wait while there is none.
 //!
 //! ```text
 //!  ClusterStatus ─► ClientAction ─┬─ Pause ──► PAUSE, until all transactions have ended ──► PauseNotice
@@ -281,7 +280,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Closes the connections of each database in which a transaction waits for a dead machine. (CTL-772)
+    /// Closes the connections of each database in which a transaction waits for a dead machine.
     async fn kill_stuck_databases(&mut self) -> Result<(), String> {
         let databases = dead_servers::stuck_databases(&self.settings.admin).await;
         let databases = databases.map_err(|why| self.describe_error(&why))?;
@@ -413,7 +412,7 @@ impl Driver {
 }
 
 /// Returns the databases of the settings for clients that write. `*` stands for those that PgBouncer made itself when
-/// a client asked for them. One that an operator has paused is left out. (CTL-544, CTL-547)
+/// a client asked for them. One that an operator has paused is left out.
 async fn databases_to_pause(
     settings: &PgbouncerSettings,
     members: &[Server],

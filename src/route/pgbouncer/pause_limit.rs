@@ -1,4 +1,4 @@
-//! A small process that ends a pause of PgBouncer's clients if the router does not. (CTL-546)
+//! A small process that ends a pause of PgBouncer's clients if the router does not.
 //!
 //! ```text
 //!  router ── PauseOrder ──► hathi end-pause ──► logs in to PgBouncer's console

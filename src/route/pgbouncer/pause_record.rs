@@ -1,5 +1,5 @@
 //! The record of a pause, for the next router: if this one and [`super::pause_limit`] are both killed, clients wait until a
-//! router lets them go on. (CTL-547)
+//! router lets them go on.
 
 use hathi_dcs::{Deadline, Millis};
 use std::io;
@@ -48,7 +48,6 @@ impl PauseRecord {
 mod tests {
     use super::*;
 
-    /// Proves CTL-547 (the record).
     #[test]
     fn a_pause_is_found_again() {
         let dir = tempfile::tempdir().unwrap();

@@ -171,7 +171,7 @@ async fn has_paused(pgbouncer: &Pgbouncer, expected: &[&str]) {
     wait.await.unwrap_or_else(|why| panic!("{why}\n{}", pgbouncer.log()));
 }
 
-/// Proves CTL-540 … CTL-544 on a real PgBouncer: a transaction ends where it began, a query waits for the new primary, and
+/// A transaction ends where it began, a query waits for the new primary, and
 /// no client sees an error.
 #[tokio::test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]
@@ -201,7 +201,7 @@ fn pause_file(pgbouncer: &Pgbouncer) -> std::path::PathBuf {
     pgbouncer.databases_file().with_file_name("databases.ini.pause")
 }
 
-/// Proves CTL-545: the pause ends when the switchover takes too long, and when it is given up.
+/// The pause ends when the switchover takes too long, and when it is given up.
 #[tokio::test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn a_pause_has_an_end() {
@@ -232,7 +232,7 @@ async fn a_pause_has_an_end() {
     has_paused(&pgbouncer, &[]).await;
 }
 
-/// Proves CTL-546 (the rules of the process): the router is gone, and the clients go on.
+/// The router is gone, and the clients go on.
 #[tokio::test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn a_killed_router_leaves_no_pause() {
@@ -247,7 +247,7 @@ async fn a_killed_router_leaves_no_pause() {
     assert_eq!(asks(&client, "SELECT").await, "a");
 }
 
-/// Proves CTL-547: a pause that was left behind ends with the next router, and one of an operator does not.
+/// A pause that was left behind ends with the next router, and one of an operator does not.
 #[tokio::test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn a_pause_that_was_left_is_taken_over() {
@@ -281,7 +281,7 @@ async fn a_pause_that_was_left_is_taken_over() {
     }
 }
 
-/// Proves CTL-548: after a crash clients wait, and PgBouncer does not remember the connections that were refused.
+/// After a crash clients wait, and PgBouncer does not remember the connections that were refused.
 #[tokio::test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn a_crash_costs_no_fifteen_seconds() {
@@ -326,7 +326,7 @@ async fn a_crash_costs_no_fifteen_seconds() {
     .unwrap();
 }
 
-/// Proves CTL-549: readers get the replicas, and the primary when there is none.
+/// Readers get the replicas, and the primary when there is none.
 #[tokio::test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn readers_get_the_replicas() {
@@ -348,7 +348,7 @@ async fn readers_get_the_replicas() {
     leads_to(a.server.port).await;
 }
 
-/// Proves CTL-544 (`*`): databases that PgBouncer made by itself are paused like others, and those of an operator are not.
+/// Databases that PgBouncer made by itself are paused like others, and those of an operator are not.
 #[tokio::test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn databases_without_a_line_wait_too() {
@@ -369,7 +369,7 @@ async fn databases_without_a_line_wait_too() {
     assert_eq!(asks(&client, "SELECT").await, "b");
 }
 
-/// Proves CTL-544 and CTL-547 for databases of `*` that PgBouncer does not list, because they have no connection.
+/// PgBouncer does not list the databases of `*` that have no connection.
 #[tokio::test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn quiet_databases_are_paused_unless_an_operator_did() {
@@ -401,7 +401,7 @@ async fn quiet_databases_are_paused_unless_an_operator_did() {
     }
 }
 
-/// Proves CTL-547 for two routers: the second takes the pause of the first for its own, and ends it if the first stands
+/// The second router takes the pause of the first for its own, and ends it if the first stands
 /// still.
 #[tokio::test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]
@@ -419,7 +419,7 @@ async fn two_routers_share_a_pause() {
     assert_eq!(asks(&client, "SELECT").await, "b");
 }
 
-/// Proves CTL-547: a database that an operator has paused stays so through a switchover.
+/// A database that an operator has paused stays so through a switchover.
 #[tokio::test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn a_switchover_ends_no_pause_of_an_operator() {
@@ -441,7 +441,7 @@ async fn takes(driver: &mut Driver, status: &ClusterStatus) {
     }
 }
 
-/// Proves CTL-550: PgBouncer that is started again, or later than the router.
+/// PgBouncer that is started again, or later than the router.
 #[tokio::test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn a_restarted_pgbouncer_has_the_right_server() {
@@ -464,7 +464,7 @@ async fn a_restarted_pgbouncer_has_the_right_server() {
     .unwrap();
 }
 
-/// Proves CTL-541 (a file that PgBouncer does not load): PgBouncer 1.18 says nothing.
+/// PgBouncer 1.18 says nothing.
 #[tokio::test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn a_file_that_is_not_loaded_is_told() {

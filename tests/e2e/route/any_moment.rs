@@ -11,7 +11,7 @@ use std::time::Instant;
 /// Number of moments, which are spread over the duration of a switchover on this machine.
 const MOMENTS: u32 = 6;
 
-/// Proves CTL-526, CTL-545 and CTL-546 on a real cluster: whenever the router is killed or stopped, no client writes to an old
+/// Whenever the router is killed or stopped, no client writes to an old
 /// primary, and no pool stays paused without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_router_fails_at_any_moment() {

@@ -73,7 +73,6 @@ fn notified(socket: &UnixDatagram, text: &str) {
     }
 }
 
-/// Proves CTL-509.
 #[test]
 fn signals_and_notifications() {
     let dir = osuser::server_dir("hathi-route-");
@@ -118,7 +117,6 @@ fn signals_and_notifications() {
     assert!(expected.iter().all(|text| log.contains(text)), "{log}");
 }
 
-/// Proves CTL-510, CTL-511 (the command), CTL-501 (its errors).
 #[test]
 fn configurations_are_printed() {
     let address = member();

@@ -47,7 +47,7 @@ fn never_two(haproxy: &Haproxy) {
     }
 }
 
-/// Proves CTL-522, CTL-527 and CTL-528 on a real cluster: two routers, a reloaded HAProxy, and checks that would notice
+/// Two routers, a reloaded HAProxy, and checks that would notice
 /// nothing for an hour.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn switchovers_are_told_at_once() {
@@ -71,7 +71,7 @@ async fn switchovers_are_told_at_once() {
     drop(routers);
 }
 
-/// Proves CTL-522 on a real cluster: the postmaster is killed, and another member takes over.
+/// The postmaster is killed, and another member takes over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_crash_is_told_at_once() {
     let cluster = cluster(json!({"primary_start_timeout": 0})).await;
@@ -87,7 +87,7 @@ async fn a_crash_is_told_at_once() {
     clients.stop().await;
 }
 
-/// Proves CTL-526 on a real cluster: the router is killed, or stands still, while the primary changes. HAProxy's checks do
+/// The router is killed, or stands still, while the primary changes. HAProxy's checks do
 /// without it, and it does no harm when it is back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_router_fails_during_a_switchover() {
@@ -130,7 +130,7 @@ async fn the_router_fails_during_a_switchover() {
     clients.stop().await;
 }
 
-/// Proves CTL-526 on a real cluster: a primary whose agent is gone serves on in a pause. HAProxy's checks take it out, as
+/// A primary whose agent is gone serves on in a pause. HAProxy's checks take it out, as
 /// without a router, and the router chooses no other server. PgBouncer's clients stay with it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_member_without_its_api() {

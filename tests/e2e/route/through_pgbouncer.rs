@@ -9,7 +9,7 @@ use hathi_test_support::{Pgbouncer, PgbouncerOptions, Router};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-/// The old leader waits for the router: PgBouncer's clients are paused first. (REST-502)
+/// The old leader waits for the router: PgBouncer's clients are paused first.
 fn waits() -> Value {
     json!({"router_pause_timeout": 30})
 }
@@ -32,7 +32,7 @@ pub async fn has_paused(pgbouncer: &Pgbouncer, router: &Router, expected: &[&str
     seen.await.unwrap_or_else(|why| panic!("{why}\n{}\n{}", router.log(), pgbouncer.log()));
 }
 
-/// Proves CTL-543 and CTL-544 on a real cluster: switchovers under clients that write, and none sees an error.
+/// Switchovers under clients that write, and none sees an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn switchovers_without_an_error() {
     let cluster = cluster(waits()).await;
@@ -53,7 +53,7 @@ async fn switchovers_without_an_error() {
     has_paused(&pgbouncer, &router, &[]).await;
 }
 
-/// Proves CTL-545, CTL-546 and CTL-547 on a real cluster: the router is killed or stopped while clients wait. They go on,
+/// The router is killed or stopped while clients wait. They go on,
 /// and the router that is back leads them to the new primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_router_fails_during_a_pause() {
@@ -93,7 +93,6 @@ async fn the_router_fails_during_a_pause() {
     clients.stop().await;
 }
 
-/// Proves CTL-548 on a real cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_crash_of_the_primary() {
     let cluster = cluster(json!({"primary_start_timeout": 0})).await;
@@ -111,7 +110,7 @@ async fn a_crash_of_the_primary() {
     clients.stop().await;
 }
 
-/// Proves PG-820 (the routers): no client sees an error in a major upgrade, without any setting in the cluster.
+/// No client sees an error in a major upgrade, without any setting in the cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_major_upgrade_without_an_error() {
     let cluster = cluster(json!({"synchronous_mode": true})).await;
