@@ -1,4 +1,4 @@
-//! Upgrades the cluster to another major version of PostgreSQL in place, standbys included. (docs/spec/upgrade.md)
+//! Upgrades the cluster to another major version of PostgreSQL in place, standbys included.
 //!
 //! ```text
 //!  HA loop ── next_work (model) ──► steps ──► Node ──► local/   files, programs and servers of this member

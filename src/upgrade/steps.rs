@@ -1,4 +1,4 @@
-//! The order of the effects in each piece of work. (PG-820 … PG-836)
+//! The order of the effects in each piece of work.
 //!
 //! ```text
 //!  leader    initdb ─ stop ─┬─ pg_upgrade --link ─ bundle ─┬─ slots ─ exchange ─┬─ DECIDE ─ start, lockout ─┬─ open ─ ANALYZE
@@ -110,7 +110,6 @@ pub async fn run(
 }
 
 /// Goes back to the old version. A leader starts as a primary, because a promotion would empty its unlogged tables.
-/// (PG-833)
 async fn undo(id: &str, host: &dyn UpgradeHost, node: &dyn Node) -> Result<(), String> {
     if node.is_exchanged(id).await {
         host.stop_server().await?;
@@ -167,7 +166,7 @@ impl Steps<'_> {
         .await
     }
 
-    /// (PG-820)
+    /// Makes the new cluster, stops the primary cleanly while it keeps the lock, and runs `pg_upgrade --link`.
     async fn upgrade_primary(&self) -> Result<(), String> {
         let (upgrade, node) = (self.upgrade, self.node);
         node.begin(upgrade).await?;
@@ -191,7 +190,7 @@ impl Steps<'_> {
         self.report(MemberProgress::CaughtUp).await
     }
 
-    /// The standby answers reads but for its restart, which is also the trial of the new version. (PG-821)
+    /// The standby answers reads but for its restart, which is also the trial of the new version.
     async fn upgrade_standby(&self) -> Result<(), String> {
         self.node.build_standby(self.upgrade, &self.bundle_sources()).await?;
         self.host.stop_server().await?;
@@ -220,10 +219,11 @@ impl Steps<'_> {
         members.into_iter().filter_map(|member| member.data.api_url.clone()).collect()
     }
 
-    /// The one write that decides. (PG-831)
+    /// The one write that decides. No new primary starts before it, because even a read there may change the files that
+    /// both versions share. A failure is a write to the same record, so the two exclude each other.
     async fn decide(&self) -> Result<(), String> {
         let (until, system_id) = (self.host.wall_time(), Some(self.upgrade.system_id.clone()));
-        // A restore to an earlier time must follow this timeline, which `/history` is about to forget. (HA-727)
+        // A restore to an earlier time must follow this timeline, which `/history` is about to forget.
         let checkpoint = self.upgrade.checkpoint;
         let ended =
             checkpoint.map(|it| AbandonedTimeline { timeline: it.timeline, until, system_id });
@@ -234,7 +234,7 @@ impl Steps<'_> {
         .await
     }
 
-    /// `/initialize` comes last, because it shows that the rest is done. (PG-832)
+    /// `/initialize` comes last, because it shows that the rest is done.
     async fn reset_records(&self) -> Result<(), String> {
         let (host, upgrade) = (self.host, self.upgrade);
         let reset = async {
@@ -274,7 +274,8 @@ impl Steps<'_> {
         reset.map(drop).map_err(|why| why.to_string())
     }
 
-    /// The primary matters more than its archive, so a failure is only reported. (PG-824)
+    /// Runs after the decision, or the hook would spoil the archive of a cluster that goes back. The primary matters
+    /// more than its archive, so a failure is only reported.
     async fn run_archive_hook(&self) {
         let command = self.upgrade.request.archive_hook.as_deref();
         if let Err(why) = self.node.run_archive_hook(command).await {
@@ -285,7 +286,8 @@ impl Steps<'_> {
         }
     }
 
-    /// Whatever fails, the step ends, and the ordinary cycle starts the server or leaves the lock to a standby. (PG-834)
+    /// Admits clients when the standbys stream, so that the first commit finds its synchronous standby. Whatever fails,
+    /// the step ends, and the ordinary cycle starts the server or leaves the lock to a standby.
     async fn start_primary(&self) -> Result<(), String> {
         let advance = |step| self.update(move |upgrade| upgrade.step = upgrade.step.max(step));
         let started = async {
@@ -331,7 +333,7 @@ impl Steps<'_> {
         self.report(MemberProgress::Attached).await.and(attached)
     }
 
-    /// Outdated data never run again, and are never rewound: they may share files with data that were written. (PG-835)
+    /// Outdated data never run again, and are never rewound: they may share files with data that were written.
     async fn replace(&self) -> Result<(), String> {
         let (upgrade, node) = (self.upgrade, self.node);
         if !upgrade.is_rolled_back

@@ -1,5 +1,5 @@
 //! The bundle: all of the primary's new data directory that a standby cannot link from its own old one. All of it blocks on
-//! the disk. (PG-822)
+//! the disk.
 //!
 //! It is one LZ4 frame: a line of JSON, the [`Manifest`], and then the content of its files. It holds the catalogs, and
 //! with them the hashes of all passwords.
@@ -325,7 +325,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-822 (what is linked, sent, or left out).
     #[test]
     fn only_unchanged_logged_relations_are_linked() {
         let root = tempfile::tempdir().unwrap();
@@ -386,7 +385,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-822 (the hash, and the paths).
     #[test]
     fn a_foreign_bundle_changes_nothing() {
         let root = tempfile::tempdir().unwrap();

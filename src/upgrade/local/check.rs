@@ -1,4 +1,7 @@
-//! Finds what would prevent an upgrade on this member, while its server runs. (PG-810 … PG-813, PG-910 … PG-915)
+//! Finds what would prevent an upgrade on this member, while its server runs.
+//!
+//! Each obstacle would fail only after the stop, or lose something without a message. Only the new server knows what it
+//! accepts, so it is started. `pg_upgrade --check` passes in cases in which the run fails, so the leader rehearses.
 
 use crate::local::layout::{Layout, remove_directory};
 use crate::local::programs::{Programs, end_processes};
@@ -120,7 +123,7 @@ impl LocalUpgrader {
         Ok(())
     }
 
-    /// Returns why the repository would not take the WAL of the new version, as when the tool is too old. (PG-999)
+    /// Returns why the repository would not take the WAL of the new version, as when the tool is too old.
     async fn check_repository(&self, upgrade: &Upgrade, programs: &Programs) -> Option<String> {
         let mut settings = PostgresSettings::clone(&self.postgres.settings());
         settings.bin_dir = Some(programs.new.clone());
@@ -136,7 +139,6 @@ impl LocalUpgrader {
     }
 
     /// Starts an empty cluster of the new version with this member's configuration, and adds what it lacks to `check`.
-    /// (PG-812, PG-911)
     async fn try_new_version(
         &self,
         programs: &Programs,
@@ -220,7 +222,7 @@ fn rules_of_other_roles(
     ]
 }
 
-/// Warns if Debian's tools take the upgraded data for a cluster of the old version. (CFG-710)
+/// Warns if Debian's tools take the upgraded data for a cluster of the old version.
 fn debian_warning(config_file: &std::path::Path) -> Option<String> {
     hathi_postgres::take_over::is_listed_by_debian(config_file).then(|| {
         format!(
@@ -287,7 +289,6 @@ fn advice_for(failure: &str, to: u32) -> String {
 mod tests {
     use super::*;
 
-    /// Proves PG-911 (the rules of the other roles).
     #[test]
     fn the_rules_of_other_roles_are_tried_once() {
         let role = |lines: &[&str]| {
@@ -303,7 +304,6 @@ mod tests {
         assert!(ident.is_empty());
     }
 
-    /// Proves CFG-710 (the upgrade).
     #[test]
     fn a_cluster_of_debian_is_warned_of_the_purge() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Copies the running primary without the rows of its tables, for the rehearsal. (PG-813)
+//! Copies the running primary without the rows of its tables, for the rehearsal.
 //!
 //! It is a base backup in which the files of the users' relations are holes. pg_upgrade reads only the catalogs, so it takes
 //! as long on this copy as on the real data, and fails for the same reasons.

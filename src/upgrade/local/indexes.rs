@@ -1,5 +1,6 @@
 //! Finds the indexes and partition keys under which the new version changes a rule, and of which pg_upgrade says nothing.
-//! Such an index misses rows until it is rebuilt. (PG-915)
+//! Such an index misses rows until it is rebuilt. PostgreSQL does not warn either, because initdb notes the new
+//! versions of its collations.
 
 use crate::local::reports::shorten;
 use crate::local::{LocalUpgrader, column};
@@ -124,7 +125,6 @@ pub async fn warnings(node: &LocalUpgrader, changes: Vec<Change>) -> Result<Vec<
 mod tests {
     use super::*;
 
-    /// Proves PG-915 (which libraries have changed).
     #[test]
     fn only_another_version_of_a_library_is_a_change() {
         let versions = |both: [Option<&str>; 2]| both.map(|it| it.map(str::to_owned));

@@ -1,4 +1,4 @@
-//! The directories of an upgrade, and their exchange. All of it blocks on the disk. (PG-823)
+//! The directories of an upgrade, and their exchange. All of it blocks on the disk.
 //!
 //! ```text
 //!  DATA.upgrading       the mark: the id and the new version of an upgrade that has begun here
@@ -168,7 +168,7 @@ impl Layout {
         Some(format!("{base}{NEW_WAL_SUFFIX}{}", self.id).into())
     }
 
-    /// Returns what prevents these directories on this machine, each with what to do. (PG-811)
+    /// Returns what prevents these directories on this machine, each with what to do.
     pub fn obstacles(&self, to: u32) -> io::Result<Vec<String>> {
         let mut obstacles = Vec::new();
         if self.data.is_symlink() {
@@ -186,7 +186,8 @@ impl Layout {
                 obstacles.push(format!("no directory can be made beside {name}: {why}; let the agent's user write there"));
             }
         }
-        // A tablespace itself may be a mount point, because the new version gets a directory inside it. (PG-910)
+        // A mount would move away with the renamed directory, and return over the new one at the next boot.
+        // A tablespace itself may be a mount point, because the new version gets a directory inside it.
         let replaced = [real.clone()].into_iter().chain(linked_wal(&self.data));
         for directory in replaced.chain(version_directories(&self.data, major_version(&self.data))?)
         {
@@ -217,6 +218,7 @@ impl Layout {
     }
 
     /// Writes the mark, unless it is there. From then on every directory of the new version belongs to this upgrade.
+    /// The mark is written first and removed last, so that an agent that starts again finds what it has to undo.
     pub fn begin(&self, to: u32) -> io::Result<()> {
         if old_data::begun_upgrade(&self.data).is_some_and(|(id, _)| id == self.id) {
             return Ok(());
@@ -239,7 +241,7 @@ impl Layout {
     }
 
     /// Fails if the stopped server has WAL that is not archived. pg_upgrade starts it without archiving, and it would
-    /// remove that WAL. (PG-820)
+    /// remove that WAL.
     pub fn ensure_archived(&self) -> io::Result<()> {
         let statuses = entries(&self.data.join("pg_wal/archive_status"))?;
         match statuses.iter().find_map(|(name, _)| name.strip_suffix(".ready")) {
@@ -268,7 +270,7 @@ impl Layout {
         linked.chain([new.clone()]).try_for_each(|path| Ok(rustix::fs::syncfs(File::open(path)?)?))
     }
 
-    /// Undoes the upgrade, however far it came. (PG-833)
+    /// Undoes the upgrade, however far it came.
     pub fn undo(&self) -> io::Result<()> {
         if self.old_data().try_exists()? {
             if self.data.try_exists()? {
@@ -322,7 +324,7 @@ impl Layout {
         old_data::set_aside(&self.data, &id).map(|()| Some(old_data::place(&self.data, &id)))
     }
 
-    /// Removes all that the upgrade has left beside the data directory. (PG-841)
+    /// Removes all that the upgrade has left beside the data directory.
     pub fn finish(&self) -> io::Result<()> {
         upgraded_data::remove(&self.data, &self.id)?;
         remove_tree(&old_data::place(&self.data, &self.id))?;
@@ -382,7 +384,7 @@ mod tests {
         layout
     }
 
-    /// Proves PG-823 and PG-833 (the directories): after each step the way back leaves what was there before.
+    /// After each step the way back leaves what was there before.
     #[test]
     fn each_step_is_undone() {
         for steps in 1..=5 {
@@ -400,7 +402,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-841 (the directories): an exchange that has begun is completed, and only the old data are removed.
+    /// An exchange that has begun is completed, and only the old data are removed.
     #[test]
     fn a_decided_upgrade_is_completed_and_finished() {
         for steps in 1..=5 {
@@ -416,7 +418,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-811: the way back would remove the directory of another cluster in the same tablespace.
+    /// The way back would remove the directory of another cluster in the same tablespace.
     #[test]
     fn a_tablespace_with_the_new_version_is_refused() {
         let root = tempfile::tempdir().unwrap();

@@ -84,7 +84,8 @@ impl Upgrader for LocalUpgrader {
         view: &ClusterView,
         host: &dyn UpgradeHost,
     ) -> Result<(), String> {
-        // The slots are discarded before the records change, so an interruption repeats it. No server runs yet. (PG-948)
+        // After a rollback, the consumers of logical slots have read a discarded history. The slots are dropped before
+        // the records change, so an interruption repeats it. No server runs yet.
         if matches!(work, UpgradeWork::ResetRecords)
             && Upgrade::last(view).is_some_and(|upgrade| upgrade.is_rolled_back)
         {

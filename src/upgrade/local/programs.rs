@@ -1,4 +1,4 @@
-//! Runs initdb, pg_upgrade, and servers that no client can reach. (PG-812, PG-820)
+//! Runs initdb, pg_upgrade, and servers that no client can reach.
 //!
 //! Every such server reads the member's real configuration. So the new version proves that it accepts it, and no limit in
 //! the new control file is above those that the standbys have.
@@ -45,7 +45,8 @@ const PRIVATE_SETTINGS: [&str; 12] = [
     "log_min_messages=warning",
     "log_error_verbosity=default",
     "lc_messages=C",
-    // The libraries are loaded, but their workers find no slot. pg_upgrade would not notice what they commit. (PG-912)
+    // The libraries are loaded, but their workers find no slot. A commit after pg_upgrade has read the next transaction
+    // ID would corrupt a table.
     "max_worker_processes=0",
     "max_logical_replication_workers=0",
     "synchronous_standby_names=",
@@ -78,7 +79,7 @@ pub async fn end_processes(work_dir: &Path) -> Result<(), String> {
 }
 
 /// Stops the server that an interrupted pg_upgrade has left in the old data. A kill would empty their unlogged tables.
-/// The caller kills a server that does not stop. (PG-833)
+/// The caller kills a server that does not stop.
 pub async fn stop_old_server(old_dir: PathBuf) {
     let Ok(Some(server)) = on_disk(move || Ok(hathi_process::find(&old_dir))).await else { return };
     hathi_process::kill(server, rustix::process::Signal::INT);
@@ -268,7 +269,7 @@ impl Programs {
     }
 
     /// Starts and stops a server in this directory with the member's access rules and TLS files. Returns the lines of
-    /// those rules that it refuses. A wrong line of pg_ident.conf prevents no start, but every mapping. (PG-911)
+    /// those rules that it refuses. A wrong line of pg_ident.conf prevents no start, but every mapping.
     ///
     /// # Errors
     /// It does not start for another reason.

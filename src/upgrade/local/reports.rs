@@ -1,4 +1,4 @@
-//! Reads what pg_upgrade and a private server have reported. All of it blocks on the disk. (PG-911, PG-914, PG-916)
+//! Reads what pg_upgrade and a private server have reported. All of it blocks on the disk.
 //!
 //! Their output often names only a file, which is removed soon. So the results have the content in place of the name.
 
@@ -169,7 +169,6 @@ mod tests {
         format!("{name:62}{result}\n")
     }
 
-    /// Proves PG-914 (pg_upgrade's warnings) and PG-916 (a long list).
     #[test]
     fn each_warning_has_its_list() {
         let dir = tempfile::tempdir().unwrap();
@@ -190,7 +189,6 @@ mod tests {
         assert!(found[1].ends_with("x, and 2 more, which the agent's log lists] helps."));
     }
 
-    /// Proves PG-916 (a late failure).
     #[test]
     fn the_reason_of_a_failure_comes_first() {
         let dir = tempfile::tempdir().unwrap();
@@ -206,7 +204,6 @@ mod tests {
         assert_eq!(reason, format!("no space; {own}"));
     }
 
-    /// Proves PG-911 (the refused lines).
     #[test]
     fn a_refused_line_is_named_without_its_secret() {
         let dir = tempfile::tempdir().unwrap();

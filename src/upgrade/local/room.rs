@@ -1,4 +1,4 @@
-//! Measures whether each file system of this member can hold the new data directory. It blocks on the disk. (PG-913)
+//! Measures whether each file system of this member can hold the new data directory. It blocks on the disk.
 
 use crate::local::bundle::walk;
 use crate::local::hollow_copy::is_hollow;
@@ -67,7 +67,7 @@ fn shortage(path: &Path, needed: u64) -> Option<String> {
             needed.div_ceil(1 << 20),
             space.free >> 20
         )),
-        // PG-882
+        // A check that cannot run has not passed.
         Err(why) => Some(format!("the room in {place} is not known: {why}")),
     }
 }
@@ -78,7 +78,7 @@ mod tests {
     use std::fs::{self, File};
     use std::os::unix::fs::symlink;
 
-    /// Proves PG-913, with a tablespace on another file system, and a file that no disk can hold twice.
+    /// A tablespace is on another file system, and no disk can hold one of the files twice.
     #[test]
     fn each_file_system_is_measured() {
         // `TMPDIR` may be in memory too.

@@ -1,5 +1,5 @@
 //! The work of an upgrade that needs a running server, or none at all. It runs beside the HA loop, so that a failover does
-//! not wait for a rehearsal or for ANALYZE. (PG-810, PG-840, PG-841)
+//! not wait for a rehearsal or for ANALYZE.
 
 use crate::local::layout::entries;
 use crate::local::{LocalUpgrader, WORK_LIMIT_MS, column, reports};
@@ -76,7 +76,7 @@ impl LocalUpgrader {
                     "Check that WAL is archived: the archive hook may not have run.".to_owned()
                 });
                 if upgrade.is_rolled_back {
-                    // The other members know only the passwords of their files. (PG-424)
+                    // The other members know only the passwords of their files.
                     let by = Deadline::in_ms(UPDATE_LIMIT_MS);
                     note = self.postgres.passwords.reset_passwords(by).await.err().map(|why| {
                         format!(
@@ -165,7 +165,7 @@ impl LocalUpgrader {
         match ran {
             Some(Ok(())) => {}
             Some(Err(why)) => notes.push(format!("Take a full backup, because {why}")),
-            // The section `backup` does what the hook would. (HA-750)
+            // The section `backup` does what the hook would.
             None if last_good_backup_start(view).is_some() => notes.push(
                 "A new backup is due, because the earlier ones are of another cluster: see `hathi ctl backup --list`."
                     .into(),

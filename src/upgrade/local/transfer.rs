@@ -1,4 +1,4 @@
-//! Sends the bundle from one agent to another, in pieces. (PG-822, REST-580)
+//! Sends the bundle from one agent to another, in pieces.
 //!
 //! The REST API may admit every client, and the bundle has the hashes of all passwords. So a request proves that its
 //! sender knows the password of the replication user, who may read those hashes anyway.
