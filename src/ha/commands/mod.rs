@@ -18,7 +18,7 @@ pub fn reply_now(status: u16, text: impl Into<String>) -> Option<CommandReply> {
     Some(CommandReply::Now(OperatorReply::new(status, text)))
 }
 
-/// Ends the wait of a restart. The HA loop answers its client. (HA-828)
+/// Ends the wait of a restart. The HA loop answers its client.
 fn give_up_restart(cycle: &mut Cycle<'_>, why: &str) {
     if cycle.loop_state.restart_wait.take().is_some() {
         cycle.add_warning("HA-828", format!("the restart is given up: {why}"));
@@ -35,7 +35,7 @@ pub fn refuse_without_dcs(cycle: &mut Cycle<'_>) -> Option<CommandReply> {
     }
 }
 
-/// Refuses a command while a restore or an upgrade of the cluster, as `work` says, controls PostgreSQL. (HA-396, PG-830)
+/// Refuses a command while a restore or an upgrade of the cluster, as `work` says, controls PostgreSQL.
 pub fn refuse_during(cycle: &mut Cycle<'_>, work: &str) -> Option<CommandReply> {
     refuse(
         cycle,
@@ -50,7 +50,7 @@ pub fn refuse(cycle: &mut Cycle<'_>, why: &str) -> Option<CommandReply> {
     reply_now(503, why.to_owned())
 }
 
-/// Schedules a restart, or refuses to. (REST-220, rows 2, 4 and 5)
+/// Schedules a restart, or refuses to.
 pub fn schedule_restart(
     cycle: &mut Cycle<'_>,
     at: &DateTime<FixedOffset>,

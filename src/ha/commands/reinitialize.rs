@@ -1,4 +1,4 @@
-//! Reinitialize: an operator asks for a new copy of this member's data. (HA-055)
+//! Reinitialize: an operator asks for a new copy of this member's data.
 
 use crate::context::Cycle;
 use crate::decision::Decision;
@@ -13,13 +13,13 @@ pub enum ReinitDecision {
     /// With a sentence on what the copy discards, if the operator has accepted a loss.
     Started(Decision, Option<String>),
     Refused(String),
-    /// The request lacks `force`, and the text says what the copy would discard. (HA-611)
+    /// The request lacks `force`, and the text says what the copy would discard.
     NeedsConsent(String),
     AfterTask,
 }
 
 /// Returns what a new copy would discard that the leader cannot give back, as the object of a sentence. The advice of a
-/// problem and the command both ask here. (HA-611)
+/// problem and the command both ask here.
 pub fn find_loss(cycle: &Cycle<'_>) -> Option<&'static str> {
     let (pg, state) = (&cycle.pg, &*cycle.loop_state);
     if pg.data_dir != DataDirContent::Present || pg.is_unused_copy || pg.unfinished_rewind.is_some()
@@ -68,8 +68,8 @@ fn is_beyond_history(cycle: &Cycle<'_>, end: WalEnd) -> bool {
             || rows.any(|row| row.timeline == end.timeline && row.switch_lsn < end.lsn))
 }
 
-/// Starts a new copy of the data directory: never on the leader, and only while there is a leader
-/// to copy from. (HA-055, INV-20)
+/// Starts a new copy of the data directory: never on the leader, and only while there is a leader to copy from.
+/// (INV-20)
 pub async fn reinitialize(
     cycle: &mut Cycle<'_>,
     force: bool,

@@ -1,5 +1,4 @@
-//! Restarts that an operator asked for, now or at a scheduled time. (HA-078, HA-160 … HA-163,
-//! REST-220)
+//! Restarts that an operator asked for, now or at a scheduled time.
 
 use crate::context::Cycle;
 use crate::decision::{Action, Decision};
@@ -16,8 +15,7 @@ use hathi_model::observation::ControlState;
 use hathi_model::task::{Task, TaskOutcome};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
-/// The condition that does not hold; `None`: all hold. An unknown value does not satisfy a
-/// condition. (REST-220, row 6)
+/// The condition that does not hold; `None`: all hold. An unknown value does not satisfy a condition.
 fn unsatisfied_condition(
     cycle: &Cycle<'_>,
     conditions: &RestartConditions,
@@ -60,7 +58,7 @@ pub async fn start_now(
 }
 
 /// Starts a scheduled restart that is due. It needs a cluster with a leader, and a cycle without
-/// another task. (HA-078)
+/// another task.
 pub async fn start_if_due(cycle: &mut Cycle<'_>, decision: Decision) -> Decision {
     if !matches!(decision.action, Action::Wait) || cycle.loop_state.restart_wait.is_some() {
         return decision;
@@ -117,7 +115,7 @@ pub async fn start_if_due(cycle: &mut Cycle<'_>, decision: Decision) -> Decision
 }
 
 /// True if something is behind this primary that would prolong its restart. The wait takes place in the cycles, which go on
-/// replacing synchronous standbys. (HA-828)
+/// replacing synchronous standbys.
 ///
 /// # Errors
 /// What is still behind at the limit.
@@ -144,7 +142,7 @@ async fn has_to_wait(cycle: &mut Cycle<'_>, restart: &mut RestartWait) -> Result
     Ok(true)
 }
 
-/// Decides whether PostgreSQL may be restarted, and in which role. `None`: the restart waits in the loop state. (HA-058)
+/// Decides whether PostgreSQL may be restarted, and in which role. `None`: the restart waits in the loop state.
 async fn prepare_task(
     cycle: &mut Cycle<'_>,
     mut restart: RestartWait,
@@ -173,7 +171,8 @@ async fn choose_start_mode(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
     }
     let paused = cycle.settings.pause;
     if cycle.settings.standby_cluster.is_some() && cycle.pg.is_primary {
-        return Err("a primary in a standby cluster".into()); // HA-116
+        // It has to be demoted, and must not start as a primary again.
+        return Err("a primary in a standby cluster".into());
     }
     match (cycle.lock.clone(), cycle.pg.is_primary) {
         (Lock::Mine { .. }, true) => {
@@ -191,13 +190,13 @@ async fn choose_start_mode(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
             }
         }
         (Lock::Other { holder }, false) => {
-            // The standby streams again only if it is known to be able to follow that leader. (PG-147)
+            // The standby streams again only if it is known to be able to follow that leader.
             let may_follow = cycle.loop_state.rewind.may_follow();
             let upstream = choose_upstream(cycle, &holder).filter(|_| may_follow);
             Ok(StartMode::AsStandby(upstream))
         }
         (Lock::Mine { .. }, false) => {
-            Ok(StartMode::AsStandby(remote_primary(cycle))) // HA-110
+            Ok(StartMode::AsStandby(remote_primary(cycle)))
         }
         (Lock::Free | Lock::Lost { .. } | Lock::Unseen { .. }, false) => {
             Ok(StartMode::AsStandby(None))
@@ -205,15 +204,15 @@ async fn choose_start_mode(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
     }
 }
 
-/// Starts a stopped PostgreSQL in a pause, in which only the operator starts it. As a primary only
-/// if no other member leads and its timeline is the cluster's. (HA-133, INV-17, INV-19)
+/// Starts a stopped PostgreSQL in a pause, in which only the operator starts it. As a primary only if no other member
+/// leads and its timeline is the cluster's. (INV-17, INV-19)
 async fn start_in_pause(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
     if !cycle.settings.pause {
         return Err("PostgreSQL does not run; it is started as soon as that is possible".into());
     }
     if let Some(rewind) = &cycle.pg.unfinished_rewind {
         let why = format!("a rewind to {} did not finish here: end the pause", rewind.source);
-        return Err(why); // HA-350
+        return Err(why);
     }
     let by = cycle.deadline(2_000);
     let Some(control) = cycle.ports.postgres.control(by).await else {
@@ -256,7 +255,7 @@ pub fn failure_reply(why: impl Into<String>) -> OperatorReply {
     OperatorReply::new(503, "restart failed").with_reasons([why.into()])
 }
 
-/// The answer for the client that waits for the end of the restart. (REST-220, rows 8 … 11)
+/// The answer for the client that waits for the end of the restart.
 pub fn reply_for(outcome: &TaskOutcome) -> OperatorReply {
     match outcome {
         TaskOutcome::Done => OperatorReply::new(200, "restarted successfully"),

@@ -1,4 +1,4 @@
-//! What a standby remembers of its detachment from a former primary. (HA-410 … HA-414)
+//! What a standby remembers of its detachment from a former primary.
 
 use hathi_dcs::{MemberName, Millis, Version};
 use hathi_model::health::HealthFindings;
@@ -6,7 +6,7 @@ use hathi_model::heartbeat::Detachment;
 use serde::{Deserialize, Serialize};
 
 /// Number of detachments in a series from which fast failover rests, and the number of ttls without one that ends a
-/// series. (HA-861)
+/// series.
 const REST_AFTER: u32 = 3;
 const SERIES_GAP_TTLS: u64 = 3;
 
@@ -21,22 +21,22 @@ pub struct DetachState {
     /// Number of detachments in the series that ended then.
     #[serde(default)]
     pub series_length: u32,
-    /// The primary that did not answer the last pings, when the cycle began. No cycle waits for it. (HA-424)
+    /// The primary that did not answer the last pings, when the cycle began. No cycle waits for it.
     pub silent_primary: Option<MemberName>,
-    /// The other members that had fallen silent with it. An election waits for them only if it needs them. (HA-862)
+    /// The other members that had fallen silent with it. An election waits for them only if it needs them.
     #[serde(default)]
     pub silent_members: Vec<MemberName>,
-    /// The heartbeats of this member have ended, so the cluster is not armed. (HA-433)
+    /// The heartbeats of this member have ended, so the cluster is not armed.
     pub has_no_heartbeats: bool,
-    /// The primary does not count the pings of this member, so the cluster is not armed. (HA-700)
+    /// The primary does not count the pings of this member, so the cluster is not armed.
     #[serde(default)]
     pub is_ping_refused: bool,
-    /// What the agent's checks had found when the cycle began. (HA-973)
+    /// What the agent's checks had found when the cycle began.
     #[serde(default)]
     pub health: HealthFindings,
     /// The version of `/sync` under which the last election needed no detachment.
     pub waived_for: Option<Version>,
-    /// Since when the winner of the last election has waited for its former primary to stop. (HA-551)
+    /// Since when the winner of the last election has waited for its former primary to stop.
     #[serde(default)]
     pub awaits_stop_since: Option<Millis>,
 }
@@ -51,7 +51,7 @@ impl DetachState {
 
     /// True if fast failover rests, because primaries were lost one after the other. That spares an unreliable network
     /// further failovers. Safety needs no rest: each election is fenced by its own detachments, and no standby returns to a
-    /// primary that `/sync` shows as replaced. (HA-861, HA-413)
+    /// primary that `/sync` shows as replaced.
     pub fn is_resting(&self, now: Millis, ttl_ms: u64) -> bool {
         self.series_length >= REST_AFTER
             && self.detached_at.is_some_and(|at| now.since(at) < ttl_ms)

@@ -23,20 +23,20 @@ pub struct ElectionState {
     /// The cluster as it was when this member was found eligible, until it is a primary. Whatever was written since was
     /// written by another leader. (INV-8, INV-17)
     pub race_view: Option<Arc<ClusterView>>,
-    /// That race followed a switchover, so the former leader connects in a moment. (HA-845)
+    /// That race followed a switchover, so the former leader connects in a moment.
     #[serde(default)]
     pub was_switchover: bool,
-    /// The version of an empty `initialize`, and since when no member seems to be creating the cluster. (HA-308)
+    /// The version of an empty `initialize`, and since when no member seems to be creating the cluster.
     pub idle_initialize: Option<(Version, Millis)>,
-    /// The last races in a row that this member could have won, and left to a better one that is overdue. (HA-466)
+    /// The last races in a row that this member could have won, and left to a better one that is overdue.
     pub yielded_races: u32,
-    /// The longest time between two views since the leader lock was last seen, in milliseconds. (HA-451)
+    /// The longest time between two views since the leader lock was last seen, in milliseconds.
     #[serde(default)]
     pub longest_gap_ms: u64,
-    /// Start of the time without a leader, and whether WAL still arrives. (CFG-420)
+    /// Start of the time without a leader, and whether WAL still arrives.
     leaderless: Option<LeaderlessSince>,
     /// Last time at which this member released the leader lock because it should not lead, for example after a refused
-    /// promotion. (HA-083)
+    /// promotion.
     released_at: Option<Millis>,
 }
 
@@ -50,7 +50,7 @@ impl ElectionState {
         self.idle_initialize.take_if(|_| view.leader.is_some() || !view.is_bootstrapping());
     }
 
-    /// Keeps this member out of elections for a ttl from now. (HA-083)
+    /// Keeps this member out of elections for a ttl from now.
     pub fn abstain_from(&mut self, now: Millis) {
         self.released_at = Some(now);
     }

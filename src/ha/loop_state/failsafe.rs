@@ -18,7 +18,7 @@ pub struct FailsafeState {
     pub last_enabled_at: Option<Millis>,
     /// Start of this agent's first cycle.
     pub agent_started_at: Option<Millis>,
-    /// A leader has told this agent that it needs no promise, so none of an earlier agent binds. (HA-993)
+    /// A leader has told this agent that it needs no promise, so none of an earlier agent binds.
     #[serde(default)]
     pub are_old_promises_void: bool,
 }

@@ -11,30 +11,30 @@ pub const FOLLOW_CHECK_MS: u64 = 5_000;
 /// The state of a member that follows another server.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct FollowerState {
-    /// The upstream does not have all WAL any more that this standby needs. (HA-316)
+    /// The upstream does not have all WAL any more that this standby needs.
     pub wal_is_gone: bool,
-    /// This cycle has named an upstream, and has not found PostgreSQL set to follow it. (HA-614)
+    /// This cycle has named an upstream, and has not found PostgreSQL set to follow it.
     pub has_other_upstream: bool,
-    /// This is a standby cluster, or it was promoted and has had no primary yet. (HA-113)
+    /// This is a standby cluster, or it was promoted and has had no primary yet.
     pub may_follow_remote: bool,
-    /// The timeline of the leader that this member followed last; a higher one requests a divergence check. (HA-125)
+    /// The timeline of the leader that this member followed last; a higher one requests a divergence check.
     leader_timeline: Option<Timeline>,
-    /// Last time at which a standby that does not stream checked whether it can follow. (PG-143)
+    /// Last time at which a standby that does not stream checked whether it can follow.
     checked_at: Millis,
-    /// The position that this standby had replayed in the last cycle. (HA-382)
+    /// The position that this standby had replayed in the last cycle.
     last_replayed: Option<Lsn>,
     /// Time at which it was noticed that this standby does not stream, or last checked why.
     not_streaming_since: Option<Millis>,
-    /// The upstream that the last reload set (`None`: no upstream), and when. (HA-125)
+    /// The upstream that the last reload set (`None`: no upstream), and when.
     last_reload: Option<(Option<MemberName>, Millis)>,
-    /// The position of a standby that restores from an archive, and since when it has been there. (HA-360)
+    /// The position of a standby that restores from an archive, and since when it has been there.
     restored_to: Option<(Lsn, Millis)>,
 }
 
 impl FollowerState {
     /// Requests a divergence check when a running standby is observed for the first time, or the leader
     /// is on a higher timeline than the last one. A standby that already streams on that timeline needs
-    /// none. A start that makes no progress is checked now and then. (PG-143, HA-351)
+    /// none. A start that makes no progress is checked now and then.
     pub fn request_divergence_check(
         &mut self,
         rewind: &mut RewindState,
@@ -57,7 +57,7 @@ impl FollowerState {
             }
             return;
         };
-        // A stream begins at the start of a segment, so a standby that is ahead of its upstream may show as streaming. (HA-382)
+        // A stream begins at the start of a segment, so a standby that is ahead of its upstream may show as streaming.
         let sent = pg.details.as_ref().and_then(|details| details.latest_end_lsn);
         let replayed = std::mem::replace(&mut self.last_replayed, standby.replayed);
         let streams_there = standby.streaming
@@ -102,7 +102,7 @@ impl FollowerState {
     }
 
     /// Returns for how many milliseconds the replay from an archive has stood at `replayed` while the upstream lacks
-    /// the next WAL. (HA-360)
+    /// the next WAL.
     pub fn archive_stall_ms(&mut self, replayed: Lsn, is_paused: bool, now: Millis) -> u64 {
         self.restored_to.take_if(|(lsn, _)| *lsn != replayed || !self.wal_is_gone || is_paused);
         now.since(self.restored_to.get_or_insert((replayed, now)).1)

@@ -7,7 +7,7 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::{LocalEnd, SourceHistory, Upstream};
 use serde::{Deserialize, Serialize};
 
-/// The finding that a stopped primary once had more WAL than it has now. (HA-373)
+/// The finding that a stopped primary once had more WAL than it has now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalLoss {
     /// The end of the WAL that is left. The finding holds only for data with this end.
@@ -18,18 +18,18 @@ pub struct WalLoss {
     pub standby: Option<MemberName>,
 }
 
-/// What a member remembers of its own right to lead. (HA-371 … HA-373)
+/// What a member remembers of its own right to lead.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GateState {
     /// This member has passed the gate since its lease began, so no other member can have led meanwhile.
     pub is_admitted: bool,
     /// Why the data here keep this member from leading, as of the last cycle.
     pub ineligible: Option<String>,
-    /// The cycle before has found such a reason too. (HA-803)
+    /// The cycle before has found such a reason too. Most reasons are reported only then.
     pub was_ineligible: bool,
     /// Kept between cycles, because the member whose answer showed the loss may go away.
     pub lost_wal: Option<WalLoss>,
-    /// The end of the WAL of a server whose directory was hidden or moved, until the data here have as much. (HA-446)
+    /// The end of the WAL of a server whose directory was hidden or moved, until the data here have as much.
     pub hidden_wal: Option<WalEnd>,
     pub diverged: Option<DivergedData>,
     /// The note of an earlier agent process about kept data has been read.
@@ -41,7 +41,7 @@ pub struct GateState {
 impl GateState {
     /// Remembers data with WAL that the leader lacks although no later timeline has replaced it. Either the leader has gone
     /// back in time, or this server was promoted without the leader lock. `is_later`: the data here have gone through more
-    /// promotions than the leader's, or have a higher timeline. (HA-382)
+    /// promotions than the leader's, or have a higher timeline.
     pub fn record_divergence(
         &mut self,
         divergence: Divergence,
@@ -95,7 +95,7 @@ impl GateState {
         self.diverged = None;
     }
 
-    /// Sends the leader through the gate again: the next server may find other files than the last one left. (HA-445)
+    /// Sends the leader through the gate again: the next server may find other files than the last one left.
     pub fn on_server_ended(&mut self) {
         self.is_admitted &= is_mutated(Mutation::AdmissionOutlivesCrash);
     }

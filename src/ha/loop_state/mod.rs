@@ -1,4 +1,4 @@
-//! The loop state: what one cycle remembers for the next. (section 1.2 of docs/spec/ha-loop.md)
+//! The loop state: what one cycle remembers for the next.
 //!
 //! [`LoopState`] has the few facts that all situations use, and owns one part for each situation. An event that concerns
 //! several parts is one method here. No part knows the cycle: its methods get what they need as arguments. A field with a
@@ -46,7 +46,7 @@ use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome, TaskReport};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The running task. (section 16 of docs/spec/ha-loop.md)
+/// The running task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningTask {
     #[serde(deserialize_with = "hathi_model::serde_help::word")]
@@ -55,9 +55,9 @@ pub struct RunningTask {
     pub since: Millis,
     /// It is a demotion that releases the leader lock, so the lock must not be requested again.
     pub releases_lock: bool,
-    /// It is the demotion of a switchover. PostgreSQL serves clients until its checkpoint is done. (REST-455)
+    /// It is the demotion of a switchover. PostgreSQL serves clients until its checkpoint is done.
     pub is_handover: bool,
-    /// It was cancelled, and has not ended yet. (HA-160, HA-162, HA-163)
+    /// It was cancelled, and has not ended yet.
     pub is_cancelled: bool,
 }
 
@@ -68,25 +68,24 @@ pub struct LoopState {
     /// The last view of the DCS, and when it was read.
     pub view: Option<(Arc<ClusterView>, Millis)>,
     /// The last view with a leader, or else the first view: members and leader for the next election. Never modified.
-    /// (HA-001, HA-318)
     pub last_leader_view: Option<Arc<ClusterView>>,
     /// The next cycle must read the DCS itself, not a cached copy, because the next step depends on something just
     /// written.
     pub needs_latest_view: bool,
-    /// PostgreSQL was seen running under this agent as part of the cluster. (HA-038)
+    /// PostgreSQL was seen running under this agent as part of the cluster.
     pub has_joined: bool,
     pub task: Option<RunningTask>,
     /// The operator's command for the cycle that begins, which takes it.
     pub command: Option<MemberCommand>,
-    /// A restart that an operator scheduled. (HA-078)
+    /// A restart that an operator scheduled.
     pub scheduled_restart: Option<ScheduledRestart>,
-    /// A restart of this primary that waits for backlogs. (HA-828)
+    /// A restart of this primary that waits for backlogs.
     pub restart_wait: Option<RestartWait>,
     /// The member record that was written last, and when.
     pub published_record: Option<(MemberData, Millis)>,
-    /// This standby is stopping or restarting: commits must not wait for it. (HA-197)
+    /// This standby is stopping or restarting: commits must not wait for it.
     pub is_withdrawn_from_sync: bool,
-    /// Set while this member has a part in a major upgrade: the end of its last work. (PG-830)
+    /// Set while this member has a part in a major upgrade: the end of its last work.
     pub upgrade_idle_since: Option<Millis>,
 
     pub last_seen: LastSeen,
@@ -113,7 +112,7 @@ pub struct LoopState {
 }
 
 impl LoopState {
-    /// Remembers a new view, for this election and the next. (HA-001, HA-318)
+    /// Remembers a new view, for this election and the next.
     pub fn on_view(&mut self, view: &Arc<ClusterView>, now: Millis) {
         if view.leader.is_some() || self.last_leader_view.is_none() {
             self.last_leader_view = Some(view.clone());
@@ -129,7 +128,7 @@ impl LoopState {
     }
 
     /// Forgets all positions, timelines and verdicts, as a new agent process would: they are those of other data.
-    /// A scheduled restart stays, so that its own rule reports why it is dropped. (HA-509)
+    /// A scheduled restart stays, so that a later cycle reports why it is dropped.
     pub fn forget_cluster(&mut self) {
         let old = std::mem::take(self);
         *self = Self {
@@ -147,7 +146,7 @@ impl LoopState {
     }
 
     /// True if a stream of this standby is not to be shown, because it does not come from the intended upstream. Each
-    /// failover leaves the followers so for a moment, so theirs is hidden only when that has become a problem. (HA-614)
+    /// failover leaves the followers so for a moment, so theirs is hidden only when that has become a problem.
     pub fn hides_stream(&self, pg: &Observation) -> bool {
         self.follower.has_other_upstream
             && (pg.role == Role::StandbyLeader || self.progress.lacks_wal())

@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 pub enum NameClaim {
     #[default]
     Held,
-    /// The leader lock has the name, and nothing shows yet whose it is. (HA-442)
+    /// The leader lock has the name, and nothing shows yet whose it is.
     UnprovenLock { has_own_record: bool },
-    /// Another agent has the member record. (HA-441)
+    /// Another agent has the member record.
     Taken,
-    /// The agent that had the name is gone, and may have had the only copy of some commits. (HA-443)
+    /// The agent that had the name is gone, and may have had the only copy of some commits.
     Vacant,
 }
 
@@ -29,7 +29,7 @@ pub struct Sighting {
     pub is_living: bool,
 }
 
-/// What an agent remembers of the use of its name. (HA-440 … HA-443)
+/// What an agent remembers of the use of its name.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct NameState {
     /// As of the last view.
@@ -69,7 +69,7 @@ impl NameState {
     }
 
     /// Takes the time since the last cycle out of the age of the other agent's record: a DCS that is down lets no record
-    /// expire. (HA-443)
+    /// expire.
     pub fn on_unreadable_dcs(&mut self, now: Millis) {
         if let Some(other) = self.other.as_mut().filter(|other| other.is_shown) {
             other.since = other.since.plus(now.since(other.last_at));

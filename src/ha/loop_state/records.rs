@@ -5,7 +5,7 @@ use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::problem::{Problem, ProblemKind};
 use serde::{Deserialize, Serialize};
 
-/// Records from the past, as they were when this member noticed them. (HA-451)
+/// Records from the past, as they were when this member noticed them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outdated {
     /// The evidence, for the operator.
@@ -28,7 +28,7 @@ pub struct RecordsState {
     pub outdated: Option<Outdated>,
     /// The time at which this member, as the leader, replaced records from a backup, and the evidence against them.
     pub replaced: Option<(Millis, String)>,
-    /// This agent has seen that the cluster has data. (HA-456)
+    /// This agent has seen that the cluster has data.
     pub has_seen_data: bool,
     /// Why the last cycle created no cluster.
     pub creation_refusal: Option<String>,

@@ -5,18 +5,18 @@ use hathi_dcs::Millis;
 use serde::{Deserialize, Serialize};
 
 /// The result of the divergence check, which decides whether this data directory must be rewound
-/// before it can follow the leader. (PG-142)
+/// before it can follow the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RewindState {
     /// There is no reason to check.
     #[default]
     Unchecked,
-    /// Must be checked as soon as a leader answers. (PG-143)
+    /// Must be checked as soon as a leader answers.
     Check,
     /// Checked: the data have diverged.
     Needed,
     /// Checked: the local timeline has the same number as the leader's, but began at another point or on
-    /// another member. `pg_rewind` would find nothing to do; only a new copy helps. (PG-147)
+    /// another member. `pg_rewind` would find nothing to do; only a new copy helps.
     OtherHistory,
     /// Checked: this member can follow.
     NotNeeded,
@@ -25,7 +25,7 @@ pub enum RewindState {
 }
 
 impl RewindState {
-    /// Requests a new check, unless it is known that the data diverged. (PG-143)
+    /// Requests a new check, unless it is known that the data diverged.
     pub fn request_check(&mut self) {
         if *self != Self::Needed {
             *self = Self::Check;
@@ -72,15 +72,15 @@ const MAX_REWIND_ATTEMPTS: u32 = 3;
 /// The failed runs of pg_rewind.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RewindAttempts {
-    /// Number of failed runs in a row. (HA-315)
+    /// Number of failed runs in a row.
     failures: u32,
-    /// The rounds of such runs that were given up. (HA-386)
+    /// The rounds of such runs that were given up.
     pub rounds: RepeatBackoff,
 }
 
 impl RewindAttempts {
     /// Counts a run of pg_rewind, and returns the state after it. A run that failed because of the leader or the
-    /// network may work the next time. (HA-315)
+    /// network may work the next time.
     pub fn count_run(&mut self, failed: bool, now: Millis) -> RewindState {
         self.failures = if failed { self.failures.saturating_add(1) } else { 0 };
         match self.failures {

@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize};
 /// The values that a cycle acts on, or reports, only when they change.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LastSeen {
-    /// The version of `/config` that was applied or refused last. (HA-019)
+    /// The version of `/config` that was applied or refused last.
     pub config_version: Option<Version>,
-    /// Every member of the last view supports a short ttl, and one is in force. (HA-324)
+    /// Every member of the last view supports a short ttl, and one is in force.
     pub short_ttl: bool,
-    /// The choice between delta and full copy that a decision has shown last. (PG-636)
+    /// The choice between delta and full copy that a decision has shown last.
     pub copy_choice: Option<String>,
-    /// The duration of the fast stop for which a warning was given, in milliseconds. (HA-321)
+    /// The duration of the fast stop for which a warning was given, in milliseconds.
     pub slow_stop_ms: Option<u64>,
 }
 
@@ -27,11 +27,11 @@ pub struct LastSeen {
 pub struct PauseState {
     /// The last cycle ran in a pause.
     pub was_paused: bool,
-    /// A failover requested in a pause stopped this primary; it is started again as a replica. (HA-040)
+    /// A failover requested in a pause stopped this primary; it is started again as a replica.
     pub owes_restart: bool,
 }
 
-/// A restart that is due, and has not begun. (HA-828)
+/// A restart that is due, and has not begun.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RestartWait {
     pub conditions: RestartConditions,
@@ -50,21 +50,21 @@ impl RestartWait {
 /// The state of the last step of a cycle, which brings the replication slots up to date.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SlotMaintenance {
-    /// The member record says that this standby is about to copy logical slots. (PG-458)
+    /// The member record says that this standby is about to copy logical slots.
     pub announces_copy: bool,
-    /// The member that copies first, and since when this standby waits for it. (PG-458)
+    /// The member that copies first, and since when this standby waits for it.
     pub awaited_member: AwaitedMember,
-    /// The start time of the postmaster whose unknown slots were judged last. (PG-267)
+    /// The start time of the postmaster whose unknown slots were judged last.
     pub judged_postmaster: Option<String>,
     /// The slots of this leader that get an entry in `slots` if they last.
     pub first_seen: FirstSeen,
-    /// The declared logical slots that this server lacks. (HA-731, HA-734)
+    /// The declared logical slots that this server lacks.
     pub missing: MissingSlots,
-    /// Whether the consumers of those that it has can continue here. (HA-590)
+    /// Whether the consumers of those that it has can continue here.
     pub consumers: ConsumerWatch,
 }
 
-/// The part of this member in a restore of the cluster. (HA-395)
+/// The part of this member in a restore of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreState {
     /// The restore decided the last cycle, and keeps PostgreSQL down.
@@ -75,7 +75,7 @@ pub struct RestoreState {
     pub undo: Option<UndoState>,
 }
 
-/// The return of the former leader after a restore that was not decided. (HA-720, HA-721)
+/// The return of the former leader after a restore that was not decided.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UndoState {
     /// This member has taken the leader lock back.

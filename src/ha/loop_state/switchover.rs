@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 /// Time in milliseconds for which the member record shows a refusal.
 const REFUSAL_SHOWN_MS: u64 = 10_000;
 
-/// A request that the leader prepares. (HA-821)
+/// A request that the leader prepares.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RequestWait {
     /// The operator's request, and each form of it that the leader has tried to write. A version would not do, because
     /// the outcome of a write may be unknown.
     forms: Vec<Failover>,
     pub since: Millis,
-    /// The start of the wait for logical slots. (PG-572)
+    /// The start of the wait for logical slots.
     pub slots_since: Millis,
     /// The last cycle that has found a member which can take over.
     pub checked_at: Millis,
@@ -54,15 +54,15 @@ impl RequestWait {
 /// What the old and the next leader remember of a switchover.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SwitchoverState {
-    /// This member's part in the last planned change of the leader, for its member record. (REST-504)
+    /// This member's part in the last planned change of the leader, for its member record.
     pub handover: Option<HandoverPart>,
     /// The version of the request for which this primary was demoted, so that no request demotes it twice. (INV-24)
     pub demoted_for: Option<Version>,
     pub wait: Option<RequestWait>,
-    /// Why this leader has given up the last switchover, and when. (REST-795)
+    /// Why this leader has given up the last switchover, and when.
     pub refusal: Option<(String, Millis)>,
     /// The position in `/status` when this member acquired the leader lock, and when it saw that the lock was free;
-    /// until its promotion is done. (REST-504)
+    /// until its promotion is done.
     pub takeover_start: Option<(Lsn, Millis)>,
     /// The first of the views in a row that have shown a free lock. An election may take several cycles.
     #[serde(default)]
@@ -83,7 +83,7 @@ impl SwitchoverState {
         self.wait.is_some()
     }
 
-    /// Returns `preparation` of the member record. (HA-825)
+    /// Returns `preparation` of the member record.
     pub fn preparation(&self, now: Millis) -> Option<Preparation> {
         match self.refusal.as_ref().filter(|(_, at)| now.since(*at) < REFUSAL_SHOWN_MS) {
             Some((why, _)) => {
@@ -94,7 +94,7 @@ impl SwitchoverState {
     }
 
     /// Begins to measure the next leader's part of a handover; `None`: no promotion follows. Forgets the failbacks that this
-    /// member requested as an earlier leader, and its handover, which must not pass for the next one. (REST-640)
+    /// member requested as an earlier leader, and its handover, which must not pass for the next one.
     pub fn on_lock_acquired(&mut self, start: Option<(Lsn, Millis)>) {
         self.handover = None;
         self.takeover_start = start;

@@ -1,4 +1,4 @@
-//! The member record: what this member publishes about itself in the DCS. (HA-121)
+//! The member record: what this member publishes about itself in the DCS.
 
 mod withdraw;
 
@@ -89,7 +89,7 @@ pub enum Writer<'a> {
     Other(&'a MemberData),
 }
 
-/// Finds out who has written the record. `has_seen_own`: the record of this agent was there before. (HA-440)
+/// Finds out who has written the record. `has_seen_own`: the record of this agent was there before.
 pub fn record_writer<'a>(
     view: &'a ClusterView,
     settings: &HaSettings,
@@ -114,7 +114,7 @@ pub fn record_writer<'a>(
     if is_mine || is_mutated(Mutation::NameIsIdentity) { Writer::Me } else { Writer::Other(record) }
 }
 
-/// Returns what this member writes into its record about fast failover. (HA-420)
+/// Returns what this member writes into its record about fast failover.
 fn fast_failover_record(settings: &HaSettings, pg: &Observation) -> Option<FastFailoverRecord> {
     let obstacles = [
         (settings.pause || settings.pause_is_unclear, Obstacle::Pause),
@@ -128,9 +128,9 @@ fn fast_failover_record(settings: &HaSettings, pg: &Observation) -> Option<FastF
     (settings.fast_failover != FastFailoverMode::Off).then_some(FastFailoverRecord { obstacle })
 }
 
-/// Returns what prevents PostgreSQL from starting or from streaming. (HA-350, HA-351, HA-377)
+/// Returns what prevents PostgreSQL from starting or from streaming.
 fn waits_for(pg: &Observation, loop_state: &LoopState) -> Option<&'static str> {
-    // The standbys hold no election while the former leader says so. (HA-721)
+    // The standbys hold no election while the former leader says so.
     let comes_back = matches!(pg.role, Role::Demoted | Role::Primary)
         && loop_state.restore.undo.as_ref().is_some_and(|undo| !undo.has_had_lock);
     if (loop_state.restore.has_part || comes_back) && !pg.alive {
@@ -149,7 +149,7 @@ fn waits_for(pg: &Observation, loop_state: &LoopState) -> Option<&'static str> {
 }
 
 /// True if the record must be written. A record in which only WAL positions or the progress of a copy
-/// changed is written once per `loop_wait`, so that members do not wake each other for ever. (HA-317)
+/// changed is written once per `loop_wait`, so that members do not wake each other for ever.
 pub fn needs_writing(
     old: Option<&(MemberData, Millis)>,
     new: &MemberData,
@@ -167,7 +167,7 @@ pub fn needs_writing(
     now.since(*at) + 500 >= loop_wait_ms || without_positions(old) != without_positions(new)
 }
 
-/// Writes the record if it is worth it; the next cycle repeats a failure. (HA-018)
+/// Writes the record if it is worth it; the next cycle repeats a failure.
 pub async fn publish(
     ports: &Ports,
     loop_state: &mut LoopState,
@@ -182,7 +182,7 @@ pub async fn publish(
     let now = ports.clock.now();
     let pending = match pg.role {
         Role::Primary => loop_state.leader.checkpoint != PromotionCheckpoint::Done,
-        // As Patroni has it: a standby leader never made that checkpoint. (HA-117)
+        // As Patroni has it: a standby leader never made that checkpoint.
         Role::StandbyLeader => true,
         Role::Promoted | Role::Replica | Role::Demoted | Role::Uninitialized => false,
     };
@@ -247,7 +247,7 @@ pub async fn publish(
     };
 }
 
-/// Writes the record in the middle of a task, when the state just changed. (PG-129)
+/// Writes the record in the middle of a task, when the state just changed.
 pub async fn publish_now(ports: &Ports) {
     let settings = ports.configuration.settings();
     let now = ports.clock.now();
@@ -259,7 +259,7 @@ pub async fn publish_now(ports: &Ports) {
 }
 
 /// Changes `preparation` in the record that `view` shows, for a task. The next record of a cycle takes it out again, so
-/// the task repeats the call, which also covers a failed write. (HA-825)
+/// the task repeats the call, which also covers a failed write.
 pub async fn publish_preparation(
     ports: &Ports,
     view: &ClusterView,
@@ -275,7 +275,7 @@ pub async fn publish_preparation(
     }
 }
 
-/// Writes the record unless another agent has the name, which a task does not learn from the cycles. (HA-441)
+/// Writes the record unless another agent has the name, which a task does not learn from the cycles.
 async fn write_beside_cycles(
     ports: &Ports,
     settings: &HaSettings,
@@ -291,12 +291,12 @@ async fn write_beside_cycles(
         && ports.dcs.write_member(&data, by).await.is_ok()
 }
 
-/// Publishes that commits must not wait for this standby, and waits until they do not. (HA-197)
+/// Publishes that commits must not wait for this standby, and waits until they do not.
 pub async fn withdraw_from_sync(ports: &Ports) {
     publish_withdrawal(ports, |data| data).await;
 }
 
-/// Does the same for a standby that copies logical slots. Its record goes on saying so. (PG-458)
+/// Does the same for a standby that copies logical slots. Its record goes on saying so.
 pub async fn withdraw_to_copy_slots(ports: &Ports) {
     publish_withdrawal(ports, |data| MemberData { copies_slots: true, ..data }).await;
 }
@@ -326,7 +326,6 @@ mod tests {
     use crate::tests::harness::Scenario;
     use hathi_dcs::{CopyProgress, Lsn};
 
-    /// Proves HA-930 (the record), HA-931.
     #[test]
     fn the_holder_of_the_floating_address_is_published() {
         for (address, is_held) in
@@ -346,7 +345,7 @@ mod tests {
         assert!(needs_writing(Some(&old), &new, Millis(1), 10_000));
     }
 
-    /// Proves HA-317 (what waits for `loop_wait`): positions, and the progress of a copy.
+    /// Those are the positions, and the progress of a copy.
     #[test]
     fn numbers_alone_are_written_once_per_loop_wait() {
         let data = |number: u64| MemberData {

@@ -1,5 +1,5 @@
 //! Withdrawal of a standby from synchronous replication before it stops or restarts, so that no
-//! commit waits for it. (HA-197, PG-060)
+//! commit waits for it.
 
 use crate::rules::sync::{active_record, is_excluded_by_site};
 use futures::FutureExt;
@@ -22,7 +22,7 @@ pub fn exclude_from_sync(mut data: MemberData) -> MemberData {
     data
 }
 
-/// True if strict mode keeps this standby in `/sync`, because no other one can take its place. (HA-403)
+/// True if strict mode keeps this standby in `/sync`, because no other one can take its place.
 fn is_last_standby(settings: &HaSettings, view: &ClusterView) -> bool {
     let primary = view.status.current_site.as_deref();
     let may_replace = |member: &Member| {
@@ -78,7 +78,6 @@ mod tests {
     use super::*;
     use crate::tests::harness::{Scenario, member};
 
-    /// Proves HA-403.
     #[test]
     fn the_last_standby_of_strict_mode_does_not_wait() {
         for (strict, other, expected) in [
@@ -96,7 +95,7 @@ mod tests {
         }
     }
 
-    /// Proves HA-197: Patroni's leaders see the tag, and it is not taken for the operator's.
+    /// Patroni's leaders see the tag all the same.
     #[test]
     fn a_withdrawal_is_no_tag_of_the_operator() {
         let agent = r#""agent":{"volume":"v","mount":"m"}"#;

@@ -1,5 +1,5 @@
 //! The decision log: the last cycles, each with its cause, its observation, its decision and the
-//! reasons. (HA-320)
+//! reasons.
 //!
 //! Limited in number and in bytes. Equal cycles in a row are one entry, so that a quiet night does
 //! not push out the failover before it.

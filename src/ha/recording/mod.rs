@@ -1,5 +1,5 @@
 //! Recordings of cycles, from which a cycle can be run again to see why it decided as it did.
-//! (HA-320, INV-32)
+//! (INV-32)
 //!
 //! ```text
 //!  HA loop ─► CycleRecorder ─► cycle, on recorded ports ─► real ports      one line per answer

@@ -1,5 +1,5 @@
 //! The backlog of a standby: WAL that it has received and not replayed. A standby is promoted, and connects to another
-//! primary, only after the replay of all of it. (HA-846, HA-848)
+//! primary, only after the replay of all of it.
 
 use hathi_dcs::{Lsn, MemberData, Millis};
 use serde::{Deserialize, Serialize};
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 const MARGIN: u64 = 1 << 20;
 /// Time in milliseconds within which a replay has to end for commits to wait for it.
 const REPLAY_LIMIT_MS: u64 = 1_000;
-/// Shortest time between two samples, in milliseconds. The answer of a member may be 50 ms old. (REST-452)
+/// Shortest time between two samples, in milliseconds. The answer of a member may be 50 ms old.
 pub const SAMPLE_INTERVAL_MS: u64 = 150;
 
 /// Returns the bytes by which a replay is behind this position; `None`: few, or unknown.
@@ -28,7 +28,7 @@ pub struct ReplaySample {
     pub at: Millis,
 }
 
-/// True if a backlog of this many bytes does not end in a moment, at the rate between the two samples. (HA-846)
+/// True if a backlog of this many bytes does not end in a moment, at the rate between the two samples.
 pub fn is_late(bytes: u64, first: ReplaySample, second: ReplaySample) -> bool {
     let progress = second.replayed.0.saturating_sub(first.replayed.0);
     bytes.saturating_mul(second.at.since(first.at)) > progress.saturating_mul(REPLAY_LIMIT_MS)

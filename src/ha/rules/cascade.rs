@@ -1,4 +1,4 @@
-//! Cascading replication: when `replicatefrom` is obeyed. (HA-377)
+//! Cascading replication: when `replicatefrom` is obeyed.
 //!
 //! The standby and the owners of its slot must come to the same result, so the rule reads only the records in the DCS.
 
@@ -32,7 +32,6 @@ mod tests {
     use super::*;
     use hathi_dcs::{Leader, MemberData, Version};
 
-    /// Proves HA-377.
     #[test]
     fn a_tag_counts_while_wal_can_come_that_way() {
         let running =

@@ -1,6 +1,6 @@
 //! Checks whether this member knows the configuration of the cluster. A standby that does not know
 //! whether the cluster follows another one, is paused, or is synchronous must not become its
-//! primary. (CFG-494)
+//! primary.
 
 use hathi_dcs::ClusterView;
 use hathi_model::ha_settings::HaSettings;

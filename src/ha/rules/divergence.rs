@@ -1,5 +1,4 @@
 //! Divergence: whether a data directory can follow the leader, from timelines and positions.
-//! (PG-146 … PG-151)
 
 use hathi_dcs::Lsn;
 use hathi_model::upstream::{LocalEnd, SourceHistory};
@@ -73,10 +72,8 @@ mod tests {
     use hathi_dcs::Timeline;
     use hathi_model::upstream::TimelineEnd;
 
-    /// Proves HA-382, HA-383.
-    /// Proves PG-146, PG-147, PG-148, PG-149, PG-150, PG-151, PG-152 (the decision).
     #[test]
-    fn the_table_of_divergence() {
+    fn data_diverge_if_they_have_wal_that_the_source_lacks() {
         let source = SourceHistory {
             in_recovery: false,
             timeline: Timeline(3),

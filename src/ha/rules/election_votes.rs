@@ -1,4 +1,4 @@
-//! The requirements of `/sync` for a candidate in an election. (HA-090, HA-094, HA-095 e … g, HA-460)
+//! The requirements of `/sync` for a candidate in an election.
 //!
 //! Each confirmed commit is on the leader of `/sync`, and on all but `quorum` of its voters. A candidate has them all if it
 //! is behind none of `quorum` + 1 voters, or not behind that leader. It need not be named itself, and a member that may not
@@ -22,7 +22,7 @@ pub struct SyncConstraint {
 /// What shows that a candidate has every confirmed commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proof {
-    /// The positions of `quorum` + 1 voters. How far the primary was ahead of them does not matter. (HA-461)
+    /// The positions of `quorum` + 1 voters. How far the primary was ahead of them does not matter.
     Voters,
     /// The position of the leader of `/sync`, which holds only if that member has lost none of its WAL.
     Leader,
@@ -42,13 +42,13 @@ pub struct VoteCount {
     is_stray: bool,
     /// The last position that a leader has published.
     optime: Lsn,
-    /// The members of `/sync` that gave no position, each with the reason. (HA-782)
+    /// The members of `/sync` that gave no position, each with the reason.
     missing: BTreeMap<MemberName, String>,
-    /// A running member of `/sync` that has more of the candidate's timeline. (HA-462)
+    /// A running member of `/sync` that has more of the candidate's timeline.
     pub wal_source: Option<MemberName>,
 }
 
-/// True if the votes show what a failover loses, so that the lag of a candidate does not count. (HA-461)
+/// True if the votes show what a failover loses, so that the lag of a candidate does not count.
 pub fn do_votes_decide(settings: &HaSettings, view: &ClusterView) -> bool {
     sync::active_record(settings, view).is_some()
         && settings.standby_cluster.is_none()
@@ -72,7 +72,7 @@ impl SyncConstraint {
     }
 
     /// True if this member leads only when no member of `/sync` can. That is so in priority mode, where the operator has
-    /// chosen the successors. (HA-094)
+    /// chosen the successors.
     pub fn is_last_resort(&self, me: &MemberName) -> bool {
         !self.needs_votes && !self.record.names(me) && !is_mutated(Mutation::AnybodyIsSynchronous)
     }
@@ -94,7 +94,7 @@ impl SyncConstraint {
     /// Counts one answer. A member is a vote for this candidate if its position is not ahead of the
     /// candidate's. Timelines are compared first. A later timeline may have commits that the
     /// candidate lacks, however long the candidate's WAL is. WAL past the fork point of an earlier
-    /// timeline was never confirmed to a client, and does not count. (HA-322)
+    /// timeline was never confirmed to a client, and does not count.
     pub fn add(
         &self,
         count: &mut VoteCount,
@@ -130,7 +130,7 @@ impl SyncConstraint {
         }
     }
 
-    /// Checks whether the votes are enough. (HA-095 g, HA-460)
+    /// Checks whether the votes are enough.
     ///
     /// # Errors
     /// What is missing, for the operator.
@@ -194,9 +194,8 @@ mod tests {
         constraint.verdict(&count).ok()
     }
 
-    /// Proves HA-095 (step g) with HA-322: a member on an older timeline counts as a vote, however
-    /// long its WAL is. One on a later timeline does not, and is ahead. (the simulator, seed 9046:
-    /// the member with the newest timeline had too few votes, and the others waited for it)
+    /// A member on an older timeline counts as a vote, however long its WAL is. Otherwise the member with the newest
+    /// timeline would lack votes while the others wait for it. One on a later timeline is no vote, and is ahead.
     #[test]
     fn votes_are_counted_by_timelines_first() {
         for (what, mine, answer, is_vote) in [
@@ -215,7 +214,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-782.
     #[test]
     fn a_missing_vote_is_named_with_its_reason() {
         let voters = vec!["b".into(), "c".into()];
@@ -240,7 +238,6 @@ mod tests {
         );
     }
 
-    /// Proves HA-460.
     #[test]
     fn any_member_with_the_wal_of_enough_voters_has_a_proof() {
         let runs = |lsn| Probe::Answered(at(2, lsn));

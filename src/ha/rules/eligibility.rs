@@ -1,5 +1,4 @@
 //! Eligibility: whether this member may lead, judged by the other members' answers. Pure functions.
-//! (section 8 of ha-loop.md)
 
 use crate::rules::backlog;
 use crate::rules::election_votes::{SyncConstraint, do_votes_decide};
@@ -13,12 +12,12 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalCandidate {
     pub lsn: Lsn,
-    /// The position of its replay; `None`: it does not count. (HA-848)
+    /// The position of its replay; `None`: it does not count.
     pub replayed: Option<Lsn>,
     pub timeline: Timeline,
     pub failover_priority: i64,
     pub site: Option<String>,
-    /// It is not fit to take over, and gives way to a member that is. (HA-972)
+    /// It is not fit to take over, and gives way to a member that is.
     pub comes_last: bool,
 }
 
@@ -26,19 +25,19 @@ pub struct LocalCandidate {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaceCriteria {
     /// The leader's last known position, and how much of it may be missing; `None` for a manual
-    /// failover. (HA-095 a)
+    /// failover.
     pub leader_lsn_and_lag: Option<(Lsn, u64)>,
-    /// `None` when unknown or not checked. (HA-095 b)
+    /// `None` when unknown or not checked.
     pub cluster_timeline: Option<Timeline>,
-    /// The member whose higher priority at an equal position does not count. (HA-095 f)
+    /// The member whose higher priority at an equal position does not count.
     pub former_leader: Option<MemberName>,
-    /// The record of synchronous members, if it binds. (HA-095 e, f, g)
+    /// The record of synchronous members, if it binds.
     pub constraint: Option<SyncConstraint>,
-    /// The votes prove that the winner has every confirmed commit, so its lag does not count. (HA-461)
+    /// The votes prove that the winner has every confirmed commit, so its lag does not count.
     pub do_votes_decide: bool,
-    /// Decides before the priority does. (HA-404)
+    /// Decides before the priority does.
     pub sites: SitePreference,
-    /// The members that go first if all else is equal, because a rolling update has yet to stop this one. (HA-474)
+    /// The members that go first if all else is equal, because a rolling update has yet to stop this one.
     pub updated_members: Vec<MemberName>,
 }
 
@@ -61,32 +60,32 @@ impl RaceCriteria {
 /// A reason why this member may not lead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ineligible {
-    /// More WAL is missing than `maximum_lag_on_failover` allows. (HA-095 a)
+    /// More WAL is missing than `maximum_lag_on_failover` allows.
     Lags { behind: u64 },
-    /// Its timeline is older than the cluster's. (HA-095 b)
+    /// Its timeline is older than the cluster's.
     OldTimeline { mine: Timeline, cluster: Timeline },
-    /// Another member still runs as a primary. (HA-095 d)
+    /// Another member still runs as a primary.
     PrimaryAlive(MemberName),
-    /// Another member has more WAL. (HA-095 e)
+    /// Another member has more WAL.
     Behind { peer: MemberName, lsn: Lsn },
-    /// Another member is on a newer timeline. (HA-322)
+    /// Another member is on a newer timeline.
     NewerTimeline { peer: MemberName, mine: Timeline, theirs: Timeline },
-    /// Another member has the same position and is fit to take over, and this one is not. (HA-972)
+    /// Another member has the same position and is fit to take over, and this one is not.
     LessFit(MemberName),
-    /// Another member has the same position and a higher priority. (HA-095 f)
+    /// Another member has the same position and a higher priority.
     LowerPriority(MemberName),
-    /// Another member has the same position, and its site goes first. (HA-404)
+    /// Another member has the same position, and its site goes first.
     OtherSite { peer: MemberName, site: String },
-    /// Another member is equal in all that, and has replayed this many bytes more. (HA-848)
+    /// Another member is equal in all that, and has replayed this many bytes more.
     LessReplayed { peer: MemberName, bytes: u64 },
-    /// Another member is as good a choice, and a rolling update has replaced it already. (HA-474)
+    /// Another member is as good a choice, and a rolling update has replaced it already.
     NotUpdated(MemberName),
-    /// A member of `/sync` can lead, and this one is none. (HA-094)
+    /// A member of `/sync` can lead, and this one is none.
     NotSynchronous(MemberName),
 }
 
 impl Ineligible {
-    /// True if the reason is only that another member is the better choice. (HA-466)
+    /// True if the reason is only that another member is the better choice.
     pub fn is_preference(&self) -> bool {
         match self {
             Self::Behind { .. }
@@ -157,7 +156,7 @@ impl std::fmt::Display for Ineligible {
     }
 }
 
-/// Checks this member's own position and timeline, before the others are asked. (HA-095 a, b)
+/// Checks this member's own position and timeline, before the others are asked.
 pub fn check_self(me: &LocalCandidate, criteria: &RaceCriteria) -> Result<(), Ineligible> {
     if let Some((leader_lsn, maximum_lag)) = criteria.leader_lsn_and_lag {
         let behind = leader_lsn.0.saturating_sub(me.lsn.0);
@@ -171,14 +170,14 @@ pub fn check_self(me: &LocalCandidate, criteria: &RaceCriteria) -> Result<(), In
     Ok(())
 }
 
-/// Checks only that this server is no primary. (HA-095 d)
+/// Checks only that this server is no primary.
 pub fn check_not_primary(peer: &MemberName, probe: &Probe) -> Result<(), Ineligible> {
     probe.running().map_or(Ok(()), |answer| check_in_recovery(peer, answer))
 }
 
 /// Checks that the cluster has not gone on without a member on the timeline `mine`: the other one is no primary, and on no
 /// newer timeline. That holds whether or not the other one may lead or runs, because the DCS may have forgotten a leader.
-/// (HA-087, HA-322, HA-374, INV-14)
+/// (INV-14)
 pub fn check_no_newer_leader(
     mine: Timeline,
     peer: &MemberName,
@@ -193,14 +192,13 @@ pub fn check_no_newer_leader(
 }
 
 /// Checks whether one answer excludes this member. One that does decides the election for it.
-/// (HA-095 c … f)
 pub fn check_peer(
     me: &LocalCandidate,
     criteria: &RaceCriteria,
     peer: &MemberName,
     probe: &Probe,
 ) -> Result<(), Ineligible> {
-    // The other member cannot win itself (a). If it excluded others, no member could win.
+    // The other member lags too far to win itself. If it excluded others, no member could win.
     let lags = |answer: &PeerStatus| {
         criteria
             .leader_lsn_and_lag
@@ -214,14 +212,14 @@ pub fn check_peer(
         return Ok(());
     };
     if answer.timeline.is_some() && answer.timeline < criteria.cluster_timeline {
-        return Ok(()); // HA-095 b
+        return Ok(()); // Its timeline keeps it from winning.
     }
-    // WAL past the fork point of an older timeline was discarded, so a larger LSN there does not count. (HA-322)
+    // WAL past the fork point of an older timeline was discarded, so a larger LSN there does not count.
     if answer.timeline.is_some_and(|theirs| theirs != me.timeline) {
         return Ok(());
     }
     // The members that `/sync` makes electable have all confirmed commits. What the former leader
-    // has beyond that was never confirmed to a client. (HA-095 e)
+    // has beyond that was never confirmed to a client.
     if criteria.constraint.as_ref().is_some_and(|constraint| constraint.is_leader(peer)) {
         return Ok(());
     }
@@ -248,7 +246,7 @@ fn check_preference(
     }
     let (mine, theirs) =
         (criteria.sites.rank(me.site.as_deref()), criteria.sites.rank(answer.site.as_deref()));
-    // Only a site that an operator has asked for counts more. (HA-972)
+    // Only a site that an operator has asked for counts more.
     if theirs == mine || !criteria.sites.is_requested() {
         match (me.comes_last, answer.fitness.to_take_over().is_err()) {
             (true, false) => return Err(Ineligible::LessFit(peer.clone())),
@@ -275,7 +273,7 @@ fn check_preference(
     Ok(())
 }
 
-/// Lets `me`, if it is outside `/sync`, give way to a member that is named, can lead, and is not about to stop. (HA-094)
+/// Lets `me`, if it is outside `/sync`, give way to a member that is named, can lead, and is not about to stop.
 pub fn check_last_resort(
     me: &MemberName,
     view: &ClusterView,
@@ -290,7 +288,7 @@ pub fn check_last_resort(
 }
 
 /// Returns the members that a rolling update has replaced, if it has yet to replace `me`. That is concluded if `me` has
-/// the revision of the leader of `led`, which the update has stopped. (HA-474)
+/// the revision of the leader of `led`, which the update has stopped.
 pub fn find_updated_members(
     me: &MemberName,
     led: &ClusterView,
@@ -306,13 +304,13 @@ pub fn find_updated_members(
     view.members.iter().filter(is_updated).map(|member| member.name.clone()).collect()
 }
 
-/// A running primary excludes every other member, even if it may never be promoted: its clients are
-/// writing. (HA-095 d; stricter than Patroni, which ignores it)
+/// A running primary excludes every other member, even if it may never be promoted: its clients are writing. Patroni
+/// ignores such a member.
 fn check_in_recovery(peer: &MemberName, answer: &PeerStatus) -> Result<(), Ineligible> {
     if answer.in_recovery { Ok(()) } else { Err(Ineligible::PrimaryAlive(peer.clone())) }
 }
 
-/// Checks whether a member can take over from this one, according to its answer. (HA-076)
+/// Checks whether a member can take over from this one, according to its answer.
 ///
 /// # Errors
 /// Why not, for the operator.
@@ -331,7 +329,7 @@ pub fn can_take_over(
         Probe::Stopped(_) => Err("not reachable: its PostgreSQL does not run".into()),
         Probe::Answered(answer) => {
             answer.fitness.to_lead().map_err(|reason| match reason {
-                // Patroni's words. (REST-463)
+                // Scripts of Patroni's users may look for these words.
                 Unfit::Nofailover => "not allowed to promote".to_owned(),
                 reason => format!("it {}", reason.describe()),
             })?;
@@ -349,7 +347,7 @@ pub fn can_take_over(
 }
 
 /// The timeline that a candidate must have reached; `None`: any. In a standby cluster `/history`
-/// dates from its time as a primary cluster, and does not count. (HA-112, HA-117)
+/// dates from its time as a primary cluster, and does not count.
 pub fn required_timeline(settings: &HaSettings, view: &ClusterView) -> Option<Timeline> {
     let is_checked = settings.check_timeline && settings.standby_cluster.is_none();
     view.history.cluster_timeline().filter(|_| is_checked)
@@ -392,7 +390,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-972 (the election).
     #[test]
     fn fitness_decides_only_among_members_with_the_same_wal() {
         // The peer has the higher priority, and is in the site x.
@@ -418,7 +415,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-095 (steps a and b).
     #[test]
     fn lag_and_timeline_are_judged_alone() {
         let lag = |leader, limit| RaceCriteria {
@@ -432,7 +428,7 @@ mod tests {
         assert!(matches!(check_self(&me(1), &timeline), Err(Ineligible::OldTimeline { .. })));
     }
 
-    /// Proves HA-095 (steps c to f), INV-14.
+    /// Proves INV-14.
     #[test]
     fn answers_are_judged_one_by_one() {
         let peer = MemberName::from("p");
@@ -497,8 +493,8 @@ mod tests {
         );
     }
 
-    /// Proves HA-322: positions are compared on one timeline only. (chaos, seed 2 on etcd: the lost
-    /// WAL of a deposed primary was longer than all that its successor had written)
+    /// Positions are compared on one timeline only: the lost WAL of a deposed primary may be longer than all that its
+    /// successor has written.
     #[test]
     fn a_newer_timeline_beats_more_wal() {
         let peer = MemberName::from("p");
@@ -534,9 +530,8 @@ mod tests {
         }
     }
 
-    /// Proves HA-095 (steps a and b) with HA-322: a member that lags too far to win excludes no
-    /// other, whatever its timeline. An operator's failover has no lag limit. (the simulator, seed
-    /// 2241: an old data directory, on a later timeline, made the rest of the cluster wait)
+    /// A member that lags too far to win excludes no other, whatever its timeline: an old data directory on a later
+    /// timeline must not make the rest of the cluster wait. An operator's failover has no lag limit.
     #[test]
     fn an_ineligible_member_excludes_no_other() {
         let peer = MemberName::from("p");
@@ -561,7 +556,7 @@ mod tests {
         assert_eq!(alive, Err(Ineligible::PrimaryAlive(peer)), "a primary does, whatever it lacks");
     }
 
-    /// Proves HA-848 (the order). Of two members at one moment, one at most gives way.
+    /// Of two members at one moment, one at most gives way.
     #[test]
     fn the_replay_decides_after_position_and_priority() {
         const END: u64 = 900 << 20;
@@ -595,7 +590,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-076 (one candidate).
     #[test]
     fn a_target_must_be_reachable_close_and_allowed() {
         let judge = |probe| can_take_over(&probe, Lsn(1000), 100, Some(Timeline(3))).is_ok();

@@ -1,4 +1,4 @@
-//! Failback: when the leader switches over to a member with a higher `failover_priority`. (HA-920 … HA-925)
+//! Failback: when the leader switches over to a member with a higher `failover_priority`.
 //!
 //! What prevents flapping has to outlast the leader, so it is taken from `/history`. Every row counts, whichever member
 //! it names: a preferred member that fails in its promotion leaves no row with its own name.
@@ -33,7 +33,7 @@ pub struct FailbackState {
 }
 
 impl FailbackState {
-    /// Starts the time again unless the last cycle has confirmed it, whatever that cycle did instead. (HA-920)
+    /// Starts the time again unless the last cycle has confirmed it, whatever that cycle did instead.
     pub fn on_cycle(&mut self) {
         if !std::mem::take(&mut self.is_confirmed) {
             self.healthy = None;
@@ -65,7 +65,6 @@ impl FailbackState {
     }
 
     /// Returns for how many milliseconds the member must have been healthy. `None`: the leader has changed too often.
-    /// (HA-924, HA-925)
     pub fn required_ms(
         &self,
         settings: &HaSettings,
@@ -91,7 +90,7 @@ impl FailbackState {
     }
 }
 
-/// Returns the members that are preferred to this leader, the best one first. (HA-920)
+/// Returns the members that are preferred to this leader, the best one first.
 pub fn preferred_members<'a>(settings: &HaSettings, view: &'a ClusterView) -> Vec<&'a Member> {
     // The others judge this member by its record, which may be older than its file.
     let published = view.member(&settings.me).map_or(i64::MAX, |me| me.data.failover_priority());
@@ -102,7 +101,7 @@ pub fn preferred_members<'a>(settings: &HaSettings, view: &'a ClusterView) -> Ve
     members
 }
 
-/// Returns what keeps the whole cluster from a failback. (HA-922)
+/// Returns what keeps the whole cluster from a failback.
 pub fn find_obstacle(
     settings: &HaSettings,
     view: &ClusterView,
@@ -128,7 +127,7 @@ pub fn find_obstacle(
 }
 
 /// Returns what is wrong with a member, according to its record and to the WAL senders of the primary, whose WAL ends at
-/// `end`. (HA-921)
+/// `end`.
 pub fn find_defect(
     settings: &HaSettings,
     member: &Member,

@@ -1,5 +1,5 @@
 //! Failover slots: logical slots that PostgreSQL 17 and later copy from the primary to the standbys
-//! themselves, or else the agents if they are declared. (PG-334, PG-570 … PG-572)
+//! themselves, or else the agents if they are declared.
 //!
 //! After a failover a consumer continues from its own position. If it had received more than the
 //! new primary has, it would miss the changes that follow. So a primary sends changes only after
@@ -15,7 +15,7 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::BTreeSet;
 
 /// Returns the value that `synchronized_standby_slots` should get; `None`: it is right, or it is not
-/// the agent's. (PG-570)
+/// the agent's.
 ///
 /// It lists the slots of the members that may take over: with synchronous replication those that
 /// `/sync` names or is about to name, otherwise those that stream.
@@ -46,7 +46,7 @@ pub fn wanted_synchronized_slots(
 }
 
 /// Returns the list in force with the slots of the standbys that commits wait for; `None`: it has them, or needs none.
-/// Such a standby enters `/sync` without a further change of the list. (PG-570)
+/// Such a standby enters `/sync` without a further change of the list.
 pub fn extended_synchronized_slots(
     settings: &HaSettings,
     view: &ClusterView,
@@ -75,7 +75,7 @@ fn slots_of_named_standbys(settings: &HaSettings, pg: &Observation) -> BTreeSet<
 }
 
 /// Returns the slots that `synchronized_standby_slots` should list when this standby is promoted, whether or not they
-/// exist; `None`: the server has no failover slots, or the list is not the agent's. (PG-570)
+/// exist; `None`: the server has no failover slots, or the list is not the agent's.
 pub fn first_synchronized_slots(
     settings: &HaSettings,
     view: &ClusterView,
@@ -107,14 +107,14 @@ fn slots_of_successors(
 ) -> BTreeSet<String> {
     let streams = |member: &&Member| {
         let slot = member.name.slot_name();
-        // A copy reads the slot of its member, too, and confirms only whole segments. (PG-638)
+        // A copy reads the slot of its member, too, and confirms only whole segments.
         let mut senders =
             pg.replication.senders.iter().filter(|it| it.name.as_str() != "pg_basebackup");
         senders.any(|sender| sender.streaming && sender.slot.as_ref() == Some(&slot))
     };
     let successors: Vec<&MemberName> = match sync::active_record(settings, view) {
         // A member that `/sync` names may lead even if it has neither a stream nor a record at this moment. If it has the
-        // tag `nofailover`, another member may lead with no more than its WAL. (HA-460; the simulator, seeds 2388, 3549)
+        // tag `nofailover`, another member may lead with no more than its WAL.
         Some(record) => record.value.voters.iter().chain(&record.value.leader).collect(),
         None => {
             let candidates = view.members.iter().filter(|member| !member.data.nofailover());
@@ -126,7 +126,7 @@ fn slots_of_successors(
 }
 
 /// Returns the slots in an operator's own `synchronized_standby_slots` that no standby uses now.
-/// Consumers of failover slots wait for them. (PG-571)
+/// Consumers of failover slots wait for them.
 pub fn unused_slots_of_users_list(pg: &Observation) -> Vec<&str> {
     let failover = &pg.replication.failover;
     let is_primary = matches!(pg.server, ServerStatus::Primary { .. });
@@ -138,7 +138,7 @@ pub fn unused_slots_of_users_list(pg: &Observation) -> Vec<&str> {
 }
 
 /// True if PostgreSQL itself brings this declared slot to the standbys, or will: it is a failover slot
-/// here or on the leader. (PG-458)
+/// here or on the leader.
 pub fn is_synchronized(view: &ClusterView, pg: &Observation, name: &str) -> bool {
     let leader = view.leader_name().and_then(|leader| view.member(leader));
     // Without PostgreSQL's copies, the agent's old one is better than none.
@@ -149,7 +149,7 @@ pub fn is_synchronized(view: &ClusterView, pg: &Observation, name: &str) -> bool
         || gets_copies && leader.is_some_and(|leader| has(&leader.data.failover_slots))
 }
 
-/// True if this standby lacks failover slots of the leader. (PG-572)
+/// True if this standby lacks failover slots of the leader.
 pub fn lacks_slots_of_leader(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> bool {
     let leader = view.leader_name().filter(|leader| **leader != settings.me);
     let slots = leader.and_then(|leader| view.member(leader)).map(|it| &it.data.failover_slots);

@@ -1,4 +1,4 @@
-//! Rules for fencing: when it must act, and when it may be disarmed. (HA-304, INV-26)
+//! Rules for fencing: when it must act, and when it may be disarmed. (INV-26)
 
 use hathi_dcs::{Millis, Timing};
 use hathi_model::ha_settings::HaSettings;
@@ -8,7 +8,7 @@ use hathi_model::task::TaskKind;
 /// The steps of a demotion if the lease is not renewed. All in milliseconds before its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DemotionMargins {
-    /// Demotion begins: a fast stop. (HA-304)
+    /// Demotion begins: a fast stop.
     pub demote: u64,
     /// The stop becomes immediate.
     pub immediate: u64,
@@ -28,14 +28,14 @@ impl DemotionMargins {
     }
 }
 
-/// The most time that asking the members may take, in milliseconds. (HA-306)
+/// The most time that asking the members may take, in milliseconds.
 pub fn failsafe_request_limit_ms(settings: &HaSettings) -> u64 {
     (settings.timing.retry_timeout_ms() / 2).min(DemotionMargins::of(settings.timing).demote)
 }
 
 /// Returns the time at which a lease that is not renewed first requires an action. Without failsafe
 /// mode that is the demotion. With it, the members are asked, early enough that a refusal leaves
-/// the time for the demotion. (HA-304, HA-306)
+/// the time for the demotion.
 pub fn first_action_at(settings: &HaSettings, until: Millis) -> Millis {
     let demote_at = until.minus(DemotionMargins::of(settings.timing).demote);
     if settings.failsafe_mode {
@@ -53,7 +53,7 @@ pub fn next_action_at(settings: &HaSettings, until: Millis, now: Millis) -> Mill
 
 /// True if PostgreSQL is not writable and no running task can make it writable. The observation is
 /// older than the cycle, and the end of a task is noticed after it, so a promotion or a bootstrap
-/// may have made a primary since. (INV-26; the simulator, seed 3687)
+/// may have made a primary since. (INV-26)
 pub fn can_disarm_fence(server: &ServerStatus, task: Option<TaskKind>) -> bool {
     cannot_write(server) && !task.is_some_and(TaskKind::concerns_a_primary)
 }

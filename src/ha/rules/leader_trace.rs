@@ -18,7 +18,7 @@ pub fn find_leader_trace(before: &ClusterView, now: &ClusterView) -> Option<Lead
     if before.history != now.history {
         return Some(LeaderTrace::History);
     }
-    // A reservation comes before the promotion, and may be this member's own. (HA-510)
+    // A reservation comes before the promotion, and may be this member's own.
     let written = |view: &ClusterView| Status { reservation: None, ..view.status.clone() };
     (before.status != now.status && written(before) != written(now)).then_some(LeaderTrace::Status)
 }

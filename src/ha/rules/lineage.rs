@@ -1,4 +1,4 @@
-//! Which timelines are the cluster's, and which number the next one gets. Pure functions. (HA-510, HA-512, HA-513)
+//! Which timelines are the cluster's, and which number the next one gets. Pure functions.
 //!
 //! ```text
 //!  the lock ─► a reservation in /status ─► the promotion ─► a row in /history ─► the reservation is removed
@@ -29,7 +29,7 @@ fn open_reservation(view: &ClusterView) -> Option<&Reservation> {
 
 /// Returns the reservation with which the standby `me` may be promoted: its own if no higher number is known, and otherwise one
 /// above every number that the DCS, the members or its own disk show. `is_trusted`: its data are known to be the cluster's.
-/// `None`: it is no standby. (HA-510)
+/// `None`: it is no standby.
 pub fn reserve(
     view: &ClusterView,
     me: &MemberName,
@@ -70,7 +70,7 @@ pub fn skipped_timelines(view: &ClusterView) -> Vec<Timeline> {
 }
 
 /// Returns what a leader with this server keeps of the reservation when it writes `/status`. A primary on an earlier timeline
-/// has outlived that promotion, and keeps only its number. (HA-510)
+/// has outlived that promotion, and keeps only its number.
 pub fn remaining_reservation(view: &ClusterView, server: &ServerStatus) -> Option<Reservation> {
     let open = open_reservation(view)?.clone();
     Some(match server {
@@ -101,7 +101,7 @@ pub fn has_evidence(view: &ClusterView, led: Option<Timeline>) -> bool {
     !outdated_records::is_empty(view) || led.or(reported_timeline(view)).is_some()
 }
 
-/// Checks that a leader has begun a timeline for which [`is_led`] is false. `ends`: its history, if that can be read. (HA-512)
+/// Checks that a leader has begun a timeline for which [`is_led`] is false. `ends`: its history, if that can be read.
 ///
 /// # Errors
 /// The evidence against the timeline, for the operator.
@@ -118,7 +118,7 @@ pub fn check_timeline(
     }
     let (rows, from) = (&view.history.entries, open_reservation(view).and_then(|it| it.from));
     let is_known = |end: &TimelineEnd| {
-        // `max_timelines_history` drops the oldest rows. The last promotion must have left one, if only that of HA-511.
+        // `max_timelines_history` drops the oldest rows. The last promotion has left one, if only for skipped numbers.
         let is_last = ends.and_then(<[_]>::last) == Some(end);
         rows.first().is_some_and(|first| {
             end.timeline < first.timeline && (!is_last || end.switch_lsn == first.switch_lsn)
@@ -128,7 +128,7 @@ pub fn check_timeline(
             // Data that have followed a leader have its history.
             || end.timeline < led.unwrap_or(Timeline(1))
     };
-    // Patroni and earlier versions write no row for numbers that were passed over (HA-511), so there the last promotion has
+    // Patroni and earlier versions write no row for numbers that were passed over, so there the last promotion has
     // to be enough. Patroni gives that row no time, and an earlier version has left no `led`.
     let last = rows.last().zip(ends.and_then(<[_]>::last));
     let is_last_promotion =
@@ -158,9 +158,9 @@ pub enum SourceLineage<'a> {
     Foreign(&'a TimelineEnd),
 }
 
-/// Judges the leader, which is on `timeline` with the history `theirs`, as the source of a rewind or a new copy for data with the history `own`. Its
-/// last promotion is its own. The earlier ones may be foreign if an operator has chosen it, if it runs Patroni, or if it has
-/// found an empty DCS. (HA-513)
+/// Judges the leader, which is on `timeline` with the history `theirs`, as the source of a rewind or a new copy for
+/// data with the history `own`. Its last promotion is its own. The earlier ones may be foreign if an operator has
+/// chosen it, if it runs Patroni, or if it has found an empty DCS.
 pub fn judge_source<'a>(
     history: &History,
     own: &[TimelineEnd],
@@ -173,7 +173,7 @@ pub fn judge_source<'a>(
         return SourceLineage::Known;
     };
     let row = |end| history.entries.iter().find(|row| is_row_of(row, end));
-    // Patroni leaves a `/history` alone that has reached its number, whatever the rows say. (The simulator, seed 937)
+    // Patroni leaves a `/history` alone that has reached its number, whatever the rows say.
     let is_written = row(last).is_some() || history.cluster_timeline() == Some(timeline);
     let foreign = earlier.iter().find(|end| row(end).is_some_and(|row| row.at.is_none()));
     match foreign.filter(|_| !is_mutated(Mutation::RewindsToAnyTimeline)) {
@@ -213,7 +213,6 @@ mod tests {
         r#"{"optime":900,"reservation":{"timeline":3,"parent":1,"leader":"b","from":800}}"#;
     const SECOND: &str = r#"[[1,500,"r","t","b"]]"#;
 
-    /// Proves HA-512 (the rule).
     #[test]
     fn a_timeline_counts_if_a_leader_has_begun_it() {
         let reporter = r#"{"timeline":2,"outdated_records":true}"#;
@@ -263,7 +262,6 @@ mod tests {
         assert!(unread(2).is_ok() && unread(3).is_err(), "without the file the number decides");
     }
 
-    /// Proves HA-510 (the number).
     #[test]
     fn a_promotion_passes_over_each_number_that_may_be_in_use() {
         let standby = StandbyStatus { replayed: Some(Lsn(850)), ..StandbyStatus::default() };
@@ -290,7 +288,6 @@ mod tests {
         assert_eq!(forced.map(|it| it.from), Some(None));
     }
 
-    /// Proves HA-510 (the end of a reservation).
     #[test]
     fn a_reservation_lasts_until_the_history_has_its_number() {
         let remains = |rows, timeline| {
@@ -302,7 +299,6 @@ mod tests {
         assert_eq!(remains(r#"[[1,800,"r"],[2,800,"r"]]"#, 3), None);
     }
 
-    /// Proves HA-513 (the rule).
     #[test]
     fn a_leader_is_a_source_if_leaders_have_made_its_promotions() {
         let theirs = ends(&[(1, 400), (2, 700)]);

@@ -1,4 +1,4 @@
-//! The `synchronous_node_count`, the strictness and the limits of replication that fit the size of a cluster. (CFG-605, CFG-606, CFG-807)
+//! The `synchronous_node_count`, the strictness and the limits of replication that fit the size of a cluster.
 //!
 //! A successor has to show that it has every confirmed commit. If the primary fails together with `n - 1` standbys, that
 //! is possible only if each commit has waited for `n` standbys.
@@ -179,7 +179,7 @@ pub fn adjust(config: &mut Map<String, Value>, view: &ClusterView) -> Vec<String
 }
 
 /// Lowers the count and the strictness in `config` to what fits a cluster with an external store once this member has left
-/// `view`, unless they are the operator's. A member that is down counts as long as the leader keeps its slot. (CFG-741)
+/// `view`, unless they are the operator's. A member that is down counts as long as the leader keeps its slot.
 pub fn lower_after_removal(config: &mut Map<String, Value>, view: &ClusterView, name: &MemberName) {
     let count_with = |members: Vec<&Member>| {
         let slots = members.iter().map(|member| member.name.slot_name());
@@ -329,7 +329,6 @@ mod tests {
         }
     }
 
-    /// Proves CFG-605.
     #[test]
     fn the_count_is_the_number_of_failures_that_the_store_survives() {
         assert_eq!([1, 2, 3, 4, 5, 6, 7].map(|n| for_size(n, n)), [1, 1, 1, 1, 2, 2, 3]);
@@ -337,7 +336,6 @@ mod tests {
         assert_eq!([2, 3, 4, 5].map(|n| for_size(n, n + 2)), [1, 1, 2, 2]);
     }
 
-    /// Proves CFG-741.
     #[test]
     fn a_removal_lowers_the_count_with_an_external_store() {
         let (one, two) = (json!({AUTOMATIC: 1}), json!({AUTOMATIC: 2, COUNT: 2}));
@@ -361,7 +359,6 @@ mod tests {
         }
     }
 
-    /// Proves CFG-606.
     #[test]
     fn joins_and_removals_change_the_count_and_failures_do_not() {
         let (one, two) = (json!({AUTOMATIC: 1}), json!({AUTOMATIC: 2, COUNT: 2}));
@@ -399,7 +396,6 @@ mod tests {
         }
     }
 
-    /// Proves CFG-807.
     #[test]
     fn the_limits_of_replication_grow_with_the_members() {
         let with = |senders: Value, slots: Value| {

@@ -1,4 +1,4 @@
-//! Detects that the DCS has gone back in time, and says who may lead then. Pure functions. (HA-450, HA-451, HA-454)
+//! Detects that the DCS has gone back in time, and says who may lead then. Pure functions.
 //!
 //! A timeline that is higher than that of `/history` proves nothing, because a standby that was promoted by mistake has one,
 //! too. So each member notes which timeline the DCS has once shown as the cluster's, and compares the DCS with that.
@@ -31,14 +31,14 @@ pub fn is_empty(view: &ClusterView) -> bool {
 
 /// True if `/history` ends with a promotion after the noted one. A leader that an operator has chosen, or one without
 /// `check_timeline`, may be on a lower timeline, so a shorter `/history` need not be an older one. The times are those of the
-/// two leaders' wall clocks. (HA-451; the simulator, seed 8186)
+/// two leaders' wall clocks.
 fn has_later_promotion(note: &RecordsNote, view: &ClusterView) -> bool {
     let time = |row: Option<&HistoryEntry>| timestamp::epoch(row?.at.as_deref()?);
     let times = time(view.history.entries.last()).zip(time(note.beginning.as_ref()));
     times.is_some_and(|(shown, noted)| shown > noted)
 }
 
-/// Returns what shows that the records are older than the note. `was_outdated`: the last view was. (HA-451)
+/// Returns what shows that the records are older than the note. `was_outdated`: the last view was.
 pub fn detect(note: &RecordsNote, view: &ClusterView, was_outdated: bool) -> Option<String> {
     let (history, optime) = (history_timeline(view), view.status.optime);
     if is_empty(view) && note.optime > Lsn(0) {
@@ -72,7 +72,7 @@ pub fn detect(note: &RecordsNote, view: &ClusterView, was_outdated: bool) -> Opt
 }
 
 /// True if a leader was elected that the noted `/sync` would have prevented: it has left the cluster's history before the
-/// noted position. This shows a member that was away that the DCS has gone back meanwhile. (HA-455)
+/// noted position. This shows a member that was away that the DCS has gone back meanwhile.
 pub fn has_forked(note: &RecordsNote, view: &ClusterView) -> bool {
     let Some((record, _)) = &note.sync else { return false };
     let rows = view.history.promotions().iter();
@@ -91,7 +91,7 @@ pub fn has_forked(note: &RecordsNote, view: &ClusterView) -> bool {
 }
 
 /// Brings the note up to date with records that are not outdated. `leader_timeline`: that of the owner of the leader lock,
-/// if it is known to be a primary. (HA-450)
+/// if it is known to be a primary.
 pub fn learn(
     note: &mut RecordsNote,
     view: &ClusterView,
@@ -105,8 +105,7 @@ pub fn learn(
         return;
     }
     let sync = sync_record(view).map(|(record, version)| (record.clone(), version));
-    // A standby that stops leaves `/sync` while it still streams, so only a later position shows what it has missed. (The
-    // simulator, seed 1000001364)
+    // A standby that stops leaves `/sync` while it still streams, so only a later position shows what it has missed.
     let has_lost_member =
         leader_timeline.is_some() && note.members.iter().any(|name| view.member(name).is_none());
     // The record of a lost member may also stay, as on Kubernetes.
@@ -141,7 +140,6 @@ pub struct Candidate {
 }
 
 /// Checks that the members show that this one has every confirmed commit. `answers` has all other members that are known.
-/// (HA-454)
 ///
 /// In strict mode each commit is on two members, so one may be silent. Without it the primary may have confirmed commits
 /// alone, and only the lost `/sync` knew that. An asynchronous cluster accepts the loss of one member's last commits.
@@ -224,7 +222,6 @@ mod tests {
         note
     }
 
-    /// Proves HA-451.
     #[test]
     fn records_are_outdated_only_if_they_have_gone_back() {
         let note = note_of(&view("b", 3, 500, ("b", "c", 7)));
@@ -268,7 +265,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-451 (a leader on a lower timeline).
     #[test]
     fn a_shorter_history_with_a_later_promotion_is_not_outdated() {
         let promoted = |timeline: u32, minute: u32| {
@@ -284,7 +280,6 @@ mod tests {
         assert_eq!(detect(&note, &promoted(3, 31), false), None);
     }
 
-    /// Proves HA-455 (a member that was away).
     #[test]
     fn a_leader_that_the_note_would_have_prevented_shows_a_fork() {
         let note = note_of(&view("b", 2, 500, ("b", "c", 7)));
@@ -311,7 +306,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-450.
     #[test]
     fn the_note_changes_with_the_leader_and_not_with_its_writes() {
         let (me, first) = ("a".into(), note_of(&view("a", 2, 500, ("a", "c", 7))));
@@ -328,7 +322,7 @@ mod tests {
         assert_eq!(learned, (Some(Timeline(3)), Some(Timeline(5)), Lsn(800), false));
     }
 
-    /// Proves HA-450, HA-455: b has left `/sync` at 500, its record stays, and an old store elects it later.
+    /// B has left `/sync` at 500, its record stays, and an old store elects it later.
     #[test]
     fn the_note_follows_the_writes_that_a_former_voter_misses() {
         let elected = hathi_dcs::History::parse(r#"[[1,10,"why"],[2,600,"why","at","b"]]"#);
@@ -350,7 +344,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-454.
     #[test]
     fn the_members_must_show_that_the_candidate_has_every_commit() {
         let status = |timeline, lsn| PeerStatus {

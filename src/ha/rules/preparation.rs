@@ -1,4 +1,4 @@
-//! What is behind a primary that is about to stop, and what its stop waits for. (HA-820 … HA-822)
+//! What is behind a primary that is about to stop, and what its stop waits for.
 //!
 //! All positions come from the primary's own observation, so the rule asks no member, and Patroni's standbys count too.
 
@@ -146,7 +146,7 @@ impl Backlogs {
         Self { is_hurried, ..Self::default() }
     }
 
-    /// Takes in an observation. What was behind stays so while the server does not answer. (HA-820)
+    /// Takes in an observation. What was behind stays so while the server does not answer.
     pub fn update(&mut self, view: &ClusterView, pg: &Observation, now: Millis) {
         self.observed_at = now;
         let samples = match pg.server {
@@ -179,7 +179,7 @@ impl Backlogs {
     }
 
     /// Returns what the stop still waits for. `left_ms`: the rest of the limit. What is returned at its end refuses the
-    /// stop. (HA-821, HA-822)
+    /// stop.
     pub fn awaited(
         &self,
         occasion: Occasion,
@@ -205,7 +205,7 @@ impl Backlogs {
                 let place = others.iter().position(|other| other.work == backlog.work)?;
                 Some(if place + returning < count { of_commits } else { Need::Optional })
             }
-            // No commit waits for them, and the standbys may be stopping too. (PG-049)
+            // No commit waits for them, and the standbys may be stopping too.
             (Work::Archive | Work::Consumer(_), Occasion::Shutdown) => None,
             (Work::Archive, Occasion::Switchover) if has_too_few_standbys => Some(of_commits),
             (Work::Archive, Occasion::Switchover) if others.len() < count => Some(Need::Delays),
@@ -269,7 +269,7 @@ pub fn recheck_interval_ms(waited_ms: u64) -> u64 {
     (waited_ms / 2).clamp(50, 500)
 }
 
-/// Returns what the member record shows while these backlogs are waited for. (HA-825)
+/// Returns what the member record shows while these backlogs are waited for.
 pub fn describe_wait(awaited: &[Backlog]) -> Preparation {
     Preparation {
         behind: awaited.iter().map(Backlog::to_string).collect(),
@@ -288,7 +288,6 @@ pub fn describe_refusal(awaited: &[Backlog]) -> String {
 mod tests {
     use super::*;
 
-    /// Proves HA-820 (the pace).
     #[test]
     fn work_is_behind_unless_its_pace_ends_it_soon() {
         // The position and the rest, at two moments with 100 ms between them.
@@ -307,7 +306,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-820 (a steady backlog).
     #[test]
     fn a_short_backlog_that_keeps_its_size_is_accepted() {
         // The work advances by a byte in a millisecond.

@@ -1,4 +1,4 @@
-//! The watch over progress: a member leads, or it streams, or after a while it says what it waits for. (HA-385)
+//! The watch over progress: a member leads, or it streams, or after a while it says what it waits for.
 //!
 //! The watch knows no single cause. It sees only that the member does not do its work and gets no closer to it, so it also
 //! covers the causes that are not known yet.
@@ -38,7 +38,7 @@ pub struct ProgressMonitor {
     moved_at: Millis,
     /// Time at which this member began the promotion under its present lock.
     promotes_since: Option<Millis>,
-    /// This member has left the lock to another one since it last did its work. (HA-387)
+    /// This member has left the lock to another one since it last did its work.
     pub has_abandoned_promotion: bool,
     /// The last reason for which an attempt failed.
     failure: Option<String>,
@@ -123,11 +123,11 @@ pub struct CycleEnd<'a> {
     /// The kind of the running task, and its start.
     pub task: Option<(TaskKind, Millis)>,
     pub now: Millis,
-    /// PostgreSQL is not set to follow the intended upstream, so a stream comes from elsewhere. (HA-614)
+    /// PostgreSQL is not set to follow the intended upstream, so a stream comes from elsewhere.
     pub has_other_upstream: bool,
     /// The data have diverged, or the upstream has removed WAL that they need. No delay explains that.
     pub cannot_follow: bool,
-    /// What a new copy of the data would discard. (HA-611)
+    /// What a new copy of the data would discard.
     pub copy_loss: Option<&'static str>,
 }
 
@@ -139,7 +139,7 @@ pub(super) fn report_delay_ms(settings: &HaSettings) -> u64 {
 /// Returns what this member waits for; `None`: it does its work, or an operator has taken charge of it.
 fn wait_target(end: &CycleEnd<'_>) -> Option<WaitTarget> {
     let CycleEnd { settings, pg, lock, .. } = *end;
-    let is_delayed = pg.awaited_delay().is_some() && !end.cannot_follow; // HA-612
+    let is_delayed = pg.awaited_delay().is_some() && !end.cannot_follow; // The operator wants this wait.
     let holds_lock = matches!(lock, Lock::Mine { .. });
     let receives_wal = matches!(&pg.server, ServerStatus::Standby(standby) if (standby.streaming || is_delayed) && !end.has_other_upstream
         || settings.nostream
@@ -208,7 +208,7 @@ pub fn update(monitor: &mut ProgressMonitor, end: CycleEnd<'_>, line: Option<&st
     monitor.advice = monitor.lacks_wal().then(|| advice_on_stream(lock, end.copy_loss)).flatten();
 }
 
-/// Returns the advice for a member that does not stream, if it must not be the usual one, which names a new copy. (HA-611)
+/// Returns the advice for a member that does not stream, if it must not be the usual one, which names a new copy.
 fn advice_on_stream(lock: &Lock, copy_loss: Option<&str>) -> Option<String> {
     if matches!(lock, Lock::Mine { .. }) {
         let advice = "correct standby_cluster, or remove the cause on the remote server; the agent tries again";

@@ -1,5 +1,4 @@
 //! Backoff before an election, because the primary may only have lost its connection to the DCS.
-//! (CFG-420)
 
 /// Time between two comparisons of the position that show whether WAL arrives.
 pub const POSITION_INTERVAL_MS: u64 = 1_000;
@@ -33,9 +32,8 @@ pub fn remaining_backoff_ms(
 mod tests {
     use super::*;
 
-    /// Proves CFG-420 (the table).
     #[test]
-    fn how_long_the_race_waits() {
+    fn the_race_waits_while_wal_arrives() {
         let seen = |for_ms, wal_arrives| LeaderlessStatus { for_ms, wal_arrives };
         for (seen, backoff, loop_wait, wait) in [
             (seen(0, false), 30_000, 10_000, Some(10_000)),

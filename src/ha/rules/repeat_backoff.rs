@@ -1,5 +1,5 @@
 //! Backoff for repeated restarts and copies that no operator asked for, and that may turn out to be
-//! useless. (PG-273, HA-125)
+//! useless.
 
 use hathi_dcs::Millis;
 use serde::{Deserialize, Serialize};
@@ -42,7 +42,7 @@ impl RepeatBackoff {
 mod tests {
     use super::*;
 
-    /// Proves PG-273 and HA-125 (the pauses): soon again, then seldom, and anew after a long time.
+    /// Soon again, then seldom, and anew after a long time.
     #[test]
     fn repetitions_become_rare() {
         let mut copy = RepeatBackoff::default();

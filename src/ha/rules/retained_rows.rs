@@ -1,4 +1,4 @@
-//! Dead rows that the slots of standbys keep. (PG-265, PG-274, PG-457)
+//! Dead rows that the slots of standbys keep.
 //!
 //! A standby reports the oldest rows that it needs, and its physical slot on the upstream remembers
 //! that. Its queries need rows of all tables (`xmin`), its logical slots only rows of the system
@@ -13,11 +13,11 @@ use hathi_model::slots::{RowRelease, Slot, SlotPlan};
 use std::collections::BTreeMap;
 
 /// Time in milliseconds for which the slot of a member without a record keeps dead rows. A member
-/// that comes back sooner does not have to cancel its queries. (PG-457)
+/// that comes back sooner does not have to cancel its queries.
 const ROWS_OF_ABSENT_MEMBER_MS: u64 = 60_000;
 
 /// Returns the idle physical slots that keep dead rows needlessly. The primary cannot remove rows
-/// that a slot keeps, also if the slot is a standby's own. (PG-265, PG-457)
+/// that a slot keeps, also if the slot is a standby's own.
 pub fn rows_to_release(
     settings: &HaSettings,
     pg: &Observation,
@@ -47,7 +47,7 @@ pub fn rows_to_release(
 
 /// Returns the name of the physical slot on the leader through which this standby protects dead rows.
 /// A standby that streams from another member does so through the slot of the member that is
-/// connected to the leader. (PG-274)
+/// connected to the leader.
 pub fn slot_at_leader(settings: &HaSettings, view: &ClusterView) -> String {
     let mut connected = settings.me.clone();
     let mut upstream = settings.replicatefrom.clone();
@@ -60,7 +60,7 @@ pub fn slot_at_leader(settings: &HaSettings, view: &ClusterView) -> String {
 }
 
 /// Returns the declared logical slots of this standby for which the leader may not have kept all
-/// rows. A promotion warns of them. (PG-274)
+/// rows. A promotion warns of them.
 pub fn unsafe_slots<'a>(settings: &HaSettings, pg: &'a Observation) -> Vec<&'a str> {
     let is_unsafe = |slot: &&Slot| {
         let unproven = slot.logical.as_ref().is_some_and(|logical| logical.safe_with.is_none());

@@ -1,4 +1,4 @@
-//! Schedules: whether a command for a later time is due. (HA-074)
+//! Schedules: whether a command for a later time is due.
 
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -38,9 +38,9 @@ pub fn classify(ahead_ms: i64, loop_wait_ms: u64, paused: bool) -> ScheduleState
 mod tests {
     use super::*;
 
-    /// Proves HA-074 (the window), INV-24 (never outside it).
+    /// Proves INV-24: nothing runs outside its window.
     #[test]
-    fn the_window_of_a_schedule() {
+    fn a_schedule_is_due_only_within_its_window() {
         for (ahead_ms, loop_wait_ms, paused, expected) in [
             (60_000, 10_000, false, ScheduleState::Later(60_000)),
             (1, 10_000, false, ScheduleState::Later(1)),

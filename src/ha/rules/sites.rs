@@ -1,5 +1,4 @@
 //! Sites: what the place of a member changes in an election, and in the choice of synchronous standbys. Pure functions.
-//! (HA-404 … HA-407)
 
 use hathi_dcs::{ClusterView, Failover};
 use hathi_model::settings::CrossSiteMode;
@@ -25,7 +24,7 @@ impl SitePreference {
         self.requested.is_some()
     }
 
-    /// Returns the rank of a member in this site; the highest goes first. (HA-404, HA-405)
+    /// Returns the rank of a member in this site; the highest goes first.
     ///
     /// A member without a site is never above another one. It may run Patroni 4.1, which compares only priorities, and
     /// each of the two would wait for the other.
@@ -52,7 +51,7 @@ pub enum StandbyPlace {
     Excluded,
 }
 
-/// Judges the site of a standby for a primary. (HA-406)
+/// Judges the site of a standby for a primary.
 pub fn place_standby(
     mode: CrossSiteMode,
     primary: Option<&str>,
@@ -72,7 +71,7 @@ pub fn place_standby(
     }
 }
 
-/// Orders standbys by their sites, and leaves out the excluded ones. Otherwise their order is kept. (HA-406)
+/// Orders standbys by their sites, and leaves out the excluded ones. Otherwise their order is kept.
 pub fn order_standbys<'a, T>(
     mode: CrossSiteMode,
     primary: Option<&str>,
@@ -97,7 +96,6 @@ pub fn order_standbys<'a, T>(
 mod tests {
     use super::*;
 
-    /// Proves HA-404, HA-405 (the order of sites).
     #[test]
     fn the_requested_site_goes_first_and_the_old_one_last() {
         for (current, requested, expected) in [
@@ -116,7 +114,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-406 (the order in each mode).
     #[test]
     fn each_mode_orders_the_standbys() {
         // The letter is the site, and the primary is in `a`.

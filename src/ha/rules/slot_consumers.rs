@@ -1,8 +1,8 @@
-//! Consumers that are ahead of a new primary. (HA-590)
+//! Consumers that are ahead of a new primary.
 //!
 //! A consumer continues from its own position, which has no timeline. If it has read WAL that a failover has lost,
 //! PostgreSQL skips the commits of the new timeline up to that position, without an error. Only failover slots make a
-//! consumer wait for the standbys (PG-570), and only while there are standbys, so every declared slot is watched.
+//! consumer wait for the standbys, and only while there are standbys, so every declared slot is watched.
 
 use crate::rules::slot_loss::{self, is_in_status};
 use crate::rules::timeline_history::SWITCHOVER;
@@ -159,7 +159,6 @@ mod tests {
     use super::*;
     use hathi_dcs::History;
 
-    /// Proves HA-590 (the intervals).
     #[test]
     fn a_new_primary_looks_often_only_while_a_consumer_is_expected() {
         let (settings, _) = crate::tests::harness::Scenario::leader().facts();
@@ -178,8 +177,7 @@ mod tests {
         }
     }
 
-    /// Proves HA-590: which positions count as ahead. The timelines begin at 100 by a failover, at 200 by a switchover,
-    /// and at 300.
+    /// The timelines begin at 100 by a failover, at 200 by a switchover, and at 300.
     #[test]
     fn a_consumer_is_compared_with_the_first_promotion_that_it_has_missed() {
         use Consumer::{Ahead, Expected, Judged};

@@ -1,5 +1,5 @@
 //! The turns of the standbys that copy logical slots: each copy is a restart, and one standby at a
-//! time restarts. (PG-458)
+//! time restarts.
 //!
 //! ```text
 //!  member record:  copies_slots ──► read the DCS ──► no other member has it: copy, then take it back
@@ -100,7 +100,7 @@ mod tests {
         decide_turn(settings, view, announced, awaited_member, Millis(now))
     }
 
-    /// Proves PG-458 (one at a time): of two that announce at the same time the first by name copies.
+    /// Of two that announce at the same time, the first by name copies.
     #[test]
     fn one_standby_copies_after_the_other() {
         let scene = Scenario::replica();
@@ -127,7 +127,7 @@ mod tests {
         assert_eq!(*awaited_member, None);
     }
 
-    /// Proves PG-458 (the only synchronous standby): it waits for a member that will be able to replace it.
+    /// It waits for a member that will be able to replace it.
     #[test]
     fn the_only_synchronous_standby_copies_last() {
         let scene = Scenario::replica();

@@ -1,6 +1,6 @@
 //! The loss of declared logical slots. A new slot begins at the end of the WAL, and PostgreSQL lets the consumer of an
 //! old one continue from it without an error. So a slot that has had a position is created again only after the operator
-//! has accepted its loss. (HA-730 … HA-734)
+//! has accepted its loss.
 
 use crate::rules::lasting_slots;
 use crate::rules::progress::report_delay_ms;
@@ -24,7 +24,7 @@ enum Found {
     /// A logical slot that is invalidated, or has another database or plugin.
     Unusable,
     Physical,
-    /// No slot, or one whose creation has not ended. (PG-335)
+    /// No slot, or one whose creation has not ended.
     Nothing,
 }
 
@@ -66,7 +66,7 @@ pub fn is_on_leader(view: &ClusterView, name: &str) -> bool {
     })
 }
 
-/// Returns the conditions that the DCS has, or this member's copy if the DCS has lost the key. (HA-503)
+/// Returns the conditions that the DCS has, or this member's copy if the DCS has lost the key.
 pub fn recorded(view: &ClusterView, pg: &Observation) -> SlotConditions {
     match &pg.storage.operations {
         Some(copy) if !view.has_operation_key() => copy.logical_slots.clone(),
@@ -92,7 +92,7 @@ fn next_condition(
     }
 }
 
-/// Returns the conditions that follow from the recorded ones and from this server. The leader records them. (HA-730)
+/// Returns the conditions that follow from the recorded ones and from this server. The leader records them.
 pub fn judge(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> SlotConditions {
     let mut conditions = recorded(view, pg);
     // A declaration that cannot be read is among the ignored slots, and is no removal.
@@ -104,7 +104,7 @@ pub fn judge(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> Slo
     for (name, slot) in declared(settings).filter(|_| settings.use_slots) {
         let before = conditions.get(name).copied();
         let after = if settings.standby_cluster.is_some() {
-            // The consumers of the followed cluster come here after the promotion. (HA-733)
+            // The consumers of the followed cluster come here after the promotion.
             before.or(Some(SlotCondition::Kept))
         } else if lasting_slots::is_dropped(pg, name, slot) {
             conditions.remove(name).filter(|it| *it == SlotCondition::Outdated)
@@ -120,7 +120,7 @@ pub fn judge(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> Slo
 }
 
 /// Returns the last positions of the lost slots that have no recorded condition. They stay in `/status`, which is then the
-/// only witness of these slots. (HA-730)
+/// only witness of these slots.
 pub fn unrecorded_positions(
     settings: &HaSettings,
     view: &ClusterView,
@@ -132,7 +132,7 @@ pub fn unrecorded_positions(
     lost.filter_map(|(name, _)| view.status.slots.get(&name).map(|lsn| (name, *lsn))).collect()
 }
 
-/// The declared logical slots that this server lacks. (HA-731, HA-734)
+/// The declared logical slots that this server lacks.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct MissingSlots {
     /// On a primary: those that wait for the operator.
@@ -141,7 +141,7 @@ pub struct MissingSlots {
     awaited_since: BTreeMap<String, Millis>,
     /// On a standby: those that have not come in time.
     overdue: Vec<String>,
-    /// On a primary: those whose creation has not ended in time. (PG-335)
+    /// On a primary: those whose creation has not ended in time.
     unfinished: Vec<String>,
 }
 
@@ -219,7 +219,6 @@ mod tests {
     use super::*;
     use SlotCondition::{Accepted, Kept, Lost, Outdated};
 
-    /// Proves HA-730 (the moves of a condition).
     #[test]
     fn only_the_operator_ends_a_loss() {
         let found = [Found::Usable, Found::Unusable, Found::Physical, Found::Nothing];

@@ -1,5 +1,5 @@
 //! The replication slots of this server: one for every other member, so that the WAL it needs is
-//! kept, and those that the operator declared permanent. (PG-261 … PG-277, PG-395, HA-016, HA-137)
+//! kept, and those that the operator declared permanent.
 //!
 //! [`record_wanted_slots`] records which members slots are kept for, [`plan`] returns what this server needs for
 //! that, and [`status`] what the leader publishes about it.
@@ -22,19 +22,19 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SlotState {
     last_wanted: SlotLastWanted,
-    /// Position of each slot when this member first observed it as the leader. (PG-276)
+    /// Position of each slot when this member first observed it as the leader.
     inherited_positions: BTreeMap<String, Lsn>,
-    /// The slots that this agent keeps here because a member needed them or an operator declared them. (PG-267)
+    /// The slots that this agent keeps here because a member needed them or an operator declared them.
     managed: BTreeSet<String>,
     /// The origins of the slots here; `None`: the note of the last agent has not been read.
     origins: Option<SlotOrigins>,
-    /// For each slot that the agent does not know, since when it has had no reader. (PG-456)
+    /// For each slot that the agent does not know, since when it has had no reader.
     unknown: unknown_slots::IdleSince,
     /// The logical slots that the running task copies.
     being_copied: Vec<String>,
-    /// Restarts of the server to copy each logical slot. (PG-273)
+    /// Restarts of the server to copy each logical slot.
     copies: BTreeMap<String, RepeatBackoff>,
-    /// The number of declared logical slots that the leader has not published, and since when it is that number. (PG-996)
+    /// The number of declared logical slots that the leader has not published, and since when it is that number.
     #[serde(default)]
     unpublished: (usize, Millis),
 }
@@ -46,7 +46,7 @@ impl SlotState {
     }
 
     /// Notes the end of a copy of logical slots. `restarted`: the server was restarted for them, whether or not they
-    /// are usable now. (PG-273)
+    /// are usable now.
     pub fn on_copy_ended(&mut self, restarted: bool, now: Millis) {
         for name in self.being_copied.drain(..).filter(|_| restarted) {
             self.copies.entry(name).or_default().record_attempt(now);
@@ -69,7 +69,7 @@ impl SlotState {
         self.origins.get_or_insert_with(|| noted().unwrap_or_default())
     }
 
-    /// The names of the slots that this agent does not know. (PG-456)
+    /// The names of the slots that this agent does not know.
     pub fn unknown_names(&self) -> Vec<String> {
         self.unknown.keys().cloned().collect()
     }
@@ -79,13 +79,13 @@ impl SlotState {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlannedSlots {
     pub slots: SlotPlan,
-    /// Logical slots that the leader has and this standby lacks. (PG-272)
+    /// Logical slots that the leader has and this standby lacks.
     pub to_copy: Vec<String>,
     /// Number of the other logical slots that this standby will have to copy, once the leader has them.
     unpublished: usize,
-    /// Failover slots from this standby's time as a primary. (PG-395)
+    /// Failover slots from this standby's time as a primary.
     pub unsynced: Vec<String>,
-    /// Logical slots of this standby whose rows the leader may not keep yet. (PG-274)
+    /// Logical slots of this standby whose rows the leader may not keep yet.
     pub unproven: Vec<String>,
     /// Declared slots that are impossible, or not possible now.
     pub remarks: Vec<Reason>,
@@ -118,7 +118,6 @@ pub fn is_plan_done(plan: &SlotPlan, pg: &Observation) -> bool {
 }
 
 /// True if this physical slot keeps the WAL from this position on, and, if it is idle, not more.
-/// (PG-264, PG-266)
 fn is_at_position(slot: &Slot, position: Option<Lsn>) -> bool {
     let keeps = slot.logical.is_none() && !slot.lost;
     let idle = position.is_some();
@@ -128,11 +127,11 @@ fn is_at_position(slot: &Slot, position: Option<Lsn>) -> bool {
 }
 
 /// Last time at which the slot of each member was wanted. The slot is kept for a limited time from
-/// then on. (DCS-061)
+/// then on.
 pub type SlotLastWanted = BTreeMap<String, Millis>;
 
 /// Notes which members' slots are kept. The leader keeps the slot of a missing member for
-/// `member_slots_ttl`, the other members as long as the leader lists it. (PG-261, PG-263)
+/// `member_slots_ttl`, the other members as long as the leader lists it.
 pub fn record_wanted_slots(
     settings: &HaSettings,
     view: &ClusterView,
@@ -151,10 +150,9 @@ pub fn record_wanted_slots(
             without_reader.insert(slot)
         };
     }
-    // A removed member does not come back for its WAL. (DCS-343, HA-710)
+    // A removed member does not come back for its WAL.
     without_reader.extend(view.removed_members().iter().map(MemberName::slot_name));
     // A member that never becomes the leader keeps slots only for members that stream from it.
-    // (PG-261)
     let published: BTreeSet<&String> =
         view.status.retain_slots.iter().filter(|_| !never_leads(settings, view)).collect();
     for name in &published {
@@ -178,12 +176,12 @@ pub fn record_wanted_slots(
 }
 
 /// True if this member needs none of a leader's slots. A member with the tag `nofailover` leads all the same if it got
-/// the tag as the leader, or was promoted by hand. (PG-261, PG-269)
+/// the tag as the leader, or was promoted by hand.
 fn never_leads(settings: &HaSettings, view: &ClusterView) -> bool {
     settings.nofailover && view.leader_name() != Some(&settings.me)
 }
 
-/// True if this member may stream from this server. (PG-261)
+/// True if this member may stream from this server.
 fn may_stream_from_here(settings: &HaSettings, view: &ClusterView, member: &Member) -> bool {
     let upstream = member.data.replicatefrom();
     let from_me = upstream.as_ref() == Some(&settings.me);
@@ -205,7 +203,6 @@ fn is_retained(settings: &HaSettings, at: Millis, now: Millis) -> bool {
 }
 
 /// Plans the slots of this server. `are_unknown_judged`: its unknown slots were already judged since its start.
-/// (PG-267)
 pub fn plan(
     settings: &HaSettings,
     view: &ClusterView,
@@ -227,14 +224,14 @@ pub fn plan(
     } else if view.leader_name() == Some(&settings.me)
         || matches!(pg.server, ServerStatus::Primary { .. })
     {
-        // Only the removal of its declaration drops the slot of a consumer. (PG-940)
+        // Only the removal of its declaration drops the slot of a consumer.
         declared.extend(slot_loss::declared(settings).map(|(name, _)| name.clone()));
     }
     exclude_protected_slots(settings, pg, &mut plan);
     plan.slots.releases =
         retained_rows::rows_to_release(settings, pg, &state.last_wanted, now, &plan.slots);
     let wanted = |name: &String| plan.slots.physical.contains_key(name) || declared.contains(name);
-    // Without its declaration, the agent's copy of a failover slot looks like the slot of a former primary. (PG-334)
+    // Without its declaration, the agent's copy of a failover slot looks like the slot of a former primary.
     let was_declared =
         |name: &String| state.managed.contains(name) && !settings.slots.contains_key(name);
     let is_unwanted = |slot: &&Slot| {
@@ -243,7 +240,7 @@ pub fn plan(
             && !is_ignored(settings, slot)
     };
     let unwanted = pg.slots.iter().filter(is_unwanted);
-    // A slot that this agent kept and that is not wanted any more is dropped at once. (PG-267)
+    // A slot that this agent kept and that is not wanted any more is dropped at once.
     let (known, unknown): (Vec<&Slot>, Vec<&Slot>) =
         unwanted.partition(|slot| state.managed.contains(&slot.name));
     let mut unwanted: Vec<String> = known.iter().map(|slot| slot.name.clone()).collect();
@@ -327,7 +324,7 @@ fn record_origins(settings: &HaSettings, pg: &Observation, is_source: bool, stat
     state.origins = Some(pg.slots.iter().map(origin).collect());
 }
 
-/// Notes where each slot was when this member became the leader. (PG-276)
+/// Notes where each slot was when this member became the leader.
 fn record_inherited_positions(
     settings: &HaSettings,
     view: &ClusterView,
@@ -345,7 +342,7 @@ fn record_inherited_positions(
     }
 }
 
-/// Plans the physical slots of the other members. (PG-261 … PG-264)
+/// Plans the physical slots of the other members.
 fn plan_member_slots(
     settings: &HaSettings,
     view: &ClusterView,
@@ -380,7 +377,7 @@ fn plan_member_slots(
         let published = view.status.slots.get(&name).filter(|_| !is_leader).copied();
         let position = published.max(published_by_member.get(&name).copied());
         let position = position.filter(|_| !read_here.contains(&name));
-        // The next primary archives what the leader has not archived. (HA-741)
+        // The next primary archives what the leader has not archived.
         let position = position
             .map(|lsn| if is_leader { lsn } else { limit_slot_position(&view.status, lsn) });
         plan.slots.physical.insert(name, position);
@@ -389,7 +386,7 @@ fn plan_member_slots(
 
 /// The position that a member itself publishes, if its slot does not advance on the leader: it
 /// streams from another member, or the leader is a Patroni before 4.0, which publishes permanent
-/// slots only. What is replayed is on the member's disk. (PG-262, PG-264, DCS-060)
+/// slots only. What is replayed is on the member's disk.
 fn published_position(view: &ClusterView, is_leader: bool, member: &Member) -> Option<Lsn> {
     let leader = view.leader_name();
     let cascades =
@@ -401,7 +398,7 @@ fn published_position(view: &ClusterView, is_leader: bool, member: &Member) -> O
 }
 
 /// Plans the permanent slots. Returns the names of those that belong here, even if they are not
-/// possible now. (PG-269 … PG-275)
+/// possible now.
 fn plan_permanent_slots(
     settings: &HaSettings,
     view: &ClusterView,
@@ -420,11 +417,11 @@ fn plan_permanent_slots(
         if !matches_cluster_type(slot, settings) {
             continue;
         }
-        // Earlier versions publish a slot without a position as 0. (PG-335)
+        // Earlier versions publish a slot without a position as 0.
         let published = view.status.slots.get(name).copied().filter(|lsn| *lsn > Lsn(0));
         let existing = pg.slots.iter().find(|slot| slot.name == *name && !slot.unsynced);
         let is_usable = existing.is_some_and(|it| it.logical.is_some() && slot.is(it) && !it.lost);
-        // A tag keeps a standby from getting a logical slot, and takes none away: it may be the last one. (PG-940)
+        // A tag keeps a standby from getting a logical slot, and takes none away: it may be the last one.
         if gets_no_slots && !is_usable {
             continue;
         }
@@ -492,12 +489,11 @@ fn plan_permanent_slots(
                 }
                 declared.insert(name.clone());
                 // Even a slot that is there stays out of the plan, because it may be gone when the plan is applied.
-                // (HA-731)
                 if is_primary && condition.is_some_and(|it| it != SlotCondition::Accepted) {
                     continue;
                 }
                 if failover_slots::is_synchronized(view, pg, name) {
-                    // PostgreSQL copies it only if no slot of that name is here. (PG-458)
+                    // PostgreSQL copies it only if no slot of that name is here.
                     let copied = |slot: &&Slot| slot.name == *name && !slot.unsynced;
                     plan.slots
                         .unwanted
@@ -505,14 +501,14 @@ fn plan_permanent_slots(
                     continue;
                 }
                 if existing.is_some_and(|existing| !slot.is(existing)) {
-                    // A later cycle that finds it gone creates it again. (PG-271)
+                    // A later cycle that finds it gone creates it again.
                     plan.slots.unwanted.push(name.clone());
                     continue;
                 }
                 let wanted = |position| WantedLogicalSlot {
                     database: database.clone(),
                     plugin: plugin.clone(),
-                    // Patroni neither publishes nor copies a failover slot. (PG-334)
+                    // Patroni neither publishes nor copies a failover slot.
                     failover: *failover && view.members.iter().all(|it| it.data.agent.is_some()),
                     position,
                 };
@@ -522,7 +518,6 @@ fn plan_permanent_slots(
                     }
                     (None, _) => {}
                     // Without a published position it is unknown where the slot should start.
-                    // (PG-272)
                     (Some(_), None) => plan.unpublished += usize::from(existing.is_none()),
                     (Some(standby), Some(lsn)) => {
                         if let Some(existing) = existing.filter(|slot| !slot.lost) {
@@ -552,7 +547,7 @@ fn plan_permanent_slots(
 
 /// Returns the end of the WAL that this standby shares with the writer of `/status`; `None`: unknown.
 /// Positions in `/status` have no timeline. A position in the lost WAL of a former leader would move
-/// a logical slot past rows that its consumer never received. (PG-273; the simulator, seed 8379)
+/// a logical slot past rows that its consumer never received.
 fn shared_wal_end(view: &ClusterView, is_leader: bool, standby: &StandbyStatus) -> Option<Lsn> {
     let leader = view.leader_name().filter(|_| !is_leader)?;
     let timeline = view.member(leader).and_then(|member| member.data.timeline);
@@ -564,7 +559,7 @@ fn shared_wal_end(view: &ClusterView, is_leader: bool, standby: &StandbyStatus) 
 }
 
 /// Delays a copy while the leader still creates other slots, so that one restart serves for all. A slot that cannot be
-/// created delays it only once. (PG-996)
+/// created delays it only once.
 fn delay_partial_copy(
     settings: &HaSettings,
     state: &mut SlotState,
@@ -586,7 +581,7 @@ fn delay_partial_copy(
 }
 
 /// Delays repeated copies of a logical slot. Each copy is a restart, and a slot that became
-/// unusable again waits longer each time, whatever the reason. (PG-273)
+/// unusable again waits longer each time, whatever the reason.
 fn delay_repeated_copies(state: &SlotState, now: Millis, plan: &mut PlannedSlots) {
     let remarks = &mut plan.remarks;
     plan.to_copy.retain(|name| {
@@ -606,7 +601,6 @@ fn delay_repeated_copies(state: &SlotState, now: Millis, plan: &mut PlannedSlots
 
 /// Removes slots from the plan that must be left alone. A slot that `ignore_slots` names is neither
 /// dropped nor created again. In a pause that is also true for a slot whose reader may come back.
-/// (PG-268, HA-137)
 fn exclude_protected_slots(settings: &HaSettings, pg: &Observation, plan: &mut PlannedSlots) {
     for slot in &pg.slots {
         let ignored = is_ignored(settings, slot);
@@ -629,14 +623,13 @@ pub(super) fn is_ignored(settings: &HaSettings, slot: &Slot) -> bool {
 }
 
 /// True if a physical slot of this name is declared for this kind of cluster. Then it is not a
-/// member's slot, whichever server reads it, and it is dropped with its declaration. (PG-263)
+/// member's slot, whichever server reads it, and it is dropped with its declaration.
 fn declares_physical(settings: &HaSettings, name: &str) -> bool {
     let declared = settings.slots.get(name).filter(|slot| matches_cluster_type(slot, settings));
     declared.is_some_and(|slot| slot.kind == PermanentSlotKind::Physical)
 }
 
 /// True if the slot belongs to this kind of cluster. A standby cluster has physical slots only.
-/// (PG-270, PG-275, PG-459)
 fn matches_cluster_type(slot: &PermanentSlot, settings: &HaSettings) -> bool {
     let standby = settings.standby_cluster.is_some();
     let logical = matches!(slot.kind, PermanentSlotKind::Logical { .. });
@@ -650,7 +643,7 @@ fn matches_cluster_type(slot: &PermanentSlot, settings: &HaSettings) -> bool {
 }
 
 /// True if this standby gets logical slots. Every server from here up to the leader must stream:
-/// without a stream the catalog rows that the slots need would not be protected. (PG-275)
+/// without a stream the catalog rows that the slots need would not be protected.
 fn gets_logical_slots(settings: &HaSettings, view: &ClusterView) -> bool {
     if settings.nostream {
         return false;
@@ -672,7 +665,7 @@ fn gets_logical_slots(settings: &HaSettings, view: &ClusterView) -> bool {
 }
 
 /// Builds the `/status` that the leader writes: its position, its slots, and the names of the
-/// members' slots that are kept. `None`: the position is unknown. (HA-066, PG-263, PG-276)
+/// members' slots that are kept. `None`: the position is unknown.
 pub fn status(
     settings: &HaSettings,
     view: &ClusterView,

@@ -1,4 +1,4 @@
-//! When a standby that does not answer the primary counts as silent, and when that ends. (HA-841, HA-843)
+//! When a standby that does not answer the primary counts as silent, and when that ends.
 //!
 //! The WAL sender of a dead machine shows `streaming` until `wal_sender_timeout`. Only its position tells it from a live one.
 
@@ -23,12 +23,12 @@ pub struct SenderFacts {
     /// The ends of the WAL of the standby and of the primary.
     pub written: Lsn,
     pub end: Lsn,
-    /// Rounds in a row without a sign of the standby's machine; 0: too few to mean anything. (HA-840)
+    /// Rounds in a row without a sign of the standby's machine; 0: too few to mean anything.
     pub missed_rounds: u64,
 }
 
 /// Returns the state after this observation; `None`: the standby lives, or holds no commit up. `timeout_ms`:
-/// the time of five rounds. (HA-860)
+/// the time of five rounds.
 pub fn next(before: Option<Stall>, facts: SenderFacts, timeout_ms: u64) -> Option<Stall> {
     let SenderFacts { at, written, end, missed_rounds } = facts;
     match before {
@@ -52,7 +52,7 @@ pub fn next(before: Option<Stall>, facts: SenderFacts, timeout_ms: u64) -> Optio
 mod tests {
     use super::*;
 
-    /// Proves HA-841 and HA-843 (the table). The primary is at 100, and the time is 1000.
+    /// The primary is at 100, and the time is 1000.
     #[test]
     fn silence_needs_missed_rounds_and_a_sender_that_does_not_move() {
         let suspected =

@@ -1,11 +1,11 @@
-//! The text of `synchronous_standby_names`. (PG-281, PG-286)
+//! The text of `synchronous_standby_names`.
 
 use hathi_dcs::MemberName;
 use hathi_model::observation::ALIAS_PREFIX;
 
 /// The name that strict mode writes while no standby can be named. No server bears it, so commits wait. `*` would
 /// let every receiver confirm them: a `pg_basebackup` or `pg_receivewal` that no member can be promoted from. The
-/// name is that of Patroni's next release, which reads it in a mixed cluster. (PG-390)
+/// name is that of Patroni's next release, which reads it in a mixed cluster.
 pub const PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder__";
 
 /// The member with this name or alias.
@@ -62,7 +62,7 @@ impl StandbyNames {
         }
     }
 
-    /// Parses a value with PostgreSQL's grammar. An invalid one names no standby. (PG-286)
+    /// Parses a value with PostgreSQL's grammar. An invalid one names no standby.
     pub fn parse(text: &str) -> Self {
         let Some(tokens) = tokenize(text) else { return Self::Empty };
         let mut at = tokens.as_slice();
@@ -169,7 +169,6 @@ mod tests {
         names.iter().map(|name| MemberName::from(*name)).collect()
     }
 
-    /// Proves PG-281.
     #[test]
     fn the_text_is_patronis() {
         assert_eq!(StandbyNames::all(list(&["b"])).to_text(), "b");
@@ -185,7 +184,6 @@ mod tests {
         assert_eq!(StandbyNames::Placeholder.to_text(), PLACEHOLDER);
     }
 
-    /// Proves PG-286.
     #[test]
     fn every_form_that_postgresql_takes_is_read() {
         let some = |any, num, names: &[&str]| StandbyNames::List { any, num, names: list(names) };
@@ -209,7 +207,6 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// Proves PG-281 (whatever is written is read back).
         #[test]
         fn what_is_written_is_read_back(num in 1_u32..4, any: bool, mut names in proptest::collection::vec("[a-z\\-\" *(,]{1,6}", 1..4)) {
             names.sort();

@@ -1,4 +1,4 @@
-//! What the settings and `/sync` say about synchronous replication. (section 12 of docs/spec/ha-loop.md)
+//! What the settings and `/sync` say about synchronous replication.
 
 use crate::rules::sites::{self, StandbyPlace};
 use hathi_dcs::{ClusterView, MemberName, Stored, SyncState};
@@ -39,7 +39,7 @@ pub fn needs_votes(settings: &HaSettings, record: &SyncState) -> bool {
 }
 
 /// True if a change of the leader to this member loses no confirmed commit, however far it lags: it has them all, or it
-/// streams and gets them before the leader has stopped. (HA-461)
+/// streams and gets them before the leader has stopped.
 pub fn is_lag_harmless(view: &ClusterView, record: &SyncState, name: &MemberName) -> bool {
     let state = view.member(name).and_then(|member| member.data.replication_state.as_deref());
     view.status.do_commits_wait()
@@ -53,7 +53,7 @@ pub fn is_same_name(one: &MemberName, other: &MemberName) -> bool {
 }
 
 /// True if `synchronous_cross_site` forbids commits at `primary` to wait for this member. The site of a member without a
-/// record is unknown. (HA-406)
+/// record is unknown.
 pub fn is_excluded_by_site(
     settings: &HaSettings,
     view: &ClusterView,

@@ -1,4 +1,4 @@
-//! The timeline towards which a standby recovers: the leader's, never just the highest of an archive. (HA-380, HA-381)
+//! The timeline towards which a standby recovers: the leader's, never just the highest of an archive.
 //!
 //! `recovery_target_timeline = latest` lets a standby follow each new leader without a restart, so it is the rule. But an
 //! archive also has the history files of standbys that were promoted by mistake, and of leaders that died at once. Then the
@@ -109,7 +109,6 @@ mod tests {
     use super::*;
     use hathi_dcs::Lsn;
 
-    /// Proves HA-380, HA-381.
     #[test]
     fn the_target_is_named_only_where_latest_is_wrong() {
         let end = Some(WalEnd { timeline: Timeline(4), lsn: Lsn(500), max_sent_lsn: Lsn(500) });

@@ -1,4 +1,4 @@
-//! The content of `/history`: how each timeline ended. The leader writes it. (HA-120)
+//! The content of `/history`: how each timeline ended. The leader writes it.
 
 use hathi_dcs::{ClusterView, History, HistoryEntry, MemberName, Timeline};
 use hathi_model::upstream::TimelineEnd;
@@ -6,14 +6,14 @@ use hathi_model::upstream::TimelineEnd;
 /// What PostgreSQL writes for every ordinary promotion.
 pub const NO_TARGET: &str = "no recovery target specified";
 
-/// The cause of a promotion that may lose confirmed commits. Other members read it in `/history`. (HA-455)
+/// The cause of a promotion that may lose confirmed commits. Other members read it in `/history`.
 pub const BY_OPERATOR: &str = "failover by an operator";
 
-/// The cause of a planned promotion. Other members read it in `/history`. (HA-590)
+/// The cause of a planned promotion. Other members read it in `/history`.
 pub const SWITCHOVER: &str = "switchover";
 
 /// Returns why there was no leader, from the view in which this member acquired the lock. `is_due`: the time
-/// of a scheduled request has come. `silent`: the primary that does not answer this member. (HA-390, HA-845)
+/// of a scheduled request has come. `silent`: the primary that does not answer this member.
 pub fn election_cause(
     view: &ClusterView,
     is_due: bool,
@@ -28,7 +28,7 @@ pub fn election_cause(
         request.value.scheduled_at.is_none() || is_due || announced.clone().next().is_some()
     }) {
         Some(request) if request.value.leader.is_none() => BY_OPERATOR,
-        // Otherwise the leader has died before it could hand over. (REST-640)
+        // Otherwise the leader has died before it could hand over.
         Some(request) if request.value.leader.iter().any(is_alive) => SWITCHOVER,
         None if announced.any(|it| it.reason == "shutdown") => "the leader's agent was stopped",
         Some(_) | None => "failover after the loss of the leader",
@@ -56,7 +56,7 @@ pub struct HistorySource<'a> {
     pub ends: &'a [TimelineEnd],
     /// Why there was an election, if that is known.
     pub cause: Option<&'a str>,
-    /// Leaders have begun the earlier timelines too, although one may have died before it wrote its row. (HA-513)
+    /// Leaders have begun the earlier timelines too, although one may have died before it wrote its row.
     pub is_trusted: bool,
 }
 
@@ -87,7 +87,7 @@ pub fn merge(stored: &History, source: HistorySource<'_>, max: u32) -> History {
         HistoryEntry { timeline: end.timeline, switch_lsn: end.switch_lsn, reason, at, new_leader }
     };
     let mut entries: Vec<HistoryEntry> = source.ends.iter().enumerate().map(row).collect();
-    // Readers, Patroni among them, take the number after the last row for the cluster's timeline. (HA-511)
+    // Readers, Patroni among them, take the number after the last row for the cluster's timeline.
     let before = Timeline(source.timeline.0.saturating_sub(1));
     if let Some(last) = entries.last().filter(|last| last.timeline < before) {
         let reason = format!("the numbers up to {before} were passed over");
@@ -136,7 +136,6 @@ mod tests {
         HistorySource { name: &NAME, timeline, ends, cause, is_trusted: false }
     }
 
-    /// Proves HA-511.
     #[test]
     fn the_last_row_gives_the_timeline_after_skipped_numbers() {
         let skipped = merge(&History::default(), source(4, &[end(1, 100)]), 0);
@@ -148,7 +147,6 @@ mod tests {
         assert_eq!(next.entries.len(), 2);
     }
 
-    /// Proves HA-513 (the rows).
     #[test]
     fn only_a_trusted_leader_dates_the_rows_that_are_missing() {
         let ends = [end(1, 100), end(2, 200)];
@@ -162,7 +160,6 @@ mod tests {
         assert!(!is_dated(r#"[[1,100,"r"]]"#, true), "an earlier leader could not tell");
     }
 
-    /// Proves HA-120, HA-390.
     #[test]
     fn the_newest_row_is_stamped_and_older_ones_keep_theirs() {
         let stored = History::parse(r#"[[1,100,"r","2025-01-01T00:00:00+00:00","a"]]"#);

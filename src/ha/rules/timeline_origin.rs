@@ -1,4 +1,4 @@
-//! Detects two different timelines that have the same number. (PG-147)
+//! Detects two different timelines that have the same number.
 //!
 //! Two members may have been promoted to timelines of the same number without knowing of each
 //! other. If both began at the same position, even the history files are equal. What was written
@@ -160,8 +160,7 @@ fn origin_in_history(history: &History, timeline: Timeline) -> Option<MemberName
 }
 
 /// The timeline of this standby, if another member began one of the same number and the cluster
-/// continued on that. It happens while there is no leader yet to copy the data from. (PG-147; the
-/// simulator, seed 9602)
+/// continued on that. It happens while there is no leader yet to copy the data from.
 pub fn abandoned_timeline(
     origin: &OriginState,
     view: &ClusterView,
@@ -175,7 +174,7 @@ pub fn abandoned_timeline(
 }
 
 /// True if this server began `timeline` by a promotion of its own, while `/history` names another member for that
-/// number. (HA-512)
+/// number.
 pub fn is_own_twin(
     origin: &OriginState,
     view: &ClusterView,
@@ -228,8 +227,7 @@ pub fn find_two_origins(
 
 /// Returns a corrected `/history` if it names another member for a promotion to this primary's
 /// timeline. This primary was promoted to it as well, by its agent or by hand in a pause, and the
-/// other members compare their origin with that row. `None`: nothing to correct. (HA-120; the
-/// simulator, seed 2249)
+/// other members compare their origin with that row. `None`: nothing to correct.
 pub fn corrected_history(
     origin: &OriginState,
     view: &ClusterView,

@@ -1,4 +1,4 @@
-//! Slots that no member needs and that have no entry in `slots`. (PG-267, PG-456)
+//! Slots that no member needs and that have no entry in `slots`.
 //!
 //! A consumer may rely on such a slot, and would miss changes without a word if it had to create the slot again. So the agent
 //! drops only what it knows to be its own or left over, unless the operator has set `unknown_slots_ttl`.

@@ -1,4 +1,4 @@
-//! A primary that runs without its agent. (HA-610)
+//! A primary that runs without its agent.
 //!
 //! In a pause PostgreSQL outlives its agent, and no guard stops it. The leader lock expires, so the cluster looks like one
 //! without a primary. Whatever leads to a promotion then, such as the end of the pause, makes a second primary.
@@ -93,7 +93,6 @@ mod tests {
     use super::*;
     use hathi_dcs::{Version, ViewBuilder};
 
-    /// Proves HA-610 (the records).
     #[test]
     fn a_stream_shows_a_primary_that_has_no_agent() {
         let primary = ("members/a", r#"{"state":"running","role":"primary"}"#);

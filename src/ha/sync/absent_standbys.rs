@@ -1,5 +1,5 @@
 //! Standbys for which commits would wait in vain: those whose machine is silent, and those that have a backlog to replay
-//! before they can connect. (HA-841 … HA-849)
+//! before they can connect.
 //!
 //! Only the choice of standbys and its time depend on this, so a mistake here costs no confirmed commit.
 
@@ -21,7 +21,7 @@ const SILENT_POLL_MS: u64 = 500;
 /// Time limit in milliseconds for the answers of the standbys with a backlog.
 const SAMPLE_LIMIT_MS: u64 = 1_000;
 
-/// Looks at the WAL senders of the standbys that do not answer, and returns the silent ones. (HA-841, HA-843)
+/// Looks at the WAL senders of the standbys that do not answer, and returns the silent ones.
 pub fn find_silent(cycle: &mut Cycle<'_>) -> Vec<MemberName> {
     let ServerStatus::Primary { lsn: end, .. } = cycle.pg.server else { return Vec::new() };
     let round_trip_ms = longest_round_trip_ms(&cycle.view, None);
@@ -51,7 +51,7 @@ pub fn find_silent(cycle: &mut Cycle<'_>) -> Vec<MemberName> {
     silent
 }
 
-/// Names the standbys whose backlog keeps a primary without a synchronous standby. (HA-847)
+/// Names the standbys whose backlog keeps a primary without a synchronous standby.
 pub fn report_backlogs(cycle: &mut Cycle<'_>) {
     let view = cycle.view.clone();
     for member in &view.members {
@@ -67,7 +67,7 @@ pub fn report_backlogs(cycle: &mut Cycle<'_>) {
 }
 
 /// True if none of these members will connect in a moment, by the rates of their replay. No member is asked unless each
-/// record shows a backlog or a paused replay, so an ordinary promotion pays nothing for this. (HA-846, HA-849)
+/// record shows a backlog or a paused replay, so an ordinary promotion pays nothing for this.
 pub async fn are_all_late(cycle: &mut Cycle<'_>, expected: &[MemberName]) -> bool {
     let (mut addresses, mut paused) = (Vec::new(), Vec::new());
     for name in expected {

@@ -1,4 +1,4 @@
-//! The choice of synchronous standbys. (HA-097, PG-283 … PG-285)
+//! The choice of synchronous standbys.
 
 use crate::rules::sites::{self, StandbyPlace};
 use crate::rules::sync::is_same_name;
@@ -16,13 +16,13 @@ struct Candidate<'a> {
     rank: (i64, &'a str, Lsn),
 }
 
-/// The number of confirmations that a commit should wait for. (section 12)
+/// The number of confirmations that a commit should wait for.
 pub fn wanted_count(settings: &HaSettings) -> u32 {
     settings.synchronous.node_count.max(1)
 }
 
 /// Chooses the synchronous standbys, the preferred ones first. The `silent` ones are left out, but the voters among them stay
-/// where a wait is better than too few standbys. (HA-842)
+/// where a wait is better than too few standbys.
 pub fn choose(
     settings: &HaSettings,
     view: &ClusterView,
@@ -80,7 +80,7 @@ fn choose_without(
         candidates.push(Candidate { member, lsn, rank: (priority, &sender.sync_state, lsn) });
     }
     candidates.sort_by(|one, other| other.rank.cmp(&one.rank));
-    // HA-972
+    // A synchronous standby is the likely successor, so one that is not fit to take over comes after the others.
     candidates.sort_by_key(|candidate| {
         let fitness = candidate.member.data.fitness();
         (fitness.to_lead().is_err(), fitness.to_take_over().is_err())
@@ -111,7 +111,7 @@ fn choose_without(
 }
 
 /// False if a voter that is no candidate may come to lack a confirmed commit: it replaces its data, or another standby
-/// may confirm commits in its name. (HA-401)
+/// may confirm commits in its name.
 pub fn may_stay_voter(view: &ClusterView, pg: &Observation, voter: &MemberName) -> bool {
     let is_copying = |member: &Member| {
         is_same_name(&member.name, voter) && member.data.state == Some(State::CreatingReplica)
@@ -124,7 +124,7 @@ pub fn may_stay_voter(view: &ClusterView, pg: &Observation, voter: &MemberName) 
 }
 
 /// Returns the members that must not stay in `/sync` while others catch up: they replace their data, another standby confirms
-/// commits in their name, or they may run Patroni, which ignores a quorum in priority mode. (HA-463)
+/// commits in their name, or they may run Patroni, which ignores a quorum in priority mode.
 pub fn unfit_members(
     settings: &HaSettings,
     view: &ClusterView,
@@ -145,7 +145,7 @@ pub fn unfit_members(
 }
 
 /// True if this WAL sender probably dates from before the member's machine died. It ends only with `wal_sender_timeout`, and
-/// keeps the member from its slot until then, so commits must not begin to wait for it. (HA-467)
+/// keeps the member from its slot until then, so commits must not begin to wait for it.
 fn is_left_over(view: &ClusterView, member: &Member, sender: &WalSender) -> bool {
     // Older versions of Patroni publish neither of the two.
     member.data.replay_lsn.is_some()
@@ -165,7 +165,7 @@ fn cascades(member: &Member, senders: &[WalSender]) -> bool {
     })
 }
 
-/// Removes standbys that are further behind than `maximum_lag_on_syncnode` allows. (CFG-264)
+/// Removes standbys that are further behind than `maximum_lag_on_syncnode` allows.
 fn drop_laggards(settings: &HaSettings, pg: &Observation, candidates: &mut Vec<Candidate<'_>>) {
     let Ok(max_lag) = u64::try_from(settings.synchronous.maximum_lag) else { return };
     if max_lag == 0 {
@@ -185,7 +185,7 @@ fn drop_laggards(settings: &HaSettings, pg: &Observation, candidates: &mut Vec<C
     candidates.retain(|candidate| best.0.saturating_sub(candidate.lsn.0) <= max_lag);
 }
 
-/// The standbys that have all WAL from before the current names were in force. (PG-285)
+/// The standbys that have all WAL from before the current names were in force.
 pub fn confirmed_standbys(pg: &Observation, mark: Lsn) -> Vec<MemberName> {
     let counts = |sender: &&WalSender| {
         sender.streaming

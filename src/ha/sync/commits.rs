@@ -1,5 +1,5 @@
 //! The one source of "do commits wait?": the leader judges the values in force on its server, and writes the result into
-//! `/status` together with its position. (HA-570, HA-571)
+//! `/status` together with its position.
 //!
 //! A wrong `All` lifts `maximum_lag_on_failover` and promises a failover without loss. Any other mistake only applies that
 //! limit where it is not needed. A setting that changes just before a death is not published, but neither is the WAL that

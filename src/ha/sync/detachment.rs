@@ -1,4 +1,4 @@
-//! Detaches the standbys from a former primary, so that it can confirm no commit. (HA-410 … HA-414)
+//! Detaches the standbys from a former primary, so that it can confirm no commit.
 //!
 //! ```text
 //!  the lock is free ─► detach ─► the usual election ─► check ─► acquire ─► check again ─► write /sync ─► promote
@@ -21,7 +21,7 @@ use hathi_model::settings::FastFailoverMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Time limits in milliseconds: for the answer that makes it needless to detach, for the answers of the voters, and for
-/// the end of the WAL receiver. The last one includes the end of the sessions that hold the replay. (PG-546)
+/// the end of the WAL receiver. The last one includes the end of the sessions that hold the replay.
 const PRIMARY_LIMIT_MS: u64 = 300;
 const VOTERS_LIMIT_MS: u64 = 1_000;
 const DETACH_LIMIT_MS: u64 = 3_000;
@@ -29,12 +29,12 @@ const DETACH_LIMIT_MS: u64 = 3_000;
 /// Returns `/sync` and its leader, if that is another member which may still confirm commits under it. The record counts
 /// even if `/config` has the mode off, because that member may not have seen the change.
 fn former_primary(cycle: &Cycle<'_>) -> Option<(MemberName, Stored<SyncState>)> {
-    // Under a record without voters, only its leader's own answer shows that it confirms no commit. (HA-460)
+    // Under a record without voters, only its leader's own answer shows that it confirms no commit.
     let binds = active_record(&cycle.settings, &cycle.view).is_some();
     let record = cycle.view.sync.as_ref().filter(|it| binds || !it.value.voters.is_empty())?;
     let primary =
         record.value.leader.as_ref().filter(|leader| !is_same_name(leader, cycle.my_name()))?;
-    // An outdated record names another primary and other voters. Its election waits for the end of every lease. (HA-454)
+    // An outdated record names another primary and other voters. Its election waits for the end of every lease.
     let applies = !cycle.settings.pause
         && !cycle.is_standby_cluster()
         && !cycle.loop_state.records.is_outdated();
@@ -50,14 +50,13 @@ fn ask(
     let silent = cycle.loop_state.detach.silent_primary.as_ref();
     let members = peers::known_members(cycle).into_iter();
     let members = members.filter(|(name, _)| is_selected(name) && Some(name) != silent);
-    // A new connection needs up to four round trips. (HA-860)
+    // A new connection needs up to four round trips.
     let distance_ms = longest_round_trip_ms(&cycle.view, None).saturating_mul(4);
     let limit_ms = limit_ms + distance_ms.min(PROBE_LIMIT_MS);
     cycle.ports.peers.heartbeats(members.collect(), None, cycle.deadline(limit_ms))
 }
 
 /// Detaches this standby before an election. `Some`: it has just done so, and ends the cycle to let the others know.
-/// (HA-410)
 pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let (primary, _) = former_primary(cycle).filter(|(_, it)| !it.value.voters.is_empty())?;
     if !matches!(cycle.pg.server, ServerStatus::Standby(_))
@@ -94,7 +93,7 @@ pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
 }
 
 /// Checks that a blocking set has detached, before this member asks for the leader lock. `is_waived`: this election needs
-/// no detachment. (HA-411)
+/// no detachment.
 ///
 /// # Errors
 /// Why this member has to wait.
@@ -106,7 +105,7 @@ pub async fn check_before_race(cycle: &mut Cycle<'_>, is_waived: bool) -> Result
 }
 
 /// Checks the detachments again with the leader lock. Between the first check and the acquisition the former primary may have
-/// had the lock back, and its standbys with it. (HA-412)
+/// had the lock back, and its standbys with it.
 ///
 /// # Errors
 /// Why the election has to be repeated.
@@ -134,7 +133,7 @@ async fn check(cycle: &mut Cycle<'_>) -> Result<(), String> {
     if is_blocked(&detached) {
         return Ok(());
     }
-    // The others detach within moments. A silent voter would delay the next attempt, so it is asked only later. (HA-862)
+    // The others detach within moments. A silent voter would delay the next attempt, so it is asked only later.
     let (state, now) = (&cycle.loop_state.detach, cycle.now());
     let is_early = state.detached_at.is_some_and(|at| now.since(at) < DETACH_LIMIT_MS);
     let is_asked = |name: &MemberName| {
@@ -162,7 +161,7 @@ async fn check(cycle: &mut Cycle<'_>) -> Result<(), String> {
 }
 
 /// Returns the time until which the owner of the lock must not be promoted, because the former primary of a Citus group may
-/// still run. Detachment does not fence that primary: it changes the other groups without a commit of its own. (HA-551)
+/// still run. Detachment does not fence that primary: it changes the other groups without a commit of its own.
 ///
 /// The primary has been counting rounds since before its lock was revoked, and no rewrite of the lock can succeed now. The
 /// rounds between its last ping and the revocation are the margin for its stop.
@@ -183,13 +182,13 @@ pub fn awaited_stop(cycle: &mut Cycle<'_>) -> Option<Millis> {
     Some(since.plus(STEP_DOWN_ROUNDS * round_ms)).filter(|until| now < *until)
 }
 
-/// True if the detached standby may have a commit that WAL with this end lacks. Known timelines are compared first. (HA-322)
+/// True if the detached standby may have a commit that WAL with this end lacks. Known timelines are compared first.
 fn is_ahead(detachment: &Detachment, mine: WalEnd) -> bool {
     (detachment.timeline.unwrap_or(mine.timeline), detachment.lsn) > (mine.timeline, mine.lsn)
 }
 
 /// Takes the promise back at the end of a cycle, if the former primary has the lock again or has been replaced. The next
-/// cycle reads the DCS after that, and so sees every candidate that has relied on the promise with the lock. (HA-413)
+/// cycle reads the DCS after that, and so sees every candidate that has relied on the promise with the lock.
 pub fn withdraw_if_over(cycle: &mut Cycle<'_>) {
     let Some(Detachment { from, .. }) = &cycle.loop_state.detach.detachment else { return };
     let is_named =
@@ -203,14 +202,14 @@ pub fn withdraw_if_over(cycle: &mut Cycle<'_>) {
 }
 
 /// True if the view shows another leader than this primary. A read in the middle of a leader's cycle may have brought that
-/// view, and the rest of the cycle must not take its `/history` and `/status` for those of this primary. (HA-414)
+/// view, and the rest of the cycle must not take its `/history` and `/status` for those of this primary.
 pub fn is_deposed(cycle: &Cycle<'_>) -> bool {
     let has_other_leader = cycle.view.leader_name().is_some_and(|name| name != cycle.my_name());
     cycle.pg.is_primary && has_other_leader || successor(cycle).is_some()
 }
 
 /// Returns the member that has written `/sync` after the lock of this primary was revoked. That member may have confirmed
-/// commits, and may have lost the lock since, which a renewal then takes back. (HA-414)
+/// commits, and may have lost the lock since, which a renewal then takes back.
 pub fn successor(cycle: &Cycle<'_>) -> Option<MemberName> {
     let (settings, ServerStatus::Primary { timeline, .. }) = (&cycle.settings, &cycle.pg.server)
     else {

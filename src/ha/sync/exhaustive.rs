@@ -186,8 +186,8 @@ fn everything(
     counts
 }
 
-/// Proves HA-200 … HA-211, HA-309, HA-463, INV-10, INV-11, INV-49: with three or four standbys no state has a
-/// change after which an election could miss a commit, and every state reaches its target.
+/// Proves INV-10, INV-11 and INV-49: with three or four standbys no state has a change after which an election could
+/// miss a commit, and every state reaches its target.
 #[test]
 fn quorum_mode_is_total_and_safe() {
     for standbys in [3, 4] {
@@ -198,7 +198,7 @@ fn quorum_mode_is_total_and_safe() {
     }
 }
 
-/// Proves HA-098, HA-463, INV-9 (voters are always among the names), INV-11, INV-49.
+/// Proves INV-9 (voters are always among the names), INV-11 and INV-49.
 #[test]
 fn priority_mode_is_total_and_safe() {
     for standbys in [3, 4] {
@@ -208,8 +208,8 @@ fn priority_mode_is_total_and_safe() {
     }
 }
 
-/// Proves HA-400 for every state: with the last voters as its target, whichever of them are unfit, each change is safe
-/// and the changes end. Voters that are fit and have what `/sync` says stay.
+/// With the last voters as the target, whichever of them are unfit, each change is safe and the changes end. Voters
+/// that are fit and have what `/sync` says stay.
 #[test]
 fn keeping_the_last_voters_is_total_and_safe() {
     let cluster = ModelCluster { standbys: 3 };
@@ -252,7 +252,7 @@ fn keeping_the_last_voters_is_total_and_safe() {
     }
 }
 
-/// Proves HA-212: no changes need to be merged. In no state of three standbys is a change followed
+/// No changes need to be merged. In no state of three standbys is a change followed
 /// by another one of the same kind, so none is written that the next one would undo.
 #[test]
 fn no_change_is_made_twice_in_a_row() {
@@ -279,7 +279,7 @@ fn no_change_is_made_twice_in_a_row() {
     assert!(pairs > 3_264, "{pairs}");
 }
 
-/// Proves HA-200: the first changes of a successor, from the `/sync` of its predecessor and with
+/// The first changes of a successor, from the `/sync` of its predecessor and with
 /// any names of its own. `/sync` describes the commits of the predecessor.
 #[test]
 fn a_successor_takes_the_record_over() {
@@ -336,7 +336,7 @@ fn a_successor_takes_the_record_over() {
     }
 }
 
-/// Proves HA-201: a `/sync` that claims more than is true is corrected by what was observed.
+/// A `/sync` that claims more than is true is corrected by what was observed.
 #[test]
 fn an_unconfirmed_record_is_corrected() {
     let cluster = ModelCluster { standbys: 3 };
@@ -393,8 +393,7 @@ fn changes(state: QuorumState, facts: QuorumFacts) -> Vec<QuorumStep> {
     }
 }
 
-/// Proves HA-203, HA-204, HA-205, HA-206, HA-207, HA-208, HA-209, HA-210: which of the two settings
-/// changes first.
+/// Shows which of the two settings changes first.
 #[test]
 fn the_order_of_the_changes() {
     let (b, c, d) = (MemberSet(1), MemberSet(2), MemberSet(4));
@@ -422,45 +421,45 @@ fn the_order_of_the_changes() {
     let wait = QuorumStep::Wait;
     let table: Vec<(&str, Vec<QuorumStep>, Vec<QuorumStep>)> = vec![
         (
-            "HA-203: fewer names than voters",
+            "fewer names than voters",
             from(bcd, 2, b, 1, bc, 1),
             vec![names(bc, 1), wait, record(bc, 1)],
         ),
         (
-            "HA-204: more names than voters",
+            "more names than voters",
             from(b, 0, bcd, 3, bc, 1),
             vec![record(bc, 1), names(bc, 1)],
         ),
-        ("HA-205: slack in the names", from(bc, 1, bc, 2, bc, 1), vec![names(bc, 1)]),
-        ("HA-205: slack in the record", from(bc, 1, bc, 2, bc, 2), vec![record(bc, 0)]),
-        ("HA-206: all go", from(b, 0, b, 1, none, 1), vec![record(none, 0), names(none, 0)]),
+        ("slack in the names", from(bc, 1, bc, 2, bc, 1), vec![names(bc, 1)]),
+        ("slack in the record", from(bc, 1, bc, 2, bc, 2), vec![record(bc, 0)]),
+        ("all go", from(b, 0, b, 1, none, 1), vec![record(none, 0), names(none, 0)]),
         (
-            "HA-207: some go, the quorum allows it",
+            "some go, the quorum allows it",
             from(bc, 1, bc, 1, b, 1),
             vec![names(b, 1), wait, record(b, 0)],
         ),
         (
-            "HA-207: some go, the record first",
+            "some go, the record first",
             from(bc, 0, bc, 2, b, 2),
             vec![record(b, 0), names(b, 1)],
         ),
         (
-            "HA-208: some come, more confirm",
+            "some come, more confirm",
             from(none, 0, none, 0, bc, 2),
             vec![names(bc, 2), wait, record(bc, 0)],
         ),
         (
-            "HA-209: some come, as many confirm",
+            "some come, as many confirm",
             from(b, 0, b, 1, bc, 1),
             vec![record(bc, 1), names(bc, 1)],
         ),
         (
-            "HA-210: more are to confirm",
+            "more are to confirm",
             from(bc, 1, bc, 1, bc, 2),
             vec![names(bc, 2), wait, record(bc, 0)],
         ),
         (
-            "HA-210: fewer are to confirm",
+            "fewer are to confirm",
             from(bc, 0, bc, 2, bc, 1),
             vec![record(bc, 1), names(bc, 1)],
         ),
@@ -470,7 +469,7 @@ fn the_order_of_the_changes() {
     }
 }
 
-/// Proves HA-463 (the exception): `/sync` does not go on naming an unfit voter while its successor catches up.
+/// `/sync` does not go on naming an unfit voter while its successor catches up.
 #[test]
 fn an_unfit_voter_goes_at_once() {
     let (b, c, me, none) = (MemberSet(1), MemberSet(2), MemberSet(8), MemberSet::EMPTY);

@@ -1,5 +1,5 @@
 //! Synchronous replication: the standbys that a commit waits for, and the members that may be
-//! promoted afterwards. (section 12 of docs/spec/ha-loop.md)
+//! promoted afterwards.
 //!
 //! Two settings must agree at every moment. `/sync` in the DCS names the members that may be
 //! promoted, and `synchronous_standby_names` in PostgreSQL names the standbys that a commit waits

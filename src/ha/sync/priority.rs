@@ -1,6 +1,6 @@
 //! Priority mode: every voter has every confirmed commit. So `/sync` shrinks before
 //! `synchronous_standby_names` does, and grows after it. It becomes empty only if no standby
-//! can be chosen. (HA-098, HA-463)
+//! can be chosen.
 
 use crate::sync::member_set::MemberSet;
 use crate::sync::quorum::{self, QuorumFacts, QuorumState, QuorumStep, is_safe, may_keep_voters};
@@ -51,7 +51,7 @@ pub fn next(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
     QuorumStep::Record { voters: staying, quorum: 0 } // step 5
 }
 
-/// Lets commits wait for the old voters and the new ones, until a new one has every commit. (HA-463)
+/// Lets commits wait for the old voters and the new ones, until a new one has every commit.
 fn replace_all_voters(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
     let ready = facts.active.intersection(facts.confirmed);
     let both = state.voters.union(facts.active);

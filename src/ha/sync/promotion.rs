@@ -1,4 +1,4 @@
-//! Preparation of synchronous replication just before a promotion, with the leader lock. (HA-099)
+//! Preparation of synchronous replication just before a promotion, with the leader lock.
 
 use crate::context::Cycle;
 use crate::rules::sync::{active_record, is_excluded_by_site, is_requested, is_same_name};
@@ -48,19 +48,20 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> bool {
     if let Some(former) = record.as_ref().and_then(|record| record.value.leader.as_ref())
         && !is_same_name(former, &me)
     {
-        // After a failover the former leader is dead, or has to be rewound first. (HA-845)
+        // After a failover the former leader is dead, or has to be rewound first.
         let is_lost = !cycle.loop_state.election.was_switchover;
         cycle.loop_state.sync.not_awaited = Vec::from_iter(is_lost.then(|| former.clone()));
     }
     let prepared = match (cycle.settings.synchronous.mode, record) {
-        // HA-406: no commit here may be confirmed by the voters of the former leader's choice.
+        // Under `synchronous_cross_site`, the voters of the former leader's choice may confirm no commit here.
         (SynchronousMode::Quorum | SynchronousMode::Priority, Some(record))
             if names_excluded_site(cycle, &record.value) =>
         {
             take_over_alone(cycle).await
         }
         (SynchronousMode::Quorum, Some(_)) => take_over_voters(cycle).await,
-        // HA-402. Under a `/sync` from quorum mode, not every voter has all commits.
+        // The voters stay, so that one of them can follow this primary. That is not possible under a `/sync`
+        // from quorum mode, where not every voter has all commits.
         (SynchronousMode::Priority, Some(record))
             if record.value.quorum == 0
                 && (cycle.settings.synchronous.strict
@@ -82,7 +83,7 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> bool {
 }
 
 /// True after a switchover, and if the leader of the record is promoted again. The members of the record then connect in a
-/// moment, and without them the loss of this primary would leave no member that can be elected. (HA-464)
+/// moment, and without them the loss of this primary would leave no member that can be elected.
 fn has_lost_no_member(cycle: &Cycle<'_>, record: &SyncState) -> bool {
     cycle.loop_state.election.was_switchover
         || record.leader.as_ref().is_some_and(|leader| is_same_name(leader, cycle.my_name()))
@@ -97,7 +98,7 @@ fn names_excluded_site(cycle: &Cycle<'_>, record: &SyncState) -> bool {
 }
 
 /// Returns whether the promotion may go on, if the first commits may not wait for the names. Strict mode allows no such
-/// commit. Otherwise the member begins like a primary without standbys. (HA-431)
+/// commit. Otherwise the member begins like a primary without standbys.
 async fn allow_for_missing_proof(cycle: &mut Cycle<'_>) -> bool {
     if !proof::is_missing(&cycle.pg) {
         return true;
@@ -123,7 +124,7 @@ async fn write_sole_record(cycle: &mut Cycle<'_>) -> bool {
 }
 
 /// Quorum mode and strict mode: lets commits wait for so many standbys that every election includes one of them.
-/// Then writes `/sync` with this member as the leader. (HA-099, HA-200)
+/// Then writes `/sync` with this member as the leader.
 async fn take_over_voters(cycle: &mut Cycle<'_>) -> bool {
     let Ok(snapshot) =
         SyncSnapshot::of(&cycle.settings, &cycle.view, &cycle.pg, Lsn(u64::MAX), &[])

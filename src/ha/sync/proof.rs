@@ -1,5 +1,5 @@
 //! Names protect a commit only once PostgreSQL has been seen to wait for them. Until then `/sync` has no voters, so no
-//! standby is elected, no detachment counts, and the cluster is not armed. (HA-430, HA-431)
+//! standby is elected, no detachment counts, and the cluster is not armed.
 
 use crate::context::Cycle;
 use crate::sync::snapshot::SyncChange;

@@ -1,5 +1,5 @@
 //! Quorum commit: the next single change of `/sync` or of `synchronous_standby_names`, for every
-//! state. (HA-200 … HA-214, HA-309)
+//! state. Each state has a next step, because one that failed would leave commits waiting for dead standbys.
 //!
 //! Two invariants hold at every moment, whichever change was the last one:
 //!
@@ -13,7 +13,7 @@
 //! Without voters only the leader itself can be elected, and it has everything.
 //!
 //! A third invariant is about availability: while a standby can be chosen, no change replaces a record under which the
-//! voters alone can elect a leader by one under which they cannot. (HA-463, INV-49)
+//! voters alone can elect a leader by one under which they cannot. (INV-49)
 
 use crate::sync::member_set::MemberSet;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -49,7 +49,7 @@ pub struct QuorumFacts {
 
 impl QuorumFacts {
     /// Returns the target of strict mode while no standby can be chosen. Commits wait anyway, so they wait for the last
-    /// voters, as many as before. Then those still have every commit, and may still lead. (HA-400)
+    /// voters, as many as before. Then those still have every commit, and may still lead.
     pub fn with_last_voters(self, state: QuorumState, unfit: MemberSet) -> Self {
         let wanted = state.voters.len().saturating_sub(state.quorum).max(1);
         Self { active: state.voters.without(unfit), wanted, unfit, ..self }
@@ -90,7 +90,7 @@ pub fn next(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
     }
     let state = QuorumState { quorum: state.quorum.min(state.voters.len()), ..state };
     if !is_safe(state.voters, state.quorum, state.sync, state.num) {
-        // `/sync` claims more than is true. Only what was observed counts. (HA-201)
+        // `/sync` claims more than is true. Only what was observed counts.
         let confirmed_count = state.num.min(facts.confirmed.intersection(state.sync).len());
         let quorum = state.sync.len() - confirmed_count;
         return match confirmed_count {
@@ -108,13 +108,13 @@ pub fn next(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
     }
     let shrinking = is_mutated(Mutation::NamesShrinkFirst);
     if is_safe(state.voters, state.quorum, sync, num) || shrinking {
-        return QuorumStep::Names { sync, num }; // HA-203, HA-207, HA-208, HA-210
+        return QuorumStep::Names { sync, num }; // The present `/sync` holds under these names too.
     }
     relax_record(state, facts, sync, num)
 }
 
 /// Takes over the `/sync` of the former leader after a failover. The former leader becomes a voter,
-/// and this primary stops being one. (HA-200)
+/// and this primary stops being one.
 fn take_over_record(state: QuorumState) -> QuorumStep {
     let (voters, quorum, num) = handover(state);
     if voters.union(state.sync).len() <= quorum + state.num {
@@ -151,14 +151,14 @@ fn min_quorum(state: QuorumState, facts: QuorumFacts, voters: MemberSet) -> Opti
     (quorum <= voters.len()).then_some(quorum)
 }
 
-/// Adjusts `/sync`, because the names are as wanted. (HA-205, HA-206, HA-209, HA-211)
+/// Adjusts `/sync`, because the names are as wanted.
 fn adjust_record(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
     let (voters, target) = (state.sync, state.sync.len() - state.num);
     let Some(mut quorum) = min_quorum(state, facts, voters) else { return QuorumStep::Wait };
     if is_mutated(Mutation::QuorumOffByOne) {
         quorum = quorum.saturating_sub(1);
     }
-    // No voter is known to have the earlier commits yet. The old record still describes them. (HA-211, HA-463)
+    // No voter is known to have the earlier commits yet. The old record still describes them.
     if quorum == voters.len() && !voters.is_empty() && may_keep_voters(state, facts) {
         return QuorumStep::Wait;
     }
@@ -168,7 +168,7 @@ fn adjust_record(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
     if quorum > target { QuorumStep::Wait } else { QuorumStep::Done }
 }
 
-/// True if the present voters may stay in `/sync` until others can take their place. (HA-463)
+/// True if the present voters may stay in `/sync` until others can take their place.
 pub fn may_keep_voters(state: QuorumState, facts: QuorumFacts) -> bool {
     state.voters.intersection(facts.unfit).is_empty()
         && (state.voters.is_empty() || !is_mutated(Mutation::RecordPassesUnelectable))
@@ -176,7 +176,7 @@ pub fn may_keep_voters(state: QuorumState, facts: QuorumFacts) -> bool {
 
 /// Changes `/sync` first, because the names cannot change safely under it. Among the records that
 /// allow the change it prefers those under which the chosen standbys alone can elect a leader, and then
-/// the one that tolerates the loss of most voters. (HA-204, HA-207, HA-209, HA-463)
+/// the one that tolerates the loss of most voters.
 fn relax_record(state: QuorumState, facts: QuorumFacts, sync: MemberSet, num: u32) -> QuorumStep {
     let all_named = state.voters.union(state.sync).union(sync);
     let mut best = (MemberSet::EMPTY, 0, (false, 0));

@@ -1,6 +1,5 @@
 //! The leader's part of a cycle: brings `/sync` and `synchronous_standby_names` to the wanted
-//! state. It makes one change after the other, and each leaves a safe state. (HA-098, HA-196,
-//! HA-201 … HA-214)
+//! state. It makes one change after the other, and each leaves a safe state.
 
 use crate::context::Cycle;
 use crate::freshness;
@@ -30,7 +29,7 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
         return disable_synchronous_mode(cycle).await;
     }
     cycle.loop_state.sync.is_user_value_restored = false;
-    // A standby may have connected while this cycle waited for the DCS. (HA-325; the simulator, seed 2139)
+    // A standby may have connected while this cycle waited for the DCS.
     if freshness::is_server_observation_old(cycle)
         && candidates::choose(&cycle.settings, &cycle.view, &cycle.pg, &[]).is_empty()
         && !proof::stands_alone(&cycle.view, cycle.my_name())
@@ -39,7 +38,7 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
         return Some(cycle.now());
     }
     unknown_standbys::report_namesakes(cycle);
-    // In a long outage of the DCS the records of the standbys have expired with that of this member. (HA-464)
+    // In a long outage of the DCS the records of the standbys have expired with that of this member.
     let has_senders = cycle.pg.replication.senders.iter().any(|sender| sender.streaming);
     if has_senders && cycle.view.member(cycle.my_name()).is_none() {
         cycle.loop_state.sync.promoted_at = Some(cycle.now());
@@ -58,7 +57,7 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
     let started_at = cycle.now();
     let timing = cycle.settings.timing;
     let end = started_at.plus(timing.loop_wait_ms().min(timing.ttl_ms() / 4));
-    // A new agent or a new postmaster gets one attempt at the proof before the voters are given up. (HA-430)
+    // A new agent or a new postmaster gets one attempt at the proof before the voters are given up.
     let has_unproven_voters = |cycle: &Cycle<'_>| {
         proof::is_missing(&cycle.pg) && !proof::stands_alone(&cycle.view, cycle.my_name())
     };
@@ -96,7 +95,7 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
             };
             change = allowed;
         }
-        // The next reload must not bring names for which the new record does not hold. (HA-430)
+        // The next reload must not bring names for which the new record does not hold.
         if matches!(&change, SyncChange::Record(record) if !record.voters.is_empty())
             && !cycle.loop_state.sync.has_applied_names
         {
@@ -109,7 +108,7 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
             SyncChange::Record(record) => match write_record(cycle, &record).await {
                 Ok(()) => {}
                 Err(DcsError::Conflict { .. }) if !read_once => {
-                    read_once = true; // HA-310
+                    read_once = true; // A refused write is repeated only once in a cycle.
                     // Another leader wrote the conflicting value, so `/sync` belongs to that
                     // leader. (INV-12)
                     if !cycle.reload_view().await
@@ -148,7 +147,6 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
 }
 
 /// True while the standbys still connect after a promotion or a start. Until then nothing is taken back.
-/// (HA-200, HA-464)
 async fn awaits_standbys_after_promotion(cycle: &mut Cycle<'_>, snapshot: &SyncSnapshot) -> bool {
     let now = cycle.now();
     let loop_wait = cycle.settings.timing.loop_wait_ms();
@@ -185,7 +183,7 @@ fn expected_standbys(cycle: &Cycle<'_>, snapshot: &SyncSnapshot) -> Vec<MemberNa
     let (settings, view, tracking) = (&cycle.settings, &cycle.view, &cycle.loop_state.sync);
     let has = |all: &[MemberName], name: &MemberName| all.iter().any(|it| is_same_name(it, name));
     let mut expected = snapshot.directory.names(snapshot.state.sync.without(snapshot.facts.unfit));
-    // A removed member never connects, so commits would wait in vain. (HA-800)
+    // A removed member never connects, so commits would wait in vain.
     let removed = view.removed_members();
     expected.retain(|name| !has(&removed, name));
     if expected.is_empty() {
@@ -209,7 +207,7 @@ fn expected_standbys(cycle: &Cycle<'_>, snapshot: &SyncSnapshot) -> Vec<MemberNa
     expected
 }
 
-/// False if a member in this state has no server that could stream in a moment. The agent starts one that is stopped. (HA-845)
+/// False if a member in this state has no server that could stream in a moment. The agent starts one that is stopped.
 fn may_connect_soon(state: State) -> bool {
     use State::*;
     match state {
@@ -226,11 +224,11 @@ fn may_connect_soon(state: State) -> bool {
     }
 }
 
-/// Notes the end of the WAL when the names change: all commits confirmed before end there. (HA-097)
+/// Notes the end of the WAL when the names change: all commits confirmed before end there.
 fn record_wal_mark(cycle: &mut Cycle<'_>, lsn: Lsn) {
     let tracking = &mut cycle.loop_state.sync;
     if proof::is_missing(&cycle.pg) {
-        // Commits that have not waited may follow. (HA-430)
+        // Commits that have not waited may follow.
         tracking.names = None;
     } else if tracking.names.as_ref() != Some(&cycle.pg.replication.names) {
         tracking.names = Some(cycle.pg.replication.names.clone());
@@ -239,7 +237,6 @@ fn record_wal_mark(cycle: &mut Cycle<'_>, lsn: Lsn) {
 }
 
 /// Returns when to check a standby again that has to catch up: soon at first, then less often.
-/// (HA-098, step 8)
 fn wait_for_standby(cycle: &mut Cycle<'_>, snapshot: &SyncSnapshot) -> Millis {
     let now = cycle.now();
     let since = *cycle.loop_state.sync.waiting_since.get_or_insert(now);
@@ -250,7 +247,7 @@ fn wait_for_standby(cycle: &mut Cycle<'_>, snapshot: &SyncSnapshot) -> Millis {
     now.plus((now.since(since) / 2).clamp(100, 2_000))
 }
 
-/// Writes `/sync`, if it is still the one that was read, and was read under this member's lock. (HA-310, INV-12)
+/// Writes `/sync`, if it is still the one that was read, and was read under this member's lock. (INV-12)
 pub(crate) async fn write_record(
     cycle: &mut Cycle<'_>,
     record: &SyncState,
@@ -306,7 +303,7 @@ pub(super) async fn apply_names(cycle: &mut Cycle<'_>, text: &str) -> bool {
 
 /// Makes the consumers of failover slots wait for a newly named standby too. The standby enters `/sync` when it has the WAL
 /// up to the next observation, and so with all that a consumer has received without it. A failure must not keep commits
-/// waiting for a dead standby, so it is left to the end of the cycle. (PG-570)
+/// waiting for a dead standby, so it is left to the end of the cycle.
 async fn hold_back_consumers(cycle: &mut Cycle<'_>) {
     let Some(slots) = extended_synchronized_slots(&cycle.settings, &cycle.view, &cycle.pg) else {
         return;
@@ -319,7 +316,7 @@ async fn hold_back_consumers(cycle: &mut Cycle<'_>) {
 }
 
 /// Turns synchronous mode off. First `/sync` is deleted, from which moment every member may be
-/// elected; only then commits stop waiting. (HA-196)
+/// elected; only then commits stop waiting.
 pub(super) async fn disable_synchronous_mode(cycle: &mut Cycle<'_>) -> Option<Millis> {
     let again = Some(cycle.now().plus(1_000));
     if is_configured(&cycle.view) {
@@ -328,7 +325,7 @@ pub(super) async fn disable_synchronous_mode(cycle: &mut Cycle<'_>) -> Option<Mi
     if let Some(stored) = cycle.view.sync.clone()
         && stored.value.leader.is_some()
     {
-        // A revocation that is still on its way would start an election in which no standby detaches. (HA-426)
+        // A revocation that is still on its way would start an election in which no standby detaches.
         if cycle.pg.is_primary
             && let Err(error) = cycle.lease.rewrite(cycle.ports, cycle.dcs_deadline()).await
         {
@@ -365,7 +362,7 @@ pub(super) async fn disable_synchronous_mode(cycle: &mut Cycle<'_>) -> Option<Mi
 }
 
 /// The names for a new cluster: none, or in strict mode, where no commit may go unconfirmed, a name that no server
-/// bears. (HA-031, PG-390)
+/// bears.
 pub fn initial_names(settings: &HaSettings) -> Option<&'static str> {
     match (is_requested(settings), settings.synchronous.strict) {
         (false, _) => None,

@@ -15,7 +15,7 @@ pub struct SyncSnapshot {
     pub directory: MemberIndex,
     pub state: QuorumState,
     pub facts: QuorumFacts,
-    /// Members that stream under their alias. (HA-341)
+    /// Members that stream under their alias.
     aliases: Vec<MemberName>,
 }
 
@@ -30,7 +30,7 @@ pub enum SyncChange {
 
 impl SyncSnapshot {
     /// Translates view and observation into sets. `mark`: the end of the WAL when the current names
-    /// came into force. `silent`: the standbys of HA-841.
+    /// came into force. `silent`: the standbys whose machine has stopped answering.
     ///
     /// # Errors
     /// The cluster has more members than a set can hold.
@@ -76,7 +76,7 @@ impl SyncSnapshot {
         }
         let aliased = pg.replication.senders.iter().filter(|sender| sender.alias);
         let mut aliases: Vec<_> = aliased.map(|sender| sender.name.clone()).collect();
-        // A kept voter keeps its alias: under its plain name the other standby would confirm commits. (HA-401)
+        // A kept voter keeps its alias: under its plain name the other standby would confirm commits.
         if let StandbyNames::List { names, .. } = StandbyNames::parse(&pg.replication.names)
             && active.is_empty()
         {
@@ -116,7 +116,7 @@ impl SyncSnapshot {
     }
 
     /// The value of `synchronous_standby_names` for these standbys, under the names with which they
-    /// connect. (HA-214, PG-281)
+    /// connect.
     pub fn wanted_names(&self, settings: &HaSettings, sync: MemberSet, num: u32) -> StandbyNames {
         let aliased =
             |name: &MemberName| self.aliases.iter().any(|alias| is_same_name(alias, name));

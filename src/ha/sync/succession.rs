@@ -1,4 +1,4 @@
-//! Help for a successor from the leader that has stopped. (HA-465)
+//! Help for a successor from the leader that has stopped.
 
 use crate::context::PROBE_LIMIT_MS;
 use crate::peers;
@@ -15,7 +15,7 @@ const READ_LIMIT_MS: u64 = 2_000;
 const POLL_INTERVAL_MS: u64 = 100;
 
 /// Keeps the agent of a stopped leader alive until another member has taken over `/sync`, for at most half a ttl. Its answers
-/// show where the WAL ends, so a successor needs no voter, which may be stopping as well. (HA-465)
+/// show where the WAL ends, so a successor needs no voter, which may be stopping as well.
 pub async fn wait_for_successor(ports: &Ports, mut view: ClusterView, end: WalEnd) {
     let settings = ports.configuration.settings();
     let until = ports.clock.now().plus(settings.timing.ttl_ms() / 2);

@@ -1,4 +1,4 @@
-//! Connections with the name of a member that come from another standby. (HA-340, HA-341)
+//! Connections with the name of a member that come from another standby.
 //!
 //! `synchronous_standby_names` contains nothing but names. If two standbys connect with the same
 //! name, PostgreSQL accepts the confirmation of either, and `/sync` would promise that the member

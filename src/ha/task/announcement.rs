@@ -1,5 +1,5 @@
 //! The part of a handover during which PostgreSQL still serves its clients: the checkpoint, the announcement, and
-//! the wait for the routers that pause their clients. (REST-500, REST-503)
+//! the wait for the routers that pause their clients.
 
 use crate::rules::fencing::DemotionMargins;
 use crate::rules::preparation::Occasion;
@@ -36,8 +36,9 @@ impl HandoverReason {
 /// If the preparation took longer than this, the members are asked again whether one can take over.
 const MAX_CHECK_AGE_MS: u64 = 1_000;
 
-/// Prepares the stop of this leader, with a checkpoint unless its agent ends, and tells the routers that it comes. `immediate_at`: the time at which the stop
-/// becomes immediate. Returns that time, moved by the waits for backlogs, for a Citus coordinator and for the routers.
+/// Prepares the stop of this leader, with a checkpoint unless its agent ends, and tells the routers that it comes.
+/// `immediate_at`: the time at which the stop becomes immediate. Returns that time, moved by the waits for backlogs,
+/// for a Citus coordinator and for the routers.
 ///
 /// # Errors
 /// No member can take over any more, or a backlog stays. PostgreSQL serves its clients as before.
@@ -63,7 +64,7 @@ pub async fn prepare(
         | WalReceivers::AllStandbys
         | WalReceivers::None => None,
     };
-    // Prewarming precedes the checkpoint, or the stop would have to write what clients change meanwhile. (HA-890)
+    // Prewarming precedes the checkpoint, or the stop would have to write what clients change meanwhile.
     if reason == HandoverReason::Switchover {
         run_while_lease_renewed(context, prewarm::warm_successors(context)).await;
     }
@@ -76,18 +77,18 @@ pub async fn prepare(
         wait_for: successors,
     };
     // Where the whole cluster is stopped, the standbys are gone during a checkpoint, and would lack what clients
-    // write meanwhile. (PG-049)
+    // write meanwhile.
     if reason != HandoverReason::Shutdown {
         run_while_lease_renewed(context, ports.postgres.prepare_stop(&how)).await;
     }
     let checkpointed_at = ports.clock.now();
     match reason {
-        // Clients have written during the checkpoint. (HA-827)
+        // Clients have written during the checkpoint.
         HandoverReason::Switchover => {
             let wait = wait_for_backlogs(context, Occasion::Switchover);
             run_while_lease_renewed(context, wait).await.unwrap_or(Ok(()))?;
         }
-        // The agent ends, whatever is still behind. (HA-828)
+        // The agent ends, whatever is still behind.
         HandoverReason::Shutdown => {
             let wait = wait_for_backlogs(context, Occasion::Shutdown);
             let _ = run_while_lease_renewed(context, wait).await;
@@ -95,7 +96,7 @@ pub async fn prepare(
         HandoverReason::Failover => {}
     }
     let immediate_at = immediate_at.map(|at| at.plus(ports.clock.now().since(checkpointed_at)));
-    // The script runs after the wait: it may turn clients away, and a refusal would not bring them back. (HA-827)
+    // The script runs after the wait: it may turn clients away, and a refusal would not bring them back.
     if reason != HandoverReason::Shutdown {
         let how = StopRequest { immediate_at, ..how };
         run_while_lease_renewed(context, ports.postgres.before_stop(&how)).await;
@@ -124,7 +125,7 @@ pub async fn prepare(
     context.handover.on_step_ended(HandoverStep::RoutersPaused, paused_at);
     let is_old =
         reason != HandoverReason::Shutdown && paused_at.since(started_at) > MAX_CHECK_AGE_MS;
-    // A primary whose lease ends has to stop, with a successor or without. (The simulator, seed 9170)
+    // A primary whose lease ends has to stop, with a successor or without.
     let has_successor = request::has_caught_up_member(ports, &context.view, Lsn(0));
     if is_old && run_while_lease_renewed(context, has_successor).await == Some(false) {
         ports.routers.announce(None);
@@ -141,7 +142,7 @@ fn has_running_successor(settings: &HaSettings, view: &ClusterView) -> bool {
 }
 
 /// Waits until the coordinator of a Citus cluster holds the writes to this primary, but only while the lease is renewed.
-/// Returns the milliseconds that this took. (REST-831)
+/// Returns the milliseconds that this took.
 pub async fn wait_for_coordinator(context: &TaskContext) -> u64 {
     let ports = &context.ports;
     let Some(pause) = ports.routers.pause_coordinator() else { return 0 };
@@ -154,7 +155,7 @@ pub async fn wait_for_coordinator(context: &TaskContext) -> u64 {
 /// `router_pause_timeout`.
 const UPGRADE_PAUSE_LIMIT_MS: u64 = 3_000;
 
-/// Prepares the stop of this leader for a major upgrade, which routers see as a handover to itself. (PG-820)
+/// Prepares the stop of this leader for a major upgrade, which routers see as a handover to itself.
 pub async fn prepare_upgrade(context: &TaskContext, how: &StopRequest) {
     let ports = &context.ports;
     run_while_lease_renewed(context, ports.postgres.prepare_stop(how)).await;
@@ -195,7 +196,7 @@ async fn run_while_lease_renewed<T>(
 }
 
 /// Waits until the routers have paused their clients, `limit_ms` milliseconds at most. The keeper renews the lease
-/// meanwhile. If it cannot, the wait ends while there is time for a fast stop. (CFG-499)
+/// meanwhile. If it cannot, the wait ends while there is time for a fast stop.
 async fn wait_for_routers(context: &TaskContext, announced: &AnnouncedHandover, limit_ms: u64) {
     let ports = &context.ports;
     let settings = ports.configuration.settings();

@@ -1,4 +1,4 @@
-//! Creates the cluster, or the first member of a standby cluster. (HA-030 … HA-032)
+//! Creates the cluster, or the first member of a standby cluster.
 
 use crate::lease::lease_duration_ms;
 use crate::member_record;
@@ -11,10 +11,10 @@ use hathi_model::ports::Postgres;
 use hathi_model::task::TaskOutcome;
 use hathi_model::upstream::Upstream;
 
-/// Creates the cluster, after this member won the race for `initialize`. (HA-030, HA-031)
+/// Creates the cluster, after this member won the race for `initialize`.
 pub async fn bootstrap(context: &TaskContext) -> TaskOutcome {
     let ports = &context.ports;
-    // The guard may still have the deadline of a server that was here before. (HA-388)
+    // The guard may still have the deadline of a server that was here before.
     ports.fence.disarm();
     if let Err(error) = ports.postgres.bootstrap().await {
         return cancel_bootstrap(context, &error.to_string()).await;
@@ -32,7 +32,7 @@ pub async fn bootstrap(context: &TaskContext) -> TaskOutcome {
     if let Some(why) = ports.fence.failure_reason() {
         return cancel_bootstrap(context, &format!("the guard does not work: {why}")).await;
     }
-    // This member takes the leader lock in a moment, and no other can before. (PG-112)
+    // This member takes the leader lock in a moment, and no other can before.
     let until = ports.clock.now().plus(lease_duration_ms(ports.configuration.settings().timing));
     if let Err(why) = ports.watchdog.activate(until) {
         return cancel_bootstrap(context, &format!("the watchdog does not work: {why}")).await;
@@ -41,7 +41,7 @@ pub async fn bootstrap(context: &TaskContext) -> TaskOutcome {
 }
 
 /// Creates the first member of a standby cluster. Users and scripts are not needed: the users come
-/// with the copy. (HA-030)
+/// with the copy.
 pub async fn bootstrap_standby_leader(context: &TaskContext, remote: &Upstream) -> TaskOutcome {
     let ports = &context.ports;
     ports.postgres.set_state(State::CreatingReplica);
@@ -56,7 +56,7 @@ pub async fn bootstrap_standby_leader(context: &TaskContext, remote: &Upstream) 
     if let Err(error) = ports.postgres.start(start, start_deadline(context)).await {
         return cancel_bootstrap(context, &error.to_string()).await;
     }
-    // Nothing can be written here, so there is nothing to fence when the lease ends. (HA-110)
+    // Nothing can be written here, so there is nothing to fence when the lease ends.
     context.lease.disable_fencing(ports, true);
     register_cluster(context).await
 }
@@ -71,7 +71,7 @@ async fn register_cluster(context: &TaskContext) -> TaskOutcome {
     let finished: Result<(), DcsError> = async {
         let by = dcs_deadline(context);
         // Only if `initialize` is still this member's: another member may have taken this one for
-        // dead. (HA-308, INV-22)
+        // dead. (INV-22)
         let own_version =
             context.view.initialize_version.filter(|_| context.view.is_bootstrapping());
         let expect = own_version.map_or(Expect::Anything, Expect::Version);
@@ -89,7 +89,7 @@ async fn register_cluster(context: &TaskContext) -> TaskOutcome {
             TaskOutcome::Fatal(format!("Failed to bootstrap cluster: {why}"))
         }
         // The DCS may have the system identifier, and then no other data can become this cluster's. The server has no lock,
-        // so it stops, and the next cycles elect it as any former primary. (HA-032)
+        // so it stops, and the next cycles elect it as any former primary.
         Err(error) => {
             stop_bootstrapped_server(context).await;
             TaskOutcome::Failed(format!("the new cluster is not registered in the DCS: {error}"))
@@ -98,7 +98,7 @@ async fn register_cluster(context: &TaskContext) -> TaskOutcome {
 }
 
 /// Gives up a failed bootstrap, so that another member can create the cluster. `initialize` is
-/// deleted only after PostgreSQL is gone. (HA-032)
+/// deleted only after PostgreSQL is gone.
 async fn cancel_bootstrap(context: &TaskContext, why: &str) -> TaskOutcome {
     clear_bootstrap(context).await;
     if owns_initialize(context).await {
@@ -108,7 +108,7 @@ async fn cancel_bootstrap(context: &TaskContext, why: &str) -> TaskOutcome {
 }
 
 /// True if `initialize` still has the value that this member wrote. What another member wrote since
-/// must not be deleted. (HA-308)
+/// must not be deleted.
 async fn owns_initialize(context: &TaskContext) -> bool {
     let loaded = context.ports.dcs.load(Freshness::Latest, dcs_deadline(context)).await;
     loaded.is_ok_and(|view| {

@@ -1,4 +1,4 @@
-//! Demotes the primary of a cluster that becomes a standby cluster. (HA-116)
+//! Demotes the primary of a cluster that becomes a standby cluster.
 
 use crate::switchover::request;
 use crate::task::context::{TaskContext, dcs_deadline};
@@ -15,7 +15,6 @@ use hathi_model::task::TaskOutcome;
 /// servers that followed it so far, among them the former standby cluster. So its shutdown
 /// checkpoint goes to the archive, or to a replica that then becomes the standby leader. Otherwise
 /// the leader lock stays here, and the next cycle starts this server as the standby leader.
-/// (HA-116)
 pub async fn demote_cluster(context: &TaskContext) -> TaskOutcome {
     let ports = &context.ports;
     let archives = ports.postgres.archives(Deadline(ports.clock.now().plus(5_000))).await;

@@ -40,7 +40,7 @@ pub fn start_deadline(context: &TaskContext) -> Deadline {
 pub async fn start_server(context: &TaskContext, how: StartMode, by: Deadline) -> TaskOutcome {
     match how {
         StartMode::AsPrimary => {}
-        StartMode::AsStandby(_) => context.ports.watchdog.disable(), // HA-174
+        StartMode::AsStandby(_) => context.ports.watchdog.disable(), // A standby needs no fence.
     }
     match context.ports.postgres.start(how, by).await {
         Ok(StartOutcome::Ready | StartOutcome::FellBack(_) | StartOutcome::StillStarting) => {

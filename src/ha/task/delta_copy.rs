@@ -1,4 +1,4 @@
-//! Tries a delta copy, and falls back to a full copy where that is permitted. (HA-360)
+//! Tries a delta copy, and falls back to a full copy where that is permitted.
 
 use crate::member_record;
 use crate::task::context::{TaskContext, start_deadline, start_server};
@@ -102,7 +102,7 @@ async fn copy(context: &TaskContext, request: &DeltaRequest) -> Result<(), Delta
     {
         return Err(DeltaRefusal::KeepData(why));
     }
-    ports.postgres.report_demotion(); // PG-089
+    ports.postgres.report_demotion(); // The callbacks must not wait for the copy.
     ports.postgres.set_state(State::CreatingReplica);
     ports.postgres.set_role(Role::Replica);
     member_record::publish_now(ports).await;

@@ -1,5 +1,5 @@
 //! Demotes the primary: stops PostgreSQL, and releases the leader lock when nothing can be written
-//! here any more. (HA-105, HA-140)
+//! here any more.
 
 use crate::rules::sync::{active_record, is_same_name};
 use crate::switchover::request;
@@ -24,10 +24,10 @@ use hathi_model::ports::Ports;
 use hathi_model::task::{Demotion, TaskOutcome};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
-/// Time in milliseconds that an operator's failover gives to the checkpoint, and again to the fast stop. (HA-472)
+/// Time in milliseconds that an operator's failover gives to the checkpoint, and again to the fast stop.
 pub const FAILOVER_STEP_MS: u64 = 10_000;
 
-/// Returns the end of a step that begins `now`. A failover must not depend on the server that it replaces. (HA-472)
+/// Returns the end of a step that begins `now`. A failover must not depend on the server that it replaces.
 fn bound_failover_step(
     reason: HandoverReason,
     limit: Option<Millis>,
@@ -86,7 +86,7 @@ pub async fn demote(context: &TaskContext, how: Demotion) -> TaskOutcome {
             // The server that starts now cannot write, and the guard would kill it when the lease
             // ends.
             ports.fence.disarm();
-            // Read-only during the DCS outage. (section 10, "offline")
+            // The server serves reads during the outage of the DCS.
             ports.postgres.set_role(Role::Replica);
             start_server(context, StartMode::AsStandby(None), start_deadline(context)).await
         }
@@ -113,10 +113,10 @@ enum HandoverEvent {
 /// Stops PostgreSQL fast, and releases the leader lock as soon as nothing can be written here any
 /// more. If another member has the shutdown checkpoint, that is at once, whatever the server still
 /// waits for (an archiver, a receiver that makes no progress). Otherwise it is when the postmaster
-/// is gone. `prepared`: [`announcement::prepare`] ran for an operator's request, so this server starts again. (HA-105)
+/// is gone. `prepared`: [`announcement::prepare`] ran for an operator's request, so this server starts again.
 ///
 /// # Errors
-/// The lock is not released: the stop or the DCS has failed, or every successor fell silent. (HA-983)
+/// The lock is not released: the stop or the DCS has failed, or every successor fell silent.
 pub async fn stop_and_release(
     context: &TaskContext,
     prepared: bool,
@@ -176,7 +176,7 @@ pub async fn stop_and_release(
                 continue;
             }
             HandoverEvent::StopOverdue => {
-                ports.postgres.report_demotion(); // PG-089
+                ports.postgres.report_demotion(); // A script may hold an address that the successor needs.
                 succession = Succession::Overdue;
                 continue;
             }
@@ -192,7 +192,7 @@ pub async fn stop_and_release(
             StopProgress::Killed | StopProgress::Stopped if succession >= Succession::Released => {
                 return Ok(());
             }
-            // The next cycles start this server again, and promote it. (HA-045)
+            // The next cycles start this server again, and promote it.
             StopProgress::Stopped if watch.has_lost_all_successors(succession) => {
                 return Err("the member that should take over fell silent during the stop".into());
             }
@@ -207,7 +207,6 @@ pub async fn stop_and_release(
                 return release_lock_at(context, at).await;
             }
             // The stop failed: the lock is not released but expires, and the guard stays armed.
-            // (HA-140)
             StopProgress::Failed(why) => return Err(why),
         }
     }
@@ -221,7 +220,7 @@ async fn read_final_lsn(ports: &Ports) -> Option<Lsn> {
 
 async fn release_lock_at(context: &TaskContext, optime: Option<Lsn>) -> Result<(), String> {
     // A renewal may have taken the lock back after a successor has left. `/status` is then that of the successor, which would
-    // seem to have lost WAL. (HA-414, INV-29)
+    // seem to have lost WAL. (INV-29)
     let settings = context.ports.configuration.settings();
     let leader = active_record(&settings, &context.view).and_then(|it| it.value.leader.as_ref());
     let optime = optime.filter(|_| leader.is_none_or(|leader| is_same_name(leader, &settings.me)));

@@ -1,4 +1,4 @@
-//! Tasks: the long work, one at a time, beside the cycles. (section 16 of docs/spec/ha-loop.md)
+//! Tasks: the long work, one at a time, beside the cycles.
 //!
 //! A cycle asks for a task and never waits for it. A task works through the ports, as a cycle does,
 //! and hands a report to the next cycle. Only the HA loop and its cycles write
@@ -87,9 +87,8 @@ pub async fn run(task: Task, context: TaskContext) -> TaskReport {
     TaskReport { kind, outcome }
 }
 
-/// Copies logical slots from the leader. The standby restarts for that, so commits must not wait
-/// for it meanwhile (HA-197). It does not restart unless there is something to copy. (HA-016,
-/// PG-272)
+/// Copies logical slots from the leader. The standby restarts for that, so commits must not wait for it meanwhile. It
+/// does not restart unless there is something to copy.
 async fn copy_slots(context: &TaskContext, source: &Upstream, names: &[String]) -> TaskOutcome {
     let postgres = &context.ports.postgres;
     let files = match postgres.read_logical_slots(source, names).await {
@@ -103,7 +102,7 @@ async fn copy_slots(context: &TaskContext, source: &Upstream, names: &[String]) 
 async fn follow(context: &TaskContext, upstream: Option<Upstream>, restart: bool) -> TaskOutcome {
     let ports = &context.ports;
     if restart {
-        member_record::withdraw_from_sync(ports).await; // HA-197
+        member_record::withdraw_from_sync(ports).await;
         ports.postgres.set_state(State::Restarting);
         let how = StopRequest { checkpoint: true, ..fast_stop_without_successor() };
         if let Err(why) = stop_server(ports, how).await {
@@ -111,7 +110,7 @@ async fn follow(context: &TaskContext, upstream: Option<Upstream>, restart: bool
             return TaskOutcome::Failed(why);
         }
     }
-    // The owner of the lock that follows the remote primary is the standby leader. (HA-110)
+    // The owner of the lock that follows the remote primary is the standby leader.
     let is_leader = upstream.as_ref().is_some_and(|upstream| upstream.remote)
         && context.lease.until(ports.clock.now()).is_some();
     ports.postgres.set_role(if is_leader { Role::StandbyLeader } else { Role::Replica });
@@ -119,18 +118,18 @@ async fn follow(context: &TaskContext, upstream: Option<Upstream>, restart: bool
 }
 
 /// Promotes the standby. This member owns the leader lock, and the renewal of the lease has armed
-/// the guard. (HA-101)
+/// the guard.
 async fn promote(context: &TaskContext) -> TaskOutcome {
     let ports = &context.ports;
     if let Err(error) = ports.postgres.pre_promote().await {
         return TaskOutcome::PromotionRefused(error.to_string());
     }
-    // The script may have taken longer than the lease. (HA-162)
+    // The script may have taken longer than the lease.
     if context.lease.until(ports.clock.now()).is_none() && !is_mutated(Mutation::PromoteWithoutLock)
     {
         return TaskOutcome::Failed("lost the lease before the promotion".into());
     }
-    // The cluster may have been configured to follow another one again. (HA-113)
+    // The cluster may have been configured to follow another one again.
     let standby = ports.configuration.settings().standby_cluster.is_some();
     if standby && !is_mutated(Mutation::StandbyClusterPromotes) {
         return TaskOutcome::Failed("this is a standby cluster now".into());
@@ -141,7 +140,7 @@ async fn promote(context: &TaskContext) -> TaskOutcome {
     let skipped = lineage::skipped_timelines(&context.view);
     let promoted = ports.postgres.promote(&skipped, by).await;
     if promoted.is_ok() {
-        // The HA loop gets the report only after its cycle, which may be waiting for the DCS. (HA-882)
+        // The HA loop gets the report only after its cycle, which may be waiting for the DCS.
         ports.routers.show_server().await;
     }
     task_outcome(promoted)

@@ -1,4 +1,4 @@
-//! The preparation of a stop within a task, while PostgreSQL still serves. (HA-827 … HA-829)
+//! The preparation of a stop within a task, while PostgreSQL still serves.
 //!
 //! A switchover has waited in the cycles before (`switchover::preparation`), and a restart waits only there. The rule is the same.
 
@@ -40,7 +40,7 @@ async fn withdraw(ports: &Ports) {
     }
 }
 
-/// Runs `work`. If that lasts, the member record shows that this leader waits for `what`. (HA-825)
+/// Runs `work`. If that lasts, the member record shows that this leader waits for `what`.
 pub async fn show_during(ports: &Ports, what: &str, work: impl Future<Output = ()>) {
     let mut work = std::pin::pin!(work.fuse());
     let mut is_shown = false;
@@ -63,7 +63,6 @@ pub async fn show_during(ports: &Ports, what: &str, work: impl Future<Output = (
 }
 
 /// Waits until nothing is behind this primary that would prolong its stop. An operator's failover ends the wait.
-/// (HA-827, HA-828)
 ///
 /// # Errors
 /// What is still behind at the limit. Nothing was changed.
@@ -126,10 +125,10 @@ async fn starts_before(ports: &Ports, position: Lsn) -> bool {
 }
 
 /// Shortens the next start of a standby that commits wait for, within `limit_ms` milliseconds. A standby replays from the
-/// last checkpoint of the primary, so it asks the leader for a new one, and makes a restartpoint of it. (HA-829)
+/// last checkpoint of the primary, so it asks the leader for a new one, and makes a restartpoint of it.
 pub async fn shorten_recovery(ports: &Ports, limit_ms: u64) {
     let settings = ports.configuration.settings();
-    // In the other modes this standby has withdrawn, and no commit waits for it. (HA-197)
+    // In the other modes this standby has withdrawn, and no commit waits for it.
     if limit_ms == 0 || !settings.synchronous.strict || !sync::is_requested(&settings) {
         return;
     }

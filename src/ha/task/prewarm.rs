@@ -1,4 +1,4 @@
-//! Warms the buffers of the next leader before a switchover, while this one still serves. (HA-890)
+//! Warms the buffers of the next leader before a switchover, while this one still serves.
 //!
 //! The candidate's agent takes no part, so it may be Patroni, and a cancelled switchover leaves nothing to undo.
 

@@ -1,4 +1,4 @@
-//! Finds the receivers for which the stop of a leader would wait in vain. (HA-983, HA-984)
+//! Finds the receivers for which the stop of a leader would wait in vain.
 //!
 //! PostgreSQL waits for a dead machine until `wal_sender_timeout`, and for a slow receiver without a limit.
 
@@ -14,8 +14,8 @@ use hathi_dcs::{Deadline, Lsn, Member, MemberName};
 use hathi_model::effects::AbandonedReceivers;
 use hathi_model::fast_failover::{ROUNDS, longest_round_trip_ms, round_length_ms};
 
-/// Yields after each round the members that are silent, by the test of HA-840. A stop that ends within the first round asks
-/// no member.
+/// Yields after each round the members that are silent: neither their agent nor their PostgreSQL answers. A stop that
+/// ends within the first round asks no member.
 pub fn watch_members(context: &TaskContext) -> BoxStream<'_, Vec<MemberName>> {
     let (ports, view) = (&context.ports, &context.view);
     let settings = ports.configuration.settings();
@@ -31,7 +31,7 @@ pub fn watch_members(context: &TaskContext) -> BoxStream<'_, Vec<MemberName>> {
         for (member, rounds) in &mut missed {
             requests.push(async move {
                 *rounds = if has_sign_of_life(ports, member, end).await { 0 } else { *rounds + 1 };
-                // The member may have led the DCS, and no pings show its death during a switchover. (DCS-765)
+                // The member may have led the DCS, and no pings show its death during a switchover.
                 if *rounds > 1 {
                     ports.dcs.report_silent(&member.name, *rounds * round_ms);
                 }
@@ -57,7 +57,7 @@ pub async fn abandon_silent_during<T>(context: &TaskContext, stop: impl Future<O
 }
 
 /// Waits until a successor has the WAL up to `lsn`, with or without votes. A silent member casts none, and the answer of
-/// this member replaces it after the stop. (HA-465)
+/// this member replaces it after the stop.
 pub async fn wait_for_any_successor(context: &TaskContext, lsn: Lsn) {
     let mut view = (*context.view).clone();
     view.sync.iter_mut().for_each(|record| record.value.quorum = 0);

@@ -28,7 +28,7 @@ pub async fn clone(
 
 async fn copy(context: &TaskContext, source: &Upstream, by: CloneMethod) -> Result<(), String> {
     let ports = &context.ports;
-    ports.postgres.report_demotion(); // A copy may take hours. (PG-089)
+    ports.postgres.report_demotion(); // A copy may take hours.
     ports.postgres.set_state(State::CreatingReplica);
     ports.postgres.set_role(Role::Replica);
     member_record::publish_now(ports).await;

@@ -1,4 +1,4 @@
-//! Restarts PostgreSQL for an operator. (PG-060)
+//! Restarts PostgreSQL for an operator.
 
 use crate::member_record;
 use crate::task::announcement::wait_for_coordinator;
@@ -10,24 +10,23 @@ use hathi_model::effects::{StartMode, StartOutcome, StopRequest};
 use hathi_model::task::TaskOutcome;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
-/// Time limit for a start if the operator gave none. (PG-026)
+/// Time limit for a start if the operator gave none.
 const DEFAULT_START_LIMIT_MS: u64 = 60_000;
 
 /// Time limit for the checkpoint before a restart.
 const CHECKPOINT_LIMIT_MS: u64 = 3_600_000;
 
-/// Stops PostgreSQL and starts it again. (PG-060)
+/// Stops PostgreSQL and starts it again.
 pub async fn run(context: &TaskContext, how: StartMode, timeout_ms: u64) -> TaskOutcome {
     let ports = &context.ports;
     let primary = how == StartMode::AsPrimary;
     if !primary {
-        member_record::withdraw_from_sync(ports).await; // HA-197
+        member_record::withdraw_from_sync(ports).await;
         shorten_recovery(ports, ports.configuration.settings().catch_up_timeout_ms).await;
     }
     // PostgreSQL serves clients until the stop begins. A checkpoint before that makes the stop short.
-    // (PG-042)
     let by = Deadline(ports.clock.now().plus(CHECKPOINT_LIMIT_MS));
-    // If the checkpoint fails, PostgreSQL is restarted all the same. (PG-466)
+    // If the checkpoint fails, PostgreSQL is restarted all the same.
     let _ = ports.postgres.checkpoint(by).await;
     if primary {
         wait_for_coordinator(context).await;
@@ -43,7 +42,7 @@ pub async fn run(context: &TaskContext, how: StartMode, timeout_ms: u64) -> Task
         return TaskOutcome::Failed(why);
     }
     if !primary {
-        ports.watchdog.disable(); // HA-174
+        ports.watchdog.disable(); // A standby needs no fence.
     }
     let wait_ms = if timeout_ms == 0 { DEFAULT_START_LIMIT_MS } else { timeout_ms };
     let by = Deadline(ports.clock.now().plus(wait_ms));
@@ -61,9 +60,8 @@ pub async fn run(context: &TaskContext, how: StartMode, timeout_ms: u64) -> Task
     }
 }
 
-/// Checks that PostgreSQL may start as a primary again, and arms the watchdog. The stop may have
-/// taken longer than the lease (HA-163, INV-19), and the watchdog was disarmed when nothing could
-/// be written any more (HA-172).
+/// Checks that PostgreSQL may start as a primary again, and arms the watchdog. The stop may have taken longer than the
+/// lease (INV-19), and the watchdog was disarmed when nothing could be written any more.
 pub fn ensure_may_write(context: &TaskContext) -> Result<(), String> {
     let ports = &context.ports;
     if ports.configuration.settings().pause {

@@ -1,4 +1,4 @@
-//! The tasks of a restore of the whole cluster. (HA-396 … HA-399)
+//! The tasks of a restore of the whole cluster.
 
 use crate::task::context::{TaskContext, dcs_deadline, task_outcome};
 use crate::task::demotion::stop_and_release;
@@ -21,7 +21,7 @@ pub async fn stop(context: &TaskContext) -> TaskOutcome {
 
 pub async fn run(context: &TaskContext, work: &RestoreWork) -> TaskOutcome {
     let ports = &context.ports;
-    // The guard may still have the deadline of the old server. (HA-388)
+    // The guard may still have the deadline of the old server.
     ports.fence.disarm();
     if *work == RestoreWork::Finish {
         let pg = ports.postgres.observe(Deadline(ports.clock.now().plus(2_000))).await;
@@ -36,7 +36,7 @@ pub async fn run(context: &TaskContext, work: &RestoreWork) -> TaskOutcome {
 }
 
 /// Acquires the leader lock, and resets the records that describe the old data. They would keep the restored server from
-/// leading, because it is behind them. (HA-397)
+/// leading, because it is behind them.
 async fn reset_records(context: &TaskContext, system_id: &SystemId) -> Result<(), DcsError> {
     let (ports, view) = (&context.ports, &context.view);
     let (dcs, by) = (&ports.dcs, || dcs_deadline(context));

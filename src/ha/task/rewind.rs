@@ -1,4 +1,4 @@
-//! Rewinds diverged data to the history of another member. (PG-154)
+//! Rewinds diverged data to the history of another member.
 
 use crate::task::context::{TaskContext, start_deadline, start_server};
 use crate::task::delta_copy;
@@ -15,7 +15,7 @@ const SOURCE_CHECKPOINT_LIMIT_MS: u64 = 60_000;
 /// Waits for the first checkpoint of the source, which may have been promoted again while the local server stopped. Until
 /// that checkpoint its control file names the old timeline, which pg_rewind relies on. Fails if the checkpoint is
 /// still missing, and at once if the source does not answer: the next cycle may have to elect a leader.
-/// (PG-154, PG-882, INV-30; the simulator, seed 9919)
+/// (INV-30)
 async fn wait_for_source_checkpoint(ports: &Ports, source: &Upstream) -> Result<(), String> {
     let name = &source.name;
     let end = ports.clock.now().plus(SOURCE_CHECKPOINT_LIMIT_MS);
@@ -50,7 +50,7 @@ pub async fn rewind(
             return TaskOutcome::DataKept(why);
         }
     }
-    ports.postgres.report_demotion(); // PG-089
+    ports.postgres.report_demotion(); // The callbacks must not wait for the rewind.
     ports.postgres.keep_diverged_wal(source).await;
     if let Err(error) = ports.postgres.rewind(source).await {
         return TaskOutcome::Failed(error.to_string());

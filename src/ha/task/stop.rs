@@ -13,7 +13,7 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 pub const ON_STOP_DELAY_MS: u64 = 1_000;
 
 /// Disarms the watchdog as soon as nothing can be written here any more. A stop that fails leaves
-/// it armed. (HA-104, HA-140, HA-174)
+/// it armed.
 pub fn disarm_watchdog(ports: &Ports, step: &StopProgress) {
     match step {
         StopProgress::SafePoint
@@ -25,7 +25,7 @@ pub fn disarm_watchdog(ports: &Ports, step: &StopProgress) {
 }
 
 /// Returns the time at which the planned stop of a primary becomes immediate. Only a synchronous
-/// cluster has a limit, because only there an immediate stop loses no commits. (HA-106, PG-047)
+/// cluster has a limit, because only there an immediate stop loses no commits.
 pub fn stop_limit(ports: &Ports) -> Option<Millis> {
     let settings = ports.configuration.settings();
     let limited = settings.synchronous.mode != SynchronousMode::Off;
@@ -64,7 +64,7 @@ async fn stop_until(
 
 /// Like [`stop_server`], for a primary that may soon have a successor. If the stop takes long, the
 /// callbacks run before its end, because they may hold an address. A server that was killed can write no more, so the
-/// kernel's removal of its processes is not waited for. (PG-089, PG-876)
+/// kernel's removal of its processes is not waited for.
 pub async fn stop_or_report(ports: &Ports, how: StopRequest) -> Result<(), String> {
     let enough = [StopProgress::Killed, StopProgress::Stopped];
     let mut stop = std::pin::pin!(stop_until(ports, how, &enough).fuse());
@@ -76,7 +76,7 @@ pub async fn stop_or_report(ports: &Ports, how: StopRequest) -> Result<(), Strin
     stop.await
 }
 
-/// A fast stop that becomes immediate shortly before the lease ends. (HA-153, HA-304)
+/// A fast stop that becomes immediate shortly before the lease ends.
 pub fn fast_stop_within_lease(timing: Timing, until: Millis) -> StopRequest {
     let immediate_at = Some(until.minus(DemotionMargins::of(timing).immediate));
     StopRequest { mode: StopMode::Fast, immediate_at, ..immediate_stop() }

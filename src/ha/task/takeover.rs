@@ -1,5 +1,4 @@
-//! The next leader's part of a handover: shows clients that this member accepts writes, and measures it. (REST-504,
-//! REST-508)
+//! The next leader's part of a handover: shows clients that this member accepts writes, and measures it.
 
 use crate::events::Events;
 use crate::loop_state::switchover::SwitchoverState;

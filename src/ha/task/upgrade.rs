@@ -80,7 +80,7 @@ impl UpgradeHost for TaskContext {
             ports.postgres.set_role(Role::Demoted);
         }
         if !self.holds_lock() {
-            // The guard may still have the deadline of the last lease. (HA-388)
+            // The guard may still have the deadline of the last lease.
             ports.fence.disarm();
         }
         Ok(())
