@@ -123,7 +123,7 @@ impl GuardClient {
     }
 
     /// Returns the command line of a process that starts the postmaster, is its parent, and guards it as
-    /// well. The postmaster's own command line has to be appended. (PG-495)
+    /// well. The postmaster's own command line has to be appended.
     pub fn parent(&self) -> Vec<OsString> {
         let programs = self.programs.lock();
         let program = programs.first().cloned().unwrap_or_default();
@@ -241,7 +241,7 @@ impl Fence for GuardClient {
     fn disarm(&self) {
         let was_armed = self.state.deadline().is_some();
         self.state.set_deadline(None);
-        // The postmaster's parent switches off the signal that would end PostgreSQL with it. (PG-495)
+        // The postmaster's parent switches off the signal that would end PostgreSQL with it.
         if was_armed {
             self.wake_guards();
         }

@@ -1,4 +1,4 @@
-//! Makes the kernel stop PostgreSQL when its parent process dies, as long as there is a lease. (PG-495)
+//! Makes the kernel stop PostgreSQL when its parent process dies, as long as there is a lease.
 //!
 //! ```text
 //!  parent ── holds the only writing end of a pipe ──┐

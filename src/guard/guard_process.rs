@@ -91,7 +91,7 @@ struct GuardedServer {
 
 /// Runs the second guard process, which is the postmaster's parent. If it is killed during a lease, the
 /// kernel stops PostgreSQL. Even the death of the agent and all guard processes therefore leaves no primary
-/// that writes. (PG-495)
+/// that writes.
 fn run_parent(path: PathBuf, program: &OsString, arguments: &[OsString]) -> Result<(), String> {
     process_title::set_title(GuardRole::Parent);
     let state = SharedState::at(path).map_err(|error| error.to_string())?;

@@ -1,5 +1,5 @@
 //! The guard: a second, tiny process that stops PostgreSQL when the lease ends and the agent did not renew
-//! it, because the agent was killed, frozen, or stuck. (docs/design.md section 5)
+//! it, because the agent was killed, frozen, or stuck.
 //!
 //! ```text
 //!  agent ── writes deadline, postmaster ──► shared state (CLOCK_BOOTTIME) ◄── reads ── guard

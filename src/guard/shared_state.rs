@@ -82,10 +82,10 @@ pub fn path_for(data_dir: &Path) -> PathBuf {
 }
 
 /// Returns the page that exists in one of these directories, or else a new name in the first one that has room. So a
-/// page is found again when an earlier directory has become usable. (PG-900)
+/// page is found again when an earlier directory has become usable.
 ///
 /// The name has the path and the volume, because containers may share `/dev/shm` and have different directories at one
-/// path. (PG-692)
+/// path.
 fn path_among(directories: &[PathBuf], data_dir: &Path) -> PathBuf {
     let uid = rustix::process::geteuid().as_raw();
     let prefix = format!("hathi-{uid}-{:016x}", hash(data_dir.as_os_str().as_encoded_bytes()));
@@ -136,7 +136,7 @@ fn page_of_server(directory: &Path, prefix: &str, data_dir: &Path) -> Option<Pat
 
 /// Returns `name` in the directory. If another user has taken that name
 /// or that of a lock, the files move to a private directory beside it, whose name cannot be guessed. It stays, so that
-/// each later agent finds it. (PG-660)
+/// each later agent finds it.
 fn choose_path(directory: &Path, name: &str) -> PathBuf {
     let (usual, prefix) = (directory.join(name), format!("{name}.private-"));
     let is_own = |file: &Metadata| file.uid() == rustix::process::geteuid().as_raw();
@@ -393,7 +393,6 @@ fn write_process(pid: &AtomicU64, start: &AtomicU64, process: Option<ProcessId>)
 mod tests {
     use super::*;
 
-    /// Proves PG-660 (the guard's files).
     #[test]
     fn a_link_is_not_taken_for_the_page() {
         let dir = tempfile::tempdir().unwrap();
@@ -407,7 +406,7 @@ mod tests {
         assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o600);
     }
 
-    /// Proves PG-660: a name that is taken prevents no start, and the new place is found again.
+    /// A name that is taken prevents no start, and the new place is found again.
     #[test]
     fn a_taken_name_is_avoided() {
         for taken in ["page", "page.agent", "page.guard"] {
@@ -473,7 +472,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-692: an agent finds the page of its running server under another name, and no other server's.
+    /// An agent finds the page of its running server under another name, and no other server's.
     #[test]
     fn a_running_server_keeps_its_page() {
         // This process stands for a server whose data directory is its working directory.
@@ -487,7 +486,7 @@ mod tests {
         assert_eq!(find(other.path()), None, "the server of another directory");
     }
 
-    /// Proves PG-900: the page goes to the first directory that can be used, and is found there later.
+    /// The page goes to the first directory that can be used, and is found there later.
     #[test]
     fn a_page_in_another_directory_is_found_again() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Stops PostgreSQL at the end of the lease. (PG-856)
+//! Stops PostgreSQL at the end of the lease.
 //!
 //! Everything that the signals need is opened beforehand. Between the deadline and the last signal nothing is opened or
 //! allocated, no other process is looked at, and nothing is logged: a log may be a pipe that is closed or full.

@@ -1,4 +1,4 @@
-//! The place of a directory on its volume: a name that does not depend on where the volume is mounted. (PG-692)
+//! The place of a directory on its volume: a name that does not depend on where the volume is mounted.
 //!
 //! An inode would not do, because a data directory is removed and made again. Nor would the mount namespace, because
 //! systemd makes a new one for each start.
@@ -32,7 +32,7 @@ fn place_in(mounts: &str, mount: &str, path: &Path) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Proves PG-692: one path names different directories, and one directory is reached by different mounts.
+    /// One path names different directories, and one directory is reached by different mounts.
     #[test]
     fn a_directory_is_named_by_its_volume() {
         let mounts = "1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\

@@ -1,5 +1,4 @@
-//! The hardware watchdog: a device that resets this machine unless it is kept alive. (section 17 of
-//! docs/spec/ha-loop.md)
+//! The hardware watchdog: a device that resets this machine unless it is kept alive.
 //!
 //! ```text
 //!  ha (lease confirmed) ─► KernelWatchdog: for how long ─► Driver, Device: /dev/watchdog, or a pipe
@@ -35,7 +34,6 @@ pub struct WatchdogSettings {
 
 impl WatchdogSettings {
     /// Seconds without a keepalive before the machine is reset. Zero or less: the watchdog cannot be used.
-    /// (HA-171)
     pub fn timeout(&self) -> i64 {
         match self.safety_margin {
             -1 => i64::from(self.timing.ttl / 2),
@@ -43,8 +41,8 @@ impl WatchdogSettings {
         }
     }
 
-    /// Reason why no device could work with these settings: the loop is slower than the timeout. (HA-171)
-    /// Devices count whole seconds, and a keepalive comes once a second at most. (HA-324)
+    /// Reason why no device could work with these settings: the loop is slower than the timeout.
+    /// Devices count whole seconds, and a keepalive comes once a second at most.
     fn timing_error(&self) -> Option<String> {
         let (timeout, loop_wait) = (self.timeout(), self.timing.loop_wait);
         if timeout < i64::from(loop_wait) {
@@ -55,7 +53,7 @@ impl WatchdogSettings {
         (timeout < 2).then(|| format!("its timeout of {timeout} s would be shorter than 2 s"))
     }
 
-    /// True if the watchdog allows this node to lead with such a lease. (HA-324)
+    /// True if the watchdog allows this node to lead with such a lease.
     pub fn allows(&self, timing: Timing) -> bool {
         let with = Self { timing, ..self.clone() };
         self.mode != WatchdogMode::Required || with.timing_error().is_none()
@@ -110,7 +108,7 @@ pub trait Driver: Send + Sync {
     fn access_error(&self, settings: &WatchdogSettings) -> Option<String>;
 
     /// True if the countdown runs although this agent did not open the device, because a killed agent left
-    /// it armed. `false` if that is unknown. (HA-179)
+    /// it armed. `false` if that is unknown.
     fn is_counting_down(&self, settings: &WatchdogSettings) -> bool;
 }
 
@@ -155,7 +153,7 @@ impl KernelWatchdog {
     }
 
     /// Replaces the settings. Mode `off` takes effect at once, everything else with the next keepalive, so
-    /// that it fits the lease. (HA-175)
+    /// that it fits the lease.
     pub fn configure(&self, settings: WatchdogSettings) {
         let mut state = self.state.lock();
         if settings.mode == WatchdogMode::Off {
@@ -181,7 +179,7 @@ impl WatchdogState {
         }
     }
 
-    /// Opens the device and sets its timeout. (HA-172, HA-173)
+    /// Opens the device and sets its timeout.
     fn arm(&mut self, driver: &dyn Driver, remaining_ms: u64) -> Result<(), String> {
         let settings = self.settings.clone();
         if let Some(why) = settings.timing_error() {
@@ -231,7 +229,7 @@ impl WatchdogState {
     }
 
     /// Stops a device that a killed agent left armed. Nothing keeps it alive any more, and it would reset a
-    /// healthy machine. Checked once. A device that another program holds open is left alone. (HA-179)
+    /// healthy machine. Checked once. A device that another program holds open is left alone.
     fn disarm_inherited(&mut self, driver: &dyn Driver) {
         if std::mem::replace(&mut self.inherited_checked, true)
             || self.settings.mode == WatchdogMode::Off
@@ -253,7 +251,7 @@ impl WatchdogState {
         }
     }
 
-    /// Stops the device. (HA-174)
+    /// Stops the device.
     fn disarm(&mut self) {
         let Some(ArmedDevice { mut device, timeout, .. }) = self.armed.take() else { return };
         if !device.can_be_disabled() {
@@ -267,7 +265,8 @@ impl WatchdogState {
         }
     }
 
-    /// Restarts the countdown, with a timeout of at most `remaining_ms` milliseconds. (HA-172, HA-176)
+    /// Restarts the countdown, with a timeout of at most `remaining_ms` milliseconds. So a late renewal never
+    /// lets the machine run longer than the lock, unless the agent freezes between reading the clock and this write.
     fn keep_alive(&mut self, remaining_ms: u64) {
         let wanted = device_timeout(&self.settings)
             .min(u32::try_from(remaining_ms / 1000).unwrap_or(u32::MAX));

@@ -1,4 +1,4 @@
-//! The kernel's watchdog device, and the file or pipe that replaces it in tests. (CFG-146, CFG-148)
+//! The kernel's watchdog device, and the file or pipe that replaces it in tests.
 
 use crate::{Device, Driver, WatchdogDriver, WatchdogSettings};
 use rustix::fs::{Access, access};

@@ -117,7 +117,6 @@ impl KernelWatchdog {
     }
 }
 
-/// Proves HA-171, CFG-147.
 #[test]
 fn the_timeout_ends_before_the_lock() {
     for (ttl, loop_wait, safety_margin, timeout, fits) in [
@@ -151,7 +150,7 @@ fn the_timeout_ends_before_the_lock() {
     }
 }
 
-/// Proves HA-172 and HA-176: the device is kept alive only after the lock was confirmed, and never for
+/// The device is kept alive only after the lock was confirmed, and never for
 /// longer than the lock is confirmed.
 #[test]
 fn it_never_waits_longer_than_the_lock_is_confirmed() {
@@ -180,9 +179,8 @@ fn it_never_waits_longer_than_the_lock_is_confirmed() {
     assert!(driver.took().is_empty());
 }
 
-/// Proves HA-170 and HA-173.
 #[test]
-fn what_each_mode_demands() {
+fn only_required_mode_fails_without_a_suitable_device() {
     let missing = ModelDevice { missing: true, ..ModelDevice::default() };
     let fixed = |seconds| ModelDevice { fixed: Some(seconds), ..ModelDevice::default() };
     let unstoppable = |seconds| ModelDevice { unstoppable: true, ..fixed(seconds) };
@@ -216,9 +214,9 @@ fn what_each_mode_demands() {
     }
 }
 
-/// Proves HA-174: the device is disabled once. One that cannot be disabled gets a last keepalive.
+/// The device is disabled once. One that cannot be disabled gets a last keepalive.
 #[test]
-fn disabling() {
+fn the_device_is_disabled_once() {
     let (watchdog, driver, _) = at_1000(settings(WatchdogMode::Required), ModelDevice::default());
     watchdog.activate(second(1_028)).unwrap();
     driver.took();
@@ -235,7 +233,7 @@ fn disabling() {
     assert_eq!(driver.took(), ["alive", "off"]);
 }
 
-/// Proves HA-175: other settings take effect with the next keepalive, mode `off` at once.
+/// Other settings take effect with the next keepalive, mode `off` at once.
 #[test]
 fn settings_change_under_way() {
     let (watchdog, driver, _) = at_1000(settings(WatchdogMode::Automatic), ModelDevice::default());
@@ -265,7 +263,7 @@ fn driver_at(path: &Path, driver: WatchdogDriver) -> WatchdogSettings {
     WatchdogSettings { driver, device: path.to_path_buf(), ..settings(WatchdogMode::Required) }
 }
 
-/// Proves CFG-148: the bytes that a test harness reads.
+/// The bytes that a test harness reads.
 #[test]
 fn the_testing_driver_writes_what_a_reader_expects() {
     let dir = tempfile::tempdir().unwrap();
@@ -310,7 +308,7 @@ fn what_is_no_watchdog() {
     assert!(watchdog.failure_reason().is_some());
 }
 
-/// Proves HA-178: if a device could not be used, a leader tries it again in each cycle, until it works.
+/// If a device could not be used, a leader tries it again in each cycle, until it works.
 #[test]
 fn a_device_that_comes_late_is_used() {
     let missing = ModelDevice { missing: true, ..ModelDevice::default() };
@@ -337,7 +335,7 @@ fn a_device_that_comes_late_is_used() {
     assert!(watchdog.is_running());
 }
 
-/// Proves HA-179: a device that a killed agent left armed is opened and stopped, once. A device that
+/// A device that a killed agent left armed is opened and stopped, once. A device that
 /// another program holds open is left alone. Arming takes over an armed device.
 #[test]
 fn what_a_former_agent_left_armed_is_stopped() {
