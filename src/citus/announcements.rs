@@ -23,7 +23,7 @@ pub struct Announcements {
 
 impl Announcements {
     /// Returns when the event has been handled or discarded, or at `by`. It returns at once unless this member is the
-    /// coordinator's primary. An event that is in the queue at `by` is still handled. (HA-950)
+    /// coordinator's primary. An event that is in the queue at `by` is still handled.
     pub async fn submit(&self, event: CitusEvent, by: Deadline) {
         if event.kind == CitusEventKind::AfterPromote {
             // The group may be new.
@@ -78,7 +78,6 @@ mod tests {
         pin!(future).poll(&mut Context::from_waker(Waker::noop())).is_ready()
     }
 
-    /// Proves HA-950 (the queue).
     #[tokio::test]
     async fn a_sender_waits_only_for_an_event_in_a_queue() {
         let announcements = Announcements::default();

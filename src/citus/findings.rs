@@ -1,4 +1,4 @@
-//! Turns what is wrong into problems, once it has lasted longer than an ordinary switchover. (HA-960 … HA-963)
+//! Turns what is wrong into problems, once it has lasted longer than an ordinary switchover.
 
 use crate::plan::{self, Formation};
 use crate::sql::{OLD_TRANSACTION_SECONDS, ServerFacts};
@@ -68,7 +68,7 @@ pub(crate) fn find(
     found
 }
 
-/// Finds the workers that have gone on with their old data after the coordinator has kept its restored ones. (HA-998)
+/// Finds the workers that have gone on with their old data after the coordinator has kept its restored ones.
 pub(crate) fn find_unrestored_workers(views: &GroupViews) -> Vec<Finding> {
     let last = views.get(&CitusGroup::COORDINATOR).and_then(Restore::last);
     let Some((part, time)) = last.and_then(|it| it.formation.zip(it.target.time)) else {
@@ -110,7 +110,6 @@ mod tests {
     use crate::plan::{Node, Row, Wanted};
     use hathi_dcs::{Address, Version, ViewBuilder};
 
-    /// Proves HA-998.
     #[test]
     fn a_worker_that_a_restore_has_left_out_is_found() {
         let view = |field: &str, id: &str, step: &str| {
@@ -142,7 +141,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-944 (the time), and the grace period of HA-960.
     #[test]
     fn only_a_condition_without_a_break_lasts() {
         let mut ages = Ages::new();
@@ -151,7 +149,6 @@ mod tests {
         assert_eq!(ages.update(&['a', 'b'], Millis(GRACE_MS)), ['a']);
     }
 
-    /// Proves HA-960, HA-961, HA-962 and HA-963.
     #[test]
     fn each_finding_has_its_problem() {
         let address = |host: &str| Address { host: host.to_owned(), port: 1 };

@@ -1,5 +1,5 @@
 //! Keeps Citus's table `pg_dist_node` in step with the DCS, and holds the writes to a worker group while its primary
-//! changes. (docs/spec/citus.md)
+//! changes.
 //!
 //! ```text
 //!  timer ──► monitor ── reads the DCS and the table ──► problems
@@ -13,8 +13,9 @@
 //! waits delays neither the report of it nor the task of another group. `plan` and `pause` are pure functions.
 //!
 //! Never in here: a write to the DCS, and anything for which the HA loop or the lease waits.
+//! Only the owner of a group's leader lock counts as its primary, also in a pause of the cluster.
 //! A group is an ordinary cluster, one level deeper in the DCS; only a planned stop waits for the coordinator.
-//! Detachment does not fence a group's primary, so that primary stops early, and its successor waits. (HA-550, HA-551)
+//! Detachment does not fence a group's primary, so that primary stops early, and its successor waits.
 
 mod announcements;
 mod context;
@@ -38,7 +39,7 @@ use monitor::Monitor;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Returns the queue for the events of the workers, and the task of a member of this group. (HA-940)
+/// Returns the queue for the events of the workers, and the task of a member of this group.
 ///
 /// The task ends when the sender of `state` is dropped. Its sessions, and with them all pauses, end with it.
 pub fn service(

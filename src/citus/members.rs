@@ -1,4 +1,4 @@
-//! Reads from the records of a group which rows its members should have. (HA-941)
+//! Reads from the records of a group which rows its members should have.
 
 use crate::plan::{Node, Wanted};
 use hathi_dcs::{Address, ClusterView, Member, Role, State, url_host_port};
@@ -45,7 +45,6 @@ mod tests {
     use super::*;
     use hathi_dcs::{Version, ViewBuilder};
 
-    /// Proves HA-941.
     #[test]
     fn the_records_tell_the_rows() {
         let mut view = ViewBuilder::default();

@@ -33,7 +33,7 @@ pub(crate) struct Monitor {
     announcements: Announcements,
     group: CitusGroup,
     is_primary: bool,
-    /// What the coordinator's `/status` said in the last round. (HA-963)
+    /// What the coordinator's `/status` said in the last round.
     do_commits_wait: bool,
     /// It only reads.
     session: Option<Session>,
@@ -111,7 +111,8 @@ impl Monitor {
         }
     }
 
-    /// Does what the role of this member asks for, and returns what is wrong. (HA-940)
+    /// Does what the role of this member asks for, and returns what is wrong. Every primary queries its Citus database,
+    /// every member of group 0 reads all groups, and only the primary of group 0 changes the table.
     async fn round(&mut self) -> Result<Vec<Finding>, String> {
         // A failure of the DCS must not delay the first query, nor one of the server the list of the members.
         let facts = if self.is_primary { Some(self.read_server().await) } else { None };
@@ -160,7 +161,7 @@ impl Monitor {
         let stopped: Vec<String> = stopped.map(|node| node.address.to_string()).collect();
         let long_stopped = self.stopped.update(&stopped, boottime());
         for node in formation.values_mut().flatten() {
-            // This is no restart. (HA-944)
+            // A member that stays down beyond the grace period is not restarting, and loses its row.
             if node.wanted == Wanted::Unchanged && long_stopped.contains(&node.address.to_string())
             {
                 node.wanted = Wanted::NoRow;
@@ -180,7 +181,7 @@ impl Monitor {
                 self.announcements.prompt(row.group);
             }
         }
-        // The primary of a paused group is down, or is about to be. (HA-943)
+        // The primary of a paused group is down, or is about to be.
         let is_paused = !self.context.paused.lock().is_empty();
         if is_paused || !self.call.is_empty() || boottime() < self.next_call_at {
             return;
@@ -193,7 +194,7 @@ impl Monitor {
     }
 }
 
-/// Makes one call in a session of its own, and returns whether it has succeeded. (HA-947)
+/// Makes one call in a session of its own, and returns whether it has succeeded.
 async fn make_call(context: Arc<Context>, call: Call) -> bool {
     let adds_primary = matches!(call, Call::Add { is_primary: true, .. });
     let by = Deadline::in_ms(if adds_primary { ADD_PRIMARY_TIMEOUT_MS } else { CALL_TIMEOUT_MS });

@@ -8,7 +8,7 @@ use hathi_rest::citus::{CitusEvent, CitusEventKind};
 /// Milliseconds after which the sessions in the way are ended, if nothing is gained by waiting for them.
 pub(crate) const SHORT_COOLDOWN_MS: u64 = 100;
 /// The same if the machine that they use may be dead. It outlasts the default TCP timeout of fast failover: a session
-/// that is ended before its connection fails cancels its statement, which takes minutes with libpq 17. (HA-946)
+/// that is ended before its connection fails cancels its statement, which takes minutes with libpq 17.
 pub(crate) const FAILOVER_COOLDOWN_MS: u64 = 1_500;
 /// The limits of the time that a worker may ask for, in milliseconds.
 const SHORTEST_PAUSE_MS: u64 = 1_000;
@@ -48,7 +48,6 @@ pub(crate) struct Facts<'a> {
 }
 
 /// Returns the next step. It begins and changes the pause; the caller ends it with `Route` and `Release`.
-/// (HA-950 … HA-953)
 pub(crate) fn decide(pause: &mut Option<Pause>, facts: &Facts<'_>) -> Step {
     let leader = facts.view.and_then(ClusterView::leader_name);
     let event = facts.event.filter(|event| leader == Some(&event.leader));
@@ -182,7 +181,6 @@ pub(crate) mod tests {
         run(1, &[&[first][..], moments].concat());
     }
 
-    /// Proves HA-951 and HA-953 (a new primary).
     #[test]
     fn a_pause_lasts_until_a_primary_accepts_writes() {
         run_paused(&[
@@ -200,7 +198,6 @@ pub(crate) mod tests {
         run_paused(&[(1, None, "?", "wait"), (2, None, "a pr", "wait")]);
     }
 
-    /// Proves HA-953 (no new primary).
     #[test]
     fn every_pause_ends() {
         for records in ["a pr", "a sr", "- sr", "b sr", "?"] {
@@ -222,7 +219,6 @@ pub(crate) mod tests {
         }
     }
 
-    /// Proves HA-952.
     #[test]
     fn a_failover_holds_writes_only_before_the_promotion() {
         let first: Moment = (0, from("b", BeforePromote), "b pr", "hold 20 1500 b");
@@ -230,7 +226,6 @@ pub(crate) mod tests {
         run(1, &[(0, from("b", BeforePromote), "b pp", "route b")]);
     }
 
-    /// Proves HA-950 (the sender), and HA-941 (the coordinator's own row).
     #[test]
     fn only_the_owner_of_the_lock_is_believed() {
         for kind in [BeforeDemote, BeforePromote, AfterPromote, CancelDemote] {

@@ -1,4 +1,4 @@
-//! Connects to the nodes of the other groups, and logs in to their primaries, as each distributed query has to. (HA-978)
+//! Connects to the nodes of the other groups, and logs in to their primaries, as each distributed query has to.
 
 use crate::context::Context;
 use crate::findings::Finding;
@@ -93,7 +93,6 @@ impl Ports {
 mod tests {
     use super::*;
 
-    /// Proves HA-978 (Citus).
     #[tokio::test]
     async fn a_closed_port_of_another_group_is_found_until_it_opens() {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();

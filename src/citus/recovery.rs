@@ -1,12 +1,11 @@
 //! Finishes the transactions that this group has left prepared on other groups, in place of Citus's maintenance daemon.
-//! (HA-552)
 //!
 //! Citus rolls back each prepared transaction of the group that the local server has no record of. A former primary has
 //! no record of its successor's transactions, and the daemon cannot know that it runs on one. A mistake here leaves an
 //! acknowledged transaction half committed.
 //!
 //! Only the group that began a transaction knows its outcome, and only the group that holds it sees that it is left over.
-//! So the holder asks for a recovery, whether the cause was a failover, a restart or a broken connection. (HA-994)
+//! So the holder asks for a recovery, whether the cause was a failover, a restart or a broken connection.
 
 use crate::context::Context;
 use crate::{members, sql};
@@ -69,7 +68,7 @@ pub(crate) async fn run(context: &Context) {
     }
 }
 
-/// Notifies each group that has left a transaction here, and returns whether there is one. (HA-994)
+/// Notifies each group that has left a transaction here, and returns whether there is one.
 async fn request_recoveries(
     context: &Context,
     listener: &mut Option<Session>,
@@ -140,7 +139,7 @@ async fn recover(context: &Context, database: Option<&str>) -> Result<Vec<String
     let session = context.host.open_session(None, database, context.deadline()).await?;
     let by = Deadline::in_ms(TIMEOUT_MS);
     sql::limit(&session, by).await?;
-    // Citus would roll back the transactions of another group's server, because its records are kept by group. (HA-995)
+    // Citus would roll back the transactions of another group's server, because its records are kept by group.
     let servers = sql::run_on_primaries(&session, "true", IDENTIFY, by).await?;
     if let Some(address) = find_stranger(context, &session, &servers).await? {
         return Err(format!("{address} belongs to another group than pg_dist_node says"));
@@ -150,7 +149,7 @@ async fn recover(context: &Context, database: Option<&str>) -> Result<Vec<String
     sql::run(&session, "BEGIN; SET LOCAL synchronous_commit = local", by).await?;
     sql::run(&session, "SELECT pg_catalog.recover_prepared_transactions()", by).await?;
     // A standby lists no prepared transaction, so Citus deletes the records of commits that are still to be made. The
-    // rollback keeps those records, and does not undo what was done on other servers. (HA-995)
+    // rollback keeps those records, and does not undo what was done on other servers.
     let were_primaries = servers.iter().all(|it| it.1.starts_with("primary "))
         && sql::run_on_primaries(&session, "true", IDENTIFY, by).await? == servers;
     sql::run(&session, if were_primaries { "COMMIT" } else { "ROLLBACK" }, by).await?;

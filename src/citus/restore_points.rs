@@ -1,4 +1,4 @@
-//! Writes restore points that all groups share. (HA-996)
+//! Writes restore points that all groups share.
 //!
 //! The commit that decides a distributed transaction has a row in `pg_dist_transaction`. While that table is locked on all
 //! primaries, each transaction is either undecided, or decided and prepared everywhere. `citus_create_restore_point` is not

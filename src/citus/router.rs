@@ -17,10 +17,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// its connection, which the lease uses too.
 const SHORTEST_READ_MS: u64 = 1_000;
 /// The longest cooldown in milliseconds while another group is paused. All groups have the shard of a reference table,
-/// so that pause may be in the way, and so may the writers that wait for it. (HA-954)
+/// so that pause may be in the way, and so may the writers that wait for it.
 const CONTENDED_COOLDOWN_MS: u64 = 2_000;
 /// Milliseconds that the sessions in the way have to end, after their cooldown. One that talks to a dead machine first
-/// tries to cancel its statement there, which takes a `tcp_user_timeout`, or minutes with libpq 17. (HA-948)
+/// tries to cancel its statement there, which takes a `tcp_user_timeout`, or minutes with libpq 17.
 const TERMINATION_TIMEOUT_MS: u64 = 1_500;
 /// Milliseconds that the move of a row may take after its cooldown.
 const MOVE_TIMEOUT_MS: u64 = 15_000;
@@ -78,7 +78,7 @@ impl Router {
                 let (successor, by) = (successor.as_ref(), Deadline(until));
                 let mut held = self.hold(cooldown_ms, successor, by).await;
                 // Citus locks one shard after the other, so a transaction that writes to two of them can make the pause
-                // the victim of a deadlock. The stop would end that transaction anyway. (HA-951)
+                // the victim of a deadlock. The stop would end that transaction anyway.
                 if held.as_ref().is_err_and(|why| sql::is_deadlock(why)) {
                     held = self.hold(SHORT_COOLDOWN_MS, successor, by).await;
                 }
@@ -133,7 +133,7 @@ impl Router {
             Some(session) => session,
             None => {
                 let session = self.context.host.open_session(None, None, by).await?;
-                // The writers must not wait for the coordinator's standby: its successor repairs the row. (HA-947)
+                // The writers must not wait for the coordinator's standby: its successor repairs the row.
                 sql::run(&session, "BEGIN; SET LOCAL synchronous_commit = local", by).await?;
                 session
             }
@@ -144,7 +144,7 @@ impl Router {
         Ok(session)
     }
 
-    /// Holds the writes until `by` at most. Returns false if there is nothing to hold. (HA-951, HA-952)
+    /// Holds the writes until `by` at most. Returns false if there is nothing to hold.
     async fn hold(
         &mut self,
         cooldown_ms: u64,
@@ -168,7 +168,7 @@ impl Router {
         Ok(primary.is_some())
     }
 
-    /// Gives the primary's row this address, and commits the transaction of the pause. (HA-942, HA-946)
+    /// Gives the primary's row this address, and commits the transaction of the pause.
     async fn route(&mut self, address: &Address, locks: ShardLocks) -> Result<(), String> {
         // The sessions in the way of the coordinator's own row are those of a healthy server.
         let cooldown_ms = if self.group.is_coordinator() {
@@ -187,7 +187,7 @@ impl Router {
         {
             statements = vec![sql::without_shard_locks(primary, &statements)];
         }
-        // A worker with Patroni does not ask for it. (HA-994)
+        // A worker with Patroni does not ask for it.
         statements.push(format!("NOTIFY {}", recovery::CHANNEL));
         for statement in &statements {
             sql::run(&session, statement, by).await?;

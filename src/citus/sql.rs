@@ -1,7 +1,7 @@
 //! The statements. Each error is one line, and the session must be dropped after it.
 //!
 //! A session cancels a statement that passes its deadline. The server has the same limit, so that the statement and its
-//! transaction also end if that request is lost or the agent is frozen. (HA-947)
+//! transaction also end if that request is lost or the agent is frozen.
 
 use crate::plan::{Call, Row};
 use hathi_dcs::{Address, Deadline};
@@ -78,7 +78,7 @@ fn parse_row(cells: &[String]) -> Option<Row> {
     })
 }
 
-/// Reads the facts. The first query after a start or a promotion also starts Citus's maintenance daemon. (HA-940)
+/// Reads the facts. The first query after a start or a promotion also starts Citus's maintenance daemon.
 pub(crate) async fn read_facts(session: &Session, by: Deadline) -> Result<ServerFacts, String> {
     let rows = read_rows(session, by).await?;
     let sql = format!(
@@ -124,14 +124,15 @@ pub(crate) async fn run_on_primaries(
     Ok(rows.filter_map(|row| Some(<[String; 2]>::try_from(row).ok()?.into())).collect())
 }
 
-/// Returns the statement that holds the writes to the shards of this primary until the transaction ends. Unlike an
-/// update of the row, it leaves `pg_dist_node` free for the changes of other groups. (HA-951)
+/// Returns the statement that holds the writes to the shards of this primary until the transaction ends. An open update
+/// of the row would also lock `pg_dist_node`, and so hold up every other group. After `cooldown_ms` Citus ends the
+/// sessions in the way.
 pub(crate) fn pause(primary: &Row, cooldown_ms: u64) -> String {
     format!("SELECT pg_catalog.citus_pause_node_within_txn({}, true, {cooldown_ms})", primary.id)
 }
 
 /// Returns these statements in a form that updates the row of this primary without a lock on its shards. Citus takes none
-/// for a secondary, and no other transaction sees that role. (HA-948)
+/// for a secondary, and no other transaction sees that role.
 pub(crate) fn without_shard_locks(primary: &Row, statements: &[String]) -> String {
     let set_role = |role: &str| {
         format!(
@@ -170,7 +171,6 @@ mod tests {
     use super::*;
     use hathi_pgclient::session::SqlError;
 
-    /// Proves HA-951 (which failure is a deadlock).
     #[test]
     fn a_deadlock_is_known_by_its_code() {
         for (code, expected) in [("40P01", true), ("57P01", false)] {

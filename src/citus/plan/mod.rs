@@ -1,7 +1,9 @@
 //! The calls that make `pg_dist_node` agree with the members, as pure functions.
 //!
-//! Citus sets the rules. A row keeps its role, and no two rows have the same address. An update needs no other node,
-//! and leaves the workers out of sync for a while. To add or remove a row, every primary must be up and in sync.
+//! Citus sets the rules, which were read in the source of version 13.2.2. A row keeps its role, and no two rows have
+//! the same address. An update reaches no other node: it marks the workers as out of sync, and a background process
+//! copies the table to them after the commit. To add or remove a row is a distributed transaction, which fails unless
+//! every primary is up and in sync.
 
 #[cfg(test)]
 mod tests;
@@ -27,7 +29,7 @@ pub(crate) struct Row {
 pub(crate) enum Wanted {
     Primary,
     Secondary,
-    /// The member is stopped and may be restarting: it gets no row, and keeps one that it has. (HA-944)
+    /// The member is stopped and may be restarting: it gets no row, and keeps one that it has.
     Unchanged,
     NoRow,
 }
@@ -93,7 +95,7 @@ fn update(row: &Row, address: Address) -> Call {
     Call::Update { id: row.id, address }
 }
 
-/// Returns the differences, those of the coordinator first. A group without a primary has none. (HA-941)
+/// Returns the differences, those of the coordinator first. A group without a primary has none.
 pub(crate) fn differences<'a>(rows: &'a [Row], formation: &'a Formation) -> Vec<Difference<'a>> {
     let mut found = Vec::new();
     for (&group, nodes) in formation {
@@ -128,7 +130,7 @@ pub(crate) fn differences<'a>(rows: &'a [Row], formation: &'a Formation) -> Vec<
 }
 
 /// Returns the calls of one transaction that gives the row of this group's primary the address `to`. There are none if
-/// the group has no such row, or while a row of another group has that address. (HA-942)
+/// the group has no such row, or while a row of another group has that address.
 pub(crate) fn move_primary(rows: &[Row], group: CitusGroup, to: &Address) -> Vec<Call> {
     let Some(primary) = primary_row(rows, group) else { return Vec::new() };
     let last = update(primary, to.clone());
@@ -146,7 +148,7 @@ pub(crate) fn move_primary(rows: &[Row], group: CitusGroup, to: &Address) -> Vec
     }
 }
 
-/// Returns the other calls that are possible now. After one of them the table must be read again. (HA-943, HA-945)
+/// Returns the other calls that are possible now. After one of them the table must be read again.
 pub(crate) fn upkeep(rows: &[Row], formation: &Formation) -> Vec<Call> {
     let displaced = rows.iter().filter(|row| is_displaced(row, rows, formation));
     let mut calls: Vec<Call> = displaced.map(|row| update(row, placeholder(row))).collect();
@@ -176,7 +178,7 @@ pub(crate) fn upkeep(rows: &[Row], formation: &Formation) -> Vec<Call> {
     calls
 }
 
-/// True if the address of this row has passed to a member of another group, as that of a Pod may. (HA-945)
+/// True if the address of this row has passed to a member of another group, as that of a Pod may.
 fn is_displaced(row: &Row, rows: &[Row], formation: &Formation) -> bool {
     let own = formation.get(&row.group).map(Vec::as_slice).unwrap_or_default();
     let needs_address = |node: &Node| {

@@ -155,7 +155,6 @@ fn check_all(addresses: u32, wishes: &[Wanted]) -> usize {
     cases
 }
 
-/// Proves HA-941, HA-942, HA-943, HA-944 (the plan) and HA-945.
 #[test]
 fn every_small_table_comes_to_agree_with_the_members() {
     let all = [Wanted::Primary, Wanted::Secondary, Wanted::Unchanged, Wanted::NoRow];
@@ -163,7 +162,6 @@ fn every_small_table_comes_to_agree_with_the_members() {
     assert!(check_all(4, &all[..2]) > 10_000);
 }
 
-/// Proves HA-942.
 #[test]
 fn a_switchover_exchanges_two_addresses() {
     let group = GROUPS[1];
@@ -176,7 +174,6 @@ fn a_switchover_exchanges_two_addresses() {
     assert_eq!(move_primary(&rows, group, &address(1)), expected);
 }
 
-/// Proves HA-943 and HA-945 (a group that is not in the DCS).
 #[test]
 fn a_group_without_records_is_left_alone() {
     let rows = [row(1, CitusGroup(7), address(0), true), row(2, CitusGroup(7), address(1), false)];
