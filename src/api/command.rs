@@ -19,48 +19,45 @@ use tokio::sync::oneshot;
 #[derive(Debug)]
 pub enum AgentCommand {
     /// Merge `document` into the stored configuration, compare-and-set, then wake the HA loop. `force`: also if
-    /// no member can use any of it. (REST-163, REST-477)
+    /// no member can use any of it.
     PatchConfig { document: Map<String, Value>, force: bool, reply: oneshot::Sender<ConfigOutcome> },
-    /// Replace the stored configuration; `force` as above. (REST-164)
+    /// Replace the stored configuration; `force` as above.
     PutConfig { document: Map<String, Value>, force: bool, reply: oneshot::Sender<ConfigOutcome> },
-    /// Return what this member's PostgreSQL refuses of a dynamic configuration. Nothing changes. (REST-477)
+    /// Return what this member's PostgreSQL refuses of a dynamic configuration. Nothing changes.
     CheckConfig { document: Map<String, Value>, reply: oneshot::Sender<RefusedSettings> },
-    /// Read the LSNs of the pages that the request names. (REST-530)
+    /// Read the LSNs of the pages that the request names.
     ReadPageLsns {
         request: Map<String, Value>,
         reply: oneshot::Sender<Result<Value, OperatorReply>>,
     },
-    /// Read a piece of the bundle of a major upgrade. (REST-580)
+    /// Read a piece of the bundle of a major upgrade.
     ReadUpgradeBundle {
         request: Map<String, Value>,
         reply: oneshot::Sender<Result<Vec<u8>, OperatorReply>>,
     },
-    /// List the values in force on this member, with their origins. (REST-476)
+    /// List the values in force on this member, with their origins.
     ShowSettings { reply: oneshot::Sender<Result<Value, String>> },
-    /// Read the profile of this member. The error tells why PostgreSQL does not answer. (HA-974)
+    /// Read the profile of this member. The error tells why PostgreSQL does not answer.
     ShowProfile { reply: oneshot::Sender<Result<Value, String>> },
-    /// Switchover or failover: checks 2 and 10 … 20 of REST-190
-    /// ([`hathi_ha::submit_switchover`]), then the waiting of REST-192
-    /// ([`hathi_ha::await_switchover`]). The agent answers within 2 × max(10,
-    /// `loop_wait`) seconds plus one `retry_timeout` and the preparation (REST-796); the API gives up five seconds after that.
+    /// Switchover or failover: the checks that need the DCS ([`hathi_ha::submit_switchover`]), then the wait for the
+    /// outcome ([`hathi_ha::await_switchover`]). The agent answers within 2 × max(10, `loop_wait`) seconds plus one
+    /// `retry_timeout` and the leader's preparation; the API gives up five seconds after that.
     Manual { request: SwitchoverRequest, reply: oneshot::Sender<OperatorReply> },
     /// Restart, scheduled restart or reinitialize of this member. The member's HA loop answers; a
-    /// restart is answered when it is done. (REST-220, REST-245)
+    /// restart is answered when it is done.
     Member { command: MemberCommand, reply: oneshot::Sender<OperatorReply> },
-    /// DELETE /switchover. (REST-194)
+    /// DELETE /switchover.
     DeleteSchedule { reply: oneshot::Sender<OperatorReply> },
     /// Observe PostgreSQL now, within 500 ms. If PostgreSQL does not answer in time, the
     /// observation says so
     /// ([`ServerStatus::Unresponsive`](hathi_model::observation::ServerStatus::Unresponsive)). The agent
     /// should publish the observation, too. At most one such command is in progress at any time.
-    /// (REST-452)
     FreshStatus { reply: oneshot::Sender<Observation> },
-    /// A request of the client at `address`, which has proved the cluster's secret or a token. (PKG-140)
+    /// A request of the client at `address`, which has proved the cluster's secret or a token.
     Secret { request: Request, caller: Caller, address: IpAddr, reply: oneshot::Sender<Response> },
     /// Pass the event of a worker group to the coordinator. The agent answers within [`CitusEvent::wait_ms`].
-    /// (REST-255)
     Citus { event: CitusEvent, reply: oneshot::Sender<()> },
-    /// Read the local configuration again. (REST-240)
+    /// Read the local configuration again.
     Reload { reply: oneshot::Sender<()> },
 }
 
@@ -70,16 +67,14 @@ pub enum ConfigOutcome {
     /// `document` is the configuration now.
     Stored {
         document: Map<String, Value>,
-        /// Entries that the agents will not apply as written; one sentence each. (REST-465)
+        /// Entries that the agents will not apply as written; one sentence each.
         objections: Vec<String>,
     },
     /// Not stored: `restapi.strict_config` is on, and these are the objections. Never empty.
-    /// (REST-465)
     Refused(Vec<String>),
     /// Not stored: every member's PostgreSQL refuses each value that the change sets, for these reasons.
-    /// (REST-477)
     RefusedByAll(Vec<String>),
-    /// Not stored: it would stop writes in vain, as the text explains. (REST-641)
+    /// Not stored: it would stop writes in vain, as the text explains.
     Dangerous(String),
     /// Not stored, even if forced: it is too large or carries a mask, as the text explains.
     Unstorable(String),

@@ -15,7 +15,7 @@ const MAX_COMMANDS: usize = 24;
 /// their own.
 pub const MAX_LISTENERS: usize = 32;
 /// Maximum number of routers that listen at the same time. Their connections count for
-/// `restapi.max_connections`, too. (REST-507)
+/// `restapi.max_connections`, too.
 pub const MAX_ROUTERS: usize = 128;
 
 /// State that all routes share.
@@ -54,7 +54,6 @@ impl Default for ConcurrencyLimits {
 }
 
 /// Places that need no login. The clients that pass the access checks have as many again, which no stranger can take.
-/// (REST-702)
 #[derive(Debug)]
 pub struct Places {
     trusted: Arc<Semaphore>,

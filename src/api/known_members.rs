@@ -1,5 +1,4 @@
 //! The members as the DCS last described them. A request names its sender, and only this says whether to believe it.
-//! (REST-460, REST-554)
 
 use hathi_dcs::{ClusterView, MemberName};
 use serde::{Deserialize, Serialize};
@@ -12,7 +11,8 @@ pub struct MemberAddresses {
     pub conn_url: Option<String>,
 }
 
-/// The members of the views and of their `/failsafe` records, since the last view with a leader. Empty before the first view.
+/// The members of the views and of their `/failsafe` records, since the last view with a leader. Empty before the first
+/// view.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct KnownMembers(pub BTreeMap<MemberName, MemberAddresses>);

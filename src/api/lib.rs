@@ -47,5 +47,5 @@ pub use crate::transport::inherited;
 pub use crate::transport::listen::ListenError;
 pub use crate::transport::tls::load as load_tls;
 
-/// The logger of the warnings that a client without a login can cause. The log has a lower limit for it. (REST-704)
+/// The logger of the warnings that a client without a login can cause. The log has a lower limit for it.
 pub const STRANGERS: &str = "hathi_api::strangers";

@@ -1,5 +1,5 @@
 //! The routers that pause their clients during a switchover: those that are connected, and those that have paused for
-//! the announced handover. (REST-502)
+//! the announced handover.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -118,7 +118,6 @@ mod tests {
     use super::*;
     use futures::FutureExt;
 
-    /// Proves REST-502: who is waited for.
     #[tokio::test]
     async fn connected_routers_are_waited_for() {
         let routers = Arc::new(PausingRouters::default());

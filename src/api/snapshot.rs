@@ -40,18 +40,18 @@ pub struct Snapshot {
     pub view: Option<(Arc<ClusterView>, Millis)>,
     /// Start of the read that returned `view`. The result of an earlier read does not replace it.
     pub view_read_began_at: Millis,
-    /// The `/failsafe` record of the last successful read; it outlives the view. (REST-250)
+    /// The `/failsafe` record of the last successful read; it outlives the view.
     pub failsafe: Option<Failsafe>,
     /// The members of the last successful read; they outlive the view, too.
     pub known_members: Arc<KnownMembers>,
     /// The group of this member; `None` without Citus.
     pub citus_group: Option<CitusGroup>,
-    /// On the coordinator, the `api_url` of each member of each group, from the last successful read. (REST-274)
+    /// On the coordinator, the `api_url` of each member of each group, from the last successful read.
     pub citus_api_urls: Arc<BTreeSet<String>>,
-    /// The longest `ttl` that was configured or in force since the start, in seconds. (REST-554)
+    /// The longest `ttl` that was configured or in force since the start, in seconds.
     pub longest_ttl: u32,
     /// Seconds since the epoch, wall clock, of the last successful read of the DCS; 0 before the
-    /// first. (REST-093)
+    /// first.
     pub dcs_last_seen: i64,
 
     /// The last observation of PostgreSQL.
@@ -63,47 +63,46 @@ pub struct Snapshot {
     pub last_answer: Option<Arc<Observation>>,
     /// End of the time for which this node may act as the leader; a value in the past counts as none.
     pub leader_until: Option<Millis>,
-    /// Time at which the last stop of PostgreSQL began to disconnect its clients. (REST-455)
+    /// Time at which the last stop of PostgreSQL began to disconnect its clients.
     pub stopping_at: Option<Millis>,
-    /// The promises that this member gave to others; shared by all snapshots. (REST-251)
+    /// The promises that this member gave to others; shared by all snapshots.
     pub promise_guard: Arc<PromiseGuard>,
-    /// What this member answers to heartbeats; shared by all snapshots. (REST-570)
+    /// What this member answers to heartbeats; shared by all snapshots.
     pub heartbeats: Arc<Heartbeats>,
-    /// The secrets and the tokens that the agent accepts; shared by all snapshots. (PKG-140)
+    /// The secrets and the tokens that the agent accepts; shared by all snapshots.
     pub keyring: Arc<hathi_secret::Keyring>,
-    /// This primary hears neither its standbys nor the DCS, and may have a successor. (HA-425)
+    /// This primary hears neither its standbys nor the DCS, and may have a successor.
     pub is_isolated: bool,
-    /// The last `POST /namesake`, and when it arrived; shared by all snapshots. (HA-444)
+    /// The last `POST /namesake`, and when it arrived; shared by all snapshots.
     pub namesake_notice: Arc<parking_lot::Mutex<Option<(Problem, Millis)>>>,
     /// The users, by their keys below `postgresql.authentication`, whose configured password is not in force yet.
-    /// (REST-480)
     pub awaited_passwords: Vec<&'static str>,
-    /// The configured values that are not in force here, because this PostgreSQL refuses them. (REST-477)
+    /// The configured values that are not in force here, because this PostgreSQL refuses them.
     pub refused_settings: Vec<String>,
-    /// What needs an operator on this member. (REST-521)
+    /// What needs an operator on this member.
     pub problems: Vec<Problem>,
     /// A line for each thing that a rewind or a new copy has kept.
     pub kept_data: Vec<String>,
-    /// Each setting that names a certificate, and the time at which that expires, in seconds since 1970. (REST-770)
+    /// Each setting that names a certificate, and the time at which that expires, in seconds since 1970.
     pub certificate_expiries: Vec<(String, u64)>,
-    /// The cluster's backups; empty without the section `backup`. (REST-750)
+    /// The cluster's backups; empty without the section `backup`.
     pub backup: BackupStatus,
     pub archive: ArchiveStatus,
-    /// The distance of this primary from a wraparound; `None` on a standby. (REST-790)
+    /// The distance of this primary from a wraparound; `None` on a standby.
     pub counter_ages: Option<[CounterAge; 2]>,
-    /// Identifies the `/config` whose effect the member record shows. (REST-522)
+    /// Identifies the `/config` whose effect the member record shows.
     pub config_hash: u32,
-    /// The last view, however old it is; it outlives `view`. (REST-501)
+    /// The last view, however old it is; it outlives `view`.
     pub last_view: Option<Arc<ClusterView>>,
-    /// The planned change of the leader that this member has announced. (REST-500)
+    /// The planned change of the leader that this member has announced.
     pub handover: Option<AnnouncedHandover>,
-    /// The last planned change of the leader that ended while this agent ran. (REST-504)
+    /// The last planned change of the leader that ended while this agent ran.
     pub completed_handover: Option<Arc<CompletedHandover>>,
-    /// The routers for which a switchover waits; shared by all snapshots. (REST-502)
+    /// The routers for which a switchover waits; shared by all snapshots.
     pub pausing_routers: Arc<PausingRouters>,
-    /// The decisions of the last cycles with their reasons; shared by all snapshots. (REST-471)
+    /// The decisions of the last cycles with their reasons; shared by all snapshots.
     pub decision_log: Arc<DecisionLog>,
-    /// The metrics of the agent; shared by all snapshots. (REST-469)
+    /// The metrics of the agent; shared by all snapshots.
     pub agent_metrics: Arc<AgentMetrics>,
 }
 
@@ -154,8 +153,8 @@ impl Snapshot {
         }
     }
 
-    /// Returns what this member is fit for, without the reasons of its tags. The last observation and the problems may be
-    /// newer than the last cycle. (HA-970)
+    /// Returns what this member is fit for, without the reasons of its tags. The last observation and the problems may
+    /// be newer than the last cycle.
     pub fn fitness(&self) -> Fitness {
         let has_stalled =
             self.status.fitness.has(Unfit::DiskTimeout) && self.postgres.disk_stalls_ms > 0;
@@ -174,7 +173,7 @@ impl Snapshot {
     }
 
     /// Takes over the status that a cycle published; its observation of PostgreSQL only if no newer
-    /// one is known. (REST-452)
+    /// one is known.
     pub fn set_loop_status(&mut self, status: Arc<LoopStatus>) {
         // After a failed read the cycle has the view of an earlier one.
         let read_at = status.view.as_ref().map_or(status.observed_at, |(_, at)| *at);
@@ -193,7 +192,7 @@ impl Snapshot {
         self.last_view.as_ref().is_some_and(|view| view.leader_name() == Some(&self.settings.me))
     }
 
-    /// Takes over what a new view shows of planned changes of the leader. (REST-500, REST-504)
+    /// Takes over what a new view shows of planned changes of the leader.
     fn update_handovers(&mut self, view: &ClusterView) {
         if view.leader_name().is_some_and(|leader| *leader != self.settings.me) {
             self.handover = None;
@@ -211,7 +210,7 @@ impl Snapshot {
         }
     }
 
-    /// Takes over a view whose read began at `read_began_at`, unless the known one is from a later read. (REST-475)
+    /// Takes over a view whose read began at `read_began_at`, unless the known one is from a later read.
     pub fn set_view(&mut self, view: Option<(Arc<ClusterView>, Millis)>, read_began_at: Millis) {
         if read_began_at < self.view_read_began_at {
             return;
@@ -241,7 +240,7 @@ impl Snapshot {
 
     /// Returns the observation by which the health checks judge. One on request has little time, because an election
     /// waits for it. If it fails, the server may only be busy, and a 503 would close the sessions of its clients. So
-    /// the last answer counts, until the HA loop gets none either, or the server admits no session. (REST-040)
+    /// the last answer counts, until the HA loop gets none either, or the server admits no session.
     pub fn health_observation(&self) -> &Observation {
         let newest = &self.postgres;
         let may_be_busy = !has_failed(&self.status.postgres) && !newest.admits_no_session();
@@ -262,7 +261,7 @@ impl Snapshot {
         self.leader_until.is_some_and(|until| now < until)
     }
 
-    /// True if the HA loop makes progress or is paused. PostgreSQL's health does not matter. (REST-065)
+    /// True if the HA loop makes progress or is paused. PostgreSQL's health does not matter.
     pub fn is_loop_alive(&self, now: Millis) -> bool {
         let ttls = if self.postgres.role == Role::Primary && self.postgres.alive { 1 } else { 2 };
         self.settings.pause
@@ -271,31 +270,31 @@ impl Snapshot {
 
     /// Returns the document of `/cluster`. The configuration of the view counts here; without one, the active one.
     pub(crate) fn cluster_document(&self, view: &ClusterView) -> ClusterDocument {
-        let switchover = self.handover.clone().map(Into::into); // REST-500
+        let switchover = self.handover.clone().map(Into::into);
         let stored = view.config.as_ref().map(|_| ClusterSettings::stored(view));
         let settings = stored.as_deref().unwrap_or(&self.settings.cluster);
         ClusterDocument { switchover, ..ClusterDocument::new(&self.settings.scope, view, settings) }
     }
 
     /// True while failsafe mode lets this primary continue without the DCS, or while this member
-    /// has a recent promise to such a primary. (REST-093)
+    /// has a recent promise to such a primary.
     pub fn failsafe_active(&self, now: Millis) -> bool {
         self.status.failsafe_until.is_some_and(|until| now < until)
             || self.promise_guard.is_active(now, self.settings.timing.ttl_ms())
     }
 
-    /// True if the cluster is paused: by the configuration of the valid view, else by the one in force. (REST-091)
+    /// True if the cluster is paused: by the configuration of the valid view, else by the one in force.
     pub fn shows_pause(&self, now: Millis) -> bool {
         let stored = self.valid_view(now).filter(|view| view.config.is_some());
         stored.map_or(self.settings.pause, |view| ClusterSettings::stored(view).pause)
     }
 
-    /// True in a pause without the DCS. A primary is not demoted then, and needs no lease. (REST-045)
+    /// True in a pause without the DCS. A primary is not demoted then, and needs no lease.
     pub fn is_paused_without_view(&self, now: Millis) -> bool {
         self.valid_view(now).is_none() && self.shows_pause(now)
     }
 
-    /// Returns the planned change of the leader that this member began, if it ended since `before` did. (REST-506)
+    /// Returns the planned change of the leader that this member began, if it ended since `before` did.
     pub fn own_handover_since(
         &self,
         before: Option<&CompletedHandover>,
@@ -306,7 +305,7 @@ impl Snapshot {
     }
 
     /// Returns the next moment after `now` at which an answer may change although nothing is published: the lease ends,
-    /// the view or the HA loop's last sign of life becomes too old. (REST-501)
+    /// the view or the HA loop's last sign of life becomes too old.
     pub fn next_change(&self, now: Millis) -> Option<Millis> {
         let ttl = self.settings.timing.ttl_ms();
         let lease = self.leader_until.map(|until| [until, until.plus(ttl + 1)]);
@@ -316,13 +315,13 @@ impl Snapshot {
         moments.filter(|at| *at > now).min()
     }
 
-    /// The newest known WAL position of the leader; zero when unknown. (REST-041)
+    /// The newest known WAL position of the leader; zero when unknown.
     pub fn leader_lsn(&self, now: Millis) -> Lsn {
         let published = self.valid_view(now).map_or(Lsn(0), |view| view.status.optime);
         published.max(self.latest_end_lsn().unwrap_or_default())
     }
 
-    /// The leader's WAL position as last reported to the local WAL receiver. (REST-041)
+    /// The leader's WAL position as last reported to the local WAL receiver.
     pub fn latest_end_lsn(&self) -> Option<Lsn> {
         self.health_observation().details.as_ref().and_then(|details| details.latest_end_lsn)
     }

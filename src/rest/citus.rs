@@ -1,5 +1,4 @@
 //! The body of `POST /citus`, by which the leader of a worker group tells the coordinator of a change of its primary.
-//! (REST-255, REST-830)
 
 use hathi_dcs::{CitusGroup, MemberName};
 use serde_json::{Map, Value, json};
@@ -118,7 +117,6 @@ mod tests {
         CitusEvent::parse(&document)
     }
 
-    /// Proves REST-255 (the body).
     #[test]
     fn an_event_is_written_as_it_was_read() {
         for kind in CitusEventKind::ALL {
@@ -130,7 +128,6 @@ mod tests {
         assert_eq!(parse_with("cooldown", json!(0.1)).unwrap().to_wire()["cooldown"], json!(0.1));
     }
 
-    /// Proves REST-830 (the limits).
     #[test]
     fn times_are_bounded_and_other_values_are_refused() {
         for (timeout, wait_ms) in [

@@ -1,4 +1,4 @@
-//! A small HTTP client for the other members' REST APIs. (REST-349)
+//! A small HTTP client for the other members' REST APIs.
 //!
 //! Connections are reused only for heartbeats and the questions of an election: other requests to members are rare, and
 //! must not be sent twice.
@@ -28,15 +28,15 @@ use std::time::Duration;
 /// The largest response body that is read, in bytes.
 pub const BODY_LIMIT: usize = 1024 * 1024;
 
-/// Time after which an idle connection is not used again. A server closes it after 5 s by default, and a client that was
-/// cut off then has not seen that. (REST-805)
+/// Time after which an idle connection is not used again. A server closes it after 5 s by default, and a client that
+/// was cut off then has not seen that.
 const IDLE_LIMIT: Duration = Duration::from_secs(4);
 
 /// Time in milliseconds after which a kept connection ends if the server's kernel acknowledges nothing. The kernel
-/// of a busy machine does so at once, however late its agent is. (HA-757)
+/// of a busy machine does so at once, however late its agent is.
 const ACKNOWLEDGE_LIMIT_MS: u32 = 2_000;
 
-/// Settings for requests to other members: section `ctl`, else `restapi`. (REST-349)
+/// Settings for requests to other members: section `ctl`, else `restapi`.
 #[derive(Clone, Debug, Default)]
 pub struct ClientSettings {
     /// User and password, sent with every request.
@@ -59,7 +59,7 @@ pub struct ClientSettings {
 
 impl ClientSettings {
     /// The settings of a program that is no member. Certificates of members are verified unless `insecure` or
-    /// `ctl.insecure`; with a client certificate those two only leave the host's name unchecked. (CTL-021, CTL-022)
+    /// `ctl.insecure`; with a client certificate those two only leave the host's name unchecked.
     pub fn for_tool(ctl: &Ctl, insecure: bool, connect_timeout: Duration) -> Self {
         let verify = match (insecure || ctl.insecure, ctl.certfile.is_some()) {
             (false, _) => Verify::Name,
@@ -73,7 +73,7 @@ impl ClientSettings {
         }
     }
 
-    /// The settings with which an agent asks other members. (REST-349)
+    /// The settings with which an agent asks other members.
     pub fn for_agent(ctl: &Ctl) -> Self {
         let login = ctl.authentication.as_ref();
         let password = ctl.keyfile_password.as_ref();
@@ -207,8 +207,8 @@ impl HttpClient {
         Ok(Self { client, tls, authorization })
     }
 
-    /// Returns a client that keeps two connections to each server: one for the heartbeats, and one for the election beside
-    /// them. It repeats a request if the server has closed the connection, so use it only to read.
+    /// Returns a client that keeps two connections to each server: one for the heartbeats, and one for the election
+    /// beside them. It repeats a request if the server has closed the connection, so use it only to read.
     #[must_use]
     pub fn with_kept_connections(&self) -> Self {
         let mut tcp = HttpConnector::new();
@@ -331,7 +331,7 @@ impl HttpClient {
         self.client.request(request).await.map_err(|error| {
             let (url, is_sent) = (url.to_owned(), !error.is_connect());
             // The operator has to know that a member refuses our TLS handshake, whatever the
-            // request was for. (REST-494)
+            // request was for.
             if let Some(why) = alert(&error) {
                 tracing::warn!(target: "hathi::agent::http", "{url}: {why}");
                 return HttpError::Tls { url, why, is_sent };
@@ -348,8 +348,8 @@ impl HttpClient {
     }
 }
 
-/// Like [`HttpClient::open`], over a connection that exists, and without a login. The caller limits the time. `None`: the
-/// connection has ended without a response.
+/// Like [`HttpClient::open`], over a connection that exists, and without a login. The caller limits the time. `None`:
+/// the connection has ended without a response.
 pub async fn open_on(stream: impl ByteStream + 'static, path: &str) -> Option<HttpStream> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(Box::new(
         stream,
@@ -405,7 +405,7 @@ fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     cause.to_string()
 }
 
-/// Returns the URL of another path on the server of a member's `api_url`. (REST-349)
+/// Returns the URL of another path on the server of a member's `api_url`.
 pub fn endpoint(api_url: &str, path: &str) -> Option<String> {
     let uri: Uri = api_url.parse().ok()?;
     let (scheme, authority) = (uri.scheme_str()?, uri.authority()?);
@@ -421,7 +421,7 @@ pub fn address_of(api_url: &str) -> Option<hathi_config::Address> {
 
 /// Builds the TLS configuration. Members' certificates are verified only with `ctl.certfile`, and
 /// then by their chain, whatever name they carry. Without it, responses over https are trusted no
-/// more than over plain http. (REST-349, REST-494)
+/// more than over plain http.
 fn tls(settings: &ClientSettings) -> Result<TlsClient, SettingsError> {
     let files = ClientFiles {
         verify: settings.verify.unwrap_or(match settings.certfile {

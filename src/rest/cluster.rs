@@ -1,4 +1,4 @@
-//! The document of `GET /cluster`. `hathi ctl` makes the same one from the DCS. (REST-160)
+//! The document of `GET /cluster`. `hathi ctl` makes the same one from the DCS.
 
 use crate::document::document;
 use crate::status::{ParameterChange, pending_restart_reason};
@@ -25,7 +25,7 @@ document! {
         upgrade?: Option<String>,
         #[cfg_attr(test, schemars(required))]
         scope: Option<String>,
-        /// With `slots=true`: the position of each slot. (REST-531)
+        /// With `slots=true`: the position of each slot.
         slots?: Option<BTreeMap<String, u64>>,
         /// With `slots=true`: the members' slots that are retained.
         retain_slots?: Option<Vec<String>>,
@@ -35,7 +35,7 @@ document! {
         operation?: Option<Map<String, Value>>,
         /// With `slots=true`.
         survival?: Option<SurvivalDocument>,
-        /// With `slots=true`: the values in the store by key, for `hathi ctl --api-url`. Their form may change. (REST-761)
+        /// With `slots=true`: the values in the store by key, for `hathi ctl --api-url`. Their form may change.
         records?: BTreeMap<String, String>,
     }
 }
@@ -167,7 +167,7 @@ impl ClusterDocument {
 }
 
 /// Returns the records of a view as the DCS has them, by key. The configuration, the history and the record of the
-/// operations are left out, because the API shows them elsewhere. (REST-761)
+/// operations are left out, because the API shows them elsewhere.
 pub fn records_of(view: &ClusterView) -> BTreeMap<String, String> {
     let pods = view.pending_pods.as_ref();
     let pods = pods.map(|pods| pods.iter().map(|pod| pod.as_str()).collect::<Vec<_>>().join(","));
@@ -221,7 +221,7 @@ fn member_of(view: &ClusterView, settings: &ClusterSettings, member: &Member) ->
     let (host, port) = data.conn_url.as_deref().and_then(host_and_port).unzip();
     let is_leader = view.leader_name() == Some(&member.name);
     let outdated = outdated_state(view, member);
-    // Patroni's clients know no state for this. (REST-810)
+    // Patroni's clients know no state for this.
     let is_gone = view.is_silent(&member.name);
     let known = |lsn: Option<Lsn>| lsn.filter(|_| outdated.is_none() && !is_gone);
     let lag = |lsn: Lsn| Lag::Bytes(view.status.optime.0.saturating_sub(lsn.0));
@@ -242,7 +242,7 @@ fn member_of(view: &ClusterView, settings: &ClusterSettings, member: &Member) ->
         scheduled_restart: data.scheduled_restart.clone(),
         tags: data.tags.clone(),
         site: data.site.clone(),
-        copy_progress: data.copy_progress, // REST-478
+        copy_progress: data.copy_progress,
         receive_lag: lag(data.receive_lsn),
         receive_lsn: position(data.receive_lsn),
         replay_lag: lag(data.replay_lsn),
@@ -251,13 +251,12 @@ fn member_of(view: &ClusterView, settings: &ClusterSettings, member: &Member) ->
         lsn: position(data.lsn()),
         is_gone,
         floating_address: data.floating_address.map(|address| address.to_string()),
-        holds_floating_address: data.holds_floating_address && outdated.is_none() && !is_gone, // REST-820
+        holds_floating_address: data.holds_floating_address && outdated.is_none() && !is_gone,
         failover_slots: None,
     }
 }
 
 /// Returns the state of a member whose record is known to be out of date. A record outlasts its agent by up to a ttl.
-/// (CTL-722)
 fn outdated_state(view: &ClusterView, member: &Member) -> Option<&'static str> {
     if view.store.as_ref().is_some_and(|store| store.is_lost(&member.name)) {
         return Some("gone");
@@ -298,7 +297,7 @@ pub fn host_and_port(url: &str) -> Option<(String, u16)> {
 mod tests {
     use super::*;
 
-    /// Proves REST-160 (roles and pause) and CFG-495: the document shows what the HA loop makes of each spelling.
+    /// The document shows what the HA loop makes of each spelling.
     #[test]
     fn roles_and_pause_follow_the_settings() {
         let half = json!({"create_replica_methods": ["basebackup"]});
@@ -334,7 +333,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-722, CTL-802 (the state).
     #[test]
     fn an_outdated_record_shows_no_running_member() {
         let replica = r#"{"state":"running","role":"replica","xlog_location":5}"#;
@@ -359,7 +357,6 @@ mod tests {
         }
     }
 
-    /// Proves REST-810.
     #[test]
     fn a_silent_member_keeps_the_state_that_patroni_shows() {
         let mut view = hathi_dcs::ViewBuilder::default();
@@ -375,7 +372,6 @@ mod tests {
         assert_eq!((state.as_str(), *lag, *is_gone), ("running", Some(Lag::Unknown), true));
     }
 
-    /// Proves REST-820.
     #[test]
     fn a_member_that_is_gone_holds_no_floating_address() {
         let holder = r#"{"floating_address":"10.0.0.9","holds_floating_address":true}"#;
@@ -395,7 +391,6 @@ mod tests {
         }
     }
 
-    /// Proves REST-160 (host and port).
     #[test]
     fn the_address_comes_from_the_connection_url() {
         for (url, expected) in [

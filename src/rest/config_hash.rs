@@ -1,4 +1,4 @@
-//! The metric that tells which version of `/config` a member has dealt with. (REST-522)
+//! The metric that tells which version of `/config` a member has dealt with.
 
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};

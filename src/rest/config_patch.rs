@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 /// Returns the configuration after the patch; `None` if nothing changes and no write is needed.
 ///
 /// Null deletes, objects merge into objects, everything else replaces. A value that differs in type
-/// only (`"20"` for `20`) is a change. (REST-163, REST-470)
+/// only (`"20"` for `20`) is a change.
 pub fn apply_patch(
     current: &Map<String, Value>,
     patch: &Map<String, Value>,
@@ -54,7 +54,6 @@ mod tests {
         assert_eq!(apply_patch(&current, &current), None);
     }
 
-    /// Proves REST-163 (the merge), REST-470.
     #[test]
     fn a_patch_merges() {
         let current = json!({"ttl": 20, "postgresql": {"parameters": {"work_mem": "8MB"}}, "x": 1});

@@ -1,4 +1,4 @@
-//! The entries of `GET /decisions`. (REST-471)
+//! The entries of `GET /decisions`.
 
 use crate::document::document;
 use chrono::{DateTime, TimeDelta, Utc};
@@ -118,7 +118,6 @@ mod tests {
     use hathi_model::task::TaskReport;
     use serde_json::json;
 
-    /// Proves REST-471 (the fields for programs).
     #[test]
     fn programs_need_not_read_the_words() {
         use TaskOutcome::{DataKept, Done, Failed, StillStarting};

@@ -54,7 +54,6 @@ mod tests {
     use crate::status::{StatusDocument, WalPositions};
     use serde_json::{from_value, json};
 
-    /// Proves REST-346 (answers of other versions).
     #[test]
     fn an_odd_value_spoils_nothing_else() {
         let status = json!({

@@ -1,4 +1,4 @@
-//! What the router of a floating address tells the agent on its machine. (CTL-857)
+//! What the router of a floating address tells the agent on its machine.
 //!
 //! The router has no login for the REST API, so the agent asks: it connects to an abstract Unix socket, and reads one
 //! line of JSON at once and after each change. Any local user can take such a name, so no decision rests on a line.
@@ -13,7 +13,7 @@ pub fn socket_name(address: IpAddr) -> String {
 }
 
 /// Returns the path of the agent's socket, on which the router reads `/events` without TLS. It is abstract too, so the
-/// router has to check who listens. (REST-836)
+/// router has to check who listens.
 pub fn agent_socket_name(address: IpAddr) -> String {
     format!("\0hathi-agent/{address}")
 }

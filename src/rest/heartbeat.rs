@@ -1,11 +1,11 @@
-//! The body of `GET /heartbeat`, and the query by which a standby pings. (REST-570)
+//! The body of `GET /heartbeat`, and the query by which a standby pings.
 
 use crate::document::document;
 use crate::status::StatusDocument;
 use hathi_dcs::{Lsn, MemberName, Timeline};
 use hathi_model::heartbeat::{Detachment, Heartbeat};
 
-/// The protocol to which a connection for pings changes. Each ping is then one byte, which the server sends back. (REST-835)
+/// The protocol to which a connection for pings changes. Each ping is then one byte, which the server sends back.
 pub const PING_PROTOCOL: &str = "hathi-ping/1";
 /// The bit of that byte that stands for `missed`. The other bits count the pings.
 pub const MISSED_BIT: u8 = 1;
@@ -25,7 +25,8 @@ document! {
         silent_primary?: Option<String>,
         /// The ping has failed the access checks, and does not count.
         refuses_ping?: bool,
-        /// It has released the leader lock, or it has a lease from the DCS and neither relies on a failsafe promise nor asks for one.
+        /// It has released the leader lock, or it has a lease from the DCS and neither relies on a failsafe promise nor
+        /// asks for one.
         needs_no_promise?: bool,
     }
 }
@@ -61,7 +62,7 @@ impl HeartbeatDocument {
 }
 
 /// Reads the answer that is expected from the member `name` of the cluster `scope`; the status code does not matter.
-/// Patroni and an older hathi answer with their status document. `None`: it is neither, or a stranger's. (HA-376)
+/// Patroni and an older hathi answer with their status document. `None`: it is neither, or a stranger's.
 pub fn parse_heartbeat(body: &[u8], scope: &str, name: &MemberName) -> Option<Heartbeat> {
     let document: HeartbeatDocument = serde_json::from_slice(body).ok()?;
     let Some(may_write) = document.may_write else {
@@ -96,7 +97,6 @@ pub fn parse_heartbeat(body: &[u8], scope: &str, name: &MemberName) -> Option<He
 mod tests {
     use super::*;
 
-    /// Proves REST-570 (the reader).
     #[test]
     fn only_the_member_that_is_meant_has_a_heartbeat() {
         let read = |body: &str| parse_heartbeat(body.as_bytes(), "s", &"b".into());

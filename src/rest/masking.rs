@@ -1,5 +1,5 @@
-//! The dynamic configuration for a client that fails the access checks. A name does not always tell a secret, so a value
-//! is shown only where none is expected.
+//! The dynamic configuration for a client that fails the access checks. A name does not always tell a secret, so a
+//! value is shown only where none is expected.
 
 use hathi_config::{BaseUnit, MASK, boolean, integer, masked};
 use hathi_model::cluster_settings::KEYS;

@@ -1,5 +1,5 @@
 //! JSON in the format that clients of this API know from Patroni: one line, `", "` and `": "`,
-//! ASCII only. (REST-005)
+//! ASCII only.
 
 use hathi_config::python_text;
 use hathi_dcs::json::{to_string_with, write_ascii};
@@ -45,7 +45,6 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Proves REST-005 (the JSON).
     #[test]
     fn one_line_with_blanks_and_ascii_only() {
         let value = json!({"b": 1, "a": ["ä\u{1F418}\n", {}, [], null], "c": {"x": [1.5, 1e16], "y": true}});
@@ -56,8 +55,7 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// Proves REST-163 (what a PATCH does not name stays as it is): a number keeps its value to the
-        /// last bit, however often it is read and written.
+        /// A number keeps its value to the last bit, however often it is read and written.
         #[test]
         fn numbers_come_back_as_they_were(number in proptest::num::f64::NORMAL) {
             let written = text(&json!({ "x": number }));

@@ -1,4 +1,4 @@
-//! The answers to operators' commands and questions. (REST-463, REST-477)
+//! The answers to operators' commands and questions.
 
 use crate::traffic::SwitchoverSteps;
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,7 @@ pub struct RefusedSettings {
     /// The paths of the values that are of no use to this member, in lower case. A value that it corrects is of use.
     #[serde(default)]
     pub paths: Vec<String>,
-    /// Why a change to this configuration would stop writes in vain. (REST-641)
+    /// Why a change to this configuration would stop writes in vain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub danger: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! The values in the body of `POST /restart` that `hathi ctl` reads from its options, too. (REST-220)
+//! The values in the body of `POST /restart` that `hathi ctl` reads from its options, too.
 
 use hathi_model::command::OperatorReply;
 use serde_json::Value;

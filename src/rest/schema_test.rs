@@ -131,7 +131,6 @@ fn derived_schemas() -> String {
     schemas.collect::<Vec<_>>().join(",\n")
 }
 
-/// Proves REST-472 (the schemas are those of the documents).
 #[test]
 fn the_description_has_the_derived_schemas() {
     const BEGIN: &str = "\n  \"schemas\": {\n";

@@ -1,4 +1,4 @@
-//! The status document of a member: the body of `GET /patroni` and of the health checks. (REST-082 … REST-100)
+//! The status document of a member: the body of `GET /patroni` and of the health checks.
 
 use crate::document::document;
 use hathi_dcs::{CopyProgress, Fitness, Lsn, MemberData, PendingChange, Timeline, Unfit};
@@ -42,11 +42,11 @@ document! {
         pending_restart?: bool,
         /// The parameters that wait for a restart, by name.
         pending_restart_reason?: BTreeMap<String, ParameterChange>,
-        /// The configured values that this PostgreSQL refuses. (REST-477)
+        /// The configured values that this PostgreSQL refuses.
         refused_settings?: Vec<String>,
-        /// The slots that belong to no member and are not declared. (REST-479)
+        /// The slots that belong to no member and are not declared.
         unknown_slots?: Vec<String>,
-        /// The users whose configured password is not in force yet. (REST-480)
+        /// The users whose configured password is not in force yet.
         #[cfg_attr(test, schemars(extend("items" = {"enum": ["superuser", "replication", "rewind"]})))]
         awaited_passwords?: Vec<String>,
         #[cfg_attr(test, schemars(required))]
@@ -54,11 +54,11 @@ document! {
         site?: Option<String>,
         #[cfg_attr(test, schemars(extend("type" = "object", "required" = ["schedule"])))]
         scheduled_restart?: Option<Value>,
-        /// The reasons, other than its tags, why this member is not fit to lead or to serve. (HA-970)
+        /// The reasons, other than its tags, why this member is not fit to lead or to serve.
         #[cfg_attr(test, schemars(with = "Vec<String>"))]
         unfit?: Fitness,
         watchdog_failed?: bool,
-        /// The end of the WAL on the disk, while PostgreSQL does not run. (REST-540)
+        /// The end of the WAL on the disk, while PostgreSQL does not run.
         wal_end?: Option<WalEnd>,
         /// Why its own data keep this member from leading.
         ineligible?: Option<String>,
@@ -66,11 +66,11 @@ document! {
         diverged?: bool,
         #[cfg_attr(test, schemars(with = "crate::schema_test::CopyProgress"))]
         copy_progress?: Option<CopyProgress>,
-        /// Why the last copy over existing data was a delta copy, or a full one. (PG-636)
+        /// Why the last copy over existing data was a delta copy, or a full one.
         copy_choice?: Option<String>,
-        /// Why the last copy failed. (REST-520)
+        /// Why the last copy failed.
         copy_failure?: Option<String>,
-        /// What needs an operator on this member. (REST-521)
+        /// What needs an operator on this member.
         problems?: Vec<ProblemDocument>,
         /// What a rewind or a new copy has kept.
         kept_data?: Vec<String>,
@@ -174,7 +174,7 @@ pub fn pending_restart_reason(
 }
 
 /// Reads a status document for the leader race; the status code does not matter. A member without WAL positions cannot
-/// take part in the race. (REST-346)
+/// take part in the race.
 pub fn parse_probe(body: &[u8]) -> Probe {
     let document = serde_json::from_slice(body).and_then(|mut object: Map<String, Value>| {
         // An empty object means that the query failed. A position that cannot be read is of a server that runs.

@@ -1,4 +1,4 @@
-//! The failures that a cluster survives, in the one form that every tool shows. (REST-760)
+//! The failures that a cluster survives, in the one form that every tool shows.
 
 use crate::document::document;
 use hathi_dcs::ClusterView;
@@ -6,7 +6,7 @@ use hathi_ha::survival::{is_store_counted, survival};
 
 /// The beginning of each summary.
 pub const SUBJECT: &str = "The cluster";
-/// The clause that follows a promise which rests on a store whose voters are unknown. (REST-811)
+/// The clause that follows a promise which rests on a store whose voters are unknown.
 pub const STORE_NOT_COUNTED: &str = "failures of the store are not counted";
 
 document! {
@@ -16,7 +16,8 @@ document! {
         failures: usize,
         /// A failover in one of those cases may lose confirmed commits.
         may_lose_commits?: bool,
-        /// The cluster accepts no writes, or it has several members and survives no failure. A store with a single server on a machine of its own does not set this.
+        /// The cluster accepts no writes, or it has several members and survives no failure. A store with a single
+        /// server on a machine of its own does not set this.
         is_at_risk?: bool,
         /// The voters of an external store are unknown, so the result assumes that the store keeps working.
         omits_store?: bool,
@@ -41,7 +42,7 @@ impl SurvivalDocument {
         let mut caveats: Vec<&str> = Vec::new();
         caveats.extend(result.may_lose_commits.then_some("may lose commits"));
         caveats.extend((omits_store && result.failures > 0).then_some("store not counted"));
-        // No other such cluster is without risk. (HA-905)
+        // No other such cluster is without risk.
         caveats.extend(
             (result.failures == 0 && view.members.len() > 1).then_some("the store has one server"),
         );

@@ -1,5 +1,4 @@
 //! What members and routers tell each other: the events `traffic` and `switchover`, and that clients are paused.
-//! (REST-500 … REST-504)
 //!
 //! Only hathi sends these documents, and they decide where clients go, so they are read strictly.
 
@@ -25,8 +24,8 @@ pub struct TrafficDocument {
     pub writes: bool,
     /// `GET /replica` answers 200.
     pub reads: bool,
-    /// The time until which no other member can be given a lease, in milliseconds on this machine's CLOCK_BOOTTIME. Null
-    /// unless this member is the primary, or restarts or stops it. Only a router on the same machine can use it.
+    /// The time until which no other member can be given a lease, in milliseconds on this machine's CLOCK_BOOTTIME.
+    /// Null unless this member is the primary, or restarts or stops it. Only a router on the same machine can use it.
     #[serde(default)]
     pub primary_until: Option<u64>,
     /// 0 if it is unknown.

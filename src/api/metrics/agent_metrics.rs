@@ -1,5 +1,5 @@
 //! Metrics of the agent's own work: cycles, DCS requests, and tasks.
-//! The agent records them, and only `/metrics` reads them. (REST-469)
+//! The agent records them, and only `/metrics` reads them.
 
 use crate::metrics::http_metrics::seconds;
 use crate::metrics::page::MetricsPage;
@@ -57,7 +57,7 @@ pub struct AgentMetrics {
 }
 
 impl AgentMetrics {
-    /// Records that a check begins, or that it has a result. (HA-973)
+    /// Records that a check begins, or that it has a result.
     pub fn record_check(&self, name: &'static str, has_result: bool) {
         let mut checks = self.checks.lock();
         let times = checks.entry(name).or_default();
@@ -115,14 +115,14 @@ impl AgentMetrics {
     }
 
     /// Records a planned change of the leader that has ended. Only its old leader does, so that the sum over
-    /// all members counts each change once. (REST-506)
+    /// all members counts each change once.
     pub fn record_handover(&self, times: HandoverTimes) {
         for (step, (_, ms)) in self.handovers.lock().iter_mut().zip(times.steps()) {
             step.add(Duration::from_millis(ms));
         }
     }
 
-    /// Records an event of fast failover. (REST-571)
+    /// Records an event of fast failover.
     pub fn record_heartbeat_event(&self, event: &HeartbeatEvent) {
         let [revoked, would_revoke, isolated, stepped_down] = HEARTBEAT_EVENTS;
         let name = match event {

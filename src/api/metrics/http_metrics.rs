@@ -1,4 +1,4 @@
-//! Metrics of the REST API itself, for `/metrics`. (REST-469)
+//! Metrics of the REST API itself, for `/metrics`.
 
 use crate::STRANGERS;
 use crate::metrics::page::MetricsPage;
@@ -78,7 +78,7 @@ impl HttpMetrics {
         endpoint.micros.fetch_add(micros, Ordering::Relaxed);
     }
 
-    /// Counts an invalid `lag`, and logs each value once. (REST-466)
+    /// Counts an invalid `lag`, and logs each value once.
     pub fn record_invalid_lag(&self, text: &str) {
         self.invalid_lags.fetch_add(1, Ordering::Relaxed);
         let text: String = text.chars().take(40).collect();
@@ -144,7 +144,6 @@ pub fn seconds(micros: u64) -> String {
 mod tests {
     use super::*;
 
-    /// Proves REST-469 (which endpoint a request is counted under).
     #[test]
     fn requests_belong_to_endpoints() {
         for (readable, path, name) in [

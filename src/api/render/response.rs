@@ -1,4 +1,5 @@
-//! Constructors for all kinds of responses. (REST-002, REST-003)
+//! Constructors for all kinds of responses. As in Patroni there are three: a bare status, a normal answer, and an
+//! error page.
 
 use bytes::Bytes;
 use hathi_rest::{SERVER_TIMING, python_json};
@@ -15,16 +16,16 @@ use hathi_model::handover::HandoverTimes;
 use hathi_rest::reply::AnswerDocument;
 use hathi_rest::traffic::SwitchoverSteps;
 
-/// Marks an answer that carries the extra headers of the configuration. (REST-302)
+/// Marks an answer that carries the extra headers of the configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct WithConfiguredHeaders;
 
 /// Marks an answer whose connection keeps its place while there are others that wait for their client.
 #[derive(Clone, Copy, Debug)]
 pub enum ExemptFromEviction {
-    /// The events of a router without a login. (REST-507)
+    /// The events of a router without a login.
     Stranger,
-    /// The events or the pings of a client that has passed the access checks. It outlasts all readers, too. (REST-703)
+    /// The events or the pings of a client that has passed the access checks. It outlasts all readers, too.
     Trusted,
 }
 
@@ -39,7 +40,7 @@ pub fn json<T: Serialize + ?Sized>(status: StatusCode, value: &T) -> Response {
 }
 
 /// A sentence for people. Clients of this API expect `text/html`. A sentence may quote a client, a
-/// member or the store, so one that a browser could take for markup is `text/plain`. (REST-003, REST-550)
+/// member or the store, so one that a browser could take for markup is `text/plain`.
 pub fn text(status: StatusCode, body: impl Into<Bytes>) -> Response {
     let body = body.into();
     let kind = if body.contains(&b'<') { "text/plain" } else { "text/html" };
@@ -53,7 +54,7 @@ pub fn plain(status: StatusCode, body: impl Into<Bytes>) -> Response {
 
 /// Response to an operator's command. The sentence alone is the body, because scripts compare it;
 /// the reasons are in `Warning` headers. [`negotiate_content`] puts both into the body for a
-/// client that wants JSON. (REST-463)
+/// client that wants JSON.
 pub fn command_response(reply: OperatorReply) -> Response {
     let status = StatusCode::from_u16(reply.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let mut response = text(status, reply.text.clone());
@@ -64,7 +65,7 @@ pub fn command_response(reply: OperatorReply) -> Response {
 }
 
 /// Converts the response to an operator's command into JSON if the client prefers that. Every other
-/// response stays as it is. (REST-463)
+/// response stays as it is.
 pub fn negotiate_content(request_headers: &HeaderMap, mut response: Response) -> Response {
     let Some(reply) = response.extensions_mut().remove::<OperatorReply>() else { return response };
     if !prefers_json(request_headers) {
@@ -83,7 +84,7 @@ pub fn negotiate_content(request_headers: &HeaderMap, mut response: Response) ->
 }
 
 /// Adds the duration of each step of a switchover as the header `Server-Timing`, which browsers and
-/// other tools know: `writes_stopped;dur=12, …`. (REST-505)
+/// other tools know: `writes_stopped;dur=12, …`.
 fn add_timing(response: &mut Response, times: Option<HandoverTimes>) {
     let Some(times) = times else { return };
     let steps: Vec<String> =
@@ -116,7 +117,7 @@ fn prefers_json(request_headers: &HeaderMap) -> bool {
 /// Maximum number of `Warning` headers in a response; the log contains all reasons.
 const MAX_WARNINGS: usize = 8;
 
-/// Adds the reasons as `Warning` headers. (REST-463, REST-465)
+/// Adds the reasons as `Warning` headers.
 pub fn add_warnings(response: &mut Response, reasons: &[String]) {
     for reason in reasons.iter().take(MAX_WARNINGS) {
         response.headers_mut().append(WARNING, warning_header(reason));
@@ -146,14 +147,14 @@ fn with_content_type(status: StatusCode, kind: HeaderValue, body: Bytes) -> Resp
     response
 }
 
-/// A response with nothing but the status. (REST-004)
+/// A response with nothing but the status.
 pub fn status_only(status: StatusCode) -> Response {
     let mut response = Response::new(Bytes::new().into());
     *response.status_mut() = status;
     response
 }
 
-/// The error page, byte for byte as clients know it. (REST-002)
+/// The error page, byte for byte as clients know it.
 pub fn error_page(status: StatusCode) -> Response {
     error_page_with_cause(status, None)
 }
@@ -163,7 +164,7 @@ pub fn error_page_with_cause(status: StatusCode, cause: Option<&str>) -> Respons
     error_page_with(status, status.canonical_reason().unwrap_or("Error"), cause)
 }
 
-/// The response to a method that is not supported. (REST-006)
+/// The response to a method that is not supported.
 pub fn unsupported_method(method: &Method) -> Response {
     // A method may be any token; it comes from the client and goes into HTML.
     let method = escape_html(method.as_str());
@@ -215,7 +216,7 @@ fn status_explanation(status: StatusCode) -> &'static str {
     }
 }
 
-/// Adapts the response of GET to the method: OPTIONS keeps only the status. (REST-004, REST-454)
+/// Adapts the response of GET to the method: OPTIONS keeps only the status.
 pub fn for_method(method: &Method, response: Response) -> Response {
     if *method == Method::OPTIONS { status_only(response.status()) } else { response }
 }
@@ -233,7 +234,6 @@ pub fn event(out: &mut String, name: &str, data: &str) {
 mod tests {
     use super::*;
 
-    /// Proves REST-463 (when JSON is sent): only to a client that prefers it to text.
     #[test]
     fn clients_that_prefer_json_get_json() {
         for (accept, json) in [

@@ -1,5 +1,5 @@
 //! Cache of rendered responses. The status document and the values that the health checks use are
-//! computed once per change, so that a response costs only a lookup. (REST-452)
+//! computed once per change, so that a response costs only a lookup.
 
 use crate::command::AgentCommand;
 use crate::render::status_document::{self, PostgresStatus};
@@ -26,7 +26,7 @@ const OBSERVATION_LIMIT: Duration = Duration::from_millis(700);
 const REFRESH_INTERVAL_MS: u64 = 20;
 /// The greatest age that `/patroni` serves without waiting.
 const MAX_AGE_MS: u64 = 50;
-/// The greatest age of WAL positions while requests arrive. (REST-452)
+/// The greatest age of WAL positions while requests arrive.
 const MAX_POSITION_AGE_MS: u64 = 1000;
 
 /// The responses made from one snapshot, valid as long as none of its deadlines passes.
@@ -70,7 +70,7 @@ impl RenderedResponses {
         }
     }
 
-    /// The failures that the cluster survives; `None` without a valid view. (REST-760)
+    /// The failures that the cluster survives; `None` without a valid view.
     pub fn survival(&self) -> Option<&SurvivalDocument> {
         let view = self.snapshot.view.as_ref().filter(|_| self.key.view_is_valid);
         self.survival.get_or_init(|| view.map(|(view, _)| SurvivalDocument::of(view))).as_ref()
@@ -191,7 +191,7 @@ impl ResponseCache {
     }
 
     /// Starts an observation in the background if the last one is old. The caller does not wait;
-    /// the next request sees the result. (REST-452)
+    /// the next request sees the result.
     pub fn refresh_if_stale(self: &Arc<Self>, rendered: &RenderedResponses, now: Millis) {
         if now.since(rendered.snapshot.observed_at) > MAX_POSITION_AGE_MS
             && now.since(*self.requested_at.lock()) > MAX_POSITION_AGE_MS
@@ -207,7 +207,7 @@ impl ResponseCache {
 
     /// Returns responses that are at most 50 ms old and include the effect of every answered
     /// command, and everything that the agent noticed. The first request after an idle period waits
-    /// for a new observation; under load, observations run in the background. (REST-452)
+    /// for a new observation; under load, observations run in the background.
     pub async fn after_recent_observation(self: &Arc<Self>) -> Arc<RenderedResponses> {
         let now = boottime();
         let rendered = self.at(now);
@@ -232,7 +232,6 @@ impl ResponseCache {
 
     /// Returns responses from an observation that began after this call; after the deadline, from
     /// what is known then. For clients that decide by them: other members in a leader race.
-    /// (REST-346)
     pub async fn after_new_observation(self: &Arc<Self>) -> Arc<RenderedResponses> {
         self.within_deadline(async {
             // PostgreSQL may have answered the observation in progress before this call.
@@ -245,7 +244,7 @@ impl ResponseCache {
     }
 
     /// As [`Self::after_new_observation`], a moment later. All callers together cause no more observations than the
-    /// other readers of `/patroni` do. (REST-706)
+    /// other readers of `/patroni` do.
     pub async fn after_paced_observation(self: &Arc<Self>) -> Arc<RenderedResponses> {
         let arrived = boottime();
         tokio::time::sleep(Duration::from_millis(REFRESH_INTERVAL_MS)).await;

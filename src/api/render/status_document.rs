@@ -1,5 +1,4 @@
-//! The status document: what every health check and `/patroni` show of this node. (section 4 of
-//! docs/spec/rest-api.md)
+//! The status document: what every health check and `/patroni` show of this node.
 
 use crate::snapshot::Snapshot;
 use hathi_dcs::{Lsn, Millis, Role, State, Timeline, Unfit, timestamp};
@@ -10,7 +9,7 @@ use hathi_rest::status::{
 };
 use serde_json::Value;
 
-/// PostgreSQL as the document shows it, or as the health checks judge it. (REST-040)
+/// PostgreSQL as the document shows it, or as the health checks judge it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PostgresStatus {
     /// `None` is written `unknown`.
@@ -27,7 +26,7 @@ pub struct PostgresStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Positions {
     /// The query did not run or failed: a member without positions counts as unreachable in the
-    /// leader race. (REST-080)
+    /// leader race.
     Unknown,
     Primary {
         location: Lsn,
@@ -45,7 +44,7 @@ impl PostgresStatus {
         Self::from_observation(snapshot, &snapshot.postgres, now)
     }
 
-    /// Derives the values by which the health checks and the routers judge. (REST-040)
+    /// Derives the values by which the health checks and the routers judge.
     pub fn for_health_checks(snapshot: &Snapshot, now: Millis) -> Self {
         Self::from_observation(snapshot, snapshot.health_observation(), now)
     }
@@ -105,7 +104,7 @@ impl PostgresStatus {
 
 /// True for a primary whose lease ended more than a ttl ago and whose HA loop has made no progress
 /// since. Its last observation of PostgreSQL is outdated, and members in a leader race must not
-/// wait for it. (HA-312)
+/// wait for it.
 fn is_stale_primary(snapshot: &Snapshot, now: Millis) -> bool {
     let has_lease_ended = snapshot
         .leader_until
@@ -113,7 +112,7 @@ fn is_stale_primary(snapshot: &Snapshot, now: Millis) -> bool {
     has_lease_ended && !snapshot.is_loop_alive(now)
 }
 
-/// The WAL positions of a standby. (REST-087)
+/// The WAL positions of a standby. WAL on its disk counts as received, because a promotion would replay it.
 fn positions_of(standby: &StandbyStatus) -> Positions {
     let replayed = standby.replayed.unwrap_or_default();
     let received = standby
@@ -124,7 +123,7 @@ fn positions_of(standby: &StandbyStatus) -> Positions {
     Positions::Standby { received, replayed, paused: standby.replay_paused }
 }
 
-/// The value of `replication_state`. (REST-090)
+/// The value of `replication_state`.
 pub(crate) fn replication_state_of(standby: &StandbyStatus) -> Option<&'static str> {
     if standby.streaming {
         Some("streaming")
@@ -135,7 +134,7 @@ pub(crate) fn replication_state_of(standby: &StandbyStatus) -> Option<&'static s
     }
 }
 
-/// True if `/sync` lists this node among the synchronous standbys. (REST-088)
+/// True if `/sync` lists this node among the synchronous standbys.
 fn is_listed_in_sync_key(snapshot: &Snapshot, now: Millis) -> bool {
     snapshot.valid_view(now).and_then(|view| view.sync.as_ref()).is_some_and(|sync| {
         sync.value
@@ -145,7 +144,7 @@ fn is_listed_in_sync_key(snapshot: &Snapshot, now: Millis) -> bool {
     })
 }
 
-/// Fills the document. (REST-082 … REST-100, REST-478)
+/// Fills the document.
 pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> StatusDocument {
     let observation = &snapshot.postgres;
     let has_positions = pg_status.positions != Positions::Unknown;
@@ -219,12 +218,12 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
     }
 }
 
-/// True if the cluster has no leader, as far as this node knows. (REST-092)
+/// True if the cluster has no leader, as far as this node knows.
 pub fn is_unlocked(snapshot: &Snapshot, now: Millis) -> bool {
     snapshot.valid_view(now).is_none_or(|view| view.is_unlocked())
 }
 
-/// Removes `postmaster_start_time`: the status document shows only the request. (REST-099)
+/// Removes `postmaster_start_time`: the status document shows only the request.
 fn without_start_time(mut restart: Value) -> Value {
     if let Value::Object(map) = &mut restart {
         map.shift_remove("postmaster_start_time");

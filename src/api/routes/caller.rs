@@ -1,5 +1,5 @@
 //! The client of a request that reads. Every client gets an answer, but only one that passes the access checks leaves
-//! a trace in the agent, sees secrets, or gets a place that members and routers need. (REST-700)
+//! a trace in the agent, sees secrets, or gets a place that members and routers need.
 
 use crate::STRANGERS;
 use crate::context::ApiContext;

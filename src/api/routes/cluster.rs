@@ -1,4 +1,4 @@
-//! `GET /cluster`: all members as the last view has them. (REST-160)
+//! `GET /cluster`: all members as the last view has them.
 
 use crate::context::ApiContext;
 use crate::render::response;
@@ -12,7 +12,7 @@ use serde_json::Value;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
-/// Response text while the DCS does not answer. (REST-457)
+/// Response text while the DCS does not answer.
 pub const NO_VIEW_MESSAGE: &str = "the state of the cluster is unknown: the DCS does not answer";
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
@@ -33,7 +33,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
 }
 
 /// Returns the document with what the DCS knows of slots, of fast failover and of operations, and with the
-/// failures that the cluster survives. (REST-531, REST-760, REST-761)
+/// failures that the cluster survives.
 fn with_slots(rendered: &RenderedResponses, view: &ClusterView) -> ClusterDocument {
     let mut document = rendered.snapshot.cluster_document(view);
     for (entry, member) in document.members.iter_mut().zip(&view.members) {

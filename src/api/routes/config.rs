@@ -1,5 +1,5 @@
 //! `/config`: shows the dynamic configuration of the last view, and changes it by commands to the
-//! agent. (REST-162 … REST-165, REST-465, REST-477)
+//! agent.
 
 use crate::command::{AgentCommand, ConfigOutcome};
 use crate::context::ApiContext;
@@ -49,7 +49,7 @@ fn write_routes(context: &ApiContext, force: bool) -> BoxedFilter<(Response,)> {
     patch.or(put).unify().boxed()
 }
 
-/// Accepts requests with `?force=true`. (REST-477)
+/// Accepts requests with `?force=true`.
 fn with_force() -> BoxedFilter<()> {
     warp::query::raw()
         .and_then(|query: String| {
@@ -61,7 +61,7 @@ fn with_force() -> BoxedFilter<()> {
         .boxed()
 }
 
-/// Answers `GET /config`. (REST-162)
+/// Answers `GET /config`.
 async fn read_config(context: ApiContext, caller: Caller) -> Response {
     let access = caller.may_read_secrets(&context, "config").await;
     let now = boottime();

@@ -1,6 +1,5 @@
 //! `GET /decisions`: the decisions of the last cycles with their reasons.
-//! `GET /decisions/<number>/recording`: the recording of one cycle, for `hathi replay`. (REST-471,
-//! HA-320)
+//! `GET /decisions/<number>/recording`: the recording of one cycle, for `hathi replay`.
 
 use crate::context::ApiContext;
 use crate::render::response;

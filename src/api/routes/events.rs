@@ -1,4 +1,4 @@
-//! `GET /events`: changes as server-sent events, so that clients need not poll. (REST-473)
+//! `GET /events`: changes as server-sent events, so that clients need not poll.
 //!
 //! ```text
 //!   event: cluster       data: the document of /cluster, or null while the DCS does not answer
@@ -140,7 +140,7 @@ fn event_stream_response(
 }
 
 /// Registers a router for which a switchover waits. It has to be allowed to switch over, because it can delay a
-/// switchover. (REST-502)
+/// switchover.
 ///
 /// # Errors
 /// The reason why no switchover waits for it. It gets the events all the same.

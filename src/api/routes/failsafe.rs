@@ -1,6 +1,6 @@
 //! `/failsafe`: shows the record of the DCS, and answers a primary that lost the DCS and asks for a
 //! promise. [`hathi_ha::PromiseGuard`] decides whether the promise is given and what it binds
-//! this member to. (REST-250 … REST-252)
+//! this member to.
 
 use crate::context::ApiContext;
 use crate::render::response;
@@ -34,16 +34,17 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     read.or(write).unify().boxed()
 }
 
-/// Answers a primary that asks for a failsafe promise. (HA-157)
+/// Answers a primary that asks for a failsafe promise.
 fn answer_failsafe_request(context: &ApiContext, document: &JsonObject, now: Millis) -> Response {
     let rendered = context.responses.at(now);
     let (snapshot, pg_status) = (&rendered.snapshot, &rendered.pg_status);
     let mut identity = serde_json::json!({"scope": snapshot.settings.scope, "name": snapshot.settings.me.as_str()});
     if let Some(group) = snapshot.citus_group {
-        identity["group"] = group.0.into(); // REST-834
+        identity["group"] = group.0.into(); // All groups have one scope, and may have the same names.
     }
+    // The answer does not name its sender, so another agent at the member's address must refuse. Patroni sends no `to`.
     if document.get("to").is_some_and(|to| *to != identity) {
-        return response::text(StatusCode::INTERNAL_SERVER_ERROR, "Not the member that is meant"); // HA-376
+        return response::text(StatusCode::INTERNAL_SERVER_ERROR, "Not the member that is meant");
     }
     if snapshot.postgres.is_primary || matches!(pg_status.positions, Positions::Primary { .. }) {
         return response::text(StatusCode::INTERNAL_SERVER_ERROR, "Running as a leader");
@@ -77,7 +78,7 @@ fn answer_failsafe_request(context: &ApiContext, document: &JsonObject, now: Mil
     }
 }
 
-/// Returns the request with the addresses that the DCS has of its sender, empty where it has none. (REST-554)
+/// Returns the request with the addresses that the DCS has of its sender, empty where it has none.
 ///
 /// # Errors
 /// Why no promise is given. A `ttl` is never shortened instead, because the sender would rely on the whole of it.

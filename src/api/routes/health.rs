@@ -1,4 +1,4 @@
-//! The health checks: one rule per path, answered from memory. (section 3 of docs/spec/rest-api.md)
+//! The health checks: one rule per path, answered from memory.
 
 use crate::context::ApiContext;
 use crate::metrics::http_metrics::HttpMetrics;
@@ -16,7 +16,7 @@ use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
-/// Answers every readable path that has no route of its own. (REST-032, REST-033)
+/// Answers every readable path that has no route of its own. As in Patroni, an unknown path gets 503 and never 404.
 pub fn routes(context: &ApiContext, has_route: fn(&str) -> bool) -> BoxedFilter<(Response,)> {
     let context = context.clone();
     readable(move |first| !has_route(first))
@@ -37,7 +37,7 @@ pub fn routes(context: &ApiContext, has_route: fn(&str) -> bool) -> BoxedFilter<
         .boxed()
 }
 
-/// The rule that a path selects. (REST-050)
+/// The rule that a path selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HealthCheck {
     StandbyLeader,
@@ -55,7 +55,8 @@ pub enum HealthCheck {
 }
 
 impl HealthCheck {
-    /// Selects the rule for a path. Most rules match a word anywhere in the path. (REST-050)
+    /// Selects the rule for a path. As in Patroni, most rules match a word anywhere in the path: balancers are
+    /// configured with paths such as `/healthz`.
     pub fn of(path: &str) -> Self {
         let has = |word: &str| path.contains(word);
         if path == "/" {
@@ -100,7 +101,7 @@ impl HealthCheck {
     }
 }
 
-/// The roles that this node can serve. (REST-045)
+/// The roles that this node can serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeRoles {
     pub leader: bool,
@@ -111,11 +112,11 @@ pub struct NodeRoles {
 }
 
 impl NodeRoles {
-    /// Derives the roles from a snapshot as of `now`. The first matching row of REST-045 decides.
+    /// Derives the roles from a snapshot as of `now`.
     pub fn of(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> Self {
         let none = Self { leader: false, primary: false, standby: false, may_be_replica: true };
         if snapshot.is_paused_without_view(now) {
-            // Row 1: a primary in pause is not demoted, so without the DCS its role decides.
+            // A primary in pause is not demoted, so without the DCS its role decides.
             let primary = pg_status.role == Role::Primary;
             let standby = pg_status.role == Role::StandbyLeader;
             Self {
@@ -137,7 +138,8 @@ impl NodeRoles {
 }
 
 /// True if PostgreSQL runs, but has a fault from which only a restart or another member frees its clients: it lets no
-/// session in, or it is a primary on a read-only disk. (REST-585, REST-775)
+/// session in, or it is a primary on a read-only disk. No other problem fails a health check, because a 503 makes
+/// balancers close every session.
 pub fn is_out_of_service(snapshot: &Snapshot) -> bool {
     let fitness = snapshot.fitness();
     fitness.has(Unfit::Sessions)
@@ -146,7 +148,7 @@ pub fn is_out_of_service(snapshot: &Snapshot) -> bool {
 
 /// True if PostgreSQL would accept writes. The lease alone is not enough: PostgreSQL must run as a
 /// primary, and stay one. A query that timed out does not prove the opposite, but a server that lets no client in
-/// does. (REST-455, REST-490, REST-585)
+/// does.
 pub fn serves_writes(snapshot: &Snapshot) -> bool {
     let observation = &snapshot.postgres;
     let is_primary = match &observation.server {
@@ -193,7 +195,7 @@ impl<'a> HealthInput<'a> {
     }
 }
 
-/// Evaluates a health check: true for 200, false for 503. (REST-050, REST-055)
+/// Evaluates a health check: true for 200, false for 503.
 pub fn check(rule: HealthCheck, input: &HealthInput<'_>) -> bool {
     let HealthInput { query, snapshot, pg_status, now, .. } = *input;
     let roles = NodeRoles::of(snapshot, pg_status, now);
@@ -212,7 +214,7 @@ pub fn check(rule: HealthCheck, input: &HealthInput<'_>) -> bool {
         HealthCheck::Async => {
             view && !pg_status.sync_standby && !pg_status.quorum_standby && replica() && tags()
         }
-        // A primary needs no view to pass. (REST-456)
+        // A primary needs no view to pass.
         HealthCheck::ReadOnlyQuorum => {
             let standby = view && (roles.standby || (pg_status.quorum_standby && replica()));
             (roles.primary || standby) && tags()
@@ -225,13 +227,13 @@ pub fn check(rule: HealthCheck, input: &HealthInput<'_>) -> bool {
     }
 }
 
-/// True if this node may serve reads as a replica. (REST-043, REST-360)
+/// True if this node may serve reads as a replica.
 fn serves_reads(input: &HealthInput<'_>) -> bool {
     let HealthInput { query, snapshot, pg_status, .. } = *input;
     pg_status.role == Role::Replica
         && pg_status.state == Some(State::Running)
         && !snapshot.settings.tags.get("noloadbalance").is_some_and(is_truthy)
-        && !snapshot.status.is_diverged // HA-382
+        && !snapshot.status.is_diverged // It would show rows that the cluster does not have.
         && !is_out_of_service(snapshot)
         && !is_lagging(input)
         && query
@@ -239,7 +241,7 @@ fn serves_reads(input: &HealthInput<'_>) -> bool {
             .is_none_or(|expected| pg_status.replication_state == Some(expected))
 }
 
-/// Reads the value of `lag` in bytes, and counts one that is unreadable. (REST-060, REST-466)
+/// Reads the value of `lag` in bytes, and counts one that is unreadable.
 pub fn lag_limit(text: &str, http_metrics: &HttpMetrics) -> Option<i64> {
     const UNITS: [(&str, &str); 5] =
         [("k", "kB"), ("m", "MB"), ("g", "GB"), ("t", "TB"), ("", "B")];
@@ -259,7 +261,7 @@ pub fn lag_limit(text: &str, http_metrics: &HttpMetrics) -> Option<i64> {
     limit
 }
 
-/// True if this node is further behind the leader than `lag` allows, or if that is unreadable. (REST-042, REST-061)
+/// True if this node is further behind the leader than `lag` allows, or if that is unreadable.
 fn is_lagging(input: &HealthInput<'_>) -> bool {
     let Some(text) = input.query.condition("lag") else { return false };
     let Some(limit) = lag_limit(text, input.http_metrics) else { return true };
@@ -271,7 +273,7 @@ fn is_lagging(input: &HealthInput<'_>) -> bool {
     leader > 0 && i128::from(leader) > i128::from(replayed) + i128::from(limit)
 }
 
-/// Every `tag_<name>=<value>` must be one of this node's tags. (REST-055)
+/// Every `tag_<name>=<value>` must be one of this node's tags.
 fn tags_match(query: &Query, snapshot: &Snapshot) -> bool {
     query.iter().all(|(key, expected)| match key.strip_prefix("tag_") {
         None => true,

@@ -1,7 +1,7 @@
-//! `GET /heartbeat`: the question of other members in a fast failover, answered from memory. (REST-570)
+//! `GET /heartbeat`: the question of other members in a fast failover, answered from memory.
 //!
 //! A ping that fails the access checks does not count, and is answered all the same: a standby that got no answer would
-//! take a healthy primary for dead. (REST-701)
+//! take a healthy primary for dead.
 
 use crate::context::ApiContext;
 use crate::render::response::{self, ExemptFromEviction};
@@ -22,7 +22,7 @@ use warp::reply::Response;
 /// Time without a ping after which a channel is closed.
 const CHANNEL_IDLE_LIMIT: Duration = Duration::from_secs(30);
 
-/// An extension of the response with which a connection changes to [`PING_PROTOCOL`]. (REST-835)
+/// An extension of the response with which a connection changes to [`PING_PROTOCOL`].
 #[derive(Clone)]
 pub struct PingChannel {
     context: ApiContext,
@@ -31,7 +31,8 @@ pub struct PingChannel {
 }
 
 impl PingChannel {
-    /// Answers pings until the client is gone or idle, or fails the access checks after a reload. `io` limits the writes.
+    /// Answers pings until the client is gone or idle, or fails the access checks after a reload. `io` limits the
+    /// writes.
     pub async fn serve(self, mut io: impl AsyncRead + AsyncWrite + Unpin) -> Option<()> {
         let heartbeats = self.context.responses.at(boottime()).snapshot.heartbeats.clone();
         let (mut frames, mut idle) = ([0; 256], std::pin::pin!(sleep(CHANNEL_IDLE_LIMIT)));
@@ -67,7 +68,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
 }
 
 async fn respond(context: &ApiContext, request: &ReadRequest, caller: &Caller) -> Response {
-    // All groups of a Citus cluster have one scope, and may have the same names. (REST-834)
+    // All groups of a Citus cluster have one scope, and may have the same names.
     if let Some(meant) = request.query.get("group")
         && meant.parse::<CitusGroup>().ok() != context.responses.at(boottime()).snapshot.citus_group
     {
@@ -80,7 +81,7 @@ async fn respond(context: &ApiContext, request: &ReadRequest, caller: &Caller) -
     let exemption = ping.is_some().then_some(ExemptFromEviction::Trusted);
     let now = boottime();
     let snapshot = &context.responses.at(now).snapshot;
-    // A byte does not name its sender, so only the member that is meant opens a channel. (HA-376)
+    // A byte does not name its sender, so only the member that is meant opens a channel.
     let opens_channel = caller.offers(PING_PROTOCOL)
         && request.query.get("scope") == Some(snapshot.settings.scope.as_str())
         && request.query.get("to") == Some(snapshot.settings.me.as_str());

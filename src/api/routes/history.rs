@@ -1,4 +1,4 @@
-//! `GET /history`: the end of each timeline, from the last view. (REST-161)
+//! `GET /history`: the end of each timeline, from the last view.
 
 use crate::context::ApiContext;
 use crate::render::response;

@@ -1,5 +1,5 @@
 //! `GET /metrics`: Prometheus text. Patroni's block comes first, byte for byte, then our own
-//! metrics. (REST-120, REST-361, REST-469)
+//! metrics.
 
 use crate::context::ApiContext;
 use crate::metrics::page::MetricsPage;
@@ -60,14 +60,14 @@ fn labels(rendered: &RenderedResponses) -> String {
     )
 }
 
-/// Adds the failures that the cluster survives. Nothing without a view. (REST-762)
+/// Adds the failures that the cluster survives. Nothing without a view.
 fn render_survival(rendered: &RenderedResponses, page: &mut MetricsPage) {
     let Some(survival) = rendered.survival() else { return };
     let help = "Machines that may fail together, whichever they are, while the cluster goes on accepting writes.";
     page.gauge("hathi_failures_survived", help, survival.failures);
 }
 
-/// Adds whether fast failover is armed, or else why not. Nothing while it is off, or without a view. (REST-571)
+/// Adds whether fast failover is armed, or else why not. Nothing while it is off, or without a view.
 fn render_fast_failover(rendered: &RenderedResponses, now: Millis, page: &mut MetricsPage) {
     let Some(view) = rendered.snapshot.valid_view(now) else { return };
     let mode = ClusterSettings::stored(view).fast_failover;
@@ -82,7 +82,7 @@ fn render_fast_failover(rendered: &RenderedResponses, now: Millis, page: &mut Me
     page.series(name, &labels, u8::from(obstacle.is_empty()));
 }
 
-/// Adds the age of the last good backup, by this member's wall clock. Nothing before the first one. (REST-750)
+/// Adds the age of the last good backup, by this member's wall clock. Nothing before the first one.
 fn render_backup(status: &BackupStatus, page: &mut MetricsPage) {
     if let Some((started, verified)) = status.verification {
         let age = (chrono::Utc::now() - started).num_seconds().max(0);
@@ -113,7 +113,7 @@ fn render_backup(status: &BackupStatus, page: &mut MetricsPage) {
     }
 }
 
-/// Adds what a primary knows of its archive. (HA-987, HA-988)
+/// Adds what a primary knows of its archive.
 fn render_archive(status: ArchiveStatus, page: &mut MetricsPage) {
     if let Some((age, timeout)) = status.unarchived {
         page.gauge(
@@ -137,7 +137,7 @@ fn render_archive(status: ArchiveStatus, page: &mut MetricsPage) {
     }
 }
 
-/// Adds one series for each file with certificates. (REST-770)
+/// Adds one series for each file with certificates.
 fn render_certificates(expiries: &[(String, u64)], page: &mut MetricsPage) {
     let name = "hathi_certificate_expiry_timestamp_seconds";
     if !expiries.is_empty() {
@@ -148,7 +148,7 @@ fn render_certificates(expiries: &[(String, u64)], page: &mut MetricsPage) {
     }
 }
 
-/// Adds the ages of the oldest IDs of a primary. (REST-790)
+/// Adds the ages of the oldest IDs of a primary.
 fn render_wraparound(ages: Option<[CounterAge; 2]>, page: &mut MetricsPage) {
     let Some(ages) = ages else { return };
     let name = "hathi_wraparound_age";
@@ -159,7 +159,7 @@ fn render_wraparound(ages: Option<[CounterAge; 2]>, page: &mut MetricsPage) {
     }
 }
 
-/// Adds one series for each problem that lasts. (REST-521)
+/// Adds one series for each problem that lasts.
 fn render_problems(problems: &[Problem], page: &mut MetricsPage) {
     if !problems.is_empty() {
         page.header("gauge", "hathi_problem", "1 while this member has a problem of this kind.");
@@ -326,7 +326,7 @@ fn render(rendered: &RenderedResponses, now: Millis) -> MetricsPage {
     page
 }
 
-/// The comment line that lists the number of each state. (REST-121)
+/// The comment line that lists the number of each state.
 fn state_values_comment() -> String {
     let names: Vec<String> = State::ALL
         .iter()
@@ -381,7 +381,7 @@ fn render_lease(rendered: &RenderedResponses, now: Millis, page: &mut MetricsPag
     page.gauge("hathi_ttl_seconds", "The ttl in force, at most what the DCS supports.", ttl);
 }
 
-/// Counts the voters of the embedded store, as long as this member is in touch with it. (REST-560)
+/// Counts the voters of the embedded store, as long as this member is in touch with it.
 fn render_voters(rendered: &RenderedResponses, now: Millis, page: &mut MetricsPage) {
     let Some(store) = rendered.snapshot.valid_view(now).and_then(|view| view.store.as_ref()) else {
         return;

@@ -44,7 +44,7 @@ struct RouteGroup {
 }
 
 /// All endpoints but the health checks. The filter tree, the labels of the metrics, and what counts as a health
-/// check follow from this list, so that a new route cannot be forgotten in one of them. (REST-031, REST-469)
+/// check follow from this list, so that a new route cannot be forgotten in one of them.
 const ROUTE_GROUPS: &[RouteGroup] = &[
     RouteGroup { reads: &["liveness", "readiness"], writes: &[], routes: probes::routes },
     RouteGroup { reads: &["patroni"], writes: &[], routes: status::routes },
@@ -72,7 +72,7 @@ const ROUTE_GROUPS: &[RouteGroup] = &[
 ];
 
 /// Returns whether a route of its own answers readers of this first segment of a path. Every other path is a
-/// health check for them. (REST-031)
+/// health check for them.
 pub fn is_readable(segment: &str) -> bool {
     ROUTE_GROUPS.iter().any(|group| group.reads.contains(&segment))
 }
@@ -93,7 +93,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let groups = ROUTE_GROUPS.iter().map(|group| (group.routes)(context));
     groups
         .fold(health::routes(context, is_readable), |tree, group| tree.or(group).unify().boxed())
-        // Every other request, before any access check. (REST-006)
+        // Every other request, before any access check.
         .or(warp::method().map(|method: http::Method| response::unsupported_method(&method)))
         .unify()
         .boxed()

@@ -1,6 +1,6 @@
 //! `POST /citus` and `POST /mpp`: a worker group of a Citus cluster announces a change of its
 //! primary to the coordinator. Any other member accepts and ignores the request. The access checks
-//! are those of every other change. (REST-255, REST-459, REST-830)
+//! are those of every other change.
 
 use crate::command::AgentCommand;
 use crate::context::ApiContext;

@@ -1,4 +1,4 @@
-//! `POST /namesake`: an agent whose name is taken makes itself known. Only a problem follows from it. (HA-444)
+//! `POST /namesake`: an agent whose name is taken makes itself known. Only a problem follows from it.
 
 use crate::context::ApiContext;
 use crate::render::response;

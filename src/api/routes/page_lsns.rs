@@ -1,4 +1,4 @@
-//! `POST /page_lsns`: the LSNs of pages on this member, for the audit of another member's delta copy. (REST-530)
+//! `POST /page_lsns`: the LSNs of pages on this member, for the audit of another member's delta copy.
 
 use crate::command::AgentCommand;
 use crate::context::ApiContext;

@@ -30,13 +30,13 @@ fn probe_response(is_healthy: bool) -> Response {
     response::status_only(if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE })
 }
 
-/// True if traffic may be sent to this node. The first row that applies decides. (REST-066)
+/// True if traffic may be sent to this node. As in Patroni, no tag counts, not even `noloadbalance`.
 pub fn is_ready(input: &HealthInput<'_>) -> bool {
     let HealthInput { query, snapshot, pg_status, now, http_metrics } = *input;
     if is_out_of_service(snapshot) {
-        return false; // REST-775
+        return false;
     }
-    // Row 1. In pause without the DCS the role replaces the lease. (REST-456)
+    // In pause without the DCS the role replaces the lease.
     if snapshot.holds_lease(now) && !snapshot.is_isolated
         || NodeRoles::of(snapshot, pg_status, now).primary
     {
@@ -60,6 +60,6 @@ pub fn is_ready(input: &HealthInput<'_>) -> bool {
         Some(Some(limit)) => i128::from(limit),
         Some(None) => return false,
     };
-    // The boundary is inclusive. (REST-067)
+    // The boundary is inclusive.
     i128::from(snapshot.leader_lsn(now).0) - i128::from(position.0) <= limit
 }

@@ -1,4 +1,4 @@
-//! Requests that read: GET, HEAD and OPTIONS share every route. (REST-454)
+//! Requests that read: GET, HEAD and OPTIONS share every route.
 
 use crate::context::ApiContext;
 use crate::render::response;
@@ -18,12 +18,11 @@ pub struct ReadRequest {
     /// GET, HEAD or OPTIONS. Only a GET gets a body.
     pub method: Method,
     /// The path as sent, without the query. Several leading slashes count as one; escapes are kept.
-    /// (REST-030)
     pub path: String,
     pub query: Query,
 }
 
-/// Returns what lies between the first two slashes. (REST-031)
+/// Returns what lies between the first two slashes.
 fn first_segment(path: &str) -> &str {
     path.trim_start_matches('/').split('/').next().unwrap_or_default()
 }
@@ -31,7 +30,7 @@ fn first_segment(path: &str) -> &str {
 /// The only endpoint of two segments. Whatever else stands below `/switchover` is `/switchover` itself.
 pub const PAUSED_ENDPOINT: &str = "switchover/paused";
 
-/// Returns the endpoint of a request that changes something. (REST-031)
+/// Returns the endpoint of a request that changes something.
 fn write_endpoint(path: &str) -> &str {
     let endpoint = path.trim_start_matches('/');
     if endpoint == PAUSED_ENDPOINT { endpoint } else { first_segment(path) }
@@ -61,7 +60,7 @@ pub fn readable(
         .boxed()
 }
 
-/// Accepts GET, HEAD and OPTIONS on paths that begin with this segment. (REST-031)
+/// Accepts GET, HEAD and OPTIONS on paths that begin with this segment.
 pub fn read_requests_under(segment: &'static str) -> BoxedFilter<(ReadRequest,)> {
     readable(move |first| first == segment)
 }
@@ -111,13 +110,13 @@ pub fn is_readable(method: &Method) -> bool {
     *method == Method::GET || *method == Method::HEAD || *method == Method::OPTIONS
 }
 
-/// `//x` is `/x`. (REST-030)
+/// `//x` is `/x`.
 fn collapse_leading_slashes(path: &str) -> &str {
     let slashes = path.len() - path.trim_start_matches('/').len();
     &path[slashes.saturating_sub(1)..]
 }
 
-/// The query string as a form: the first of repeated keys that has a value wins. (REST-034)
+/// The query string as a form: the first of repeated keys that has a value wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Query(Vec<(String, String)>);
 
@@ -160,7 +159,6 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Proves REST-034.
     #[test]
     fn a_query_is_a_form() {
         let query = Query::parse("lag=&lag=5&lag=6&tag_a+b=x%20y&&novalue&A=1;B=2&=e&tag_=v");
@@ -173,7 +171,6 @@ mod tests {
         assert_eq!(query.iter().filter(|(key, _)| *key == "lag").count(), 1);
     }
 
-    /// Proves REST-030 (the slashes), REST-031 (the first segment).
     #[test]
     fn paths_are_kept_as_sent() {
         for (sent, kept) in

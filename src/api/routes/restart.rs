@@ -1,5 +1,5 @@
 //! Restart, scheduled restart, and reinitialize: the body is checked here, and the member's HA loop
-//! does the rest. (REST-220 … REST-225, REST-245, REST-246, REST-458)
+//! does the rest.
 
 use crate::command::AgentCommand;
 use crate::context::ApiContext;
@@ -65,8 +65,8 @@ async fn send_member_command(
     }
 }
 
-/// Reads the body of a restart: rows 2 and 3 of REST-220. The first bad key, in the order in which
-/// the client sent them, determines the answer.
+/// Reads the body of a restart. As in Patroni, the first bad key, in the order in which the client sent them,
+/// determines the answer.
 ///
 /// # Errors
 /// The refusal for the client.
@@ -112,8 +112,8 @@ pub fn parse_restart(
     })
 }
 
-/// Reads the body of a reinitialize request. (REST-245) `from-leader`, as the documentation spells
-/// the key, is accepted, too. (REST-458)
+/// Reads the body of a reinitialize request. Patroni's documentation spells the key `from-leader`, so that is
+/// accepted too.
 fn parse_reinitialize(body: &JsonObject) -> MemberCommand {
     let from_leader = ["from_leader", "from-leader"].iter().any(|key| is_on(body.get(*key)));
     MemberCommand::Reinitialize {

@@ -1,7 +1,6 @@
 //! `GET /settings`: the values in force on this member, each with its origin.
 //! `POST /settings`: what this member's PostgreSQL refuses of a dynamic configuration; stores nothing.
 //! `GET /profile`: what a standby compares with its leader.
-//! (REST-476, REST-477, HA-974)
 //!
 //! The local file contains more than `/config` shows, so these requests pass the access checks of those that
 //! change something.

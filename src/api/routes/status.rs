@@ -1,9 +1,8 @@
 //! `GET /patroni`: the status document. Other members ask for it in a leader race, so they get a
 //! new observation. All other clients get one from a moment ago, which costs PostgreSQL nothing.
-//! (REST-346, REST-452)
 //!
 //! Any client can call itself a member. Without a login it gets a new observation too, because it may be a member with
-//! an old password, but it cannot keep PostgreSQL busy. (REST-706)
+//! an old password, but it cannot keep PostgreSQL busy.
 
 use crate::context::ApiContext;
 use crate::render::response;
@@ -38,7 +37,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         .boxed()
 }
 
-/// Extracts the client if it calls itself a member: Patroni's members and ours do so in `User-Agent`. (REST-349)
+/// Extracts the client if it calls itself a member: Patroni's members and ours do so in `User-Agent`.
 fn from_member() -> BoxedFilter<(Option<Caller>,)> {
     warp::header::value("user-agent")
         .and_then(|agent: HeaderValue| {

@@ -1,5 +1,5 @@
 //! Commands of operators: switchover, failover, reload. The body is checked here; everything that
-//! needs the DCS is up to the agent. (REST-190, REST-194, REST-240)
+//! needs the DCS is up to the agent.
 
 use crate::command::AgentCommand;
 use crate::context::ApiContext;
@@ -37,7 +37,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         route(context, Method::POST, "reload", BodyPolicy::Nothing, |context, _| async move {
             reload(&context).await
         });
-    // Exists for Patroni's test suite on Windows; it has no effect anywhere else. (REST-241)
+    // Exists for Patroni's test suite on Windows; it has no effect anywhere else.
     let sigterm = route(context, Method::POST, "sigterm", BodyPolicy::Nothing, |_, _| async move {
         response::text(StatusCode::ACCEPTED, "shutdown scheduled")
     });
@@ -48,7 +48,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     manual.or(reload).unify().or(sigterm).unify().boxed()
 }
 
-/// Notes that a router has paused its clients. (REST-502)
+/// Notes that a router has paused its clients.
 fn acknowledge_pause(context: &ApiContext, body: &JsonObject) -> OperatorReply {
     let Ok(ClientsPaused { switchover: id, router }) = ClientsPaused::deserialize(body) else {
         let text = "expected: {\"switchover\": its id, \"router\": the name that is registered}";
@@ -92,7 +92,8 @@ async fn change_leader(context: &ApiContext, switchover: bool, document: &JsonOb
     }
 }
 
-/// Reads the body of a switchover or failover: checks 3 to 9 of REST-190, in their order.
+/// Reads the body of a switchover or failover. The checks are in Patroni's order, so that a request with several faults
+/// gets the same answer.
 ///
 /// # Errors
 /// The refusal for the client.
@@ -108,7 +109,7 @@ pub fn parse(
         Some(candidate) => Some(candidate),
         None => parse_member_name(body.get("member"))?,
     };
-    // A candidate makes the site needless. (REST-567)
+    // A candidate makes the site needless.
     let site = parse_name("site", body.get("site").filter(|_| candidate.is_none()))?;
     let scheduled = body.get("scheduled_at").filter(|value| is_truthy(value));
     if !switchover && candidate.is_none() {
@@ -129,8 +130,7 @@ pub fn parse(
     Ok(SwitchoverRequest { switchover, failover })
 }
 
-/// Reads the time of a scheduled action, which must have a time zone and lie in the future: rows 7
-/// to 9. (REST-190, REST-220)
+/// Reads the time of a scheduled action, which must have a time zone and lie in the future.
 ///
 /// # Errors
 /// The refusal for the client.
@@ -156,7 +156,7 @@ pub(crate) fn parse_schedule(
     }
 }
 
-/// Reads a member's name; anything but text is refused instead of guessed at. (REST-457)
+/// Reads a member's name; anything but text is refused instead of guessed at.
 fn parse_member_name(value: Option<&Value>) -> Result<Option<MemberName>, OperatorReply> {
     Ok(parse_name("member", value)?.map(MemberName))
 }
@@ -169,7 +169,7 @@ fn parse_name(of: &str, value: Option<&Value>) -> Result<Option<String>, Operato
     }
 }
 
-/// Deletes a scheduled switchover. (REST-194)
+/// Deletes a scheduled switchover.
 async fn delete_schedule(context: &ApiContext) -> Response {
     let timing = context.responses.at(boottime()).snapshot.settings.timing;
     let timeout_ms = 2 * timing.retry_timeout_ms() + 2000;
@@ -180,7 +180,7 @@ async fn delete_schedule(context: &ApiContext) -> Response {
     }
 }
 
-/// Reloads the configuration. Always accepted; the outcome is in the log. (REST-240)
+/// Reloads the configuration. Always accepted; the outcome is in the log.
 async fn reload(context: &ApiContext) -> Response {
     match send_command(context, 2000, |reply| AgentCommand::Reload { reply }).await {
         Ok(()) => response::text(StatusCode::ACCEPTED, "reload scheduled"),

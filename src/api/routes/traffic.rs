@@ -1,4 +1,4 @@
-//! `GET /events?select=traffic`: what a balancer needs to know of this member, at once after each change. (REST-501)
+//! `GET /events?select=traffic`: what a balancer needs to know of this member, at once after each change.
 //!
 //! ```text
 //!   event: traffic       data: which clients this member serves, the announced switchover, the members
@@ -125,11 +125,12 @@ fn document_without_lag(
     }
 }
 
-/// Returns the end of the time for which this machine may have the floating address. (REST-815)
+/// Returns the end of the time for which this machine may have the floating address.
 fn primary_until(input: &HealthInput<'_>, writes: bool) -> Option<Millis> {
     let HealthInput { snapshot, now, .. } = *input;
     if writes && snapshot.is_paused_without_view(now) {
-        // The address must not lapse with the last lease. The time follows the HA loop, and ends with a frozen agent too.
+        // The address must not lapse with the last lease. The time follows the HA loop, and ends with a frozen agent
+        // too.
         return Some(snapshot.status.observed_at.plus(snapshot.settings.timing.ttl_ms()));
     }
     // A leader that has lost the DCS may be cut off. And only the view shows that an agent that ends has released its
@@ -236,7 +237,7 @@ impl TrafficListener {
     }
 }
 
-/// Returns the event for a planned change of the leader that has ended since `last_sent`; else nothing. (REST-504)
+/// Returns the event for a planned change of the leader that has ended since `last_sent`; else nothing.
 pub fn render_completed_switchover(
     last_sent: &mut Option<Arc<CompletedHandover>>,
     now: Option<Arc<CompletedHandover>>,

@@ -1,5 +1,5 @@
 //! `GET /ui`: one page that shows the cluster to people, on a telephone, too. The page only reads,
-//! and needs nothing from other hosts. (REST-474)
+//! and needs nothing from other hosts.
 
 use crate::context::ApiContext;
 use crate::render::response;

@@ -1,4 +1,4 @@
-//! `POST /upgrade_bundle`: a piece of the bundle of a major upgrade, for another member. (REST-580)
+//! `POST /upgrade_bundle`: a piece of the bundle of a major upgrade, for another member.
 
 use crate::command::AgentCommand;
 use crate::context::ApiContext;

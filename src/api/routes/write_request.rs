@@ -1,6 +1,5 @@
 //! Requests that change something: first the access checks, then the body, then the handler. The
-//! body of a refused request is drained, so that the client sees the answer. (REST-020 … REST-026,
-//! REST-270, REST-468)
+//! body of a refused request is drained, so that the client sees the answer.
 
 use crate::command::AgentCommand;
 use crate::context::ApiContext;
@@ -25,7 +24,7 @@ use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
-/// The largest body that is read. (REST-467)
+/// The largest body that is read. It is well above the largest configuration.
 pub const BODY_LIMIT: usize = 1024 * 1024;
 /// Bodies up to this size are always read. Larger ones are read only a few at a time, so that
 /// clients cannot fill the memory of a database server.
@@ -39,12 +38,11 @@ pub type JsonObject = Map<String, Value>;
 /// The body that a route expects.
 #[derive(Clone, Copy, Debug)]
 pub enum BodyPolicy {
-    /// A JSON object with at least one key. (REST-020 … REST-024)
+    /// A JSON object with at least one key.
     Document,
     /// As `Document`, unless this function already returns a status to answer with.
     DocumentUnless(fn(&Snapshot) -> Option<StatusCode>),
-    /// A missing body counts as an empty object; a bad one is refused all the same. (REST-020 …
-    /// REST-024, second column; REST-246, REST-458)
+    /// A missing body counts as an empty object; a bad one is refused all the same, and has no effect.
     Optional,
     /// Any body is read and discarded.
     Nothing,
@@ -89,7 +87,7 @@ const UNAUDITED_ENDPOINTS: [&str; 8] = [
     PAUSED_ENDPOINT,
 ];
 
-/// Logs a change when it is dropped, so that there is a line even if the client does not wait. (REST-552)
+/// Logs a change when it is dropped, so that there is a line even if the client does not wait.
 struct AuditLine {
     request: String,
     status: Option<StatusCode>,
@@ -240,7 +238,7 @@ pub fn denial_response(denial: AccessDenied) -> Response {
     response
 }
 
-/// Returns the length that the client announced, or the largest for a body in chunks. (REST-020, REST-021, REST-467)
+/// Returns the length that the client announced, or the largest for a body in chunks.
 fn content_length(headers: &HeaderMap) -> Result<usize, BodyError> {
     if headers.contains_key(TRANSFER_ENCODING) {
         return Ok(BODY_LIMIT);
@@ -270,7 +268,7 @@ async fn read_body<B: Buf>(
     Ok(bytes.freeze())
 }
 
-/// True if the request has no body: it has no chunks, and its length is missing or zero. (REST-020, REST-021)
+/// True if the request has no body: it has no chunks, and its length is missing or zero.
 fn has_no_body(headers: &HeaderMap) -> bool {
     !headers.contains_key(TRANSFER_ENCODING)
         && headers
@@ -287,7 +285,7 @@ fn parse_object(bytes: &[u8]) -> Result<JsonObject, BodyError> {
     }
 }
 
-/// Parses a JSON object with at least one key. (REST-022, REST-023)
+/// Parses a JSON object with at least one key.
 pub fn parse(bytes: &[u8]) -> Result<JsonObject, BodyError> {
     let document = parse_object(bytes)?;
     if document.is_empty() {

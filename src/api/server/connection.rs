@@ -1,4 +1,4 @@
-//! Accepts connections, serves their requests, and closes them in time. (REST-450, REST-451)
+//! Accepts connections, serves their requests, and closes them in time.
 
 use crate::STRANGERS;
 use crate::metrics::http_metrics::HttpMetrics;
@@ -30,17 +30,17 @@ use tokio::task::JoinSet;
 use tower_service::Service;
 use warp::reply::Response;
 
-/// Time limit for running requests after the shutdown began. (REST-450)
+/// Time limit for running requests after the shutdown began. A client that could delay the shutdown would keep a
+/// primary writable while its lease runs out.
 pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 /// The largest header block; more is answered with 431.
 const HEADER_LIMIT: usize = 64 * 1024;
 /// The longest query in bytes; more is answered with 414. A query needs no login, and each of its keys costs work.
-/// (REST-553)
 const QUERY_LIMIT: usize = 8 * 1024;
 
 /// Number of pipelined requests that are served at once, over all connections. They have a limit of
 /// their own, so that clients which pipeline many requests do not delay clients that send one at a
-/// time. (REST-451)
+/// time.
 const MAX_PIPELINED: usize = 4;
 
 /// Limit of the pipelined requests that are served at once.
@@ -148,7 +148,7 @@ pub fn spawn_unix_acceptor<S: Routes>(
 }
 
 /// As [`spawn_tcp_acceptors`], for the router of this floating address. If another process has the socket's name, the
-/// router uses TCP. (REST-836)
+/// router uses TCP.
 pub fn spawn_router_acceptor<S: Routes>(
     context: &Arc<ConnectionContext<S>>,
     floating_address: Option<IpAddr>,
@@ -240,7 +240,7 @@ fn ensure_path(uri: &mut Uri) {
     }
 }
 
-/// Returns the beginning of a text that a client has chosen, for the log. (REST-704)
+/// Returns the beginning of a text that a client has chosen, for the log.
 fn cut(text: &impl ToString) -> String {
     text.to_string().chars().take(120).collect()
 }
@@ -303,7 +303,7 @@ async fn accept_tls<S: Routes>(
                 peer.certificate = certificate.map(|its| hathi_tls::subject(&its).into());
                 serve_connection(stream, peer_label, peer, context, slot).await;
             }
-            // Everything else is what strangers do to an open port. (REST-494)
+            // A refused certificate is logged. Every other failure is what strangers do to an open port.
             Ok(Err(HandshakeError::Certificate(why) | HandshakeError::OtherHost(why))) => {
                 tracing::warn!(target: STRANGERS, "REST API: {peer_label} is refused: {why:.400}");
             }
@@ -336,7 +336,7 @@ async fn serve_connection<S, IO>(
         ensure_path(request.uri_mut());
         let readable = is_readable(request.method());
         let endpoint = context.http_metrics.endpoint_index(readable, request.uri().path());
-        // Requests are logged at debug level only. (REST-009)
+        // Requests are logged at debug level only: balancers send many each second.
         let logged = tracing::enabled!(tracing::Level::DEBUG)
             .then(|| (cut(request.method()), cut(request.uri())));
         request.extensions_mut().insert(peer.clone());
@@ -352,7 +352,7 @@ async fn serve_connection<S, IO>(
             if readable {
                 state.begin_read();
             }
-            // A panic in a handler is answered with 500 and affects no other client. (REST-457)
+            // A panic in a handler is answered with 500 and affects no other client.
             let response_future = async {
                 if request.uri().query().is_some_and(|query| query.len() > QUERY_LIMIT) {
                     return Ok(response::error_page(StatusCode::URI_TOO_LONG));
@@ -487,8 +487,7 @@ mod tests {
         assert!(answer.starts_with("HTTP/1.1 500 "), "{answer}");
     }
 
-    /// Proves REST-457 (an internal error): a panic is answered with 500, and the next request is
-    /// served.
+    /// A panic is answered with 500, and the next request is served.
     #[tokio::test]
     async fn an_internal_error_is_answered() {
         let (address, _open) = opened(8).await;
@@ -497,8 +496,8 @@ mod tests {
         }
     }
 
-    /// Proves REST-451: a client that sends its request at once is answered, even if many more
-    /// clients connect at the same moment than the limit allows.
+    /// A client that sends its request at once is answered, even if many more clients connect at the same moment than
+    /// the limit allows.
     #[tokio::test]
     async fn a_request_in_a_burst_is_answered() {
         let (address, _open) = opened(2).await;

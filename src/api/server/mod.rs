@@ -1,5 +1,5 @@
 //! The HTTP server: binds, serves, changes its configuration while it runs, and ends within a
-//! second whatever its clients do. (REST-450, REST-453)
+//! second whatever its clients do.
 //!
 //! When places run out, the connections that sent half a request, or do not read, are closed first.
 
@@ -54,7 +54,7 @@ pub struct ApiHandle {
 impl ApiHandle {
     /// Applies another configuration: addresses, certificate, passwords, lists, headers. On an
     /// error nothing changes, and the server continues as it was. `max_connections` stays as it was
-    /// at the start; `request_queue_size` changes only together with the addresses. (REST-453)
+    /// at the start; `request_queue_size` changes only together with the addresses.
     pub async fn reconfigure(&self, config: RestConfig) -> Result<(), ApiError> {
         let (reply, outcome) = oneshot::channel();
         self.changes.send((config, reply)).await.map_err(|_| ApiError::Ended)?;
@@ -63,7 +63,7 @@ impl ApiHandle {
 }
 
 /// Minimum length of the kernel's accept queue. A client that finds the queue full gets in a second
-/// later, so the queue must hold a burst of load balancers. (REST-401)
+/// later, so the queue must hold a burst of load balancers.
 const MIN_ACCEPT_QUEUE: u32 = 1024;
 
 async fn bind_listeners(config: &RestConfig) -> Result<Vec<TcpListener>, ListenError> {
@@ -192,7 +192,7 @@ struct RunningServer<S> {
 
 impl<S: Routes> RunningServer<S> {
     /// Applies the new configuration completely or not at all: everything that can fail is done
-    /// before any part of the old one is given up. (REST-453)
+    /// before any part of the old one is given up.
     async fn apply_config(&mut self, new_config: RestConfig) -> Result<(), ApiError> {
         let current = ReloadableConfig::of(&new_config)?;
         let local = if new_config.unix_socket != self.config.unix_socket {
@@ -249,7 +249,6 @@ impl<S: Routes> RunningServer<S> {
 
     /// Uses renewed certificate files for new connections. As long as the files do not match (only
     /// one of two is written so far), the old ones stay in use, and the new ones are tried again.
-    /// (REST-453)
     fn reload_changed_certificate(&mut self) {
         let now = tls::file_stamps(&self.config);
         if now == self.certificate {

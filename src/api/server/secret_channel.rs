@@ -1,4 +1,4 @@
-//! Serves the connections that begin like the channel of the cluster's secret. (PKG-140)
+//! Serves the connections that begin like the channel of the cluster's secret.
 
 use crate::STRANGERS;
 use crate::command::AgentCommand;

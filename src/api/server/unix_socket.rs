@@ -1,5 +1,5 @@
 //! Unix socket for programs on this machine. Its file permissions replace the checks of address and
-//! certificate. (REST-315)
+//! certificate.
 
 use crate::transport::listen::ListenError;
 use std::io;

@@ -1,6 +1,6 @@
 //! Transport with a write timeout: the connection is given up when its client does not read the response. It
 //! also records whether the client sent anything since its last request, which distinguishes pipelined
-//! requests from others. (REST-363, REST-451)
+//! requests from others.
 //!
 //! The timer exists only while a write is blocked, so it costs other connections nothing.
 
@@ -155,8 +155,7 @@ mod tests {
         fn forget_unsent(&self) {}
     }
 
-    /// Proves REST-363 (the write): progress restarts the timeout, and without progress the write
-    /// fails.
+    /// Progress restarts the timeout, and without progress the write fails.
     #[tokio::test]
     async fn a_client_that_does_not_read_is_disconnected() {
         let (mut client, server) = tokio::io::duplex(8);

@@ -13,7 +13,7 @@ fn in_group(group: u32, snapshot: Snapshot) -> Snapshot {
     Snapshot { citus_group: Some(CitusGroup(group)), ..snapshot }
 }
 
-/// Proves REST-255, REST-830: the answer of the coordinator is that of its agent, and a worker asks no agent.
+/// The answer of the coordinator is that of its agent, and a worker asks no agent.
 #[tokio::test]
 async fn only_the_coordinator_passes_an_event_on() {
     let mut served = Served::new(in_group(0, primary())).await;
@@ -39,7 +39,6 @@ async fn only_the_coordinator_passes_an_event_on() {
     assert!(worker.commands.try_recv().is_err());
 }
 
-/// Proves REST-274 (Citus).
 #[tokio::test]
 async fn the_allowlist_includes_the_members_of_all_groups() {
     for (url, status) in [("http://127.0.0.1:8008/patroni", 200), ("http://127.0.0.9:8008", 403)] {
@@ -53,7 +52,6 @@ async fn the_allowlist_includes_the_members_of_all_groups() {
     }
 }
 
-/// Proves REST-834 (the receiver).
 #[tokio::test]
 async fn a_member_of_another_group_is_a_stranger() {
     let served = Served::new(in_group(1, replica().with_failsafe_mode())).await;

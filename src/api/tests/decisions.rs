@@ -1,4 +1,4 @@
-//! `/decisions`. (REST-471)
+//! `/decisions`.
 
 use super::{Served, primary};
 use chrono::Utc;
@@ -28,8 +28,7 @@ pub fn add(decision_log: &DecisionLog, number: u64, line: &str) {
     });
 }
 
-/// Proves REST-471: newest first, as many as requested, or one by its number. A decision that is not kept is
-/// 404.
+/// Newest first, as many as requested, or one by its number. A decision that is not kept is 404.
 #[tokio::test]
 async fn the_last_decisions_are_returned() {
     let snapshot = primary();

@@ -1,4 +1,4 @@
-//! `/events`. (REST-473)
+//! `/events`.
 
 use super::decisions::add;
 use super::{Served, WAIT_LIMIT, observation, primary, standby, view};
@@ -66,7 +66,7 @@ impl EventClient {
     }
 }
 
-/// Proves REST-473: the present state at once, then each change, and nothing twice.
+/// The present state at once, then each change, and nothing twice.
 #[tokio::test]
 async fn changes_are_sent() {
     let snapshot = primary();
@@ -104,8 +104,8 @@ async fn changes_are_sent() {
     assert!(!ear.heard.contains("event: cluster") && !ear.heard.contains("long ago"));
 }
 
-/// Proves REST-473 (limits), REST-450: the next client beyond the limit is refused with a text. A client that
-/// leaves makes room, and no client delays the shutdown.
+/// The next client beyond the limit is refused with a text. A client that leaves makes room, and no client delays the
+/// shutdown.
 #[tokio::test]
 async fn listeners_are_limited_and_end() {
     for _ in 0..10 {

@@ -11,8 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
-/// Proves REST-452: after an idle period `/patroni` answers with a new observation, and simultaneous requests
-/// share one.
+/// After an idle period `/patroni` answers with a new observation, and simultaneous requests share one.
 #[tokio::test]
 async fn patroni_is_fresh_and_shared() {
     let mut served =
@@ -59,8 +58,8 @@ async fn patroni_is_fresh_and_shared() {
     );
 }
 
-/// Proves REST-346, REST-452: an observation that a health check started in the background, and for which no
-/// request waited, is not used for a member's later request.
+/// An observation that a health check started in the background, and for which no request waited, is not used for a
+/// member's later request.
 #[tokio::test]
 async fn a_finished_observation_is_not_reused_as_a_new_one() {
     let mut served =
@@ -89,8 +88,8 @@ async fn a_finished_observation_is_not_reused_as_a_new_one() {
 const OUR_MEMBER: &str = "User-Agent: hathi/0.1.0\r\n";
 const THEIR_MEMBER: &str = "User-Agent: Patroni/4.1.5 Python/3.11.2 Linux\r\n";
 
-/// Proves REST-346, REST-452: a member decides by the answer. So it does not get a state from before its
-/// request, not even from an observation that was running at that moment.
+/// A member decides by the answer. So it does not get a state from before its request, not even from an observation
+/// that was running at that moment.
 #[tokio::test]
 async fn a_running_observation_is_not_fresh_enough_for_a_member() {
     for member in [OUR_MEMBER, THEIR_MEMBER] {
@@ -148,7 +147,7 @@ fn counting_agent(served: &mut Served) -> (Arc<AtomicU64>, JoinHandle<()>) {
     (observations, agent)
 }
 
-/// Proves REST-452: any number of requests for `/patroni` costs PostgreSQL only some observations a second.
+/// Any number of requests for `/patroni` costs PostgreSQL only some observations a second.
 #[tokio::test]
 async fn observations_do_not_grow_with_the_requests() {
     let mut served = Served::new(primary()).await;
@@ -163,8 +162,7 @@ async fn observations_do_not_grow_with_the_requests() {
     assert!(u128::from(observations) <= most, "{observations} looks in {:?}", began.elapsed());
 }
 
-/// Proves REST-452: after a command, its client sees the effect in `/patroni`, however many requests there
-/// are at that moment.
+/// After a command, its client sees the effect in `/patroni`, however many requests there are at that moment.
 #[tokio::test]
 async fn the_effect_of_a_command_is_shown_at_once() {
     let mut served = Served::new(primary()).await;
@@ -181,7 +179,7 @@ async fn the_effect_of_a_command_is_shown_at_once() {
     }
 }
 
-/// Proves REST-452: a change that the agent published is in the next answer of `/patroni`.
+/// A change that the agent published is in the next answer of `/patroni`.
 #[tokio::test]
 async fn published_changes_are_shown_at_once() {
     let served = Served::new(primary()).await;
@@ -195,8 +193,8 @@ async fn published_changes_are_shown_at_once() {
     assert!(document().await["xlog"].is_null(), "from before the postmaster's end");
 }
 
-/// Proves REST-321, REST-452: once a request has waited for a PostgreSQL that does not answer, later requests
-/// do not wait for the observations that check it again. With one deadline each they would take minutes.
+/// Once a request has waited for a PostgreSQL that does not answer, later requests do not wait for the observations
+/// that check it again. With one deadline each they would take minutes.
 #[tokio::test]
 async fn only_the_first_request_waits_for_a_silent_postgresql() {
     let mut frozen = primary();
@@ -218,7 +216,7 @@ async fn only_the_first_request_waits_for_a_silent_postgresql() {
     answered.expect("no request waits for the observation of another");
 }
 
-/// Proves REST-040: a server that fails only the observations on request is judged by its last answer.
+/// A server that fails only the observations on request is judged by its last answer.
 #[tokio::test]
 async fn a_slow_query_changes_no_health_check() {
     let then = |mut snapshot: Snapshot, seen: Observation| {
@@ -270,7 +268,7 @@ async fn a_slow_query_changes_no_health_check() {
     }
 }
 
-/// Proves REST-452: an observation from before PostgreSQL's death that is published afterwards is ignored.
+/// An observation from before PostgreSQL's death that is published afterwards is ignored.
 #[test]
 fn an_older_observation_is_not_shown_again() {
     let mut snapshot = primary();
@@ -282,8 +280,7 @@ fn an_older_observation_is_not_shown_again() {
     assert_ne!(snapshot.postgres.server, ServerStatus::Down);
 }
 
-/// Proves REST-321 and REST-081, REST-452: PostgreSQL does not answer, but `/patroni` answers
-/// within its deadline, and health checks do not wait at all.
+/// PostgreSQL does not answer, but `/patroni` answers within its deadline, and health checks do not wait at all.
 #[tokio::test]
 async fn a_silent_postgresql_delays_no_other_request() {
     let old = Snapshot { observed_at: boottime().minus(5000), ..primary() };

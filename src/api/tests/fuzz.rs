@@ -124,7 +124,7 @@ const NUMBERS: &[&str] = &[
     "\u{1F418}",
 ];
 
-/// Proves REST-060 (any text): `lag` is parsed without a panic, and the same with blanks around it.
+/// `lag` is parsed without a panic, and the same with blanks around it.
 #[test]
 fn sizes() {
     let known = &["16MB", "1048576", "0x10", "010", "1e3kB", ".5MB", "4097.5kB", "-1", "1 TB", ""];
@@ -136,8 +136,7 @@ fn sizes() {
     });
 }
 
-/// Proves REST-034, REST-055, REST-066 (any query): every check answers, and a check that ignores the
-/// query answers as without one.
+/// Every check answers, and a check that ignores the query answers as without one.
 #[test]
 fn queries() {
     let known = &[
@@ -180,8 +179,7 @@ fn queries() {
     });
 }
 
-/// Proves REST-190 (rows 7 to 9, any text): a time is parsed or refused, without a panic. A parsed time
-/// stays the same when it is printed and parsed again.
+/// A time is parsed or refused, without a panic. A parsed time stays the same when it is printed and parsed again.
 #[test]
 fn times() {
     let known = &[
@@ -291,7 +289,7 @@ const JSON: &[&str] = &[
     "99999999999999999999",
 ];
 
-/// Proves REST-022, REST-023, REST-190, REST-220, REST-252 (any body): refused with a 4xx, or accepted.
+/// Any body is refused with a 4xx, or accepted.
 #[test]
 fn bodies() {
     run((changed(BODIES, JSON), any::<bool>(), any::<bool>()), |(text, one, other)| {
@@ -316,8 +314,7 @@ fn bodies() {
     });
 }
 
-/// Proves REST-007, REST-457 (any bytes on the wire): an answer below 500 or a described one, or
-/// a closed connection. The server continues.
+/// Any bytes get an answer below 500 or a described one, or a closed connection. The server continues.
 #[tokio::test]
 async fn requests() {
     let known = &[

@@ -195,11 +195,7 @@ async fn ask(talk: &mut KeptConnection<TcpStream>, request: &str) -> super::Repl
     talk.ask(method, target, "", b"").await.expect("an answer")
 }
 
-/// Proves REST-082, REST-083, REST-084, REST-085, REST-086, REST-087, REST-088, REST-089 (the fields of
-/// PostgreSQL), by every document captured.
-/// Proves REST-090, REST-091, REST-092, REST-093, REST-094, REST-095, REST-096, REST-097, REST-098,
-/// REST-099: each of them occurs in some document, as the last lines check.
-/// Proves REST-080 (a document without positions), REST-005 (the order, the times).
+/// Each field of Patroni's document occurs in some capture, as the last lines check.
 #[tokio::test]
 async fn status_documents_are_the_same_text() {
     let mut compared = 0;
@@ -242,7 +238,6 @@ async fn status_documents_are_the_same_text() {
     }
 }
 
-/// Proves REST-160, REST-161, REST-162, REST-250 by every answer captured.
 #[tokio::test]
 async fn cluster_history_and_configuration_are_the_same_text() {
     let mut compared = 0;
@@ -306,8 +301,6 @@ fn wanted(state: &GoldenCapture, request: &str, member: &str, captured: &str) ->
     captured.to_owned()
 }
 
-/// Proves REST-050, REST-052 (200 and 503 only), REST-066, REST-070 (all rows but those of pause without
-/// the DCS), REST-360, REST-454, REST-456, REST-457 by every status captured.
 #[tokio::test]
 async fn status_codes_are_the_same_where_we_do_not_do_better() {
     let mut differing = Vec::new();
@@ -334,8 +327,7 @@ async fn status_codes_are_the_same_where_we_do_not_do_better() {
     assert!(compared > 4000, "{compared} requests");
 }
 
-/// Proves REST-120, REST-121, REST-361 by every page captured: ours has all lines of Patroni's in the same
-/// order, and only additional lines between them.
+/// Our page has all lines of Patroni's in the same order, and only additional lines between them.
 #[tokio::test]
 async fn metrics_are_patronis_and_ours() {
     let mut compared = 0;
@@ -374,7 +366,6 @@ async fn metrics_are_patronis_and_ours() {
     assert!(compared > 50, "{compared} pages");
 }
 
-/// Proves REST-002 (the error page), REST-006 by the bytes of the capture.
 #[tokio::test]
 async fn error_pages_are_the_same_bytes() {
     let raw = std::fs::read_to_string(root().join("01-fresh/raw-http.txt")).expect("raw-http.txt");

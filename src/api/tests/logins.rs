@@ -1,4 +1,4 @@
-//! What needs a login: whatever changes state, or takes a limited place. (REST-700 … REST-706)
+//! What needs a login: whatever changes state, or takes a limited place.
 
 use super::events::EventClient;
 use super::transport::LogCapture;
@@ -66,7 +66,7 @@ fn all_targets(text: &str) -> Vec<String> {
     targets
 }
 
-/// Proves REST-700 and REST-704 (the length) for each route of the table, so also for one that is added later.
+/// Each route of the table is tried, so also one that is added later.
 #[tokio::test]
 async fn no_route_lets_a_stranger_change_anything() {
     let log = LogCapture::default();
@@ -112,7 +112,6 @@ async fn no_route_lets_a_stranger_change_anything() {
     assert!(STRANGERS.ends_with("::strangers"), "the log has its limit for that name");
 }
 
-/// Proves REST-162 (the mask).
 #[tokio::test]
 async fn secrets_of_the_configuration_need_the_access_checks() {
     let config = r#"{"ttl": 20, "postgresql": {"parameters": {"app.salt": "dummy"}}}"#;
@@ -131,7 +130,7 @@ async fn secrets_of_the_configuration_need_the_access_checks() {
     assert_eq!(served.ask("GET", "/decisions/1/recording", LOGIN, b"").await.status, 404);
 }
 
-/// Proves REST-701: each of the checks decides whether a ping counts, and each client gets the heartbeat.
+/// Each of the checks decides whether a ping counts, and each client gets the heartbeat.
 #[tokio::test]
 async fn a_ping_needs_the_access_checks() {
     let allow = |entry: &str| {
@@ -164,7 +163,6 @@ async fn listen(served: &Served, target: &str, headers: &str) -> EventClient {
     client
 }
 
-/// Proves REST-702.
 #[tokio::test]
 async fn strangers_take_no_place_of_a_client_with_a_login() {
     for (target, places) in [("/events", MAX_LISTENERS), (TRAFFIC, MAX_ROUTERS)] {
@@ -179,7 +177,7 @@ async fn strangers_take_no_place_of_a_client_with_a_login() {
     }
 }
 
-/// Proves REST-703: the newer connections of strangers go first, also those that receive events.
+/// The newer connections of strangers go first, also those that receive events.
 #[tokio::test]
 async fn strangers_close_no_connection_of_a_client_with_a_login() {
     let mut config = with_login();
@@ -201,7 +199,7 @@ async fn strangers_close_no_connection_of_a_client_with_a_login() {
     router.hears("\"writes\": false").await;
 }
 
-/// Proves REST-706: each answer is from an observation after its request, and such observations are 20 ms apart.
+/// Each answer is from an observation after its request, and such observations are 20 ms apart.
 #[tokio::test]
 async fn a_stranger_that_calls_itself_a_member_is_paced() {
     let mut served = Served::with(with_login(), primary()).await;
@@ -229,7 +227,6 @@ async fn a_stranger_that_calls_itself_a_member_is_paced() {
     assert!(observations <= 2 * (took_ms / 20 + 1), "{observations} in {took_ms} ms");
 }
 
-/// Proves REST-835 (the server).
 #[tokio::test]
 async fn a_channel_for_pings_needs_the_right_member_and_a_login_that_stays_valid() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};

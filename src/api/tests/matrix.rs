@@ -1,4 +1,4 @@
-//! Answers of the health checks in each situation. (REST-070, REST-050)
+//! Answers of the health checks in each situation.
 
 use super::{observation, primary, replica, standby, view};
 use crate::Snapshot;
@@ -94,11 +94,9 @@ fn not_streaming(mut snapshot: Snapshot) -> Snapshot {
     snapshot
 }
 
-/// Proves REST-070, REST-043, REST-044, REST-045, REST-046, REST-456, REST-490. Cells that differ on purpose
-/// are marked: 456 = 200 without a view because the member is the primary; 490 = 503 because no client could
-/// write.
+/// A comment marks each cell that differs from Patroni's on purpose.
 #[test]
-fn the_matrix() {
+fn each_situation_passes_its_health_checks() {
     let sync = r#"{"leader":"a","quorum":0,"sync_standby":"b"}"#;
     let priority = json!({"synchronous_mode": true});
     let quorum = json!({"synchronous_mode": "quorum"});
@@ -148,14 +146,14 @@ fn the_matrix() {
             with_config(replica(), standby_cluster, "{}"),
             "5 5 5 2 2 5 2 5 5 5 2 2 2",
         ),
-        // ros, roq: 456
+        // Both `/read-only-*` pass: the primary needs no view.
         ("failsafe, primary", in_failsafe(without_dcs(primary())), "2 2 5 5 2 5 5 5 2 2 2 2 2"),
         ("failsafe, replica", in_failsafe(without_dcs(replica())), "5 5 5 2 2 5 5 5 5 5 2 2 2"),
         ("no store, demoted", without_dcs(not_streaming(replica())), "5 5 5 2 2 5 5 5 5 5 2 2 5"),
         ("no store, still streaming", without_dcs(replica()), "5 5 5 2 2 5 5 5 5 5 2 2 2"),
         ("paused, primary", in_pause(primary()), "2 2 5 5 2 5 5 5 2 2 2 2 2"),
         ("paused, replica", in_pause(replica()), "5 5 5 2 2 5 2 5 5 5 2 2 2"),
-        // ros, roq, rdy: 456
+        // Both `/read-only-*` and `/readiness` pass: the primary needs no view.
         (
             "paused, no store, primary",
             {
@@ -181,7 +179,7 @@ fn the_matrix() {
             stopped(replica(), State::CreatingReplica),
             "5 5 5 5 5 5 5 5 5 5 5 2 5",
         ),
-        // pri, ro, ros, roq: 490
+        // `/primary` and each `/read-only*` fail, because no client could write.
         ("primary, postmaster killed", killed, "5 2 5 5 5 5 5 5 5 5 5 2 2"),
         ("primary, starting again", starting_again, "5 2 5 5 5 5 5 5 5 5 5 2 2"),
     ] {
@@ -189,7 +187,6 @@ fn the_matrix() {
     }
 }
 
-/// Proves REST-050, REST-051.
 #[test]
 fn paths_select_rules() {
     for (path, rule) in [
@@ -229,7 +226,6 @@ fn paths_select_rules() {
     }
 }
 
-/// Proves REST-041 (the position in the view), REST-042, REST-053, REST-061, REST-067, REST-360.
 #[test]
 fn lag_and_replication_state_count_where_a_replica_is_asked_for() {
     let mut behind = replica();
@@ -276,8 +272,8 @@ fn lag_and_replication_state_count_where_a_replica_is_asked_for() {
     assert_eq!(code(&behind, "/readiness", ""), 200);
 }
 
-/// Proves REST-041: the larger of the position that the leader published and the one that the local receiver
-/// has heard of. An old view does not count. Without either there is no lag.
+/// The larger of the position that the leader published and the one that the local receiver has heard of. An old view
+/// does not count. Without either there is no lag.
 #[test]
 fn the_lag_behind_the_leader() {
     let now = boottime();
@@ -308,7 +304,6 @@ fn the_lag_behind_the_leader() {
     assert_eq!(code(&heard(None, None), "/replica", "lag=0"), 200);
 }
 
-/// Proves REST-055, REST-068.
 #[test]
 fn tags_narrow_the_readers_checks() {
     let mut tagged = replica();
@@ -339,8 +334,8 @@ fn tags_narrow_the_readers_checks() {
     assert_eq!(code(&primary(), "/read-only", "tag_x=y"), 503);
 }
 
-/// Proves REST-455, REST-047 and REST-048: the end of the lease, of the postmaster or of its
-/// role, and a demotion, each end `/primary`. Only the end of the lease ends `/leader`.
+/// The end of the lease, of the postmaster or of its role, and a demotion, each end `/primary`. Only the end of the
+/// lease ends `/leader`.
 #[test]
 fn primary_means_that_writes_are_served() {
     let both =
@@ -363,10 +358,9 @@ fn primary_means_that_writes_are_served() {
     frozen.postgres.is_primary = true;
     assert_eq!(both(&frozen), (200, 200), "one slow query says nothing against the primary");
     frozen.postgres.hang.ignores_logins = true;
-    assert_eq!(both(&frozen), (503, 200), "REST-585");
+    assert_eq!(both(&frozen), (503, 200), "a server that ignores logins");
 }
 
-/// Proves REST-775.
 #[test]
 fn a_server_leaves_the_service_only_where_that_helps() {
     let codes = |snapshot: &Snapshot| {
@@ -396,8 +390,8 @@ fn a_server_leaves_the_service_only_where_that_helps() {
     }
 }
 
-/// Proves HA-312: a primary whose HA loop has hung since before its lease ended shows its old state for a ttl
-/// more. After that it has no position, so that no candidate waits for it.
+/// A primary whose HA loop has hung since before its lease ended shows its old state for a ttl more. After that it has
+/// no position, so that no candidate waits for it.
 #[test]
 fn a_primary_that_hangs_is_no_primary_for_ever() {
     let now = boottime();
@@ -413,7 +407,6 @@ fn a_primary_that_hangs_is_no_primary_for_ever() {
     assert_eq!(pg_status(21_000, 1_000), (Role::Primary, false, 503), "its loop goes round");
 }
 
-/// Proves REST-065, REST-066, HA-027.
 #[test]
 fn probes_follow_the_loop_not_postgresql() {
     let now = boottime();
@@ -440,7 +433,6 @@ fn probes_follow_the_loop_not_postgresql() {
     assert_eq!(code(&primary_without_lease, "/readiness", ""), 503, "it streams from nobody");
 }
 
-/// Proves REST-080, REST-084, REST-087, REST-088 (the fields that the checks use).
 #[test]
 fn the_words_of_the_document() {
     let now = boottime();

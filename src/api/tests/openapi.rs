@@ -74,9 +74,8 @@ pub async fn obedient(config: RestConfig, snapshot: Snapshot) -> Served {
     served
 }
 
-/// Proves REST-472: each described operation exists, and answers with a described status and content
-/// type. Each method that is not described is answered with 501, on these paths and on those that only
-/// handlers know.
+/// Each described operation exists, and answers with a described status and content type. Each method that is not
+/// described is answered with 501, on these paths and on those that only handlers know.
 #[tokio::test]
 async fn the_description_is_what_is_served() {
     let description = description();
@@ -118,15 +117,14 @@ async fn the_description_is_what_is_served() {
         for method in METHODS.iter().filter(|m| !described.contains(&(path.clone(), m.to_string())))
         {
             let reply = served.ask(&method.to_uppercase(), &target, "", b"").await;
-            // A readable path without a route is a health check that fails. (REST-033)
+            // A readable path without a route is a health check that fails.
             let readable = ["get", "head", "options"].contains(method);
             assert_eq!(reply.status, if readable { 503 } else { 501 }, "{method} {path}");
         }
     }
 }
 
-/// Proves REST-472 (the description is complete): every path that answers a method with something else than a
-/// health check's 503 or 501 is described.
+/// Every path that answers a method with something else than a health check's 503 or 501 is described.
 #[tokio::test]
 async fn nothing_served_is_left_out() {
     let served = obedient(rest_config("127.0.0.1:0"), primary()).await;

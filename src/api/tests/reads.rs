@@ -9,7 +9,7 @@ use hathi_model::observation::ServerStatus;
 use hathi_model::status::LoopStatus;
 use std::sync::Arc;
 
-/// Proves REST-454, REST-032: each readable path answers GET, HEAD and OPTIONS with the same status.
+/// Each readable path answers GET, HEAD and OPTIONS with the same status.
 #[tokio::test]
 async fn get_head_and_options_share_every_route() {
     let mut snapshot = primary();
@@ -39,7 +39,6 @@ async fn get_head_and_options_share_every_route() {
     }
 }
 
-/// Proves REST-004 (liveness and readiness have no body), REST-003, REST-468.
 #[tokio::test]
 async fn answers_have_their_kind_and_length() {
     let served = Served::new(primary()).await;
@@ -56,7 +55,6 @@ async fn answers_have_their_kind_and_length() {
     assert_eq!(served.get("/liveness").await.body, "");
 }
 
-/// Proves REST-030, REST-031, REST-033.
 #[tokio::test]
 async fn paths_are_taken_as_sent() {
     let served = Served::new(replica()).await;
@@ -71,7 +69,6 @@ async fn paths_are_taken_as_sent() {
     assert_eq!(unknown.json()["patroni"]["name"], "b", "the status document");
 }
 
-/// Proves REST-457, REST-322 (a DCS outage): there is an answer, with a text.
 #[tokio::test]
 async fn a_dcs_outage_is_answered() {
     let served = Served::new(Snapshot { view: None, ..primary() }).await;
@@ -86,7 +83,6 @@ async fn a_dcs_outage_is_answered() {
     assert_eq!(empty.get("/config").await.status, 502, "the store has none");
 }
 
-/// Proves REST-455: a change is in the next answer, without a cycle in between.
 #[tokio::test]
 async fn changes_are_in_the_next_answer() {
     let served = Served::new(primary()).await;
@@ -117,7 +113,6 @@ async fn changes_are_in_the_next_answer() {
     }
 }
 
-/// Proves REST-040 (a view is valid for ttl after it was read).
 #[tokio::test]
 async fn a_view_ages_between_two_snapshots() {
     let mut old = primary();
@@ -136,7 +131,6 @@ async fn a_view_ages_between_two_snapshots() {
     assert_eq!(served.get("/").await.json()["cluster_unlocked"], true);
 }
 
-/// Proves REST-302, REST-303, REST-491, CFG-407.
 #[tokio::test]
 async fn headers_follow_the_configuration() {
     let mut config = rest_config("127.0.0.1:0");
@@ -157,7 +151,7 @@ async fn headers_follow_the_configuration() {
     assert!(plain.get("/").await.header("server").is_some_and(|token| token.starts_with("hathi/")));
 }
 
-/// Proves REST-466: an unreadable lag fails the check, and is counted.
+/// An unreadable lag fails the check, and is counted.
 #[tokio::test]
 async fn an_unreadable_lag_is_counted() {
     let served = Served::new(replica()).await;
@@ -172,7 +166,7 @@ async fn an_unreadable_lag_is_counted() {
     assert!(metrics.contains("endpoint=\"health\",code=\"503\"} 3"), "{metrics}");
 }
 
-/// Proves REST-120, REST-469 (current values): no page is from before PostgreSQL's death, or lacks an earlier request.
+/// No page is from before PostgreSQL's death, or lacks an earlier request.
 #[tokio::test]
 async fn a_page_of_metrics_is_current() {
     let served = Served::new(primary()).await;
@@ -186,7 +180,7 @@ async fn a_page_of_metrics_is_current() {
     assert!(page().await.contains("endpoint=\"metrics\",code=\"200\"} 2\n"));
 }
 
-/// Proves PG-147: a position on a timeline that the cluster left does not count in an election.
+/// A position on a timeline that the cluster left does not count in an election.
 #[tokio::test]
 async fn an_abandoned_timeline_is_not_shown() {
     for (abandoned, shown) in [(None, 2), (Some(Timeline(2)), 1), (Some(Timeline(1)), 2)] {
@@ -198,7 +192,6 @@ async fn an_abandoned_timeline_is_not_shown() {
     }
 }
 
-/// Proves REST-100, REST-101 (there is no queue of log lines here, so the document has no fields for it).
 #[tokio::test]
 async fn a_failed_watchdog_is_shown() {
     let fine = Served::new(primary()).await.get("/patroni").await.json();
@@ -215,7 +208,7 @@ async fn a_failed_watchdog_is_shown() {
     assert!(document.get("logger_records_lost").is_none());
 }
 
-/// Proves REST-478 and REST-520: the progress of a copy, while one is being made, and why the last one failed.
+/// The progress of a copy, while one is being made, and why the last one failed.
 #[tokio::test]
 async fn the_progress_of_a_copy_is_shown() {
     let fine = Served::new(replica()).await.get("/patroni").await.json();
@@ -235,7 +228,7 @@ async fn the_progress_of_a_copy_is_shown() {
     assert_eq!(document["copy_failure"], "pgbackrest: exit status: 56");
 }
 
-/// Proves REST-350: dotted integers, 4.0.0 or later.
+/// The version consists of dotted integers, and is 4.0.0 or later.
 #[tokio::test]
 async fn the_version_is_one_that_members_compare() {
     let document = Served::new(primary()).await.get("/patroni").await.json();
@@ -248,7 +241,7 @@ async fn the_version_is_one_that_members_compare() {
     assert!(metrics.contains(&format!("name=\"a\"}} {padded}\n")), "{metrics}");
 }
 
-/// Proves REST-760, REST-762: the document, the event and the metric have one result, and none without a view.
+/// The document, the event and the metric have one result, and none without a view.
 #[tokio::test]
 async fn the_failures_that_are_survived_are_shown() {
     let expected = hathi_rest::survival::SurvivalDocument::of(&super::healthy_view());
@@ -269,7 +262,6 @@ async fn the_failures_that_are_survived_are_shown() {
     assert!(!served.get("/metrics").await.body.contains("hathi_failures_survived"));
 }
 
-/// Proves REST-469: answers by endpoint and code, and how long they took.
 #[tokio::test]
 async fn answers_are_counted_and_timed() {
     let served = Served::new(primary()).await;
@@ -292,7 +284,7 @@ async fn answers_are_counted_and_timed() {
     assert!(!metrics.contains("endpoint=\"history\""), "what nobody asked for is left out");
 }
 
-/// Proves REST-475: a cycle that read the DCS earlier does not bring its old view back.
+/// A cycle that read the DCS earlier does not bring its old view back.
 #[test]
 fn a_later_read_is_not_replaced_by_an_earlier_one() {
     for (what, began, read, expected) in [

@@ -133,8 +133,7 @@ fn is_the_agents(request: &Value) -> bool {
         || answer.starts_with("Switchover is possible only")
 }
 
-/// Proves REST-020, REST-021, REST-022, REST-023, REST-190, REST-220, REST-246 by every captured refusal
-/// that the API decides alone, in the order and with the words of Patroni; REST-352.
+/// Each captured refusal that the API decides alone has the order and the words of Patroni.
 #[tokio::test]
 async fn refusals_are_the_same() {
     let mut served = Served::new(primary()).await;
@@ -162,8 +161,7 @@ async fn refusals_are_the_same() {
     assert!(served.commands.try_recv().is_err(), "nothing was ordered");
 }
 
-/// Proves REST-163 (no document to merge into; a lost compare-and-set), REST-164 (PUT creates the first
-/// document) and REST-162 (none stored) by every answer captured. tests/e2e/rest has the same with a real DCS.
+/// tests/e2e/rest has the same with a real DCS.
 #[tokio::test]
 async fn outcomes_of_configuration_writes_are_the_same() {
     let mut without = replica();
@@ -203,7 +201,6 @@ async fn outcomes_of_configuration_writes_are_the_same() {
     store.abort();
 }
 
-/// Proves REST-240, REST-241, REST-255 by every answer captured; REST-459: `/mpp` as the others.
 #[tokio::test]
 async fn what_is_accepted_at_once_is_the_same() {
     let mut served = Served::new(replica()).await;
@@ -217,7 +214,7 @@ async fn what_is_accepted_at_once_is_the_same() {
     agent.abort();
 }
 
-/// Proves REST-251, REST-252 by every answer captured: mode off, a standby, a leader, bad bodies.
+/// The captures have: mode off, a standby, a leader, bad bodies.
 #[tokio::test]
 async fn failsafe_is_the_same() {
     let record = r#"{"beta": "http://127.0.0.1:22009/patroni", "gamma": "http://127.0.0.1:22010/patroni", "alpha": "http://127.0.0.1:22008/patroni"}"#;
@@ -244,7 +241,6 @@ async fn failsafe_is_the_same() {
     }
 }
 
-/// Proves REST-270, REST-271, REST-278, REST-279, REST-302 by every answer captured; REST-459.
 #[tokio::test]
 async fn passwords_are_asked_for_as_by_patroni() {
     let mut config = rest_config("127.0.0.1:0");
@@ -274,8 +270,7 @@ async fn passwords_are_asked_for_as_by_patroni() {
     agent.abort();
 }
 
-/// Proves REST-272, REST-273, REST-274, REST-275 by every answer captured. Members that Patroni refuses on
-/// `/failsafe` are accepted here, and strangers that it accepts are refused (REST-460).
+/// Members that Patroni refuses on `/failsafe` are accepted here, and strangers that it accepts are refused.
 #[tokio::test]
 async fn addresses_are_checked_as_by_patroni() {
     for (section, list, members, password) in [
@@ -317,7 +312,7 @@ async fn addresses_are_checked_as_by_patroni() {
     }
 }
 
-/// Proves REST-303 by every answer captured, REST-491 (our own name for the third).
+/// In place of Python's name the server gives its own.
 #[tokio::test]
 async fn the_server_names_itself_as_asked() {
     for request in requests("restapi.server_tokens") {

@@ -1,4 +1,4 @@
-//! POST and DELETE /restart, POST /reinitialize: bodies, texts, and the resulting commands. (sections 8, 9)
+//! POST and DELETE /restart, POST /reinitialize: bodies, texts, and the resulting commands.
 
 use super::{Served, map, replica};
 use crate::AgentCommand;
@@ -17,7 +17,7 @@ fn read(body: &Value, paused: bool) -> Result<MemberCommand, OperatorReply> {
     parse_restart(&map(&body.to_string()), paused, NOW.parse().expect("a moment"))
 }
 
-/// Proves REST-220 (rows 2 and 3), as real Patroni answered (golden/requests.md).
+/// The answers are those of a real Patroni (golden/requests.md).
 #[test]
 fn bad_keys_are_refused_in_the_order_in_which_they_were_sent() {
     let role = "PostgreSQL role should be either primary, standby_leader, or replica";
@@ -64,7 +64,6 @@ fn bad_keys_are_refused_in_the_order_in_which_they_were_sent() {
     assert_eq!(read(&json!({"x": 1, "schedule": 1}), true), Err(OperatorReply::new(500, text)));
 }
 
-/// Proves REST-220 (the meaning of the keys), REST-458 (`restart_pending: false`).
 #[test]
 fn requests_are_parsed() {
     let now = |body: Value, conditions| {
@@ -127,9 +126,7 @@ fn agent(
     received
 }
 
-/// Proves REST-020, REST-021, REST-022, REST-023, REST-024 (second column), REST-354 (verbatim).
-/// Proves REST-221 and REST-224 (the agent's answer is returned unchanged), REST-245.
-/// Proves REST-246 and REST-458: a bad body has no effect.
+/// The agent's answer is returned unchanged.
 #[tokio::test]
 async fn bodies_may_be_left_out_and_bad_ones_do_nothing() {
     let mut served = Served::new(replica()).await;
@@ -168,7 +165,6 @@ async fn bodies_may_be_left_out_and_bad_ones_do_nothing() {
     assert!(received.try_recv().is_err(), "nothing else was ordered");
 }
 
-/// Proves REST-225 (there is no answer if the agent ends).
 #[tokio::test]
 async fn an_ending_agent_is_reported() {
     let mut served = Served::new(replica()).await;

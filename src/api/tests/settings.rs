@@ -7,7 +7,7 @@ use crate::{AgentCommand, ConfigOutcome, Snapshot};
 use hathi_config::{BasicAuth, Secret};
 use serde_json::json;
 
-/// Proves REST-476 (access): the answer shows the local file, so reading it needs the login that writes need.
+/// The answer shows the local file, so reading it needs the login that writes need.
 #[tokio::test]
 async fn settings_need_the_login_of_writes() {
     let mut config = rest_config("127.0.0.1:0");
@@ -22,7 +22,7 @@ async fn settings_need_the_login_of_writes() {
     }
 }
 
-/// Proves REST-477 (the answers): a change that no member can use is stored only with `?force=true`.
+/// A change that no member can use is stored only with `?force=true`.
 #[tokio::test]
 async fn a_useless_change_needs_force() {
     let mut served = Served::new(primary()).await;
@@ -60,7 +60,6 @@ async fn a_useless_change_needs_force() {
     }
 }
 
-/// Proves REST-477 (the status document): what this PostgreSQL refuses is shown, and nothing if there is nothing.
 #[tokio::test]
 async fn refused_settings_are_shown() {
     let refused = "postgresql.parameters.x: \"1\" is left out".to_owned();
@@ -73,8 +72,7 @@ async fn refused_settings_are_shown() {
     }
 }
 
-/// Proves REST-479 and REST-480: unknown slots and passwords that are not in force are shown, and nothing if there
-/// are none.
+/// Unknown slots and passwords that are not in force are shown, and nothing if there are none.
 #[tokio::test]
 async fn what_an_operator_has_to_see_to_is_shown() {
     for (slots, users) in [(vec![], vec![]), (vec!["old".to_owned()], vec!["superuser"])] {

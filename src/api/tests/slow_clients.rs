@@ -72,7 +72,7 @@ async fn number(served: &Served, name: &str) -> u64 {
     line.rsplit(' ').next().and_then(|value| value.parse().ok()).expect("a number")
 }
 
-/// Proves REST-320, REST-451: thousands of clients that send nothing, half of a header, or half of a body.
+/// Thousands of clients that send nothing, half of a header, or half of a body.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_clients_do_not_exclude_others() {
     // A replica in failsafe mode, which reads the body of a failsafe call.
@@ -95,8 +95,7 @@ async fn idle_clients_do_not_exclude_others() {
     comes_to(&served, "hathi_rest_dropped_connections_total{", |dropped| dropped > 1000).await;
 }
 
-/// Proves REST-451, REST-363 (the handshake): thousands of https clients whose TLS handshake does not begin
-/// or does not continue.
+/// Thousands of https clients whose TLS handshake does not begin or does not continue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_handshakes_do_not_exclude_others() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -125,7 +124,6 @@ async fn stalled_handshakes_do_not_exclude_others() {
     drop(crowds);
 }
 
-/// Proves REST-363 (the handshake): a client that does not complete it in time is disconnected.
 #[tokio::test]
 async fn stalled_handshakes_end() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -142,8 +140,8 @@ async fn stalled_handshakes_end() {
     }
 }
 
-/// Proves REST-451: clients that send many requests and read no answer do not block the others. The server
-/// renders no more answers than fit into the buffers.
+/// Clients that send many requests and read no answer do not block the others. The server renders no more answers than
+/// fit into the buffers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_readers_do_not_exclude_others() {
     let mut config = patient();
@@ -172,7 +170,6 @@ async fn slow_readers_do_not_exclude_others() {
     drop(slow);
 }
 
-/// Proves REST-363 (the write): such clients are disconnected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_readers_are_disconnected() {
     let mut config = patient();
@@ -183,7 +180,7 @@ async fn slow_readers_are_disconnected() {
     drop(slow);
 }
 
-/// Proves REST-451: a client that pipelines requests and reads the answers gets all of them, in order.
+/// A client that pipelines requests and reads the answers gets all of them, in order.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelined_requests_are_answered() {
     let served = Served::with(patient(), primary()).await;
@@ -219,7 +216,6 @@ async fn slow_readers(served: &Served, many: usize) -> Vec<SlowReader> {
     slow
 }
 
-/// Proves REST-450, REST-323: none of these clients delays the shutdown of the agent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_clients_do_not_delay_the_shutdown() {
     let mut served = Served::with(patient(), primary()).await;
@@ -235,8 +231,8 @@ async fn slow_clients_do_not_delay_the_shutdown() {
     tokio::time::timeout(WAIT_LIMIT, &mut served.running).await.expect("ends").expect("cleanly");
 }
 
-/// Proves REST-324, REST-451: commands that wait for the agent take no place from readers, and only a limited
-/// number from other commands. A refused command was not carried out.
+/// Commands that wait for the agent take no place from readers, and only a limited number from other commands. A
+/// refused command was not carried out.
 #[tokio::test]
 async fn waiting_commands_do_not_exclude_readers() {
     let mut config = rest_config("127.0.0.1:0");
@@ -277,8 +273,7 @@ async fn waiting_commands_do_not_exclude_readers() {
     assert_eq!((done.status, done.body.as_str()), (200, "done"), "it kept its place");
 }
 
-/// Proves REST-451 (readers that wait for an observation of a frozen PostgreSQL): the latest ones are
-/// answered.
+/// Of the readers that wait for a frozen PostgreSQL, the latest ones are answered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_wait_for_postgresql_do_not_exclude_others() {
     let mut config = patient();
@@ -297,7 +292,7 @@ async fn requests_that_wait_for_postgresql_do_not_exclude_others() {
     assert_eq!(served.get("/patroni").await.status, 200);
 }
 
-/// Proves REST-451: a primary without its DCS gets its promise while many connections are stalled.
+/// A primary without its DCS gets its promise while many connections are stalled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failsafe_calls_get_through() {
     let served = Served::with(patient(), replica().with_failsafe_mode()).await;
@@ -317,8 +312,7 @@ async fn failsafe_calls_get_through() {
     drop(crowd);
 }
 
-/// Proves REST-007, REST-467, REST-011: header, number of headers and body are limited, each
-/// with an answer, and the server continues as before.
+/// Header, number of headers and body are limited, each with an answer, and the server continues as before.
 #[tokio::test]
 async fn requests_have_size_limits() {
     let served = Served::new(primary()).await;

@@ -30,7 +30,7 @@ async fn answers(address: SocketAddr) -> bool {
     }
 }
 
-/// Proves REST-290: IPv4, IPv6, several addresses, every address, a name.
+/// IPv4, IPv6, several addresses, every address, a name.
 #[tokio::test]
 async fn every_kind_of_address_is_served() {
     let v4 = |last| Ipv4Addr::new(127, 0, 0, last);
@@ -63,8 +63,8 @@ async fn every_kind_of_address_is_served() {
     }
 }
 
-/// Proves REST-304, REST-401 and CFG-402: hundreds of clients that connect at one moment, before the first is
-/// accepted, fit into the queue. Beyond that, the client's kernel tries again a second later.
+/// Hundreds of clients that connect at one moment, before the first is accepted, fit into the queue. Beyond that, the
+/// client's kernel tries again a second later.
 #[tokio::test]
 async fn the_accept_queue_holds_a_burst() {
     let server = ApiServer::bind(rest_config("127.0.0.1:0")).await.expect("a free port");
@@ -74,8 +74,8 @@ async fn the_accept_queue_holds_a_burst() {
     assert!(come.expect("no queue that is full").iter().all(Result::is_ok));
 }
 
-/// Proves REST-453: the server moves from one address of a port to all addresses and back. If another address
-/// of that port is not available, the old one is served again.
+/// The server moves from one address of a port to all addresses and back. If another address of that port is not
+/// available, the old one is served again.
 #[tokio::test]
 async fn the_address_changes_on_the_same_port() {
     let port = free_port().await;
@@ -92,9 +92,8 @@ async fn the_address_changes_on_the_same_port() {
     assert!(answers(other).await && !answers(served.address).await);
 }
 
-/// Proves REST-315: only the owner can use the socket file. It needs neither address nor certificate, and
-/// requires the password. It appears and disappears with a reload, and replaces the file of a dead agent but
-/// never that of a running one.
+/// Only the owner can use the socket file. It needs neither address nor certificate, and requires the password. It
+/// appears and disappears with a reload, and replaces the file of a dead agent but never that of a running one.
 #[tokio::test]
 async fn a_socket_file_for_this_machine() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -144,7 +143,6 @@ async fn a_socket_file_for_this_machine() {
     assert!(!moved.exists(), "it goes with the socket");
 }
 
-/// Proves REST-450 (the socket file is removed when the agent ends, with or without idle clients).
 #[tokio::test]
 async fn the_socket_file_is_removed_at_the_end() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -164,7 +162,6 @@ async fn the_socket_file_is_removed_at_the_end() {
     assert!(!path.exists());
 }
 
-/// Proves REST-836 (the agent).
 #[tokio::test]
 async fn the_socket_of_the_router_serves_only_its_events() {
     use hathi_rest::floating_address::{ROUTER_TARGET, agent_socket_name};

@@ -5,7 +5,6 @@ use hathi_dcs::boottime;
 use hathi_model::ports::Promises;
 use serde_json::json;
 
-/// Proves REST-550.
 #[tokio::test]
 async fn no_answer_is_active_in_a_browser() {
     let mut config = rest_config("127.0.0.1:0");
@@ -34,7 +33,6 @@ async fn no_answer_is_active_in_a_browser() {
     assert!(head.contains(policy) && head.contains("img-src *"), "{head}");
 }
 
-/// Proves REST-551.
 #[tokio::test]
 async fn other_pages_change_nothing() {
     let served = Served::new(primary()).await;
@@ -53,7 +51,6 @@ async fn other_pages_change_nothing() {
     }
 }
 
-/// Proves REST-553.
 #[tokio::test]
 async fn a_query_has_a_limit() {
     let served = Served::new(primary()).await;
@@ -62,7 +59,7 @@ async fn a_query_has_a_limit() {
     assert_eq!(served.get(&target(8193)).await.status, 414);
 }
 
-/// Proves REST-554: who gets a promise, for how long, and that its addresses are those of the DCS.
+/// The promise lasts no longer than a known `ttl`, and has the addresses of the DCS.
 #[tokio::test]
 async fn a_promise_goes_to_a_known_member_only() {
     let map = r#"{"a": "http://127.0.0.1:11/patroni", "c": "http://127.0.0.1:13/patroni"}"#;
@@ -93,7 +90,6 @@ async fn a_promise_goes_to_a_known_member_only() {
     }
 }
 
-/// Proves REST-554 (a member that has left).
 #[test]
 fn a_view_with_a_leader_removes_members() {
     let known = replica().known_members.updated(&view(&[("leader", "c"), ("members/c", "{}")]));

@@ -1,4 +1,4 @@
-//! https: which clients are accepted with which certificate. (REST-293 … REST-310)
+//! https: which clients are accepted with which certificate.
 
 use super::{KeptConnection, Reply, Served, WAIT_LIMIT, primary};
 use crate::ApiServer;
@@ -41,7 +41,6 @@ async fn ask(served: &Served, tls: &TlsClient, method: &str, path: &str) -> Opti
     KeptConnection::new(stream).ask(method, path, "", b"").await
 }
 
-/// Proves REST-277, REST-307, REST-308, REST-309, REST-302 (the extra headers of https).
 #[tokio::test]
 async fn client_certificates_are_required_as_configured() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -76,7 +75,6 @@ async fn client_certificates_are_required_as_configured() {
     }
 }
 
-/// Proves REST-310, REST-450 (a stalled handshake does not delay the shutdown).
 #[tokio::test]
 async fn plain_http_and_stalled_handshakes_get_nothing() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -96,8 +94,7 @@ async fn plain_http_and_stalled_handshakes_get_nothing() {
     tokio::time::timeout(WAIT_LIMIT, &mut served.running).await.expect("ends").expect("cleanly");
 }
 
-/// Proves REST-294: a key with a password works for https and as a client's key. A wrong
-/// password is reported in one clear line.
+/// A key with a password works for https and as a client's key. A wrong password is reported in one clear line.
 #[tokio::test]
 async fn keys_may_have_a_password() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -135,8 +132,7 @@ async fn keys_may_have_a_password() {
     assert_eq!(client.expect("the old one stays").status, 200);
 }
 
-/// Proves REST-349: members are not verified without `ctl.certfile`. With it, the CA is verified, not the
-/// name.
+/// Members are not verified without `ctl.certfile`. With it, the CA is verified, not the name.
 #[tokio::test]
 async fn members_talk_over_https() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -162,7 +158,7 @@ async fn members_talk_over_https() {
     }
 }
 
-/// Proves REST-313, REST-461: faulty files are reported in one clear line at the start.
+/// Faulty files are reported in one clear line at the start.
 #[tokio::test]
 async fn faulty_files_are_reported_at_the_start() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -185,8 +181,7 @@ async fn faulty_files_are_reported_at_the_start() {
     }
 }
 
-/// Proves REST-494 for an RSA key that is too short for OpenSSL: the error names the file and the
-/// reason, for a server and for a client.
+/// The error names the file and the reason, for a server and for a client.
 #[tokio::test]
 async fn a_key_that_is_too_short_is_said_at_the_start() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -223,8 +218,8 @@ async fn is_refused(config: &RestConfig, trusts: &Certs, shows: Option<&Certs>) 
     }
 }
 
-/// Proves REST-494 for the REST API: curl and the members are accepted with the certificate that most users
-/// have, with every version of TLS. The log names a refused client and the reason.
+/// Curl and the members are accepted with the certificate that most users have, with every version of TLS. The log
+/// names a refused client and the reason.
 #[tokio::test]
 #[ignore = "needs curl; scripts/test runs it"]
 async fn one_certificate_may_serve_for_everything() {
@@ -287,8 +282,8 @@ async fn shows(served: &Served, ca: &Certs) -> bool {
     false
 }
 
-/// Proves REST-311, REST-453: renewed files are used without a reload, open connections
-/// continue, and files that do not match (yet) change nothing.
+/// Renewed files are used without a reload, open connections continue, and files that do not match (yet) change
+/// nothing.
 #[tokio::test]
 async fn renewed_certificates_are_used() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -323,8 +318,7 @@ async fn renewed_certificates_are_used() {
     tokio::time::timeout(WAIT_LIMIT, &mut served.running).await.expect("ends").expect("cleanly");
 }
 
-/// Proves REST-293, REST-312: a port changes from http to https and back while it is in use.
-/// Open connections continue as they were.
+/// A port changes from http to https and back while it is in use. Open connections continue as they were.
 #[tokio::test]
 async fn https_comes_and_goes_by_reload() {
     let dir = tempfile::tempdir().expect("a directory");

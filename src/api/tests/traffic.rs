@@ -1,4 +1,4 @@
-//! What routers are told, and how they answer. (REST-500 … REST-507)
+//! What routers are told, and how they answer.
 
 use super::events::EventClient;
 use super::{Served, WAIT_LIMIT, observation, primary, replica, standby, view};
@@ -37,7 +37,7 @@ fn announced() -> AnnouncedHandover {
     }
 }
 
-/// Proves REST-501, REST-500: the whole document at once, then each change, and an unchanged state is no event.
+/// The whole document at once, then each change, and an unchanged state is no event.
 #[tokio::test]
 async fn a_router_hears_each_change() {
     let leader = known(primary());
@@ -73,7 +73,7 @@ async fn a_router_hears_each_change() {
     assert_eq!((&event["writes"], &event["switchover"]["id"]), (&json!(false), &json!("17-a")));
 }
 
-/// Proves REST-501: `writes` and `reads` are what `/primary` and `/replica` answer.
+/// `writes` and `reads` are what `/primary` and `/replica` answer.
 #[tokio::test]
 async fn a_router_hears_what_health_checks_are_answered() {
     let down = observation(Role::Demoted, ServerStatus::Down);
@@ -105,7 +105,6 @@ async fn a_router_hears_what_health_checks_are_answered() {
     }
 }
 
-/// Proves REST-815.
 #[tokio::test]
 async fn a_router_hears_until_when_the_member_is_the_primary() {
     let leader = primary();
@@ -142,7 +141,7 @@ async fn a_router_hears_until_when_the_member_is_the_primary() {
     }
 }
 
-/// Proves REST-501 (time): the end of a lease is an event of its own, without anything published.
+/// The end of a lease is an event of its own, without anything published.
 #[tokio::test]
 async fn the_end_of_a_lease_is_heard() {
     // On a slow machine the lease may end before the router listens.
@@ -161,7 +160,7 @@ async fn the_end_of_a_lease_is_heard() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Proves REST-501 (time): between two moments of `next_change` no answer changes by itself.
+    /// Between two moments of `next_change` no answer changes by itself.
     #[test]
     fn answers_change_only_at_the_known_moments(
         lease in 0_u64..2_500, read in 0_u64..1_500, cycle in 0_u64..1_500,
@@ -203,8 +202,7 @@ fn handed_over(id: &str) -> Arc<hathi_dcs::ClusterView> {
     view(&[("leader", "b"), ("members/a", &old), ("members/b", new)])
 }
 
-/// Proves REST-504 (the event): each listener hears of a planned change of the leader when it has ended, and not of one
-/// that ended before the agent's first view. Proves REST-500: the announcement ends with the next leader.
+/// No listener hears of a switchover from before the agent's first view. The announcement ends with the next leader.
 #[tokio::test]
 async fn each_listener_hears_of_a_completed_switchover() {
     let mut snapshot = Snapshot::new("a".into(), "demo", primary().postgres);
@@ -233,7 +231,7 @@ async fn each_listener_hears_of_a_completed_switchover() {
     assert_eq!(page.hears_event("switchover").await, expected);
 }
 
-/// Proves REST-506: the old leader counts a planned change of the leader, once, and no other member does.
+/// The old leader counts a planned change of the leader, once, and no other member does.
 #[tokio::test]
 async fn a_switchover_is_counted_once() {
     for (me, is_counted) in [("a", true), ("b", false)] {
@@ -254,7 +252,7 @@ async fn a_switchover_is_counted_once() {
     }
 }
 
-/// Proves REST-502: a switchover waits for a router that may request one, until it has paused its clients or is gone.
+/// A switchover waits for a router that may request one, until it has paused its clients or is gone.
 #[tokio::test]
 async fn a_router_that_pauses_is_waited_for() {
     let mut config = rest_config("127.0.0.1:0");
@@ -302,7 +300,7 @@ async fn a_router_that_pauses_is_waited_for() {
     timeout(WAIT_LIMIT, routers.wait_until_paused("17-a")).await.expect("the last router is gone");
 }
 
-/// Proves REST-505 (the form): Patroni's sentence stays alone in the body, and the times are beside it.
+/// Patroni's sentence stays alone in the body, and the times are beside it.
 #[tokio::test]
 async fn the_times_of_a_switchover_are_in_its_answer() {
     let mut served = Served::new(primary()).await;
@@ -330,7 +328,7 @@ async fn the_times_of_a_switchover_are_in_its_answer() {
     );
 }
 
-/// Proves REST-507: routers have a limit of their own, and keep their places while others are idle.
+/// Routers have a limit of their own, and keep their places while others are idle.
 #[tokio::test]
 async fn routers_keep_their_places() {
     let mut config = rest_config("127.0.0.1:0");
@@ -358,7 +356,7 @@ async fn routers_keep_their_places() {
     EventClient::asks(&served, "/events", "").await.hears("event: status").await;
 }
 
-/// Proves REST-501 (`lag`): a standby's lag is in the event, and an event for it alone comes at most once a second.
+/// A standby's lag is in the event, and an event for it alone comes at most once a second.
 #[tokio::test]
 async fn the_lag_of_a_standby_is_heard() {
     let lags = |bytes: u64| {

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Proves REST-001 (1.0 closes), REST-451 (1.1 stays open).
 #[tokio::test]
 async fn old_clients_get_a_close_and_new_ones_may_stay() {
     let served = Served::new(primary()).await;
@@ -26,7 +25,6 @@ async fn old_clients_get_a_close_and_new_ones_may_stay() {
     }
 }
 
-/// Proves REST-007.
 #[tokio::test]
 async fn nonsense_is_refused() {
     let served = Served::new(primary()).await;
@@ -50,8 +48,7 @@ async fn nonsense_is_refused() {
     assert_eq!(served.get("/primary").await.status, 200);
 }
 
-/// Proves REST-030, REST-006, REST-457: every request target is taken for a path and gets an answer. (Found
-/// by fuzzing: warp 0.4.3 alone panicked, and the client got nothing.)
+/// Every request target is taken for a path. Without a path warp 0.4.3 panics, and the client gets nothing.
 #[tokio::test]
 async fn a_target_without_a_path_is_answered() {
     let served = Served::new(primary()).await;
@@ -69,8 +66,7 @@ async fn a_target_without_a_path_is_answered() {
     }
 }
 
-/// Proves REST-010 and REST-025, REST-363, REST-451 (deadlines): a client that sends half a
-/// request, or nothing, is disconnected. Other clients are not affected.
+/// A client that sends half a request, or nothing, is disconnected. Other clients are not affected.
 #[tokio::test]
 async fn slow_clients_are_disconnected() {
     let mut config = rest_config("127.0.0.1:0");
@@ -84,10 +80,9 @@ async fn slow_clients_are_disconnected() {
     stalled.stream.write_all(head).await.expect("sent");
     assert_eq!(served.get("/primary").await.status, 200);
     assert!(silent.is_closed().await && half.is_closed().await);
-    assert_eq!(stalled.read("PATCH").await.expect("an answer").status, 408, "REST-025");
+    assert_eq!(stalled.read("PATCH").await.expect("an answer").status, 408, "half a body");
 }
 
-/// Proves REST-320, REST-451 (thousands of idle clients, 10 ms).
 #[tokio::test]
 async fn thousands_of_idle_clients_delay_no_answer() {
     let mut config = rest_config("127.0.0.1:0");
@@ -117,8 +112,7 @@ async fn thousands_of_idle_clients_delay_no_answer() {
     assert!(open.is_some_and(|open| open.parse::<u32>().is_ok_and(|open| open <= 64)), "{metrics}");
 }
 
-/// Proves REST-450, REST-323: idle clients, half-sent requests and a request without an
-/// answer do not delay the shutdown.
+/// Idle clients, half-sent requests and a request without an answer do not delay the shutdown.
 #[tokio::test]
 async fn the_shutdown_does_not_wait_for_clients() {
     let mut config = rest_config("127.0.0.1:0");
@@ -145,7 +139,7 @@ async fn the_shutdown_does_not_wait_for_clients() {
     drop(command);
 }
 
-/// Proves REST-450: a request in progress when the shutdown begins is answered within the grace period.
+/// A request in progress when the shutdown begins is answered within the grace period.
 #[tokio::test]
 async fn a_running_request_is_answered() {
     let mut served = Served::new(primary()).await;
@@ -174,8 +168,7 @@ async fn startup_errors_are_reported_before_serving() {
     assert!(why.contains("restapi.certfile") && why.contains("/nowhere/server.pem"), "{why}");
 }
 
-/// Proves REST-453, REST-313, REST-314: a reload applies all of the new configuration or
-/// nothing, and open connections continue.
+/// A reload applies all of the new configuration or nothing, and open connections continue.
 #[tokio::test]
 async fn a_reload_is_all_or_nothing() {
     let mut served = Served::new(primary()).await;
@@ -231,8 +224,7 @@ impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for LogCapture {
     }
 }
 
-/// Proves REST-009: a request is logged at debug level only, with its client and duration. So is a client
-/// that disconnects early.
+/// A request is logged at debug level only, with its client and duration. So is a client that disconnects early.
 #[tokio::test]
 async fn requests_are_logged_at_debug_level() {
     use tracing_subscriber::layer::SubscriberExt;

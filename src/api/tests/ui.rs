@@ -1,12 +1,12 @@
-//! `/ui`. (REST-474)
+//! `/ui`.
 
 use super::{Served, primary};
 use crate::routes::openapi::DESCRIPTION;
 use crate::routes::ui::PAGE;
 use serde_json::Value;
 
-/// Proves REST-474: one complete page that only reads, and only what is described. It loads
-/// nothing from elsewhere, and its policy forbids browsers to do so.
+/// One complete page that only reads, and only what is described. It loads nothing from elsewhere, and its policy
+/// forbids browsers to do so.
 #[tokio::test]
 async fn the_page_is_complete_and_reads_only() {
     let served = Served::new(primary()).await;

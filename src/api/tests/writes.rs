@@ -1,4 +1,4 @@
-//! Requests that change something: which clients may send them, and the answers. (sections 6, 7, 9, 10)
+//! Requests that change something: which clients may send them, and the answers.
 
 use super::{Served, map, primary, replica};
 use crate::routes::switchover::parse;
@@ -16,7 +16,6 @@ fn now() -> DateTime<Utc> {
     "2026-11-23T21:09:00Z".parse().expect("a moment")
 }
 
-/// Proves REST-190, rows 3 to 9, in their order and with their texts.
 #[test]
 fn bodies_are_checked_in_order() {
     let switchover = |body: Value, paused| refusal(true, body, paused);
@@ -83,14 +82,13 @@ fn bodies_are_checked_in_order() {
     ] {
         assert_eq!(got, OperatorReply::new(status, text));
     }
-    assert_eq!(switchover(json!({"leader": 7}), false).status, 400, "REST-457");
+    assert_eq!(switchover(json!({"leader": 7}), false).status, 400, "a name is text");
 }
 
 fn refusal(switchover: bool, body: Value, paused: bool) -> OperatorReply {
     parse(switchover, &map(&body.to_string()), paused, now()).expect_err("refused")
 }
 
-/// Proves REST-190 (the keys).
 #[test]
 fn requests_are_parsed() {
     let name = |name: &str| Some(MemberName::from(name));
@@ -146,8 +144,7 @@ async fn a_body_is_read_as_people_save_it_or_refused_with_the_place() {
     }
 }
 
-/// Proves REST-020, REST-021, REST-022, REST-023, REST-024, REST-026, REST-467, REST-011, on
-/// every route with a mandatory body.
+/// Every route with a mandatory body is tried.
 #[tokio::test]
 async fn bad_bodies_do_nothing() {
     let mut served = Served::new(replica().with_failsafe_mode()).await;
@@ -180,7 +177,7 @@ async fn bad_bodies_do_nothing() {
     assert!(served.commands.try_recv().is_err(), "nothing was ordered");
 }
 
-/// Proves REST-006: before any access check, for every method and path without a handler.
+/// This comes before any access check, for every method and path without a handler.
 #[tokio::test]
 async fn unknown_paths_are_501() {
     let mut config = rest_config("127.0.0.1:0");
@@ -208,7 +205,7 @@ async fn unknown_paths_are_501() {
             continue;
         }
         assert_eq!(reply.status_line, format!("HTTP/1.1 501 Unsupported method ('{method}')"));
-        assert!(reply.body.contains("Server does not support this operation"), "REST-352");
+        assert!(reply.body.contains("Server does not support this operation"), "clients match it");
     }
 }
 
@@ -217,7 +214,6 @@ fn stored(document: &str, objections: &[&str]) -> ConfigOutcome {
     ConfigOutcome::Stored { document: map(document), objections }
 }
 
-/// Proves REST-163, REST-164 (the answers).
 #[tokio::test]
 async fn the_configuration_is_changed_by_command() {
     let mut served = Served::new(primary()).await;
@@ -251,8 +247,8 @@ async fn the_configuration_is_changed_by_command() {
     assert_eq!(reply.status, 503, "the agent went away");
 }
 
-/// Proves REST-465: invalid settings are stored, and reported in headers that every client can read.
-/// A strict node refuses them with a 422 and the reasons.
+/// Invalid settings are stored, and reported in headers that every client can read. A strict node refuses them with a
+/// 422 and the reasons.
 #[tokio::test]
 async fn objections_are_returned() {
     let mut served = Served::new(primary()).await;
@@ -283,7 +279,6 @@ async fn objections_are_returned() {
     }
 }
 
-/// Proves REST-190 (the order, and the agent's answer unchanged), REST-463, REST-194, REST-240, REST-241.
 #[tokio::test]
 async fn commands_reach_the_agent() {
     let mut served = Served::new(replica()).await;
@@ -320,7 +315,7 @@ async fn commands_reach_the_agent() {
     let reply = served.send("POST", "/switchover", r#"{"leader":"a","candidate":"b"}"#).await;
     assert_eq!((reply.status, reply.body.as_str()), (412, "true Some(MemberName(\"b\"))"));
     assert_eq!(reply.header("content-type"), Some("text/html"));
-    // The body is the sentence alone. A client that accepts JSON gets the reasons with it. (REST-463)
+    // The body is the sentence alone. A client that accepts JSON gets the reasons with it.
     assert_eq!(reply.header("warning"), Some("299 hathi \"b: 'lags'\""));
     let headers = "Accept: application/json\r\nContent-Length: 14\r\n";
     let reply = served.ask("POST", "/switchover", headers, br#"{"leader":"a"}"#).await;
@@ -344,8 +339,7 @@ async fn commands_reach_the_agent() {
     agent.await.expect("the agent's end");
 }
 
-/// Proves REST-251, REST-252, HA-157: mode off, a leader, an invalid call, a standby, and a standby
-/// that requests the leader lock itself.
+/// Mode off, a leader, an invalid call, a standby, and a standby that requests the leader lock itself.
 #[tokio::test]
 async fn who_accepts_a_failsafe_request() {
     let body = r#"{"name":"a","conn_url":"x","api_url":"http://x/patroni"}"#;
@@ -383,7 +377,6 @@ async fn who_accepts_a_failsafe_request() {
     assert_eq!((reply.status, reply.body.as_str()), (500, "Holding the leader key"));
 }
 
-/// Proves REST-278, REST-279, REST-270.
 #[tokio::test]
 async fn passwords_are_asked_for() {
     let mut config = rest_config("127.0.0.1:0");
@@ -414,7 +407,6 @@ async fn passwords_are_asked_for() {
     }
 }
 
-/// Proves REST-271, REST-272, REST-273, REST-274, REST-275, REST-460.
 #[tokio::test]
 async fn addresses_are_checked_first() {
     let reload = async |config: RestConfig, snapshot: Snapshot, path: &str| {
@@ -459,7 +451,7 @@ async fn addresses_are_checked_first() {
     assert_eq!(reload(both, primary(), "/sigterm").await.status, 403);
 }
 
-/// Proves REST-276: a client of a dual-stack socket is an IPv4 client.
+/// A client of a dual-stack socket is an IPv4 client.
 #[tokio::test]
 async fn mapped_addresses_are_unmapped() {
     let mut config = rest_config("*:0");
@@ -469,7 +461,7 @@ async fn mapped_addresses_are_unmapped() {
     assert_eq!(served.ask("POST", "/sigterm", "", b"").await.status, 202);
 }
 
-/// Proves REST-468: a client that is refused while it is still sending sees the answer, not a reset.
+/// A client that is refused while it is still sending sees the answer, not a reset.
 #[tokio::test]
 async fn refusals_have_a_reason() {
     let mut config = rest_config("127.0.0.1:0");

@@ -1,5 +1,5 @@
-//! Access checks for requests that change something or take a limited place: browser, then address, then certificate, then password.
-//! (section 10 of docs/spec/rest-api.md)
+//! Access checks for requests that change something or take a limited place: browser, then address, then certificate,
+//! then password.
 
 use crate::STRANGERS;
 use crate::snapshot::Snapshot;
@@ -19,9 +19,8 @@ use std::sync::Arc;
 /// The client's end of a connection.
 #[derive(Clone, Debug)]
 pub struct RequestOrigin {
-    /// IPv4 even if the socket reports `::ffff:a.b.c.d`. (REST-460) `None`: the request came
-    /// through the unix socket, whose file permissions replace the checks of address and
-    /// certificate. (REST-315)
+    /// IPv4 even if the socket reports `::ffff:a.b.c.d`. `None`: the request came through the unix socket, whose file
+    /// permissions replace the checks of address and certificate.
     pub address: Option<IpAddr>,
     /// The client runs on this machine.
     pub is_local: bool,
@@ -138,7 +137,6 @@ impl Access {
     }
 
     /// Runs all configured checks in order; the first that fails determines the answer. Logs a refusal.
-    /// (REST-271, REST-552)
     pub async fn check(
         &self,
         endpoint: &str,
@@ -218,14 +216,14 @@ impl Access {
     }
 }
 
-/// Logs a refusal. The line has no text that the client has chosen. (REST-552, REST-704)
+/// Logs a refusal. The line has no text that the client has chosen.
 pub fn log_refusal(endpoint: &str, peer: Option<&RequestOrigin>, denial: AccessDenied) {
     let (client, why) = (client_address(peer), denial.text());
     tracing::warn!(target: STRANGERS, "REST API: /{endpoint} is refused to {client}: {why}");
 }
 
 /// True if a browser has sent the request for a page that is not provably ours. A browser has the address, the
-/// login and the certificate of its user, whichever page asks. Programs send neither header. (REST-551)
+/// login and the certificate of its user, whichever page asks. Programs send neither header.
 fn is_cross_site(headers: &HeaderMap) -> bool {
     match headers.get("sec-fetch-site") {
         Some(site) => site != "same-origin" && site != "none",
@@ -235,7 +233,7 @@ fn is_cross_site(headers: &HeaderMap) -> bool {
     }
 }
 
-/// Compares in a time that does not depend on where the texts differ. (REST-278)
+/// Compares in a time that does not depend on where the texts differ.
 fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     // `memcmp::eq` panics if the lengths differ, which those of digests do not.
     openssl::memcmp::eq(&Sha256::digest(a), &Sha256::digest(b))
@@ -248,7 +246,7 @@ fn host_of(url: &str) -> Option<String> {
     Some(host.trim_start_matches('[').trim_end_matches(']').to_owned())
 }
 
-/// Parses an address or a network; host bits are allowed. (REST-273)
+/// Parses an address or a network; host bits are allowed.
 fn parse_network(text: &str) -> Option<IpNet> {
     match text.split_once('/') {
         Some((address, bits)) => IpNet::new(address.trim().parse().ok()?, bits.parse().ok()?).ok(),
@@ -260,7 +258,6 @@ fn parse_network(text: &str) -> Option<IpNet> {
 mod tests {
     use super::*;
 
-    /// Proves REST-273 (addresses and networks).
     #[test]
     fn networks_contain_their_addresses() {
         for (network, address, inside) in [

@@ -1,7 +1,7 @@
 //! Connection limit with eviction. The connection that has been idle longest goes first, then the
-//! oldest reader, then one that listens or pings with a login. A connection that executes a command is never evicted, and the number of commands
-//! is limited. So clients that send nothing, half a request, or very many requests never keep a
-//! load balancer out. (REST-320, REST-451)
+//! oldest reader, then one that listens or pings with a login. A connection that executes a command is never evicted,
+//! and the number of commands is limited. So clients that send nothing, half a request, or very many requests never
+//! keep a load balancer out.
 
 use crate::metrics::http_metrics::HttpMetrics;
 use hathi_dcs::boottime;
@@ -57,7 +57,7 @@ impl ConnectionState {
         self.activity.store(WAITING_FOR_CLIENT, Ordering::Relaxed);
     }
 
-    /// Call this instead of [`Self::set_idle`] if strangers must not take the place of this connection. (REST-703)
+    /// Call this instead of [`Self::set_idle`] if strangers must not take the place of this connection.
     pub fn keep(&self) {
         self.idle_since.store(boottime().0, Ordering::Relaxed);
         self.activity.store(KEPT, Ordering::Relaxed);
@@ -141,7 +141,6 @@ mod tests {
     use super::*;
     use futures::FutureExt;
 
-    /// Proves REST-451 (the order of eviction: idle connections before readers, commands never).
     #[tokio::test]
     async fn the_longest_idle_connection_is_evicted() {
         let connections = ConnectionLimit::new(2, Arc::new(crate::routes::http_metrics()));

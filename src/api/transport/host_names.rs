@@ -1,5 +1,5 @@
 //! The addresses of the host names in the allowlist. Clients cause the lookups before they have shown a login, so their
-//! number does not depend on the number of requests. (REST-705)
+//! number does not depend on the number of requests.
 
 use hathi_dcs::{Millis, boottime};
 use parking_lot::Mutex;
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
     use futures::FutureExt;
 
-    /// Proves REST-705. The runtime has one thread, so a lookup runs only while this test waits.
+    /// The runtime has one thread, so a lookup runs only while this test waits.
     #[tokio::test]
     async fn requests_share_a_lookup_and_readers_do_not_wait_for_it() {
         let (names, old) = (HostNames::default(), IpAddr::from([192, 0, 2, 1]));

@@ -1,4 +1,4 @@
-//! Listening sockets that stay open while this process runs a new program. (PKG-023)
+//! Listening sockets that stay open while this process runs a new program.
 //!
 //! A balancer takes a closed port for a dead primary within a fraction of a second, and ends its sessions.
 //! In the queue of an open port its check waits for the new program.

@@ -1,4 +1,4 @@
-//! Binds the addresses of `restapi.listen`. (REST-290)
+//! Binds the addresses of `restapi.listen`.
 
 use hathi_config::Listen;
 use rustix::net::sockopt;
@@ -99,7 +99,7 @@ fn bind_address(
 }
 
 /// Size of the kernel's send buffer in bytes, and so what is kept for a client that does not read.
-/// The kernel doubles it for its own needs. The page of `/metrics` fits. (REST-451)
+/// The kernel doubles it for its own needs. The page of `/metrics` fits.
 const SEND_BUFFER_BYTES: u32 = 64 * 1024;
 
 fn open_listener(address: SocketAddr, dual_stack: bool, backlog: u32) -> io::Result<TcpListener> {
@@ -111,7 +111,7 @@ fn open_listener(address: SocketAddr, dual_stack: bool, backlog: u32) -> io::Res
     if dual_stack {
         sockopt::set_ipv6_v6only(&socket, false)?;
     }
-    // Accepted connections inherit these. (REST-008)
+    // Accepted connections inherit these. The times of the keepalive are Patroni's.
     socket.set_send_buffer_size(SEND_BUFFER_BYTES)?;
     sockopt::set_tcp_nodelay(&socket, true)?;
     sockopt::set_socket_keepalive(&socket, true)?;
@@ -144,7 +144,6 @@ mod tests {
         assert!(matches!(elsewhere, ListenError::NotHere { .. }), "{elsewhere}");
     }
 
-    /// Proves REST-008.
     #[tokio::test]
     async fn accepted_connections_notice_dead_clients() {
         let listener = bind_text("127.0.0.1:0").await.expect("a free port").remove(0);
@@ -161,7 +160,6 @@ mod tests {
         assert!(flags.contains(rustix::io::FdFlags::CLOEXEC), "no child inherits it");
     }
 
-    /// Proves REST-290 (every address).
     #[tokio::test]
     async fn a_star_accepts_ipv4() {
         let listeners = bind_text("*:0").await.expect("a free port");

@@ -1,4 +1,4 @@
-//! The part of the configuration that connections and routes read, and that a reload replaces. (REST-453)
+//! The part of the configuration that connections and routes read, and that a reload replaces.
 
 use crate::transport::access::Access;
 use crate::transport::error::ApiError;

@@ -1,4 +1,4 @@
-//! The headers that every normal response carries. (REST-002, REST-302, REST-303)
+//! The headers that every normal response carries.
 
 use crate::render::response::WithConfiguredHeaders;
 use hathi_config::{RestConfig, ServerTokens};
@@ -8,7 +8,7 @@ use http::header::{
 };
 use warp::reply::Response;
 
-/// The content policy of all answers but the page `/ui`: a browser runs and loads nothing for them. (REST-550)
+/// The content policy of all answers but the page `/ui`: a browser runs and loads nothing for them.
 const ALLOW_NOTHING: &str = "default-src 'none'; sandbox";
 
 /// The headers of one configuration.
@@ -33,7 +33,7 @@ impl ResponseHeaders {
             extra.retain(|(earlier, _)| *earlier != name);
             extra.push((name, value));
         }
-        // REST-303, REST-491
+        // The two short forms are Patroni's, because an operator has asked for exactly those texts.
         let server = match config.server_tokens {
             ServerTokens::Original => concat!("hathi/", env!("CARGO_PKG_VERSION")).to_owned(),
             ServerTokens::ProductOnly => "Patroni".to_owned(),
@@ -44,7 +44,7 @@ impl ResponseHeaders {
     }
 
     /// Adds the headers to a response. Bare responses stay bare, and error pages get no extra
-    /// headers. (REST-002, REST-302)
+    /// headers.
     pub fn apply(&self, response: &mut Response) {
         let is_normal = response.extensions_mut().remove::<WithConfiguredHeaders>().is_some();
         let headers = response.headers_mut();

@@ -1,4 +1,4 @@
-//! TLS of the REST API: its certificate, and which clients must present one. (REST-293 … REST-311)
+//! TLS of the REST API: its certificate, and which clients must present one.
 
 use hathi_config::{RestConfig, Secret, VerifyClient};
 use hathi_tls::{ClientCheck, FileError, ServerFiles, TlsFile, TlsServer};
@@ -51,7 +51,7 @@ pub fn load(config: &RestConfig) -> Result<Option<TlsServer>, TlsError> {
 pub type FileStamp = Option<(SystemTime, u64, u64)>;
 
 /// Returns the state of the certificate's files. If it differs from an earlier one, the files have
-/// to be loaded again. (REST-453)
+/// to be loaded again.
 pub fn file_stamps(config: &RestConfig) -> Vec<FileStamp> {
     let stamp = |file: &PathBuf| {
         let data = std::fs::metadata(file).ok()?;

@@ -33,8 +33,8 @@ async fn load_page(page: SocketAddr, profile: &Path, more: &[String]) -> String 
     String::from_utf8_lossy(&out.stdout).into_owned()
 }
 
-/// Proves REST-474 and REST-707 in a browser: the page shows the members with their roles and states, the pending
-/// switchover, the last decisions with their reasons, and the timelines; light, dark, and on a telephone.
+/// The page shows the members with their roles and states, the pending switchover, the last decisions with their
+/// reasons, and the timelines; light, dark, and on a telephone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_shows_the_cluster() {
     let cluster = Cluster::start(options(Store::Raft)).await;
@@ -58,7 +58,7 @@ async fn the_page_shows_the_cluster() {
     let later = json!({"leader": names[new], "candidate": names[old], "scheduled_at": at});
     let answer = cluster.send(old, "POST", "/switchover", later).await.expect("an answer");
     assert_eq!(answer.status, 202, "{}", answer.body);
-    // Only the member that answered shows it at once. (REST-475)
+    // Only the member that answered shows it at once.
     let is_scheduled = || async {
         let shown = cluster.get(new, "/cluster").await?.body;
         if shown.contains("scheduled_switchover") { Ok(()) } else { Err(shown) }

@@ -11,9 +11,7 @@ use hathi_test_support::yaml::SCOPE;
 use rustix::process::Signal;
 use serde_json::json;
 
-/// Proves REST-163, REST-164, REST-165 (the document is stored as it was sent, however invalid).
-/// Proves REST-190, REST-191, REST-193, REST-194, REST-220, REST-224, REST-240, REST-245, REST-251.
-/// Proves REST-255, REST-352, REST-353 and REST-354: all by the answers of Patroni to the same requests.
+/// The expected answers are those of Patroni to the same requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn requests_are_answered_as_by_patroni() {
     // The servers of the capture were started with this. Otherwise a restart would be pending.
@@ -194,7 +192,7 @@ async fn changes_of_the_leader(replay: &mut Replay) {
                 let (one, other) = tokio::join!(replay.send(&now), replay.send(&now));
                 let answer = replay.ours("Successfully switched over to \"beta\"");
                 for reply in [one, other] {
-                    assert_eq!((reply.code(), &reply.body), (200, &answer), "REST-193");
+                    assert_eq!((reply.code(), &reply.body), (200, &answer), "both report the success");
                 }
                 replay.settled("beta").await;
             }
@@ -253,8 +251,8 @@ async fn the_rest(replay: &mut Replay) {
     replay.settled("gamma").await;
 }
 
-/// Proves REST-348: during all restarts, switchovers and failovers before, no member notified another one
-/// of a change in a Citus group. Each member counts such requests.
+/// During all restarts, switchovers and failovers before, no member notified another one of a change in a Citus group.
+/// Each member counts such requests.
 async fn no_citus_group_was_notified(replay: &Replay) {
     for i in 0..3 {
         let page = replay.cluster.get(i, "/metrics").await.expect("an answer").body;

@@ -40,7 +40,7 @@ async fn timeline(cluster: &Cluster, node: usize) -> String {
     sql::value(cluster.nodes[node].pg_port, sql).await.expect("its timeline")
 }
 
-/// Proves REST-450 and REST-451 on a live primary: for longer than the lease, many clients occupy its API
+/// For longer than the lease, many clients occupy the API of a live primary
 /// with idle connections, requests whose answers they do not read, and refused commands. The lease is renewed
 /// all the time, health checks are answered, and rows are written. SIGTERM meanwhile ends the agent and hands
 /// the cluster over as without these clients.
@@ -103,8 +103,7 @@ async fn many_clients_delay_neither_lease_nor_shutdown() {
     cluster.healthy().await;
 }
 
-/// Proves REST-315, REST-465 and REST-363 on a live agent: the socket file, the limits and the strict
-/// mode are taken from its file.
+/// The socket file, the limits and the strict mode are taken from the agent's file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_file_configures_the_server() {
     let mut options = options(Store::Raft);

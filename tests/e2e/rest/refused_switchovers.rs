@@ -5,8 +5,7 @@ use super::replay::{Replay, text};
 use rustix::process::Signal;
 use serde_json::json;
 
-/// Proves REST-190 (14, 16, 17, 18), REST-191, REST-192 and REST-362 by the answers of Patroni to the
-/// same requests, and REST-088 on real synchronous standbys.
+/// The expected answers are those of Patroni to the same requests, with real synchronous standbys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn impossible_candidates_are_refused_as_by_patroni() {
     let mut replay = Replay::new(json!({"synchronous_mode": true, "ttl": 40})).await;
@@ -34,10 +33,10 @@ async fn roles(
                 let answer = replay.cluster.get(i, "/sync").await?;
                 let document = answer.json();
                 if answer.status == 200 {
-                    assert_eq!(document["sync_standby"], true, "REST-088: {document}");
+                    assert_eq!(document["sync_standby"], true, "{document}");
                     found.push(i);
                 } else {
-                    assert!(document["sync_standby"].is_null(), "REST-088: {document}");
+                    assert!(document["sync_standby"].is_null(), "{document}");
                 }
             }
             match found.as_slice() {

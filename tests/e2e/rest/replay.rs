@@ -96,7 +96,7 @@ impl Replay {
                     assert!(reply.body.contains(part), "{part} in {}\n{case}", reply.body);
                 }
             }
-            // Our additional text follows the known text. (REST-463, REST-362)
+            // Our additional text follows the known text.
             None if reply.code() == 412 || answer.ends_with("status unknown") => {
                 assert!(reply.body.starts_with(&self.ours(answer)), "{}\n{case}", reply.body);
             }

@@ -11,7 +11,7 @@ use tokio::process::Command;
 /// Time limit of the whole run.
 const TIME_LIMIT: Duration = Duration::from_secs(1200);
 
-/// Proves REST-472 on a live agent: there is no undescribed status (no 500 except for the two that Patroni's
+/// A live agent gives no undescribed status (no 500 except for the two that Patroni's
 /// clients know) and no answer of another form. Afterwards the agent is the leader as before. Commands are
 /// real: some of them restart PostgreSQL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
