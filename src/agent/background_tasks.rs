@@ -1,5 +1,5 @@
-//! The tasks that run beside the HA loop for as long as the agent lives. Each has a name, and one that ends or panics is a
-//! problem. (HA-433)
+//! The tasks that run beside the HA loop for as long as the agent lives. Each has a name, and one that ends or panics
+//! is a problem.
 
 use futures::FutureExt;
 use hathi_model::problem::{Problem, ProblemKind};
@@ -42,7 +42,8 @@ impl BackgroundTasks {
         handle
     }
 
-    /// Returns `work` as a future that reports its panic. For work on another runtime, which ends only when it is told to.
+    /// Returns `work` as a future that reports its panic. For work on another runtime, which ends only when it is told
+    /// to.
     pub fn report_panic<F: Future<Output = ()>>(
         self: &Arc<Self>,
         name: &'static str,
@@ -83,7 +84,7 @@ impl BackgroundTasks {
 mod tests {
     use super::*;
 
-    /// Proves HA-433: the end and the panic of a task are named, unless the agent is ending.
+    /// The end and the panic of a task are named, unless the agent is ending.
     #[tokio::test]
     async fn a_task_that_ends_is_a_problem() {
         let shown = Arc::new(Mutex::new(None));

@@ -594,11 +594,10 @@ async fn run_ha_loop(agent: &Agent, queue: EventQueue) -> LoopExit {
 
 /// Time for which a Pod keeps its address after PostgreSQL has stopped. kube-proxy changes its rules once a second, and
 /// until then it sends clients here. They are refused and try again, but without the address they would wait for their
-/// timeout. (HA-475)
+/// timeout.
 const POD_END_DELAY: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Stops the PostgreSQL of a member that was removed, also in a pause: the cluster has gone on without it.
-/// (DCS-344, HA-711)
 async fn leave_cluster(ports: &Ports, why: String) -> AgentError {
     use hathi_model::effects::{StopMode, StopProgress, StopRequest, WalReceivers};
     if ports.postgres.observe(Deadline::in_ms(2_000)).await.alive {
@@ -638,13 +637,13 @@ fn start_guard(local: &Local) -> Result<GuardPorts, AgentError> {
     }
 }
 
-/// Accepts the secret of the agent's file, or none if the file has none. (PKG-141)
+/// Accepts the secret of the agent's file, or none if the file has none.
 fn read_secrets(keyring: &Keyring, file: Option<&std::path::Path>) {
     keyring.use_file(file.and_then(|file| NodeFile::read(file).ok()).as_ref());
 }
 
-/// Returns what applies the secret and the sections `log` and `ctl` of a file that was read again. On an error nothing changes.
-/// (CFG-072)
+/// Returns what applies the secret and the sections `log` and `ctl` of a file that was read again. On an error nothing
+/// changes.
 fn reload_handler(
     log: Arc<dyn LogControl>,
     peers: Arc<HttpPeers>,
@@ -662,7 +661,7 @@ fn reload_handler(
     })
 }
 
-/// Creates the watchdog. (section 17 of docs/spec/ha-loop.md)
+/// Creates the watchdog.
 fn create_watchdog(local: &Local, timing: Timing) -> Arc<KernelWatchdog> {
     use hathi_model::ports::Watchdog as _;
     let settings = active_config::watchdog_settings(local, timing);
@@ -703,7 +702,7 @@ fn postmaster_hooks(
     }
 }
 
-/// Starts the lease keeper on a thread and a runtime that nothing else can delay. (HA-303)
+/// Starts the lease keeper on a thread and a runtime that nothing else can delay.
 fn start_lease_keeper(
     keeper: impl Future<Output = ()> + Send + 'static,
 ) -> Result<std::thread::JoinHandle<()>, AgentError> {

@@ -1,5 +1,5 @@
 //! Checks before the HA loop begins: the DCS must answer, the member's name must be free, and a server that is
-//! taken over must belong to the cluster. After the loop's end the agent waits for another leader. (DCS-077, HA-141)
+//! taken over must belong to the cluster. After the loop's end the agent waits for another leader.
 
 use hathi_config::Local;
 use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Freshness, Member};
@@ -19,7 +19,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const ATTEMPT_LIMIT_MS: u64 = 10_000;
 
 /// Returns whether this node comes from Patroni's Raft, and checks that it was paused there. `dynamic` is the copy of
-/// `/config` in the data directory. (DCS-361, DCS-362)
+/// `/config` in the data directory.
 ///
 /// The embedded store begins empty. Without a pause its first election would know neither the last leader, nor
 /// `/sync`, nor all members, and a node without data would create a new database. The refusal comes at the first node,
@@ -51,7 +51,7 @@ pub fn check_move_from_patroni_raft(
 /// Time in milliseconds for which the children of an agent that was just killed may still have its lock.
 const LOCK_GRACE_MS: u64 = 2_000;
 
-/// Locks the data directory. Waits while another container uses it, because that one is usually about to end. (PG-860)
+/// Locks the data directory. Waits while another container uses it, because that one is usually about to end.
 ///
 /// # Errors
 /// The line for the operator: another agent of this container has the directory.
@@ -85,7 +85,7 @@ pub async fn lock_data_dir(data_dir: &Path) -> Result<DirectoryLock, String> {
 const MEMBER_RECORDS_LIMIT_MS: u64 = 10_000;
 
 /// Waits until the other agents of a new embedded store have written their member records. A primary that leads
-/// earlier takes its synchronous standbys for strangers, and removes their names. (DCS-365)
+/// earlier takes its synchronous standbys for strangers, and removes their names.
 pub async fn wait_for_member_records(dcs: &Arc<dyn Dcs>) {
     let by = Deadline::in_ms(MEMBER_RECORDS_LIMIT_MS);
     let is_only_own_missing = |view: ClusterView| {
@@ -138,13 +138,13 @@ const OWN_ADDRESS_LIMIT_MS: u64 = 1_500;
 
 /// Detects another process at this agent's own address. Call this before the agent listens
 /// anywhere, or it may find itself. It finds a copied file that kept `restapi.connect_address`,
-/// which leads to the original node. (REST-345)
+/// which leads to the original node.
 pub async fn is_own_address_taken(local: &Local, client: &HttpClient) -> bool {
     let Some(url) = endpoint(&local.api_url(), "/liveness") else { return false };
     has_answer(client, &url, OWN_ADDRESS_LIMIT_MS).await
 }
 
-/// True if a process answers at this URL. Warns if the failure does not show that the address is free. (PG-882)
+/// True if a process answers at this URL. Warns if the failure does not show that the address is free.
 async fn has_answer(client: &HttpClient, url: &str, limit_ms: u64) -> bool {
     let Err(error) = client.get(url, Deadline::in_ms(limit_ms)).await else { return true };
     let why = error.to_string();
@@ -159,8 +159,8 @@ async fn has_answer(client: &HttpClient, url: &str, limit_ms: u64) -> bool {
 }
 
 /// Detects another agent with this agent's name, and returns the error message. Any HTTP answer at
-/// the address in the member record proves that the name is taken, unless it has another name in it. `answered`: the result of
-/// [`is_own_address_taken`]. (REST-345)
+/// the address in the member record proves that the name is taken, unless it has another name in it. `answered`: the
+/// result of [`is_own_address_taken`].
 pub async fn check_duplicate_member(
     local: &Local,
     view: &ClusterView,
@@ -183,8 +183,8 @@ pub async fn check_duplicate_member(
     })
 }
 
-/// Checks the name of a new member against these members. One that an agent has run before keeps its name, and the leader
-/// reports it: a change of the agent must not stop a cluster.
+/// Checks the name of a new member against these members. One that an agent has run before keeps its name, and the
+/// leader reports it: a change of the agent must not stop a cluster.
 ///
 /// # Errors
 /// PostgreSQL would change the name, or confuse it with another one.
@@ -215,10 +215,10 @@ async fn has_another_name(local: &Local, api_url: &str, client: &HttpClient) -> 
 }
 
 /// Detects that a running server, which no agent managed before, is taken over under the name of another cluster, and
-/// returns the error message. The HA loop would apply that cluster's `/config` to the server and then stop it (HA-036).
+/// returns the error message. The HA loop would apply that cluster's `/config` to the server and then stop it.
 ///
 /// A server that an agent managed before is left to the loop: such a primary may be a stale one. So is every server
-/// during a pause (HA-037).
+/// during a pause.
 pub fn check_identity(
     local: &Local,
     view: &ClusterView,
@@ -289,7 +289,6 @@ mod tests {
             .0
     }
 
-    /// Proves DCS-360, DCS-361.
     #[test]
     fn a_node_leaves_patronis_raft_only_in_a_pause() {
         let (dir, mut local) = (tempfile::tempdir().expect("a directory"), local());
@@ -347,9 +346,8 @@ mod tests {
         (url, server)
     }
 
-    /// Proves HA-141, REST-345, REST-065 (its last sentence): an agent that answers at the address
-    /// in this name's member record has the name, whatever the status code. Without an answer the
-    /// name is free.
+    /// An agent that answers at the address in this name's member record has the name, whatever the status code.
+    /// Without an answer the name is free.
     #[tokio::test]
     async fn a_namesake_that_answers_is_fatal() {
         let client = HttpClient::new(&ClientSettings::default()).expect("a client");
@@ -368,7 +366,7 @@ mod tests {
         );
     }
 
-    /// Proves HA-036 (ours): a server that is taken over under a name that is in use runs on.
+    /// A server that is taken over under a name that is in use runs on.
     #[test]
     fn a_server_of_another_cluster_is_not_taken_over() {
         let view = |config: &str| {
@@ -400,7 +398,7 @@ mod tests {
         assert_eq!(check_identity(&local(), &no_cluster, &foreign, never), None);
     }
 
-    /// Proves REST-345 for a copied file: the recorded address is the one that this file calls its
+    /// In a copied file the recorded address is the one that this file calls its
     /// own, and another process answers there before this agent listens.
     #[tokio::test]
     async fn a_namesake_at_the_own_address_is_fatal() {

@@ -1,4 +1,4 @@
-//! The copy of the last `/config` in the data directory, for a start without the DCS. (CFG-007, PG-357)
+//! The copy of the last `/config` in the data directory, for a start without the DCS.
 
 use super::{ActiveConfig, ActiveState};
 use hathi_config::Local;
@@ -13,7 +13,6 @@ use std::sync::Arc;
 
 /// Returns the dynamic document to start with, and its source: the cached copy, else
 /// `bootstrap.dcs`. A copy that exists and cannot be read is not treated like a missing one.
-/// (CFG-007, CFG-008, CFG-494)
 pub fn read_first_document(local: &Local) -> (Map<String, Value>, ConfigSource) {
     let path = local.postgresql.data_dir.join(DYNAMIC_CONFIG_FILE);
     let why = match std::fs::read(&path).map(|text| serde_json::from_slice(&text)) {
@@ -82,7 +81,7 @@ impl ActiveConfig {
 }
 
 impl ActiveState {
-    /// An assumed document must not pass for a copy of `/config` after a restart. (CFG-494)
+    /// An assumed document must not pass for a copy of `/config` after a restart.
     fn is_cache_outdated(&self) -> bool {
         self.source == ConfigSource::Read && self.cached.as_ref() != Some(&self.dynamic)
     }
@@ -93,7 +92,6 @@ mod tests {
     use super::super::tests::local;
     use super::*;
 
-    /// Proves CFG-007, CFG-008 and CFG-494 (the copy in the data directory).
     #[test]
     fn a_damaged_copy_is_not_the_same_as_none() {
         let data = tempfile::tempdir().unwrap();

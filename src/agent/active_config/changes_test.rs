@@ -87,7 +87,6 @@ async fn scene() -> Scene {
     Scene { configuration, ttls, levels, api, dir }
 }
 
-/// Proves CFG-039 and CFG-075: an empty `/config` and an equal one change nothing.
 #[tokio::test]
 async fn only_another_document_changes_something() {
     let scene = scene().await;
@@ -103,8 +102,7 @@ async fn only_another_document_changes_something() {
     assert_eq!(scene.configuration.settings().timing.ttl, 40);
 }
 
-/// Proves CFG-074 and CFG-464: a reload applies the whole file, or nothing of it if one section cannot be
-/// applied.
+/// A reload applies the whole file, or nothing of it if one section cannot be applied.
 #[tokio::test]
 async fn a_reload_is_whole_or_nothing() {
     let Scene { configuration, levels, api, dir, .. } = scene().await;
@@ -131,7 +129,7 @@ async fn a_reload_is_whole_or_nothing() {
     has_tags(json!({"rack": 3}));
 }
 
-/// Proves PG-357: the last `/config` lies beside the data, and is written only after a change.
+/// The last `/config` lies beside the data, and is written only after a change.
 #[tokio::test]
 async fn a_copy_of_the_document_lies_beside_the_data() {
     let scene = scene().await;

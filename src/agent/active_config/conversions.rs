@@ -67,7 +67,7 @@ fn postgres_url(address: &config::Address, database: &str) -> String {
 }
 
 /// Returns the address at which other members reach PostgreSQL now. A changed port of `postgresql.listen` is
-/// in force only after the next start; `port` is the one in force, if the server runs. (PG-248)
+/// in force only after the next start; `port` is the one in force, if the server runs.
 pub(super) fn url_in_force(local: &Local, database: &str, port: Option<u16>) -> String {
     let (listen, connect) = (&local.postgresql.listen, &local.postgresql.connect_address);
     // If `connect_address` has another port, a proxy forwards the connections.
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
     use serde_json::Map;
 
-    /// Proves CFG-277: several hosts share the port; every kind of host fits into a URL.
+    /// Several hosts share the port; every kind of host fits into a URL.
     #[test]
     fn the_remote_member_has_a_url() {
         for (hosts, url) in [
@@ -117,7 +117,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-248 (the member record until the next start).
     #[test]
     fn a_new_port_is_published_when_it_is_in_force() {
         let mut local = local();
@@ -133,7 +132,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-325 and PG-322 (the default).
     #[test]
     fn the_member_publishes_its_urls() {
         let mut node = local();

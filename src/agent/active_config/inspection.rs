@@ -28,8 +28,8 @@ impl DocumentIssues {
 }
 
 impl ActiveConfig {
-    /// Lists the entries of a dynamic document that would not be applied as written. (REST-465)
-    /// They include PostgreSQL's objections to its parameters, if PostgreSQL answers before `by`. (CFG-463)
+    /// Lists the entries of a dynamic document that would not be applied as written.
+    /// They include PostgreSQL's objections to its parameters, if PostgreSQL answers before `by`.
     pub async fn check_document(
         &self,
         dynamic: &Map<String, Value>,
@@ -47,7 +47,6 @@ impl ActiveConfig {
     }
 
     /// Lists the values in force with their origins, and those that PostgreSQL refuses. Secrets are masked.
-    /// (REST-476)
     pub async fn effective_values(&self) -> Value {
         let (local, dynamic, source) = {
             let state = self.state.lock();
@@ -69,7 +68,8 @@ impl ActiveConfig {
         serde_json::json!({ "values": values, "refused": self.consumers.postgres.parameter_checker.refused_settings() })
     }
 
-    /// Returns the source that this member would follow under a dynamic document; `None`: it is that of a primary cluster.
+    /// Returns the source that this member would follow under a dynamic document; `None`: it is that of a primary
+    /// cluster.
     pub fn remote_primary_of(&self, dynamic: &Map<String, Value>) -> Option<RemotePrimary> {
         let local = self.state.lock().local.clone();
         let (settings, _) = config::effective(&local, dynamic);
@@ -82,12 +82,12 @@ impl ActiveConfig {
         self.state.lock().local.restapi.has_default_access()
     }
 
-    /// True if documents with objections are refused. (REST-465)
+    /// True if documents with objections are refused.
     pub fn is_strict(&self) -> bool {
         self.state.lock().local.restapi.strict_config
     }
 
-    /// True if a change is stored even if no member can use it. (REST-566)
+    /// True if a change is stored even if no member can use it.
     pub fn is_forced(&self) -> bool {
         self.state.lock().local.restapi.force_config
     }

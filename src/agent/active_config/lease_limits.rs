@@ -5,7 +5,7 @@ use hathi_dcs::{Dcs, Timing};
 use hathi_watchdog::WatchdogSettings;
 
 /// Limits of the lease: whether the members agreed on a short one, and the shortest and the longest
-/// that the DCS supports, in seconds. (HA-324, DCS-313)
+/// that the DCS supports, in seconds.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseLimits {
     pub short: bool,
@@ -41,7 +41,7 @@ impl LeaseLimits {
     }
 }
 
-/// Returns the watchdog's settings for this configuration. (CFG-145 … CFG-148)
+/// Returns the watchdog's settings for this configuration.
 pub fn watchdog_settings(local: &Local, timing: Timing) -> WatchdogSettings {
     let section = &local.watchdog;
     WatchdogSettings {

@@ -1,5 +1,5 @@
 //! The active configuration: the local file under the dynamic document, and the effects of a
-//! change. (HA-002, HA-019, CFG-007, CFG-038, CFG-039)
+//! change.
 
 mod cache_file;
 #[cfg(test)]
@@ -41,7 +41,7 @@ pub type OnReload = Box<dyn Fn(&Local) -> Result<(), String> + Send + Sync>;
 pub struct StartConfig {
     /// The file or directory that was loaded; `None`: only the environment.
     pub path: Option<PathBuf>,
-    /// The environment, which a reload merges again. (CFG-071)
+    /// The environment, which a reload merges again.
     pub environment: config::Environment,
     pub local: Local,
     pub dynamic: Map<String, Value>,
@@ -96,7 +96,7 @@ pub struct ActiveConfig {
 /// Keeps the old section `standby_cluster` if the new one names no remote cluster. A standby
 /// cluster ends when its section is removed, not when the section is incomplete: a typo must
 /// neither promote the cluster nor make it lose its upstream. Everything else in the new document
-/// comes into force. `None`: the new document can be used as it is. (HA-113, CFG-038, CFG-495)
+/// comes into force. `None`: the new document can be used as it is.
 fn with_previous_standby_cluster(
     old: &Map<String, Value>,
     new: &Map<String, Value>,
@@ -156,7 +156,7 @@ impl ActiveConfig {
         self.state.lock().local.backup.clone()
     }
 
-    /// Returns the files with certificates that the configuration in force names. (CFG-760)
+    /// Returns the files with certificates that the configuration in force names.
     pub fn certificate_files(&self) -> Vec<config::CertificateFile> {
         let state = self.state.lock();
         config::node_certificate_files(&state.local, &state.configured.postgresql.parameters)
@@ -166,7 +166,7 @@ impl ActiveConfig {
         self.member_addresses.lock().clone()
     }
 
-    /// Admits these members in pg_hba.conf from now on. (PG-670)
+    /// Admits these members in pg_hba.conf from now on.
     pub async fn set_member_addresses(&self, addresses: BTreeSet<IpAddr>) {
         if std::mem::replace(&mut *self.member_addresses.lock(), addresses.clone()) == addresses {
             return;
@@ -190,7 +190,7 @@ impl ActiveConfig {
     ) -> Result<(), String> {
         let logged = self.state.lock().configured.slot_errors.clone();
         for error in settings.slot_errors.iter().filter(|error| !logged.contains(error)) {
-            tracing::warn!("{error}"); // PG-456
+            tracing::warn!("{error}");
         }
         let mut leases = self.state.lock().leases;
         if self.state.lock().configured.requested_timing.ttl != settings.requested_timing.ttl {
@@ -295,7 +295,7 @@ impl Configuration for ActiveConfig {
 
     async fn apply(&self, dynamic: &Map<String, Value>) -> Result<(), String> {
         if dynamic.is_empty() {
-            return Ok(()); // An empty `/config` replaces nothing. (CFG-039)
+            return Ok(()); // An empty `/config` replaces nothing.
         }
         let (local, old) = {
             let mut state = self.state.lock();
@@ -360,8 +360,7 @@ mod tests {
         local
     }
 
-    /// Proves HA-113 (what does not promote) and CFG-495: a section that is still there but
-    /// incomplete, and the rest of its document.
+    /// The rest of the document comes into force.
     #[test]
     fn half_a_section_does_not_end_a_standby_cluster() {
         let map = |document: Value| document.as_object().unwrap().clone();

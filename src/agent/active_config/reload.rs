@@ -1,4 +1,4 @@
-//! Reads the local file again, after SIGHUP or `POST /reload`. (CFG-070 … CFG-074)
+//! Reads the local file again, after SIGHUP or `POST /reload`.
 
 use super::ActiveConfig;
 use hathi_config::{self as config, Local};
@@ -9,7 +9,6 @@ const REST_RELOAD_LIMIT: Duration = Duration::from_secs(10);
 
 impl ActiveConfig {
     /// Reads the file again, and reloads PostgreSQL whatever comes of that: its own files do not depend on this one.
-    /// (PG-690)
     ///
     /// # Errors
     /// One line; the old configuration stays in force.
@@ -25,8 +24,7 @@ impl ActiveConfig {
     }
 
     /// Reads the file and merges the environment into it. The REST server moves to its new
-    /// addresses, certificates and passwords, and the store's client to its new credentials. (CFG-071 … CFG-073,
-    /// CFG-730, REST-453)
+    /// addresses, certificates and passwords, and the store's client to its new credentials.
     async fn apply_file(&self) -> Result<(), String> {
         let (local, warnings) =
             config::load(self.path.as_deref(), &self.environment, hathi_stores::COMPILED_STORES)
@@ -65,11 +63,11 @@ impl ActiveConfig {
         let (settings, _) = config::effective(&local, &dynamic);
         let renewal = self.consumers.store_credentials.prepare_reload(&local.dcs).await?;
         (self.consumers.on_reload)(&local)?;
-        // Certificates are read again even if only the files changed. (REST-453)
+        // Certificates are read again even if only the files changed.
         if (local.restapi != old.restapi || local.restapi.certfile.is_some())
             && let Err(why) = self.reconfigure_api(&local).await
         {
-            // A reload applies the whole file or nothing of it. (CFG-074)
+            // A reload applies the whole file or nothing of it.
             (self.consumers.on_reload)(&old)?;
             return Err(why);
         }

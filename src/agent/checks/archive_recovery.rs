@@ -1,6 +1,7 @@
-//! Watches a standby that is meant to get its WAL from an archive only. (PG-986)
+//! Watches a standby that is meant to get its WAL from an archive only.
 //!
-//! An idle source sends nothing either, so a replay that stands still is no fault. It is the reason to test the command.
+//! An idle source sends nothing either, so a replay that stands still is no fault. It is the reason to test the
+//! command.
 
 use super::{Check, Outcome, Parts, Schedule, Snapshots};
 use hathi_api::Snapshot;
@@ -39,7 +40,7 @@ impl Check for Stall {
     }
 }
 
-/// Returns the standby if it does not stream and need not, so that the problem `replication` does not cover it. (HA-385)
+/// Returns the standby if it does not stream and need not, so that the problem `replication` does not cover it.
 fn fed_by_archive(snapshot: &Snapshot) -> Option<&StandbyStatus> {
     let (settings, pg) = (&snapshot.settings, &snapshot.postgres);
     let ServerStatus::Standby(standby) = &pg.server else { return None };
@@ -124,7 +125,6 @@ mod tests {
         (None, probes)
     }
 
-    /// Proves PG-986 and CFG-770 (the effect).
     #[test]
     fn an_idle_source_is_a_problem_only_after_the_operators_time() {
         assert_eq!(first_report(0, |_| false), (None, 10));

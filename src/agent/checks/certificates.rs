@@ -1,4 +1,4 @@
-//! Reports the certificates of this member before they expire. (CFG-760, REST-770)
+//! Reports the certificates of this member before they expire.
 
 use super::{Check, Outcome, Parts, Schedule};
 use hathi_api::Snapshot;
@@ -92,7 +92,6 @@ mod tests {
     const DAY_SECONDS: u64 = 86_400;
     use hathi_test_support::certs::Certs;
 
-    /// Proves CFG-760 (the time).
     #[test]
     fn a_certificate_is_reported_a_month_ahead_unless_its_life_is_short() {
         for (life_hours, left_hours, is_reported) in [
@@ -108,7 +107,6 @@ mod tests {
         }
     }
 
-    /// Proves CFG-760 (the problem).
     #[test]
     fn the_problem_names_the_file_and_its_setting() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Finds commits that wait long for a standby. (PG-985)
+//! Finds commits that wait long for a standby.
 //!
 //! Some commit of a busy primary is always waiting, so only one and the same commit in several samples counts.
 
@@ -128,7 +128,6 @@ mod tests {
         Some(WaitingCommits { ids: vec![id.to_owned()], flushed: Lsn(flushed), replication })
     }
 
-    /// Proves PG-985 (which standbys are named).
     #[test]
     fn the_standbys_that_hold_a_commit_up_are_named() {
         for (names, expected) in [
@@ -149,7 +148,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-985 (a busy primary, and an idle one).
     #[test]
     fn short_waits_are_no_problem() {
         let mut waits = Waits::default();

@@ -1,4 +1,4 @@
-//! Compares this standby with the leader. (HA-975, HA-976)
+//! Compares this standby with the leader.
 //!
 //! ```text
 //!  leader    profile ─► its hash in the record ─┐            ┌─ GET /profile, which reads the leader's server again
@@ -233,7 +233,6 @@ mod tests {
     use super::*;
     use hathi_dcs::{MemberData, Unfit};
 
-    /// Proves HA-976 (changes that are on their way).
     #[test]
     fn a_change_that_has_not_reached_all_members_is_no_problem() {
         let pending = r#"{"pending_restart_reason":{"x":{"old_value":"a","new_value":"b"}}}"#;

@@ -1,5 +1,5 @@
-//! Finds what the forecasts need, and only the embedded store tells by itself: the members that have died, and the voters of
-//! the store. The results go into the member record. (HA-900, HA-902)
+//! Finds what the forecasts need, and only the embedded store tells by itself: the members that have died, and the
+//! voters of the store. The results go into the member record.
 //!
 //! No election reads these fields, so a wrong value changes only what is shown.
 

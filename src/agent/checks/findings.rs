@@ -1,4 +1,4 @@
-//! The list of this member's problems, and its only entrance. (PG-620, HA-904)
+//! The list of this member's problems, and its only entrance.
 
 use super::Snapshots;
 use crate::ports::publisher::Publisher;

@@ -1,12 +1,11 @@
 //! Watches the floating address, which the router of this machine holds while this member is the primary.
-//! (HA-930 … HA-936)
 //!
 //! ```text
 //!  interfaces ─────────────────────► is it held? ──► member record
 //!  router's socket, snapshot, view ──────┴─────────► problem `floating_address`
 //! ```
-//! The agent never changes an address. A standby that could not hold it comes last as a successor, so a false report of the
-//! router can change who is elected, but not whether a member is. (HA-972)
+//! The agent never changes an address. A standby that could not hold it comes last as a successor, so a false report of
+//! the router can change who is elected, but not whether a member is.
 
 use super::{Check, Delay, Outcome, Parts, Schedule};
 use hathi_api::Snapshot;
@@ -35,7 +34,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const GRACE_MS: u64 = 10_000;
 /// Time in milliseconds for which a connection through the address counts. PostgreSQL starts a process for each one.
 const RECONNECT_MS: u64 = 300_000;
-/// Limits for the other end of the socket, which can be any local process: the bytes of a line, and the time between two.
+/// Limits for the other end of the socket, which can be any local process: the bytes of a line, and the time between
+/// two.
 const LINE_LIMIT: u64 = 1_024;
 const LINE_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -95,7 +95,7 @@ impl Check for FloatingAddress {
     }
 }
 
-/// Sends each status of the router, and `None` while there is none. It never ends. (HA-932)
+/// Sends each status of the router, and `None` while there is none. It never ends.
 async fn follow_router(address: IpAddr, sender: &watch::Sender<Option<RouterStatus>>) {
     loop {
         if let Ok(Ok(stream)) = timeout(INTERVAL, UnixStream::connect(socket_name(address))).await {
@@ -145,7 +145,7 @@ impl AddressCheck {
         Self { address, file, unit, misplaced_since, fault_since, connection }
     }
 
-    /// Connects to the primary that holds the address as a client would, unless that has succeeded lately. (HA-935)
+    /// Connects to the primary that holds the address as a client would, unless that has succeeded lately.
     async fn check_connection(&mut self, snapshot: &Snapshot, is_held: bool, now: Millis) {
         let server = host_and_port(&snapshot.settings.conn_url)
             .filter(|_| is_held && serves_writes(snapshot));
@@ -162,7 +162,6 @@ impl AddressCheck {
     }
 
     /// Returns the problem. Two machines with one address come first, because clients may reach the wrong one.
-    /// (HA-933, HA-934)
     fn find_problem(
         &mut self,
         snapshot: &Snapshot,
@@ -198,7 +197,7 @@ impl AddressCheck {
     }
 
     /// Returns the first cause for which clients do not find the primary at the address, or would not after a
-    /// failover. `is_missing`: this member accepts writes without the address. (HA-935, HA-936)
+    /// failover. `is_missing`: this member accepts writes without the address.
     fn find_fault(
         &self,
         snapshot: &Snapshot,
@@ -317,7 +316,6 @@ mod tests {
         snapshot
     }
 
-    /// Proves HA-933, HA-934, HA-935, HA-936.
     #[test]
     fn each_cause_is_named_when_it_has_lasted() {
         let idle = RouterStatus::default();
@@ -360,7 +358,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-935 (the fitness).
     #[test]
     fn a_standby_that_clients_would_not_find_comes_last() {
         let idle = RouterStatus::default();
@@ -376,7 +373,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-935 (the connection).
     #[tokio::test]
     async fn an_address_counts_only_if_the_server_listens_there() {
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -394,7 +390,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-935 (the time begins again).
     #[test]
     fn two_restarts_of_the_router_are_no_problem() {
         let (mut check, idle) = (check(), RouterStatus::default());
@@ -404,7 +399,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-932.
     #[tokio::test]
     async fn only_a_short_line_of_json_is_believed() {
         // The name of the socket belongs to the whole machine.

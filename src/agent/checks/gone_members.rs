@@ -1,4 +1,4 @@
-//! Notes since when members are missing, which the DCS forgets with their records. (HA-391)
+//! Notes since when members are missing, which the DCS forgets with their records.
 
 use hathi_dcs::{ClusterView, MemberName, timestamp};
 use hathi_model::problem::{Problem, ProblemKind};
@@ -13,7 +13,7 @@ pub struct GoneMembers(BTreeMap<MemberName, Option<i64>>);
 
 impl GoneMembers {
     /// Returns the problems of the cluster's members. A member counts as long as the leader keeps its slot. The member
-    /// `me` is never gone: after an outage of the store, it may read the cluster before its record is back. (HA-802)
+    /// `me` is never gone: after an outage of the store, it may read the cluster before its record is back.
     pub fn problems(&mut self, view: &ClusterView, me: &MemberName, now: i64) -> Vec<Problem> {
         self.0.retain(|name, _| {
             view.member(name).is_some() || view.status.retain_slots.contains(&name.slot_name())
@@ -50,7 +50,6 @@ mod tests {
     use super::*;
     use hathi_dcs::{Version, ViewBuilder};
 
-    /// Proves HA-391.
     #[test]
     fn a_member_is_gone_until_it_is_back_or_its_slot_is_dropped() {
         let mut gone = GoneMembers::default();
@@ -79,7 +78,6 @@ mod tests {
         }
     }
 
-    /// Proves CTL-723, and HA-710 (the problem ends).
     #[test]
     fn the_advice_names_the_command_that_ends_the_problem() {
         let mut gone = GoneMembers::default();
@@ -94,7 +92,6 @@ mod tests {
         assert_eq!(problems("operation", r#"{"removed_members":{"db-2":{"at":""}}}"#), []);
     }
 
-    /// Proves HA-391 (Kubernetes).
     #[test]
     fn only_a_pod_that_does_not_start_is_gone() {
         let mut gone = GoneMembers::default();
@@ -114,7 +111,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-802.
     #[test]
     fn a_member_never_reports_itself_as_gone() {
         let store = r#"{"servers":[{"name":"db2","gone_since":1}]}"#;

@@ -10,7 +10,8 @@ const INTERVAL_MS: u64 = 5_000;
 
 pub(super) struct IdleSlots;
 
-/// Returns the slots of this server that consumers may have forgotten. The leader answers for those that the standbys copy.
+/// Returns the slots of this server that consumers may have forgotten. The leader answers for those that the standbys
+/// copy.
 fn watched_slots(snapshot: &Snapshot) -> Vec<String> {
     let (pg, settings) = (&snapshot.postgres, &snapshot.settings);
     let Some(view) = &snapshot.last_view else { return Vec::new() };

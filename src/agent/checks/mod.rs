@@ -1,4 +1,4 @@
-//! The checks that run beside the HA loop, and their one driver. (HA-973)
+//! The checks that run beside the HA loop, and their one driver.
 //!
 //! ```text
 //!  snapshot ─► Check::schedule ─► Check::run ─► Findings ─┬─► problems: REST API and log
@@ -76,7 +76,7 @@ impl Schedule {
 trait Check<P = Parts>: Send + 'static {
     /// Its name in the metrics and in `hathi ctl doctor`.
     const NAME: &'static str;
-    /// It opens connections, so a starved agent does not repeat it. It would cost much, and blame others. (HA-980)
+    /// It opens connections, so a starved agent does not repeat it. It would cost much, and blame others.
     const IS_POSTPONABLE: bool = false;
 
     /// Is called for each snapshot, of which clients of the REST API cause many, and again after each run.
@@ -221,7 +221,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-973 (the schedule).
     #[tokio::test]
     async fn a_result_holds_until_the_next_one_or_the_end_of_the_check() {
         let first = Snapshot::new("a".into(), "demo", Default::default());
@@ -246,7 +245,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-980 (the checks).
     #[tokio::test]
     async fn a_starved_agent_repeats_a_costly_check_later() {
         let first = Snapshot::new("a".into(), "demo", Default::default());

@@ -1,4 +1,4 @@
-//! Tells the cluster of an agent whose name is taken. It has no member record, so the DCS shows nothing of it. (HA-444)
+//! Tells the cluster of an agent whose name is taken. It has no member record, so the DCS shows nothing of it.
 
 use crate::ports::peers::HttpPeers;
 use hathi_api::Snapshot;

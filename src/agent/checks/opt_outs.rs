@@ -1,6 +1,7 @@
-//! Looks for stored settings that opt out of synchronous commit, on the primary of a synchronous cluster. (PG-497)
+//! Looks for stored settings that opt out of synchronous commit, on the primary of a synchronous cluster.
 //!
-//! It repairs a subscription that has PostgreSQL's default. The rest is a problem, and part of the next observation, from which the leader derives `/status`. (HA-570)
+//! It repairs a subscription that has PostgreSQL's default. The rest is a problem, and part of the next observation,
+//! from which the leader derives `/status`.
 
 use super::{Check, Outcome, Parts, Schedule};
 use hathi_api::Snapshot;
@@ -29,7 +30,8 @@ impl Check for OptOuts {
 
     fn schedule(&mut self, parts: &Parts, snapshot: &Snapshot) -> Schedule {
         let (pg, settings) = (&snapshot.postgres, &snapshot.settings);
-        // Heartbeats keep such an agent awake anyway, and a finding may disarm the cluster, so it does not wait for a cycle.
+        // Heartbeats keep such an agent awake anyway, and a finding may disarm the cluster, so it does not wait for a
+        // cycle.
         let polls = settings.fast_failover != FastFailoverMode::Off;
         if !pg.is_primary || !hathi_ha::is_synchronous_requested(settings) {
             self.0 = None;

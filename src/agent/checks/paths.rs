@@ -1,8 +1,7 @@
 //! Reaches the other members now and then as an election would, so that a fault shows before a failover needs them.
-//! (HA-780, HA-781, HA-783)
 //!
 //! The published round trips give all members the same length of a round. A wrong measurement can delay a fast
-//! failover, but cannot start one before the timeout. (HA-860)
+//! failover, but cannot start one before the timeout.
 
 use super::{Check, Outcome, Parts};
 use crate::ports::peers::{CheckFailure, FailureKind, HttpPeers};
@@ -31,8 +30,8 @@ const MIN_FAILURES: u64 = 3;
 const REFUSAL_PATIENCE_MS: u64 = 10_000;
 /// The shortest time in milliseconds for which any other failure is tolerated.
 const MIN_PATIENCE_MS: u64 = 30_000;
-/// Number of samples of which the shortest is the round trip, and the pause before each. A busy machine delays only some
-/// of them.
+/// Number of samples of which the shortest is the round trip, and the pause before each. A busy machine delays only
+/// some of them.
 const SAMPLES: usize = 5;
 const SAMPLE_PAUSE: Duration = Duration::from_millis(100);
 /// Number of long round trips in a row after which a member is not asked in each cycle.
@@ -93,8 +92,8 @@ async fn check_link(peers: &HttpPeers, settings: &HaSettings, name: &MemberName,
     link.record(outcome, settings.timing, boottime());
 }
 
-/// Returns the shortest of several requests over a kept connection, in milliseconds. It asks only while the member seems
-/// distant, beginning with the time of the check. `None`: a request had no answer. (HA-783)
+/// Returns the shortest of several requests over a kept connection, in milliseconds. It asks only while the member
+/// seems distant, beginning with the time of the check. `None`: a request had no answer.
 async fn measure(
     peers: &HttpPeers,
     member: (MemberName, String),
@@ -279,7 +278,6 @@ mod tests {
         links.follow(&view.build(), &settings);
     }
 
-    /// Proves HA-780 (the times).
     #[test]
     fn a_check_is_rare_unless_there_is_a_doubt() {
         let mut link = Link::default();
@@ -293,7 +291,6 @@ mod tests {
         assert!(!is_due(&link, 1) && is_due(&link, 10));
     }
 
-    /// Proves HA-781 (its beginning).
     #[test]
     fn only_failures_that_last_are_reported() {
         for (what, is_refusal, seconds, is_reported) in [
@@ -312,7 +309,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-781 (its end).
     #[test]
     fn an_answer_or_the_end_of_the_record_ends_the_problem() {
         let mut links = Links::default();
@@ -333,7 +329,6 @@ mod tests {
         assert_eq!((links.problem(), links.findings(true)), (None, PeerFindings::default()));
     }
 
-    /// Proves HA-783 (the record, and the times).
     #[test]
     fn only_a_long_round_trip_is_published() {
         let (mut links, other) = (Links::default(), MemberName::from("c"));

@@ -1,5 +1,5 @@
-//! Connects to each port of each other member, so that a closed one shows before a failover needs it. A standby makes its
-//! own connection to the primary, and the store's requests take detours, so nothing else would tell. (HA-978)
+//! Connects to each port of each other member, so that a closed one shows before a failover needs it. A standby makes
+//! its own connection to the primary, and the store's requests take detours, so nothing else would tell.
 
 use super::{Check, Delay, Outcome, Parts, Schedule};
 use crate::ports::peers::FailureKind;
@@ -66,7 +66,7 @@ fn is_shut_off(view: &ClusterView, name: &MemberName) -> bool {
     others.map(|it| it.data.closed_ports.postgres.contains(name)).min() == Some(true)
 }
 
-/// True if this member has long had no answer from the other one, which is another problem. (HA-781)
+/// True if this member has long had no answer from the other one, which is another problem.
 fn is_unreachable(view: &ClusterView, me: &MemberName, other: &MemberName) -> bool {
     view.member(me).is_some_and(|it| it.data.unreachable_members.contains(other))
 }
@@ -159,7 +159,6 @@ mod tests {
     use super::*;
     use hathi_dcs::{Version, ViewBuilder};
 
-    /// Proves HA-978 (whose fault it is).
     #[test]
     fn a_member_is_unfit_only_if_no_other_one_connects() {
         let open = r#"{"agent":{"volume":"v","mount":"m"}}"#;

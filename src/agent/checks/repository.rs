@@ -1,4 +1,4 @@
-//! Watches what could be restored, and lets a standby read the archive when it has to. (HA-987, HA-988, HA-992)
+//! Watches what could be restored, and lets a standby read the archive when it has to.
 
 use super::{Check, Delay, Outcome, Parts, Schedule};
 use chrono::{DateTime, Utc};
@@ -174,8 +174,9 @@ impl UnarchivedCommits {
     }
 }
 
-/// Keeps the file without which the repository's `restore_command` finds nothing. PostgreSQL asks the archive several times
-/// in each promotion and each change of the leader, so a repository that is slow or down would delay all of those.
+/// Keeps the file without which the repository's `restore_command` finds nothing. PostgreSQL asks the archive several
+/// times in each promotion and each change of the leader, so a repository that is slow or down would delay all of
+/// those.
 #[derive(Default)]
 pub(super) struct ArchiveNeed {
     behind: Delay,
@@ -219,7 +220,7 @@ impl Check for ArchiveNeed {
 mod tests {
     use super::*;
 
-    /// Proves HA-988. A sample has its second, the snapshot, the open segment, the archived position, and the age.
+    /// A sample has its second, the snapshot, the open segment, the archived position, and the age.
     #[test]
     fn the_age_is_that_of_the_first_commit_in_a_segment_that_waits() {
         for (timeout, samples) in [

@@ -1,4 +1,4 @@
-//! Finds the members that neither stream nor answer. Their records last for up to a ttl. (HA-900)
+//! Finds the members that neither stream nor answer. Their records last for up to a ttl.
 //!
 //! In an idle cluster each standby has all WAL, and in a busy one it receives more, so no request is sent.
 
@@ -93,7 +93,6 @@ mod tests {
     use hathi_dcs::{Timeline, Version, ViewBuilder};
     use hathi_model::observation::{ServerDetails, ServerStatus, WalSender};
 
-    /// Proves HA-900 (which members are asked).
     #[test]
     fn only_a_member_that_lacks_wal_is_asked() {
         let running = r#"{"state":"running"}"#;

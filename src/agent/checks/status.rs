@@ -1,4 +1,4 @@
-//! The problems that the cycles and the other parts of the agent have met, and those of the disks. (PG-620)
+//! The problems that the cycles and the other parts of the agent have met, and those of the disks.
 
 use super::gone_members::GoneMembers;
 use super::{Check, Delay, Outcome, Parts, Schedule};
@@ -34,13 +34,14 @@ impl Check for Disk {
         let postgres = parts.postgres.clone();
         let read = hathi_tasks::spawn_blocking(move || postgres.disk_problems());
         Some(read.await.unwrap_or_else(|why| {
-            let what = format!("the disk cannot be checked: {why}"); // PG-882
+            // A check that cannot run must not count as passed.
+            let what = format!("the disk cannot be checked: {why}");
             vec![Problem::new(ProblemKind::DiskSpace, &what)]
         }))
     }
 }
 
-/// An idle standby creates no file, and its promotion does. (HA-979)
+/// An idle standby creates no file, and its promotion does.
 #[derive(Default)]
 pub(super) struct DiskWrite {
     has_failed: bool,
@@ -141,7 +142,7 @@ impl Status {
 }
 
 /// Removes the problem `unresponsive` until a later observation confirms it. A busy server misses one deadline now and
-/// then, above all the short one of a request. What a starved agent has observed confirms nothing. (PG-994, HA-980)
+/// then, above all the short one of a request. What a starved agent has observed confirms nothing.
 fn omit_short_silence(
     problems: &mut Vec<Problem>,
     delay: &mut Delay,
@@ -156,8 +157,8 @@ fn omit_short_silence(
     }
 }
 
-/// Returns the problems `cannot_lead` and `ineligible`. The first has a delay, because the agent replaces a guard that has
-/// died. (HA-803, HA-971)
+/// Returns the problems `cannot_lead` and `ineligible`. The first has a delay, because the agent replaces a guard that
+/// has died.
 fn fitness_problems(delay: &mut Delay, latest: &Snapshot) -> Vec<Problem> {
     let status = &latest.status;
     let is_lasting =
@@ -180,7 +181,6 @@ mod tests {
     use hathi_model::observation::Observation;
     use std::sync::Arc;
 
-    /// Proves HA-803 (the problem).
     #[test]
     fn data_are_a_problem_once_the_fitness_says_so() {
         let mut latest = Snapshot::new("a".into(), "demo", Observation::default());
@@ -196,7 +196,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-971 (the delay).
     #[test]
     fn a_guard_that_is_replaced_is_no_problem() {
         let mut latest = Snapshot::new("a".into(), "demo", Observation::default());
@@ -211,7 +210,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-994, and HA-980 (the problem `unresponsive`).
     #[test]
     fn one_late_answer_is_no_problem() {
         let mut latest = Snapshot::new("a".into(), "demo", Observation::default());

@@ -1,4 +1,4 @@
-//! Asks an external store for its voters, and finds those that share the machine of a member. (HA-902)
+//! Asks an external store for its voters, and finds those that share the machine of a member.
 
 use hathi_dcs::{
     ClusterView, Dcs, DcsError, Deadline, ExternalVoter, Member, MemberName, Millis, ServerStatus,
@@ -129,7 +129,6 @@ mod tests {
         view.build()
     }
 
-    /// Proves HA-902 (the machines, and a majority that is out of sight).
     #[test]
     fn a_voter_is_named_after_the_member_on_its_host() {
         let server = |name: &str, address: &str, answers: bool| ServerStatus {
@@ -155,7 +154,6 @@ mod tests {
         assert!(voters_of(&view(), &servers).is_empty());
     }
 
-    /// Proves HA-902 (the times).
     #[test]
     fn the_store_is_asked_rarely_unless_a_member_is_lost() {
         let (view, timing) = (view(), Timing { ttl: 30, loop_wait: 10, retry_timeout: 10 });

@@ -1,4 +1,4 @@
-//! Watches the ages of a primary's transaction IDs and multixact IDs. (PG-990)
+//! Watches the ages of a primary's transaction IDs and multixact IDs.
 
 use super::{Check, Outcome, Parts, Schedule};
 use hathi_api::Snapshot;

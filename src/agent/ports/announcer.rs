@@ -1,7 +1,7 @@
-//! Tells the coordinator's leader what happens to the primary of this worker group. (REST-831 … REST-833)
+//! Tells the coordinator's leader what happens to the primary of this worker group.
 //!
-//! Only a planned stop waits for an announcement. The other ones follow from the snapshots, so no failover depends on the
-//! coordinator. A failed announcement is not repeated, because the coordinator also reads the store.
+//! Only a planned stop waits for an announcement. The other ones follow from the snapshots, so no failover depends on
+//! the coordinator. A failed announcement is not repeated, because the coordinator also reads the store.
 
 use crate::ports::peers::HttpPeers;
 use hathi_api::Snapshot;
@@ -100,7 +100,7 @@ impl Announcer {
     }
 
     /// Announces the stop of this primary. Returns when the coordinator holds the writes to this group, when that has
-    /// failed, or after `ttl`. (REST-831)
+    /// failed, or after `ttl`.
     pub async fn announce_stop(&self) {
         let mut snapshots = self.snapshots.clone();
         let snapshot = snapshots.borrow().clone();
@@ -152,7 +152,7 @@ impl Announcer {
 }
 
 /// Returns the event as this coordinator understands it. Patroni ends its transaction only for `after_promote`, and
-/// needs a cooldown of whole seconds. (REST-833)
+/// needs a cooldown of whole seconds.
 fn event_for(
     coordinator: &MemberData,
     kind: CitusEventKind,
@@ -221,7 +221,6 @@ mod tests {
         }
     }
 
-    /// Proves REST-832 (a promotion).
     #[test]
     fn a_new_primary_is_announced_when_it_accepts_writes_and_when_its_record_says_so() {
         let steps = [
@@ -238,7 +237,6 @@ mod tests {
         assert_events(Stage::Silent, &steps);
     }
 
-    /// Proves REST-832 (after a planned stop).
     #[test]
     fn a_pause_lasts_until_the_server_is_back_or_the_stop_is_given_up() {
         let stopping = Stage::Stopping(Millis(50));
@@ -254,7 +252,6 @@ mod tests {
         assert_events(stopping, &[("lease primary cycle old", None), ("lease old", None)]);
     }
 
-    /// Proves REST-348 (the times), REST-833.
     #[test]
     fn patroni_gets_only_what_it_understands() {
         let settings = HaSettings::new("a".into(), "demo".into());

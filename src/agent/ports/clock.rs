@@ -1,5 +1,5 @@
-//! The system's clock, random numbers and tasks, behind the ports of the HA loop. The timers also show when this agent is
-//! the late one.
+//! The system's clock, random numbers and tasks, behind the ports of the HA loop. The timers also show when this agent
+//! is the late one.
 
 use async_trait::async_trait;
 use chrono::{DateTime, Utc};
@@ -63,7 +63,7 @@ pub(crate) async fn run_until<T>(by: Deadline, work: impl Future<Output = T>) ->
 static LATENESS: Mutex<Lateness> =
     Mutex::new(Lateness { debt_ms: 0, at: Millis(0), is_starved: false });
 
-/// The time that this process has lost by late timers. A quarter of all time that passes is taken off it. (HA-980)
+/// The time that this process has lost by late timers. A quarter of all time that passes is taken off it.
 #[derive(Debug, Default)]
 struct Lateness {
     debt_ms: u64,
@@ -94,7 +94,7 @@ impl Lateness {
     }
 }
 
-/// True if this agent has lately run so late that a missed deadline says nothing about another program. (HA-980)
+/// True if this agent has lately run so late that a missed deadline says nothing about another program.
 pub(crate) fn is_starved() -> bool {
     LATENESS.lock().is_starved(boottime())
 }
@@ -137,7 +137,6 @@ impl Spawn for TaskSpawner {
 mod tests {
     use super::*;
 
-    /// Proves HA-980 (the measure).
     #[test]
     fn an_agent_is_starved_while_it_loses_more_than_a_quarter_of_its_time() {
         for (what, rounds, late_ms, timers, expected) in [

@@ -1,4 +1,4 @@
-//! Remembers which calls of the DCS keep failing, for the problem `dcs`. (HA-389)
+//! Remembers which calls of the DCS keep failing, for the problem `dcs`.
 //!
 //! A DCS that is full or read-only answers reads and renews leases, so each kind of call is watched on its own.
 
@@ -40,8 +40,8 @@ impl DcsFailures {
         }
     }
 
-    /// Returns the problem, if a call is refused or has failed for long. A call that was not repeated within `ttl_ms` is
-    /// forgotten.
+    /// Returns the problem, if a call is refused or has failed for long. A call that was not repeated within `ttl_ms`
+    /// is forgotten.
     pub fn problem(&self, now: Millis, ttl_ms: u64) -> Option<Problem> {
         let mut calls = self.0.lock();
         calls.retain(|_, call| now.since(call.last) <= ttl_ms.max(2 * UNREACHABLE_GRACE_MS));
@@ -60,7 +60,6 @@ impl DcsFailures {
 mod tests {
     use super::*;
 
-    /// Proves HA-389.
     #[test]
     fn a_refusal_is_reported_at_once_and_silence_after_a_while() {
         let calls = DcsFailures::default();

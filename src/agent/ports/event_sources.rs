@@ -1,4 +1,4 @@
-//! Sources of events that start a cycle: the DCS's watch and the signals. (HA-300)
+//! Sources of events that start a cycle: the DCS's watch and the signals.
 
 use crate::active_config::ActiveConfig;
 use crate::ports::publisher::Publisher;
@@ -26,8 +26,7 @@ pub async fn watch_dcs(dcs: Arc<dyn Dcs>, events: Events) {
     }
 }
 
-/// Shows each new leader as soon as the DCS reports it (REST-475), and a new URL of this member, whose own record
-/// starts no cycle.
+/// Shows each new leader as soon as the DCS reports it, and a new URL of this member, whose own record starts no cycle.
 pub async fn publish_leaders(
     dcs: Arc<dyn Dcs>,
     publisher: Arc<Publisher>,
@@ -40,14 +39,14 @@ pub async fn publish_leaders(
             before.api_url != shown.api_url
         };
         let is_news = has_moved || matches!(change, Change::Leader | Change::Everything);
-        // The first view comes with the lease, from a cycle. Without it the router would remove the address. (CTL-854)
+        // The first view comes with the lease, from a cycle. Without it the router would remove the address.
         if is_news && publisher.has_view() {
             publisher.publish_cluster(&*dcs).await;
         }
     }
 }
 
-/// Tells a standby of each change of another member, which may be its upstream that is back. (PG-624)
+/// Tells a standby of each change of another member, which may be its upstream that is back.
 pub async fn reconnect_standby(dcs: Arc<dyn Dcs>, postgres: LocalPostgres, me: MemberName) {
     let mut changes = dcs.watch();
     while let Some(change) = changes.next().await {
@@ -97,7 +96,7 @@ impl Signals {
                 _ = self.terminate.recv() => shut_down("SIGTERM"),
                 _ = self.interrupt.recv() => shut_down("SIGINT"),
                 _ = self.hangup.recv() => {
-                    // `systemctl reload` waits for both notifications. (PG-360)
+                    // `systemctl reload` waits for both notifications.
                     let now = NotifyState::monotonic_usec_now().ok();
                     let begins: Vec<_> = [NotifyState::Reloading].into_iter().chain(now).collect();
                     notify(&begins);
@@ -110,7 +109,7 @@ impl Signals {
 }
 
 /// Reloads a moment after each `POST /reload`. Clients count on that moment: after the answer they note
-/// `pg_conf_load_time()`, use the old address and login once more, and wait `loop_wait` for the effect. (REST-565)
+/// `pg_conf_load_time()`, use the old address and login once more, and wait `loop_wait` for the effect.
 pub async fn serve_reload_requests(
     requests: Arc<Notify>,
     configuration: Arc<ActiveConfig>,
@@ -124,7 +123,7 @@ pub async fn serve_reload_requests(
     }
 }
 
-/// Reloads the configuration, after SIGHUP or POST /reload. (CFG-070)
+/// Reloads the configuration, after SIGHUP or POST /reload.
 async fn reload(configuration: &ActiveConfig, events: &Events) {
     match configuration.reload().await {
         Ok(()) => tracing::info!("configuration reloaded"),

@@ -1,5 +1,5 @@
 //! Wraps a DCS client: counts its calls, their duration and their errors, and logs what the DCS
-//! answered about the leader lock. (REST-469, DCS-300)
+//! answered about the leader lock.
 
 use crate::ports::dcs_failures::DcsFailures;
 use hathi_api::AgentMetrics;
@@ -52,7 +52,7 @@ impl DcsMiddleware for InstrumentedDcs {
         let began = Instant::now();
         let outcome = work.await;
         let took_ms = began.elapsed().as_millis();
-        tracing::debug!(target: "hathi::step", "DCS: {operation} took {took_ms} ms"); // PG-764
+        tracing::debug!(target: "hathi::step", "DCS: {operation} took {took_ms} ms");
         // The wait for a DCS that is still being formed says nothing about its speed.
         let had_answered = self.has_answered.fetch_or(outcome.is_ok(), Ordering::Relaxed);
         let took = if had_answered { began.elapsed() } else { Duration::ZERO };
@@ -130,8 +130,8 @@ mod tests {
         }
     }
 
-    /// Proves DCS-300: each outcome of a call about the leader lock is one line with the
-    /// call, the outcome and the duration; a repeated outcome is not logged again.
+    /// Each outcome of a call about the leader lock is one line with the call, the outcome and the duration; a repeated
+    /// outcome is not logged again.
     #[tokio::test]
     async fn an_outcome_is_logged_once() {
         let lines = DcsLog::default();

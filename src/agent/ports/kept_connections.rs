@@ -1,8 +1,9 @@
-//! The connections over which this agent asks other members again and again. (HA-757, REST-835, REST-805)
+//! The connections over which this agent asks other members again and again.
 //!
-//! A TLS handshake costs as much as dozens of answers, so a member that got one for each late answer would never catch up.
-//! Therefore a request outlives its caller, and the next one of its kind waits for it. The kernel ends a connection whose
-//! path is dead.
+//! A TLS handshake costs as much as dozens of answers, so a member that got one for each late answer would never catch
+//! up.
+//! Therefore a request outlives its caller, and the next one of its kind waits for it. The kernel ends a connection
+//! whose path is dead.
 
 use crate::ports::clock::run_until;
 use hathi_dcs::{Deadline, Millis, boottime};
@@ -100,7 +101,8 @@ pub(crate) enum PingOutcome {
 }
 
 impl PingChannel {
-    /// Sends one ping. The caller limits the time; if it drops the future, the connection or the attempt to open it stays.
+    /// Sends one ping. The caller limits the time; if it drops the future, the connection or the attempt to open it
+    /// stays.
     pub async fn ping(&mut self, has_missed: bool) -> PingOutcome {
         self.counter = self.counter.wrapping_add(2 * MISSED_BIT);
         let frame = self.counter | if has_missed { MISSED_BIT } else { 0 };

@@ -1,5 +1,5 @@
 //! Requests to the other members: for the leader race, failsafe mode and fast failover. A refused connection
-//! is an answer, too: that member is down. Nothing here decides. (REST-346)
+//! is an answer, too: that member is down. Nothing here decides.
 
 use crate::ports::clock::run_until;
 use crate::ports::kept_connections::{KeptConnections, PingChannel, PingOutcome};
@@ -30,7 +30,7 @@ use tokio::sync::Notify;
 /// Number of slow pings in a row that suggest that the round trips have changed.
 const SLOW_PINGS: u64 = 8;
 
-/// Notices a change of the round trips from the pings, which a standby sends anyway. (HA-783)
+/// Notices a change of the round trips from the pings, which a standby sends anyway.
 #[derive(Debug, Default)]
 struct PingTimes {
     slow_in_a_row: AtomicU64,
@@ -52,7 +52,7 @@ impl PingTimes {
     }
 }
 
-/// The reason why the check of a member has failed. (HA-780)
+/// The reason why the check of a member has failed.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckFailure {
     pub why: String,
@@ -65,7 +65,7 @@ pub(crate) enum FailureKind {
     NoAnswer,
     /// One side has refused the TLS handshake.
     Tls,
-    /// The access checks have refused this member. It still gets the answers that an election needs. (REST-700)
+    /// The access checks have refused this member. It still gets the answers that an election needs.
     Access,
 }
 
@@ -93,7 +93,7 @@ pub struct HttpPeers {
     ping_times: Arc<PingTimes>,
     /// The name of this cluster.
     scope: String,
-    /// The other groups of a Citus cluster have the same scope. (REST-834)
+    /// The other groups of a Citus cluster have the same scope.
     group: Option<CitusGroup>,
 }
 
@@ -109,13 +109,13 @@ impl HttpPeers {
         }
     }
 
-    /// Takes the members of other Citus groups for strangers. (REST-834)
+    /// Takes the members of other Citus groups for strangers.
     #[must_use]
     pub fn with_group(self, group: Option<CitusGroup>) -> Self {
         Self { group, ..self }
     }
 
-    /// Uses another client from now on, after a change of the section `ctl`. (CFG-072)
+    /// Uses another client from now on, after a change of the section `ctl`.
     pub fn use_client(&self, client: HttpClient) {
         *self.kept.lock() = Arc::new(KeptConnections::new(&client));
         *self.channel.lock() = None;
@@ -140,7 +140,7 @@ impl HttpPeers {
         Some(last.insert((member.clone(), channel)).1.clone())
     }
 
-    /// Asks the member `name` over a new connection, with the certificates and the login of this member, `me`. (HA-780)
+    /// Asks the member `name` over a new connection, with the certificates and the login of this member, `me`.
     pub(crate) async fn check(
         &self,
         me: &MemberName,
@@ -149,7 +149,7 @@ impl HttpPeers {
         by: Deadline,
     ) -> Result<(), CheckFailure> {
         let failure = |why: String, kind: FailureKind| CheckFailure { why, kind };
-        // Such a ping runs through the access checks, and changes nothing. (REST-701)
+        // Such a ping runs through the access checks, and changes nothing.
         let path = heartbeat_path(Some(Ping { from: me.clone(), has_missed: true }), self.group);
         let url = endpoint(api_url, &path).ok_or_else(|| {
             failure(format!("{api_url:.200} is not a URL"), FailureKind::NoAnswer)
@@ -173,18 +173,18 @@ impl HttpPeers {
         }
     }
 
-    /// Makes the checks of the other members due. (HA-978)
+    /// Makes the checks of the other members due.
     pub(crate) fn doubt_links(&self) {
         self.ping_times.changed.notify_one();
     }
 
-    /// Waits for that, or until the pings of this standby suggest that the round trips have changed. (HA-783)
+    /// Waits for that, or until the pings of this standby suggest that the round trips have changed.
     pub(crate) async fn wait_for_doubt(&self) {
         self.ping_times.changed.notified().await;
     }
 
     /// Returns the paths of the values in a dynamic configuration that this member's PostgreSQL cannot use. `None`: it
-    /// does not answer, or its agent does not know the request, as Patroni. (REST-477)
+    /// does not answer, or its agent does not know the request, as Patroni.
     pub async fn refused_paths(
         &self,
         member: &MemberData,
@@ -201,7 +201,7 @@ impl HttpPeers {
         Some(refused.paths.into_iter().collect())
     }
 
-    /// Asks a member for its profile. (HA-976)
+    /// Asks a member for its profile.
     pub(crate) async fn profile(
         &self,
         member: &MemberData,
@@ -213,7 +213,7 @@ impl HttpPeers {
         serde_json::from_slice(&answer.body).map_err(|_| format!("{url}: {}", answer.status))
     }
 
-    /// Tells a member that the name of this agent is taken. True: an agent has answered. (HA-444)
+    /// Tells a member that the name of this agent is taken. True: an agent has answered.
     pub async fn announce_namesake(
         &self,
         url: &str,
@@ -232,7 +232,7 @@ impl HttpPeers {
         self.client().get(&url, by).await.map(drop).map_err(|why| why.to_string())
     }
 
-    /// Sends an event to the leader of the Citus coordinator, and waits for its answer. (REST-348)
+    /// Sends an event to the leader of the Citus coordinator, and waits for its answer.
     pub(crate) async fn announce_citus_event(
         &self,
         api_url: &str,
@@ -248,7 +248,7 @@ impl HttpPeers {
         Err(format!("{url}: {} {:.200}", answer.status, String::from_utf8_lossy(&answer.body)))
     }
 
-    /// Asks a member which new passwords it has. `None`: it does not answer. (PG-590)
+    /// Asks a member which new passwords it has. `None`: it does not answer.
     pub async fn new_passwords(
         &self,
         member: &MemberData,
@@ -266,7 +266,7 @@ impl HttpPeers {
         if role == "uninitialized" {
             return Some(MemberPasswords::WithoutData);
         }
-        // Patroni answers with its status document, whatever the path. (REST-033)
+        // Patroni answers with its status document, whatever the path.
         let other = fetch_status(&endpoint(url, "settings")?).await?;
         Some(match other.patroni {
             Some(_) => MemberPasswords::OfPatroni,
@@ -330,7 +330,7 @@ impl Peers for HttpPeers {
         by: Deadline,
     ) -> BoxStream<'static, (MemberName, Option<Heartbeat>)> {
         let ping_times = ping.is_some().then(|| self.ping_times.clone());
-        // A round that suits the round trip holds two and a half of them. (HA-860)
+        // A round that suits the round trip holds two and a half of them.
         let slow_at = Deadline(by.0.minus(by.0.since(boottime()) / 2));
         let ask = |member: MemberAddress| {
             let channel = ping.as_ref().and_then(|ping| self.channel_to(&member, &ping.from));
@@ -399,7 +399,7 @@ impl Peers for HttpPeers {
     ) -> BoxStream<'static, (MemberName, FailsafeReply)> {
         let ask = |(name, url): (MemberName, String)| {
             let (client, mut body) = (self.client(), call.to_wire());
-            // The answer does not name its sender, so any other agent at this address has to refuse. (HA-376)
+            // The answer does not name its sender, so any other agent at this address has to refuse.
             body["to"] = json!({"scope": self.scope, "name": name.as_str()});
             if let Some(group) = self.group {
                 body["to"]["group"] = json!(group.0);
@@ -411,7 +411,7 @@ impl Peers for HttpPeers {
 }
 
 /// Sends the request, and sends it again at half the time. A slow network has the whole time for
-/// the first attempt, and a member that has just come back gets a second one. (HA-156, HA-306)
+/// the first attempt, and a member that has just come back gets a second one.
 async fn ask_twice(client: &HttpClient, url: &str, body: &Value, by: Deadline) -> FailsafeReply {
     let Some(url) = endpoint(url, "failsafe") else {
         return FailsafeReply::Refused(format!("{url} is not a URL"));
@@ -433,7 +433,7 @@ async fn ask_twice(client: &HttpClient, url: &str, body: &Value, by: Deadline) -
     }
 }
 
-/// Converts the answer to a failsafe request. Only 200 with exactly `Accepted` is a promise. (REST-347)
+/// Converts the answer to a failsafe request. Only 200 with exactly `Accepted` is a promise.
 fn failsafe_reply(answer: &HttpAnswer) -> FailsafeReply {
     if answer.status == http::StatusCode::OK && &answer.body[..] == b"Accepted" {
         let lsn = answer.headers.get("lsn").and_then(|lsn| lsn.to_str().ok());

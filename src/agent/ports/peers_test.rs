@@ -33,7 +33,6 @@ fn http(body: &str) -> Vec<u8> {
     format!("HTTP/1.0 503 Service Unavailable\r\nServer: x\r\n\r\n{body}").into_bytes()
 }
 
-/// Proves REST-348 (the request).
 #[tokio::test]
 async fn a_refused_citus_event_is_an_error() {
     let peers = HttpPeers::new(client(), "batman");
@@ -47,7 +46,6 @@ async fn a_refused_citus_event_is_an_error() {
     }
 }
 
-/// Proves REST-834 (the sender).
 #[test]
 fn a_heartbeat_names_the_citus_group() {
     let ping = || Some(Ping { from: "a".into(), has_missed: true });
@@ -58,7 +56,6 @@ fn a_heartbeat_names_the_citus_group() {
     assert_eq!(heartbeat_path(ping(), group), "heartbeat?from=a&missed=1&group=2");
 }
 
-/// Proves REST-346 (what is read).
 #[test]
 fn a_status_document_is_read() {
     let replica = r#"{"state": "running", "role": "replica", "xlog": {"received_location": 7, "replayed_location": 9, "paused": false}, "timeline": 3, "tags": {"nofailover": true, "failover_priority": 2}, "watchdog_failed": true, "unfit": ["guard", "later"]}"#;
@@ -91,7 +88,6 @@ fn a_status_document_is_read() {
     }
 }
 
-/// Proves REST-346 (the request), REST-349 (credentials).
 #[tokio::test]
 async fn members_are_asked_concurrently() {
     let settings = ClientSettings {
@@ -137,7 +133,7 @@ async fn members_are_asked_concurrently() {
     assert!(request.contains("authorization: Basic YWRtaW46ZHVtbXktcmVzdA=="), "{request}");
 }
 
-/// Proves REST-805: the server answers the first request of each connection, and breaks it at the second one.
+/// The server answers the first request of each connection, and breaks it at the second one.
 #[tokio::test]
 async fn a_probe_reuses_a_connection_and_survives_its_break() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
@@ -171,7 +167,6 @@ async fn a_probe_reuses_a_connection_and_survives_its_break() {
     server.abort();
 }
 
-/// Proves HA-780 (the request, and its reasons).
 #[tokio::test]
 async fn a_check_tells_a_refusal_from_an_absence() {
     let peers = HttpPeers::new(client(), "s");
@@ -202,7 +197,6 @@ async fn a_check_tells_a_refusal_from_an_absence() {
     assert!(matches!(check(&gone).await, Some((FailureKind::NoAnswer, _))));
 }
 
-/// Proves HA-783 (the pings).
 #[test]
 fn slow_pings_ask_for_a_measurement_ever_more_rarely() {
     use futures::FutureExt;
@@ -240,8 +234,8 @@ async fn a_document_is_posted() {
     assert!(request.contains("content-length: 12"), "{request}");
 }
 
-/// Proves PG-590 (which members have a new password): a member tells it in its status document. One with Patroni does
-/// not know the question, and answers whatever the path with that document.
+/// A member tells it in its status document. One with Patroni does not know the question, and answers whatever the path
+/// with that document.
 #[tokio::test]
 async fn members_tell_which_new_passwords_they_have() {
     let peers = HttpPeers::new(client(), "batman");
@@ -274,8 +268,7 @@ async fn members_tell_which_new_passwords_they_have() {
     assert_eq!(peers.new_passwords(&without_api, Deadline::in_ms(60_000)).await, None);
 }
 
-/// Proves REST-347: 200 and exactly `Accepted` is a promise, with the position if one is given; anything
-/// else is none.
+/// 200 and exactly `Accepted` is a promise, with the position if one is given; anything else is none.
 #[tokio::test]
 async fn only_accepted_is_a_promise() {
     for (answer, failsafe_reply) in [
@@ -309,7 +302,6 @@ async fn only_accepted_is_a_promise() {
     }
 }
 
-/// Proves REST-349 (URLs of other endpoints).
 #[test]
 fn other_endpoints_keep_scheme_and_host() {
     assert_eq!(
@@ -344,7 +336,7 @@ proptest! {
     }
 }
 
-/// Proves REST-477 (the question): only a member that knows the request tells what it refuses.
+/// Only a member that knows the request tells what it refuses.
 #[tokio::test]
 async fn a_member_tells_what_it_refuses() {
     let told = r#"{"refused": ["a: x", "b: y"], "paths": ["a", "b"]}"#;
@@ -368,7 +360,6 @@ async fn a_member_tells_what_it_refuses() {
     }
 }
 
-/// Proves REST-540 (what is read).
 #[test]
 fn a_member_without_a_server_tells_its_wal_and_its_name() {
     let stopped = r#"{"state": "stopped", "role": "replica", "wal_end": {"timeline": 4, "location": 70}, "ineligible": "why", "diverged": true, "database_system_identifier": "77", "patroni": {"scope": "s", "name": "n"}}"#;
@@ -420,7 +411,7 @@ async fn serve_heartbeats(
     }
 }
 
-/// Proves HA-757 and REST-835 (the client): the member is late at its first request, and again later.
+/// The member is late at its first request, and again later.
 #[tokio::test]
 async fn a_late_member_gets_no_new_connections() {
     for (is_ping, has_channels) in [(true, true), (true, false), (false, true)] {

@@ -1,4 +1,4 @@
-//! Publishes the status of each cycle to the REST API and to the log. (docs/design.md section 2)
+//! Publishes the status of each cycle to the REST API and to the log.
 
 use crate::active_config::ActiveConfig;
 use chrono::Utc;
@@ -72,12 +72,12 @@ impl Publisher {
         (publisher, reader)
     }
 
-    /// Sets whether equal status lines of successive cycles are logged once. (CFG-096)
+    /// Sets whether equal status lines of successive cycles are logged once.
     pub fn set_deduplication(&self, is_wanted: bool) {
         self.status_log.deduplicates.store(is_wanted, Ordering::Relaxed);
     }
 
-    /// Names this member, its role and its timeline in the log. (CFG-473)
+    /// Names this member, its role and its timeline in the log.
     fn describe_member(&self) {
         let member = {
             let snapshot = self.snapshot.borrow();
@@ -102,7 +102,7 @@ impl Publisher {
         *self.configuration.lock() = Arc::downgrade(configuration);
     }
 
-    /// Counts a decision for `/metrics`. (REST-469)
+    /// Counts a decision for `/metrics`.
     fn count_decision(&self, decision: &DecisionEntry) {
         self.agent_metrics.record_cycle(Duration::from_millis(decision.took_ms));
         if let Some(task) = &decision.started {
@@ -110,7 +110,7 @@ impl Publisher {
         }
     }
 
-    /// Warns once about each version of `/config` that cannot be read. (CFG-038, CFG-494)
+    /// Warns once about each version of `/config` that cannot be read.
     fn warn_of_configuration(&self, view: &ClusterView) {
         let mut logged = self.unreadable.lock();
         if *logged != view.unreadable_config && view.unreadable_config.is_some() {
@@ -122,8 +122,8 @@ impl Publisher {
         *logged = view.unreadable_config;
     }
 
-    /// Returns the hash of the `/config` whose effect this cycle has observed. A cycle observes PostgreSQL before it applies
-    /// a change, so another cycle has to publish what waits for a restart. (REST-522)
+    /// Returns the hash of the `/config` whose effect this cycle has observed. A cycle observes PostgreSQL before it
+    /// applies a change, so another cycle has to publish what waits for a restart.
     fn observed_config(&self, view: &ClusterView) -> Option<u32> {
         let (document, mut last) = (&view.config.as_ref()?.value, self.last_config.lock());
         let read =
@@ -145,7 +145,7 @@ impl Publisher {
             ended = snapshot.own_handover_since(before.as_deref());
         });
         if let Some(done) = ended {
-            self.agent_metrics.record_handover(done.times); // REST-506
+            self.agent_metrics.record_handover(done.times);
             let steps: Vec<_> =
                 done.times.steps().map(|(step, ms)| format!("{} {ms} ms", step.as_str())).collect();
             tracing::info!(
@@ -159,7 +159,7 @@ impl Publisher {
     }
 
     /// Records the end of the postmaster, so that the API's answers change now, not with the next
-    /// cycle. (REST-455, REST-490)
+    /// cycle.
     pub fn postmaster_ended(&self) {
         self.change(|snapshot| {
             snapshot.postgres.alive = false;
@@ -170,12 +170,12 @@ impl Publisher {
     }
 
     /// Records that PostgreSQL disconnects its clients from now on, so that no new ones are sent
-    /// here. (REST-455)
+    /// here.
     pub fn stop_begins(&self) {
         self.change(|snapshot| snapshot.stopping_at = Some(boottime()));
     }
 
-    /// Shows the configured values that PostgreSQL refuses. (REST-477)
+    /// Shows the configured values that PostgreSQL refuses.
     pub fn set_refused_settings(&self, refusals: &[String]) {
         self.snapshot.send_if_modified(|snapshot| {
             let is_new = snapshot.refused_settings != refusals;
@@ -186,7 +186,7 @@ impl Publisher {
         });
     }
 
-    /// Shows the users whose configured password is not in force yet. (REST-480)
+    /// Shows the users whose configured password is not in force yet.
     pub fn set_awaited_passwords(&self, users: &[&'static str]) {
         self.snapshot.send_if_modified(|snapshot| {
             let is_new = snapshot.awaited_passwords != users;
@@ -197,7 +197,7 @@ impl Publisher {
         });
     }
 
-    /// Shows the addresses of the members of all Citus groups to the allowlist. (REST-274)
+    /// Shows the addresses of the members of all Citus groups to the allowlist.
     pub fn set_citus_api_urls(&self, urls: BTreeSet<String>) {
         self.snapshot.send_if_modified(|snapshot| {
             let is_new = *snapshot.citus_api_urls != urls;
@@ -208,7 +208,7 @@ impl Publisher {
         });
     }
 
-    /// Shows the ages of a primary's oldest IDs. (REST-790)
+    /// Shows the ages of a primary's oldest IDs.
     pub fn set_counter_ages(&self, ages: Option<[CounterAge; 2]>) {
         self.snapshot.send_if_modified(|snapshot| {
             let is_new = snapshot.counter_ages != ages;
@@ -238,7 +238,7 @@ impl Publisher {
     }
 
     /// Reads the DCS and shows the result at once. The cycles do so when they end, some tenths of a second
-    /// later. (REST-475)
+    /// later.
     pub async fn publish_cluster(&self, dcs: &dyn Dcs) {
         let requested_at = boottime();
         if let Ok(view) =
@@ -259,7 +259,7 @@ impl Publisher {
 
 /// Logs the status lines of the cycles.
 struct StatusLog {
-    /// Log a status line only if the cycle before had another one. (CFG-096)
+    /// Log a status line only if the cycle before had another one.
     deduplicates: AtomicBool,
     /// The last status line, and the rules that led to it.
     last: Mutex<(String, Vec<&'static str>)>,
@@ -290,7 +290,7 @@ impl StatusLog {
     }
 }
 
-/// Logs everything about one cycle at debug level. (HA-320)
+/// Logs everything about one cycle at debug level.
 fn log_decision(decision: &DecisionEntry) {
     tracing::debug!(
         target: "hathi::decision",
@@ -419,8 +419,7 @@ mod tests {
         }
     }
 
-    /// Proves CFG-096, CFG-113: of equal status lines in successive cycles only the first is logged, unless
-    /// the operator wants each.
+    /// Of equal status lines in successive cycles only the first is logged, unless the operator wants each.
     #[test]
     fn equal_status_lines_are_logged_once_unless_all_are_wanted() {
         for (deduplicates, expected) in [

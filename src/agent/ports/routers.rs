@@ -1,4 +1,4 @@
-//! Tells the routers that follow this member what happens to the leader. (REST-500 … REST-503)
+//! Tells the routers that follow this member what happens to the leader.
 
 use crate::ports::announcer::Announcer;
 use crate::ports::publisher::Publisher;
@@ -27,7 +27,8 @@ pub struct FollowingRouters {
 #[async_trait]
 impl Routers for FollowingRouters {
     fn announce(&self, handover: Option<&AnnouncedHandover>) {
-        // The list of pausing routers is updated first, because a router may answer as soon as it sees the announcement.
+        // The list of pausing routers is updated first, because a router may answer as soon as it sees the
+        // announcement.
         self.pausing.announce(handover.map(|handover| handover.id.as_str()));
         self.publisher.change(|snapshot| snapshot.handover = handover.cloned());
     }

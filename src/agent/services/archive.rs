@@ -1,4 +1,4 @@
-//! Keeps the WAL archive whole across a change of the leader, or records the gap. (HA-740, HA-742, HA-743)
+//! Keeps the WAL archive whole across a change of the leader, or records the gap.
 //!
 //! It works beside the HA loop while this member is the primary and archives. It wakes with the snapshots, so it needs
 //! no timer in an idle agent.
@@ -41,7 +41,7 @@ pub async fn run(postgres: LocalPostgres, dcs: Arc<dyn Dcs>, mut snapshots: Snap
         } else if let Some(leader) = view.leader_member()
             && leader.name != snapshot.settings.me
         {
-            // A standby has this problem if its leader does not archive. (HA-975)
+            // A standby has this problem if its leader does not archive.
             let is_off = snapshot.problems.iter().any(|it| it.kind == ProblemKind::Archive);
             unpublished = (is_off || leader.data.agent.is_none()).then_some(Predecessor::Silent);
             last_leader = Some(leader.name.clone());
@@ -62,7 +62,7 @@ pub async fn run(postgres: LocalPostgres, dcs: Arc<dyn Dcs>, mut snapshots: Snap
 }
 
 /// Returns the server of a former leader that has announced its handover. After a crash it may be rewound, and then has
-/// the marks of the new primary in place of its own. (PG-955)
+/// the marks of the new primary in place of its own.
 fn server_after_handover(member: &Member) -> Option<Upstream> {
     let is_announced = member.data.handover.as_ref().is_some_and(|part| part.announced.is_some());
     let conn_url = member.data.conn_url.clone().filter(|_| is_announced)?;
@@ -145,7 +145,7 @@ async fn record_gap(dcs: &dyn Dcs, missing: &[String]) -> Option<ArchiveGap> {
     }
 }
 
-/// Ends the gap when the archive has its files after all. The former primary may still archive them. (PG-603)
+/// Ends the gap when the archive has its files after all. The former primary may still archive them.
 async fn wait_for_missing_files(
     archive: &ArchiveCatchUp,
     dcs: &dyn Dcs,

@@ -1,4 +1,4 @@
-//! Takes and verifies the backups of the section `backup`, beside the HA loop. `hathi_model::backup` decides. (HA-750 … HA-756)
+//! Takes and verifies the backups of the section `backup`, beside the HA loop. `hathi_model::backup` decides.
 //!
 //! The service wakes with the views that the cycles publish, and has a timer only while its command runs.
 
@@ -98,7 +98,8 @@ impl BackupService {
         }
     }
 
-    /// Does what this view asks of the member, which is usually nothing. After a failed write the next view decides again.
+    /// Does what this view asks of the member, which is usually nothing. After a failed write the next view decides
+    /// again.
     async fn serve(
         &mut self,
         section: &Arc<BackupSection>,
@@ -249,7 +250,7 @@ impl BackupService {
         }
     }
 
-    /// Renews the claim for as long as the command may run, and then returns why it may not. (HA-751, HA-754)
+    /// Renews the claim for as long as the command may run, and then returns why it may not.
     async fn keep_claim(
         &mut self,
         section: &BackupSection,
@@ -422,7 +423,7 @@ async fn transferred_bytes(run: &BackupRun) -> Option<u64> {
     run_blocking_until(Deadline::in_ms(1_000), sum).await
 }
 
-/// True if a verification must make room for more urgent work. (HA-990)
+/// True if a verification must make room for more urgent work.
 fn must_yield(snapshot: &Snapshot, leader: Option<&MemberName>) -> bool {
     snapshot.status.task.is_some()
         || snapshot.last_view.as_ref().is_none_or(|view| view.leader_name() != leader)

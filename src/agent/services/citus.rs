@@ -116,7 +116,7 @@ fn local_state(snapshot: &Snapshot, now: Millis) -> LocalState {
     let timing = snapshot.settings.timing;
     LocalState {
         // Also in pause, where a second primary may run. Citus's daemon there would roll back the prepared transactions
-        // of the leader, and copy its own table to the workers. (HA-940)
+        // of the leader, and copy its own table to the workers.
         is_primary: is_writable(&snapshot.postgres) && snapshot.holds_lease(now),
         loop_wait_ms: timing.loop_wait_ms(),
         ttl_ms: timing.ttl_ms(),
@@ -130,7 +130,6 @@ mod tests {
     use hathi_dcs::{Role, State};
     use hathi_model::observation::Observation;
 
-    /// Proves HA-940 (only the leader counts as the primary).
     #[test]
     fn a_second_primary_in_pause_leaves_citus_alone() {
         let mut snapshot = Snapshot::new("a".into(), "demo", Observation::default());

@@ -1,4 +1,4 @@
-//! Executes the commands of the REST API, each under its own deadline. (docs/design.md section 6)
+//! Executes the commands of the REST API, each under its own deadline.
 
 use crate::active_config::{ActiveConfig, DocumentIssues};
 use crate::ports::peers::HttpPeers;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 
-/// Time limit for a new observation of PostgreSQL, in milliseconds. (design section 6)
+/// Time limit for a new observation of PostgreSQL, in milliseconds. An election waits for it.
 const OBSERVATION_LIMIT_MS: u64 = 500;
 /// Time limit for PostgreSQL to check new parameters, in milliseconds. After it they are stored
 /// unchecked.
@@ -62,7 +62,7 @@ pub async fn serve(mut commands: mpsc::Receiver<AgentCommand>, handler: CommandH
     }
 }
 
-/// Logs the reasons that the body of the response leaves out. (REST-463)
+/// Logs the reasons that the body of the response leaves out.
 fn log_reasons(what: &str, answer: OperatorReply) -> OperatorReply {
     if !answer.reasons.is_empty() {
         tracing::warn!("{what}: {} ({})", answer.text, answer.reasons.join("; "));
@@ -156,7 +156,7 @@ impl CommandHandler {
     }
 
     /// Shows what a successful command changed in the DCS, before its client gets the answer: the client may
-    /// ask this member next. (REST-475)
+    /// ask this member next.
     async fn publish_change(&self, is_done: bool) {
         if is_done {
             self.publisher.publish_cluster(&*self.ports.dcs).await;
@@ -168,8 +168,8 @@ impl CommandHandler {
         Deadline(boottime().plus(timing.retry_timeout_ms()))
     }
 
-    /// Returns why it is dangerous to store this document: the cluster would stop its writes to follow a source from which
-    /// no WAL can come. (REST-641)
+    /// Returns why it is dangerous to store this document: the cluster would stop its writes to follow a source from
+    /// which no WAL can come.
     async fn find_danger(&self, view: &ClusterView, after: &Map<String, Value>) -> Option<String> {
         let settings = ClusterSettings::of(after);
         let is_primary_cluster = ClusterSettings::stored(view).standby_cluster.is_none()
@@ -196,10 +196,10 @@ impl CommandHandler {
 
     /// Returns the objections to the new document that the old one did not cause. `view`: the cluster, whose
     /// members are asked if this one refuses the whole change; `None`: the change is stored in any case.
-    /// (REST-465, REST-477)
     ///
     /// # Errors
-    /// The refusal: `restapi.strict_config` is on for this node, the change is dangerous, or no member can use any of it.
+    /// The refusal: `restapi.strict_config` is on for this node, the change is dangerous, or no member can use any of
+    /// it.
     async fn check_change(
         &self,
         how: &str,
@@ -253,7 +253,7 @@ impl CommandHandler {
         Ok(all)
     }
 
-    /// Executes `PATCH /config`. (REST-163)
+    /// Executes `PATCH /config`.
     async fn patch(&self, patch: &Map<String, Value>, force: bool) -> ConfigOutcome {
         let by = self.deadline();
         let view = match self.ports.dcs.load(Freshness::Latest, by).await {
@@ -302,7 +302,7 @@ impl CommandHandler {
         }
     }
 
-    /// Executes `PUT /config`. (REST-164)
+    /// Executes `PUT /config`.
     async fn put(&self, mut document: Map<String, Value>, force: bool) -> ConfigOutcome {
         let by = self.deadline();
         let view = match self.ports.dcs.load(Freshness::Latest, by).await {
@@ -328,7 +328,7 @@ impl CommandHandler {
         }
     }
 
-    /// Executes a switchover or failover, and waits for its outcome. (REST-190 … REST-192)
+    /// Executes a switchover or failover, and waits for its outcome.
     async fn change_leader(
         &self,
         request: &hathi_model::command::SwitchoverRequest,
@@ -345,7 +345,7 @@ impl CommandHandler {
         }
     }
 
-    /// Deletes the scheduled switchover. (REST-194)
+    /// Deletes the scheduled switchover.
     async fn delete_schedule(&self) -> OperatorReply {
         let answer = |status, text: &str| OperatorReply::new(status, text);
         let by = self.deadline();

@@ -1,5 +1,5 @@
 //! Keeps the known members in the data directory while failsafe mode is on. An agent that starts while the DCS does
-//! not answer would otherwise believe no member, and the primary would have to stop. (REST-554)
+//! not answer would otherwise believe no member, and the primary would have to stop.
 
 use hathi_api::{KnownMembers, Snapshot};
 use hathi_dcs::State;

@@ -1,4 +1,4 @@
-//! Follows the addresses of the members, for `postgresql.pg_hba_members`. (PG-670, PG-671)
+//! Follows the addresses of the members, for `postgresql.pg_hba_members`.
 //!
 //! Host names are resolved here, because in pg_hba.conf they would need reverse DNS. So only IP addresses reach that
 //! file, whatever the DCS contains.
@@ -75,7 +75,7 @@ async fn resolve(hosts: &BTreeSet<(MemberName, String)>) -> Vec<(MemberName, IpA
     join_all(lookups).await.concat()
 }
 
-/// Reads the hosts and the removed members, with Citus those of all groups. `None`: the DCS does not answer. (CFG-812)
+/// Reads the hosts and the removed members, with Citus those of all groups. `None`: the DCS does not answer.
 async fn read_members(
     dcs: &dyn Dcs,
     group: Option<CitusGroup>,
@@ -146,7 +146,6 @@ pub async fn follow(
 mod tests {
     use super::*;
 
-    /// Proves PG-671.
     #[test]
     fn an_address_stays_for_a_while_unless_its_member_is_removed() {
         let address = |n: u8| IpAddr::from([10, 0, 0, n]);

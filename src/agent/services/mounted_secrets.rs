@@ -1,5 +1,5 @@
-//! Reloads the agent of a Pod when a file with a password or a certificate has changed. Kubernetes replaces the files of a
-//! Secret, and sends no signal. (CFG-810)
+//! Reloads the agent of a Pod when a file with a password or a certificate has changed. Kubernetes replaces the files
+//! of a Secret, and sends no signal.
 
 use crate::active_config::ActiveConfig;
 use std::os::unix::fs::MetadataExt;
@@ -43,7 +43,6 @@ mod tests {
     use super::*;
     use std::os::unix::fs::symlink;
 
-    /// Proves CFG-810 (what a change is).
     #[test]
     fn a_new_directory_behind_the_same_link_is_a_change() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Changes the passwords of the agent's users in the database, when every member has the new ones. (PG-590)
+//! Changes the passwords of the agent's users in the database, when every member has the new ones.
 //!
 //! An operator writes a new password into the configuration of one member after the other. The role in the database
 //! has only one password, so it keeps the old one until no member needs it any more. The work is done beside the HA

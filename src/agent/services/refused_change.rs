@@ -1,4 +1,4 @@
-//! Tells whether a change of `/config` is of use to any member. (REST-477)
+//! Tells whether a change of `/config` is of use to any member.
 
 use hathi_config::ConfigIssue;
 use serde_json::{Map, Value};
@@ -54,7 +54,6 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Proves REST-477 (which changes are refused).
     #[test]
     fn a_change_with_one_good_value_is_of_use() {
         let refused = refused_paths(&[

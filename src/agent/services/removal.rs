@@ -1,5 +1,4 @@
 //! Learns from the key `operation` that an operator has removed this member. The embedded store tells that by itself.
-//! (HA-711, HA-712)
 
 use crate::startup_checks;
 use hathi_api::Snapshot;
@@ -95,7 +94,6 @@ pub async fn wait(dcs: &Arc<dyn Dcs>, mut snapshots: watch::Receiver<Arc<Snapsho
 mod tests {
     use super::*;
 
-    /// Proves HA-712.
     #[test]
     fn only_a_new_node_or_a_pod_takes_a_removed_name() {
         let agent = AgentId { volume: "here".to_owned(), mount: String::new() };

@@ -1,4 +1,4 @@
-//! Replaces the agent by the program that is installed now, while PostgreSQL goes on. (PKG-020 … PKG-024)
+//! Replaces the agent by the program that is installed now, while PostgreSQL goes on.
 //!
 //! ```text
 //!  SIGUSR2 ──► a quiet moment ──► the new program checks the file ──► a fresh lease ──► exec
@@ -37,7 +37,7 @@ pub fn is_replacement() -> bool {
 }
 
 /// Waits for the first cycle, before which the API would deny that this member leads. `first_due`:
-/// `next_cycle` in the status of the first snapshot. (PKG-023)
+/// `next_cycle` in the status of the first snapshot.
 pub async fn first_cycle(mut snapshot: watch::Receiver<Arc<Snapshot>>, first_due: Millis) {
     let done = snapshot.wait_for(|snapshot| snapshot.status.next_cycle != first_due);
     let _ = tokio::time::timeout(FIRST_CYCLE_LIMIT, done).await;
@@ -95,10 +95,10 @@ impl Replacement {
         }
     }
 
-    /// Finds a quiet moment that leaves the new program most of a lease for its start. The error says what to wait for. (PKG-022)
+    /// Finds a quiet moment that leaves the new program most of a lease for its start. The error says what to wait for.
     async fn prepare(&self) -> Result<(), String> {
         self.check_idle()?;
-        // No lease protects a paused primary, and during a move the old store may have lost its majority. (CTL-576)
+        // No lease protects a paused primary, and during a move the old store may have lost its majority.
         if self.ports.configuration.settings().pause {
             return Ok(());
         }
@@ -111,7 +111,8 @@ impl Replacement {
         self.check_idle()
     }
 
-    /// Waits until the keeper's last renewal is recent. A renewal from here could follow a release, and bring the lock back.
+    /// Waits until the keeper's last renewal is recent. A renewal from here could follow a release, and bring the lock
+    /// back.
     async fn await_renewal(&self) -> Result<(), String> {
         let timing = self.ports.configuration.settings().timing;
         let fresh_ms = hathi_ha::lease_duration_ms(timing) * 4 / 5;
@@ -139,7 +140,7 @@ impl Replacement {
         work.into_iter().flatten().next().map_or(Ok(()), |work| Err(work.to_owned()))
     }
 
-    /// Checks that the new program runs on this machine, and accepts the configuration. (PKG-021)
+    /// Checks that the new program runs on this machine, and accepts the configuration.
     async fn check_new_program(&self) -> Result<(), String> {
         let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
         let mut command = tokio::process::Command::new(&program);

@@ -1,4 +1,4 @@
-//! Answers the requests that need the cluster's secret or a token. (PKG-141 … PKG-145)
+//! Answers the requests that need the cluster's secret or a token.
 
 use crate::active_config::ActiveConfig;
 use hathi_dcs::{CitusGroup, ClusterView, Dcs, Deadline, Freshness};
@@ -152,7 +152,7 @@ impl SecretService {
         .await
     }
 
-    /// Returns the Citus groups that have or have had data, with their members. (PKG-187)
+    /// Returns the Citus groups that have or have had data, with their members.
     async fn list_groups(
         &self,
     ) -> Result<BTreeMap<CitusGroup, Option<Vec<(String, String)>>>, BackupError> {
@@ -238,7 +238,7 @@ impl SecretService {
         }
         let (path, environment) = (self.path.clone(), self.environment.clone());
         let (command, changes_roles) = (rotation.kind.command(), rotation.changes_roles);
-        // The leader changes only a password that it knows. (PG-590)
+        // The leader changes only a password that it knows.
         let is_first = step == RotationStep::Check && file.rotation().is_none();
         if is_first && changes_roles && self.postgres.monitor.is_primary() {
             self.check_roles().await.map_err(|why| {

@@ -1,5 +1,5 @@
-//! Answers when `hathi ctl restore` or `hathi ctl upgrade` asks for this member's slots, subscriptions and archive. It runs
-//! beside the HA loop, and needs no timer. (PG-945)
+//! Answers when `hathi ctl restore` or `hathi ctl upgrade` asks for this member's slots, subscriptions and archive. It
+//! runs beside the HA loop, and needs no timer.
 
 use crate::services::cycle_views::next_view;
 use hathi_api::Snapshot;
