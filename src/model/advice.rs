@@ -1,4 +1,4 @@
-//! Turns the general words of a problem into advice that an operator can follow as it is written. (HA-801, CTL-803)
+//! Turns the general words of a problem into advice that an operator can follow as it is written.
 
 use crate::problem::{Problem, ProblemKind};
 use hathi_dcs::{ClusterView, MemberData, MemberName};
@@ -7,12 +7,12 @@ use hathi_dcs::{ClusterView, MemberData, MemberName};
 /// although there is no leader to follow.
 pub const RACE_REFUSED: &str = "following a different leader because";
 
-/// Rewords a text that quotes a status line, so that it does not speak of a leader where there is none. (CTL-803)
+/// Rewords a text that quotes a status line, so that it does not speak of a leader where there is none.
 pub fn reword(text: &str) -> String {
     text.replace(RACE_REFUSED, "not running for leader because")
 }
 
-/// Returns what a standby does that waits for this `recovery_min_apply_delay`, as a predicate. (HA-612)
+/// Returns what a standby does that waits for this `recovery_min_apply_delay`, as a predicate.
 pub fn describe_delay(setting: &str) -> String {
     format!(
         "waits for its recovery_min_apply_delay, and streams again at most {setting} after its last stream has ended"
@@ -20,7 +20,7 @@ pub fn describe_delay(setting: &str) -> String {
 }
 
 /// Puts the real names into the commands in a problem of the member `me` of the cluster `scope`. `NAME` stays only if
-/// there is no view, or no member that could be promoted. (HA-801)
+/// there is no view, or no member that could be promoted.
 pub fn complete(problem: &mut Problem, scope: &str, me: &MemberName, view: Option<&ClusterView>) {
     for text in [&mut problem.what, &mut problem.advice] {
         *text = reword(text).replace("--candidate MEMBER", &format!("--candidate {me}"));
@@ -41,8 +41,9 @@ pub fn complete(problem: &mut Problem, scope: &str, me: &MemberName, view: Optio
     }
 }
 
-/// Returns the member whose promotion by an operator loses the least. The record of a dead member may outlast it. A member
-/// that waits for something comes last, because a copy that was promoted by hand does, and has the highest timeline.
+/// Returns the member whose promotion by an operator loses the least. The record of a dead member may outlast it. A
+/// member that waits for something comes last, because a copy that was promoted by hand does, and has the highest
+/// timeline.
 pub fn best_candidate(view: &ClusterView) -> Option<&MemberName> {
     let members = view.members.iter().filter(|member| {
         // A failover overrules only the gate.
@@ -59,7 +60,6 @@ mod tests {
     use super::*;
     use hathi_dcs::{Version, ViewBuilder};
 
-    /// Proves HA-801, and CTL-803 (problems).
     #[test]
     fn commands_have_the_real_names() {
         let mut view = ViewBuilder::default();

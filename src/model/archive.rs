@@ -1,4 +1,4 @@
-//! The WAL archive across changes of the leader. (HA-740 … HA-743)
+//! The WAL archive across changes of the leader.
 //!
 //! ```text
 //!  the primary ── /status: archived ──► standbys keep the later WAL ──► the next primary archives it
@@ -14,8 +14,8 @@ use chrono::{DateTime, Utc};
 use hathi_dcs::{ClusterView, Dcs, Deadline, Lsn, Status};
 use serde::{Deserialize, Serialize};
 
-/// The most WAL, in bytes, that a standby keeps for the archive. It is PostgreSQL's default `max_wal_size`, so an archive
-/// that fails does not fill the disks of the standbys too.
+/// The most WAL, in bytes, that a standby keeps for the archive. It is PostgreSQL's default `max_wal_size`, so an
+/// archive that fails does not fill the disks of the standbys too.
 const MAX_RETAINED_BYTES: u64 = 1 << 30;
 
 /// How far the archive of the local server is known to be whole.
@@ -32,7 +32,7 @@ pub enum ArchiveProgress {
 }
 
 /// Returns `archived` for the `/status` that the leader writes. A new primary repeats the value of its predecessor, so
-/// that the work outlives its agent and the next failover. (HA-740)
+/// that the work outlives its agent and the next failover.
 pub fn position_to_publish(status: &Status, pg: &Observation) -> Option<Lsn> {
     match (matches!(pg.server, ServerStatus::Primary { .. }), pg.storage.archive) {
         (false, _) | (true, ArchiveProgress::Off) => None,
@@ -42,7 +42,7 @@ pub fn position_to_publish(status: &Status, pg: &Observation) -> Option<Lsn> {
 }
 
 /// Returns how far a standby advances a slot that could be at `position`. It stays behind only while segments wait for
-/// the leader's archiver. In an outage of the DCS, `position` goes on while `status` does not. (HA-741)
+/// the leader's archiver. In an outage of the DCS, `position` goes on while `status` does not.
 pub fn limit_slot_position(status: &Status, position: Lsn) -> Lsn {
     let oldest = Lsn(position.0.saturating_sub(MAX_RETAINED_BYTES));
     let waiting = status.archived.filter(|archived| *archived < status.optime);
@@ -52,13 +52,13 @@ pub fn limit_slot_position(status: &Status, position: Lsn) -> Lsn {
 /// What a primary shows of its archive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ArchiveStatus {
-    /// The age of the oldest commit that is not archived, and `archive_timeout`, both in seconds. (HA-988)
+    /// The age of the oldest commit that is not archived, and `archive_timeout`, both in seconds.
     pub unarchived: Option<(u64, u64)>,
-    /// The first and the last time of the newest range that the repository can restore. (HA-987)
+    /// The first and the last time of the newest range that the repository can restore.
     pub restorable: Option<(DateTime<Utc>, DateTime<Utc>)>,
 }
 
-/// Files of WAL that a new primary could not bring into the archive, or that the repository has lost. (HA-742, HA-987)
+/// Files of WAL that a new primary could not bring into the archive, or that the repository has lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveGap {
     /// By the wall clock of that primary.
@@ -72,7 +72,7 @@ impl ArchiveGap {
     /// The field of the key `operation`.
     pub const KEY: &str = "archive_gap";
 
-    /// Returns the gap, unless an operator has accepted it or the leader has since taken a good backup. (HA-743)
+    /// Returns the gap, unless an operator has accepted it or the leader has since taken a good backup.
     pub fn open(view: &ClusterView) -> Option<Self> {
         let gap = Self::deserialize(view.operation_value(Self::KEY)?).ok()?;
         (Backups::of(view).ended_gap != Some(gap.found_at)).then_some(gap)
@@ -120,7 +120,7 @@ pub fn archive_gap_since(view: &ClusterView) -> Option<DateTime<Utc>> {
 }
 
 /// Removes this gap, because an operator has accepted it or the archive has its files now. Returns false if the record
-/// is of another gap, which stays. (HA-743)
+/// is of another gap, which stays.
 ///
 /// # Errors
 /// Those of the DCS. The call can be repeated.
@@ -139,7 +139,6 @@ mod tests {
     use hathi_dcs::{Timeline, Version, ViewBuilder};
     use serde_json::{Map, Value};
 
-    /// Proves HA-740.
     #[test]
     fn a_new_primary_repeats_the_position_of_its_predecessor() {
         let status = Status::parse(r#"{"optime":9,"archived":5}"#);
@@ -157,7 +156,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-742 (the record).
     #[test]
     fn a_gap_is_a_field_of_the_key_operation() {
         let at = |seconds| DateTime::from_timestamp(seconds, 0).unwrap();

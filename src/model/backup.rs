@@ -1,5 +1,5 @@
 //! The backups that the agents take and verify: their record in the key `operation`, and the rule that
-//! says when one is due and which member takes it. (HA-750 … HA-756)
+//! says when one is due and which member takes it.
 //!
 //! ```text
 //!  due ── claim (compare-and-set) ──► running ── the runner renews its claim ──► a result
@@ -97,7 +97,7 @@ pub struct BackupRun {
     /// The request that this run serves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<DateTime<Utc>>,
-    /// `found_at` of the gap in the archive that this run ends if it succeeds. (HA-743)
+    /// `found_at` of the gap in the archive that this run ends if it succeeds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gap: Option<DateTime<Utc>>,
 }
@@ -141,7 +141,7 @@ pub struct BackupResult {
     /// Why it failed, in hathi's words; `None`: the command exited with 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// The command's last error line. It may contain a secret, so the REST API never shows it. (PG-661)
+    /// The command's last error line. It may contain a secret, so the REST API never shows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output: Option<String>,
     /// The name in the repository of the backup that was taken, or whose restore has begun.
@@ -167,8 +167,8 @@ impl BackupResult {
         Self { run, seconds: None, failure, output: None, backup: None, verified: None }
     }
 
-    /// Returns the result of a backup that began on a primary, by a view that was read after its end. A primary that was
-    /// replaced meanwhile may have ended the backup with WAL that the cluster does not have. (HA-553)
+    /// Returns the result of a backup that began on a primary, by a view that was read after its end. A primary that
+    /// was replaced meanwhile may have ended the backup with WAL that the cluster does not have.
     pub fn of_primary(&self, view: &ClusterView) -> Self {
         let is_replaced = view.leader_name() != Some(&self.run.member);
         let why = "its server has ceased to be the primary, so it may end on an abandoned timeline";
@@ -177,7 +177,7 @@ impl BackupResult {
     }
 }
 
-/// The field `backups` of the key `operation`. (DCS-740)
+/// The field `backups` of the key `operation`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Backups {
@@ -203,7 +203,7 @@ pub struct Backups {
     /// The last verification that was not interrupted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verification: Option<BackupResult>,
-    /// The operator has cancelled the present run, or else the last one. (HA-989)
+    /// The operator has cancelled the present run, or else the last one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_cancelled: bool,
 }
@@ -211,7 +211,7 @@ pub struct Backups {
 impl Backups {
     pub const KEY: &str = "backups";
 
-    /// Reads the record of the cluster. A field or a result that cannot be read costs only itself. (DCS-740)
+    /// Reads the record of the cluster. A field or a result that cannot be read costs only itself.
     pub fn of(view: &ClusterView) -> Self {
         Self::parse(view.operation_value(Self::KEY))
     }
@@ -249,7 +249,7 @@ impl Backups {
         self.last_good.as_ref().is_some_and(|good| good.data == data_identity(view))
     }
 
-    /// True if the next backup must not build on the earlier ones. (HA-985)
+    /// True if the next backup must not build on the earlier ones.
     pub fn needs_full(&self, view: &ClusterView) -> bool {
         let is_in_doubt = self.verification.as_ref().is_some_and(|it| {
             it.failure.is_some() && it.backup.is_some() && !self.has_backup_after(&it.run)
@@ -261,7 +261,7 @@ impl Backups {
         self.last_good.as_ref().is_some_and(|good| good.started > run.started)
     }
 
-    /// True if a verification is due. `next_after` returns `None` if there is no schedule. (HA-990)
+    /// True if a verification is due. `next_after` returns `None` if there is no schedule.
     pub fn is_verification_due(
         &self,
         now: DateTime<Utc>,
@@ -280,8 +280,8 @@ impl Backups {
                 && self.last_good.as_ref().is_some_and(is_outdated)
     }
 
-    /// Returns the problem of the running backup, if it has made no progress for `idle_ms`. A command that works on another
-    /// machine shows none, so it must also be slower than usual. (HA-989)
+    /// Returns the problem of the running backup, if it has made no progress for `idle_ms`. A command that works on
+    /// another machine shows none, so it must also be slower than usual.
     pub fn stall_problem(&self, running_ms: u64, idle_ms: u64) -> Option<Problem> {
         let good = self.results.iter().filter(|it| it.failure.is_none());
         let usual_ms = good.filter_map(|it| it.seconds).max().unwrap_or(0).saturating_mul(1_000);
@@ -340,7 +340,7 @@ impl Backups {
     }
 }
 
-/// Removes the output of the commands from a value of the key `operation`. (PG-661)
+/// Removes the output of the commands from a value of the key `operation`.
 pub fn hide_output(operation: &mut Map<String, Value>) {
     let record = operation.get_mut(Backups::KEY).and_then(Value::as_object_mut);
     for field in record.into_iter().flat_map(Map::values_mut) {
@@ -366,7 +366,7 @@ fn data_identity(view: &ClusterView) -> String {
     format!("{system_id}/{restore}/{}", upgrade.unwrap_or_default())
 }
 
-/// Names the operation during which no backup may run. An upgrade includes its backup hook. (HA-754)
+/// Names the operation during which no backup may run. An upgrade includes its backup hook.
 pub fn running_operation(view: &ClusterView) -> Option<&'static str> {
     let is_restoring = Restore::pending(view).is_some_and(|it| it.step == OperationStep::Running)
         || Restore::last(view).is_some_and(|it| it.step < OperationStep::Done);
@@ -379,7 +379,7 @@ pub fn running_operation(view: &ClusterView) -> Option<&'static str> {
     }
 }
 
-/// Returns why no backup may begin now. (HA-754)
+/// Returns why no backup may begin now.
 pub fn obstacle(view: &ClusterView, is_requested: bool) -> Option<&'static str> {
     if let Some(operation) = running_operation(view) {
         Some(operation)
@@ -405,13 +405,13 @@ pub enum BackupSource {
 }
 
 impl BackupSource {
-    /// Judges this member's server. (HA-752)
+    /// Judges this member's server.
     pub fn of(view: &ClusterView, me: &MemberName, postgres: &Observation) -> Self {
         let leads = view.leader_name() == Some(me);
         let mut others = view.members.iter().filter(|member| member.name != *me);
         let has_standbys = others.any(|member| member.data.is_streaming());
         let timeline = view.leader_member().and_then(|leader| leader.data.timeline);
-        // The leader writes lost records back only while the key is absent, so no claim may create it first. (HA-504)
+        // The leader writes lost records back only while the key is absent, so no claim may create it first.
         let awaits_key = !view.has_operation_key()
             && postgres
                 .storage
@@ -485,7 +485,7 @@ pub enum BackupStep {
 
 impl BackupSituation {
     /// Reads the situation. `next_after` returns the first time of the schedule after a given one. `good_seen_at`: when
-    /// this member first saw the last good backup, by the same clock as `now`. (HA-750)
+    /// this member first saw the last good backup, by the same clock as `now`.
     pub fn of(
         view: &ClusterView,
         now: DateTime<Utc>,
@@ -494,8 +494,9 @@ impl BackupSituation {
     ) -> Self {
         let record = Backups::of(view);
         let outdated = record.last_good.as_ref().map_or(Some(BackupReason::First), |good| {
-            // One clock that was years ahead must not end all backups until then. But while that member keeps the schedule
-            // by its own clock, each backup here would make its next one due. So a whole period must pass without one.
+            // One clock that was years ahead must not end all backups until then. But while that member keeps the
+            // schedule by its own clock, each backup here would make its next one due. So a whole period must pass
+            // without one.
             let missed = next_after(good_seen_at).and_then(&next_after);
             let is_scheduled =
                 next_after(good.started).into_iter().chain(missed).any(|at| at <= now);
@@ -520,16 +521,16 @@ impl BackupSituation {
         requested.or(retry).or(self.outdated).or(verification)
     }
 
-    /// Decides whether a backup is due, and whether this member takes it. (HA-750 … HA-754)
+    /// Decides whether a backup is due, and whether this member takes it.
     pub fn next_step(&self, member: &BackupCandidate<'_>) -> BackupStep {
         if let Some(run) = &self.record.running {
-            // A claim under the own name is of an earlier agent, whose command has ended with it. (HA-755)
+            // A claim under the own name is of an earlier agent, whose command has ended with it.
             let is_lost = run.member == *member.name || member.unchanged_ms >= CLAIM_EXPIRY_MS;
             return if is_lost { BackupStep::EndClaim } else { BackupStep::Wait };
         }
         match (self.due(), self.obstacle, self.turn_of(member)) {
             (Some(reason @ BackupReason::Verification), None, _) => {
-                // The primary does it only if no standby comes. (HA-990)
+                // The primary does it only if no standby comes.
                 let may_begin = member.source == BackupSource::Standby
                     || member.source == BackupSource::Leader { has_standbys: false }
                         && (member.unchanged_ms >= ALONE_MS
@@ -545,7 +546,7 @@ impl BackupSituation {
         }
     }
 
-    /// Returns the place of a member among those that may take the backup, from 0 to 2. (HA-752)
+    /// Returns the place of a member among those that may take the backup, from 0 to 2.
     fn turn_of(&self, member: &BackupCandidate<'_>) -> Option<u64> {
         // A standby's backup begins at its last restartpoint, which may be from before the gap or the restore.
         let prefers_leader =
@@ -563,7 +564,7 @@ impl BackupSituation {
         }
     }
 
-    /// Returns the pause after the failures so far. An operator who asks has repaired something, and does not wait. (HA-753)
+    /// Returns the pause after the failures so far. An operator who asks has repaired something, and does not wait.
     fn retry_pause_ms(&self) -> u64 {
         let (first, longest) = RETRY_PAUSE_MS;
         match self.record.failures().take(MAX_RESULTS).count() {
@@ -573,7 +574,7 @@ impl BackupSituation {
         }
     }
 
-    /// Returns the problem of a backup that has failed, or is due and does not begin. (HA-756)
+    /// Returns the problem of a backup that has failed, or is due and does not begin.
     pub fn problem(&self, unchanged_ms: u64) -> Option<Problem> {
         let what = if let Some(last) = self.record.failures().next() {
             let why = last.failure.as_deref().unwrap_or_default();
@@ -597,7 +598,7 @@ impl BackupSituation {
     }
 }
 
-/// What a member with the section `backup` shows of the cluster's backups. (HA-756, REST-750)
+/// What a member with the section `backup` shows of the cluster's backups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupStatus {
     pub problem: Option<Problem>,

@@ -1,6 +1,7 @@
-//! The history of a cluster, as far as a restore has to find its way back through it. (CTL-583, PG-922)
+//! The history of a cluster, as far as a restore has to find its way back through it.
 //!
-//! An archive also has timelines that were never the cluster's, such as that of a trial restore. So `latest` is no answer.
+//! An archive also has timelines that were never the cluster's, such as that of a trial restore. So `latest` is no
+//! answer.
 
 use crate::restore::{AbandonedTimeline, Restore};
 use crate::upgrade::Upgrade;
@@ -48,7 +49,7 @@ pub struct ClusterHistory {
     pub other_ids: Vec<String>,
     pub present: Lineage,
     pub abandoned: Vec<AbandonedTimeline>,
-    /// The archive should have the WAL of the present data up to here. (PG-925)
+    /// The archive should have the WAL of the present data up to here.
     pub archived: Option<Lsn>,
 }
 
@@ -93,7 +94,6 @@ impl ClusterHistory {
 mod tests {
     use super::*;
 
-    /// Proves CTL-583.
     #[test]
     fn the_timeline_is_the_one_of_that_time() {
         let at = |hour: u32| format!("2026-08-01T{hour}:00:00Z").parse::<DateTime<Utc>>().unwrap();
@@ -122,7 +122,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-922 (which positions are the cluster's).
     #[test]
     fn positions_beside_the_history_are_excluded() {
         let ends = vec![(Timeline(2), Lsn(100)), (Timeline(4), Lsn(300)), (Timeline(5), Lsn(200))];

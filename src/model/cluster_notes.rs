@@ -1,4 +1,4 @@
-//! What a member keeps on its own disk about its cluster, because the DCS may lose it. (HA-450, HA-456)
+//! What a member keeps on its own disk about its cluster, because the DCS may lose it.
 
 use crate::slots::SlotOrigins;
 use hathi_dcs::{HistoryEntry, Lsn, MemberName, SyncState, Timeline, Version};
@@ -17,13 +17,14 @@ pub struct RecordsNote {
     /// The leader's timeline. It is higher than `history` if a promotion of Patroni's has skipped a number.
     #[serde(serialize_with = "write_timeline", deserialize_with = "read_timeline")]
     pub timeline: Option<Timeline>,
-    /// The last timeline on which these data have led, or followed a leader. It describes the data and not the member, so a
-    /// copy under another name keeps it. (HA-512)
+    /// The last timeline on which these data have led, or followed a leader. It describes the data and not the member,
+    /// so a copy under another name keeps it.
     #[serde(serialize_with = "write_timeline", deserialize_with = "read_timeline")]
     pub led_timeline: Option<Timeline>,
     /// The last promotion in `/history`.
     pub beginning: Option<HistoryEntry>,
-    /// The position in `/status` when `history` or `sync` last changed. Writes change the note only while a member misses them.
+    /// The position in `/status` when `history` or `sync` last changed. Writes change the note only while a member
+    /// misses them.
     pub optime: Lsn,
     pub sync: Option<(SyncState, Version)>,
     pub members: BTreeSet<MemberName>,
@@ -48,7 +49,7 @@ fn read_timeline<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Timeline>,
 pub struct CreationMarks {
     /// An agent of this member has seen that the cluster has data.
     pub has_seen_data: bool,
-    /// The configuration allows a new cluster only with the permit. (CFG-600)
+    /// The configuration allows a new cluster only with the permit.
     pub needs_permit: bool,
     pub has_permit: bool,
     /// The path of the file with which an operator asks for a new cluster.

@@ -8,7 +8,7 @@ use futures::channel::oneshot;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// The conditions of a restart. (PG-061)
+/// The conditions of a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartConditions {
     pub role: Option<Role>,
@@ -21,7 +21,6 @@ pub struct RestartConditions {
 }
 
 /// A scheduled restart, as the member record shows it. It is lost when the agent restarts.
-/// (REST-223)
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ScheduledRestart {
     pub at: DateTime<FixedOffset>,
@@ -45,7 +44,7 @@ impl ScheduledRestart {
 /// One command, already checked as far as possible without PostgreSQL and the DCS.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum MemberCommand {
-    /// POST /restart. (REST-220)
+    /// POST /restart.
     Restart(RestartConditions),
     /// The same for a later time. `request`: as member record and REST API show it.
     ScheduleRestart {
@@ -53,13 +52,13 @@ pub enum MemberCommand {
         conditions: RestartConditions,
         request: Map<String, Value>,
     },
-    /// DELETE /restart. (REST-224)
+    /// DELETE /restart.
     CancelRestart,
-    /// POST /reinitialize. (REST-245)
+    /// POST /reinitialize.
     Reinitialize {
         force: bool,
         from_leader: bool,
-        /// No delta copy is tried. (HA-360)
+        /// No delta copy is tried.
         full: bool,
     },
 }
@@ -91,7 +90,7 @@ pub struct SwitchoverRequest {
 }
 
 impl SwitchoverRequest {
-    /// A failover request that names the leader is a switchover from there on. (REST-190, row 11)
+    /// As in Patroni, a failover request that names the leader is a switchover.
     pub fn is_switchover(&self) -> bool {
         self.switchover || self.failover.leader.is_some()
     }
@@ -105,7 +104,7 @@ impl SwitchoverRequest {
         if self.is_switchover() { "Switchover" } else { "Failover" }
     }
 
-    /// The operator's text when this member has become the leader. (REST-192)
+    /// The operator's text when this member has become the leader.
     pub fn success(&self, leader: &MemberName) -> String {
         let (done, verb) = if self.is_switchover() {
             ("Switched over", "switched over")
@@ -121,15 +120,15 @@ impl SwitchoverRequest {
     }
 }
 
-/// The answer for the operator. (REST-190, REST-192)
+/// The answer for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OperatorReply {
     pub status: u16,
-    /// Exactly Patroni's sentence, if Patroni has one for it: scripts compare it. (REST-463)
+    /// Exactly Patroni's sentence, if Patroni has one for it: scripts compare it.
     pub text: String,
     /// Further explanations, one sentence each.
     pub reasons: Vec<String>,
-    /// How long each step of a switchover took. (REST-505)
+    /// How long each step of a switchover took.
     pub times: Option<HandoverTimes>,
 }
 

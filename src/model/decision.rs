@@ -23,7 +23,7 @@ pub enum Lock {
     Unseen { until: Option<Millis> },
 }
 
-/// A [`Lock`] without its holder and its times, so that quiet cycles are equal in the decision log. (REST-471)
+/// A [`Lock`] without its holder and its times, so that quiet cycles are equal in the decision log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LockState {
@@ -140,7 +140,7 @@ impl DecisionEntry {
     }
 }
 
-/// A rule of docs/spec that contributed to a decision, and why.
+/// A reason that contributed to a decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reason {
     #[serde(deserialize_with = "crate::serde_help::word")]

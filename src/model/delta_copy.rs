@@ -1,4 +1,4 @@
-//! A delta copy as the core sees it: the request, and why it may not be carried out. (HA-360)
+//! A delta copy as the core sees it: the request, and why it may not be carried out.
 
 use crate::upstream::Upstream;
 use serde::{Deserialize, Serialize};

@@ -13,7 +13,7 @@ pub enum StopMode {
 }
 
 /// The receivers that a stop has to wait for when they make no progress. It never waits long for
-/// logical receivers, which continue later from where they were. (PG-521)
+/// logical receivers, which continue later from where they were.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WalReceivers {
     /// All of them, for as long as PostgreSQL itself waits.
@@ -27,7 +27,7 @@ pub enum WalReceivers {
     None,
 }
 
-/// The receivers for which a running stop waits no longer, whatever its request has said. (HA-983, HA-984)
+/// The receivers for which a running stop waits no longer, whatever its request has said.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AbandonedReceivers {
     /// Members whose machines are silent. Their WAL senders end if they stand still.
@@ -36,11 +36,11 @@ pub struct AbandonedReceivers {
     pub all: bool,
 }
 
-/// A request to stop PostgreSQL. (PG-041)
+/// A request to stop PostgreSQL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StopRequest {
     pub mode: StopMode,
-    /// Runs a CHECKPOINT first, so that the shutdown itself is short. (PG-042)
+    /// Runs a CHECKPOINT first, so that the shutdown itself is short.
     pub checkpoint: bool,
     /// The checkpoint and the script `before_stop` are done: [`Postgres::prepare_stop`] and the script ran with this
     /// request. Also set for a stop that must wait for neither.
@@ -56,22 +56,22 @@ pub struct StopRequest {
 /// The progress of a stop, in this order; the last item is `Stopped` or `Failed`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StopProgress {
-    /// No client backend is left, so no commit can be acknowledged any more. (PG-043)
+    /// No client backend is left, so no commit can be acknowledged any more.
     SafePoint,
     /// The shutdown checkpoint is written, and the postmaster still lives; `previous` is the
-    /// position to publish. (PG-044, PG-045)
+    /// position to publish.
     ShutDown {
         checkpoint: Lsn,
         previous: Lsn,
     },
-    /// Every process has got SIGKILL, so none runs its program again. The kernel still holds the postmaster, as on a disk
-    /// that hangs. (PG-876)
+    /// Every process has got SIGKILL, so none runs its program again. The kernel still holds the postmaster, as on a
+    /// disk that hangs.
     Killed,
     Stopped,
     Failed(String),
 }
 
-/// The method by which a data directory is copied. (PG-120, PG-121)
+/// The method by which a data directory is copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CloneMethod {
     /// The configured replica methods, in their order.
@@ -80,11 +80,11 @@ pub enum CloneMethod {
     Anew,
     /// A base backup, whatever is configured: an operator wants the leader's own files.
     BaseBackup,
-    /// The methods that need no server to copy from; the source is ignored. (PG-122)
+    /// The methods that need no server to copy from; the source is ignored.
     WithoutLeader,
 }
 
-/// The role in which PostgreSQL starts. (PG-020)
+/// The role in which PostgreSQL starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StartMode {
     /// Without standby configuration. (INV-19)
@@ -97,7 +97,7 @@ pub enum StartMode {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StartOutcome {
     Ready,
-    /// The server is ready, but did not start with the configured values of these settings. (PG-544)
+    /// The server is ready, but did not start with the configured values of these settings.
     FellBack(String),
     /// The postmaster lives, but did not accept connections by the deadline.
     StillStarting,

@@ -1,6 +1,7 @@
 //! A place in a document of the configuration, and its conversions to plain types.
 //!
-//! A conversion reports what it cannot read, with the path of the key. The crate `config` adds the origin to each report.
+//! A conversion reports what it cannot read, with the path of the key. The crate `config` adds the origin to each
+//! report.
 
 use crate::numbers::{BaseUnit, integer, parse_size, python_text, switch};
 use hathi_dcs::is_truthy;
@@ -10,7 +11,8 @@ use serde_json::{Map, Value};
 pub trait IssueSink {
     /// Takes the report of a value that is corrected, or that has no effect.
     fn add_warning(&self, path: &str, text: String);
-    /// Takes the report of a value that cannot be read. No change may bring it, but it stops no member that has it already.
+    /// Takes the report of a value that cannot be read. No change may bring it, but it stops no member that has it
+    /// already.
     fn add_refusal(&self, path: &str, text: String) {
         self.add_warning(path, text);
     }
@@ -18,7 +20,7 @@ pub trait IssueSink {
     fn add_failure(&self, path: &str, text: String);
     /// Learns what a value counts as; null: as absent.
     fn note_reading(&self, _path: &str, _value: Value) {}
-    /// Learns of each key that is looked up, so that a test can find the keys without an effect. (CFG-498)
+    /// Learns of each key that is looked up, so that a test can find the keys without an effect.
     fn note_lookup(&self, _path: &str) {}
 }
 
@@ -60,7 +62,7 @@ impl<'a> Entry<'a> {
         self.value.is_some()
     }
 
-    /// True if this mapping has the key, also with null as its value. (CFG-569)
+    /// True if this mapping has the key, also with null as its value.
     pub fn has_key(&self, key: &str) -> bool {
         self.value.is_some_and(|value| value.get(key).is_some())
     }
@@ -193,13 +195,13 @@ impl<'a> Entry<'a> {
         result
     }
 
-    /// A parsed boolean. (CFG-024, CFG-470)
+    /// A parsed boolean.
     pub fn boolean(&self) -> Option<bool> {
         self.convert("true or false", |value| switch(value).map(|is_on| (is_on, is_on.into())))
     }
 
-    /// An integer of at least `min`. If that is 0, a negative number counts as 0, because Patroni does not replace it by
-    /// the default either. (CFG-571)
+    /// An integer of at least `min`. If that is 0, a negative number counts as 0, because Patroni does not replace it
+    /// by the default either.
     pub fn integer(&self, base: BaseUnit, min: i64) -> Option<i64> {
         let kind = match base {
             BaseUnit::None => "a whole number without a unit",

@@ -3,7 +3,7 @@
 use hathi_dcs::Change;
 use serde::{Deserialize, Serialize};
 
-/// A reason to run a cycle early. It never determines what the cycle does. (HA-300)
+/// A reason to run a cycle early. It never determines what the cycle does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A record in the DCS changed.
@@ -26,6 +26,6 @@ pub enum LoopExit {
     Stopped,
     /// An error that an operator must resolve, in one line. PostgreSQL is stopped. Exit code 1.
     Fatal(String),
-    /// The same, but PostgreSQL continues to run. Exit code 1. (HA-038)
+    /// The same, but PostgreSQL continues to run. Exit code 1.
     Left(String),
 }

@@ -1,23 +1,23 @@
-//! Fast failover: its modes, and whether a cluster is armed for it. (HA-420)
+//! Fast failover: its modes, and whether a cluster is armed for it.
 //!
-//! Each member writes into its record what keeps itself from taking part. The rest follows from the view, so that agents
-//! and operators' tools come to the same result.
+//! Each member writes into its record what keeps itself from taking part. The rest follows from the view, so that
+//! agents and operators' tools come to the same result.
 
 use crate::cluster_settings::ClusterSettings;
 use hathi_dcs::{ClusterView, Member, MemberData, MemberName};
 use std::fmt;
 
-/// Number of rounds in `fast_failover_timeout`. A request between two members has the time of one round. (HA-421)
+/// Number of rounds in `fast_failover_timeout`. A request between two members has the time of one round.
 pub const ROUNDS: u64 = 5;
 
-/// The fewest rounds of silence after which a primary that is cut off stops. (HA-425, HA-550)
+/// The fewest rounds of silence after which a primary that is cut off stops.
 pub const STEP_DOWN_ROUNDS: u64 = 2 * ROUNDS;
 
 /// The length in milliseconds beyond which round trips do not lengthen a round.
 const LONGEST_ROUND_MS: u64 = 1_000;
 
-/// Returns the length of a round in milliseconds. It holds two and a half round trips, because the primary has three rounds
-/// to rewrite its lock, for which the embedded store needs up to six round trips. (HA-860)
+/// Returns the length of a round in milliseconds. It holds two and a half round trips, because the primary has three
+/// rounds to rewrite its lock, for which the embedded store needs up to six round trips.
 pub fn round_length_ms(timeout_ms: u64, round_trip_ms: u64) -> u64 {
     (round_trip_ms.saturating_mul(5) / 2).min(LONGEST_ROUND_MS).max(timeout_ms / ROUNDS)
 }
@@ -27,8 +27,8 @@ pub fn is_distant(timeout_ms: u64, round_trip_ms: u64) -> bool {
     round_trip_ms.saturating_mul(5) / 2 > timeout_ms / ROUNDS
 }
 
-/// Returns the longest published round trip between two members of `/sync`, or zero. Each member reads the same records, so
-/// all have the same rounds. `own`: a record that is newer than the view. (HA-860)
+/// Returns the longest published round trip between two members of `/sync`, or zero. Each member reads the same
+/// records, so all have the same rounds. `own`: a record that is newer than the view.
 pub fn longest_round_trip_ms(view: &ClusterView, own: Option<(&MemberName, &MemberData)>) -> u64 {
     let is_named = |name: &MemberName| view.sync.as_ref().is_some_and(|it| it.value.names(name));
     let mut longest_ms = 0;
@@ -98,7 +98,6 @@ impl fmt::Display for NotArmed {
 }
 
 /// Checks whether the standbys would revoke the lock of a silent primary, whatever the mode is. Returns the primary.
-/// (HA-420, HA-784)
 ///
 /// # Errors
 /// The first obstacle. The lease decides then.
@@ -125,7 +124,7 @@ pub fn check_armed(view: &ClusterView) -> Result<&Member, NotArmed> {
 }
 
 /// Checks whether the standbys watch the primary, and may revoke its lock. Returns the primary. Round trips are no
-/// obstacle here: an attempt costs nothing, and a measurement may be out of date. (HA-420, HA-784)
+/// obstacle here: an attempt costs nothing, and a measurement may be out of date.
 ///
 /// # Errors
 /// The first obstacle.
@@ -193,7 +192,6 @@ mod tests {
             .map_err(|why| format!("{}: {why}", why.obstacle.as_str()))
     }
 
-    /// Proves HA-860.
     #[test]
     fn a_round_follows_the_round_trips_within_sync() {
         for (what, member, record, timeout_ms, expected) in [
@@ -214,7 +212,6 @@ mod tests {
         assert_eq!(longest_round_trip_ms(&old, Some((&"b".into(), &own))), 150);
     }
 
-    /// Proves HA-784.
     #[test]
     fn one_standby_must_reach_a_blocking_set_in_time() {
         let b = ("members/b", Some(r#"{"fast_failover":{},"round_trips":{"c":401}}"#));
@@ -239,7 +236,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-420 (what follows from the view).
     #[test]
     fn the_first_obstacle_is_named() {
         assert_eq!(verdict(&[]), Ok("a".to_owned()));

@@ -1,9 +1,8 @@
-//! A planned change of the leader, as routers and operators see it. (REST-500, REST-504)
+//! A planned change of the leader, as routers and operators see it.
 
 use hathi_dcs::MemberName;
 
 /// A planned change of the leader that the old leader has announced. PostgreSQL still serves its clients then.
-/// (REST-500)
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AnnouncedHandover {
     /// Unique among the changes of this cluster. Routers name it when they have paused their clients.
@@ -18,7 +17,7 @@ pub struct AnnouncedHandover {
 }
 
 /// The steps of a planned change of the leader, in their order. Each ends where the next one begins; the first
-/// one begins with the announcement. (REST-504)
+/// one begins with the announcement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HandoverStep {
     /// The routers that pause their clients have done so, or the time for it is over.
@@ -57,7 +56,7 @@ impl HandoverStep {
     }
 }
 
-/// The duration of each step in milliseconds, in the order of [`HandoverStep::ALL`]. (REST-504)
+/// The duration of each step in milliseconds, in the order of [`HandoverStep::ALL`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HandoverTimes(pub [u64; HandoverStep::ALL.len()]);
 

@@ -1,5 +1,4 @@
 //! What an agent adds to its member record, so that the failures that the cluster survives follow from the view alone.
-//! (HA-900 … HA-904)
 
 use crate::peers::PeerFindings;
 use hathi_dcs::{ClosedPorts, ExternalVoter, Fitness, MemberName};
@@ -10,15 +9,15 @@ use serde::{Deserialize, Serialize};
 pub struct HealthFindings {
     pub peers: PeerFindings,
     pub closed_ports: ClosedPorts,
-    /// The hash of this member's profile; on a standby only after a comparison with the leader. (HA-976)
+    /// The hash of this member's profile; on a standby only after a comparison with the leader.
     pub profile: Option<u32>,
-    /// The members that should stream from this one, and neither do nor answer. (HA-900)
+    /// The members that should stream from this one, and neither do nor answer.
     pub silent_members: Vec<MemberName>,
-    /// On the leader: the voters of an external store. (HA-902)
+    /// On the leader: the voters of an external store.
     pub store_voters: Vec<ExternalVoter>,
-    /// The effects of this member's problems. (HA-904)
+    /// The effects of this member's problems.
     pub fitness: Fitness,
-    /// An interface of this machine has the floating address. No forecast needs this. (HA-930)
+    /// An interface of this machine has the floating address. No forecast needs this.
     #[serde(default)]
     pub holds_floating_address: bool,
 }

@@ -1,10 +1,10 @@
 //! Heartbeats: the small question by which members see that another one lives, and what it has done about a silent
-//! primary. (REST-570)
+//! primary.
 
 use hathi_dcs::{Lsn, MemberName, Timeline};
 use serde::{Deserialize, Serialize};
 
-/// What a standby tells the primary when it asks for a heartbeat. (HA-422)
+/// What a standby tells the primary when it asks for a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ping {
     pub from: MemberName,
@@ -17,8 +17,8 @@ pub struct Ping {
 pub struct Heartbeat {
     /// It acts as the owner of the leader lock.
     pub has_lease: bool,
-    /// It has released the leader lock, or it has a lease from the DCS and neither relies on a failsafe promise nor asks for one.
-    /// (HA-993, HA-999)
+    /// It has released the leader lock, or it has a lease from the DCS and neither relies on a failsafe promise nor
+    /// asks for one.
     #[serde(default)]
     pub needs_no_promise: bool,
     /// Its PostgreSQL is a primary, or may be one in a moment.
@@ -28,12 +28,12 @@ pub struct Heartbeat {
     pub detachment: Option<Detachment>,
     /// The primary that has not answered it for more than half of `fast_failover_timeout`.
     pub silent_primary: Option<MemberName>,
-    /// The ping has failed its access checks, and does not count. (REST-701)
+    /// The ping has failed its access checks, and does not count.
     pub refuses_ping: bool,
 }
 
-/// The promise of a standby that it confirms no more commits to a primary. It streams from that member again only if the
-/// member owns the leader lock, according to a read that began after the promise was last shown. (HA-410, HA-413)
+/// The promise of a standby that it confirms no more commits to a primary. It streams from that member again only if
+/// the member owns the leader lock, according to a read that began after the promise was last shown.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Detachment {
     pub from: MemberName,
@@ -45,11 +45,11 @@ pub struct Detachment {
 /// What happened beside the cycles, for the log, the metrics and the health checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HeartbeatEvent {
-    /// This standby deleted the leader lock of the silent primary. (HA-423)
+    /// This standby deleted the leader lock of the silent primary.
     Revoked(MemberName),
     /// It would have done so, if `fast_failover` were `on`.
     WouldRevoke(MemberName),
-    /// This primary hears neither its standbys nor the DCS: no client should be sent here. (HA-425)
+    /// This primary hears neither its standbys nor the DCS: no client should be sent here.
     Isolated,
     /// That is over.
     Reconnected,

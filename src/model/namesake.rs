@@ -1,4 +1,4 @@
-//! Another agent with the name of this member. (HA-440 … HA-444)
+//! Another agent with the name of this member.
 
 use crate::problem::{Problem, ProblemKind};
 use hathi_dcs::MemberName;
@@ -23,7 +23,7 @@ impl Namesake {
     }
 }
 
-/// The body of `POST /namesake`, by which an agent without a member record makes itself known. (HA-444)
+/// The body of `POST /namesake`, by which an agent without a member record makes itself known.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamesakeNotice {
     pub scope: String,

@@ -3,7 +3,6 @@
 use serde_json::Value;
 
 /// The unit of a number without one. Other units are only accepted if there is a base unit.
-/// (CFG-023, PG-195)
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BaseUnit {
     /// No unit is accepted.
@@ -15,7 +14,7 @@ pub enum BaseUnit {
     Days,
 }
 
-/// Reads on/off, true/false, yes/no and 1/0, in any case; anything else is no boolean. (CFG-024)
+/// Reads on/off, true/false, yes/no and 1/0, in any case; anything else is no boolean.
 pub fn boolean(value: &Value) -> Option<bool> {
     match python_text(value).to_ascii_lowercase().as_str() {
         "on" | "true" | "yes" | "1" => Some(true),
@@ -35,7 +34,6 @@ pub fn switch(value: &Value) -> Option<bool> {
 
 /// Reads a whole number: decimal, hexadecimal, or octal with a leading 0; with a sign; with a
 /// fraction or an exponent, rounded half to even; with a unit only if there is a base unit.
-/// (CFG-023)
 pub fn integer(value: &Value, base: BaseUnit) -> Option<i64> {
     match value {
         Value::Number(number) => match number.as_i64() {
@@ -48,8 +46,8 @@ pub fn integer(value: &Value, base: BaseUnit) -> Option<i64> {
 }
 
 /// Reads a size in a request, such as that of `lag=16MB`, in bytes. It differs from a setting in three ways: a fraction
-/// of a unit is rounded in the next smaller unit, a decimal beyond 64 bits counts as the largest, and `1.` and `0X1` are
-/// no numbers. (REST-060)
+/// of a unit is rounded in the next smaller unit, a decimal beyond 64 bits counts as the largest, and `1.` and `0X1`
+/// are no numbers.
 pub fn parse_size(text: &str) -> Option<i64> {
     let has_digit = |fraction: &str| fraction.starts_with(|c: char| c.is_ascii_digit());
     if text.contains('X') || !text.split('.').skip(1).all(has_digit) {
@@ -150,7 +148,7 @@ fn round(value: f64) -> Option<i64> {
     (rounded.is_finite() && rounded.abs() < 9.2e18).then_some(rounded as i64)
 }
 
-/// The text that Python's `str()` makes of a value: `True`, `1.0`, `1e-05`, `None`. (CFG-027)
+/// The text that Python's `str()` makes of a value: `True`, `1.0`, `1e-05`, `None`.
 pub fn python_text(value: &Value) -> String {
     match value {
         Value::Null => "None".to_owned(),
@@ -193,7 +191,6 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Proves CFG-023 and PG-195 (integers).
     #[test]
     fn integers() {
         use BaseUnit::*;
@@ -229,7 +226,6 @@ mod tests {
         }
     }
 
-    /// Proves CFG-024 and PG-195 (booleans).
     #[test]
     fn booleans() {
         for (value, expected) in [
@@ -246,7 +242,6 @@ mod tests {
         }
     }
 
-    /// Proves CFG-027.
     #[test]
     fn pythons_spelling() {
         for (value, expected) in [
@@ -267,7 +262,6 @@ mod tests {
         }
     }
 
-    /// Proves REST-060.
     #[test]
     fn sizes_as_the_table_says() {
         for (text, bytes) in [

@@ -1,4 +1,4 @@
-//! Stored settings that opt out of synchronous commit, and the statements that repair them. (PG-497)
+//! Stored settings that opt out of synchronous commit, and the statements that repair them.
 
 use crate::problem::{Problem, ProblemKind};
 
@@ -76,7 +76,7 @@ pub fn problem(opt_outs: &[OptOut]) -> Option<Problem> {
 mod tests {
     use super::*;
 
-    /// Proves PG-497 (the words). The statements run in tests/e2e/blackbox/asynchronous_commits.rs.
+    /// The statements run in tests/e2e/blackbox/asynchronous_commits.rs.
     #[test]
     fn a_long_list_and_an_odd_name_make_one_short_line() {
         assert_eq!(problem(&[]), None);

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
-/// The state of another member, as its REST API reports it. (REST-346)
+/// The state of another member, as its REST API reports it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PeerStatus {
@@ -13,16 +13,16 @@ pub struct PeerStatus {
     pub in_recovery: bool,
     /// Its last WAL position: received or replayed on a standby, written on a primary.
     pub lsn: Lsn,
-    /// The position of the replay on a running standby. (HA-846, HA-848)
+    /// The position of the replay on a running standby.
     pub replayed: Option<Lsn>,
     pub timeline: Option<Timeline>,
-    /// With the reasons of its tags. (HA-970)
+    /// With the reasons of its tags.
     pub fitness: Fitness,
     pub failover_priority: i64,
     pub site: Option<String>,
-    /// Why its own data keep it from leading. `fitness` may follow a cycle later. (HA-371, HA-803)
+    /// Why its own data keep it from leading. `fitness` may follow a cycle later.
     pub ineligible: Option<String>,
-    /// The leader has gone on without its WAL, so its timeline says nothing about the cluster's. (HA-374, HA-382)
+    /// The leader has gone on without its WAL, so its timeline says nothing about the cluster's.
     pub is_diverged: bool,
     pub identity: PeerIdentity,
 }
@@ -34,7 +34,7 @@ impl PeerStatus {
     }
 }
 
-/// The identity that a member states in its answer. Older versions of Patroni leave some of it out. (HA-376)
+/// The identity that a member states in its answer. Older versions of Patroni leave some of it out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerIdentity {
     pub scope: Option<String>,
@@ -48,7 +48,7 @@ pub enum Probe {
     Answered(PeerStatus),
     /// Its PostgreSQL is down or starting; the position is that of its files. It is neither a candidate nor a vote.
     Stopped(PeerStatus),
-    /// No answer, or one without positions. (REST-080)
+    /// No answer, or one without positions.
     Unreachable(String),
 }
 
@@ -74,7 +74,7 @@ impl Probe {
     }
 }
 
-/// What the checks of the other members have found, as the member record shows it. (HA-781, HA-783)
+/// What the checks of the other members have found, as the member record shows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerFindings {
     /// The members whose check has failed for long.
@@ -84,7 +84,6 @@ pub struct PeerFindings {
 }
 
 /// The request of a primary that wants to go on without the DCS: the body of POST /failsafe.
-/// (HA-156)
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailsafeRequest {
     pub name: MemberName,
@@ -98,7 +97,7 @@ pub struct FailsafeRequest {
 }
 
 impl FailsafeRequest {
-    /// Parses a request. `None`: one of the three texts is missing. (REST-252)
+    /// Parses a request. `None`: one of the three texts is missing.
     pub fn parse(body: &Map<String, Value>) -> Option<Self> {
         let text = |key: &str| Some(body.get(key)?.as_str()?.to_owned());
         let slots = body.get("slots").and_then(Value::as_object);
@@ -112,7 +111,7 @@ impl FailsafeRequest {
         })
     }
 
-    /// The JSON body of the request, as Patroni expects it. (HA-156)
+    /// The JSON body of the request, as Patroni expects it.
     pub fn to_wire(&self) -> Value {
         let slots: Map<String, Value> =
             self.slots.iter().map(|(name, at)| (name.clone(), at.0.into())).collect();
@@ -129,7 +128,7 @@ impl FailsafeRequest {
     }
 }
 
-/// The answer to a request. (HA-157)
+/// The answer to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailsafeReply {
     /// With the last WAL position of the member that answers, if it knows one.

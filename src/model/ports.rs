@@ -75,11 +75,10 @@ pub trait Configuration: Send + Sync {
     /// The settings in force.
     fn settings(&self) -> Arc<HaSettings>;
 
-    /// The dynamic document in force, as it would be written to `/config`. (HA-008)
+    /// The dynamic document in force, as it would be written to `/config`.
     fn dynamic(&self) -> Map<String, Value>;
 
-    /// Applies a new document: settings, timing of the DCS, PostgreSQL's files. (HA-002, HA-019,
-    /// CFG-038)
+    /// Applies a new document: settings, timing of the DCS, PostgreSQL's files.
     ///
     /// # Errors
     /// The document is invalid, and the old one stays in force. The caller reports it once, and
@@ -88,7 +87,7 @@ pub trait Configuration: Send + Sync {
 
     /// Allows or forbids a `ttl` below Patroni's minimum. Allow it only while every other member
     /// supports one. The timing follows at once, also that of the DCS and the watchdog. Initially
-    /// forbidden. (HA-324)
+    /// forbidden.
     fn allow_short_ttl(&self, yes: bool);
 }
 
@@ -99,16 +98,16 @@ pub trait Publish: Send + Sync {
     /// Shows what the heartbeats have led to. It cannot wait for a cycle, which may be waiting for the DCS.
     fn report(&self, _event: HeartbeatEvent) {}
 
-    /// Shows that a full copy has been made, or has failed. `origin`: as in `from leader 'a'`. (PG-901)
+    /// Shows that a full copy has been made, or has failed. `origin`: as in `from leader 'a'`.
     fn report_copy(&self, _origin: &str, _is_done: bool) {}
 
-    /// True if decisions and recordings are kept. Otherwise none are made. (HA-320)
+    /// True if decisions and recordings are kept. Otherwise none are made.
     fn keeps_decisions(&self) -> bool {
         false
     }
 }
 
-/// The guard: stops PostgreSQL when the lease ends without a renewal. (design section 5)
+/// The guard: stops PostgreSQL when the lease ends without a renewal.
 pub trait Fence: Send + Sync {
     /// PostgreSQL may stay writable until `until` (same clock as [`Clock::now`]); then it is killed,
     /// whatever the agent does. Called after each renewal, and before a promotion.
@@ -122,33 +121,33 @@ pub trait Fence: Send + Sync {
     fn failure_reason(&self) -> Option<String>;
 }
 
-/// The hardware watchdog: resets this machine unless it is kept alive. (section 17 of ha-loop.md)
+/// The hardware watchdog: resets this machine unless it is kept alive.
 ///
 /// Every moment is on the clock of [`Clock::now`] and lies before the end of the lease that the DCS
 /// confirmed: the machine is reset before the lease ends, unless the watchdog was kept alive again.
 /// All calls return at once.
 pub trait Watchdog: Send + Sync {
     /// Arms the watchdog if it is not armed: before this server becomes a primary, and in each
-    /// cycle of a leader. (HA-100, HA-172)
+    /// cycle of a leader.
     ///
     /// # Errors
-    /// It is required and does not work: this server must not be a primary. (HA-173)
+    /// It is required and does not work: this server must not be a primary.
     fn activate(&self, until: Millis) -> Result<(), String>;
 
     /// Postpones the reset, because the lease is confirmed until `until`. Without an armed watchdog
-    /// it does nothing. Called only after a confirmation, never by a timer. (HA-172)
+    /// it does nothing. Called only after a confirmation, never by a timer.
     fn keep_alive(&self, until: Millis);
 
     /// Disarms the watchdog: nothing can be written here any more, or the cluster is paused. Also
-    /// disarms what an earlier agent process of this member left armed. (HA-174, HA-179)
+    /// disarms what an earlier agent process of this member left armed.
     fn disable(&self);
 
     /// The reason why a required watchdog does not work, if it does not: this member takes part in
-    /// no election. (HA-091)
+    /// no election.
     fn failure_reason(&self) -> Option<String>;
 }
 
-/// The routers: programs beside balancers and poolers that follow this member's events. (REST-500 … REST-503)
+/// The routers: programs beside balancers and poolers that follow this member's events.
 ///
 /// The methods do nothing by default, as if no router followed this member.
 #[async_trait]
@@ -164,11 +163,11 @@ pub trait Routers: Send + Sync {
     }
 
     /// Shows the present state of PostgreSQL now, a second later at most, and not at the end of the next cycle: a
-    /// task has made this server a primary. (REST-508)
+    /// task has made this server a primary.
     async fn show_server(&self) {}
 
-    /// Returns the work that makes the coordinator of a Citus cluster hold the writes to this primary, which is about to
-    /// stop. It ends within `ttl`, and may be dropped. `None`: this member belongs to no worker group. (REST-831)
+    /// Returns the work that makes the coordinator of a Citus cluster hold the writes to this primary, which is about
+    /// to stop. It ends within `ttl`, and may be dropped. `None`: this member belongs to no worker group.
     fn pause_coordinator(&self) -> Option<BoxFuture<'_, ()>> {
         None
     }
@@ -177,7 +176,7 @@ pub trait Routers: Send + Sync {
 /// The other members' REST APIs.
 pub trait Peers: Send + Sync {
     /// Asks all members at the same time. Each result comes as soon as it is known, all by `by`.
-    /// Dropping the stream cancels the open requests. (HA-311)
+    /// Dropping the stream cancels the open requests.
     fn probe(
         &self,
         members: Vec<(MemberName, String)>,
@@ -185,7 +184,7 @@ pub trait Peers: Send + Sync {
     ) -> BoxStream<'static, (MemberName, Probe)>;
 
     /// Asks all members whether this primary may go on without the DCS: POST /failsafe, a second
-    /// time where the first request got no answer, all by `by`. (HA-156)
+    /// time where the first request got no answer, all by `by`.
     fn failsafe(
         &self,
         members: Vec<(MemberName, String)>,
@@ -195,7 +194,7 @@ pub trait Peers: Send + Sync {
 
     /// Asks all members for a heartbeat at the same time, as [`Peers::probe`] does. `None`: no answer, or that of a
     /// stranger. A standby that watches its primary sends `ping` with the request, and may rely only on
-    /// `refuses_ping` of that answer. (REST-570, REST-835)
+    /// `refuses_ping` of that answer.
     fn heartbeats(
         &self,
         members: Vec<(MemberName, String)>,
@@ -203,12 +202,11 @@ pub trait Peers: Send + Sync {
         by: Deadline,
     ) -> BoxStream<'static, (MemberName, Option<Heartbeat>)>;
 
-    /// True if the machine of this PostgreSQL accepts a TCP connection to it by `by`. (HA-421)
+    /// True if the machine of this PostgreSQL accepts a TCP connection to it by `by`.
     fn accepts_connections(&self, conn_url: &str, by: Deadline) -> BoxFuture<'static, bool>;
 }
 
 /// The failsafe promises of this member, which exclude that it asks for the leader lock itself.
-/// (HA-103)
 pub trait Promises: Send + Sync {
     /// The promise that binds at `now`.
     fn current_promise(&self, now: Millis) -> Option<Promise>;
@@ -220,11 +218,11 @@ pub trait Promises: Send + Sync {
     /// Allows promises again: this member neither owns the leader lock nor asks for it.
     fn resume_promises(&self);
 
-    /// Cancels the promise: this member is the leader, and the DCS confirms it. (HA-018)
+    /// Cancels the promise: this member is the leader, and the DCS confirms it.
     fn forget_promise(&self);
 
     /// Ends a promise that its member does not need any more. A promise that was given since [`Self::current_promise`]
-    /// returned this one stays, and so does an earlier one to another member. (HA-999)
+    /// returned this one stays, and so does an earlier one to another member.
     fn end_promise(&self, waived: &Promise);
 }
 
@@ -238,7 +236,7 @@ pub trait Postgres: Send + Sync {
     /// Observes the process, the data directory, and the answer to one monitoring query. If the
     /// query is not answered by `by`, the result is
     /// [`ServerStatus::Unresponsive`](crate::observation::ServerStatus::Unresponsive). Also adopts a
-    /// server that runs already. (PG-014)
+    /// server that runs already.
     async fn observe(&self, by: Deadline) -> Observation;
 
     /// Reads pg_control now; `None` if it cannot be read.
@@ -248,37 +246,36 @@ pub trait Postgres: Send + Sync {
     fn set_role(&self, role: Role);
 
     /// Sets `recovery_target_timeline` for the next starts as a standby; `None`: `latest`. Data that are on a later
-    /// timeline already start with `latest`. (HA-380)
+    /// timeline already start with `latest`.
     fn set_target_timeline(&self, timeline: Option<Timeline>);
 
-    /// Notes in the data directory that its data must be kept, for the next agent process; `None` removes the note. Returns
-    /// at once. The next observations show whether it was written. (HA-382)
+    /// Notes in the data directory that its data must be kept, for the next agent process; `None` removes the note.
+    /// Returns at once. The next observations show whether it was written.
     fn note_kept_data(&self, data: Option<&DivergedData>);
 
-    /// Notes in the data directory which records of the DCS this member has seen, in the same way. (HA-450)
+    /// Notes in the data directory which records of the DCS this member has seen, in the same way.
     fn note_records(&self, note: &RecordsNote);
 
     /// Notes the last restore and upgrade and the removed members, in the same way. A copy that begins afterwards is
-    /// checked against them, also if there is no data directory for the note. (HA-503)
+    /// checked against them, also if there is no data directory for the note.
     fn note_operations(&self, operations: &Operations);
 
-    /// Notes beside the data directory that the cluster has data, and removes the permit for a new one, in the same way.
-    /// (HA-456)
+    /// Notes beside the data directory that the cluster has data, and removes the permit for a new one, in the same
+    /// way.
     fn note_cluster_seen(&self);
 
     /// Sets [`Observation::state`].
     fn set_state(&self, state: State);
 
     /// Runs the callback `on_role_change` if the callbacks know another role. For a change without
-    /// a start, a reload or a promotion. (HA-122, HA-795, PG-975)
+    /// a start, a reload or a promotion.
     fn report_role_change(&self);
 
     /// Runs a callback for the end of the leader role, if the callbacks still know this server as
-    /// the leader. They may hold an address that the next leader takes. (PG-089)
+    /// the leader. They may hold an address that the next leader takes.
     fn report_demotion(&self);
 
     /// The name of the process that a stop has been waiting for, if it has waited for seconds.
-    /// (PG-520)
     fn stop_blocked_by(&self) -> Option<String>;
 
     /// Compares the settings in force with those that `upstream` needs. Uses this cycle's
@@ -286,7 +283,7 @@ pub trait Postgres: Send + Sync {
     /// disk does not answer by `by`.
     async fn follow_change(&self, upstream: Option<&Upstream>, by: Deadline) -> FollowChange;
 
-    /// Writes the recovery parameters for `upstream` and reloads. (PG-066)
+    /// Writes the recovery parameters for `upstream` and reloads.
     async fn follow_by_reload(
         &self,
         upstream: Option<&Upstream>,
@@ -294,20 +291,20 @@ pub trait Postgres: Send + Sync {
     ) -> Result<(), PgError>;
 
     /// Makes this standby follow no upstream, and waits until its WAL receiver has ended and cannot return. A reload
-    /// alone leaves the receiver running while the replay is held. (PG-700)
+    /// alone leaves the receiver running while the replay is held.
     ///
     /// # Errors
     /// The receiver may still confirm commits. Ask again.
     async fn detach(&self, by: Deadline) -> Result<(), PgError>;
 
     /// Ends the sessions that hold the replay of this standby now. It is one check, and a later record may have other
-    /// holders. (PG-729)
+    /// holders.
     async fn end_replay_conflicts(&self, _by: Deadline) {}
 
     /// Applies `synchronous_standby_names`, and keeps it through every later reload; `None`: the
     /// user's own value again. `Ok`: every process has been told, and on a primary new WAL was
     /// written, so that standbys confirm soon. Only an observation shows whether commits wait for
-    /// the names; one attempt to prove that has been made. (PG-280, PG-282, PG-850)
+    /// the names; one attempt to prove that has been made.
     ///
     /// # Errors
     /// Not in force by `by`, or unknown; it may take effect later. Ask for the same value again.
@@ -316,40 +313,40 @@ pub trait Postgres: Send + Sync {
     /// Creates missing slots (logical ones on a primary only), and recreates those that are
     /// unusable. Advances an idle slot that is behind its position in the plan. Drops unwanted
     /// slots that are idle. If one slot fails, the others are still handled, and the first error is
-    /// returned. (PG-261 … PG-273)
+    /// returned.
     async fn set_slots(&self, plan: &SlotPlan, by: Deadline) -> Result<(), PgError>;
 
     /// Returns the logical slots with which consumers can continue on `member`: a primary has them,
     /// and a standby would have them after its promotion. If this server is a primary, it also
-    /// writes what a standby has to see before it can use the slot of an idle consumer. (PG-572)
+    /// writes what a standby has to see before it can use the slot of an idle consumer.
     async fn ready_failover_slots(
         &self,
         member: &Upstream,
         by: Deadline,
     ) -> Result<Vec<String>, PgError>;
 
-    /// Issues a CHECKPOINT and waits for it. (PG-065)
+    /// Issues a CHECKPOINT and waits for it.
     async fn checkpoint(&self, by: Deadline) -> Result<(), PgError>;
 
     /// Loads the pages that this server has in its buffers on these members, if `pg_prewarm` is installed. Errors are
-    /// in the log. (PG-785)
+    /// in the log.
     async fn prewarm(&self, _members: &[Upstream], _by: Deadline) {}
 
-    /// Returns the ends of the timelines before this one, from its local history file. (PG-314)
+    /// Returns the ends of the timelines before this one, from its local history file.
     async fn local_history(&self, timeline: Timeline, by: Deadline) -> Option<Vec<TimelineEnd>>;
 
-    /// The last position in the data directory; `None`: unknown in this state. (PG-144)
+    /// The last position in the data directory; `None`: unknown in this state.
     async fn local_end(&self, by: Deadline) -> Option<LocalEnd>;
 
-    /// Asks a possible rewind source for its timeline and history. (PG-145)
+    /// Asks a possible rewind source for its timeline and history.
     async fn source_history(
         &self,
         source: &Upstream,
         by: Deadline,
     ) -> Result<SourceHistory, PgError>;
 
-    /// Does the same for a source that is expected to be a primary. While it is in recovery, the answer is held back, but not
-    /// beyond `until`. (PG-760)
+    /// Does the same for a source that is expected to be a primary. While it is in recovery, the answer is held back,
+    /// but not beyond `until`.
     async fn history_after_promotion(
         &self,
         source: &Upstream,
@@ -357,21 +354,21 @@ pub trait Postgres: Send + Sync {
         by: Deadline,
     ) -> Result<SourceHistory, PgError>;
 
-    /// True if this server archives its WAL: `archive_mode` and a command are set, or cannot be read. (HA-116)
+    /// True if this server archives its WAL: `archive_mode` and a command are set, or cannot be read.
     async fn archives(&self, by: Deadline) -> bool;
 
-    /// True if the last attempt of this primary's archiver has failed, or it has no command. False if that is not known.
-    /// (PG-710)
+    /// True if the last attempt of this primary's archiver has failed, or it has no command. False if that is not
+    /// known.
     async fn is_archiver_failing(&self, _by: Deadline) -> bool {
         false
     }
 
     /// Archives the segment with the shutdown checkpoint of a stopped server, which no archiver
-    /// handles any more. Servers that follow through the archive need it to continue. (HA-116)
+    /// handles any more. Servers that follow through the archive need it to continue.
     async fn archive_shutdown_checkpoint(&self, by: Deadline) -> Result<(), PgError>;
 
     /// Checks that the data can be set aside for a restore of the cluster, and with a `target` that this member has its
-    /// method. Changes nothing. (PG-680)
+    /// method. Changes nothing.
     async fn check_restore(
         &self,
         id: &str,
@@ -380,7 +377,6 @@ pub trait Postgres: Send + Sync {
     ) -> RestoreCheck;
 
     /// Ends the running long operation, and every later one until [`Postgres::clear_cancel`].
-    /// (PG-091, PG-094)
     fn cancel(&self);
 
     fn clear_cancel(&self);
@@ -388,7 +384,7 @@ pub trait Postgres: Send + Sync {
     // Long operations.
 
     /// Reads these logical slots from `source`. Returns those that are usable there and whose WAL
-    /// is still here. (PG-272)
+    /// is still here.
     ///
     /// # Errors
     /// None of them is usable, and why. Nothing was changed; ask again later.
@@ -399,22 +395,22 @@ pub trait Postgres: Send + Sync {
     ) -> Result<SlotFiles, PgError>;
 
     /// Stops this standby, writes these slots, and starts it again as a standby. Errors after the
-    /// stop are in the log, and the next observation shows the state. (PG-272)
+    /// stop are in the log, and the next observation shows the state.
     ///
     /// # Errors
     /// The server could not be stopped, and has no new slots.
     async fn write_logical_slots(&self, files: &SlotFiles) -> Result<(), PgError>;
 
-    /// Creates a new data directory by the configured method, and starts it. (PG-100 … PG-106)
+    /// Creates a new data directory by the configured method, and starts it.
     async fn bootstrap(&self) -> Result<(), PgError>;
 
-    /// Creates the users of a new cluster and runs its script, once it is a primary. (PG-108)
+    /// Creates the users of a new cluster and runs its script, once it is a primary.
     async fn post_bootstrap(&self) -> Result<(), PgError>;
 
-    /// Moves a failed bootstrap out of the way. (PG-113)
+    /// Moves a failed bootstrap out of the way.
     async fn set_data_dir_aside(&self) -> Result<(), PgError>;
 
-    /// Does one part of a restore of the cluster. PostgreSQL is down before and after it. (PG-681 … PG-684)
+    /// Does one part of a restore of the cluster. PostgreSQL is down before and after it.
     async fn restore(&self, work: &RestoreWork) -> Result<(), PgError>;
 
     /// Returns why the old data cannot stay until a new copy is whole. The server may run.
@@ -431,50 +427,49 @@ pub trait Postgres: Send + Sync {
     /// Keeps the WAL of the stopped server that `source` lacks, if it has commits. Errors are in the log.
     async fn keep_diverged_wal(&self, _source: &Upstream) {}
 
-    /// Makes the data directory a copy of `source`. If that fails, it has its old data, unless a method with `keep_data`
-    /// has changed them. Does not start it. (PG-120 … PG-128)
+    /// Makes the data directory a copy of `source`. If that fails, it has its old data, unless a method with
+    /// `keep_data` has changed them. Does not start it.
     async fn clone_from(&self, source: &Upstream, by: CloneMethod) -> Result<(), PgError>;
 
     /// Checks the conditions of a delta copy, and may fetch it, but changes no data. The server may run. Called only if
-    /// [`Observation::tries_delta_copy`]. (PG-631)
+    /// [`Observation::tries_delta_copy`].
     async fn check_delta_copy(&self, _request: &DeltaRequest) -> Result<(), DeltaRefusal> {
         Err(DeltaRefusal::UseFullCopy("not supported".into()))
     }
 
-    /// Brings the stopped data directory up to date by a delta copy. Does not start it. (PG-630)
+    /// Brings the stopped data directory up to date by a delta copy. Does not start it.
     async fn delta_copy(&self, request: &DeltaRequest) -> Result<(), DeltaRefusal> {
         self.check_delta_copy(request).await
     }
 
-    /// Starts PostgreSQL. `by` ends the waiting, not the server. (PG-020)
+    /// Starts PostgreSQL. `by` ends the waiting, not the server.
     async fn start(&self, how: StartMode, by: Deadline) -> Result<StartOutcome, PgError>;
 
     /// Makes the checkpoint of this stop, while clients are still served. Errors are in the log and prevent no stop.
-    /// (PG-042)
     async fn prepare_stop(&self, how: &StopRequest);
 
-    /// Runs the script `before_stop` of this stop in the same way. (PG-080)
+    /// Runs the script `before_stop` of this stop in the same way.
     async fn before_stop(&self, how: &StopRequest);
 
-    /// Stops PostgreSQL. The signal is sent even if the stream is not read. (PG-040 …)
+    /// Stops PostgreSQL. The signal is sent even if the stream is not read.
     fn stop(&self, how: StopRequest) -> BoxStream<'static, StopProgress>;
 
     /// Tells the running stop for which receivers it need not wait. The next stop knows nothing of it.
     fn abandon_receivers(&self, receivers: &AbandonedReceivers);
 
-    /// Runs the user's script before a promotion; an error forbids the promotion. (PG-081)
+    /// Runs the user's script before a promotion; an error forbids the promotion.
     async fn pre_promote(&self) -> Result<(), PgError>;
 
     /// Requests promotion and waits until the server is out of recovery. The new timeline gets none of the numbers in
-    /// `skipped`, which are those that follow the server's own. (PG-063, PG-225)
+    /// `skipped`, which are those that follow the server's own.
     async fn promote(&self, skipped: &[Timeline], by: Deadline) -> Result<(), PgError>;
 
-    /// Crash recovery without clients, once. (PG-132)
+    /// Crash recovery without clients, once.
     async fn recover_in_single_user_mode(&self) -> Result<(), PgError>;
 
-    /// Rewinds the stopped data directory to `source`. (PG-153 …)
+    /// Rewinds the stopped data directory to `source`.
     async fn rewind(&self, source: &Upstream) -> Result<(), PgError>;
 
-    /// Removes the data directory to make room for a copy. (PG-350)
+    /// Removes the data directory to make room for a copy.
     async fn remove_data_dir(&self) -> Result<(), PgError>;
 }

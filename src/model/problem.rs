@@ -1,5 +1,5 @@
 //! Problems of a member that last until an operator removes their cause. The HA loop learns only their effect on the
-//! fitness of the member. (PG-620)
+//! fitness of the member.
 
 use hathi_dcs::Unfit;
 use serde::Serialize;
@@ -208,7 +208,7 @@ impl ProblemKind {
         [Self::DcsVoters, Self::MemberGone, Self::Backup].map(Self::as_str).contains(&name)
     }
 
-    /// True if this problem of a member explains that other one of the same member. (CTL-560)
+    /// True if this problem of a member explains that other one of the same member.
     pub fn explains(self, other: Self) -> bool {
         use ProblemKind::*;
         matches!(
@@ -224,13 +224,13 @@ impl ProblemKind {
         )
     }
 
-    /// Returns what the operator should do about these members, which are gone. (CTL-723)
+    /// Returns what the operator should do about these members, which are gone.
     pub fn advice_for(self, names: &[&str]) -> String {
         self.advice().replace("NAME", &names.join("` or `hathi ctl dcs remove "))
     }
 }
 
-/// One problem, as `GET /patroni` shows it. (REST-521)
+/// One problem, as `GET /patroni` shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Problem {
     pub kind: ProblemKind,
@@ -238,7 +238,7 @@ pub struct Problem {
     pub what: String,
     /// What the operator should do, and the page of the book that says more.
     pub advice: String,
-    /// Its effect on the fitness of the member, unless the HA loop finds that itself. (HA-904)
+    /// Its effect on the fitness of the member, unless the HA loop finds that itself.
     #[serde(skip)]
     pub unfit: Option<Unfit>,
 }
@@ -260,12 +260,12 @@ impl Problem {
         }
     }
 
-    /// The problem that these members are gone. (HA-391)
+    /// The problem that these members are gone.
     pub fn gone(kind: ProblemKind, what: &str, names: &[&str]) -> Self {
         Self::with_advice(kind, what, &kind.advice_for(names))
     }
 
-    /// The problem that these declared logical slots are lost. (HA-731)
+    /// The problem that these declared logical slots are lost.
     pub fn lost_slots(names: &[String]) -> Self {
         let what = format!(
             "the logical slots {} are lost, and their consumers cannot continue without missing changes",
@@ -276,7 +276,7 @@ impl Problem {
         Self::with_advice(ProblemKind::SlotLost, &what, &advice)
     }
 
-    /// The problem of a member that the gate excludes for this reason. (HA-371)
+    /// The problem of a member that the gate excludes for this reason.
     pub fn ineligible(why: &str, lacks_tablespace: bool, is_diverged: bool) -> Self {
         let advice = if lacks_tablespace {
             "mount its volume; if that is lost, `hathi ctl reinit` copies the leader, and without a leader `hathi ctl \
@@ -295,7 +295,7 @@ impl Problem {
 mod tests {
     use super::*;
 
-    /// Proves PG-620: a problem names a runbook, and the book has one for each kind.
+    /// A problem names a runbook, and the book has one for each kind.
     #[test]
     fn each_problem_names_its_runbook() {
         let runbook =

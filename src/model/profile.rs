@@ -1,5 +1,4 @@
 //! The profile of a member: all that replication does not copy, and that a successor needs as its leader has it.
-//! (HA-974 … HA-976)
 //!
 //! Everything is compared, and only a few differences have an effect. A harm too many raises a false alarm, and one too
 //! few makes a forecast false.
@@ -76,8 +75,8 @@ fn kind_of(name: &str) -> &str {
     name.split_once(':').map_or(name, |(kind, _)| kind)
 }
 
-/// Returns the differences, the worst first. An entry that only one side has is none: its database may not be replayed or
-/// read yet, and the parameters of a missing library would only repeat that cause. (HA-974)
+/// Returns the differences, the worst first. An entry that only one side has is none: its database may not be replayed
+/// or read yet, and the parameters of a missing library would only repeat that cause.
 pub fn compare(leader: &Profile, member: &Profile) -> Vec<Difference> {
     let archives = |it: &Profile| it.values.get("archive_mode").is_some_and(|mode| mode != "off");
     let do_both_archive = archives(leader) && archives(member);
@@ -96,7 +95,7 @@ pub fn compare(leader: &Profile, member: &Profile) -> Vec<Difference> {
     differences
 }
 
-/// Judges two unequal values. The version of a collation is followed by that in the catalog, if that is another one. (HA-975)
+/// Judges two unequal values. The version of a collation is followed by that in the catalog, if that is another one.
 fn find_harm(name: &str, leader: &str, own: &str, do_both_archive: bool) -> Option<Harm> {
     let is_off = |value: &str| matches!(value, "off" | "local" | "" | MISSING);
     let is_lost = is_off(own) && !is_off(leader);
@@ -135,8 +134,8 @@ fn libraries(list: &str) -> impl Iterator<Item = &str> {
     paths.filter_map(|path| path.rsplit('/').next()).filter(|name| !name.is_empty())
 }
 
-/// True if `own` has the leader's rules in their order. Before the last one that admits clients, a further rule may take
-/// their logins over, unless it asks for nothing or for the same.
+/// True if `own` has the leader's rules in their order. Before the last one that admits clients, a further rule may
+/// take their logins over, unless it asks for nothing or for the same.
 fn has_rules(own: &str, leader: &str) -> bool {
     let method = |rule: &str| rule.rsplit(' ').next().unwrap_or_default().to_owned();
     let (mut own, theirs) = (own.lines(), Vec::from_iter(leader.lines()));
@@ -152,7 +151,7 @@ fn has_rules(own: &str, leader: &str) -> bool {
     })
 }
 
-/// Returns the problem of the differences that count. It has no values, because anyone may read a problem. (HA-975)
+/// Returns the problem of the differences that count. It has no values, because anyone may read a problem.
 pub fn problem(leader: &MemberName, all: &[Difference], intended: &[String]) -> Option<Problem> {
     let mut unintended = all.iter().filter(|it| !it.is_intended(intended));
     let harmful = unintended.clone().filter(|it| it.harm.is_some());
@@ -199,7 +198,6 @@ mod tests {
         compare(&leader, &own)
     }
 
-    /// Proves HA-974 (what differs) and HA-975 (the harms).
     #[test]
     fn a_difference_harms_in_one_direction_or_in_both() {
         use Harm::*;
@@ -237,7 +235,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-975 (the problem).
     #[test]
     fn an_intended_difference_has_no_effect() {
         let all = [differences("collation:de", "1", "2"), differences("ssl", "on", "off")].concat();

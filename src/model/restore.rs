@@ -1,4 +1,4 @@
-//! The restore of the whole cluster to a point in time: its record, and the work of a member. (HA-395)
+//! The restore of the whole cluster to a point in time: its record, and the work of a member.
 
 use crate::operation::replication::ReplicationSurvey;
 use crate::operation::{Operation, OperationKind, OperationRecord, OperationStep};
@@ -45,7 +45,7 @@ pub struct Restore {
     pub formation: Option<FormationPart>,
 }
 
-/// One group's part in the restore of a Citus formation. Either all groups keep the restored data, or none does. (HA-997)
+/// One group's part in the restore of a Citus formation. Either all groups keep the restored data, or none does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormationPart {
     /// The same in all groups.
@@ -64,8 +64,8 @@ impl FormationPart {
         records.find(|it| it.formation.as_ref().is_some_and(|part| part.id == self.id))
     }
 
-    /// True if this group may keep its recovered data: the coordinator when all workers have recovered theirs, and a worker
-    /// when the coordinator has decided. False: it has to ask again.
+    /// True if this group may keep its recovered data: the coordinator when all workers have recovered theirs, and a
+    /// worker when the coordinator has decided. False: it has to ask again.
     ///
     /// # Errors
     /// Why this group has to put its old data back.
@@ -92,7 +92,7 @@ impl FormationPart {
     }
 }
 
-/// A restore point that all groups of a Citus formation share: a whole second, by the coordinator's clock. (HA-996)
+/// A restore point that all groups of a Citus formation share: a whole second, by the coordinator's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RestorePoint(pub DateTime<Utc>);
 
@@ -118,7 +118,7 @@ impl RestorePoint {
     }
 }
 
-/// Where the WAL of the old data and that of the recovery end. (PG-925)
+/// Where the WAL of the old data and that of the recovery end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RestorePositions {
@@ -171,14 +171,14 @@ impl RestoreTarget {
     }
 }
 
-/// The result of one member's check. (PG-680)
+/// The result of one member's check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestoreCheck {
     Ready {
         /// The directories that will have the old data.
         old_data: Vec<String>,
-        /// The major versions that the cluster has had, and whose programs this member lacks. (HA-728)
+        /// The major versions that the cluster has had, and whose programs this member lacks.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         missing_majors: Vec<u32>,
         /// The method, on the member that restores.
@@ -222,7 +222,7 @@ impl Restore {
         self.restored_id.as_deref().unwrap_or(&self.system_id)
     }
 
-    /// Checks that no member lacks the programs for a backup of this major version. (HA-728)
+    /// Checks that no member lacks the programs for a backup of this major version.
     ///
     /// # Errors
     /// The line for the operator.
@@ -270,7 +270,7 @@ impl OperationRecord for Restore {
     }
 }
 
-/// What the disk of a member says about restores. (PG-681)
+/// What the disk of a member says about restores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreMarks {
     /// The restore that this member has begun, and has neither finished nor undone.
@@ -300,7 +300,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-997.
     #[test]
     fn all_groups_follow_one_decision() {
         for (states, own, expected) in [

@@ -23,8 +23,8 @@ pub fn word<'de, D: Deserializer<'de>>(deserializer: D) -> Result<StaticStr, D::
     Ok(word)
 }
 
-/// Reads what each member has added to a record. An entry that cannot be read counts as not written yet, and does not hide
-/// the operation. (HA-640)
+/// Reads what each member has added to a record. An entry that cannot be read counts as not written yet, and does not
+/// hide the operation.
 pub fn readable_entries<'de, D: Deserializer<'de>, T: DeserializeOwned>(
     deserializer: D,
 ) -> Result<BTreeMap<MemberName, T>, D::Error> {

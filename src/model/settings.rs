@@ -6,7 +6,7 @@ use hathi_dcs::{MemberName, Timeline, is_truthy};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The source of the dynamic configuration in force. (CFG-494)
+/// The source of the dynamic configuration in force.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConfigSource {
     /// `/config` of the DCS, or this member's copy of it.
@@ -18,7 +18,7 @@ pub enum ConfigSource {
     CopyUnreadable,
 }
 
-/// The synchronous replication that the cluster asks for. (CFG-264, CFG-268 … CFG-270)
+/// The synchronous replication that the cluster asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SynchronousSettings {
     pub mode: SynchronousMode,
@@ -30,7 +30,7 @@ pub struct SynchronousSettings {
     pub cross_site: CrossSiteMode,
 }
 
-/// `synchronous_cross_site`: the sites from which a primary takes its synchronous standbys. (CFG-581, HA-406)
+/// `synchronous_cross_site`: the sites from which a primary takes its synchronous standbys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CrossSiteMode {
     #[default]
@@ -84,7 +84,7 @@ pub enum PermanentSlotKind {
     Logical {
         database: String,
         plugin: String,
-        /// It is created as a failover slot on PostgreSQL 17 and later. (PG-334)
+        /// It is created as a failover slot on PostgreSQL 17 and later.
         failover: bool,
     },
 }
@@ -97,7 +97,7 @@ pub enum ClusterType {
 }
 
 impl PermanentSlot {
-    /// Parses one entry of `slots`. (PG-269)
+    /// Parses one entry of `slots`.
     ///
     /// # Errors
     /// What is wrong with it, in one line.
@@ -166,12 +166,12 @@ impl PermanentSlot {
     }
 }
 
-/// Returns a field of a slot's entry. An empty one counts as absent. (CFG-560)
+/// Returns a field of a slot's entry. An empty one counts as absent.
 fn given_text(entry: &Value, key: &str) -> Option<String> {
     entry.get(key).filter(|value| is_truthy(value))?.as_str().map(str::to_owned)
 }
 
-/// One entry of `ignore_slots`. A field that is not set matches any slot. (PG-268)
+/// One entry of `ignore_slots`. A field that is not set matches any slot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IgnoredSlot {
     pub name: Option<String>,
@@ -205,20 +205,20 @@ impl IgnoredSlot {
     }
 }
 
-/// The source that a standby cluster follows. (CFG-277 … CFG-279)
+/// The source that a standby cluster follows.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct StandbyCluster {
     /// One host, or several separated by commas.
     pub host: Option<String>,
     pub port: Option<u16>,
     pub restore_command: Option<String>,
-    /// The slot on the remote primary; `None`: no slot is used. (PG-215)
+    /// The slot on the remote primary; `None`: no slot is used.
     pub primary_slot_name: Option<String>,
     pub archive_cleanup_command: Option<String>,
     pub recovery_min_apply_delay: Option<String>,
 }
 
-/// The address of the remote primary. (HA-110, HA-115)
+/// The address of the remote primary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemotePrimary {
     /// `postgres://host:port/database`, several hosts separated by commas; `None`: only from the
@@ -227,7 +227,7 @@ pub struct RemotePrimary {
 }
 
 impl RemotePrimary {
-    /// The remote primary as a server to follow. (HA-110)
+    /// The remote primary as a server to follow.
     pub fn remote(&self) -> Upstream {
         Upstream {
             name: MemberName::from("remote_member"),
@@ -239,7 +239,7 @@ impl RemotePrimary {
     }
 }
 
-/// `watchdog.mode`. (HA-170, CFG-145)
+/// `watchdog.mode`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WatchdogMode {
     Off,
@@ -250,7 +250,7 @@ pub enum WatchdogMode {
     Required,
 }
 
-/// `watchdog.driver`. (CFG-148)
+/// `watchdog.driver`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WatchdogDriver {
     #[default]
@@ -260,11 +260,11 @@ pub enum WatchdogDriver {
     Testing,
 }
 
-/// The version in the member record: the version of Patroni whose records and behaviour this agent
-/// follows. (DCS-060, REST-350)
+/// The version in the member record: the version of Patroni whose records and behaviour this agent follows. Members
+/// compare it, so it must be dotted integers, and at least 4.0.0.
 pub const EMULATED_VERSION: &str = "4.1.5";
 
-/// `fast_failover`: what the standbys do about a silent primary. (CFG-590)
+/// `fast_failover`: what the standbys do about a silent primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FastFailoverMode {
     /// They wait for the end of its lease.

@@ -1,4 +1,4 @@
-//! What the cluster remembers of its declared logical slots, in the key `operation`. (HA-730)
+//! What the cluster remembers of its declared logical slots, in the key `operation`.
 //!
 //! ```text
 //!  no entry ──► kept ──► lost, or outdated ──► accepted ──► kept
@@ -22,8 +22,8 @@ pub enum SlotCondition {
     Kept,
     /// A leader had no usable slot. A slot of that name that appears later may lack changes.
     Lost,
-    /// Lost, because the cluster has gone back to older data. A slot in these data is dropped: its consumer may be ahead
-    /// of the WAL, and would receive nothing until the WAL has caught up.
+    /// Lost, because the cluster has gone back to older data. A slot in these data is dropped: its consumer may be
+    /// ahead of the WAL, and would receive nothing until the WAL has caught up.
     Outdated,
     /// The operator has accepted the loss, so the leader may create the slot.
     Accepted,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// One replication slot of this server. Temporary slots are left out, and failover slots, which
 /// PostgreSQL itself synchronizes with a primary, except for [`Slot::unsynced`], [`Slot::waits_for_standbys`], and one
-/// that a primary still creates. (PG-268)
+/// that a primary still creates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slot {
     pub name: String,
@@ -16,21 +16,20 @@ pub struct Slot {
     /// `None`: a physical slot.
     pub logical: Option<LogicalSlot>,
     /// PostgreSQL invalidated it, for whatever reason: it keeps no WAL, and no client can read from
-    /// it. (PG-266)
+    /// it.
     pub lost: bool,
-    /// It keeps dead rows for a standby (`xmin`). (PG-265, PG-457)
+    /// It keeps dead rows for a standby (`xmin`).
     pub holds_rows: bool,
     /// A physical slot that keeps dead rows of the system catalogs (`catalog_xmin`) for the logical
-    /// slots of a standby. (PG-265, PG-457)
+    /// slots of a standby.
     pub holds_catalog: bool,
     /// It has been idle for more than half of the time after which PostgreSQL 18 invalidates it.
-    /// (PG-264)
     pub expires: bool,
     /// A failover slot from this standby's time as a primary. PostgreSQL synchronizes no slot while
-    /// it exists. (PG-395)
+    /// it exists.
     pub unsynced: bool,
     /// A declared failover slot that the agents copy, because `sync_replication_slots` is off. Its consumer waits for
-    /// `synchronized_standby_slots` all the same. (PG-334)
+    /// `synchronized_standby_slots` all the same.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub waits_for_standbys: bool,
 }
@@ -40,16 +39,16 @@ pub struct Slot {
 pub struct LogicalSlot {
     pub database: String,
     pub plugin: String,
-    /// `None`: its creation still waits for the transactions that were open at its beginning. (PG-335)
+    /// `None`: its creation still waits for the transactions that were open at its beginning.
     pub confirmed: Option<Lsn>,
     /// On a standby: the leader that is known to keep the rows of the system catalogs that this slot
-    /// needs. (PG-274)
+    /// needs.
     pub safe_with: Option<MemberName>,
 }
 
 impl Slot {
     /// The position that is published: `restart_lsn` of a physical slot, the confirmed one of a
-    /// logical slot. (PG-276)
+    /// logical slot.
     pub fn position(&self) -> Option<Lsn> {
         match &self.logical {
             Some(logical) => logical.confirmed,
@@ -76,26 +75,24 @@ pub type SlotOrigins = BTreeMap<String, SlotOrigin>;
 /// The slots that this server should have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotPlan {
-    /// Name, and the position to which an idle slot is advanced. (PG-261, PG-264)
+    /// Name, and the position to which an idle slot is advanced.
     pub physical: BTreeMap<String, Option<Lsn>>,
-    /// Created on a primary if they are missing; advanced on a standby. (PG-271, PG-273)
+    /// Created on a primary if they are missing; advanced on a standby.
     pub logical: BTreeMap<String, WantedLogicalSlot>,
-    /// Idle physical slots that stop keeping dead rows. Their positions stay. (PG-265, PG-457)
+    /// Idle physical slots that stop keeping dead rows. Their positions stay.
     pub releases: BTreeMap<String, RowRelease>,
-    /// Dropped, unless a client reads from them. (PG-267)
+    /// Dropped, unless a client reads from them.
     pub unwanted: Vec<String>,
-    /// Those of `unwanted` whose readers are disconnected. (HA-732)
+    /// Those of `unwanted` whose readers are disconnected.
     pub outdated: Vec<String>,
     /// Dropped as soon as the leader has slots with these names, which PostgreSQL can then copy.
-    /// (PG-395)
     pub unsynced: Option<UnsyncedSlots>,
-    /// Logical slots of a standby, to be compared with those of the leader. (PG-274)
+    /// Logical slots of a standby, to be compared with those of the leader.
     pub unproven: Option<UnprovenSlots>,
     /// The new value of `synchronized_standby_slots`, which is in force before a slot is dropped;
-    /// `None`: it stays. (PG-570)
+    /// `None`: it stays.
     pub synchronized: Option<BTreeSet<String>>,
     /// This standby copies the leader's failover slots at once, because a switchover waits for them.
-    /// (PG-572)
     pub copies_failover_slots: bool,
 }
 
@@ -109,7 +106,7 @@ pub enum RowRelease {
     AllButCatalog,
 }
 
-/// Failover slots that prevent PostgreSQL from synchronizing those of the leader. (PG-395)
+/// Failover slots that prevent PostgreSQL from synchronizing those of the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnsyncedSlots {
     pub leader: Upstream,
@@ -117,7 +114,7 @@ pub struct UnsyncedSlots {
 }
 
 /// Logical slots of a standby that the leader may not protect yet: VACUUM may have removed rows of
-/// the system catalogs that they need. (PG-274)
+/// the system catalogs that they need.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnprovenSlots {
     pub leader: Upstream,
@@ -144,12 +141,12 @@ impl SlotPlan {
 pub struct WantedLogicalSlot {
     pub database: String,
     pub plugin: String,
-    /// Created as a failover slot, if PostgreSQL has those. (PG-334)
+    /// Created as a failover slot, if PostgreSQL has those.
     pub failover: bool,
     /// Only on a standby: the position that the leader's reader confirmed, but not beyond what is
     /// replayed here.
     pub position: Option<Lsn>,
 }
 
-/// The state files of logical slots, by slot name. (PG-272)
+/// The state files of logical slots, by slot name.
 pub type SlotFiles = BTreeMap<String, Vec<u8>>;

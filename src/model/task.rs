@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 /// The work of a restore on the data directory, while PostgreSQL is down. Each can be repeated after an interruption.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreWork {
-    /// Sets the data aside, runs the method, recovers the backup without clients, and verifies it. (PG-682, PG-920)
+    /// Sets the data aside, runs the method, recovers the backup without clients, and verifies it.
     Recover { id: String, target: RestoreTarget, history: Box<ClusterHistory> },
-    /// Removes what `Recover` made, and puts the old data back. (PG-683)
+    /// Removes what `Recover` made, and puts the old data back.
     Undo { id: String },
     /// Keeps what `Recover` made.
     Finish,
@@ -21,7 +21,7 @@ pub enum RestoreWork {
     SetAside { id: String },
 }
 
-/// The kind of a task, for the decisions while it runs. (HA-160 … HA-164)
+/// The kind of a task, for the decisions while it runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskKind {
     Bootstrap,
@@ -66,8 +66,7 @@ impl TaskKind {
     }
 }
 
-/// The reason for a demotion. It determines how the primary is stopped, and when the leader lock is
-/// released. (section 10 of ha-loop.md)
+/// The reason for a demotion. It determines how the primary is stopped, and when the leader lock is released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Demotion {
     /// A switchover: no commit is lost, and the lock is released for the successor.
@@ -77,7 +76,7 @@ pub enum Demotion {
     Immediate,
     /// This member does not own the lock any more.
     LostLock,
-    /// The cluster follows another one from now on. (HA-116)
+    /// The cluster follows another one from now on.
     Cluster,
     /// DCS outage. The lease ends at this moment, if it has not ended.
     Offline { until: Option<Millis> },
@@ -86,43 +85,42 @@ pub enum Demotion {
 /// One task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Task {
-    /// Creates the cluster. (HA-030, HA-031)
+    /// Creates the cluster.
     Bootstrap,
-    /// Creates a standby cluster: a copy of the remote primary. (HA-030, PG-115)
+    /// Creates a standby cluster: a copy of the remote primary.
     BootstrapStandbyLeader { remote: Upstream },
-    /// Copies the data directory and starts following. (HA-030)
+    /// Copies the data directory and starts following.
     Clone { source: Upstream, follow: Upstream },
     /// Restores the data directory from a backup while there is no leader, and starts it as a
-    /// standby without an upstream. (HA-030, PG-122)
+    /// standby without an upstream.
     CloneWithoutLeader,
-    /// Replaces the data directory by a new copy. (PG-160, PG-161, HA-055)
+    /// Replaces the data directory by a new copy.
     Reinitialize { source: Upstream, follow: Upstream, why: ReinitReason },
     /// Brings the data directory up to date by a delta copy from the leader. If that is refused, a full copy of
-    /// `fallback` may follow. (HA-360)
+    /// `fallback` may follow.
     DeltaCopy { leader: Upstream, fallback: Option<Upstream>, why: ReinitReason },
-    /// Restarts a crashed primary in place. (HA-043)
+    /// Restarts a crashed primary in place.
     StartAsPrimary { by: Millis },
-    /// Starts or restarts the server as a standby of this upstream, or without one. (HA-049)
+    /// Starts or restarts the server as a standby of this upstream, or without one.
     Follow { upstream: Option<Upstream>, restart: bool },
-    /// Promotes the standby that owns the leader lock. (HA-101)
+    /// Promotes the standby that owns the leader lock.
     Promote,
-    /// Stops a primary. (section 10)
+    /// Stops a primary.
     Demote(Demotion),
     /// Rewinds the data directory to `source`, and starts it as a standby of that. `delta_copy`: one follows if the
-    /// WAL since the divergence is gone. (HA-047, HA-360)
+    /// WAL since the divergence is gone.
     Rewind { source: Upstream, stop_first: bool, delta_copy: bool },
-    /// Runs crash recovery in single-user mode. (HA-044)
+    /// Runs crash recovery in single-user mode.
     SingleUser,
     /// Copies logical slots that only the leader has. The server is stopped and started for it.
-    /// (HA-016, PG-272)
     CopySlots { source: Upstream, names: Vec<String> },
-    /// Restarts the server for an operator, and waits at most `timeout_ms` for the start. (PG-060)
+    /// Restarts the server for an operator, and waits at most `timeout_ms` for the start.
     Restart { how: StartMode, timeout_ms: u64 },
-    /// Stops the server for a restore of the cluster, and releases the leader lock. (HA-396)
+    /// Stops the server for a restore of the cluster, and releases the leader lock.
     StopForRestore,
-    /// Does this member's work in a restore of the cluster. (HA-396 … HA-399)
+    /// Does this member's work in a restore of the cluster.
     Restore(RestoreWork),
-    /// Does this member's work in a major upgrade. `primary`: it may run a primary meanwhile. (PG-830)
+    /// Does this member's work in a major upgrade. `primary`: it may run a primary meanwhile.
     Upgrade { work: UpgradeWork, primary: bool },
 }
 
@@ -133,15 +131,15 @@ pub enum ReinitReason {
     Diverged,
     /// pg_rewind failed.
     RewindFailed,
-    /// No server has the WAL any more that it needs. (HA-316)
+    /// No server has the WAL any more that it needs.
     WalIsGone,
     /// An operator asked for it. `from_leader`: copy from the leader only, by a base backup.
-    /// `force`: the old data may be removed first if there is no room for both. (HA-055)
+    /// `force`: the old data may be removed first if there is no room for both.
     Asked { from_leader: bool, force: bool },
 }
 
 impl ReinitReason {
-    /// Returns the method of the copy. Only for an operator may a method use the existing data. (PG-125)
+    /// Returns the method of the copy. Only for an operator may a method use the existing data.
     pub fn method(self) -> CloneMethod {
         match self {
             Self::Asked { from_leader: false, .. } => CloneMethod::ConfiguredMethods,
@@ -152,7 +150,7 @@ impl ReinitReason {
 }
 
 impl Task {
-    /// The name in the log and in REST responses. (PG-090)
+    /// The name in the log and in REST responses.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Bootstrap => "bootstrap",
@@ -240,7 +238,7 @@ impl Task {
     }
 }
 
-/// The name of the planned demotion, by which clients of `/decisions` know it. (CTL-370)
+/// The name of the planned demotion, by which clients of `/decisions` know it.
 pub const PLANNED_DEMOTION: &str = "switchover: demote";
 /// The name of a restart, likewise.
 pub const RESTART: &str = "restart";
@@ -273,15 +271,15 @@ pub enum TaskOutcome {
     Done,
     /// The server lives, but did not accept connections in the given time.
     StillStarting,
-    /// The server runs after a restart, but not as configured, and why. Only the operator takes this for a failure. (REST-600)
+    /// The server runs after a restart, but not as configured, and why. Only the operator takes this for a failure.
     FellBack(String),
     /// It failed, and why. The next cycle observes and decides anew.
     Failed(String),
-    /// No copy or rewind was made, and why. The data directory is as before. (HA-360)
+    /// No copy or rewind was made, and why. The data directory is as before.
     DataKept(String),
-    /// The user's script forbade the promotion. (HA-100, step 2)
+    /// The user's script forbade the promotion.
     PromotionRefused(String),
-    /// The agent cannot go on. (HA-032)
+    /// The agent cannot go on.
     Fatal(String),
 }
 

@@ -1,4 +1,4 @@
-//! The distance of a primary from the wraparound of its transaction IDs and multixact IDs. (PG-990 … PG-992)
+//! The distance of a primary from the wraparound of its transaction IDs and multixact IDs.
 
 use crate::problem::{Problem, ProblemKind};
 use hathi_dcs::Unfit;
@@ -54,13 +54,13 @@ pub struct OldestId {
 
 impl CounterAge {
     /// True if half of the IDs between `freeze_max_age` and the wraparound are used. Autovacuum has fallen far behind
-    /// then, whatever the operator has configured. (PG-990)
+    /// then, whatever the operator has configured.
     pub fn is_near_wraparound(self) -> bool {
         self.age > self.freeze_max_age.midpoint(WRAP_AGE)
     }
 
     /// Returns the problem, if the wraparound is near. The age in `oldest` counts, because it is newer than that of the
-    /// last checkpoint; `None`: the catalogs could not be read. (PG-991)
+    /// last checkpoint; `None`: the catalogs could not be read.
     pub fn problem(self, oldest: Option<&OldestId>, server_version: u32) -> Option<Problem> {
         let age = oldest.map_or(self.age, |oldest| oldest.age);
         let exact = Self { age, ..self };
@@ -97,7 +97,6 @@ impl CounterAge {
 mod tests {
     use super::*;
 
-    /// Proves CTL-788 (the effect of the problem).
     #[test]
     fn only_the_end_of_the_transaction_ids_stops_writes() {
         for (counter, age, expected) in [
@@ -111,7 +110,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-990 (the limit).
     #[test]
     fn the_limit_follows_the_settings_of_autovacuum() {
         for (age, freeze_max_age, expected) in [
@@ -125,7 +123,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-991.
     #[test]
     fn the_problem_tells_what_is_left_and_what_holds_the_oldest_id() {
         let at_checkpoint =

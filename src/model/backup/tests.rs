@@ -75,7 +75,7 @@ fn gap(found_at: i64) -> Value {
     json!({"found_at": hour(found_at), "first": "A", "last": "B"})
 }
 
-/// Proves HA-743 (which backup ends a gap). Each run has its member, the gap at its start, and whether it succeeds.
+/// Each run has its member, the gap at its start, and whether it succeeds.
 #[test]
 fn only_a_later_backup_of_the_leader_ends_a_gap() {
     for (runs, is_open) in [
@@ -99,7 +99,6 @@ fn only_a_later_backup_of_the_leader_ends_a_gap() {
     }
 }
 
-/// Proves HA-750.
 #[test]
 fn a_backup_is_due_for_these_reasons() {
     let daily = |time: DateTime<Utc>| Some(time + TimeDelta::days(1));
@@ -136,7 +135,6 @@ fn a_backup_is_due_for_these_reasons() {
     assert_eq!(std::collections::BTreeSet::from(identities).len(), 4);
 }
 
-/// Proves HA-751, HA-752 and HA-753.
 #[test]
 fn the_members_take_a_due_backup_in_their_turns() {
     use BackupSource::{Standby, Unfit};
@@ -185,7 +183,6 @@ fn the_members_take_a_due_backup_in_their_turns() {
     assert_eq!(own_claim.record.requested, None);
 }
 
-/// Proves HA-752 (which servers are healthy).
 #[test]
 fn only_a_healthy_server_is_a_source() {
     use BackupSource::{Standby, Unfit};
@@ -209,7 +206,6 @@ fn only_a_healthy_server_is_a_source() {
     assert_eq!(BackupSource::of(&plain_view(), &"a".into(), &Observation::default()), Unfit);
 }
 
-/// Proves HA-754 (a lost key).
 #[test]
 fn no_claim_creates_the_key_before_its_records_are_back() {
     let records = json!({"removed_members": {"c": {"at": ""}}});
@@ -227,7 +223,6 @@ fn no_claim_creates_the_key_before_its_records_are_back() {
     assert!(obstacle(&ClusterView { config: None, ..plain_view() }, false).is_some());
 }
 
-/// Proves HA-754.
 #[test]
 fn operations_and_a_pause_hold_backups_back() {
     let (restore, upgrade) = (Some("a restore is under way"), Some("an upgrade is under way"));
@@ -251,7 +246,6 @@ fn operations_and_a_pause_hold_backups_back() {
     assert_eq!(obstacle(&ClusterView::default(), true), Some("the cluster has no leader"));
 }
 
-/// Proves HA-756.
 #[test]
 fn a_failed_or_overdue_backup_is_a_problem() {
     let due = situation(&[("a", true)], Some(Schedule));
@@ -269,7 +263,6 @@ fn a_failed_or_overdue_backup_is_a_problem() {
     }
 }
 
-/// Proves DCS-740.
 #[test]
 fn the_record_is_a_field_of_the_key_operation() {
     let backups = record(&[("a", true), ("b", false)]);
@@ -285,7 +278,6 @@ fn the_record_is_a_field_of_the_key_operation() {
     assert_eq!(Backups::parse(Some(&json!({"results": 5}))), Backups::default());
 }
 
-/// Proves HA-553.
 #[test]
 fn the_backup_of_a_replaced_primary_is_no_good_one() {
     let view = |leader: Option<&str>| {
@@ -305,7 +297,7 @@ fn the_backup_of_a_replaced_primary_is_no_good_one() {
     }
 }
 
-/// Proves DCS-740: no other member begins a backup beside a claim, whatever else it cannot read.
+/// No other member begins a backup beside a claim, whatever else it cannot read.
 #[test]
 fn an_unknown_value_costs_only_itself() {
     let mut whole = record(&[("a", true), ("b", true)]);
@@ -346,7 +338,6 @@ fn verified(at: i64, seconds: Option<u64>, is_good: bool) -> Backups {
     record
 }
 
-/// Proves HA-990 (when), and HA-985 (a full backup after a failed verification).
 #[test]
 fn a_verification_is_due_for_these_reasons() {
     let daily = |time: DateTime<Utc>| Some(time + TimeDelta::days(1));
@@ -377,7 +368,6 @@ fn a_verification_is_due_for_these_reasons() {
     }
 }
 
-/// Proves HA-990 (where).
 #[test]
 fn a_standby_verifies_when_no_backup_is_due() {
     let alone = BackupSource::Leader { has_standbys: false };
@@ -394,7 +384,6 @@ fn a_standby_verifies_when_no_backup_is_due() {
     }
 }
 
-/// Proves HA-989 (the rules).
 #[test]
 fn a_backup_that_hangs_is_a_problem_and_waits_after_its_cancellation() {
     for (usual, running, idle, expected) in [

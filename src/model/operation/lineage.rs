@@ -1,4 +1,4 @@
-//! Which data are the cluster's, and of which major version they are. (HA-725 … HA-727)
+//! Which data are the cluster's, and of which major version they are.
 //!
 //! ```text
 //!  A, 15 ──upgrade──► B, 17 ──restore──► A, 15, with the mark of the restore ──upgrade──► C, 17
@@ -28,7 +28,8 @@ impl Operations {
         self.last::<Restore>().is_some_and(is_of_restore) || self.major_of(system_id).is_some()
     }
 
-    /// Returns the kind of operation that has replaced these data. `origin`: the id of the restore whose mark they have.
+    /// Returns the kind of operation that has replaced these data. `origin`: the id of the restore whose mark they
+    /// have.
     /// `None`: they are the cluster's, or have never been.
     pub fn replaced_by(&self, system_id: &str, origin: Option<&str>) -> Option<OperationKind> {
         let missed = self.last::<Restore>().filter(|it| origin != Some(it.id.as_str()));
@@ -85,7 +86,7 @@ impl Operations {
         }
     }
 
-    /// Ends what is open of the last upgrade, in the write that decides this restore. (HA-726)
+    /// Ends what is open of the last upgrade, in the write that decides this restore.
     pub(super) fn close_upgrade(&mut self, restore: &Restore) {
         let Some(Operation::Upgrade(upgrade)) = self.decided.get_mut(&OperationKind::Upgrade)
         else {
@@ -204,8 +205,8 @@ mod tests {
         }
     }
 
-    /// Proves HA-725 and HA-726: after every sequence of five upgrades, rollbacks and restores of any earlier state,
-    /// exactly the present data are the cluster's, and their version is known.
+    /// After every sequence of five upgrades, rollbacks and restores of any earlier state, exactly the present data are
+    /// the cluster's, and their version is known.
     #[test]
     fn every_sequence_leaves_exactly_one_kind_of_data() {
         let first = Data { system_id: "70".into(), origin: None, major: 15 };

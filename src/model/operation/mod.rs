@@ -1,4 +1,4 @@
-//! The operations on the whole cluster, a restore and a major upgrade, and their key in the DCS. (HA-500 … HA-502)
+//! The operations on the whole cluster, a restore and a major upgrade, and their key in the DCS.
 //!
 //! ```text
 //!  pending   checking ──► running ──► failed        until here, removing the record undoes everything
@@ -99,7 +99,7 @@ impl OperationStep {
     }
 }
 
-/// Lists the moves of a record. Within a step the members add their checks and their progress. (HA-501)
+/// Lists the moves of a record. Within a step the members add their checks and their progress.
 fn is_legal_move(before: &Operation, after: &Operation) -> bool {
     use OperationKind as Kind;
     use OperationStep::*;
@@ -198,21 +198,21 @@ pub enum UpdateError {
     Dcs(#[from] DcsError),
 }
 
-/// The value of the key `operation`. It has one place for a pending operation, so two cannot run together. (HA-500)
+/// The value of the key `operation`. It has one place for a pending operation, so two cannot run together.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Map<String, Value>", into = "Map<String, Value>")]
 pub struct Operations {
     pending: Option<Operation>,
     decided: BTreeMap<OperationKind, Operation>,
-    /// The id of the last operation that has failed or was cancelled after its start. (HA-591)
+    /// The id of the last operation that has failed or was cancelled after its start.
     undone: Option<String>,
     /// The entries of [`Removal`], by the name of the member.
     pub removed: Map<String, Value>,
-    /// The last gap that was found in the WAL archive. (HA-742)
+    /// The last gap that was found in the WAL archive.
     pub archive_gap: Option<ArchiveGap>,
-    /// The declared logical slots that have had a position. (HA-730)
+    /// The declared logical slots that have had a position.
     pub logical_slots: SlotConditions,
-    /// The backups, which share the key and are no operation. (DCS-740)
+    /// The backups, which share the key and are no operation.
     pub backups: Backups,
 }
 
@@ -254,14 +254,14 @@ impl Operations {
     }
 
     /// Returns the records that a member keeps on its disk. A copy must never begin an operation again, nor bring back
-    /// the claim of a backup. (HA-503, DCS-740)
+    /// the claim of a backup.
     pub fn without_pending(self) -> Self {
         Self { pending: None, backups: Backups::default(), ..self }
     }
 
     /// Takes over each decided operation that `copy` knows better, and returns whether there was one. A pending
     /// operation from before it has come back with old records, and is dropped. So is one that has been undone, which
-    /// counts as a step that the records lacked. (HA-504, HA-591)
+    /// counts as a step that the records lacked.
     pub fn catch_up(&mut self, copy: &Self) -> bool {
         let is_undone = |it: &mut Operation| {
             it.step() != OperationStep::Failed && Some(it.id()) <= copy.undone.as_deref()
@@ -285,8 +285,8 @@ impl Operations {
         ids.map(|id| format!("{id}x")).fold(time, String::max)
     }
 
-    /// True from the check of an operation until it has failed or is complete. An upgrade can be rolled back until it is
-    /// finished. (HA-922)
+    /// True from the check of an operation until it has failed or is complete. An upgrade can be rolled back until it
+    /// is finished.
     pub fn is_under_way(&self) -> bool {
         self.pending.iter().chain(self.decided.values()).any(|it| match it.step() {
             OperationStep::Failed | OperationStep::Finished => false,
@@ -294,7 +294,7 @@ impl Operations {
         })
     }
 
-    /// Returns why no operation of this kind may begin, as a line for the operator. (CTL-581, CTL-611)
+    /// Returns why no operation of this kind may begin, as a line for the operator.
     pub fn obstacle(&self, kind: OperationKind) -> Option<&'static str> {
         use OperationKind as Kind;
         use OperationStep::{Connecting, Finished, Running, Starting};
@@ -391,7 +391,7 @@ impl Operations {
         Ok(record)
     }
 
-    /// Marks the logical slots as outdated if this move discards WAL that their consumers may have read. (HA-732)
+    /// Marks the logical slots as outdated if this move discards WAL that their consumers may have read.
     fn outdate_slots(&mut self, before: &Operation, after: &Operation) {
         let is_restored = after.kind() == OperationKind::Restore
             && after.step().is_decided()
@@ -408,7 +408,7 @@ impl Operations {
     }
 
     /// Returns the next value of the key. A field that is as `before` keeps its stored form, with all that this version
-    /// cannot read. Only a new pending operation replaces an unreadable one. (HA-640)
+    /// cannot read. Only a new pending operation replaces an unreadable one.
     fn into_stored(self, before: Self, view: &ClusterView) -> Map<String, Value> {
         let is_new = self.pending.is_some() && self.pending != before.pending;
         let (before, mut after) = (Map::from(before), Map::from(self));
@@ -422,7 +422,7 @@ impl Operations {
     }
 
     /// Changes the key by a compare-and-set, and returns the result of `change`. That gets the present records and
-    /// view, and may be called several times. (HA-502)
+    /// view, and may be called several times.
     ///
     /// # Errors
     /// Those of `change`, after which nothing is written, and those of the DCS.

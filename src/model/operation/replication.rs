@@ -1,4 +1,4 @@
-//! What depends on the cluster's data, and what protects them, before and after an operation. (PG-945)
+//! What depends on the cluster's data, and what protects them, before and after an operation.
 //!
 //! ```text
 //!  ctl     adds members to `asked` ─────────────► reads `reports`: for the plan, and until the cluster is as safe as before
@@ -119,7 +119,7 @@ pub enum Archiving {
     Failing,
     Working,
     /// The last file that it has archived, if any, is no segment of the present timeline. A value of a later version of
-    /// hathi proves nothing either. (HA-640)
+    /// hathi proves nothing either.
     #[serde(other)]
     Unproven,
 }
@@ -199,7 +199,7 @@ mod tests {
         builder.build()
     }
 
-    /// Proves PG-945: a standby cluster is named even if its leader has the name of a member.
+    /// A standby cluster is named even if its leader has the name of a member.
     #[test]
     fn a_report_has_all_but_the_members() {
         let slot = |name: &str| ReportedSlot { name: name.into(), ..ReportedSlot::default() };
@@ -221,7 +221,7 @@ mod tests {
         assert_eq!((report.subscriptions.len(), report.is_truncated), (MAX_ENTRIES, true));
     }
 
-    /// Proves PG-945: a report from before the question is no answer.
+    /// A report from before the question is no answer.
     #[test]
     fn the_baseline_has_only_new_reports() {
         let mut survey = ReplicationSurvey::default();

@@ -28,7 +28,6 @@ fn view(keys: &[(&str, &Value)]) -> ClusterView {
     builder.build()
 }
 
-/// Proves HA-501.
 #[test]
 fn only_these_moves_are_legal() {
     let moves = |kind, is_rolled_back: [bool; 2]| {
@@ -71,7 +70,7 @@ fn only_these_moves_are_legal() {
     assert!(moves(OperationKind::Upgrade, [true, false]).is_empty());
 }
 
-/// Proves HA-500: the decision empties the one place, and nothing that runs is replaced or undone.
+/// The decision empties the one place, and nothing that runs is replaced or undone.
 #[test]
 fn one_operation_runs_at_a_time() {
     let restore = Restore::parse(&record("3", Checking)).unwrap();
@@ -109,7 +108,6 @@ fn one_operation_runs_at_a_time() {
     assert_eq!(serde_json::from_value::<Operations>(json!(all)).unwrap(), all);
 }
 
-/// Proves HA-591.
 #[test]
 fn an_operation_that_was_undone_does_not_come_back() {
     let at = |id, step| operations(&json!({"restore": record(id, step)}));
@@ -139,7 +137,6 @@ fn an_operation_that_was_undone_does_not_come_back() {
     }
 }
 
-/// Proves HA-504.
 #[test]
 fn the_later_record_counts() {
     let copy = operations(&json!({"restored": record("2", Starting)}));
@@ -165,7 +162,7 @@ fn the_later_record_counts() {
     assert_eq!([copy.next_id("3".into()), copy.next_id("1".into())], ["3", "2x"]);
 }
 
-/// Proves HA-500 and CFG-546. A configuration that was saved before the last restore stopped every member (a01).
+/// Records in a configuration that was saved before the last restore would stop every member.
 #[test]
 fn only_the_key_has_records() {
     let config = json!({"restored": record("1", Done), "removed_members": {"b": {"at": ""}}});
@@ -180,7 +177,6 @@ fn only_the_key_has_records() {
     assert!(view.removed_members().is_empty());
 }
 
-/// Proves HA-732 (which moves outdate a slot).
 #[test]
 fn discarded_wal_outdates_the_logical_slots() {
     use SlotCondition::{Kept, Lost, Outdated};
@@ -212,7 +208,7 @@ fn discarded_wal_outdates_the_logical_slots() {
     }
 }
 
-/// Proves HA-640: what a member has added does not hide the operation.
+/// What a member has added does not hide the operation.
 #[test]
 fn an_unknown_value_of_one_member_costs_only_itself() {
     let mut value = record("1", Starting);
@@ -226,7 +222,6 @@ fn an_unknown_value_of_one_member_costs_only_itself() {
     assert_eq!(Restore::parse(&value).unwrap().checks.len(), 1);
 }
 
-/// Proves HA-640: a write does not erase what it has not changed.
 #[test]
 fn a_write_keeps_what_this_version_cannot_read() {
     let (mut unreadable, mut extended) = (record("2", Running), record("1", Done));
@@ -245,7 +240,7 @@ fn a_write_keeps_what_this_version_cannot_read() {
     assert!(written.contains_key("restore") && !written.contains_key("upgrade"), "{written:?}");
 }
 
-/// Proves PG-830 (a standby that is gone). Its record would last for a ttl, in which no member accepts writes.
+/// The standby's record would last for a ttl, in which no member accepts writes.
 #[test]
 fn an_upgrade_does_not_wait_for_a_standby_that_is_gone() {
     use crate::upgrade::{MemberFacts, UpgradeWork, next_work};

@@ -8,57 +8,57 @@
 pub enum Mutation {
     /// Promotes although the DCS did not grant the leader lock. (INV-3)
     PromoteWithoutLock,
-    /// Goes on as a primary after the lease ended, and never arms the guard. (HA-304)
+    /// Goes on as a primary after the lease ended, and never arms the guard.
     IgnoreLeaseDeadline,
     /// Counts the lease from the answer, and for longer than the ttl. (INV-28)
     LeaseTooLong,
     /// Releases the leader lock before PostgreSQL stopped. (INV-23)
     ReleaseBeforeStopped,
-    /// A replica far behind may win. (HA-095 a)
+    /// A replica far behind may win.
     LagIsIgnored,
-    /// The race does not check whether another member is still a primary or further ahead. (HA-095 d, e)
+    /// The race does not check whether another member is still a primary or further ahead.
     RaceAsksNoMember,
-    /// A primary whose timeline is older than the cluster's may take the leader lock. (HA-087)
+    /// A primary whose timeline is older than the cluster's may take the leader lock.
     StalePrimaryRaces,
-    /// A diverged former primary follows without a rewind. (HA-047)
+    /// A diverged former primary follows without a rewind.
     SkipRewind,
-    /// Starts PostgreSQL where pg_rewind began to write and did not finish. (HA-350)
+    /// Starts PostgreSQL where pg_rewind began to write and did not finish.
     StartsHalfWritten,
     /// Judges a copy by its files, and not by the end of its method. (INV-57)
     HalfCopyCounts,
     /// Removes the old data before a new copy, although there is room for both.
     RemovesDataFirst,
-    /// Goes on as a primary although the DCS names another leader. (HA-065)
+    /// Goes on as a primary although the DCS names another leader.
     KeepAfterLoss,
     /// Treats a DCS outage as a lost lock. (INV-31)
     UnreachableIsLost,
-    /// A member tagged nofailover takes part in an election. (HA-089)
+    /// A member tagged nofailover takes part in an election.
     NofailoverRaces,
-    /// Works on a data directory of another cluster. (HA-036)
+    /// Works on a data directory of another cluster.
     IgnoreSystemId,
     /// Chooses synchronous standbys as if the primary had no site. (INV-43)
     StandbysOfAnySite,
     /// Uses a value that no port returned. (INV-32)
     HiddenInput,
-    /// Keeps the watchdog alive although the DCS did not answer. (HA-172)
+    /// Keeps the watchdog alive although the DCS did not answer.
     KeepAliveWithoutLock,
-    /// Disables the watchdog when a stop begins, not when nothing can be written any more. (HA-104)
+    /// Disables the watchdog when a stop begins, not when nothing can be written any more.
     WatchdogOffTooEarly,
-    /// Promotes without the watchdog that is required. (HA-100)
+    /// Promotes without the watchdog that is required.
     PromoteUnwatched,
-    /// Takes part in an election without the watchdog that is required. (HA-091)
+    /// Takes part in an election without the watchdog that is required.
     UnwatchedRaces,
-    /// Carries out a scheduled command at once. (HA-074, INV-24)
+    /// Carries out a scheduled command at once. (INV-24)
     ScheduleIgnoresTheClock,
-    /// A scheduled restart is done although the server was restarted meanwhile. (HA-078)
+    /// A scheduled restart is done although the server was restarted meanwhile.
     ScheduleOutlivesItsServer,
     /// A primary is started again although its lease ended during the restart. (INV-19)
     RestartOutlivesTheLease,
-    /// A restart goes on although the lock is gone. (HA-163)
+    /// A restart goes on although the lock is gone.
     RestartIgnoresTheLoss,
-    /// An empty `initialize` is taken over without waiting. (HA-308, INV-22)
+    /// An empty `initialize` is taken over without waiting. (INV-22)
     BootstrapIsTakenOver,
-    /// The leader deletes its own data when asked to reinitialize. (HA-055, INV-20)
+    /// The leader deletes its own data when asked to reinitialize. (INV-20)
     LeaderReinitializes,
     /// Goes on without the DCS although a member refused. (INV-16)
     OneRefusalIsEnough,
@@ -68,71 +68,71 @@ pub enum Mutation {
     EndsNeededPromise,
     /// Gives a failsafe promise while it asks for the leader lock itself. (INV-15)
     PromiseWhileRacing,
-    /// Counts the members' failsafe promises from their answers, and for longer. (HA-154)
+    /// Counts the members' failsafe promises from their answers, and for longer.
     FailsafeLeaseTooLong,
-    /// A member that is not in `/failsafe` takes part in an election. (HA-092)
+    /// A member that is not in `/failsafe` takes part in an election.
     RaceOutsideFailsafe,
     /// In pause a primary without the lock is demoted. (INV-27)
     PauseDemotes,
     /// In pause a stopped PostgreSQL is started. (INV-27)
     PauseStarts,
-    /// Commits stop waiting for a standby before `/sync` stops naming it. (HA-098, HA-207)
+    /// Commits stop waiting for a standby before `/sync` stops naming it.
     NamesShrinkFirst,
-    /// `/sync` names a standby before commits wait for it. (HA-098, HA-208)
+    /// `/sync` names a standby before commits wait for it.
     RecordGrowsFirst,
-    /// A standby counts before it has caught up. (HA-097, HA-211)
+    /// A standby counts before it has caught up.
     CountUnconfirmed,
-    /// `/sync` asks for one vote less than necessary. (HA-205)
+    /// `/sync` asks for one vote less than necessary.
     QuorumOffByOne,
-    /// An election in quorum mode does not count votes. (HA-095 g)
+    /// An election in quorum mode does not count votes.
     VotesAreIgnored,
-    /// A member that `/sync` does not name may lead without a proof. (HA-094)
+    /// A member that `/sync` does not name may lead without a proof.
     AnybodyIsSynchronous,
-    /// A change of `/sync` passes through a record under which no standby can be elected. (HA-463, INV-49)
+    /// A change of `/sync` passes through a record under which no standby can be elected. (INV-49)
     RecordPassesUnelectable,
-    /// Promotes with the `/sync` of the former leader. (HA-099)
+    /// Promotes with the `/sync` of the former leader.
     PromoteUnprepared,
-    /// Promotes the leader of a standby cluster. (HA-110)
+    /// Promotes the leader of a standby cluster.
     StandbyClusterPromotes,
-    /// Takes irreversible steps, however old the observation is. (HA-325)
+    /// Takes irreversible steps, however old the observation is.
     ActsOnOldObservations,
-    /// Keeps a leader lock that came back after its release. (HA-326)
+    /// Keeps a leader lock that came back after its release.
     KeepsALateKey,
-    /// Leaves a watchdog armed that a killed agent had armed. (HA-179)
+    /// Leaves a watchdog armed that a killed agent had armed.
     WatchdogIsLeft,
-    /// Drops the slot of a member as soon as its record is gone. (PG-263, INV-40)
+    /// Drops the slot of a member as soon as its record is gone. (INV-40)
     SlotGoesWithTheRecord,
-    /// Consumers of failover slots wait for a standby that is gone. (PG-570, INV-40)
+    /// Consumers of failover slots wait for a standby that is gone. (INV-40)
     AbsentStandbyStaysListed,
-    /// A standby advances its logical slots past what their consumers confirmed. (PG-273, INV-40)
+    /// A standby advances its logical slots past what their consumers confirmed. (INV-40)
     SlotPassesItsConsumer,
-    /// A new primary takes the position of a slot for that of its consumer. (HA-590, INV-63)
+    /// A new primary takes the position of a slot for that of its consumer. (INV-63)
     SlotSpeaksForConsumer,
-    /// The consumers of slots that the agents copy wait for no standby. (PG-334, INV-40)
+    /// The consumers of slots that the agents copy wait for no standby. (INV-40)
     CopiedSlotsDoNotWait,
-    /// A standby runs and votes with the position that it has replayed. (HA-370)
+    /// A standby runs and votes with the position that it has replayed.
     PositionIsReplayed,
-    /// A member that finds the leader lock in its name becomes the primary without any comparison. (HA-372)
+    /// A member that finds the leader lock in its name becomes the primary without any comparison.
     GateIsOpen,
-    /// A record or a lock in my name is mine. (HA-440)
+    /// A record or a lock in my name is mine.
     NameIsIdentity,
-    /// An agent takes the name of a namesake that is gone, although `/sync` names it. (HA-443)
+    /// An agent takes the name of a namesake that is gone, although `/sync` names it.
     NamesakeInheritsVote,
-    /// A leader that has passed the gate is not checked again after a crash. (HA-445)
+    /// A leader that has passed the gate is not checked again after a crash.
     AdmissionOutlivesCrash,
-    /// Takes any answer from a member's address for that member's. (HA-376)
+    /// Takes any answer from a member's address for that member's.
     StrangerCounts,
-    /// Follows only if the user for pg_rewind can log in. (HA-375)
+    /// Follows only if the user for pg_rewind can log in.
     FollowingNeedsRewindLogin,
-    /// Always recovers towards the highest timeline of the archive. (HA-380)
+    /// Always recovers towards the highest timeline of the archive.
     ArchiveChoosesTimeline,
-    /// A candidate is promoted although no blocking set has detached. (HA-411)
+    /// A candidate is promoted although no blocking set has detached.
     PromotesUndetached,
-    /// A standby counts as detached after a reload, which leaves its receiver running. (PG-700)
+    /// A standby counts as detached after a reload, which leaves its receiver running.
     ReloadDetaches,
-    /// The votes from before the acquisition of the lock are not asked for again. (HA-412)
+    /// The votes from before the acquisition of the lock are not asked for again.
     DetachmentIsNotConfirmed,
-    /// A detached standby follows its former primary without a new read. (HA-413)
+    /// A detached standby follows its former primary without a new read.
     AttachesByOldView,
     /// Leaves a cluster of three members without strict mode.
     NeverStrict,
@@ -142,53 +142,53 @@ pub enum Mutation {
     SlotStaysBehind,
     /// Takes a `/sync` that has vanished for one that was never written.
     MissesVanishedSync,
-    /// Believes records that are older than those which the member has seen. (HA-451)
+    /// Believes records that are older than those which the member has seen.
     BelievesOldRecords,
-    /// The running primary stops for a leader lock from a backup. (HA-452)
+    /// The running primary stops for a leader lock from a backup.
     OldLockDemotes,
-    /// Rewinds to a leader that old records have chosen. (HA-455)
+    /// Rewinds to a leader that old records have chosen.
     OldRecordsJustifyRewind,
-    /// Leaves the number of a new timeline to PostgreSQL. (HA-510)
+    /// Leaves the number of a new timeline to PostgreSQL.
     ReusesTimeline,
-    /// Takes every timeline for one of the cluster. (HA-512)
+    /// Takes every timeline for one of the cluster.
     TrustsAnyTimeline,
-    /// Rewinds to a timeline that no leader has begun. (HA-513)
+    /// Rewinds to a timeline that no leader has begun.
     RewindsToAnyTimeline,
-    /// Creates a cluster whenever the DCS has none. (HA-456)
+    /// Creates a cluster whenever the DCS has none.
     CreatesSecondCluster,
-    /// A primary takes over a `/sync` that its successor wrote. (HA-414)
+    /// A primary takes over a `/sync` that its successor wrote.
     OverwritesSuccessor,
-    /// A primary that is cut from its standbys does not write its lock. (HA-422)
+    /// A primary that is cut from its standbys does not write its lock.
     NeverRewritesLock,
-    /// A primary that hears nothing goes on until its lease ends. (HA-425)
+    /// A primary that hears nothing goes on until its lease ends.
     NeverStepsDown,
-    /// A primary does not wait for an election of the DCS. (HA-425)
+    /// A primary does not wait for an election of the DCS.
     StepsDownAtOnce,
-    /// The primary of a Citus group stops as late as any other one. (HA-550)
+    /// The primary of a Citus group stops as late as any other one.
     CitusPrimaryStopsLate,
-    /// The successor in a Citus group does not wait for that stop. (HA-551)
+    /// The successor in a Citus group does not wait for that stop.
     CitusSuccessorDoesNotWait,
-    /// A standby revokes the lock although another one hears the primary. (HA-423)
+    /// A standby revokes the lock although another one hears the primary.
     RevokesAlone,
-    /// A primary that hears none of its standbys gives them all up at once. (HA-842)
+    /// A primary that hears none of its standbys gives them all up at once.
     CutPrimaryGoesOnAlone,
-    /// A primary that hangs keeps its lock. (HA-470)
+    /// A primary that hangs keeps its lock.
     HungPrimaryStays,
-    /// A silence that is shorter than the ttl counts as a hang. (HA-470)
+    /// A silence that is shorter than the ttl counts as a hang.
     HangIgnoresTheTtl,
-    /// An operator's failover waits for a clean stop. (HA-471, HA-472)
+    /// An operator's failover waits for a clean stop.
     FailoverWaitsForServer,
-    /// Relies on names that the checkpointer may not have read. (HA-430, HA-431)
+    /// Relies on names that the checkpointer may not have read.
     NamesCountAtOnce,
-    /// Publishes that all commits wait, whatever is in force on the primary. (HA-570, INV-61)
+    /// Publishes that all commits wait, whatever is in force on the primary. (INV-61)
     CommitsAlwaysWait,
-    /// Publishes that all commits wait before the standbys have those that did not. (HA-571, INV-61)
+    /// Publishes that all commits wait before the standbys have those that did not. (INV-61)
     RepairCountsAtOnce,
-    /// Reports no wait, however long it lasts. (HA-385)
+    /// Reports no wait, however long it lasts.
     WaitsInSilence,
-    /// Takes the data from before a restore for the cluster's. (HA-399)
+    /// Takes the data from before a restore for the cluster's.
     OldDataReturn,
-    /// Believes a DCS that has forgotten an operation. (HA-504)
+    /// Believes a DCS that has forgotten an operation.
     IgnoresOperationCopy,
 }
 

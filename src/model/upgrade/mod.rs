@@ -1,5 +1,5 @@
-//! The upgrade of the cluster to another major version of PostgreSQL: its record, the rule that gives each member its next
-//! work, and the port of the crate that does the work. (PG-801)
+//! The upgrade of the cluster to another major version of PostgreSQL: its record, the rule that gives each member its
+//! next work, and the port of the crate that does the work.
 
 mod port;
 mod work;
@@ -59,7 +59,7 @@ pub struct Upgrade {
     pub notes: Vec<String>,
 }
 
-/// The data that one upgrade has read or made. (HA-725)
+/// The data that one upgrade has read or made.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Generation {
     /// The id of that upgrade.
@@ -103,7 +103,7 @@ pub enum MemberProgress {
     Cleaned,
 }
 
-/// The result of one member's check. (PG-810)
+/// The result of one member's check.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpgradeCheck {
@@ -137,7 +137,7 @@ pub struct Checkpoint {
     pub lsn: Lsn,
 }
 
-/// The file from which a standby builds its new data directory. (PG-822)
+/// The file from which a standby builds its new data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bundle {
     pub bytes: u64,
@@ -214,14 +214,14 @@ impl Upgrade {
         self.earlier.iter().cloned().chain(own).collect()
     }
 
-    /// True if the cluster has had data with this system identifier, and has others after the decision. (HA-725)
+    /// True if the cluster has had data with this system identifier, and has others after the decision.
     pub fn has_replaced(&self, system_id: &str) -> bool {
         let (current, outdated) = self.system_ids();
         system_id != current
             && (system_id == outdated || self.earlier.iter().any(|it| it.system_id == system_id))
     }
 
-    /// False if the last restore came later. Then that says which data are the cluster's. (HA-725)
+    /// False if the last restore came later. Then that says which data are the cluster's.
     pub fn is_in_force(&self, last: Option<&Restore>) -> bool {
         last.is_none_or(|restore| {
             // An earlier hathi has allowed a rollback after a restore.
@@ -288,7 +288,7 @@ impl Upgrade {
     }
 
     /// Describes the present step as this view shows it. The record goes on although a start has failed, so it alone
-    /// does not show that the cluster serves. (CTL-731)
+    /// does not show that the cluster serves.
     pub fn describe_progress(&self, view: &ClusterView) -> String {
         let has_primary = view.leader_member().is_some_and(|leader| {
             leader.data.state == Some(State::Running) && leader.data.role == Some(Role::Primary)
@@ -303,7 +303,7 @@ impl Upgrade {
         }
     }
 
-    /// Returns the warnings of the checks as lines, each once, with the members that have given it. (CTL-730)
+    /// Returns the warnings of the checks as lines, each once, with the members that have given it.
     pub fn warning_lines(&self) -> Vec<String> {
         let mut members: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for (name, check) in self.checks.iter().filter(|_| !self.is_rolled_back) {
@@ -317,7 +317,7 @@ impl Upgrade {
             .collect()
     }
 
-    /// Returns the line that `list`, `top` and `/ui` show until an upgrade is finished. (PG-842)
+    /// Returns the line that `list`, `top` and `/ui` show until an upgrade is finished.
     pub fn status_line(view: &ClusterView) -> Option<String> {
         let upgrade = Self::pending(view).or_else(|| Self::last(view))?;
         let line = format!(

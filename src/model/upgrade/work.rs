@@ -1,4 +1,4 @@
-//! The rule that gives a member its next work in an upgrade. (PG-830 … PG-836)
+//! The rule that gives a member its next work in an upgrade.
 //!
 //! It reads only the DCS and the member's disk, so an agent that was killed goes on where it was.
 
@@ -70,7 +70,8 @@ pub fn next_work(view: &ClusterView, me: &MemberFacts<'_>) -> Option<UpgradeWork
         return Some(if is_kept { UpgradeWork::Commit } else { UpgradeWork::Undo(id.to_owned()) });
     }
     match running {
-        // No election comes before the end of the record, so the decision and a leader with old data exclude each other.
+        // No election comes before the end of the record, so the decision and a leader with old data exclude each
+        // other.
         Some(running) if view.leader_name() != Some(&running.leader) => {
             Some(UpgradeWork::Abort(format!("{} has lost the leader lock", running.leader)))
         }
