@@ -1,5 +1,5 @@
 //! The connection parameters of an operator, from where libpq takes them: what is given, then a service, then the
-//! `PG*` variables, then the defaults; and passwords from the password file. (CTL-071)
+//! `PG*` variables, then the defaults; and passwords from the password file.
 
 use crate::Login;
 use crate::conninfo::{Conninfo, ServerAddress};
@@ -282,7 +282,6 @@ mod tests {
         path.display().to_string()
     }
 
-    /// Proves CTL-071 (what is given, the variables, and the defaults).
     #[test]
     fn the_command_line_comes_before_the_variables() {
         let plain = GivenLogin::default();
@@ -318,7 +317,6 @@ mod tests {
         assert_eq!(nobody.connect.login.username, Some(operating_system_user()));
     }
 
-    /// Proves CTL-071 (the service file).
     #[test]
     fn a_service_comes_before_the_variables() {
         let directory = tempfile::tempdir().unwrap();
@@ -335,7 +333,6 @@ mod tests {
         assert!(env_value("nowhere").is_err());
     }
 
-    /// Proves CFG-142 (the connection string comes before a service, and a service before the variables).
     #[test]
     fn a_connection_string_comes_first() {
         let directory = tempfile::tempdir().unwrap();
@@ -348,7 +345,6 @@ mod tests {
         assert_eq!(metadata, [Some("ann"), Some("db1"), Some("2"), Some("x")]);
     }
 
-    /// Proves CTL-071 (the password file).
     #[test]
     fn passwords_come_from_the_password_file() {
         let directory = tempfile::tempdir().unwrap();
@@ -383,7 +379,6 @@ mod tests {
         assert_eq!(metadata, Ok(Some("\\x:*".to_owned())));
     }
 
-    /// Proves CTL-373 (nothing that makes a connection safer is left out silently).
     #[test]
     fn a_safer_connection_is_not_promised_in_vain() {
         assert!(parameters(&[("PGREQUIREAUTH", "scram-sha-256")]).is_err());

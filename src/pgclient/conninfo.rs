@@ -1,5 +1,4 @@
 //! Addresses and logins of servers: member URLs, libpq's conninfo text, the passfile.
-//! (PG-124, PG-212 … PG-214, PG-330 … PG-332)
 
 use crate::Login;
 use hathi_config::LOGIN_OPTIONS;
@@ -20,9 +19,8 @@ pub struct ServerAddress {
 }
 
 impl ServerAddress {
-    /// Reads `postgres://host:port/database`, several hosts allowed, IPv6 in brackets. The database
-    /// is `postgres` if none is given. `None` also for a control character, which would begin a new line in
-    /// a passfile. (PG-213, PG-662)
+    /// Reads `postgres://host:port/database`, several hosts allowed, IPv6 in brackets. The database is `postgres` if
+    /// none is given. `None` also for a control character, which would begin a new line in a passfile.
     pub fn from_url(url: &str) -> Option<Self> {
         let rest = url.strip_prefix("postgres://").or_else(|| url.strip_prefix("postgresql://"))?;
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -51,7 +49,7 @@ impl ServerAddress {
     }
 }
 
-/// The keys of `primary_conninfo` in their order. (PG-212)
+/// The keys of `primary_conninfo`, in the order in which Patroni writes them.
 const KEY_ORDER: [&str; 21] = [
     "dbname",
     "user",
@@ -121,7 +119,7 @@ impl Conninfo {
         self
     }
 
-    /// Returns the text for a server or tool of this major version. (PG-212)
+    /// Returns the text for a server or tool of this major version.
     pub fn to_text(&self, major: u32) -> String {
         let parts = KEY_ORDER.iter().filter(|key| is_supported(key, major)).filter_map(|key| {
             let value = self.0.get(*key)?;
@@ -131,7 +129,7 @@ impl Conninfo {
     }
 
     /// Returns the text for a command line, which every user of the machine can read. The program gets the rest from
-    /// [`Self::environment`]. (PG-661)
+    /// [`Self::environment`].
     pub fn to_argument(&self, major: u32) -> String {
         self.clone().set("sslpassword", "").to_text(major)
     }
@@ -226,7 +224,7 @@ impl Conninfo {
     }
 }
 
-/// Puts a backslash before quotes, backslashes and blanks. (PG-212)
+/// Puts a backslash before quotes, backslashes and blanks.
 fn escape(value: &str) -> String {
     let mut out = String::with_capacity(value.len());
     for c in value.chars() {
@@ -238,8 +236,7 @@ fn escape(value: &str) -> String {
     out
 }
 
-/// Returns the lines of a passfile for this login at this address; `None` without a password. (PG-331,
-/// PG-332)
+/// Returns the lines of a passfile for this login at this address; `None` without a password.
 pub fn passfile(address: &ServerAddress, login: &Login) -> Option<String> {
     let password = login.password.as_ref()?;
     let escape = |text: &str| text.replace('\\', "\\\\").replace(':', "\\:");
@@ -272,7 +269,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-213 (the address).
     #[test]
     fn member_urls_are_read() {
         for (url, host, port, dbname) in [
@@ -290,7 +286,6 @@ mod tests {
         );
     }
 
-    /// Proves PG-662.
     #[test]
     fn an_address_has_no_control_characters() {
         for url in ["a%0Ab:1/d", "a%09b/d", "a:1/d%0A", "a:1\n/d", "a/d?host=%0Ab"] {
@@ -298,7 +293,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-212 and PG-379.
     #[test]
     fn conninfo_is_written_in_order_and_read_back() {
         let address = ServerAddress { host: "h".into(), port: "1".into(), dbname: "d b".into() };
@@ -322,7 +316,6 @@ mod tests {
         }
     }
 
-    /// Proves CFG-142 (the connection string).
     #[test]
     fn a_connection_string_has_two_forms() {
         for (dsn, expected) in [
@@ -343,7 +336,6 @@ mod tests {
         assert_eq!(Conninfo::from_dsn("db1"), None);
     }
 
-    /// Proves PG-331, PG-332.
     #[test]
     fn the_passfile_has_a_line_per_host() {
         let address = |host: &str, port: &str| ServerAddress {

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-/// One database user of the agent. Its `Debug` shows no secrets. (PG-320)
+/// One database user of the agent. Its `Debug` shows no secrets.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Login {
-    /// `None`: the name of the operating system user, as in libpq. (PG-324)
+    /// `None`: the name of the operating system user, as in libpq.
     pub username: Option<String>,
     pub password: Option<String>,
     /// The passwords that a server may demand instead, while a new one is not in force on all servers; in the
-    /// order in which they are tried. (PG-591)
+    /// order in which they are tried.
     pub other_passwords: Vec<String>,
-    /// `sslmode`, `sslcert` and similar options, by libpq's names. (PG-320)
+    /// `sslmode`, `sslcert` and similar options, by libpq's names.
     pub options: BTreeMap<String, String>,
 }
 

@@ -1,4 +1,4 @@
-//! Bounds the logins that a server has not answered, and for which no caller waits any more. (PG-870)
+//! Bounds the logins that a server has not answered, and for which no caller waits any more.
 //!
 //! A login that waits for a lock on a system catalog has no time limit, and does not notice that its client is gone. It keeps
 //! one of the server's connections until the lock is released, which on a standby may take until its promotion. So a login
@@ -104,14 +104,13 @@ mod tests {
     use crate::wire::{WireConnection, within};
     use hathi_dcs::Deadline;
 
-    /// Proves PG-870 (the growth of the limit).
     #[test]
     fn a_lock_of_a_day_costs_few_connections() {
         let limits = [0, 9, 10, 40, 86_400].map(|seconds| limit_at(Duration::from_secs(seconds)));
         assert_eq!(limits, [2, 2, 3, 4, 9]);
     }
 
-    /// Proves PG-870: both kinds of login are bounded, each by itself, until the server ends those that wait.
+    /// Both kinds of login are bounded, each by itself, until the server ends those that wait.
     #[tokio::test]
     async fn logins_wait_for_abandoned_ones() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -1,4 +1,4 @@
-//! Asks a server what it tells without a login: whether it reacts (PG-875), and its certificate.
+//! Asks a server what it tells without a login: whether it reacts, and its certificate.
 
 use crate::session::ConnectTarget;
 use bytes::BytesMut;

@@ -1,4 +1,4 @@
-//! One connection to a PostgreSQL. Every use of it has a deadline. (PG-311, PG-323)
+//! One connection to a PostgreSQL. Every use of it has a deadline.
 //!
 //! `tokio-postgres` limits neither login nor query, and a query continues on the server when its future is
 //! dropped. So each wait has an outer limit. After a timeout the query is cancelled, and the caller must
@@ -69,7 +69,7 @@ impl From<tokio_postgres::Error> for SqlError {
 }
 
 impl SqlError {
-    /// The deadline had passed before the question, so nothing was sent. (PG-995)
+    /// The deadline had passed before the question, so nothing was sent.
     pub const NOT_ASKED: Self = Self::TimedOut { waited_ms: 0 };
 
     /// The server's error code, if it sent one.
@@ -88,8 +88,8 @@ impl SqlError {
     }
 }
 
-/// Something that fails the logins to a working server, and that a superuser can go past. All members may share it, so it
-/// must not keep the agents out. (PG-523, PG-423)
+/// Something that fails the logins to a working server, and that a superuser can go past. All members may share it, so
+/// it must not keep the agents out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoginObstacle {
     /// An event trigger, since PostgreSQL 17.
@@ -113,7 +113,7 @@ impl LoginObstacle {
     }
 }
 
-/// Time in milliseconds that a session has had for its answers in vain, at which it is given up. (PG-995)
+/// Time in milliseconds that a session has had for its answers in vain, at which it is given up.
 const UNANSWERED_LIMIT_MS: u64 = 3_000;
 
 /// A connection and the task that drives it; both end when it is dropped.
@@ -134,7 +134,7 @@ pub struct Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // A query that waits for a lock would keep its connection of the server. (PG-870)
+        // A query that waits for a lock would keep its connection of the server.
         if *self.is_busy.get_mut() {
             self.cancel_query();
         }
@@ -155,17 +155,17 @@ pub struct ConnectTarget {
     pub options: String,
 }
 
-/// The options of every connection of the agent, without `statement_timeout`. (PG-323)
+/// The options of every connection of the agent, without `statement_timeout`.
 ///
 /// A cluster may have `serializable` as its default isolation level. A standby refuses that level, so each
 /// session sets another one. The time limits that a cluster has for its clients are not meant for the agent,
-/// which has a deadline for each statement. (PG-642)
+/// which has a deadline for each statement.
 pub const SESSION_OPTIONS: &str = "-c search_path=pg_catalog -c synchronous_commit=local \
                        -c lock_timeout=0 -c idle_in_transaction_session_timeout=0 \
                        -c default_transaction_isolation=read\\ committed";
 
 /// More time limits for clients, each with the first major version that has it. An older server refuses a login
-/// that names them, so they are lifted afterwards. (PG-642)
+/// that names them, so they are lifted afterwards.
 const NEWER_TIME_LIMITS: [(&str, u32); 2] =
     [("idle_session_timeout", 14), ("transaction_timeout", 17)];
 
@@ -190,7 +190,7 @@ impl ConnectTarget {
 }
 
 impl Session {
-    /// Logs in, with the first of the login's passwords that the server accepts. (PG-591)
+    /// Logs in, with the first of the login's passwords that the server accepts.
     pub async fn open(target: &ConnectTarget, by: Deadline) -> Result<Self, SqlError> {
         let mut opened = Self::open_with_password(target, by).await;
         for password in &target.login.other_passwords {
@@ -287,7 +287,7 @@ impl Session {
         self.bypassed.as_ref()
     }
 
-    /// Ends the session as the protocol demands. A server may log a session that is only dropped. (PG-960)
+    /// Ends the session as the protocol demands. A server may log a session that is only dropped.
     pub async fn close(mut self, by: Deadline) {
         let Some(mut driver) = self.driver.take() else { return };
         // The driver sends the last message when its client is gone.
@@ -316,7 +316,7 @@ impl Session {
     }
 
     /// Like [`Self::rows`], for a short query that changes nothing. After a timeout it goes on, and the session can be
-    /// used until [`Self::is_closed`]: a cancel request and a login would cost a busy server more. (PG-995)
+    /// used until [`Self::is_closed`]: a cancel request and a login would cost a busy server more.
     pub async fn read(&self, sql: &str, by: Deadline) -> Result<Vec<SimpleQueryRow>, SqlError> {
         let query = async {
             self.is_busy.store(true, Ordering::Relaxed);
@@ -365,7 +365,7 @@ fn without_time_limits(version: Option<&str>) -> String {
     supported.map(|(name, _)| format!("SET {name} = 0;")).collect()
 }
 
-/// Returns the user that libpq would log in as. (PG-324)
+/// Returns the user that libpq would log in as.
 pub fn operating_system_user() -> String {
     let name = hathi_process::owner::effective_user_name();
     name.or_else(|| std::env::var("USER").ok()).unwrap_or_else(|| "postgres".into())

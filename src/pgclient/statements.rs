@@ -1,4 +1,4 @@
-//! Runs an operator's statements: every result with its types, and the command tag of those without rows. (CTL-357)
+//! Runs an operator's statements: every result with its types, and the command tag of those without rows.
 //!
 //! A statement may run for hours, so only the login has a deadline. The connection notices a server that is gone,
 //! and a session that is dropped while it works cancels its statement.
@@ -235,7 +235,6 @@ mod tests {
         stream
     }
 
-    /// Proves CTL-357 (all results are there, with command tags and types).
     #[tokio::test]
     async fn every_statement_has_its_result() {
         let (listener, target) = server().await;
@@ -274,7 +273,6 @@ mod tests {
         assert_eq!(answer.error.unwrap().code, "22012");
     }
 
-    /// Proves CTL-373 (Ctrl-C).
     #[tokio::test]
     async fn a_dropped_statement_is_cancelled() {
         let (listener, target) = server().await;

@@ -1,7 +1,7 @@
 //! TLS connections to PostgreSQL with libpq's options: mode, verification and certificates.
 //!
 //! `prefer` and `require` verify nothing, `verify-ca` the chain, `verify-full` the name too, as in libpq.
-//! This module only maps the options; `hathi_tls` has the rest. (REST-494, REST-555)
+//! This module only maps the options; `hathi_tls` has the rest.
 
 use crate::Login;
 use hathi_tls::{ClientFiles, TlsClient, TlsFile, Verify};
@@ -39,7 +39,7 @@ impl TlsOptions {
         let option = |name: &str| login.options.get(name).map(String::as_str);
         let configured_file =
             |key: &str| option(key).filter(|file| !file.is_empty()).map(PathBuf::from);
-        // Files that libpq finds by itself. (PG-320)
+        // Files that libpq finds by itself.
         let default_file =
             |name: &str| Some(home?.join(".postgresql").join(name)).filter(|path| path.exists());
         let root = configured_file("sslrootcert").or_else(|| default_file("root.crt"));
@@ -108,7 +108,7 @@ impl TlsOptions {
 }
 
 /// Checks that the revocation lists of this login can take effect. libpq ignores a list that it cannot read, so a file
-/// that worked with Patroni may name one. Blocks on the files. (REST-555)
+/// that worked with Patroni may name one. Blocks on the files.
 ///
 /// # Errors
 /// One line that names the option; every login over the network would fail with it.
@@ -202,7 +202,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Encrypted<S> {
 mod tests {
     use super::*;
 
-    /// Proves PG-320 (what `sslmode` means to us).
     #[test]
     fn modes_are_libpqs() {
         let with = |host: &str, pairs: &[(&str, &str)]| {
@@ -219,7 +218,6 @@ mod tests {
         assert!(with("h", &[("sslcrl", "/x")]).is_err(), "a list without a root certificate");
     }
 
-    /// Proves REST-555 (`require` with the root file that libpq finds).
     #[test]
     fn require_reads_the_default_root_file() {
         let home = tempfile::tempdir().unwrap();

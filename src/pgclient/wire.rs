@@ -53,7 +53,7 @@ pub struct WireConnection {
 
 impl WireConnection {
     /// Connects and logs in, with the first of the login's passwords that the server accepts. `parameters` are
-    /// those of the session, besides the user and the encoding. (PG-591)
+    /// those of the session, besides the user and the encoding.
     pub async fn open(
         target: &ConnectTarget,
         parameters: &[(&str, &str)],
@@ -295,7 +295,7 @@ fn enable_keepalive(stream: &tokio::net::TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Runs `work` until the deadline. It does not begin if that has passed. (PG-995)
+/// Runs `work` until the deadline. It does not begin if that has passed.
 pub async fn within<T>(
     by: Deadline,
     work: impl Future<Output = Result<T, SqlError>>,

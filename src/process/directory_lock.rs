@@ -1,4 +1,4 @@
-//! Locks of the kernel that keep a data directory to one agent and one server. (PG-860 … PG-862)
+//! Locks of the kernel that keep a data directory to one agent and one server.
 //!
 //! `/proc`, `/dev/shm` and `postmaster.pid` say nothing about another container that has the same volume. A lock does.
 //!
@@ -47,7 +47,7 @@ impl DirectoryLock {
         // The first copy would create the parent as well, and reports if that is not possible.
         let _ = data_dir.parent().map(std::fs::create_dir_all);
         let lock = Self::acquire_byte(data_dir, own_byte())?;
-        // PG-882. A directory that does not exist yet is marked by a later refresh.
+        // A directory that does not exist yet is marked by a later refresh.
         if lock.marked.is_empty() && data_dir.exists() {
             tracing::warn!(
                 target: "hathi::postgres",
@@ -86,8 +86,8 @@ impl DirectoryLock {
         Ok(())
     }
 
-    /// Returns two names for the locked place: one that outlasts a reboot and that a copy of the files does not have, and
-    /// one that no other living agent has, not even on a snapshot of the disk. `None`: nothing could be opened. (HA-440)
+    /// Returns two names for the locked place: one that outlasts a reboot and that a copy of the files does not have,
+    /// and one that no other living agent has, not even on a snapshot of the disk. `None`: nothing could be opened.
     pub fn identity(&self) -> Option<(String, String)> {
         let (_, file) = self.marked.first()?;
         let born = file.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
@@ -97,7 +97,7 @@ impl DirectoryLock {
     }
 }
 
-/// Lets the server that this command starts hold marks until its last process ends. Blocks on the disk. (PG-861)
+/// Lets the server that this command starts hold marks until its last process ends. Blocks on the disk.
 pub fn mark_for_server(command: &mut Command, data_dir: &Path) {
     inherit_marks(command, data_dir, own_byte() + 1);
 }
@@ -113,7 +113,7 @@ fn inherit_marks(command: &mut Command, data_dir: &Path, byte: i64) {
     unsafe { command.pre_exec(keep_open) };
 }
 
-/// True if the working directory of this process is known, and is not the one that the path names now. (PG-863)
+/// True if the working directory of this process is known, and is not the one that the path names now.
 pub fn works_elsewhere(pid: i32, data_dir: &Path) -> bool {
     match (std::fs::metadata(format!("/proc/{pid}/cwd")), data_dir.metadata()) {
         (Ok(cwd), Ok(named)) => !is_same_file(&cwd, &named),
@@ -228,7 +228,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-860 and PG-862: the lock holds before the directory exists, and while it is exchanged.
+    /// The lock holds before the directory exists, and while it is exchanged.
     #[test]
     fn a_directory_has_one_agent() {
         let root = tempfile::tempdir().unwrap();
@@ -253,7 +253,6 @@ mod tests {
         assert_eq!(refusals(), refused, "a container that shares only the directory");
     }
 
-    /// Proves PG-861.
     #[test]
     fn a_server_keeps_out_the_agents_that_cannot_see_it() {
         let root = tempfile::tempdir().unwrap();

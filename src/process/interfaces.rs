@@ -42,7 +42,6 @@ fn ip_of(socket: &SockaddrStorage) -> Option<IpAddr> {
 mod tests {
     use super::*;
 
-    /// Proves HA-930 (the interfaces).
     #[test]
     fn the_loopback_address_is_found_with_its_subnet() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();

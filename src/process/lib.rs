@@ -1,5 +1,5 @@
 //! Processes on Linux: finds the postmaster of a data directory and its child processes, signals them, and starts
-//! programs that outlive their parent. (PG-010, PG-450, PG-480)
+//! programs that outlive their parent.
 //!
 //! This crate never reads the configuration and has no runtime, so the guard process can use all of it.
 //!
@@ -150,7 +150,7 @@ impl Postmaster {
     }
 }
 
-/// The lines of `postmaster.pid` that identify its writer. (PG-010)
+/// The lines of `postmaster.pid` that identify its writer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PidFile {
     /// Negative: a single-user backend.
@@ -183,7 +183,6 @@ impl PidFile {
 }
 
 /// Returns the postmaster that `postmaster.pid` names, if it lives and belongs to this directory.
-/// (PG-010, PG-011, PG-480)
 pub fn find(data_dir: &Path) -> Option<ProcessId> {
     let file = PidFile::read(data_dir).filter(|file| file.pid > 0)?;
     let id = ProcessId::of(file.pid)?;
@@ -197,7 +196,7 @@ pub fn find(data_dir: &Path) -> Option<ProcessId> {
 }
 
 /// Returns the pid that `postmaster.pid` names although no postmaster has it: a reused pid, or a zombie
-/// that init has not collected yet. PostgreSQL mistakes both for a running server. (PG-025)
+/// that init has not collected yet. PostgreSQL mistakes both for a running server.
 ///
 /// The lock files of the server's sockets have the same format. They may outlive `postmaster.pid` if
 /// another program changed the directory in between.
@@ -217,8 +216,8 @@ pub fn stale_pid(data_dir: &Path, socket_locks: &[PathBuf]) -> Option<i32> {
     stale.next()
 }
 
-/// Returns the data directory of another running server that holds this lock file of a socket. Two servers with one port
-/// cannot share a directory for sockets, even if they listen on different addresses. (CFG-513)
+/// Returns the data directory of another running server that holds this lock file of a socket. Two servers with one
+/// port cannot share a directory for sockets, even if they listen on different addresses.
 pub fn other_socket_owner(data_dir: &Path, socket_lock: &Path) -> Option<PathBuf> {
     let text = std::fs::read_to_string(socket_lock).ok()?;
     let (pid, owner) = (PidFile::parse(&text)?.pid, Path::new(text.lines().nth(1)?.trim()));
@@ -354,7 +353,7 @@ pub fn kill(id: ProcessId, signal: Signal) {
     }
 }
 
-/// True if this title belongs to a process that serves no client. (PG-043)
+/// True if this title belongs to a process that serves no client.
 pub fn is_auxiliary(title: &str) -> bool {
     is_one_of(title, &AUXILIARY_TITLES)
 }
@@ -421,7 +420,6 @@ mod tests {
         assert!(ProcessId { start_time: me.start_time + 1, ..me }.alive().is_none());
     }
 
-    /// Proves PG-010 (the pid file).
     #[test]
     fn pid_files_are_read() {
         let full = "41\n/d\n1700000000\n5432\n/tmp\nlocalhost\n  5 6\nready   \n";
@@ -434,7 +432,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-394 and PG-480 (the program and its directory) and PG-011 (the agent's own pid).
     #[test]
     fn a_postmaster_is_a_postgres_in_its_data_directory() {
         let folder = tempfile::tempdir().unwrap();
@@ -472,7 +469,6 @@ mod tests {
         assert_eq!(names(own), (None, Some(own)));
     }
 
-    /// Proves PG-012 and PG-450: a zombie is dead.
     #[test]
     fn a_zombie_is_dead() {
         let mut child = Command::new("sleep").arg("600").spawn().unwrap();
@@ -491,7 +487,6 @@ mod tests {
         child.wait().unwrap();
     }
 
-    /// Proves PG-043 (which titles are auxiliary) and PG-382.
     #[test]
     fn client_backends_are_distinguished_from_auxiliary_processes() {
         for title in [

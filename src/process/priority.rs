@@ -1,4 +1,4 @@
-//! Lets the agent's threads run before the clients' queries on a busy machine. (HA-981)
+//! Lets the agent's threads run before the clients' queries on a busy machine.
 //!
 //! `Nice=` in the unit would pass to PostgreSQL, and so change nothing between the two.
 
@@ -36,7 +36,7 @@ fn raise(id: i32) {
 mod tests {
     use super::*;
 
-    /// Proves HA-981, as far as the kernel lets this test raise a priority.
+    /// Checks as much as the kernel lets this test raise a priority.
     #[test]
     fn a_child_does_not_inherit_the_priority() {
         let own = || getpriority_process(None).unwrap();

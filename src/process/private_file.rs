@@ -1,4 +1,4 @@
-//! Opens files that no other user may read or change, in directories where other users can create names. (PG-660)
+//! Opens files that no other user may read or change, in directories where other users can create names.
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io;
@@ -41,7 +41,6 @@ mod tests {
     use super::*;
     use std::os::unix::fs::{PermissionsExt, chown, symlink};
 
-    /// Proves PG-660 (what is private).
     #[test]
     fn only_a_private_file_is_opened() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Starts a program so that it survives this process. (PG-023, PG-024)
+//! Starts a program so that it survives this process.
 
 use crate::ProcessId;
 use std::io::{self, Read};
@@ -6,13 +6,13 @@ use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// True for the agent's own variables, and for those that would confuse the server. (PG-024)
+/// True for the agent's own variables, and for those that would confuse the server.
 fn is_private_variable(name: &str) -> bool {
     name == "NOTIFY_SOCKET"
         || ["PATRONI_", "KUBERNETES_", "HATHI_"].iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Removes the variables that the server must not see. (PG-024)
+/// Removes the variables that the server must not see.
 pub fn scrub_environment(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         if is_private_variable(&name.to_string_lossy()) {
@@ -75,7 +75,7 @@ pub fn detached(mut command: Command) -> io::Result<ProcessId> {
 mod tests {
     use super::*;
 
-    /// Proves PG-023: a session of its own, and not our child.
+    /// A session of its own, and not our child.
     #[test]
     fn a_detached_program_is_not_our_child() {
         let mut command = Command::new("sleep");
@@ -87,7 +87,6 @@ mod tests {
         assert!(detached(Command::new("/no/such/program")).is_err());
     }
 
-    /// Proves PG-024, CFG-064.
     #[test]
     fn our_environment_stays_ours() {
         for name in ["NOTIFY_SOCKET", "PATRONI_X", "KUBERNETES_SERVICE_HOST", "HATHI_Y"] {

@@ -1,4 +1,4 @@
-//! Keeps root from acting on what a lesser user can write. (CFG-700 … CFG-706)
+//! Keeps root from acting on what a lesser user can write.
 //!
 //! The owner of a path is the one user other than root who can change what the path leads to ([`owner_of`]). A process
 //! of root either becomes that user permanently ([`become_user`]), or lends it one thread for one step ([`act_as`]).
@@ -90,7 +90,7 @@ pub fn is_root() -> bool {
 }
 
 /// Turns this process of root into one of `user`, with no way back. Other processes of that user cannot inspect it, and
-/// the programs that it starts get neither root's open files nor root's controlling terminal. (CFG-700, CFG-705)
+/// the programs that it starts get neither root's open files nor root's controlling terminal.
 ///
 /// # Errors
 /// The process may not change its user. It must end then.
@@ -137,7 +137,7 @@ pub unsafe fn become_user(user: User) -> io::Result<()> {
 }
 
 /// Gives up the controlling terminal, through which a program could type into root's shell. The standard streams and
-/// Ctrl-C keep working. Allocates nothing, so a child may call it before `exec`. (CFG-705)
+/// Ctrl-C keep working. Allocates nothing, so a child may call it before `exec`.
 pub fn leave_terminal() {
     // The leader of a session would hang the terminal up, and no shell reads that terminal after it.
     // SAFETY: neither call has an effect. The first gives 0 if the leader is outside of this container.
@@ -171,7 +171,7 @@ pub fn resolve(path: &Path) -> PathBuf {
     directory.map_or_else(|| path.to_owned(), |directory| directory.join(path))
 }
 
-/// Runs `work` with the rights of `user` alone, on a thread of its own. With `None` it only runs `work`. (PKG-101)
+/// Runs `work` with the rights of `user` alone, on a thread of its own. With `None` it only runs `work`.
 ///
 /// # Errors
 /// That of `work`, or the thread may not change its user.
@@ -196,7 +196,7 @@ pub fn act_as<T: Send>(
     })
 }
 
-/// Runs `work`, which uses `path`. A process of root does so with the rights of the path's owner. (CTL-701, PKG-101)
+/// Runs `work`, which uses `path`. A process of root does so with the rights of the path's owner.
 ///
 /// # Errors
 /// That of `work`, or of [`owner_of`]. If the operator is root, a refusal names the user that was refused.
@@ -217,7 +217,7 @@ pub fn act_as_owner_of<T: Send>(
     })
 }
 
-/// Reads a file now, so that [`read`] has its content after [`become_user`]. (CTL-701)
+/// Reads a file now, so that [`read`] has its content after [`become_user`].
 pub fn read_ahead(path: &Path) {
     let content = read(path);
     if let (Ok(path), Ok(mut files)) = (std::path::absolute(path), READ_AHEAD.lock()) {

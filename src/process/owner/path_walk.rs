@@ -1,4 +1,4 @@
-//! Finds the users who can change what a path leads to, by following it one name at a time. (CFG-701)
+//! Finds the users who can change what a path leads to, by following it one name at a time.
 
 use super::User;
 use nix::unistd::{Gid, Group};
