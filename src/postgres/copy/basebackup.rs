@@ -1,4 +1,4 @@
-//! Builds the command line of pg_basebackup. (PG-126, PG-127)
+//! Builds the command line of pg_basebackup.
 
 use hathi_pgclient::conninfo::Conninfo;
 use hathi_postgres_data_dir::blocking::run_blocking;
@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// Options of pg_basebackup that only the agent sets. (PG-127)
+/// Options of pg_basebackup that only the agent sets.
 const RESERVED_BASEBACKUP_OPTIONS: [&str; 11] = [
     "pgdata",
     "format",
@@ -44,7 +44,7 @@ pub(crate) fn basebackup_target(settings: &PostgresSettings) -> Vec<OsString> {
     vec![format!("--pgdata={}", settings.data_dir.display()).into(), "-X".into(), "stream".into()]
 }
 
-/// Returns the time without progress after which a method is ended; zero: never. (PG-602)
+/// Returns the time without progress after which a method is ended; zero: never.
 pub(crate) fn idle_limit(settings: &PostgresSettings) -> Duration {
     Duration::from_secs(settings.replica_method_timeout.into())
 }
@@ -59,7 +59,7 @@ pub(crate) async fn program_version(settings: &PostgresSettings) -> u32 {
 }
 
 /// Returns the words for pg_basebackup, and the options that are left out: those that the agent sets itself,
-/// and a compression that pg_basebackup does not have for plain files. (PG-127, PG-484)
+/// and a compression that pg_basebackup does not have for plain files.
 pub(crate) fn basebackup_words(options: &[ToolOption], major: u32) -> (Vec<String>, Vec<&str>) {
     let (mut words, mut refused) = (Vec::new(), Vec::new());
     let mut has_checkpoint = false;
@@ -86,7 +86,7 @@ pub(crate) fn basebackup_words(options: &[ToolOption], major: u32) -> (Vec<Strin
     (words, refused)
 }
 
-/// Formats an option as `--name` or `--name=value`. (PG-102)
+/// Formats an option as `--name` or `--name=value`.
 pub(crate) fn option_word(name: &str, value: Option<&str>) -> String {
     match value {
         Some(value) => format!("--{name}={value}"),
@@ -102,7 +102,6 @@ mod tests {
         (name.to_owned(), value.map(str::to_owned))
     }
 
-    /// Proves PG-127 (options that the agent sets itself) and PG-484.
     #[test]
     fn options_of_pg_basebackup() {
         assert_eq!(basebackup_words(&[], 15).0, ["--checkpoint=fast"]);
@@ -120,7 +119,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-127 (`compress`): only the server can compress a copy in plain files.
+    /// Only the server can compress a copy in plain files.
     #[test]
     fn a_compression_that_is_not_possible_is_left_out() {
         for (value, major, expected) in [

@@ -1,4 +1,4 @@
-//! Makes the data directory a copy of another server. (PG-120 … PG-128, PG-350)
+//! Makes the data directory a copy of another server.
 
 use crate::basebackup::{
     basebackup_command, basebackup_target, basebackup_words, idle_limit, option_word,
@@ -44,7 +44,7 @@ const FAILURE_LIMIT: usize = 500;
 /// The method that needs no configuration.
 pub(crate) const BASEBACKUP: &str = "basebackup";
 
-/// Returns the methods to try in their order, each with the user's definition if it has one. (PG-121, PG-122)
+/// Returns the methods to try in their order, each with the user's definition if it has one.
 pub(crate) fn list_methods<'a>(
     settings: &'a PostgresSettings,
     source: &Upstream,
@@ -69,7 +69,7 @@ pub(crate) fn list_methods<'a>(
     }
 }
 
-/// True if the user has asked for a method that writes into the old data. (PG-125)
+/// True if the user has asked for a method that writes into the old data.
 pub(crate) fn works_in_place(custom: Option<&ReplicaMethod>, by: CloneMethod) -> bool {
     by != CloneMethod::Anew && custom.is_some_and(|it| it.keep_data)
 }
@@ -82,12 +82,12 @@ pub(crate) fn source_conninfo(
 ) -> Conninfo {
     let mut info = Conninfo::new(address, &settings.replication);
     if source.remote && address.host.contains(',') {
-        info.set("target_session_attrs", "read-write"); // PG-216
+        info.set("target_session_attrs", "read-write"); // Only one of the hosts is the primary.
     }
     info
 }
 
-/// Logs the end of a copy in the words for which scripts search. (PG-693)
+/// Logs the end of a copy in the words for which scripts search.
 pub(crate) fn log_created(method: &str) {
     tracing::info!(target: "hathi::postgres", "replica has been created using {method}");
 }
@@ -185,7 +185,7 @@ impl Cloner {
         source: &Upstream,
         by: CloneMethod,
     ) -> Result<(), PgError> {
-        // The remote cluster of a standby cluster may be known by its archive alone. (PG-121)
+        // The remote cluster of a standby cluster may be known by its archive alone.
         let address =
             ServerAddress::from_url(&source.conn_url).filter(|_| by != CloneMethod::WithoutLeader);
         if let Some(address) = &address {
@@ -199,7 +199,7 @@ impl Cloner {
         };
         let mut methods = list_methods(settings, source, by);
         let mut last = PgError::failed(OPERATION, "no method is configured");
-        // Until there is a new backup, only the leader has the restored or upgraded data. (PG-681, PG-835)
+        // Until there is a new backup, only the leader has the restored or upgraded data.
         let operations = self.server.active_settings.operations();
         let may_be_outdated =
             operations.last::<Restore>().is_some() || operations.last::<Upgrade>().is_some();
@@ -322,7 +322,7 @@ impl Cloner {
         }
     }
 
-    /// Returns the method that restores the repository's latest backup, if a standby could be made of that. (PG-998)
+    /// Returns the method that restores the repository's latest backup, if a standby could be made of that.
     pub(crate) async fn find_backup(&self, settings: &PostgresSettings) -> Option<ReplicaMethod> {
         let repository = settings.repository.as_ref()?;
         let replaced_at =
@@ -350,7 +350,7 @@ impl Cloner {
         })
     }
 
-    /// Runs pg_basebackup, at most twice. (PG-126)
+    /// Runs pg_basebackup, at most twice.
     async fn run_basebackup(
         &self,
         settings: &PostgresSettings,
@@ -375,10 +375,11 @@ impl Cloner {
             let mut command = basebackup_command(settings, &info);
             command.args(basebackup_target(settings)).args(&words).args(slot);
             command.env(DIRECTORY_VARIABLE, &settings.data_dir);
+            // Without its link the WAL would fill the disk of the data.
             if wal_dir::wal_directory(&settings.basebackup).is_none() {
                 let data_dir = settings.data_dir.clone();
                 let place = run_blocking(move || wal_link::free_place(&data_dir)).await.flatten();
-                command.args(place.map(|it| format!("--waldir={}", it.display()))); // PG-932
+                command.args(place.map(|it| format!("--waldir={}", it.display())));
             }
             let progress = LastProgress::now();
             let copy = SubprocessOptions::new("pg_basebackup")
@@ -389,7 +390,7 @@ impl Cloner {
             let options = Some(settings.basebackup.as_slice());
             match self.copy_status.run_and_measure(Some(address), options, &progress, copy).await {
                 Ok(_) => return Ok(()),
-                // A second attempt does not help if the target is not empty. (PG-353)
+                // A second attempt does not help if the target is not empty.
                 Err(PgError::Failed { what, why }) if why.contains("exists but is not empty") => {
                     let why = format!(
                         "{why}; nothing proves that it is left over from an earlier copy: empty it by hand, or name \
@@ -407,7 +408,7 @@ impl Cloner {
         }
     }
 
-    /// Ends a pg_rewind or a pg_basebackup of an earlier agent. (PG-610, PG-623)
+    /// Ends a pg_rewind or a pg_basebackup of an earlier agent.
     async fn end_earlier_tools(&self, what: &'static str) -> Result<(), PgError> {
         end_earlier_rewind(&self.server.settings(), what).await?;
         discard_stage(&self.server.settings().data_dir).await;
@@ -415,7 +416,7 @@ impl Cloner {
         left_behind::end("pg_basebackup", words).await.map_err(|why| PgError::failed(what, why))
     }
 
-    /// Removes what an earlier copy left in the configured WAL directory. (PG-462)
+    /// Removes what an earlier copy left in the configured WAL directory.
     async fn clear_wal_directory(
         &self,
         settings: &PostgresSettings,
@@ -450,7 +451,7 @@ impl Cloner {
         .await
     }
 
-    /// Runs a method other than `basebackup`. (PG-123, PG-124, PG-125)
+    /// Runs a method other than `basebackup`.
     async fn run_method(
         &self,
         settings: &Arc<PostgresSettings>,

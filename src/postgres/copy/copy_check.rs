@@ -1,4 +1,4 @@
-//! Judges a copy that a backup tool or a script made, before PostgreSQL starts with it. (PG-600)
+//! Judges a copy that a backup tool or a script made, before PostgreSQL starts with it.
 //!
 //! ```text
 //!  backup_label, pg_control ─────────────┐
@@ -137,7 +137,7 @@ pub(crate) async fn check_copy(
     }
 }
 
-/// Reports a part of the check that could not run. The copy stays, and PostgreSQL judges it at its start. (PG-882)
+/// Reports a part of the check that could not run. The copy stays, and PostgreSQL judges it at its start.
 fn warn_unchecked(what: &str, why: &str) {
     tracing::warn!(target: "hathi::postgres", "the {what} of the new copy was not checked: {why}");
 }
@@ -167,7 +167,7 @@ pub(crate) async fn timelines_of(
 }
 
 /// Applies the conditions under which PostgreSQL starts with a backup. A copy without a `backup_label` is judged like
-/// every stopped server, after its start. (PG-146 … PG-151)
+/// every stopped server, after its start.
 fn check_history(
     system_id: Option<&SystemId>,
     start: Option<BackupStart>,
@@ -213,8 +213,7 @@ mod tests {
         Lsn::parse(text).unwrap()
     }
 
-    /// Proves PG-600 (which backups PostgreSQL can follow its source with). The positions are those of a cluster
-    /// that was recovered to a point in time on timeline 3.
+    /// The positions are those of a cluster that was recovered to a point in time on timeline 3.
     #[test]
     fn a_backup_of_a_history_that_was_left_is_refused() {
         let history = "1\t0/5000110\tno recovery target specified\n2\t0/8000310\tno recovery target specified\n\
@@ -247,7 +246,7 @@ mod tests {
         assert_eq!(check_history(Some(&other), None, &source), Err(elsewhere));
     }
 
-    /// Proves PG-600 (where a backup begins), with a label as pgBackRest writes it.
+    /// The label is one that pgBackRest writes.
     #[test]
     fn the_label_of_a_backup_is_read() {
         let dir = tempfile::tempdir().unwrap();

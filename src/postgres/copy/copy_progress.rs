@@ -1,4 +1,4 @@
-//! Measures how far a copy of another server is, whatever program makes it. (PG-580)
+//! Measures how far a copy of another server is, whatever program makes it.
 //!
 //! ```text
 //!  files of the databases here ─────────────┐
@@ -59,13 +59,13 @@ pub(crate) enum CopyKind {
 /// What the observation reports about the copy that is being made, or was made last.
 pub struct CopyStatus {
     server: Arc<ServerState>,
-    /// The last measurement. (PG-580)
+    /// The last measurement.
     progress: Mutex<Option<CopyProgress>>,
-    /// The last method that made no usable copy, and why. Cleared by a copy that succeeds. (PG-461)
+    /// The last method that made no usable copy, and why. Cleared by a copy that succeeds.
     failure: Mutex<Option<String>>,
-    /// Why the last copy over existing data was a delta copy, or a full one. (PG-636)
+    /// Why the last copy over existing data was a delta copy, or a full one.
     choice: Mutex<Option<(CopyKind, String)>>,
-    /// A delta copy is being fetched while the server runs. (HA-386)
+    /// A delta copy is being fetched while the server runs.
     is_fetching: AtomicBool,
 }
 
@@ -280,7 +280,7 @@ impl Measurements {
 mod tests {
     use super::*;
 
-    /// Proves PG-602: a method is not ended because its new data were not looked for.
+    /// A method is not ended because its new data were not looked for.
     #[test]
     fn new_data_are_looked_for_within_the_limit() {
         let seconds = Duration::from_secs;
@@ -291,7 +291,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-580 (the remaining time).
     #[test]
     fn the_speed_of_the_last_minute_tells_the_remaining_time() {
         let mut measurements = Measurements::default();
@@ -313,7 +312,6 @@ mod tests {
         assert_eq!(measurements.0.len(), MEASUREMENTS);
     }
 
-    /// Proves PG-580 (tablespaces that pg_basebackup has not linked yet).
     #[test]
     fn a_mapped_tablespace_is_found() {
         let tablespaces = ["", "/a", "/b", "/c"].map(str::to_owned).to_vec();

@@ -1,4 +1,4 @@
-//! The replication slot through which pg_basebackup receives WAL. (PG-638)
+//! The replication slot through which pg_basebackup receives WAL.
 //!
 //! The leader keeps a permanent slot for each member. Without a reader it holds all WAL of a copy that takes hours,
 //! and of every failed attempt. So the copy reads it. A slot that the leader has not made is never created here,

@@ -21,7 +21,7 @@ const OWN_FILES: &str = "putting the node's own files back";
 /// Interval at which the mark is checked while a method runs.
 const MARK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Data that a failed bootstrap must not remove, because it may have taken hours. (PG-541)
+/// Data that a failed bootstrap must not remove, because it may have taken hours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PreservedBootstrap {
     /// A restored backup, and the progress of its bootstrap.
@@ -67,7 +67,7 @@ impl CopyTarget {
         self.data_dir.change(OWN_FILES, PreservedFiles::forget).await
     }
 
-    /// Ends the processes of an earlier method, which may have outlived their agent or their script. (PG-623)
+    /// Ends the processes of an earlier method, which may have outlived their agent or their script.
     pub(crate) async fn end_earlier_method(&self, data_dir: &Path) -> Result<(), PgError> {
         let variable = unfinished_copy::method_variable(data_dir);
         let ended = left_behind::end_by_variable("command of a method", variable).await;
@@ -75,7 +75,7 @@ impl CopyTarget {
     }
 
     /// Runs a method that fills the data directory. Whatever its result, the directory then counts as empty, until the
-    /// caller has checked the data and called [`unfinished_copy::finish`]. (PG-601)
+    /// caller has checked the data and called [`unfinished_copy::finish`].
     pub(crate) async fn run_marked<T>(
         &self,
         method: impl Future<Output = Result<T, PgError>>,
@@ -91,7 +91,7 @@ impl CopyTarget {
         let mut method = std::pin::pin!(method);
         loop {
             let result = tokio::time::timeout(MARK_INTERVAL, &mut method).await;
-            // The method may have removed the mark, or only now have made a place for it. (PG-421)
+            // The method may have removed the mark, or only now have made a place for it.
             let renewed = self.data_dir.change(MARKING, renew).await;
             if let Ok(result) = result {
                 return result.and_then(|value| renewed.map(|()| value));
@@ -104,7 +104,7 @@ impl CopyTarget {
         let _ = self.data_dir.change(MARKING, unfinished_copy::attach_to_data).await;
     }
 
-    /// Prepares a finished copy for its start. (PG-128)
+    /// Prepares a finished copy for its start.
     pub(crate) async fn complete_copy(
         &self,
         settings: &Arc<PostgresSettings>,
@@ -113,7 +113,7 @@ impl CopyTarget {
         self.restore_own_files(settings, PreservedFiles::restore).await?;
         let task_settings = settings.clone();
         try_blocking(OPERATION, move || {
-            // The record of a restore belongs to the bootstrap of the source, not to this copy. (PG-541)
+            // The record of a restore belongs to the bootstrap of the source, not to this copy.
             restore_progress::remove_record(&task_settings.data_dir)?;
             unfinished_copy::finish(&task_settings.data_dir)?;
             wal_link::link_again(&task_settings.data_dir)?;
@@ -121,14 +121,14 @@ impl CopyTarget {
             remove_triggers(&task_settings)
         })
         .await?;
-        // A method that keeps the data has repaired them. (PG-125, PG-610)
+        // A method that keeps the data has repaired them.
         self.data_dir.clear_rewind_mark().await?;
         self.forget_own_files().await?;
         self.set_preserved_bootstrap(Some(PreservedBootstrap::Copied));
         Ok(())
     }
 
-    /// Removes the data directory. If that fails, the directory is renamed. (PG-350)
+    /// Removes the data directory. If that fails, the directory is renamed.
     pub(crate) async fn clear_data_dir(&self, settings: &PostgresSettings) -> Result<(), PgError> {
         let data_dir = settings.data_dir.clone();
         self.set_preserved_bootstrap(None);
@@ -137,7 +137,7 @@ impl CopyTarget {
             if !data_dir.is_symlink() && data_dir.is_dir() && unfinished_copy::has_data(&data_dir) {
                 let _ = unfinished_copy::mark(&data_dir);
             }
-            // A half-applied delta copy must not be continued in this directory. (PG-635)
+            // A half-applied delta copy must not be continued in this directory.
             let stage = Stage::of(&data_dir);
             if stage.is_half_applied() {
                 stage.remove()?;

@@ -1,4 +1,4 @@
-//! The user's own files in the data directory, kept while it becomes a copy of another server's. (PG-542)
+//! The user's own files in the data directory, kept while it becomes a copy of another server's.
 //!
 //! pg_basebackup and pg_rewind also copy the files that a user maintains by hand on the source. Without the
 //! own ones a member would lose the addresses that only it admits, or the memory settings for its machine.
@@ -76,7 +76,7 @@ impl PreservedFiles {
         for file in AccessFile::ALL.into_iter().filter(|it| !it.configured(settings).is_empty()) {
             named.included.remove(&file.path(settings));
         }
-        // The record of the last start is useful to its own member only. (PG-543)
+        // The record of the last start is useful to its own member only.
         named.included.insert(record_file(settings));
         let mut configuration = read_files(data_dir, named.included);
         configuration.retain(|_, content| match content {
@@ -198,7 +198,6 @@ fn write_files(files: &Files) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Proves PG-542 (which files).
     #[test]
     fn only_what_the_user_wrote_comes_back() {
         let dir = tempfile::tempdir().unwrap();

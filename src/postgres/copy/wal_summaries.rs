@@ -1,4 +1,4 @@
-//! Takes the WAL summaries of a source along with a copy. (PG-637)
+//! Takes the WAL summaries of a source along with a copy.
 //!
 //! No base backup contains them. Without them this member could not serve a delta copy, as a later leader, to a
 //! member that went away before this copy.

@@ -9,9 +9,9 @@ use std::ffi::OsStr;
 pub const DYNAMIC_CONFIG_FILE: &str = "patroni.dynamic.json";
 /// The cluster's operations. Copies have it, because an agent must find the programs of upgraded data before it reads the DCS.
 pub const OPERATIONS_FILE: &str = "hathi.operation";
-/// Says why diverged data are kept. (HA-382)
+/// Says why diverged data are kept.
 pub const DIVERGED_DATA_FILE: &str = "hathi.kept";
-/// Is written to see whether the disk works. (HA-314)
+/// Is written to see whether the disk works.
 pub const PROBE_FILE: &str = "hathi.disk";
 pub const ORIGIN_FILE: &str = "hathi.restored";
 pub const UNFINISHED_FILE: &str = "hathi.unfinished_copy";

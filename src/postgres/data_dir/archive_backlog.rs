@@ -13,7 +13,7 @@ pub struct ArchiveBacklog {
 }
 
 impl ArchiveBacklog {
-    /// True after two minutes. PostgreSQL tries a failed command again after one. (PG-620)
+    /// True after two minutes. PostgreSQL tries a failed command again after one.
     pub fn is_late(&self) -> bool {
         self.longest > Duration::from_secs(120)
     }

@@ -1,4 +1,4 @@
-//! Writes files atomically, with the modes of PostgreSQL's own files. (PG-355, PG-356, PG-452)
+//! Writes files atomically, with the modes of PostgreSQL's own files.
 
 use hathi_disk::with_path;
 use hathi_process::private_file;
@@ -8,13 +8,11 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// True if the group may read the files. PostgreSQL decides that by the mode of its data directory.
-/// (PG-355)
 fn group_reads(data_dir: &Path) -> bool {
     std::fs::metadata(data_dir).is_ok_and(|meta| meta.mode() & 0o050 == 0o050)
 }
 
 /// Returns the mode of a new file: 0600 or 0640 inside the data directory, 0666 minus the umask outside.
-/// (PG-356)
 pub fn mode_for(data_dir: &Path, path: &Path) -> u32 {
     if !path.starts_with(data_dir) {
         // The kernel subtracts the umask.
@@ -37,9 +35,9 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 }
 
 /// As [`replace_if_changed`], for a secret outside of the data directory. The secret only ever reaches a file that
-/// is private to this user; otherwise the error names the file and what is wrong with it. (PG-660)
+/// is private to this user; otherwise the error names the file and what is wrong with it.
 ///
-/// The new file is not synced. Commits wait while a standby changes its upstream, and each use writes the file again. (PG-763)
+/// The new file is not synced. Commits wait while a standby changes its upstream, and each use writes the file again.
 pub fn replace_secret(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut old = Vec::new();
     let read = private_file::open(path, File::options().read(true))
@@ -80,7 +78,7 @@ pub fn replace_if_changed(path: &Path, content: &[u8], mode: u32) -> io::Result<
     replace(path, content, mode).map(|()| true)
 }
 
-/// Creates a missing directory, and checks that files can be created in it. (PG-021)
+/// Creates a missing directory, and checks that files can be created in it.
 pub fn ensure_writable(directory: &Path) -> Result<(), String> {
     let named = |why: io::Error| format!("directory {} : {why}", directory.display());
     if !directory.is_dir() {
@@ -89,7 +87,7 @@ pub fn ensure_writable(directory: &Path) -> Result<(), String> {
     tempfile::Builder::new().prefix(".hathi").tempfile_in(directory).map(|_| ()).map_err(named)
 }
 
-/// Lists a directory. One that does not exist is empty; any other error is returned with the path. (PG-882)
+/// Lists a directory. One that does not exist is empty; any other error is returned with the path.
 pub fn list_if_present(directory: &Path) -> io::Result<Vec<std::fs::DirEntry>> {
     match std::fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
         Ok(entries) => Ok(entries),
@@ -99,7 +97,7 @@ pub fn list_if_present(directory: &Path) -> io::Result<Vec<std::fs::DirEntry>> {
 }
 
 /// Returns the directories outside that belong to a data directory, each as link and target: a linked
-/// pg_wal and the tablespaces. (PG-350)
+/// pg_wal and the tablespaces.
 pub fn linked_directories(data_dir: &Path) -> Vec<(PathBuf, PathBuf)> {
     let mut links = vec![data_dir.join("pg_wal")];
     let listed = list_if_present(&data_dir.join("pg_tblspc")).inspect_err(|why| {
@@ -122,7 +120,7 @@ pub fn linked_directories(data_dir: &Path) -> Vec<(PathBuf, PathBuf)> {
         .collect()
 }
 
-/// Removes a data directory and all directories linked from it. A mount point is emptied. (PG-350, PG-352)
+/// Removes a data directory and all directories linked from it. A mount point is emptied.
 pub fn remove_tree(data_dir: &Path) -> io::Result<()> {
     let meta = match std::fs::symlink_metadata(data_dir) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -150,7 +148,7 @@ fn remove_or_empty(directory: &Path) -> io::Result<()> {
 }
 
 /// Renames a data directory and the directories linked from it with the suffix `.failed`. Replaces older
-/// ones of that name. (PG-351)
+/// ones of that name.
 pub fn rename_tree(data_dir: &Path) -> io::Result<PathBuf> {
     let failed = |path: &Path| {
         let mut name = path.as_os_str().to_owned();
@@ -186,7 +184,6 @@ mod tests {
         std::fs::metadata(path).unwrap().mode() & 0o777
     }
 
-    /// Proves PG-177, PG-355, PG-356, PG-452.
     #[test]
     fn files_are_replaced_whole_with_the_mode_of_the_directory() {
         let dir = tempfile::tempdir().unwrap();
@@ -209,8 +206,7 @@ mod tests {
         assert_eq!(std::fs::read_dir(&data).unwrap().count(), 1, "no temporary file is left");
     }
 
-    /// Proves PG-660: a file that others can read is replaced although it has the secret already, and a link is
-    /// not followed.
+    /// A file that others can read is replaced although it has the secret already, and a link is not followed.
     #[test]
     fn a_secret_ends_in_a_private_file() {
         let dir = tempfile::tempdir().unwrap();
@@ -223,7 +219,7 @@ mod tests {
         assert_eq!((modes(&readable), modes(&link)), (0o600, 0o600));
     }
 
-    /// Proves PG-660: where a file cannot be replaced, only a private one is overwritten.
+    /// Where a file cannot be replaced, only a private one is overwritten.
     #[test]
     fn a_secret_is_not_written_into_a_file_that_others_can_read() {
         let set_mode = |path: &Path, mode| {
@@ -251,7 +247,6 @@ mod tests {
         std::thread::spawn(as_ordinary_user).join().unwrap();
     }
 
-    /// Proves PG-350, PG-351.
     #[test]
     fn a_data_directory_goes_with_what_is_linked_from_it() {
         let dir = tempfile::tempdir().unwrap();

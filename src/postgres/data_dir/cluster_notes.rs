@@ -1,4 +1,4 @@
-//! The files in which a member remembers its cluster. Every function here blocks on the disk. (HA-450, HA-456, HA-503)
+//! The files in which a member remembers its cluster. Every function here blocks on the disk.
 //!
 //! ```text
 //!  DATA/pgsql_tmp.hathi.records   the newest records of the DCS that this member has seen
@@ -19,7 +19,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The content of [`OPERATIONS_FILE`]. A copy may be of another cluster, so only the owner decides by it. (HA-503)
+/// The content of [`OPERATIONS_FILE`]. A copy may be of another cluster, so only the owner decides by it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperationsNote {
     owner: (String, String),
@@ -88,7 +88,7 @@ impl CreationFiles {
     pub fn read(&self) -> CreationMarks {
         let has_seen_data = match std::fs::read(&self.seen) {
             Ok(content) => content == self.scope_line.as_bytes(),
-            // A mark that cannot be read may be that of this cluster. (PG-882)
+            // A mark that cannot be read may be that of this cluster.
             Err(why) => {
                 !matches!(why.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
             }
@@ -122,7 +122,6 @@ impl CreationFiles {
 mod tests {
     use super::*;
 
-    /// Proves HA-456 (the files), CFG-600.
     #[test]
     fn a_cluster_that_was_seen_uses_the_permit_up() {
         let root = tempfile::tempdir().unwrap();
@@ -143,7 +142,6 @@ mod tests {
         assert!(root.path().join("data_cluster.seen").exists() && !data.exists());
     }
 
-    /// Proves HA-503 (the file).
     #[test]
     fn the_operations_are_noted_with_the_data() {
         let data = tempfile::tempdir().unwrap();
@@ -160,7 +158,7 @@ mod tests {
         assert!(!data.path().join(OPERATIONS_FILE).exists());
     }
 
-    /// Proves HA-503 (the owner): pg_rewind brings the note of a remote primary into a standby cluster.
+    /// pg_rewind brings the note of a remote primary into a standby cluster.
     #[test]
     fn a_copied_note_of_the_operations_decides_nothing() {
         let note = OperationsNote::new("s", "a", Arc::default());
@@ -169,7 +167,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-882 (the mark of a cluster with data).
     #[test]
     fn a_mark_that_cannot_be_read_counts() {
         let root = tempfile::tempdir().unwrap();

@@ -82,7 +82,7 @@ impl Stage {
         self.0.join(STAGE_DIR).exists()
     }
 
-    /// True between the first and the last change to the data directory. (PG-635)
+    /// True between the first and the last change to the data directory.
     pub fn is_half_applied(&self) -> bool {
         self.proved_mark().exists() && !self.0.join(CONTROL_FILE).exists()
     }
@@ -140,7 +140,7 @@ impl Stage {
         redo_start(&self.backup()).ok_or_else(|| io::Error::other("its backup has no label"))
     }
 
-    /// Keeps the copy from accepting readers or a promotion before it has replayed this position. (PG-634)
+    /// Keeps the copy from accepting readers or a promotion before it has replayed this position.
     pub fn demand_replay(&self, end: WalPosition) -> io::Result<()> {
         let file = self.backup().join(CONTROL_FILE);
         let mut bytes = fs_err::read(&file)?;

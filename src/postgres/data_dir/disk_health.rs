@@ -1,4 +1,4 @@
-//! Monitors whether the disk of the data directory still completes writes. (HA-314)
+//! Monitors whether the disk of the data directory still completes writes.
 //!
 //! A thread of its own writes once a second. If the disk hangs, only this thread hangs with it. The other
 //! threads can read for how long.
@@ -80,8 +80,7 @@ fn write(data_dir: &Path) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Proves HA-314 (the monitoring): a disk that answers causes no stall. For one that does not answer,
+/// A named pipe without a reader simulates the disk that does not answer.
     /// the duration is reported. A named pipe without a reader simulates the disk.
     #[test]
     fn a_write_without_an_end_is_noticed() {

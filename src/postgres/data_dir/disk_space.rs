@@ -17,7 +17,7 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Returns what is left, such as `7 MB left`, if the file system is almost full. (PG-620)
+    /// Returns what is left, such as `7 MB left`, if the file system is almost full.
     ///
     /// The limit is 3 %. For bytes it lies between two WAL segments and PostgreSQL's default `max_wal_size`, and for inodes
     /// between the files of a few tables and those of thirty new databases.
@@ -46,7 +46,7 @@ pub fn read(data_dir: &Path) -> Vec<(PathBuf, io::Result<DiskSpace>)> {
     let mut devices = std::collections::BTreeSet::new();
     let is_apart = |path: &PathBuf| match stat(path) {
         Ok(status) => devices.insert(status.st_dev),
-        // Only PostgreSQL's user can look into the data directory. The measurement returns other errors. (PG-882)
+        // Only PostgreSQL's user can look into the data directory. The measurement returns other errors.
         Err(why) => {
             path == data_dir || ![Errno::NOENT, Errno::NOTDIR, Errno::ACCESS].contains(&why)
         }
@@ -55,7 +55,7 @@ pub fn read(data_dir: &Path) -> Vec<(PathBuf, io::Result<DiskSpace>)> {
 }
 
 /// Returns the first directory in which no file can be written, for another reason than space. The file has no name, so
-/// no backup meets it. Blocks on the disk. (HA-979)
+/// no backup meets it. Blocks on the disk.
 pub fn find_unwritable(data_dir: &Path) -> Option<(PathBuf, Errno)> {
     directories(data_dir).find_map(|path| {
         let file = open(&path, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::WUSR);
@@ -67,7 +67,7 @@ pub fn find_unwritable(data_dir: &Path) -> Option<(PathBuf, Errno)> {
 }
 
 /// Names the directory of this postmaster that is on a read-only file system. The path leads through the working
-/// directory of the process, because the agent may see other mounts than the server. Blocks on the disk. (PG-964)
+/// directory of the process, because the agent may see other mounts than the server. Blocks on the disk.
 pub fn find_read_only(postmaster_pid: i32) -> Option<&'static str> {
     let is_read_only = |entry: &str| {
         let status = statvfs(format!("/proc/{postmaster_pid}/cwd/{entry}"));
@@ -124,7 +124,6 @@ fn size_of_tree(root: &Path) -> u64 {
 mod tests {
     use super::*;
 
-    /// Proves PG-620 (the limits of the free space).
     #[test]
     fn the_limit_follows_the_size_of_the_disk() {
         for (free_mb, total_mb, free_inodes, total_inodes, expected) in [
@@ -146,7 +145,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-580 (what counts as copied): the databases, each tablespace once, and no WAL.
+    /// The databases, each tablespace once, and no WAL.
     #[test]
     fn the_files_of_databases_count() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The files of earlier timelines that a new primary must see into the archive, and their marks. (PG-950, PG-951)
+//! The files of earlier timelines that a new primary must see into the archive, and their marks.
 //!
 //! A standby marks all WAL that it receives as archived. A file without a mark is not archived at once, but no
 //! checkpoint removes it either: a checkpoint marks it as ready. Everything here blocks on the disk.
@@ -234,7 +234,7 @@ mod tests {
         PrimaryWal { path, timeline: Timeline(3), segment_bytes: SIZE }
     }
 
-    /// Proves PG-950 (which files, after two failovers).
+    /// There have been two failovers.
     #[test]
     fn the_files_that_a_recovery_needs() {
         let needed =
@@ -246,7 +246,6 @@ mod tests {
         assert_eq!(needed(0)[0], name(1, 1));
     }
 
-    /// Proves PG-950 (the marks) and PG-951 (what is taken from the archiver).
     #[test]
     fn inherited_files_lose_their_marks() {
         let dir = tempfile::tempdir().unwrap();

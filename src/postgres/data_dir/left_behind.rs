@@ -1,4 +1,4 @@
-//! Ends a tool that has outlived its agent, and would write into the next data directory. (PG-610, PG-623)
+//! Ends a tool that has outlived its agent, and would write into the next data directory.
 
 use crate::blocking::run_blocking;
 use hathi_dcs::Deadline;

@@ -28,14 +28,14 @@ pub mod wal_link;
 
 use std::path::Path;
 
-/// Returns the major version of the data; 0 if unknown. (PG-005)
+/// Returns the major version of the data; 0 if unknown.
 pub fn major_version(data_dir: &Path) -> u32 {
     let text = std::fs::read_to_string(data_dir.join("PG_VERSION")).unwrap_or_default();
     text.trim().parse().unwrap_or_default()
 }
 
-/// True if work in the background may write a file of the agent into the data directory. A method must find only its own
-/// files there: it may verify them, or need an empty directory for its next attempt. Blocks on the disk. (PG-421)
+/// True if work in the background may write a file of the agent into the data directory. A method must find only its
+/// own files there: it may verify them, or need an empty directory for its next attempt. Blocks on the disk.
 pub fn accepts_agent_files(data_dir: &Path) -> bool {
     data_dir.join("PG_VERSION").exists() && !unfinished_copy::is_marked(data_dir)
 }
@@ -71,7 +71,6 @@ pub const CLUSTER_ENTRIES: [&str; 18] = [
 mod tests {
     use super::*;
 
-    /// Proves PG-005 (the major version of the data).
     #[test]
     fn the_version_of_the_data() {
         let dir = tempfile::tempdir().unwrap();

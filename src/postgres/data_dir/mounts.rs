@@ -1,4 +1,4 @@
-//! Finds mount points in the kernel's list. A comparison of devices would miss a bind mount. (PG-910)
+//! Finds mount points in the kernel's list. A comparison of devices would miss a bind mount.
 
 use std::ffi::OsString;
 use std::io;
@@ -40,7 +40,7 @@ fn unescape(field: &[u8]) -> PathBuf {
 mod tests {
     use super::*;
 
-    /// Proves PG-910: all these mounts are on one device.
+    /// All these mounts are on one device.
     #[test]
     fn mounts_at_and_below_a_directory_are_found() {
         let list = b"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\

@@ -1,4 +1,4 @@
-//! Sets the data aside for a restore of the cluster, and puts them back. All of it blocks on the disk. (PG-680 … PG-683)
+//! Sets the data aside for a restore of the cluster, and puts them back. All of it blocks on the disk.
 //!
 //! ```text
 //!  DATA.before-ID        the old data; a linked WAL directory and the tablespaces get the same suffix
@@ -44,7 +44,7 @@ fn begun_file(data_dir: &Path) -> PathBuf {
     with_suffix(data_dir, ".restoring")
 }
 
-/// The file that marks a major upgrade as begun. (PG-823)
+/// The file that marks a major upgrade as begun.
 pub fn upgrade_mark(data_dir: &Path) -> PathBuf {
     with_suffix(data_dir, ".upgrading")
 }
@@ -90,8 +90,8 @@ pub fn mark_origin(data_dir: &Path, id: &str) -> io::Result<()> {
     replace(&file, id.as_bytes(), mode_for(data_dir, &file))
 }
 
-/// Checks that a new copy is of the cluster's present data. A backup may be older than a restore or an upgrade. The source
-/// of a standby cluster knows nothing of the restore, so its data get the mark. (PG-681, PG-835)
+/// Checks that a new copy is of the cluster's present data. A backup may be older than a restore or an upgrade. The
+/// source of a standby cluster knows nothing of the restore, so its data get the mark.
 pub fn accept_copy(data_dir: &Path, operations: &Operations, is_remote: bool) -> io::Result<()> {
     let restore = operations.last::<Restore>();
     if let Some(restore) = restore.filter(|_| is_remote) {
@@ -99,7 +99,7 @@ pub fn accept_copy(data_dir: &Path, operations: &Operations, is_remote: bool) ->
     }
     let copied = system_id(data_dir);
     if copied.is_none() {
-        // The observation can also ask pg_controldata, and starts no outdated data. (PG-882)
+        // The observation can also ask pg_controldata, and starts no outdated data.
         tracing::warn!(target: "hathi::postgres", "whether the new copy is older than the last upgrade is not known");
     }
     let copied = copied.as_ref().map(|id| id.as_str()).or(restore.map(Restore::result_id));
@@ -126,7 +126,7 @@ pub(crate) fn links(data_dir: &Path, id: &str) -> Vec<(PathBuf, PathBuf)> {
     links.filter(|(_, target)| !target.starts_with(&inside)).collect()
 }
 
-/// Checks that every directory can be renamed, and returns the places of the old data. (PG-680)
+/// Checks that every directory can be renamed, and returns the places of the old data.
 pub fn check(data_dir: &Path, id: &str) -> Result<Vec<PathBuf>, String> {
     let linked = links(data_dir, id).into_iter().map(|(_, target)| target);
     let check_one = |directory: PathBuf| {
@@ -137,7 +137,7 @@ pub fn check(data_dir: &Path, id: &str) -> Result<Vec<PathBuf>, String> {
             return refuse(format!("it is a symbolic link; use {} in its place", real.display()));
         }
         let mount = crate::mounts::find_within(&real).unwrap_or_else(|why| {
-            // No refusal: an upgrade removes data that cannot be renamed. (PG-835, PG-882)
+            // No refusal: an upgrade removes data that cannot be renamed.
             tracing::warn!(target: "hathi::postgres", "mount points were not checked: {why}");
             None
         });
@@ -175,12 +175,12 @@ pub fn set_aside(data_dir: &Path, id: &str) -> io::Result<()> {
         }
     }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir)?;
-    // The mark of an unfinished copy must go with it. (PG-601)
+    // The mark of an unfinished copy must go with it.
     unfinished_copy::attach_to_data(data_dir)?;
     rename(data_dir, &old)
 }
 
-/// Undoes [`set_aside`], however far it came, and removes what is in the place of the old data. (PG-683)
+/// Undoes [`set_aside`], however far it came, and removes what is in the place of the old data.
 pub fn put_back(data_dir: &Path, id: &str) -> io::Result<()> {
     let old = place(data_dir, id);
     let is_aside = old.try_exists()?;
@@ -230,7 +230,7 @@ mod tests {
         ["file", "pg_wal/file", "pg_tblspc/1/file"].map(read)
     }
 
-    /// Proves PG-681 and PG-683: after an interruption at any step, both directions come to their end.
+    /// After an interruption at any step, both directions come to their end.
     #[test]
     fn old_data_are_set_aside_and_put_back_from_any_step() {
         for (steps, goes_on) in (0..=4).flat_map(|steps| [(steps, true), (steps, false)]) {
@@ -262,7 +262,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-601 (a restore that is undone): each mark stays with its own data.
+    /// Each mark stays with its own data.
     #[test]
     fn the_mark_of_a_copy_is_not_passed_on() {
         for is_old_unfinished in [false, true] {
@@ -281,7 +281,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-680 (the directories).
     #[test]
     fn what_cannot_be_renamed_is_refused() {
         let root = tempfile::tempdir().unwrap();
@@ -294,7 +293,6 @@ mod tests {
         assert!(check(&data, "x").unwrap_err().contains("is a mount point"));
     }
 
-    /// Proves PG-681 (new copies).
     #[test]
     fn a_backup_from_before_the_restore_is_no_copy() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Records in the data directory how far the bootstrap of a restored backup has come. (PG-541)
+//! Records in the data directory how far the bootstrap of a restored backup has come.
 
 use crate::agent_files::RESTORE_DIR;
 use crate::atomic_files::replace;
@@ -80,8 +80,8 @@ pub fn remove_record(data_dir: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Proves PG-541 (the steps): the progress is recorded. A data directory in which PostgreSQL was
-    /// started in another way since does not belong to the bootstrap.
+    /// The progress is recorded. A data directory in which PostgreSQL was started in another way since does not belong
+    /// to the bootstrap.
     #[test]
     fn an_unfinished_bootstrap_ends_when_others_use_the_data() {
         let dir = tempfile::tempdir().unwrap();

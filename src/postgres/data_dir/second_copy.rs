@@ -1,4 +1,4 @@
-//! Checks that there is room for a second copy of the data, beside the ones that a restore or a new copy keeps. (PG-924)
+//! Checks that there is room for a second copy of the data, beside the ones that a restore or a new copy keeps.
 
 use crate::atomic_files::linked_directories;
 use crate::disk_space;
@@ -91,7 +91,7 @@ fn size(directory: &Path, apart: &[PathBuf], by: Deadline) -> u64 {
 mod tests {
     use super::*;
 
-    /// Proves PG-924: each part counts once, and the parts of one file system are added up.
+    /// Each part counts once, and the parts of one file system are added up.
     #[test]
     fn the_parts_of_a_file_system_are_added_up() {
         let root = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Moves spare WAL files out of the way of a promotion, and deletes them later. (PG-735 … PG-737)
+//! Moves spare WAL files out of the way of a promotion, and deletes them later.
 //!
 //! A standby keeps old segments under future names, to use them again. A promotion deletes all but ten of them, each with a
 //! flush, before it accepts a write. A new name in the same directory needs neither a flush nor a second volume.
@@ -115,8 +115,8 @@ fn delete(wal: &Path, name: &str) {
     }
 }
 
-/// Deletes the moved files beside the caller, one at a time, and leaves the disk to the commits for most of the time. Ends
-/// with the postmaster, because pg_rewind fails if a file vanishes from its target. (PG-737)
+/// Deletes the moved files beside the caller, one at a time, and leaves the disk to the commits for most of the time.
+/// Ends with the postmaster, because pg_rewind fails if a file vanishes from its target.
 pub fn delete_later(data_dir: &Path, postmaster: Postmaster) {
     let wal = data_dir.join("pg_wal");
     hathi_tasks::spawn(async move {
@@ -166,7 +166,6 @@ mod tests {
         wal
     }
 
-    /// Proves PG-735.
     #[test]
     fn only_files_after_all_wal_are_spare() {
         for (what, timeline, number, content, first) in [
@@ -187,7 +186,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-736: WAL that arrives after the search stays in place.
+    /// WAL that arrives after the search stays in place.
     #[test]
     fn no_file_with_wal_is_moved() {
         for (arrived, moved) in [(5, 23), (6, 0), (28, 2)] {
@@ -201,7 +200,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-737 (a file with WAL is put back, and replaces none).
     #[test]
     fn only_spare_files_are_deleted() {
         let dir = directory();

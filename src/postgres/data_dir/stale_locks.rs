@@ -1,4 +1,4 @@
-//! Removes lock files that a power cut has left without content. (PG-653)
+//! Removes lock files that a power cut has left without content.
 //!
 //! PostgreSQL replaces a lock file whose pid is gone, but refuses to start if the file names no pid at all.
 

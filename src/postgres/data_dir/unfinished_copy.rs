@@ -1,5 +1,5 @@
 //! Marks a data directory from before a method begins to fill it until the method has succeeded. All functions block on
-//! the disk. (PG-601, PG-421)
+//! the disk.
 //!
 //! The files do not show whether a copy is whole. With the mark the directory counts as empty, and the member copies again.
 //! Tools refuse or delete files that they do not know, so a running method has its mark in the first of these places
@@ -216,7 +216,7 @@ mod tests {
         list_if_present(directory).unwrap().iter().map(fs::DirEntry::file_name).collect()
     }
 
-    /// Proves PG-421: a method finds no file of the agent, and its data are marked even if the parent cannot be written.
+    /// A method finds no file of the agent, and its data are marked even if the parent cannot be written.
     #[test]
     fn the_mark_is_not_in_the_way_of_a_method() {
         let as_ordinary_user = || {
@@ -257,7 +257,6 @@ mod tests {
         std::thread::spawn(as_ordinary_user).join().unwrap();
     }
 
-    /// Proves PG-601 (whose data these are).
     #[test]
     fn only_a_start_on_the_data_ends_the_mark() {
         let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));

@@ -1,4 +1,4 @@
-//! The mark of a data directory in which pg_rewind may have begun to write. (PG-610)
+//! The mark of a data directory in which pg_rewind may have begun to write.
 //!
 //! An interrupted pg_rewind leaves files of two servers, and the old control file. PostgreSQL may start with
 //! them: it waits for WAL for ever, or serves wrong rows.
@@ -85,8 +85,7 @@ pub fn clear(data_dir: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Proves PG-610 (the mark): it holds the source and its timeline, is set and removed more than once, and
-    /// a name that is too long counts as that of another server.
+    /// The mark has the source and its timeline. A name that is too long counts as that of another server.
     #[test]
     fn a_data_directory_is_marked() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Marks a delta copy that has not yet followed a leader. All functions block on the disk. (PG-641)
+//! Marks a delta copy that has not yet followed a leader. All functions block on the disk.
 //!
 //! If its source dies, the next leader may be older than the copy. The copy has no WAL for pg_rewind, and nothing of its
 //! own. So with the mark a full copy may replace it.

@@ -1,5 +1,5 @@
 //! Removes the data directory of the old version, which an upgrade leaves beside the new one. All of it blocks on the
-//! disk. (PG-841, PG-933)
+//! disk.
 //!
 //! After the decision those data can never run again, because they share their files with the new ones. But they occupy
 //! the usual place of the WAL and a part of each tablespace, which a new copy or a restored backup needs.

@@ -1,4 +1,4 @@
-//! The directory outside of the data directory where a copy puts its WAL. (PG-353, PG-462)
+//! The directory outside of the data directory where a copy puts its WAL.
 //!
 //! If a data directory is lost, its link to the WAL directory is lost, too. Then pg_basebackup fails for
 //! ever, because the WAL directory is not empty. The agent empties it only if its content is certainly left
@@ -78,7 +78,7 @@ pub fn clear_wal(directory: &Path, data_dir: &Path, cluster: &SystemId) -> Resul
 }
 
 /// Returns the data directory that uses this WAL: that of a running server, or one beside ours that was set
-/// aside. Fails if the candidates cannot be listed. (PG-882)
+/// aside. Fails if the candidates cannot be listed.
 fn owning_data_dir(directory: &Path, data_dir: &Path) -> std::io::Result<Option<PathBuf>> {
     let real_path = directory.canonicalize()?;
     let running =
@@ -121,8 +121,6 @@ mod tests {
         std::fs::write(path, bytes).unwrap();
     }
 
-    /// Proves PG-462: WAL that is certainly left over from a copy of this cluster is removed, and nothing
-    /// else.
     #[test]
     fn only_the_wal_of_an_earlier_copy_is_removed() {
         let dir = tempfile::tempdir().unwrap();
@@ -176,7 +174,6 @@ mod tests {
         assert_eq!(of("verbose", None), None);
     }
 
-    /// Proves PG-882 (WAL whose owner cannot be searched for stays).
     #[test]
     fn wal_stays_if_its_owner_is_not_known() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,6 @@
-//! Keeps the link of `pg_wal` when the data directory is replaced. All of it blocks on the disk. (PG-932)
+//! Keeps the link of `pg_wal` when the data directory is replaced. All of it blocks on the disk.
 //!
+//! Without the link, the WAL would fill the disk of the data.
 //! ```text
 //!  DATA_wal.place   the directory to which pg_wal was linked, until new data are linked to it
 //! ```
@@ -129,7 +130,7 @@ mod tests {
     use crate::atomic_files::remove_tree;
     use std::fs;
 
-    /// Proves PG-932: the link comes back whatever the method has made, and no file of a stranger is touched.
+    /// The link comes back whatever the method has made, and no file of a stranger is touched.
     #[test]
     fn new_data_get_the_link_of_the_old_ones() {
         for (has_link, is_taken) in [(false, false), (true, false), (false, true)] {

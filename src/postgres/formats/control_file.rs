@@ -1,4 +1,4 @@
-//! Parses `global/pg_control` without starting a process. (PG-467)
+//! Parses `global/pg_control` without starting a process.
 //!
 //! This module does not read the file. `DataDirectory::control_file` reads it for all callers, and runs
 //! `pg_controldata` if the layout is unknown here. Each major version may have a new layout.
@@ -23,7 +23,7 @@ pub struct ControlFile {
     pub is_in_backup_recovery: bool,
     pub wal_log_hints: bool,
     pub data_checksums: bool,
-    /// The settings that must not be smaller on a standby, by parameter name. (PG-190)
+    /// The settings that must not be smaller on a standby, by parameter name.
     pub limits: [(&'static str, i64); 5],
 }
 
@@ -145,7 +145,7 @@ pub fn raise_min_recovery_end(
     Ok(())
 }
 
-/// Parses the output of `pg_controldata` under `LANG=C`. (PG-007)
+/// Parses the output of `pg_controldata` under `LANG=C`.
 pub fn parse_tool_output(text: &str) -> Result<ControlFile, ControlFileError> {
     let find = |label: &str| {
         text.lines().find_map(|line| {
@@ -210,7 +210,7 @@ mod tests {
         bytes
     }
 
-    /// Proves PG-467 (each layout; tests/e2e/local_postgres reads real files).
+    /// `tests/e2e/local_postgres` reads real files.
     #[test]
     fn each_layout_is_read() {
         assert_eq!(crc32c(b"123456789"), 0xE306_9283, "the check value of CRC-32C");
@@ -229,7 +229,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-601 (a standby that was stopped before its first restartpoint).
+    /// A standby may be stopped before its first restartpoint.
     #[test]
     fn only_a_stopped_standby_has_a_stop_time() {
         let (mut bytes, crc_at) = (image(1300), layout(1300).unwrap().crc);
@@ -253,7 +253,6 @@ mod tests {
         assert_eq!(parse(&[]), Err(ControlFileError::Short(0)));
     }
 
-    /// Proves PG-007.
     #[test]
     fn the_output_of_the_program_is_read() {
         let text = "pg_control version number:            1300\n\

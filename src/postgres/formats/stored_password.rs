@@ -1,5 +1,5 @@
 //! The form in which PostgreSQL stores a password (`pg_authid.rolpassword`): whether a password belongs to it, and
-//! the making of a new one here, so that no statement contains the password itself. (PG-590)
+//! the making of a new one here, so that no statement contains the password itself.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -93,7 +93,6 @@ mod tests {
         ),
     ];
 
-    /// Proves PG-591 (which password is in force).
     #[test]
     fn a_stored_password_belongs_to_one_password() {
         for (username, password, stored) in STORED {
@@ -105,8 +104,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-590 (how the new password is stored): `password_encryption` counts, but a role is not made unable
-    /// to log in by SCRAM.
+    /// `password_encryption` counts, but a role that can log in by SCRAM stays able to.
     #[test]
     fn a_new_password_is_stored_as_the_server_would() {
         let storage = |encryption: &str, iterations: Option<&str>| PasswordStorage {

@@ -1,4 +1,4 @@
-//! Parses timeline history files, and finds the oldest WAL of a server. (PG-314)
+//! Parses timeline history files, and finds the oldest WAL of a server.
 
 use hathi_dcs::{Deadline, Lsn, Timeline};
 use hathi_model::upstream::TimelineEnd;
@@ -47,7 +47,6 @@ mod tests {
     use super::*;
     use crate::timeline_history::history_name;
 
-    /// Proves HA-316 (where the oldest log begins).
     #[test]
     fn segments_begin_where_their_names_say() {
         for (name, size, begin) in [
@@ -61,7 +60,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-145, PG-314 (history files).
     #[test]
     fn history_files_are_read() {
         let text =

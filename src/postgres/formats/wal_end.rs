@@ -1,4 +1,4 @@
-//! Finds the end of the WAL in `pg_wal`, where a replay would end. (PG-650)
+//! Finds the end of the WAL in `pg_wal`, where a replay would end.
 //!
 //! No server reports it: a standby knows what it has replayed and what it has received since its start. `pg_waldump` reads
 //! one timeline, names the end only in the words of an error, and waits five seconds for a segment that is not there.

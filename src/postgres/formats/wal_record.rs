@@ -1,4 +1,4 @@
-//! Reads the headers of single WAL records from the segment files. (PG-045)
+//! Reads the headers of single WAL records from the segment files.
 //!
 //! `pg_waldump` reads everything, but no member accepts writes while it starts. This file knows only what all supported
 //! versions have in common, and returns `None` for the rest.
@@ -108,7 +108,7 @@ mod tests {
         std::fs::write(wal.join(format!("0000000200000000{number:08X}")), bytes).unwrap();
     }
 
-    /// Proves PG-045 (without pg_waldump): the position to announce, with and without a switch.
+    /// The position to announce, with and without a switch.
     #[test]
     fn the_record_before_the_shutdown_checkpoint() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! A new primary archives the WAL that its predecessor may not have archived. (PG-950 … PG-955)
+//! A new primary archives the WAL that its predecessor may not have archived.
 //!
 //! PostgreSQL's own archiver does the work, because `archive_library` and the asynchronous mode of pgBackRest work in
 //! no other way. It gets one file at a time, and loses a file with which it fails: a command that refuses a file that
@@ -112,7 +112,7 @@ impl ArchiveCatchUp {
     }
 
     /// Archives the files of earlier timelines, and returns the names of those that the archive still lacks, the oldest
-    /// first. It waits as long as the archiver fails, which is a problem of its own. (PG-620)
+    /// first. It waits as long as the archiver fails, which is a problem of its own.
     /// `handed_over_by`: the former primary, if it has stopped for a planned change of the leader.
     ///
     /// # Errors
@@ -137,7 +137,7 @@ impl ArchiveCatchUp {
         {
             files = self.without_archived_by(former, files).await?;
         }
-        // A segment that is not here only shows whether a silent predecessor was further behind. (PG-954)
+        // A segment that is not here only shows whether a silent predecessor was further behind.
         let mut may_be_behind = predecessor != Predecessor::Silent;
         let mut fetch: Option<String> = None;
         for _ in 0..ROUNDS {
@@ -177,7 +177,7 @@ impl ArchiveCatchUp {
     }
 
     /// Returns the files that the former primary has not marked as archived. It archives its last segment while it
-    /// stops, and a strict command would fail with a second copy. (PG-955)
+    /// stops, and a strict command would fail with a second copy.
     async fn without_archived_by(
         &self,
         former: &Upstream,
@@ -283,7 +283,7 @@ impl ArchiveCatchUp {
         Ok(true)
     }
 
-    /// Gives one file to the archiver, and takes it back at its first failure. Returns true if it is archived. (PG-951)
+    /// Gives one file to the archiver, and takes it back at its first failure. Returns true if it is archived.
     async fn offer(&self, name: &str) -> Result<bool, PgError> {
         let session = connect(&self.supervisor).await?;
         let failures = format!(
@@ -308,7 +308,7 @@ impl ArchiveCatchUp {
         self.on_disk(move |wal| Ok(wal.is_done(&file))).await
     }
 
-    /// Waits until a new segment is archived, which shows that the archive works. (PG-952)
+    /// Waits until a new segment is archived, which shows that the archive works.
     async fn archive_new_segment(&self) -> Result<(), PgError> {
         let session = connect(&self.supervisor).await?;
         // A switch needs a record since the last one.
@@ -362,7 +362,7 @@ impl ArchiveCatchUp {
         configured.or_else(in_force).filter(|command| !command.is_empty())
     }
 
-    /// Fetches a file from the archive, and discards it. A command that fails has found nothing. (PG-953)
+    /// Fetches a file from the archive, and discards it. A command that fails has found nothing.
     async fn look_up(&self, command: &str, name: &str) -> Result<InArchive, PgError> {
         self.on_disk(|wal| hathi_disk::remove(&wal.path.join(FETCHED_FILE))).await?;
         let mut shell = Command::new("sh");
@@ -400,7 +400,7 @@ impl ArchiveCatchUp {
         true
     }
 
-    /// Lets the observations report how far this timeline is archived, in place of the predecessor's position. (HA-740)
+    /// Lets the observations report how far this timeline is archived, in place of the predecessor's position.
     ///
     /// # Errors
     /// The server or its disk does not answer.
@@ -418,7 +418,7 @@ impl ArchiveCatchUp {
     }
 }
 
-/// Returns the position from which the archive may lack WAL. Blocks on the disk. (PG-950, PG-954)
+/// Returns the position from which the archive may lack WAL. Blocks on the disk.
 fn first_position(
     wal: &PrimaryWal,
     history: &[TimelineEnd],
@@ -443,7 +443,6 @@ async fn sleep_longer(pause: &mut Duration) {
 mod tests {
     use super::*;
 
-    /// Proves PG-954 (where the work begins).
     #[test]
     fn without_a_published_position_the_work_begins_at_the_oldest_segment() {
         const SIZE: u64 = 1 << 24;

@@ -1,4 +1,4 @@
-//! Loads the pages that this server has in its buffers on other members, with `pg_prewarm`. (PG-785 … PG-788)
+//! Loads the pages that this server has in its buffers on other members, with `pg_prewarm`.
 //!
 //! ```text
 //!  this server: autoprewarm_dump_now() ──► autoprewarm.blocks ──► batches ──► each member: pg_prewarm()
@@ -23,7 +23,7 @@ const SEARCHED_DATABASES: usize = 8;
 /// Time limit in milliseconds for a login at a member.
 const LOGIN_LIMIT_MS: u64 = 2_000;
 /// Most pages of one statement, and its time limit in milliseconds. The replay may have to wait for its snapshot, or
-/// for its lock on the relation that it reads. (PG-788)
+/// for its lock on the relation that it reads.
 const BATCH_PAGES: usize = 1_024;
 const STATEMENT_LIMIT_MS: u64 = 1_000;
 /// A locked relation is left out, and the statements stay out of the log and the statistics.
@@ -80,7 +80,7 @@ pub async fn warm_members(
 ///
 /// Only a superuser can create a function in C. But the owner of its schema could put another function under that name
 /// between this query and the call, so that owner must be a superuser too. A call with exactly the types of the
-/// arguments reaches no other function of the schema. (PG-787)
+/// arguments reaches no other function of the schema.
 async fn find_function(
     server: &ServerState,
     session: &Session,
@@ -317,7 +317,6 @@ async fn connect_as_superuser(
 mod tests {
     use super::*;
 
-    /// Proves PG-785 (the list).
     #[test]
     fn the_list_becomes_ranges_of_each_fork() {
         let list = "<<8>> 5,1663,7,0,9 5,1663,7,0,2 5,1663,7,2,0 5,1663,7,0,1 6,1663,8,1,4 \
@@ -330,7 +329,6 @@ mod tests {
         assert_eq!(batches, BTreeMap::from(expected));
     }
 
-    /// Proves PG-788 (the size of a statement).
     #[test]
     fn no_batch_has_more_pages_than_the_limit() {
         let relation = |filenode: u32, pages: u32| -> (Fork, Vec<u32>) {

@@ -1,5 +1,4 @@
 //! Single-user mode: crash recovery without clients, and a superuser for a backup that has none.
-//! (PG-130 … PG-133, PG-550)
 
 use crate::archiver::Archiver;
 use hathi_dcs::Deadline;
@@ -35,7 +34,6 @@ pub struct SingleUserMode {
 impl SingleUserMode {
     /// Replays the WAL to its end, and writes a checkpoint there. On a standby that checkpoint lies on the timeline of
     /// another server, and only the rewind that follows removes it. So the directory first gets the mark of that `rewind`.
-    /// (PG-130, PG-133)
     pub async fn run_crash_recovery(
         &self,
         rewind: Option<&UnfinishedRewind>,
@@ -66,8 +64,7 @@ impl SingleUserMode {
         Ok(())
     }
 
-    /// Lets the configured superuser log in, if no superuser of a restored backup may. The server must be
-    /// down. (PG-550)
+    /// Lets the configured superuser log in, if no superuser of a restored backup may. The server must be down.
     pub async fn unlock_superuser(&self, settings: &Arc<PostgresSettings>) -> Result<(), PgError> {
         let name = settings.superuser.username.clone().unwrap_or_else(operating_system_user);
         tracing::warn!(
@@ -85,7 +82,7 @@ impl SingleUserMode {
     }
 
     /// Returns the command that runs the server without clients, with the options of its last start. It reads
-    /// SQL from its standard input, a statement a line. (PG-132)
+    /// SQL from its standard input, a statement a line.
     async fn single_user_command(
         &self,
         settings: &Arc<PostgresSettings>,
@@ -127,7 +124,6 @@ mod tests {
     use super::*;
     use crate::archiver::{expand_placeholders, ready_segments};
 
-    /// Proves PG-132 (the options), PG-141 (which segments, the expansion).
     #[test]
     fn options_and_segments_after_a_crash() {
         let text = "/usr/lib/postgresql/15/bin/postgres \"-D\" \"/srv/d\" \

@@ -1,4 +1,4 @@
-//! Makes a promotion pass over numbers of timelines. (PG-225)
+//! Makes a promotion pass over numbers of timelines.
 //!
 //! PostgreSQL takes the first number after its own for which it finds no history file, so each skipped number gets a
 //! placeholder. The placeholders have to stay, and have to reach the archive: a standby asks its primary for the file of every
@@ -87,7 +87,6 @@ impl Archiver {
 mod tests {
     use super::*;
 
-    /// Proves PG-225 (a promotion that has not happened).
     #[tokio::test]
     async fn placeholders_stay_only_before_a_real_history() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Copies logical slots from the leader to this standby, which takes a restart. (PG-272, PG-575)
+//! Copies logical slots from the leader to this standby, which takes a restart.
 
 use crate::start::Starter;
 use crate::stop::Stopper;
@@ -35,7 +35,7 @@ pub struct SlotCopier {
 }
 
 impl SlotCopier {
-    /// Reads the files of these slots from `source`, or returns why a copy would not help. (PG-272)
+    /// Reads the files of these slots from `source`, or returns why a copy would not help.
     pub async fn read_slot_files(
         &self,
         source: &Upstream,
@@ -51,7 +51,7 @@ impl SlotCopier {
     }
 
     /// Returns the files of the slots that work on this standby. WAL that they need and that is not here is
-    /// copied, too. (PG-575)
+    /// copied, too.
     async fn read_usable_slots(
         &self,
         source: &Upstream,
@@ -117,7 +117,7 @@ impl SlotCopier {
     }
 
     /// Restarts the server with copies of these slots. A failed copy does not prevent the start, because a
-    /// standby that stays down is worse. (PG-272)
+    /// standby that stays down is worse.
     pub async fn restart_with_slots(&self, files: &SlotFiles) -> Result<(), PgError> {
         self.server.cancel.check()?;
         let settings = self.server.settings();

@@ -1,4 +1,4 @@
-//! Stops the server step by step. (PG-040 … PG-048, PG-450)
+//! Stops the server step by step.
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -39,8 +39,8 @@ const MAX_CHECKPOINTS: u32 = 3;
 /// Duration in milliseconds of a checkpoint after which no other one is worth its time.
 const SHORT_CHECKPOINT_MS: u64 = 1_000;
 
-/// Time in milliseconds after which an immediate stop kills the server. The postmaster itself kills its children after five
-/// seconds, so it does not work by then. (PG-876)
+/// Time in milliseconds after which an immediate stop kills the server. The postmaster itself kills its children after
+/// five seconds, so it does not work by then.
 const KILL_DELAY_MS: u64 = 7_000;
 /// Time in milliseconds after which a killed postmaster that still exists is reported.
 const KILLED_REPORT_MS: u64 = 2_000;
@@ -64,9 +64,9 @@ pub struct Stopper {
 /// What the stopper knows of the last stops.
 #[derive(Default)]
 pub struct StopperMemory {
-    /// Durations of the last fast stops. (HA-321)
+    /// Durations of the last fast stops.
     fast_stops: Mutex<VecDeque<u64>>,
-    /// The process that a stop waits for. (PG-520)
+    /// The process that a stop waits for.
     waits_for: Mutex<Option<String>>,
     abandoned: Mutex<AbandonedReceivers>,
 }
@@ -134,7 +134,7 @@ impl Stopper {
         if !restarting {
             self.server.set_state(State::Stopping);
         }
-        (self.hooks.on_stop)(); // REST-455
+        (self.hooks.on_stop)(); // The health checks fail from here on.
         self.supervisor.session.close();
         let signal = match how.mode {
             StopMode::Fast => Signal::INT,
@@ -147,7 +147,7 @@ impl Stopper {
                 return StopProgress::Failed(why);
             }
         };
-        tracing::debug!(target: "hathi::step", "the signal to stop is sent"); // PG-764
+        tracing::debug!(target: "hathi::step", "the signal to stop is sent");
         let clients = Arc::new(clients);
         let mut watch = StopState { safe: false, shut_down: false, since: boottime(), clients };
         let mut signalled = how.mode;
@@ -180,14 +180,14 @@ impl Stopper {
             if signalled == StopMode::Fast && (late || is_stuck) {
                 tracing::warn!(target: "hathi::postgres", "the stop takes too long; stopping immediately");
                 signalled = StopMode::Immediate;
-                // Wait for the same time again, then kill. (PG-046)
+                // Wait for the same time again, then kill.
                 kill_at = Some(now.plus(now.since(began).clamp(500, KILL_DELAY_MS)));
                 if let Err(why) = postmaster.signal(Signal::QUIT) {
                     self.server.set_state(State::StopFailed);
                     return StopProgress::Failed(why);
                 }
             }
-            // A postmaster that is stopped by a signal acts on no other one but SIGKILL. (PG-876)
+            // A postmaster that is stopped by a signal acts on no other one but SIGKILL.
             if kill_at.take_if(|at| now >= *at || postmaster.is_frozen()).is_some() {
                 tracing::warn!(target: "hathi::postgres", "the immediate stop takes too long; killing");
                 kill_tree(&postmaster).await;
@@ -205,13 +205,13 @@ impl Stopper {
         if !restarting {
             self.server.set_state(State::Stopped);
             if sent {
-                self.callbacks.run_callback(CallbackAction::Stop); // PG-048
+                self.callbacks.run_callback(CallbackAction::Stop);
             }
         }
         StopProgress::Stopped
     }
 
-    /// Runs the checkpoint that comes before the script and the signal. (PG-041)
+    /// Runs the checkpoint that comes before the script and the signal.
     pub async fn prepare_server_stop(&self, how: &StopRequest, postmaster: &Postmaster) {
         if how.checkpoint && how.mode == StopMode::Fast && self.server.state() != State::Starting {
             let work = self.checkpoint_before_stop(how, postmaster);
@@ -219,7 +219,7 @@ impl Stopper {
         }
     }
 
-    /// Checks what the stop waits for, and ends what need not be waited for. (PG-520, PG-521)
+    /// Checks what the stop waits for, and ends what need not be waited for.
     async fn check_stragglers(
         &self,
         watcher: Option<StopWatcher>,
@@ -288,7 +288,7 @@ impl Stopper {
         let _ = steps.send(StopProgress::ShutDown { checkpoint, previous }).await;
     }
 
-    /// Records how long a fast stop took until no client was served any more. (HA-321)
+    /// Records how long a fast stop took until no client was served any more.
     fn record_fast_stop(&self, mode: StopMode, since: Millis) {
         if mode == StopMode::Fast {
             let mut last = self.memory.fast_stops.lock();
@@ -302,7 +302,7 @@ impl Stopper {
         self.memory.fast_stops.lock().iter().max().copied()
     }
 
-    /// Runs a checkpoint before the stop. An error does not prevent the stop. (PG-042, PG-466)
+    /// Runs a checkpoint before the stop. An error does not prevent the stop.
     async fn checkpoint_before_stop(&self, how: &StopRequest, postmaster: &Postmaster) {
         let by = how.immediate_at.map_or_else(|| Deadline::in_ms(NO_LIMIT_MS), Deadline);
         let version = self.monitor.last_known().row.map(|row| row.details.server_version);
@@ -316,7 +316,7 @@ impl Stopper {
     }
 
     /// Runs checkpoints until one is short. What clients change during a long checkpoint is left to the next one,
-    /// and no client is served during the last, that of the shutdown. (PG-042)
+    /// and no client is served during the last, that of the shutdown.
     async fn run_checkpoints(&self, command: &str, by: Deadline) -> Result<(), String> {
         let mut last_ms = u64::MAX;
         for _ in 0..MAX_CHECKPOINTS {
@@ -332,10 +332,10 @@ impl Stopper {
         Ok(())
     }
 
-    /// Runs the script `before_stop` and waits for it. Its exit code is only logged. (PG-080)
+    /// Runs the script `before_stop` and waits for it. Its exit code is only logged.
     pub async fn run_before_stop(&self, how: &StopRequest, postmaster: &Postmaster) {
         let Some(text) = self.server.settings().before_stop.clone() else { return };
-        // The script may wait for the server, which an immediate stop must not do. (PG-876)
+        // The script may wait for the server, which an immediate stop must not do.
         let limit_ms = if how.mode == StopMode::Immediate { KILL_DELAY_MS } else { NO_LIMIT_MS };
         let by = how.immediate_at.map_or_else(|| Deadline::in_ms(limit_ms), Deadline);
         let script = self.callbacks.run_script(&text, SubprocessOptions::new("before_stop").by(by));
@@ -346,7 +346,7 @@ impl Stopper {
         }
     }
 
-    /// Runs work before a stop, while clients are still served. Work that takes long is named. (PG-520)
+    /// Runs work before a stop, while clients are still served. Work that takes long is named.
     async fn report_if_slow<T>(&self, what: &str, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         let tolerated_delay = std::time::Duration::from_millis(TOLERATED_DELAY_MS);
@@ -360,13 +360,13 @@ impl Stopper {
         done
     }
 
-    /// Returns what the running stop waits for. (PG-520)
+    /// Returns what the running stop waits for.
     pub fn blocked_by(&self) -> Option<String> {
         self.memory.waits_for.lock().clone()
     }
 }
 
-/// Returns the command that leaves the least work to the shutdown, which also writes unlogged tables. (PG-396)
+/// Returns the command that leaves the least work to the shutdown, which also writes unlogged tables.
 fn checkpoint_before_shutdown(server_version: Option<u32>) -> &'static str {
     if server_version >= Some(FIRST_VERSION_WITH_FLUSH_UNLOGGED) {
         "CHECKPOINT (FLUSH_UNLOGGED)"
@@ -384,7 +384,7 @@ struct StopState {
     clients: Arc<BTreeSet<i32>>,
 }
 
-/// True if no child process could still answer a client. (PG-043)
+/// True if no child process could still answer a client.
 fn serves_no_client(postmaster: i32, clients: &BTreeSet<i32>) -> bool {
     children(postmaster).into_iter().all(|child| {
         let title = title(child.pid);
@@ -393,8 +393,7 @@ fn serves_no_client(postmaster: i32, clients: &BTreeSet<i32>) -> bool {
     })
 }
 
-/// Kills the postmaster and all its descendants. The postmaster is stopped first, so that it cannot start
-/// new children. (PG-046)
+/// Kills the postmaster and all its descendants. The postmaster is stopped first, so that it cannot start new children.
 async fn kill_tree(postmaster: &Postmaster) {
     let _ = postmaster.signal(Signal::STOP);
     let pid = postmaster.id.pid;

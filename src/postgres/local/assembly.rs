@@ -74,7 +74,6 @@ pub struct LocalPostgres {
 
 impl LocalPostgres {
     /// Creates the parts without touching the server. The first observation takes over a running one.
-    /// (PG-014)
     #[rustfmt::skip] // It reads as a table of which part uses which.
     pub fn new(settings: Arc<PostgresSettings>, hooks: PostmasterHooks) -> Self {
         let hooks = Arc::new(hooks);
@@ -131,17 +130,17 @@ impl LocalPostgres {
         }
     }
 
-    /// Returns the settings in use: the configured ones, except for those that are reverted. (PG-544)
+    /// Returns the settings in use: the configured ones, except for those that are reverted.
     pub fn settings(&self) -> Arc<PostgresSettings> {
         self.server.settings()
     }
 
-    /// Returns the configured settings in each role that this member can get. (PG-392)
+    /// Returns the configured settings in each role that this member can get.
     pub fn settings_in_each_role(&self) -> Vec<Arc<PostgresSettings>> {
         Arc::unwrap_or_clone(self.server.active_settings.of_all_roles()).in_each_role()
     }
 
-    /// Returns the archiving of this server as the primary on `timeline`. (PG-950)
+    /// Returns the archiving of this server as the primary on `timeline`.
     ///
     /// # Errors
     /// The server does not answer.
@@ -166,7 +165,7 @@ mod tests {
     use hathi_dcs::{Deadline, State};
     use hathi_model::effects::StartMode;
 
-    /// Proves PG-021: a missing directory is made, and one that cannot be made ends the start.
+    /// A missing directory is made, and one that cannot be made ends the start.
     #[tokio::test]
     async fn a_start_fails_without_its_directories() {
         let folder = tempfile::tempdir().unwrap();

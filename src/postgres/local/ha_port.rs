@@ -164,7 +164,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn archives(&self, _by: Deadline) -> bool {
-        // In doubt the leader lock stays here, and the step that archives asks again. (PG-882)
+        // In doubt the leader lock stays here, and the step that archives asks again.
         !matches!(self.archiver.archive_command().await, Ok(None))
     }
 
@@ -310,7 +310,7 @@ async fn with_deadline<T>(
     timed(what, tokio::time::timeout(left, work)).await.unwrap_or(late)
 }
 
-/// Runs one step of a change of the leader, and logs its duration at its end. (PG-764)
+/// Runs one step of a change of the leader, and logs its duration at its end.
 async fn timed<T>(step: &'static str, work: impl Future<Output = T>) -> T {
     let began = boottime();
     let result = work.await;

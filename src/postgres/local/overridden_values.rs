@@ -1,4 +1,4 @@
-//! Parameters that have another value in PostgreSQL than the agent's configuration gives them. (CFG-460)
+//! Parameters that have another value in PostgreSQL than the agent's configuration gives them.
 
 use crate::assembly::LocalPostgres;
 use hathi_config::{EffectiveValue, MASK, Origin};
@@ -20,7 +20,7 @@ pub fn of_alter_system(data_dir: &Path) -> Vec<EffectiveValue> {
     let entries = text.lines().zip(1..).filter_map(|(text, line)| {
         let (name, value) = written_line(text.trim())?;
         let name = name.to_lowercase();
-        // The command line overrides the forced ones, and the agent removes those of recovery. (PG-173, PG-245)
+        // The command line overrides the forced ones, and the agent removes those of recovery.
         let counts = !name.starts_with('#')
             && !FORCED_PARAMETERS.contains(&name.as_str())
             && !is_recovery(&name);
@@ -33,7 +33,7 @@ pub fn of_alter_system(data_dir: &Path) -> Vec<EffectiveValue> {
 }
 
 impl LocalPostgres {
-    /// Returns the values of the last start that replace configured ones (PG-544), then those of `ALTER SYSTEM`.
+    /// Returns the values of the last start that replace configured ones, then those of `ALTER SYSTEM`.
     pub async fn overridden_values(&self) -> Vec<EffectiveValue> {
         let reverted = self.server.active_settings.start_memory().reverted_parameters();
         let origin = || Origin::WholeFile("the last successful start".to_owned());
@@ -53,7 +53,7 @@ impl LocalPostgres {
 mod tests {
     use super::*;
 
-    /// Proves CFG-460 (`ALTER SYSTEM`): only entries that take effect are listed, each with its line.
+    /// Only entries that take effect are listed, each with its line.
     #[test]
     fn entries_that_take_effect_are_listed() {
         let dir = tempfile::tempdir().unwrap();

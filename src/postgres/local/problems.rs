@@ -1,4 +1,4 @@
-//! Finds the problems of the local server that need an operator. (PG-620)
+//! Finds the problems of the local server that need an operator.
 
 use crate::assembly::LocalPostgres;
 use hathi_dcs::{Deadline, State, Timeline, Unfit};
@@ -53,7 +53,7 @@ impl LocalPostgres {
         problems
     }
 
-    /// Records why the WAL of the former primary cannot be archived; `None` ends that problem. (PG-950)
+    /// Records why the WAL of the former primary cannot be archived; `None` ends that problem.
     pub fn set_archive_failure(&self, why: Option<String>) {
         if let Some(why) = why {
             self.server.record_failure(ProblemKind::Archive, why);
@@ -62,7 +62,7 @@ impl LocalPostgres {
         }
     }
 
-    /// Tests the `restore_command` of this standby, which is on `timeline`. (PG-987)
+    /// Tests the `restore_command` of this standby, which is on `timeline`.
     ///
     /// # Errors
     /// There is no command, or it fails. The text has neither the command nor its output, which may contain secrets.
@@ -136,7 +136,7 @@ impl LocalPostgres {
         self.cloner.undo_unfinished_copy(by).await;
     }
 
-    /// Returns the problem of a file system on which the running server cannot write. Blocks on the disk. (PG-964)
+    /// Returns the problem of a file system on which the running server cannot write. Blocks on the disk.
     fn read_only_disk_problem(&self) -> Option<Problem> {
         let name = disk_space::find_read_only(self.supervisor.postmaster()?.id.pid)?;
         let what = format!("the file system of {name} is read-only");
@@ -158,7 +158,7 @@ impl LocalPostgres {
     }
 }
 
-/// Describes a read that failed. `None`: the path does not exist, as before the first copy. (PG-882)
+/// Describes a read that failed. `None`: the path does not exist, as before the first copy.
 fn describe_unchecked(what: &str, why: &io::Error) -> Option<String> {
     (why.kind() != io::ErrorKind::NotFound).then(|| format!("{what} cannot be checked: {why}"))
 }

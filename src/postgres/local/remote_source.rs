@@ -1,4 +1,4 @@
-//! Checks the server that a primary cluster is asked to follow, before its writes stop. (REST-641)
+//! Checks the server that a primary cluster is asked to follow, before its writes stop.
 
 use crate::assembly::LocalPostgres;
 use futures::future::{join, join_all};

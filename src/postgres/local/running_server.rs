@@ -1,4 +1,4 @@
-//! Reads from a running server what a configuration for it has to contain. (CFG-142)
+//! Reads from a running server what a configuration for it has to contain.
 //!
 //! A session shows its own values of the parameters: those of its role, its database and its connection. A
 //! configuration needs the server's. So they come from the settings, the configuration files and the command line
@@ -87,7 +87,7 @@ const REPLICATION_ROLES: &str = "SELECT rolname AS name FROM pg_roles \
      WHERE rolreplication AND rolcanlogin AND NOT rolsuper ORDER BY 1";
 
 impl RunningServer {
-    /// True if the server has loaded Citus, which has to be its first library. (CFG-806)
+    /// True if the server has loaded Citus, which has to be its first library.
     pub fn loads_citus(&self) -> bool {
         let libraries = self.parameters.get("shared_preload_libraries");
         let first = libraries.and_then(|list| list.split(',').next()).unwrap_or_default();
@@ -262,7 +262,7 @@ fn parameters(
     let mut values = BTreeMap::new();
     for setting in settings {
         let configured = configured.remove(&setting.name.to_lowercase());
-        // The agent sets these also if they have their defaults. (PG-183 … PG-189)
+        // The agent sets these also if they have their defaults.
         let is_shared =
             FORCED_PARAMETERS.contains(&setting.name.as_str()) || setting.name == "wal_keep_size";
         let shared = || is_shared.then(|| setting.session_value.clone());
@@ -331,7 +331,7 @@ mod tests {
         FileSetting { name: name.into(), value: value.into(), is_refused: false, file }
     }
 
-    /// Proves CFG-142 (the parameters): what the session hides is found, and what the server computes is left out.
+    /// What the session hides is found, and what the server computes is left out.
     #[test]
     fn the_values_are_the_servers() {
         let settings = [
@@ -381,7 +381,7 @@ mod tests {
         assert_eq!(of_alter_system(&[in_file("work_mem", "4MB"), auto]), ["checkpoint_timeout"]);
     }
 
-    /// Proves CFG-142 (pg_hba and pg_ident): no rule is lost, also if it has several lines.
+    /// No rule is lost, also if it has several lines.
     #[test]
     fn rules_are_whole_lines() {
         let text = "# first\n\nlocal   all\tall peer\r\nhost \"a  b\" all all md5\n  host sales,\\\nstock ann samenet md5 # a\n\

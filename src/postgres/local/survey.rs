@@ -1,5 +1,5 @@
-//! Reads the slots, the subscriptions and the other receivers of WAL for a restore or an upgrade, and ends the replication
-//! of data that have gone back in time. (PG-945 … PG-948)
+//! Reads the slots, the subscriptions and the other receivers of WAL for a restore or an upgrade, and ends the
+//! replication of data that have gone back in time.
 
 use crate::assembly::LocalPostgres;
 use hathi_dcs::Deadline;
@@ -37,10 +37,10 @@ const COMMIT_QUERY: &str = "SELECT txid_current() WHERE NOT EXISTS (SELECT FROM 
      WHERE name ~ '^[0-9A-F]{24}[.]ready$' AND modification > now() - interval '15 s')";
 
 impl LocalPostgres {
-    /// Reads the running server. The report also has the slots and the connections of the members. (PG-945)
+    /// Reads the running server. The report also has the slots and the connections of the members.
     ///
-    /// `awaited`: a command waits until the cluster is as safe as this again. The server then does at once what it would
-    /// do by its timers. (PG-946)
+    /// `awaited`: a command waits until the cluster is as safe as this again. The server then does at once what it
+    /// would do by its timers.
     pub async fn report_replication(
         &self,
         awaited: Option<&Baseline>,
@@ -63,7 +63,7 @@ impl LocalPostgres {
     }
 
     /// Drops the logical slots of the stopped server. Their consumers have read a history that is discarded, and would
-    /// skip as much of the new one. (PG-948)
+    /// skip as much of the new one.
     ///
     /// # Errors
     /// The disk refuses. The call can be repeated.
@@ -95,8 +95,8 @@ fn is_true(row: &SimpleQueryRow, index: usize) -> bool {
     text(row, index).as_deref() == Some("t")
 }
 
-/// `pg_conflict_detection` belongs to PostgreSQL 19 itself, and has no reader. A logical slot without a position does not
-/// outlast a stop, so no command may wait for it. (PG-335)
+/// `pg_conflict_detection` belongs to PostgreSQL 19 itself, and has no reader. A logical slot without a position does
+/// not outlast a stop, so no command may wait for it.
 fn slots_query(copied: &[String]) -> String {
     format!(
         "SELECT slot_name, s.database, {}, {}, (SELECT concat_ws(' at ', nullif(application_name, ''), host(client_addr)) \
@@ -182,7 +182,6 @@ async fn hasten(
 mod tests {
     use super::*;
 
-    /// Proves PG-948.
     #[test]
     fn only_logical_slots_are_discarded() {
         let dir = tempfile::tempdir().unwrap();

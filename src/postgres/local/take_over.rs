@@ -1,5 +1,5 @@
 //! What `hathi init` changes on a server that no agent has managed yet: the agent's users, the configuration files, and
-//! one restart. All of it runs as the owner of the data. (PKG-113, PKG-115, PKG-116)
+//! one restart. All of it runs as the owner of the data.
 
 use crate::running_server::RunningServer;
 use hathi_dcs::Deadline;
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
-    /// Proves PKG-115, PKG-116 (the files), with a pg_ctl that refuses the new configuration at first.
+    /// The pg_ctl of this test refuses the new configuration at first.
     #[test]
     fn a_failed_start_puts_every_file_back() {
         let dir = tempfile::tempdir().unwrap();

@@ -46,8 +46,8 @@ impl LocalPostgres {
         self.server.set_role(role.unwrap_or(Role::Uninitialized));
     }
 
-    /// Starts a primary that admits only standbys until [`Self::admit_clients`]. Does nothing in the data directory of a
-    /// standby, or if a server runs. (PG-834)
+    /// Starts a primary that admits only standbys until [`Self::admit_clients`]. Does nothing in the data directory of
+    /// a standby, or if a server runs.
     ///
     /// # Errors
     /// The server has ended, or is not ready by `by`.

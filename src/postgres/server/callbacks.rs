@@ -1,11 +1,11 @@
-//! The user's callback scripts. (PG-083 … PG-089)
+//! The user's callback scripts.
 //!
 //! One script runs at a time. A new one ends the running one and replaces a waiting one. `on_reload` has a
 //! queue of its own. The agent does not wait for scripts. With `callback_timeout` they queue up instead, at
-//! most one of each kind, and each may run for that time. (HA-319)
+//! most one of each kind, and each may run for that time.
 //!
 //! `is_role_change` alone decides whether `on_role_change` is due, by the server's role and the role that the scripts
-//! heard last. So a caller need not know whether another one has reported the change. (PG-975)
+//! heard last. So a caller need not know whether another one has reported the change.
 
 use crate::scripts::RunningScripts;
 use crate::state::ServerState;
@@ -57,7 +57,7 @@ struct QueuedCallbacks {
     waiting: VecDeque<(CallbackAction, Command)>,
     /// A task runs the scripts of this queue.
     has_worker: bool,
-    /// The last script that came to its end, and its error, if it failed. (PG-976)
+    /// The last script that came to its end, and its error, if it failed.
     failure: Option<(CallbackAction, String)>,
 }
 
@@ -147,10 +147,10 @@ pub struct CallbackRunner {
     server: Arc<ServerState>,
     main: CallbackQueue,
     reload: CallbackQueue,
-    /// The role that the last callback reported. (PG-067)
+    /// The role that the last callback reported.
     last_reported: Mutex<Option<Role>>,
     /// The data directory is that of a primary, and this agent process has run no callback yet. The agent
-    /// may have reported `primary` before its restart. (PG-089)
+    /// may have reported `primary` before its restart.
     former_primary: AtomicBool,
     /// The callback to run when the server is ready next.
     pending: Mutex<Option<CallbackAction>>,
@@ -187,7 +187,7 @@ impl CallbackRunner {
         *self.pending.lock() = Some(CallbackAction::Restart);
     }
 
-    /// Starts the script of this action, if there is one. (PG-083, PG-086)
+    /// Starts the script of this action, if there is one.
     pub fn run_callback(&self, action: CallbackAction) {
         self.run_callback_as(action, self.server.role());
     }
@@ -213,7 +213,7 @@ impl CallbackRunner {
         }
         let Some(text) = text else { return };
         let argument = match role {
-            Role::Promoted => Role::Primary, // PG-084
+            Role::Promoted => Role::Primary, // Scripts do not know this role.
             Role::Primary
             | Role::StandbyLeader
             | Role::Replica
@@ -258,7 +258,7 @@ impl CallbackRunner {
     }
 
     /// Returns the problem of a callback that has failed and is still configured. A successful `on_reload` does not end
-    /// the problem of another callback, whose work it does not do. (PG-976)
+    /// the problem of another callback, whose work it does not do.
     pub fn problem(&self) -> Option<Problem> {
         let settings = self.server.settings();
         let (_, what) = [&self.main, &self.reload]
@@ -288,14 +288,13 @@ impl CallbackRunner {
     }
 
     /// Calls `on_role_change` with `demoted`, if the last report to the scripts was that this server is a primary.
-    /// (PG-089)
     pub fn report_end_of_leadership(&self) {
         if self.was_reported_primary() {
             self.run_callback_as(CallbackAction::RoleChange, Role::Demoted);
         }
     }
 
-    /// Runs the callback that waited for the server to become ready. (PG-030)
+    /// Runs the callback that waited for the server to become ready.
     pub fn run_pending(&self) {
         if self.server.is_bootstrapping() {
             return;
@@ -311,20 +310,20 @@ impl CallbackRunner {
         }
     }
 
-    /// True if the server has another role than the scripts know. (PG-067)
+    /// True if the server has another role than the scripts know.
     pub fn has_role_changed(&self) -> bool {
         let was = self.last_reported.lock().unwrap_or(Role::Uninitialized);
         is_role_change(was, self.server.role())
     }
 
-    /// Calls `on_role_change` for the running server, unless the scripts know its role. (PG-975)
+    /// Calls `on_role_change` for the running server, unless the scripts know its role.
     pub fn report_role_change(&self) {
         if self.has_role_changed() {
             self.run_callback(CallbackAction::RoleChange);
         }
     }
 
-    /// Runs a script to its end, within `postgresql.script_timeout` and the limits of `options`. (PG-621)
+    /// Runs a script to its end, within `postgresql.script_timeout` and the limits of `options`.
     ///
     /// # Errors
     /// The script did not start, failed, or is being ended. The log has the error.
@@ -344,20 +343,20 @@ impl CallbackRunner {
     }
 }
 
-/// True if scripts that heard the role `was` last must hear that the running server has the role `is`. The first role is
-/// no change, because `on_start` reports it. (PG-067, PG-975)
+/// True if scripts that heard the role `was` last must hear that the running server has the role `is`. The first role
+/// is no change, because `on_start` reports it.
 fn is_role_change(was: Role, is: Role) -> bool {
     let was_primary = matches!(was, Role::Primary | Role::Promoted);
     match is {
         Role::Promoted => !was_primary,
         Role::Primary => !was_primary && was != Role::Uninitialized,
         Role::Replica | Role::StandbyLeader => was != is && was != Role::Uninitialized,
-        // No server runs in these roles. (PG-089)
+        // No server runs in these roles.
         Role::Demoted | Role::Uninitialized => false,
     }
 }
 
-/// Kills a script with all its descendants on drop, unless the script has ended or the agent ends. (PG-085)
+/// Kills a script with all its descendants on drop, unless the script has ended or the agent ends.
 struct ProcessTreeGuard(ProcessId);
 
 /// The agent ends: running scripts may finish.
@@ -382,8 +381,8 @@ mod tests {
     use super::*;
     use std::collections::BTreeMap;
 
-    /// Proves HA-319, CFG-492 and PG-463 (the queue): callbacks wait for each other, a newer one replaces a waiting one of its
-    /// kind, and one that exceeds its time is ended when another one waits.
+    /// Callbacks wait for each other, a newer one replaces a waiting one of its kind, and one that exceeds its time is
+    /// ended when another one waits.
     #[tokio::test]
     async fn callbacks_queue_up_and_have_their_time() {
         let folder = tempfile::tempdir().unwrap();
@@ -416,8 +415,7 @@ mod tests {
         assert!(queue.lock().push(CallbackAction::Stop, tells("later")), "it begins again");
     }
 
-    /// Proves HA-122, PG-083 (the arguments, and that the agent does not wait) and PG-085: a new callback ends the running
-    /// script with its child processes, but `on_reload` does not.
+    /// The child processes of the script end with it. `on_reload` ends no other callback.
     #[tokio::test]
     async fn a_new_callback_ends_the_running_one() {
         let folder = tempfile::tempdir().unwrap();
@@ -458,8 +456,8 @@ mod tests {
         }
     }
 
-    /// Proves PG-089: scripts learn once that a primary is none any more. A stop without an `on_stop`
-    /// script does not change the last report.
+    /// Scripts learn once that a primary is none any more. A stop without an `on_stop` script does not change the last
+    /// report.
     #[tokio::test]
     async fn the_end_of_a_primary_is_reported_once() {
         let folder = tempfile::tempdir().unwrap();
@@ -529,7 +527,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-975: each change of the role is reported once, also after a reload, and also if the start that made it has
+    /// Each change of the role is reported once, also after a reload, and also if the start that made it has
     /// no callback.
     #[tokio::test]
     async fn each_change_of_the_role_is_reported_once() {
@@ -570,7 +568,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-976: a callback that fails is a problem until a later one, other than `on_reload`, succeeds.
+    /// A callback that fails is a problem until a later one, other than `on_reload`, succeeds.
     #[tokio::test]
     async fn a_failed_callback_is_a_problem() {
         let folder = tempfile::tempdir().unwrap();
@@ -594,7 +592,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-976: a script that the agent ends for a later one has not failed.
+    /// A script that the agent ends for a later one has not failed.
     #[tokio::test]
     async fn a_replaced_callback_has_not_failed() {
         let (queue, scripts) = (Mutex::new(QueuedCallbacks::default()), RunningScripts::default());
@@ -606,7 +604,6 @@ mod tests {
         assert!(queue.lock().failure.is_none());
     }
 
-    /// Proves PG-067 and PG-975 (what a role change is).
     #[test]
     fn only_some_transitions_are_changes_of_role() {
         for (was, is, changed) in [

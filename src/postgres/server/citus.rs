@@ -1,5 +1,4 @@
 //! The Citus database of the local server: its creation, sessions in it, and its replication slots.
-//! (PG-111, PG-268, CFG-805)
 
 use crate::sql::users::{QUIET_SESSION, quiet_session};
 use crate::supervisor::Supervisor;
@@ -23,8 +22,8 @@ const SHARD_SLOTS: [(&str, &str); 2] =
     [("citus_shard_move_slot_", "pgoutput"), ("citus_shard_split_slot_", "citus")];
 
 impl Supervisor {
-    /// Opens a session of the superuser on a server and in a database, by default the local Citus database. It has no time
-    /// limit, so the caller needs a deadline for each statement. Its commits wait for synchronous standbys. (CFG-805)
+    /// Opens a session of the superuser on a server and in a database, by default the local Citus database. It has no
+    /// time limit, so the caller needs a deadline for each statement. Its commits wait for synchronous standbys.
     ///
     /// # Errors
     /// This member belongs to no group, or the login failed.
@@ -53,7 +52,7 @@ impl Supervisor {
 }
 
 /// Creates the database and the extension of a new group, unless `post_bootstrap` has. No commit waits for a standby,
-/// because none exists yet. (PG-111)
+/// because none exists yet.
 pub async fn create_group(
     settings: &PostgresSettings,
     citus: &CitusSettings,
@@ -98,7 +97,7 @@ fn creation_statements(superuser: &Login, citus: &CitusSettings) -> Vec<String> 
     statements
 }
 
-/// True for a slot with which Citus moves or splits a shard of this database. (PG-268)
+/// True for a slot with which Citus moves or splits a shard of this database.
 pub(crate) fn is_shard_slot(slot: &Slot, database: &str) -> bool {
     let Some(logical) = slot.logical.as_ref().filter(|it| it.database == database) else {
         return false;
@@ -119,7 +118,6 @@ mod tests {
     use hathi_dcs::CitusGroup;
     use hathi_model::slots::LogicalSlot;
 
-    /// Proves PG-111 (the statements).
     #[test]
     fn a_new_group_gets_the_login_and_the_coordinator_its_address() {
         let group = |number: u32| CitusSettings {
@@ -147,7 +145,6 @@ mod tests {
         assert_eq!(creation_statements(&superuser, &by_certificate), [extension]);
     }
 
-    /// Proves PG-268 (the slots of Citus).
     #[test]
     fn a_shard_slot_is_known_by_name_plugin_and_database() {
         for (name, plugin, database, expected) in [

@@ -1,5 +1,4 @@
 //! Changes the passwords of the agent's users in the database, and finds out which ones are in force.
-//! (PG-590 … PG-593)
 
 use crate::config_files::ConfigFiles;
 use crate::sql::users::quiet_session;
@@ -40,7 +39,7 @@ pub struct PasswordChanger {
 
 impl PasswordChanger {
     /// Asks the local server which passwords it has stored, and uses those first from now on. Changes nothing if the
-    /// server does not answer. (PG-591)
+    /// server does not answer.
     pub async fn check_passwords(&self, by: Deadline) {
         // The cycles need this connection, too.
         let by = by.earlier(Deadline::in_ms(QUERY_LIMIT_MS));
@@ -73,7 +72,7 @@ impl PasswordChanger {
     }
 
     /// Returns the names of the agent's users for whom the local server has stored another password than the configured
-    /// one. A user without a stored password logs in otherwise. (PKG-143)
+    /// one. A user without a stored password logs in otherwise.
     ///
     /// # Errors
     /// The server does not answer.
@@ -119,7 +118,7 @@ impl PasswordChanger {
         Ok(rows.iter().filter_map(|row| text(row, 0).zip(text(row, 1))).collect())
     }
 
-    /// Writes the password in force for the next connection of the WAL receiver. The present one goes on. (PG-592)
+    /// Writes the password in force for the next connection of the WAL receiver. The present one goes on.
     async fn renew_passfile(&self) {
         let Some(RecoverySettings::Standby(Some(upstream))) = self.config_files.recovery() else {
             return;
@@ -137,7 +136,7 @@ impl PasswordChanger {
     }
 
     /// Gives these users their configured passwords, if earlier ones are stored: then the configuration is what
-    /// changed. Only a primary can do that. (PG-590)
+    /// changed. Only a primary can do that.
     ///
     /// # Errors
     /// No password was changed. Ask again.
@@ -152,7 +151,7 @@ impl PasswordChanger {
     }
 
     /// Gives all users their configured passwords, whichever ones they have, because the cluster has returned to older
-    /// data. A user without a stored password logs in otherwise, and gets none. (PG-424)
+    /// data. A user without a stored password logs in otherwise, and gets none.
     ///
     /// # Errors
     /// No password was changed.

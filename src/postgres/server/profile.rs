@@ -1,5 +1,5 @@
 //! Reads the profile of the running server, in sessions of its own. No query reads a catalog with a row for each table,
-//! except through an index. (HA-974)
+//! except through an index.
 
 use crate::monitor::Monitor;
 use crate::supervisor::Supervisor;
@@ -49,7 +49,7 @@ SELECT s.name, CASE WHEN s.source IN ('client', 'session', 'user', 'database', '
  s.vartype = 'string' AND s.name LIKE '%.%', coalesce(s.sourcefile, f.sourcefile) LIKE '%/postgresql.auto.conf'
 FROM pg_settings s LEFT JOIN pg_file_settings f ON f.applied AND lower(f.name) = lower(s.name)";
 
-/// Leaves out the lines that admit the members, which follow their addresses. (PG-670)
+/// Leaves out the lines that admit the members, which follow their addresses.
 const HBA_RULES: &str = "\
 SELECT concat_ws(' ', type, array_to_string(database, ','), array_to_string(user_name, ','), address, netmask,
  auth_method), options, type IS NULL FROM pg_hba_file_rules
@@ -167,7 +167,7 @@ impl Profiler {
     }
 }
 
-/// What the configuration sets for one role changes with the promotion. (PG-392)
+/// What the configuration sets for one role changes with the promotion.
 fn may_differ(settings: &PostgresSettings, name: &str) -> bool {
     let is_of_role = settings.by_role.values().any(|role| match name {
         "pg_hba" => !role.pg_hba.is_empty(),
@@ -208,7 +208,7 @@ async fn read_parameters(
         let shown = masked(name, &value.as_str().into());
         let shown = shown.as_str().filter(|_| is_of_extension != "t").unwrap_or(MASK);
         let is_plain = shown == value || value.is_empty();
-        // The comparison needs to know whether Citus shows a certificate. (HA-975)
+        // The comparison needs to know whether Citus shows a certificate.
         let has_certificate = name == "citus.node_conninfo" && value.contains("sslcert");
         let key = if has_certificate { "sslcert=" } else { "" };
         let value =

@@ -1,4 +1,4 @@
-//! The user's scripts that run now, and the time limit of those that the agent waits for. (PG-620, PG-621)
+//! The user's scripts that run now, and the time limit of those that the agent waits for.
 
 use hathi_dcs::{Millis, boottime};
 use parking_lot::Mutex;

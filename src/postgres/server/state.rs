@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 const LOG_REPEAT_MS: u64 = 3_600_000;
 const MAX_LOGGED_ERRORS: usize = 64;
 
-/// State and role as they are published. (PG-001, PG-002)
+/// State and role as they are published.
 #[derive(Clone, Copy, Debug)]
 pub struct PublishedState {
     pub state: State,
@@ -40,11 +40,11 @@ pub struct ServerState {
     published: Mutex<PublishedState>,
     /// Number of long operations that own the state now. Meanwhile an observation must not change it.
     busy: AtomicUsize,
-    /// From the beginning of a bootstrap to its end: no system id, no callbacks. (PG-006, PG-086)
+    /// From the beginning of a bootstrap to its end: no system id, no callbacks.
     bootstrapping: AtomicBool,
-    /// The server runs with the settings of another role, or its files lack a change. (PG-392, PG-622)
+    /// The server runs with the settings of another role, or its files lack a change.
     settings_due: AtomicBool,
-    /// The operations whose last attempt failed, and why. (PG-620)
+    /// The operations whose last attempt failed, and why.
     failures: Mutex<BTreeMap<ProblemKind, String>>,
     /// Logged warnings with their times, so that each is logged once.
     logged_warnings: Mutex<Vec<(String, Millis)>>,
@@ -159,7 +159,7 @@ impl ServerState {
     }
 }
 
-/// Returns the role according to the files on disk; a stopped primary is `demoted`. (PG-003)
+/// Returns the role according to the files on disk; a stopped primary is `demoted`.
 pub fn role_on_disk(data_dir: &std::path::Path) -> Role {
     let has = |name: &str| data_dir.join(name).exists();
     if !has("global/pg_control") {

@@ -1,4 +1,4 @@
-//! Names the processes that delay a stop, and ends them if nothing is lost by that. (PG-520, PG-521)
+//! Names the processes that delay a stop, and ends them if nothing is lost by that.
 //!
 //! ```text
 //! signal ──► clients end ──► the checkpointer waits for the   ──► shutdown ──► archiver and ──► gone
@@ -172,7 +172,7 @@ impl StopWatcher {
                 commands.into_iter().for_each(|id| hathi_process::kill(id, Signal::TERM));
             } else {
                 // One signal is not enough: a WAL sender reports its end to its client, and waits if the
-                // client does not read. The second signal ends this wait. (PG-521)
+                // client does not read. The second signal ends this wait.
                 hathi_process::kill(process.id, Signal::TERM);
             }
         }
@@ -207,7 +207,7 @@ impl StopWatcher {
             && self.clients_by_pid.get(&process.id.pid).is_some_and(|user| !user.is_replica)
     }
 
-    /// True for the WAL sender of a receiver that the demotion has given up. (HA-983, HA-984)
+    /// True for the WAL sender of a receiver that the demotion has given up.
     fn is_abandoned(&self, process: &RemainingProcess) -> bool {
         let user = self.clients_by_pid.get(&process.id.pid);
         let is_silent = user.is_some_and(|user| is_among(&self.abandoned.silent, user))
@@ -328,7 +328,7 @@ fn is_archiver(title: &str) -> bool {
 }
 
 /// True for a process that has kept the postmaster's command line, because its client has not named a user yet. That
-/// client is gone if it came through a floating address that has moved since. (PG-521)
+/// client is gone if it came through a floating address that has moved since.
 fn is_stalled_login(process: &RemainingProcess) -> bool {
     // A process that has exited has no command line.
     let is_untitled = !process.title.is_empty() && !process.title.starts_with("postgres: ");
@@ -421,7 +421,7 @@ mod tests {
         ended.map(|process| process.id.pid).collect()
     }
 
-    /// Proves PG-521: which senders a stop does not wait for.
+    /// Which senders a stop does not wait for.
     #[test]
     fn senders_that_a_stop_ends() {
         let far = "walsender s 10.0.0.2(1) streaming 0/5000000";
@@ -458,7 +458,7 @@ mod tests {
         assert!(ended(&stop, &alone, 9_000).is_empty(), "the last one that may lead");
     }
 
-    /// Proves PG-521: a switchover hardly waits for a reader of changes.
+    /// A switchover hardly waits for a reader of changes.
     #[test]
     fn only_a_switchover_ends_a_reader_early() {
         let switchover = || WalReceivers::Successors(vec!["node2".into()]);
@@ -478,8 +478,8 @@ mod tests {
         }
     }
 
-    /// Proves PG-521: a client that ignores its signal delays a stop by fifteen seconds, if a possible
-    /// successor has had all WAL for a while.
+    /// A client that ignores its signal delays a stop by fifteen seconds, if a possible successor has had all WAL for a
+    /// while.
     #[test]
     fn when_a_stop_turns_immediate() {
         let successor = |position: &str, unchanged_ms| {
@@ -513,8 +513,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-521: an archiver is waited for, unless the server starts again at once. A client gets the
-    /// signal again.
+    /// An archiver is waited for, unless the server starts again at once. A client gets the signal again.
     #[test]
     fn archivers_and_clients_that_a_stop_ends() {
         let archiver = remaining_process(9, "archiver archiving 000000010000000000000004", 60_000);
@@ -535,7 +534,7 @@ mod tests {
         assert_eq!(stop.describe_process(&clients[1]), archiver);
     }
 
-    /// Proves PG-520 and PG-521: a login that does not finish is named and ended, and no other process with it.
+    /// A login that does not finish is named and ended, and no other process with it.
     #[test]
     fn a_stop_ends_a_stalled_login() {
         let login = "/usr/lib/postgresql/15/bin/postgres -D /var/lib/postgresql/demo";
@@ -556,7 +555,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-983 and HA-984 (the senders).
     #[test]
     fn the_senders_of_abandoned_receivers_are_ended() {
         for (silent, all, unchanged_ms, expected) in [

@@ -1,4 +1,4 @@
-//! Reads single WAL records with `pg_waldump`. (PG-045, PG-152)
+//! Reads single WAL records with `pg_waldump`.
 
 use hathi_dcs::{Deadline, Lsn, Timeline};
 use hathi_model::effects::PgError;
@@ -59,7 +59,7 @@ async fn run_waldump(
 }
 
 /// The position to announce for a clean shutdown: that of the WAL switch just before the checkpoint
-/// at `checkpoint`, or else the checkpoint itself. (PG-044, PG-045)
+/// at `checkpoint`, or else the checkpoint itself.
 pub async fn announced_position(
     settings: &PostgresSettings,
     timeline: Timeline,
@@ -86,7 +86,7 @@ pub async fn announced_position(
     }
 }
 
-/// Returns the end of the record at `checkpoint`, if it is the last record of the WAL. (PG-152)
+/// Returns the end of the record at `checkpoint`, if it is the last record of the WAL.
 pub async fn end_of_last_record(
     settings: &PostgresSettings,
     timeline: Timeline,
@@ -111,7 +111,7 @@ fn parse_end(messages: &str) -> Option<Lsn> {
 mod tests {
     use super::*;
 
-    /// Proves PG-045, PG-152 (the texts), PG-378, and PG-396 (the form of a position in 19).
+    /// PostgreSQL 16 has changed the words for the end of the WAL, and 19 the form of a position.
     #[test]
     fn records_are_read() {
         let line = "rmgr: XLOG        len (rec/tot):    114/   114, tx:          0, \

@@ -1,5 +1,4 @@
 //! The settings in use: the configured ones, with the values of the last start and the passwords that are in force.
-//! (PG-544, PG-591)
 
 use crate::known_passwords::{AgentUser, KnownPasswords, passwords_file};
 use crate::last_start::{StartMemory, StartedConfiguration, record_file};
@@ -22,13 +21,13 @@ use tokio::sync::watch;
 pub struct ActiveSettings {
     current: RwLock<Arc<PostgresSettings>>,
     last_start: Mutex<StartMemory>,
-    /// `postgresql.bin_dir`. The settings in use have the programs of the data instead. (PG-825)
+    /// `postgresql.bin_dir`. The settings in use have the programs of the data instead.
     configured_bin_dir: Mutex<Option<std::path::PathBuf>>,
-    /// The last restore and upgrade of the cluster. They outlast an empty data directory. (PG-681, PG-825)
+    /// The last restore and upgrade of the cluster. They outlast an empty data directory.
     operations: Mutex<Arc<Operations>>,
-    /// The passwords that the settings in use contain. (PG-591)
+    /// The passwords that the settings in use contain.
     passwords: Mutex<KnownPasswords>,
-    /// The users whose configured password is not in force yet. (PG-590)
+    /// The users whose configured password is not in force yet.
     pending_users: watch::Sender<BTreeSet<AgentUser>>,
     /// One writer of configuration files and records at a time.
     files: tokio::sync::Mutex<()>,
@@ -96,7 +95,7 @@ impl ActiveSettings {
     }
 
     /// Returns the major versions that the cluster has had, and whose programs are not found. One that is not known by
-    /// `by` is left out. (HA-728)
+    /// `by` is left out.
     pub async fn missing_majors(&self, by: Deadline) -> Vec<u32> {
         let (settings, configured) = (self.current(), self.configured_bin_dir.lock().clone());
         let operations = self.operations();
@@ -104,8 +103,8 @@ impl ActiveSettings {
         run_blocking_until(by, find).await.unwrap_or_default()
     }
 
-    /// Uses the programs of this major version. `None`: of the data that are in the data directory now, or that a copy will
-    /// bring. (PG-825)
+    /// Uses the programs of this major version. `None`: of the data that are in the data directory now, or that a copy
+    /// will bring.
     pub async fn select_programs(&self, major: Option<u32>) {
         let (settings, configured) = (self.current(), self.configured_bin_dir.lock().clone());
         let operations = self.operations();
@@ -174,7 +173,7 @@ impl ActiveSettings {
         is_new
     }
 
-    /// Notes whether another member has refused the password for replication. (PG-424)
+    /// Notes whether another member has refused the password for replication.
     pub fn note_upstream_login(self: &Arc<Self>, is_refused: bool) {
         if self.passwords.lock().is_refused_upstream() != is_refused {
             self.change_known_passwords(|known| known.record_upstream_login(is_refused));
@@ -191,7 +190,7 @@ impl ActiveSettings {
         self.passwords.lock().changed()
     }
 
-    /// Saves the passwords for the next agent, beside the caller. (PG-593)
+    /// Saves the passwords for the next agent, beside the caller.
     pub fn save_passwords(self: &Arc<Self>) {
         let active = self.clone();
         hathi_tasks::spawn(async move {
@@ -235,8 +234,8 @@ impl ActiveSettings {
         self.last_start.lock().started = started.flatten();
     }
 
-    /// Notes for good if the running server offers TLS. `SHOW ssl` does not tell: it is on even after a reload that could
-    /// not load the certificate. `reachable` has the addresses of that server. (PG-422)
+    /// Notes for good if the running server offers TLS. `SHOW ssl` does not tell: it is on even after a reload that
+    /// could not load the certificate. `reachable` has the addresses of that server.
     pub async fn note_tls(&self, reachable: &PostgresSettings, by: Deadline) {
         if self.last_start.lock().has_served_tls {
             return;

@@ -1,5 +1,5 @@
 //! postgresql.auto.conf, the file of `ALTER SYSTEM`: which of its entries may keep PostgreSQL from starting,
-//! and how they are set aside. (PG-549)
+//! and how they are set aside.
 //!
 //! The file overrides everything that the agent writes, so no other configuration of the agent helps against
 //! it.
@@ -129,7 +129,7 @@ fn append_refused_lines<'a>(
     replace_if_changed(&path, &text, mode_for(data_dir, &path)).map(|_| ())
 }
 
-/// Writes the file with the marks of a dry run, and keeps the marked lines. Blocks on the disk. (PG-454)
+/// Writes the file with the marks of a dry run, and keeps the marked lines. Blocks on the disk.
 pub fn write_marked(data_dir: &Path, text: &[u8]) -> io::Result<()> {
     append_refused_lines(
         data_dir,
@@ -163,7 +163,6 @@ mod tests {
         AutoConf::read(&PostgresSettings::new("m", "s", dir, 1), started)
     }
 
-    /// Proves PG-549 (which entries are set aside).
     #[test]
     fn only_a_new_entry_that_a_start_looks_at_is_a_suspect() {
         let dir = tempfile::tempdir().unwrap();
@@ -179,7 +178,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-549 (nothing is lost, and the last good value is back).
     #[test]
     fn an_entry_is_set_aside_and_kept() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The settings of a member of a Citus group, and the time limits of its connections to other groups. (CFG-804)
+//! The settings of a member of a Citus group, and the time limits of its connections to other groups.
 
 use crate::{PostgresSettings, auto_conf};
 use hathi_config::{Address, CitusSection, Local, Settings};
@@ -25,7 +25,7 @@ pub struct CitusSettings {
     pub address: Address,
     /// Milliseconds without an answer of TCP after which Citus gives up a connection.
     pub tcp_timeout_ms: u64,
-    /// The groups admit each other by the superuser's certificate, and so need no password of any role. (CFG-812)
+    /// The groups admit each other by the superuser's certificate, and so need no password of any role.
     pub admits_by_certificate: bool,
 }
 
@@ -106,7 +106,7 @@ pub fn complete_node_conninfo(
     overridden
 }
 
-/// True if Citus logs in with stored passwords, so that no group may change a role without the others. (PG-590)
+/// True if Citus logs in with stored passwords, so that no group may change a role without the others.
 pub fn needs_passwords(settings: &PostgresSettings) -> bool {
     settings.citus.as_ref().is_some_and(|it| !it.admits_by_certificate)
 }
@@ -142,7 +142,6 @@ mod tests {
         (parameters.remove(NODE_CONNINFO), warning.is_some())
     }
 
-    /// Proves CFG-804 (the values), PG-200 (the host).
     #[test]
     fn only_fast_failover_makes_the_timeouts_short() {
         let dir = tempfile::tempdir().unwrap();
@@ -163,7 +162,6 @@ mod tests {
         assert!(!plain.effective_parameters().contains_key("citus.local_hostname"));
     }
 
-    /// Proves CFG-812 (an own timeout does not cost the certificate).
     #[test]
     fn the_certificate_is_added_to_any_value() {
         let dir = tempfile::tempdir().unwrap();
@@ -177,7 +175,6 @@ mod tests {
         assert_eq!(written(&settings).0.unwrap(), "sslcert=/node.pem tcp_user_timeout=5");
     }
 
-    /// Proves CFG-804 (the user's value is kept, wherever it is).
     #[test]
     fn the_users_value_is_kept() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Two lines at the top of pg_hba.conf that keep all clients out of a primary, the agent included. Standbys pass, because
-//! `all` does not match physical replication. (PG-834)
+//! Two lines at the top of pg_hba.conf that keep all clients out of a primary, the agent included. Standbys pass,
+//! because `all` does not match physical replication.
 
 use crate::PostgresSettings;
 use hathi_postgres_data_dir::atomic_files::{mode_for, replace};

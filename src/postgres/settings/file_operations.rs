@@ -1,4 +1,4 @@
-//! Operations on the configuration files. All of them block on the disk. (PG-170 … PG-177)
+//! Operations on the configuration files. All of them block on the disk.
 
 use crate::PostgresSettings;
 use crate::last_start::AccessFile;
@@ -51,7 +51,7 @@ pub fn write_all(
     let path = data_dir.join("postgresql.auto.conf");
     if let Some(cleaned) = std::fs::read(&path).ok().as_deref().and_then(cleaned_auto_conf) {
         let keeps = match recovery {
-            RecoverySettings::Existing => true, // PG-105
+            RecoverySettings::Existing => true, // The restore tool wrote them.
             RecoverySettings::Explicit(recovery_conf) => recovery_conf.is_empty(),
             RecoverySettings::Primary | RecoverySettings::Standby(_) => false,
         };
@@ -68,7 +68,7 @@ pub fn write_all(
 }
 
 /// Replaces a configuration file if it differs; returns whether it did. A file that the agent did not write
-/// is kept as `NAME.orig`. (PG-542)
+/// is kept as `NAME.orig`.
 fn rewrite(settings: &PostgresSettings, path: &Path, text: &[u8]) -> io::Result<bool> {
     let old = file_bytes::read(path);
     if old.as_ref().is_ok_and(|old| old == text) {
@@ -92,7 +92,7 @@ fn rewrite(settings: &PostgresSettings, path: &Path, text: &[u8]) -> io::Result<
 }
 
 /// Writes pg_hba.conf and pg_ident.conf if they are configured; returns whether one has changed. `keep_original`:
-/// files that the agent has not written stay under another name. (PG-174)
+/// files that the agent has not written stay under another name.
 pub fn write_access_files(settings: &PostgresSettings, keep_original: bool) -> io::Result<bool> {
     let mut changed = false;
     for file in AccessFile::ALL {
@@ -134,7 +134,7 @@ pub fn ensure_access_file(settings: &PostgresSettings) -> io::Result<()> {
 }
 
 /// Removes a generated postgresql.conf that came with a backup, because it names the synchronous standbys
-/// of the old cluster. (PG-288)
+/// of the old cluster.
 pub fn remove_generated(settings: &PostgresSettings) -> io::Result<()> {
     let path = settings.config_file();
     if is_generated(&String::from_utf8_lossy(&file_bytes::read(&path)?)) {
@@ -145,7 +145,7 @@ pub fn remove_generated(settings: &PostgresSettings) -> io::Result<()> {
 }
 
 /// Ensures that the included file exists: the original one under a new name, never a generated one.
-/// (PG-171, PG-452) With a `config_dir` elsewhere the missing files are copied from those of initdb.
+/// With a `config_dir` elsewhere the missing files are copied from those of initdb.
 pub fn ensure_base(settings: &PostgresSettings) -> io::Result<()> {
     let in_data_dir = |name: &str| std::fs::read(settings.data_dir.join(name));
     for name in ["pg_hba.conf", "pg_ident.conf"] {
@@ -181,7 +181,7 @@ pub fn ensure_base(settings: &PostgresSettings) -> io::Result<()> {
     }
 }
 
-/// Returns the files with a copy in the data directory. (PG-176)
+/// Returns the files with a copy in the data directory.
 fn copied_files(settings: &PostgresSettings) -> Vec<std::path::PathBuf> {
     let mut files = vec![settings.config_file()];
     if settings.custom_conf.is_none() {
@@ -198,7 +198,7 @@ fn copy_of(settings: &PostgresSettings, file: &Path) -> std::path::PathBuf {
 }
 
 pub fn copy_files(settings: &PostgresSettings) -> io::Result<()> {
-    // An agent that died at the very end of a bootstrap may have left this record. (PG-541)
+    // An agent that died at the very end of a bootstrap may have left this record.
     restore_progress::remove_record(&settings.data_dir)?;
     for file in copied_files(settings) {
         let Ok(content) = std::fs::read(&file) else { continue };
@@ -209,7 +209,7 @@ pub fn copy_files(settings: &PostgresSettings) -> io::Result<()> {
 }
 
 /// Restores missing originals from their copies after a clone or a custom bootstrap, and creates an empty
-/// pg_ident.conf if there is none. (PG-104, PG-128)
+/// pg_ident.conf if there is none.
 pub fn restore_copies(settings: &PostgresSettings) -> io::Result<()> {
     for file in copied_files(settings) {
         if file.exists() {
@@ -225,7 +225,7 @@ pub fn restore_copies(settings: &PostgresSettings) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates or removes the signal files according to `recovery`. (PG-003, PG-210, INV-19)
+/// Creates or removes the signal files according to `recovery`. (INV-19)
 pub fn write_signal_files(
     settings: &PostgresSettings,
     recovery: &RecoverySettings,
@@ -259,7 +259,7 @@ pub fn write_signal_files(
     }
 }
 
-/// Removes a promote request that came with a copy. (PG-104, PG-128)
+/// Removes a promote request that came with a copy.
 pub fn remove_triggers(settings: &PostgresSettings) -> io::Result<()> {
     remove(&settings.data_dir.join("promote"))?;
     match settings.recovery_conf.get("promote_trigger_file") {
@@ -278,8 +278,7 @@ mod tests {
         settings
     }
 
-    /// Proves PG-170, PG-171, PG-173, PG-174, PG-176, PG-452: the second base is not our own file. Proves PG-104 and
-    /// PG-128 (missing files come back from their copies).
+    /// A generated file never becomes the base, and missing files come back from their copies.
     #[test]
     fn files_are_written_once_and_the_original_stays_the_base() {
         let dir = tempfile::tempdir().unwrap();
@@ -309,7 +308,7 @@ mod tests {
         assert_eq!(std::fs::read_to_string(at("pg_ident.conf")).unwrap(), "");
     }
 
-    /// Proves PG-171, PG-173 (files are bytes, and one that cannot be read is not absent).
+    /// A file that cannot be read does not count as absent.
     #[test]
     fn files_in_another_encoding_keep_their_bytes() {
         let dir = tempfile::tempdir().unwrap();
@@ -331,7 +330,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-014 (a standby that is taken over): the address of its primary survives the first write.
+    /// The first write after the adoption of a standby is the one that could lose the address.
     #[test]
     fn a_standby_keeps_the_address_of_its_primary() {
         let auto_conf =
@@ -345,7 +344,7 @@ mod tests {
         assert!(given_recovery("work_mem = '3MB'\n", auto_conf).is_empty(), "nothing is rewritten");
     }
 
-    /// Proves PG-003, PG-104, PG-210 (signal files), INV-19.
+    /// INV-19.
     #[test]
     fn signal_files_say_what_the_server_is_to_be() {
         let dir = tempfile::tempdir().unwrap();
@@ -362,7 +361,7 @@ mod tests {
         check(&RecoverySettings::Primary, false, false);
     }
 
-    /// Proves PG-105 (signal files and recovery settings of a backup until its bootstrap ends).
+    /// The signal files and recovery settings of a backup stay until its bootstrap ends.
     #[test]
     fn existing_recovery_settings_stay() {
         let dir = tempfile::tempdir().unwrap();
@@ -388,7 +387,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-104 and PG-128 (the request to promote).
     #[test]
     fn a_copied_request_to_promote_is_removed() {
         let dir = tempfile::tempdir().unwrap();
@@ -402,7 +400,6 @@ mod tests {
         assert_eq!(left, [false, false, true]);
     }
 
-    /// Proves PG-485.
     #[test]
     fn a_separate_directory_gets_the_files_of_initdb() {
         let dir = tempfile::tempdir().unwrap();

@@ -9,12 +9,12 @@ use hathi_pgclient::Login;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// The default of this parameter depends on the major version. (PG-189)
+/// The default of this parameter depends on the major version.
 const MAX_LOCKS: &str = "max_locks_per_transaction";
 
 impl PostgresSettings {
     /// Returns this node's settings under the active configuration, before any other member is known, and with the
-    /// programs of its data. Blocks on the disk. (PG-825)
+    /// programs of its data. Blocks on the disk.
     pub fn from_config(local: &config::Local, settings: &config::Settings) -> Self {
         let configured = Self::with_members(local, settings, &BTreeSet::new());
         let operations =
@@ -92,8 +92,8 @@ impl PostgresSettings {
         }
     }
 
-    /// Returns the command line that prepares the archive for data with a new system identifier: the operator's, or else
-    /// that of the repository. (PG-824)
+    /// Returns the command line that prepares the archive for data with a new system identifier: the operator's, or
+    /// else that of the repository.
     pub fn archive_hook(&self, given: Option<&str>) -> Option<String> {
         given.map(str::to_owned).or_else(|| {
             let line = self.repository.as_ref()?.command(
@@ -106,7 +106,7 @@ impl PostgresSettings {
     }
 }
 
-/// Sets the recovery parameters of a standby cluster, which has them on all members. (PG-217)
+/// Sets the recovery parameters of a standby cluster, which has them on all members.
 fn adapt_recovery(settings: &config::Settings, recovery_conf: &mut BTreeMap<String, String>) {
     let Some(standby) = &settings.standby_cluster else { return };
     // The delay is for the standby leader only, so it is in `PostgresSettings::standby_cluster`.
@@ -127,12 +127,12 @@ fn adapt_parameters(
     parameters: &mut BTreeMap<String, String>,
 ) {
     if settings.standby_cluster.is_none() && logical_slots(settings).next().is_some() {
-        // On any member, vacuum must not remove rows that a logical slot still needs. (PG-199)
+        // On any member, vacuum must not remove rows that a logical slot still needs.
         parameters.insert("hot_standby_feedback".into(), "on".into());
     }
     if let Some(list) = parameters.get_mut("synchronized_standby_slots") {
         let own = local.name.slot_name();
-        *list = without_own_slot(list, &own); // PG-571
+        *list = without_own_slot(list, &own);
     }
 }
 
@@ -154,7 +154,7 @@ fn login(credentials: &config::Credentials) -> Login {
 }
 
 /// Returns an operator's list without the slot of this member, which does not exist on it. The same
-/// configuration applies to all members, and each of them may lead. (PG-571)
+/// configuration applies to all members, and each of them may lead.
 pub(crate) fn without_own_slot(value: &str, own: &str) -> String {
     let names = slot_names(value);
     if !names.iter().any(|name| name == own) {
@@ -167,8 +167,6 @@ pub(crate) fn without_own_slot(value: &str, own: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Proves PG-571 (a member does not wait for its own slot): other names and a list without it stay as they
-    /// are.
     #[test]
     fn the_own_slot_is_left_out() {
         for (value, expected) in [

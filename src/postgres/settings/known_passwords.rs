@@ -1,4 +1,4 @@
-//! The passwords of the agent's users while they change. (PG-590 … PG-593)
+//! The passwords of the agent's users while they change.
 //!
 //! ```text
 //!  a reload brings a new password ──► logins try the old one first, then the new one
@@ -6,7 +6,7 @@
 //!                                       ▼
 //!  the server has stored the new one ──► the old one is forgotten
 //! ```
-//! Pure, except for the file from which the next agent learns the old passwords. (PG-593)
+//! Pure, except for the file from which the next agent learns the old passwords.
 
 use crate::PostgresSettings;
 use crate::start_requirements::may_write;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 /// last change is complete.
 const MAX_PASSWORDS: usize = 4;
 
-/// A user that the agent logs in as. (PG-320)
+/// A user that the agent logs in as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AgentUser {
@@ -70,7 +70,7 @@ pub struct UserPasswords {
     /// The local server has refused all of them.
     #[serde(skip)]
     is_refused: bool,
-    /// Another member has, and this one has not streamed since. (PG-424)
+    /// Another member has, and this one has not streamed since.
     #[serde(skip)]
     is_refused_upstream: bool,
 }
@@ -113,7 +113,7 @@ pub struct KnownPasswords(pub BTreeMap<AgentUser, UserPasswords>);
 
 impl KnownPasswords {
     /// Reads the passwords that the last agent of this member knew, and takes over the configured ones. Blocks on
-    /// the disk. (PG-593)
+    /// the disk.
     pub fn load(settings: &PostgresSettings) -> Self {
         let text = passwords_file(settings).and_then(|path| std::fs::read(path).ok());
         let text = text.unwrap_or_default();
@@ -173,8 +173,8 @@ impl KnownPasswords {
         self.users(UserPasswords::is_changed)
     }
 
-    /// Returns these, or all users if the passwords of one are refused. The old passwords do not serve such a member, so
-    /// the leader need not keep them for it: the cluster may have returned to data from before a change. (PG-424)
+    /// Returns these, or all users if the passwords of one are refused. The old passwords do not serve such a member,
+    /// so the leader need not keep them for it: the cluster may have returned to data from before a change.
     pub fn users_with_pending_password(&self) -> BTreeSet<AgentUser> {
         let is_locked_out = self.0.values().any(|it| it.is_refused || it.is_refused_upstream);
         self.users(|known| known.is_changed() || is_locked_out)
@@ -185,7 +185,7 @@ impl KnownPasswords {
         matching.map(|(user, _)| *user).collect()
     }
 
-    /// Returns the settings with the passwords in the order in which they are tried. (PG-591)
+    /// Returns the settings with the passwords in the order in which they are tried.
     pub fn applied_to(&self, settings: Arc<PostgresSettings>) -> Arc<PostgresSettings> {
         if self.0.values().all(|known| known.tried.len() == 1) {
             return settings;
@@ -214,7 +214,7 @@ impl KnownPasswords {
 }
 
 /// Returns the file in which the next agent of this member finds the passwords: beside the passfile, which is for its
-/// owner alone, too. `None`: this user may not create a file there. (PG-593)
+/// owner alone, too. `None`: this user may not create a file there.
 pub fn passwords_file(settings: &PostgresSettings) -> Option<PathBuf> {
     let path = settings.pgpass.with_extension("users");
     let may_write = path.parent().is_some_and(|directory| may_write(directory).is_ok());
@@ -255,8 +255,7 @@ mod tests {
         known.record_stored(&[(AgentUser::Superuser, password.map(str::to_owned))].into());
     }
 
-    /// Proves PG-591: the password in force is tried first, and a former one is forgotten when the new one is in
-    /// force.
+    /// The password in force is tried first, and a former one is forgotten when the new one is in force.
     #[test]
     fn the_password_in_force_is_tried_first() {
         let mut known = KnownPasswords::default();
@@ -288,7 +287,7 @@ mod tests {
         assert!(known.changed().is_empty(), "no other password is known");
     }
 
-    /// Proves PG-424: a member whose passwords are refused does not make the leader keep the old ones.
+    /// A member whose passwords are refused does not make the leader keep the old ones.
     #[test]
     fn a_member_that_is_locked_out_awaits_all_passwords() {
         let mut settings = settings("new");
@@ -305,7 +304,7 @@ mod tests {
         assert_eq!(known.users_with_pending_password().len(), 2, "its data are from a backup");
     }
 
-    /// Proves PG-593: the next agent knows the old password, and another member's agent does not.
+    /// The next agent knows the old password, and another member's agent does not.
     #[test]
     fn the_next_agent_knows_the_old_password() {
         let dir = tempfile::tempdir().unwrap();

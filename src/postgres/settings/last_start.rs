@@ -1,5 +1,5 @@
 //! Keeps the configuration of PostgreSQL's last start, and returns to it if PostgreSQL does not start with a
-//! changed one. (PG-543, PG-544)
+//! changed one.
 //!
 //! `postgres -C` reads a configuration, but applies none of it: only a real start checks certificates,
 //! memory, directories and access files. By then the old server has been stopped, on every member.
@@ -94,7 +94,7 @@ impl AccessFile {
 pub struct StartedConfiguration {
     pub parameters: BTreeMap<String, String>,
     pub access: BTreeMap<AccessFile, Vec<String>>,
-    /// The entries of postgresql.auto.conf; `None`: not known. (PG-549)
+    /// The entries of postgresql.auto.conf; `None`: not known.
     #[serde(default)]
     auto_conf: Option<AutoConfEntries>,
 }
@@ -299,14 +299,14 @@ pub struct StartRecord {
 pub struct StartMemory {
     pub(crate) all_roles: Arc<PostgresSettings>,
     role: ServerRole,
-    /// The configured settings in this role. (PG-392)
+    /// The configured settings in this role.
     pub configured: Arc<PostgresSettings>,
     pub started: Option<StartedConfiguration>,
     pub(crate) start_in_progress: Option<StartedConfiguration>,
     pub reverted: RevertedValues,
     /// True if this agent has asked the server about the access files.
     pub access_checked: bool,
-    /// The running server has been seen to offer TLS. (PG-422)
+    /// The running server has been seen to offer TLS.
     pub has_served_tls: bool,
 }
 
@@ -356,7 +356,6 @@ impl StartMemory {
     }
 
     /// Uses the settings of this role from now on. Returns whether another one was used, and a role has its own.
-    /// (PG-392)
     pub fn switch_role(&mut self, role: ServerRole) -> bool {
         if role == self.role {
             return false;
@@ -387,7 +386,7 @@ impl StartMemory {
         changes
     }
 
-    /// True if clients may rely on TLS: the last start had it, or a reload has turned it on. (PG-422)
+    /// True if clients may rely on TLS: the last start had it, or a reload has turned it on.
     pub fn has_served_tls(&self) -> bool {
         let ssl = self.started.as_ref().and_then(|started| started.parameters.get("ssl"));
         self.has_served_tls || ssl.is_some_and(|it| hathi_dcs::is_on(Some(&it.as_str().into())))
@@ -476,7 +475,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-544: values that differ are reverted until one of them changes, or a restart is requested.
+    /// Values that differ are reverted until one of them changes, or a restart is requested.
     #[test]
     fn changed_values_are_reverted_until_they_change() {
         let good = settings(&[("work_mem", "5MB"), ("jit", "off")], &["local all all peer"]);
@@ -512,7 +511,7 @@ mod tests {
         assert_eq!(memory.settings().pg_hba, good.pg_hba, "the server refused them");
     }
 
-    /// Proves PG-543: only the member that wrote the record reads it, and only if it is complete.
+    /// Only the member that wrote the record reads it, and only if it is complete.
     #[test]
     fn a_record_is_trusted_only_if_it_is_whole_and_ours() {
         let dir = tempfile::tempdir().unwrap();
@@ -534,8 +533,7 @@ mod tests {
         assert_eq!(used(&wrong), "900GB");
     }
 
-    /// Proves PG-543: the files of a copied data directory replace a missing record, except for the other
-    /// member's paths.
+    /// The files of a copied data directory replace a missing record, except for the other member's paths.
     #[test]
     fn the_files_of_a_copy_replace_a_missing_record() {
         let dir = tempfile::tempdir().unwrap();
@@ -554,7 +552,6 @@ mod tests {
         assert_eq!(found, expected);
     }
 
-    /// Proves PG-543 (what a reload proves).
     #[test]
     fn a_reload_proves_only_some_values() {
         for (name, context, expected) in [

@@ -44,12 +44,12 @@ pub struct PostgresSettings {
     pub name: MemberName,
     pub scope: String,
     /// The keys that the dynamic document may set, adapted to this member. They are read as fields of this struct:
-    /// `settings.parameters`. [`PostgresSettings::in_role`] applies those of one role. (PG-392)
+    /// `settings.parameters`. [`PostgresSettings::in_role`] applies those of one role.
     pub section: Postgresql,
     pub data_dir: PathBuf,
-    /// The directory of postgresql.conf; the data directory unless configured. (PG-170)
+    /// The directory of postgresql.conf; the data directory unless configured.
     pub config_dir: PathBuf,
-    /// `None`: the binaries are found through `PATH`. (PG-008)
+    /// `None`: the binaries are found through `PATH`.
     pub bin_dir: Option<PathBuf>,
     /// The host part of `postgresql.listen`; empty: no address, only sockets.
     pub listen_addresses: String,
@@ -57,38 +57,38 @@ pub struct PostgresSettings {
     pub pgpass: PathBuf,
     pub superuser: Login,
     pub replication: Login,
-    /// The user for pg_rewind; `None`: the superuser. (PG-158)
+    /// The user for pg_rewind; `None`: the superuser.
     pub rewind: Option<Login>,
-    /// `max_locks_per_transaction` is not configured: the default of the major version applies. (PG-189)
+    /// `max_locks_per_transaction` is not configured: the default of the major version applies.
     pub default_locks: bool,
-    /// Applies only while this member follows the remote cluster of a standby cluster. (PG-215 … PG-217)
+    /// Applies only while this member follows the remote cluster of a standby cluster.
     pub standby_cluster: Option<StandbyCluster>,
     /// The role whose own settings are applied; `None`: only those of all roles.
     pub role: Option<ServerRole>,
-    /// `postgresql` unless configured. (PG-170)
+    /// `postgresql` unless configured.
     pub config_base_name: String,
     pub use_slots: bool,
     /// The names of the declared logical slots.
     pub logical_slots: Vec<String>,
     /// This member has the tag `replicatefrom`.
     pub is_cascading: bool,
-    /// The health of the disk is monitored. (HA-314)
+    /// The health of the disk is monitored.
     pub watch_disk: bool,
-    /// Synchronous mode is on: the agent sets `synchronous_standby_names`, not the user. (PG-198, PG-280)
+    /// Synchronous mode is on: the agent sets `synchronous_standby_names`, not the user.
     pub synchronous: bool,
-    /// The first commit after a promotion has to wait for a standby: in quorum mode and in strict mode. (PG-855)
+    /// The first commit after a promotion has to wait for a standby: in quorum mode and in strict mode.
     pub waits_after_promotion: bool,
-    /// Synchronous mode is on and strict: the first commit after a start has to wait, too. (PG-855)
+    /// Synchronous mode is on and strict: the first commit after a start has to wait, too.
     pub waits_after_start: bool,
     pub bootstrap: BootstrapSection,
-    /// `None`: this member belongs to no Citus group. (PG-200)
+    /// `None`: this member belongs to no Citus group.
     pub citus: Option<CitusSettings>,
     /// The paths in the data directory that the member's file names.
     pub named_paths: BTreeSet<PathBuf>,
     /// `backup.repository`.
     pub repository: Option<hathi_config::Repository>,
     /// File for the output of the postmaster before its logging collector starts; `None`: the agent's own
-    /// standard output and error, as in Patroni. (PG-023)
+    /// standard output and error, as in Patroni.
     pub server_output: Option<PathBuf>,
 }
 
@@ -106,7 +106,7 @@ impl DerefMut for PostgresSettings {
     }
 }
 
-/// The parameters that all members must agree on, in the order of the command line. (PG-180 … PG-189)
+/// The parameters that all members must agree on, in the order of the command line.
 pub const FORCED_PARAMETERS: [&str; 13] = [
     "listen_addresses",
     "port",
@@ -131,7 +131,7 @@ impl PostgresSettings {
     }
 
     /// Returns the slots that the agent copies even if they are failover slots: the declared ones, unless PostgreSQL is
-    /// configured to do that. (PG-334)
+    /// configured to do that.
     pub fn copied_slots(&self) -> &[String] {
         let value = self.parameters.get("sync_replication_slots").map(|text| text.as_str().into());
         let synchronizes = value.as_ref().and_then(hathi_model::numbers::boolean) == Some(true);
@@ -192,7 +192,7 @@ impl PostgresSettings {
         }
     }
 
-    /// Returns the settings in this role. `self` has those of all roles alone. (PG-392)
+    /// Returns the settings in this role. `self` has those of all roles alone.
     pub fn in_role(self: &Arc<Self>, role: ServerRole) -> Arc<Self> {
         let Some(own) = self.by_role.get(&role) else { return self.clone() };
         let mut settings = (**self).clone();
@@ -231,7 +231,7 @@ impl PostgresSettings {
         }
     }
 
-    /// Returns the path of one of PostgreSQL's programs. (PG-008)
+    /// Returns the path of one of PostgreSQL's programs.
     ///
     /// A wrong name for the server must not keep it down, so the usual one serves then. That does not hold for the tools: a
     /// vendor's own pg_rewind may be the only one that understands its data.
@@ -248,7 +248,7 @@ impl PostgresSettings {
         self.has_program(self.file_of(name))
     }
 
-    /// Returns a refusal for each entry of `bin_name` that names no program here. (REST-477)
+    /// Returns a refusal for each entry of `bin_name` that names no program here.
     pub fn missing_programs(&self) -> Vec<ConfigIssue> {
         let missing = self.bin_name.iter().filter(|(_, file)| !self.has_program(file));
         let refusal = |(name, file): (&String, &String)| {
@@ -273,49 +273,49 @@ impl PostgresSettings {
         std::env::split_paths(&search).any(|dir| dir.join(&file).exists())
     }
 
-    /// The configuration file that the agent writes. (PG-170)
+    /// The configuration file that the agent writes.
     pub fn config_file(&self) -> PathBuf {
         self.config_dir.join(format!("{}.conf", self.config_base_name))
     }
 
-    /// The user's configuration file, which the written one includes. (PG-170)
+    /// The user's configuration file, which the written one includes.
     pub fn base_config_file(&self) -> PathBuf {
         self.config_dir.join(format!("{}.base.conf", self.config_base_name))
     }
 
     /// The file in `config_dir` that is included instead of the user's own file, if PostgreSQL refuses
-    /// lines of the latter. (PG-192)
+    /// lines of the latter.
     pub fn accepted_file(&self) -> String {
         format!("{}.accepted.conf", self.config_base_name)
     }
 
-    /// Returns the parameters together with those that only the agent may set. (PG-180 … PG-182)
+    /// Returns the parameters together with those that only the agent may set.
     pub fn effective_parameters(&self) -> BTreeMap<String, String> {
         let mut all = self.parameters.clone();
         all.insert("listen_addresses".into(), self.listen_addresses.clone());
         all.insert("port".into(), self.port.to_string());
         all.insert("cluster_name".into(), self.scope.clone());
         if self.citus.is_some() {
-            // Citus connects to its own server as the agent does. (PG-200)
+            // Citus connects to its own server as the agent does.
             all.insert("citus.local_hostname".into(), self.local_host(self.use_unix_socket));
-            // The agent recovers the prepared transactions, because only it knows whether this server leads. (HA-552)
+            // The agent recovers the prepared transactions, because only it knows whether this server leads.
             all.entry("citus.recover_2pc_interval".into()).or_insert_with(|| "-1".into());
         }
         if self.config_dir != self.data_dir {
-            // The user's own file may come from another node, and name that node's directory. (PG-485)
+            // The user's own file may come from another node, and name that node's directory.
             let data_dir: PathBuf = self.data_dir.components().collect();
             all.insert("data_directory".into(), data_dir.display().to_string());
         }
         for file in ["hba_file", "ident_file"] {
             if let Some(path) = all.get(file) {
-                let path = self.config_dir.join(path); // PG-175
+                let path = self.config_dir.join(path);
                 all.insert(file.into(), path.display().to_string());
             }
         }
         all
     }
 
-    /// Returns the absolute directories of the server's sockets, in order. (PG-021, PG-321)
+    /// Returns the absolute directories of the server's sockets, in order.
     pub fn socket_directories(&self) -> Option<Vec<PathBuf>> {
         let value = self.parameters.get("unix_socket_directories")?;
         let split = value.split(',').map(str::trim).filter(|part| !part.is_empty());
@@ -331,7 +331,7 @@ impl PostgresSettings {
     }
 
     /// Returns the host for connections to the local server: a socket directory or a TCP name. A server that listens
-    /// on no address has only sockets. (PG-321)
+    /// on no address has only sockets.
     pub fn local_host(&self, unix: bool) -> String {
         if unix || self.listen_addresses.is_empty() {
             match self.socket_directories() {
@@ -351,12 +351,12 @@ impl PostgresSettings {
         addresses.next().filter(|first| !first.is_empty()).unwrap_or("localhost").to_owned()
     }
 
-    /// Returns the variable from which PostgreSQL's programs take the name of the Kerberos service. (PG-326)
+    /// Returns the variable from which PostgreSQL's programs take the name of the Kerberos service.
     pub fn kerberos_service(&self) -> Option<(&'static str, &str)> {
         self.krbsrvname.as_deref().map(|name| ("PGKRBSRVNAME", name))
     }
 
-    /// The user for pg_rewind and for queries to the leader. (PG-158)
+    /// The user for pg_rewind and for queries to the leader.
     pub fn rewind_login(&self) -> &Login {
         self.rewind.as_ref().unwrap_or(&self.superuser)
     }
@@ -376,7 +376,7 @@ impl PostgresSettings {
 }
 
 /// Returns the role whose settings a server in this state has. Between the end of a primary and its next start, its
-/// files stay as they are: `archive_command` may still be needed. (PG-392)
+/// files stay as they are: `archive_command` may still be needed.
 pub fn role_of_settings(role: Role) -> ServerRole {
     match role {
         Role::Primary | Role::Promoted | Role::Demoted | Role::Uninitialized => ServerRole::Primary,
@@ -398,7 +398,6 @@ pub const FIRST_MAJOR_WITH_WAL_SUMMARIES: u32 = 17;
 mod tests {
     use super::*;
 
-    /// Proves PG-321.
     #[test]
     fn the_local_address_follows_listen_and_the_sockets() {
         let mut settings = PostgresSettings::new("a", "s", "/d", 5432);
@@ -421,7 +420,6 @@ mod tests {
         assert_eq!(settings.local_host(true), "::1", "none: TCP");
     }
 
-    /// Proves PG-392 (which settings a role has), and where they are configured.
     #[test]
     fn a_role_changes_the_settings_of_all_roles() {
         let mut settings = PostgresSettings::new("a", "s", "/d", 5432);
@@ -449,7 +447,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-008.
     #[test]
     fn binaries_are_found_below_bin_dir_and_may_have_other_names() {
         let mut settings = PostgresSettings::new("a", "s", "/d", 5432);

@@ -1,5 +1,5 @@
 //! The addresses on which the running server listens. It keeps them until its next start, even if others are
-//! configured. So the agent connects to these, and not to the configured ones. (PG-248)
+//! configured. So the agent connects to these, and not to the configured ones.
 
 use crate::PostgresSettings;
 use crate::spawn::parse_options;
@@ -45,7 +45,6 @@ impl ListenAddresses {
 mod tests {
     use super::*;
 
-    /// Proves PG-248 (the addresses that the server reports).
     #[test]
     fn the_addresses_are_those_of_the_last_start() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The lines of pg_hba.conf that admit the members. (PG-670)
+//! The lines of pg_hba.conf that admit the members.
 
 use crate::PostgresSettings;
 use crate::last_start::AccessFile;
@@ -33,7 +33,6 @@ pub fn admitted_members(settings: &PostgresSettings) -> BTreeSet<IpAddr> {
 mod tests {
     use super::*;
 
-    /// Proves PG-670.
     #[test]
     fn each_member_gets_its_lines_and_the_file_remembers_them() {
         let members: BTreeSet<IpAddr> =

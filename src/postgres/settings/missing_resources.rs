@@ -1,4 +1,4 @@
-//! Values that `postgres -C` accepts, and with which a start on this machine would fail. (REST-477)
+//! Values that `postgres -C` accepts, and with which a start on this machine would fail.
 //!
 //! Only certain causes count. A trial start cannot tell more: it would compete with the running server for memory.
 
@@ -89,7 +89,6 @@ fn has_huge_pages() -> Option<bool> {
 mod tests {
     use super::*;
 
-    /// Proves REST-477 (what a machine lacks).
     #[test]
     fn only_what_is_certainly_missing_is_found() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Corrects modes that the platform has widened between two starts, as the kubelet does for `fsGroup`. (PG-880)
+//! Corrects modes that the platform has widened between two starts, as the kubelet does for `fsGroup`.
 
 use crate::PostgresSettings;
 use std::fs::Permissions;
@@ -44,7 +44,6 @@ fn narrow_mode(path: &Path, allowed: u32) -> Result<Option<String>, String> {
 mod tests {
     use super::*;
 
-    /// Proves PG-880.
     #[test]
     fn modes_that_postgresql_refuses_are_corrected() {
         let dir = tempfile::tempdir().unwrap();

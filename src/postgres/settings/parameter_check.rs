@@ -1,5 +1,4 @@
-//! Finds the parameters that this PostgreSQL refuses, by means of its own program, before a file is
-//! written. (PG-192, PG-241, PG-453, PG-454)
+//! Finds the parameters that this PostgreSQL refuses, by means of its own program, before a file is written.
 //!
 //! `postgres -C` reads a file as a start does, and reports what it refuses. One refused line makes the
 //! whole file invalid: no change takes effect, and the next start fails. So all lines are tried together,
@@ -60,11 +59,11 @@ pub struct AcceptedParameters {
     pub auto_conf: Option<Vec<u8>>,
     /// One issue for each parameter that is not used as configured.
     pub remarks: Vec<ConfigIssue>,
-    /// A library is not installed, so the result may be different later. (PG-454)
+    /// A library is not installed, so the result may be different later.
     pub lacks_library: bool,
     /// The program's major version; 0 if unknown.
     pub major: u32,
-    /// The check of the whole server got no answer, so another trial may refuse more. (PG-643)
+    /// The check of the whole server got no answer, so another trial may refuse more.
     pub is_partial: bool,
     /// Why a part of the check could not run.
     pub unchecked: Option<String>,
@@ -261,7 +260,7 @@ impl TrialKey {
         })
     }
 
-    /// Returns a refusal for each value for which this machine lacks a file or memory. Blocks on the disk. (REST-477)
+    /// Returns a refusal for each value for which this machine lacks a file or memory. Blocks on the disk.
     pub fn missing_resources(&self, data_dir: &Path) -> Vec<ConfigIssue> {
         let line = |name: &str| self.lines.iter().rfind(|line| line.name == name);
         // An empty text is neither a demand nor a missing file.
@@ -416,9 +415,8 @@ impl Trial<'_> {
         Some(())
     }
 
-    /// Leaves out the time limit for WAL senders: with it, PostgreSQL would stop before the standbys have all
-    /// rows, and a switchover would lose the rest. The agent itself ends the senders for which a stop need not
-    /// wait (PG-521). (PG-561)
+    /// Leaves out the time limit for WAL senders: with it, PostgreSQL would stop before the standbys have all rows, and
+    /// a switchover would lose the rest. The agent itself ends the senders for which a stop need not wait.
     fn leave_out_sender_limit(&mut self) {
         for (at, line) in self.key.lines.iter().enumerate() {
             let is_limit = line.name.eq_ignore_ascii_case(SENDER_LIMIT_PARAMETER);
@@ -432,7 +430,6 @@ impl Trial<'_> {
 
     /// Leaves out libraries that are not installed: those of sessions, and those of the server where PostgreSQL
     /// cannot be asked whether it would start: in 13 and 14, without a data directory, and if it did not answer.
-    /// (PG-548, PG-454)
     async fn leave_out_missing_libraries(&mut self) {
         let mut checked = SESSION_LIBRARY_PARAMETERS.to_vec();
         if self.key.data_dir.is_none() || self.found.is_partial {
@@ -595,7 +592,7 @@ impl Trial<'_> {
     /// rights to read it, may depend on them, so a failed start is better.
     ///
     /// Only an error of PostgreSQL's loader is certain. A library's own error may be about the trial, which has none
-    /// of the data and no TLS, so it leaves the line unchecked. (PG-453)
+    /// of the data and no TLS, so it leaves the line unchecked.
     async fn refuse_libraries(&mut self, at: usize, line: &TrialLine, reason: &str) -> Option<()> {
         let list = line.plain_value().unwrap_or_else(|| included_files::argument(&line.value));
         let (mut present, mut missing, mut certain) = (Vec::new(), Vec::new(), None);
@@ -758,7 +755,7 @@ fn is_broken_library(output: &str) -> bool {
 }
 
 /// True if the program ended for a failure of the machine, which says nothing about the configuration. A lack
-/// of memory is no such failure, because the configuration determines the demand. (PG-643)
+/// of memory is no such failure, because the configuration determines the demand.
 pub fn is_machine_failure(output: &str) -> bool {
     const SIGNS: [&str; 9] = [
         // The lock file is the first that PostgreSQL writes, so every failure of that disk shows there.
@@ -819,13 +816,12 @@ impl TrialCache {
         known.find(|(cached_key, _)| **cached_key == *key).map(|(_, accepted)| accepted.clone())
     }
 
-    /// Forgets results with missing libraries, which may have been installed since. (PG-454)
+    /// Forgets results with missing libraries, which may have been installed since.
     pub fn forget_missing(&mut self) {
         self.0.retain(|(_, accepted)| !accepted.lacks_library);
     }
 
     /// Keeps a complete result. A partial one tells about the machine at that moment, not about the configuration.
-    /// (PG-643)
     pub fn remember(&mut self, key: TrialKey, accepted: Arc<AcceptedParameters>) {
         if accepted.is_partial {
             return;
@@ -835,7 +831,7 @@ impl TrialCache {
     }
 }
 
-/// Reads a parameter of the stopped server from its files. Fails if `postgres` cannot print it. (PG-882)
+/// Reads a parameter of the stopped server from its files. Fails if `postgres` cannot print it.
 pub async fn read_parameter(
     cancel: &CancelSwitch,
     settings: &PostgresSettings,
@@ -860,7 +856,6 @@ pub async fn read_parameter(
 mod tests {
     use super::*;
 
-    /// Proves PG-643 (which messages are about the machine).
     #[test]
     fn a_failure_of_the_machine_is_no_refusal() {
         for (message, expected) in [
@@ -881,7 +876,6 @@ mod tests {
         assert!(!is_machine_failure(r#"LOG:  invalid value for parameter "jit": "lock file""#));
     }
 
-    /// Proves PG-453 (which errors of a library are certain).
     #[test]
     fn only_an_error_of_the_loader_is_certain() {
         for (message, expected) in [
@@ -898,7 +892,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-192 (the range), in the words of 13 and of later majors.
+    /// The range is given in the words of 13 and of later majors.
     #[test]
     fn the_nearest_value_is_read() {
         for (why, expected) in [
@@ -927,7 +921,6 @@ mod tests {
         );
     }
 
-    /// Proves PG-548.
     #[test]
     fn a_missing_session_library_is_detected() {
         let dir = tempfile::tempdir().unwrap();

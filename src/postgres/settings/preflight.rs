@@ -82,7 +82,7 @@ fn own_login_in_role(settings: &PostgresSettings) -> Option<String> {
     })
 }
 
-/// Fails if the path of the passfile belongs to something else. (PG-330)
+/// Fails if the path of the passfile belongs to something else.
 fn check_passfile(settings: &PostgresSettings) -> Result<(), String> {
     if !settings.pgpass.exists() || settings.pgpass.is_file() {
         return Ok(());
@@ -111,7 +111,7 @@ fn check_programs(settings: &PostgresSettings) -> Result<(), String> {
     }
     let major = release(settings)?;
     let data = major_version(&settings.data_dir);
-    // Such data are replaced or undone, which needs a running agent. (PG-930)
+    // Such data are replaced or undone, which needs a running agent.
     let is_unfinished = old_data::read_marks(&settings.data_dir).begun.is_some()
         || unfinished_copy::is_marked(&settings.data_dir);
     if data != 0 && data != major && !is_unfinished {
@@ -214,7 +214,7 @@ fn check_port(settings: &PostgresSettings) -> Result<(), String> {
             Err(why) if why.kind() == std::io::ErrorKind::AddrNotAvailable => {
                 return Err(format!("postgresql.listen: {host} is not an address of this machine"));
             }
-            // PG-882
+            // PostgreSQL's start decides.
             Err(why) => {
                 tracing::warn!(target: "hathi::postgres", "whether the port on {host} is free is not known: {why}")
             }
@@ -242,7 +242,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-330 (what is no file).
     #[test]
     fn a_directory_is_no_passfile() {
         let dir = tempfile::tempdir().unwrap();

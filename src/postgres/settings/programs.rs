@@ -1,5 +1,4 @@
 //! Finds the programs of a major version, so that no file has to be edited after an upgrade. All of it blocks on the disk.
-//! (PG-825)
 
 use crate::PostgresSettings;
 use crate::preflight::major_of;
@@ -65,7 +64,7 @@ fn with_major(path: &str, major: u32) -> String {
 }
 
 /// The file that lists the directories of the programs that this member has used, the latest first. It lies beside the
-/// data directory, because that may be empty, or have a backup. (PG-930)
+/// data directory, because that may be empty, or have a backup.
 fn used_file(settings: &PostgresSettings) -> PathBuf {
     with_suffix(&settings.data_dir, "_cluster.programs")
 }
@@ -163,7 +162,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-825 and PG-930: the programs follow the data only after an upgrade, and the configured ones come first.
+    /// The programs follow the data only after an upgrade, and the configured ones come first.
     #[test]
     fn the_programs_follow_upgraded_data() {
         let dir = tempfile::tempdir().unwrap();

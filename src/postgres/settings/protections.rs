@@ -1,4 +1,4 @@
-//! Decides which parameters the fallback after a failed start may take back. (PG-422)
+//! Decides which parameters the fallback after a failed start may take back.
 //!
 //! A server that stays down is noticed, and another member can take over. One that runs without a protection is not.
 
@@ -75,7 +75,6 @@ pub fn fallback_for(name: &str, is_start_only: bool, has_served_tls: bool) -> Fa
 mod tests {
     use super::*;
 
-    /// Proves PG-422 (the parameters).
     #[test]
     fn a_protection_that_may_have_been_in_force_stays() {
         for (name, is_start_only, has_served_tls, expected) in [

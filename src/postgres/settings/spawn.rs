@@ -1,5 +1,4 @@
 //! Starts the postmaster so that it survives the agent. Its parent is a guard process, or init.
-//! (PG-022 … PG-025, PG-495)
 
 use crate::{FORCED_PARAMETERS, PostgresSettings};
 use hathi_process::ProcessId;
@@ -15,7 +14,7 @@ use std::process::{Command, Stdio};
 /// Time that a parent process has to report the pid of the postmaster.
 const PID_REPORT_LIMIT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 
-/// The postmaster's command line. (PG-022)
+/// The postmaster's command line.
 pub fn arguments(
     settings: &PostgresSettings,
     parameters: &BTreeMap<String, String>,
@@ -32,7 +31,7 @@ pub fn arguments(
 }
 
 /// Returns the variables that the server gets besides those of the agent: the limit of memory arenas applies to
-/// the server alone. `own` reads the agent's variables. (PG-024, CFG-408)
+/// the server alone. `own` reads the agent's variables.
 fn server_environment(
     own: impl Fn(&'static str) -> Option<OsString>,
 ) -> Option<(&'static str, OsString)> {
@@ -84,7 +83,7 @@ fn configure_command(
     hathi_process::directory_lock::mark_for_server(command, &settings.data_dir);
     command.envs(server_environment(std::env::var_os));
     if settings.replication.password.is_some() {
-        // A standby would prefer it to its passfile. (PG-024)
+        // A standby would prefer it to its passfile.
         command.env_remove("PGPASSWORD");
     }
     if let Some((name, pid)) = dead_postmaster_variable(settings) {
@@ -124,14 +123,14 @@ fn child_of_parent(mut command: Command) -> Result<io::Result<ProcessId>, String
 }
 
 /// Returns the variable that shows PostgreSQL's programs that the pid in `postmaster.pid` is not a
-/// postmaster; `None` if there is no such pid. (PG-025)
+/// postmaster; `None` if there is no such pid.
 pub fn dead_postmaster_variable(settings: &PostgresSettings) -> Option<(&'static str, String)> {
     let pid = hathi_process::stale_pid(&settings.data_dir, &settings.socket_locks())?;
     Some(("PG_GRANDPARENT_PID", pid.to_string()))
 }
 
 /// Returns the `name=value` options of postmaster.opts: `--name=value` of an agent, and `-c name=value`, with which
-/// Debian names the configuration file. (PG-132)
+/// Debian names the configuration file.
 pub fn parse_options(text: &str) -> Vec<String> {
     let words = shell_words::split(text.trim()).unwrap_or_default();
     let mut words = words.iter();
@@ -153,8 +152,7 @@ pub fn parse_options(text: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
-    /// Proves PG-022, PG-180, PG-181, PG-182, PG-183, PG-184, PG-185, PG-186, PG-187, PG-188 and PG-189 (the
-    /// order) against the command line of a real Patroni.
+    /// The expected command line is that of a real Patroni.
     #[test]
     fn the_command_line_is_what_patroni_runs() {
         let mut settings = PostgresSettings::new("beta", "golden", "/srv/pg/beta/data", 22433);
@@ -173,7 +171,6 @@ mod tests {
         );
     }
 
-    /// Proves PG-024, CFG-408.
     #[test]
     fn the_limit_of_arenas_is_for_the_server() {
         let own = |name: &str| (name == "PG_MALLOC_ARENA_MAX").then(|| OsString::from("2"));
@@ -181,7 +178,7 @@ mod tests {
         assert_eq!(server_environment(|_| None), None);
     }
 
-    /// Proves PG-025 and PG-483: the pid of a zombie, in `postmaster.pid` or in the lock file of a socket.
+    /// The pid of a zombie, in `postmaster.pid` or in the lock file of a socket.
     #[test]
     fn a_dead_postmaster_is_named_to_the_next_one() {
         let folder = tempfile::tempdir().unwrap();

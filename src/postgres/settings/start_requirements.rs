@@ -1,6 +1,5 @@
 //! Checks what a start needs outside of the data directory: directories to write to, and files to read.
 //! This happens before anything is created, so that a wrong setting does not waste an initdb.
-//! (PG-021, PG-486)
 
 use crate::PostgresSettings;
 use hathi_postgres_data_dir::major_version;
@@ -20,7 +19,6 @@ pub fn passfile_for(settings: &PostgresSettings, what: &str) -> PathBuf {
 }
 
 /// True if a secret may be written into this file in place, as Patroni does if the directory is not writable.
-/// (PG-660)
 pub fn is_private_file(path: &Path) -> bool {
     hathi_process::private_file::open(path, std::fs::File::options().write(true)).is_ok()
 }
@@ -187,8 +185,7 @@ mod tests {
         settings
     }
 
-    /// Proves PG-486: each line names the setting and the path. A file in the place of a directory is an
-    /// obstacle for root, too.
+    /// Each line names the setting and the path. A file in the place of a directory is an obstacle for root, too.
     #[test]
     fn each_place_in_the_way_is_named_with_its_setting() {
         let dir = tempfile::tempdir().unwrap();
@@ -229,7 +226,7 @@ mod tests {
         assert_eq!(obstacles(&off), Vec::<String>::new());
     }
 
-    /// Proves PG-486: a writable passfile in a directory that is not writable.
+    /// A writable passfile in a directory that is not writable.
     #[test]
     fn a_writable_file_in_a_closed_directory_will_do() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Child processes that end with the future that runs them. (PG-091, PG-461)
+//! Child processes that end with the future that runs them.
 //!
 //! Each child has a process group of its own. If its future ends early (cancelled, out of time, dropped),
 //! the whole group gets SIGTERM, and SIGKILL ten seconds later. The output goes to the log line by line; an
@@ -18,7 +18,7 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 
-/// Time that a child has to end after SIGTERM. (PG-091)
+/// Time that a child has to end after SIGTERM.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Lines kept for the error.
 const MAX_LAST_LINES: usize = 12;
@@ -101,7 +101,7 @@ pub struct SubprocessOptions<'a> {
     pub holds_stdin: bool,
     pub cancel: Option<&'a CancelSwitch>,
     pub by: Option<Deadline>,
-    /// Ends the child when it has shown no progress for this time. (PG-602)
+    /// Ends the child when it has shown no progress for this time.
     pub idle_limit: Option<(&'a LastProgress, Duration)>,
     /// Prints each line to the log. Off for tools whose output is read.
     pub log_output: bool,
@@ -223,7 +223,7 @@ impl<'a> SubprocessOptions<'a> {
     }
 
     /// Runs a command that the operator wrote. Any exit code but 0 is an error. The output may contain a secret, and
-    /// errors are shown without a login, so only the log has it. (PG-661)
+    /// errors are shown without a login, so only the log has it.
     pub async fn run_script(self, command: Command) -> Result<(), PgError> {
         let (what, is_logged) = (self.what, self.log_output);
         let ended = self.run(command).await?;
@@ -373,7 +373,7 @@ impl Drop for GroupReaper {
 }
 
 /// Splits a command line as a POSIX shell does, without running one. Files that the command makes are private, as
-/// under Patroni. (PG-661)
+/// under Patroni.
 pub fn command_line(what: &'static str, text: &str) -> Result<Command, PgError> {
     let failed = |why: String| PgError::Failed { what, why };
     let words = shell_words::split(text)
@@ -397,8 +397,8 @@ const TETHER: &str = r#"exec 3<&0 </dev/null
 (trap 'sleep 10; kill -KILL 0' TERM; read -r line <&3; kill -KILL 0) >/dev/null 2>&1 &
 exec "$@" 3<&-"#;
 
-/// Runs a command line of the operator that must not outlive the agent. The kernel closes the agent's end of a pipe also
-/// after SIGKILL and at an exec, and the process group of the command is killed then. (HA-755)
+/// Runs a command line of the operator that must not outlive the agent. The kernel closes the agent's end of a pipe
+/// also after SIGKILL and at an exec, and the process group of the command is killed then.
 ///
 /// # Errors
 /// The shell cannot be started. A program that is missing has the exit code 127.
@@ -427,7 +427,7 @@ mod tests {
         assert!(text.contains("/no/such/program"), "{text}");
     }
 
-    /// Proves HA-755 (the pipe): what a command leaves in its process group ends when the agent lets go of it.
+    /// What a command leaves in its process group ends when the agent lets go of the pipe.
     #[tokio::test]
     async fn a_tethered_command_leaves_no_process() {
         let ended = run_tethered("backup", "sh -c 'sleep 600 & echo $!; exit 3'").await.unwrap();
@@ -441,7 +441,6 @@ mod tests {
         assert_eq!(missing.status.code(), Some(127));
     }
 
-    /// Proves PG-661 (scripts).
     #[tokio::test]
     async fn a_script_keeps_its_output_and_its_files_private() {
         let command = command_line("script", "sh -c 'echo dummy-secret >&2; exit 3'").unwrap();
@@ -454,7 +453,7 @@ mod tests {
         assert_eq!(umask.await.unwrap().stdout.trim(), "0077");
     }
 
-    /// Proves PG-091, PG-094: a cancelled child and its children are gone.
+    /// A cancelled child and its children are gone.
     #[tokio::test]
     async fn cancelling_ends_the_whole_group() {
         let cancel = CancelSwitch::default();
@@ -502,7 +501,7 @@ mod tests {
         assert!(matches!(error, PgError::TimedOut { what: "script", .. }), "{error}");
     }
 
-    /// Proves PG-602: a child without progress is ended with all its processes, and output counts as progress.
+    /// A child without progress is ended with all its processes, and output counts as progress.
     #[tokio::test]
     async fn a_child_without_progress_is_ended() {
         let folder = tempfile::tempdir().unwrap();
@@ -545,7 +544,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-397 and PG-461 (the output of a tool is in the log).
     #[tokio::test]
     async fn the_output_goes_to_the_log() {
         let run = async || {

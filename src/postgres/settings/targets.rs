@@ -16,7 +16,7 @@ impl PostgresSettings {
     }
 
     /// The local server for the monitoring query. This session writes nothing, has the clients' value of
-    /// `synchronous_commit`, and leaves the operator's statement statistics alone. (PG-323)
+    /// `synchronous_commit`, and leaves the operator's statement statistics alone.
     pub fn monitoring_target(&self) -> ConnectTarget {
         let options = "-c statement_timeout=2000 -c search_path=pg_catalog -c lock_timeout=0 \
                        -c pg_stat_statements.track=none -c role=none \
@@ -25,7 +25,7 @@ impl PostgresSettings {
         ConnectTarget { options, ..self.local_target(0) }
     }
 
-    /// The local server for replication commands. (PG-320, PG-321)
+    /// The local server for replication commands.
     pub fn replication_target(&self) -> ConnectTarget {
         ConnectTarget {
             host: self.local_host(self.use_unix_socket_repl),
@@ -77,8 +77,7 @@ mod tests {
         startups
     }
 
-    /// Proves PG-031 (a server that does not accept connections yet), PG-322 and PG-523.
-    /// Proves PG-323 (the options of the monitoring session).
+    /// Also checks the options of the monitoring session.
     #[tokio::test]
     async fn logins_and_their_refusals() {
         let refusal = |code: &str| {

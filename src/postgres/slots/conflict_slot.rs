@@ -1,4 +1,4 @@
-//! The slot with which a subscriber of PostgreSQL 19 keeps dead rows for `retain_dead_tuples`. (PG-942)
+//! The slot with which a subscriber of PostgreSQL 19 keeps dead rows for `retain_dead_tuples`.
 //!
 //! PostgreSQL creates, advances and drops it on a primary, and lets no client drop it. On a standby nothing advances it, and
 //! `hot_standby_feedback` would keep the leader from removing dead rows for ever.
@@ -29,7 +29,6 @@ pub async fn discard(data_dir: &Path) {
 mod tests {
     use super::*;
 
-    /// Proves PG-942 (the removal).
     #[tokio::test]
     async fn only_the_conflict_slot_is_discarded() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,4 @@
 //! Failover slots, which PostgreSQL 17 and later copy from the primary to the standbys themselves.
-//! (PG-395, PG-572)
 //!
 //! PostgreSQL's own worker sleeps for up to 30 s between two copies, and for 10 s after an error. Its copy of a
 //! slot is temporary until the consumer has passed the point where the copy began. A consumer on an idle
@@ -75,7 +74,7 @@ impl SlotManager {
 
     /// Drops failover slots that were not synchronized from the leader, if the leader has slots of the same
     /// names. Otherwise PostgreSQL would not copy those. A slot that the leader does not have is the only
-    /// one of its name, and stays. (PG-395)
+    /// one of its name, and stays.
     pub(crate) async fn drop_unsynced(&self, unsynced: &UnsyncedSlots) -> Result<(), String> {
         let by = Deadline::in_ms(LIMIT_MS);
         let leader = &unsynced.leader;
@@ -124,7 +123,7 @@ impl SlotManager {
     }
 }
 
-/// Selects the slots of [`READY_SLOTS_QUERY`], and the usable logical slots that PostgreSQL does not copy. (PG-941)
+/// Selects the slots of [`READY_SLOTS_QUERY`], and the usable logical slots that PostgreSQL does not copy.
 fn ready_logical_slots_query(copied: &[String]) -> String {
     format!(
         "SELECT slot_name FROM pg_get_replication_slots() s CROSS JOIN LATERAL to_jsonb(s) j \

@@ -1,5 +1,4 @@
-//! Applies the HA core's plan for replication slots: physical ones here, logical ones through
-//! `logical_slots`. (PG-261 … PG-273)
+//! Applies the HA core's plan for replication slots: physical ones here, logical ones through `logical_slots`.
 
 pub mod conflict_slot;
 pub mod failover_slots;
@@ -80,7 +79,7 @@ impl SlotManager {
                     self.config_files.change_synchronized_slots(session, &slots, by).await;
             }
             if list_result.is_err() {
-                // Consumers would wait for a dropped slot without end. (PG-570)
+                // Consumers would wait for a dropped slot without end.
                 plan.unwanted.clear();
             }
             result = apply_plan_now(session, &plan, &mut todo, by).await;
@@ -110,7 +109,7 @@ async fn apply_plan_now(
         // The connection is unusable.
         Err(why) => Err(why),
     };
-    // The slots of one database share a session. (PG-273)
+    // The slots of one database share a session.
     let mut logical = Vec::from_iter(&plan.logical);
     logical.sort_by_key(|(_, wanted)| &wanted.database);
     for (name, wanted) in logical {
@@ -180,7 +179,7 @@ async fn apply_plan_now(
 }
 
 impl ServerSlot {
-    /// Returns why the slot cannot serve a member as it is; `None` if it can. (PG-266)
+    /// Returns why the slot cannot serve a member as it is; `None` if it can.
     fn is_useless(&self) -> Option<String> {
         match &self.lost {
             Some(why) => Some(format!("was lost ({why})")),

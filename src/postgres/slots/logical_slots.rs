@@ -1,5 +1,4 @@
 //! Logical replication slots: created on a primary, and advanced on a standby.
-//! (PG-271 … PG-273)
 //!
 //! Creating a slot waits for all running transactions, and advancing one reads all WAL in between. So both
 //! are done beside the cycles, by one worker that ends when its work or the server does.
@@ -22,7 +21,6 @@ pub const OPERATION: &str = "logical slots";
 /// Time limit in milliseconds for one slot of the worker. What is not done by then is started again.
 const SLOT_LIMIT_MS: u64 = 600_000;
 /// Shortest and longest pause in milliseconds between two attempts to create a slot that cannot be created.
-/// (PG-547)
 const FIRST_PAUSE_MS: u64 = 5_000;
 const LONGEST_PAUSE_MS: u64 = 600_000;
 /// Time limit in milliseconds for a login, and for a query to another member.
@@ -39,7 +37,7 @@ pub(crate) struct LogicalSlotState {
 
     /// Slots that could not be created, by name.
     failed: BTreeMap<String, FailedSlot>,
-    /// What is known of the slots of this standby, by name. (PG-274)
+    /// What is known of the slots of this standby, by name.
     pub(crate) compared: BTreeMap<String, ComparedSlot>,
 }
 
@@ -71,13 +69,13 @@ impl FailedSlot {
 pub(crate) enum SlotWork {
     /// A slot to create (without a position) or to advance.
     Slot { name: String, wanted: WantedLogicalSlot },
-    /// Physical slots that stop keeping dead rows. (PG-457)
+    /// Physical slots that stop keeping dead rows.
     ReleaseRows(BTreeMap<String, RowRelease>),
-    /// Logical slots to compare with those of the leader. (PG-274)
+    /// Logical slots to compare with those of the leader.
     Unproven(UnprovenSlots),
-    /// Slots to drop as soon as the leader has them. (PG-395)
+    /// Slots to drop as soon as the leader has them.
     Unsynced(UnsyncedSlots),
-    /// Failover slots of the leader that this standby copies at once. (PG-572)
+    /// Failover slots of the leader that this standby copies at once.
     CopyFailoverSlots,
 }
 
@@ -150,7 +148,7 @@ impl SlotManager {
         let Some(to) = wanted.position else {
             let plugin = literal(&wanted.plugin);
             let has_failover = !session.rows(HAS_FAILOVER_QUERY, by).await.map_err(why)?.is_empty();
-            // Only the consumer of such a slot waits for the standbys. (PG-334)
+            // Only the consumer of such a slot waits for the standbys.
             let failover = if wanted.failover && has_failover { ", failover => true" } else { "" };
             let sql =
                 format!("SELECT pg_create_logical_replication_slot({slot}, {plugin}{failover})");
@@ -158,7 +156,7 @@ impl SlotManager {
         };
         let sql = format!("SELECT pg_replication_slot_advance({slot}, '{to}')");
         let Err(error) = session.run(&sql, by).await else { return Ok(()) };
-        // The WAL that the slot needs is missing, or the slot is unusable: it needs a new copy. (PG-273)
+        // The WAL that the slot needs is missing, or the slot is unusable: it needs a new copy.
         if matches!(error.code(), Some("58P01" | "55000")) {
             let dropped =
                 session.run(&format!("SELECT pg_drop_replication_slot({slot})"), by).await;
@@ -174,7 +172,6 @@ impl SlotManager {
 }
 
 /// Reads the usable ones of these slots from `source`, whose WAL this stopped server has just got.
-/// (PG-573)
 pub(crate) async fn slot_files_after_rewind(
     server: &ServerState,
     source: &Upstream,
@@ -197,7 +194,7 @@ pub(crate) async fn slot_files_after_rewind(
 }
 
 /// Selects these logical slots with their files. The files are read from the source's disk, so they are never
-/// newer than what the consumers confirmed. A slot without a position would be gone after the next start. (PG-335)
+/// newer than what the consumers confirmed. A slot without a position would be gone after the next start.
 pub fn slot_files_query(server: &ServerState, names: &[String]) -> String {
     format!(
         "SELECT slot_name, restart_lsn, {} AS lost, \
@@ -235,7 +232,7 @@ pub fn write_slot(data_dir: &Path, name: &str, state: &[u8]) -> std::io::Result<
 mod tests {
     use super::*;
 
-    /// Proves PG-547: the pauses grow while a slot cannot be created.
+    /// The pauses grow while a slot cannot be created.
     #[test]
     fn the_pauses_between_failed_attempts_grow() {
         let wanted = WantedLogicalSlot {
@@ -255,7 +252,7 @@ mod tests {
         assert_eq!(attempts, 12, "in an hour");
     }
 
-    /// Proves PG-272 (the files): an old slot is replaced, and the modes are those of the directory.
+    /// An old slot is replaced, and the modes are those of the directory.
     #[test]
     fn a_slot_is_written_over_an_old_one() {
         let dir = tempfile::tempdir().expect("a directory");

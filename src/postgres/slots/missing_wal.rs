@@ -1,4 +1,4 @@
-//! WAL that a copied logical slot needs, and that is older than this standby's own. (PG-575)
+//! WAL that a copied logical slot needs, and that is older than this standby's own.
 //!
 //! The leader keeps the WAL of a logical slot from before the base backup of a standby that came later. The
 //! standby gets these segments together with the slot. Without them the slot would be useless there until its
@@ -169,7 +169,7 @@ mod tests {
         names.iter().map(|name| ((*name).to_owned(), MIB_16)).collect()
     }
 
-    /// Proves PG-575 (the choice): everything between both positions, on each timeline.
+    /// Everything between both positions is chosen, on each timeline.
     #[test]
     fn the_missing_segments_are_chosen() {
         let there = named(&[
@@ -193,8 +193,7 @@ mod tests {
         assert!(much.contains("1600 MB"), "{much}");
     }
 
-    /// Proves PG-575 (the files): whole copies become segments that count as archived; a segment that is here
-    /// stays.
+    /// Whole copies become segments that count as archived; a segment that is here stays.
     #[test]
     fn copies_become_segments() {
         let dir = tempfile::tempdir().expect("a directory");

@@ -1,4 +1,4 @@
-//! The slots of a server that pg_rewind returns to another server's history. (PG-573)
+//! The slots of a server that pg_rewind returns to another server's history.
 //!
 //! pg_rewind removes all slots of its target. Without its slot a cascading standby waits for 5 s before it asks
 //! again, and nothing keeps the WAL of an absent member. So physical slots come back, at a position that both
@@ -148,7 +148,7 @@ mod tests {
         state
     }
 
-    /// Proves PG-573 (which slots come back): the physical ones, unless pg_rewind had nothing to do.
+    /// The physical ones, unless pg_rewind had nothing to do.
     #[test]
     fn physical_slots_come_back() {
         let dir = tempfile::tempdir().unwrap();
@@ -172,7 +172,6 @@ mod tests {
         assert_eq!(std::fs::read(slots.join("node2/state")).unwrap(), physical);
     }
 
-    /// Proves PG-573 (the position).
     #[test]
     fn a_slot_comes_back_on_the_common_history() {
         let slot_at = |position: u64| {

@@ -1,4 +1,4 @@
-//! Dead rows that an idle physical slot keeps for a standby. (PG-265, PG-457)
+//! Dead rows that an idle physical slot keeps for a standby.
 //!
 //! A standby with `hot_standby_feedback` reports the oldest rows that its queries need, and the slot remembers
 //! that after the standby has gone. VACUUM then removes nothing that died since. No SQL function changes it: a
@@ -80,7 +80,7 @@ fn add_epoch(xid: u64, next: FullXid) -> FullXid {
 mod tests {
     use super::*;
 
-    /// Proves PG-457 (the number): PostgreSQL ignores the report of a transaction that lies in the future.
+    /// PostgreSQL ignores the report of a transaction that lies in the future.
     #[test]
     fn the_epoch_is_that_of_the_past() {
         for (xid, next, expected) in [

@@ -1,4 +1,4 @@
-//! Whether the logical slots of a standby still have the rows of the system catalogs that they need. (PG-274)
+//! Whether the logical slots of a standby still have the rows of the system catalogs that they need.
 //!
 //! A logical slot needs the catalogs as they were at its position. On the leader its own slot protects these
 //! rows, and the slot moves on with its consumer. A standby with a copy protects them by its feedback:
@@ -125,7 +125,6 @@ async fn catalog_xmins(
 mod tests {
     use super::*;
 
-    /// Proves PG-274 (when a copy is safe).
     #[test]
     fn a_copy_is_safe_once_it_has_passed_what_was_unprotected() {
         let leader = MemberName::from("b");

@@ -1,4 +1,4 @@
-//! The work on the data directory for a restore of the whole cluster. (PG-680 … PG-684)
+//! The work on the data directory for a restore of the whole cluster.
 //!
 //! The recovery itself is that of a custom bootstrap, in the module `restore`.
 
@@ -29,12 +29,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 const OPERATION: &str = "restore";
-/// Replaces `{time}` in a restore without one. It selects the latest backup, and is no target of the recovery. (CFG-545)
+/// Replaces `{time}` in a restore without one. It selects the latest backup, and is no target of the recovery.
 /// pgBackRest 2.45 finds no backup for a much later year.
 const END_OF_ARCHIVE: &str = "2037-12-31 00:00:00+00";
 
 impl Bootstrapper {
-    /// Checks the directories and the room, and with a `target` also the method. Changes nothing. (PG-680)
+    /// Checks the directories and the room, and with a `target` also the method. Changes nothing.
     pub async fn check_restore(
         &self,
         id: &str,
@@ -140,7 +140,7 @@ impl Bootstrapper {
         })
     }
 
-    /// Replaces the data by a recovered backup. Steps that an earlier agent finished are not repeated. (PG-682)
+    /// Replaces the data by a recovered backup. Steps that an earlier agent finished are not repeated.
     async fn recover_backup(
         &self,
         settings: &Arc<PostgresSettings>,
@@ -216,7 +216,7 @@ fn repository_for<'a>(
         .filter(|_| target.method.as_ref().is_none_or(|it| it == REPOSITORY_METHOD))
 }
 
-/// Returns the method of this restore, with the target in the place of `{time}`, `{timeline}` and `{backup}`. (CFG-545)
+/// Returns the method of this restore, with the target in the place of `{time}`, `{timeline}` and `{backup}`.
 fn find_method(
     methods: &[CustomBootstrap],
     target: &RestoreTarget,
@@ -273,7 +273,7 @@ fn check_program(method: &CustomBootstrap) -> Result<(), String> {
 }
 
 /// Writes all recovery settings to postgresql.auto.conf, and asks for an archive recovery. That ends on a new timeline,
-/// so the restored cluster overwrites nothing in the archive. (PG-684)
+/// so the restored cluster overwrites nothing in the archive.
 fn write_target(
     settings: &PostgresSettings,
     method: &CustomBootstrap,
@@ -331,7 +331,6 @@ mod tests {
         RestoreTarget { time: "2026-08-01T12:00:00Z".parse().ok(), ..RestoreTarget::default() }
     }
 
-    /// Proves CFG-545 and PG-680 (the method).
     #[test]
     fn the_method_gets_the_target() {
         let method = |name: &str, command: &str| CustomBootstrap {
@@ -360,7 +359,7 @@ mod tests {
         assert!(check_program(&method("a", "/no/such/program")).is_err());
     }
 
-    /// Proves PG-684: the time of the command replaces the target that the tool or the file gives.
+    /// The time of the command replaces the target that the tool or the file gives.
     #[test]
     fn the_time_replaces_every_other_target() {
         let settings = PostgresSettings::new("a", "demo", Path::new("/nowhere"), 5432);

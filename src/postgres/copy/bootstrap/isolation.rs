@@ -1,5 +1,4 @@
 //! Keeps data from a backup from acting as the original: in a restore, a bootstrap, a copy and a verification.
-//! (PG-926, PG-947, PG-997)
 
 use crate::bootstrap::restore::recovery_state;
 use hathi_dcs::Deadline;
@@ -43,7 +42,7 @@ pub(crate) fn server_options(data_dir: &Path, hot_standby: bool) -> Vec<String> 
     ];
     options.extend((major_version(data_dir) >= 15).then_some("--archive_library="));
     options.push(if hot_standby { "--hot_standby=on" } else { "--hot_standby=off" });
-    // No worker of an extension runs. PostgreSQL refuses that limit for a hot standby. (PG-912)
+    // No worker of an extension may change the data. PostgreSQL refuses that limit for a hot standby.
     options.extend((!hot_standby).then_some("--max_worker_processes=0"));
     let access = format!("--hba_file={}", data_dir.join(RESTORE_DIR).join("pg_hba.conf").display());
     options.into_iter().map(String::from).chain([socket_option(), access]).collect()
@@ -56,7 +55,8 @@ pub(crate) async fn isolate(
     session: &Session,
 ) -> Result<Vec<String>, PgError> {
     let work = async {
-        // Both ends of a logical replication keep a position, and only this end has gone back.
+        // Both ends of a logical replication keep a position, and only this end has gone back. So it would skip
+        // changes without an error.
         let slots = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_type = 'logical'";
         query(session, slots).await?;
         let subscriptions = "UPDATE pg_subscription SET subenabled = false WHERE subenabled RETURNING format(\

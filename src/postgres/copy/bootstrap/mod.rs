@@ -1,4 +1,4 @@
-//! Creates a new cluster. (PG-100 … PG-113) The module `restore` makes one from a backup.
+//! Creates a new cluster. The module `restore` makes one from a backup.
 
 pub mod cluster_restore;
 pub(crate) mod isolation;
@@ -52,7 +52,7 @@ const LOGIN_LIMIT_MS: u64 = 10_000;
 const USERS_LIMIT_MS: u64 = 60_000;
 const CITUS_LIMIT_MS: u64 = 300_000;
 
-/// Options of initdb that only the agent sets. (PG-102)
+/// Options of initdb that only the agent sets.
 const RESERVED_INITDB_OPTIONS: [&str; 5] = ["pgdata", "nosync", "pwfile", "sync-only", "version"];
 
 /// Creates a new cluster, with initdb or from a backup.
@@ -116,7 +116,7 @@ impl Bootstrapper {
                 return Err(PgError::failed(OPERATION, "bootstrap.method is none"));
             }
         };
-        self.data_dir.change(OPERATION, wal_link::link_again).await?; // PG-932
+        self.data_dir.change(OPERATION, wal_link::link_again).await?;
         self.server.set_role(Role::Primary);
         let by = Deadline::in_ms(u64::from(settings.pg_ctl_timeout) * 1000);
         match self.starter.start_with_recovery(RecoverySettings::Primary, state, by).await? {
@@ -162,7 +162,7 @@ impl Bootstrapper {
         Ok(())
     }
 
-    /// Waits until the server is a primary, then creates the users and runs the script. (PG-108, PG-110)
+    /// Waits until the server is a primary, then creates the users and runs the script.
     pub async fn finish_bootstrap(&self) -> Result<(), PgError> {
         let settings = self.server.settings();
         let preserved = self.copy_target.preserved_bootstrap();
@@ -185,7 +185,7 @@ impl Bootstrapper {
         self.server.set_state(State::Running);
         self.config_files.save_copies(settings).await;
         self.callbacks.expect_start();
-        self.callbacks.run_pending(); // PG-086
+        self.callbacks.run_pending(); // The only callback of a bootstrap.
         Ok(())
     }
 
@@ -231,7 +231,7 @@ impl Bootstrapper {
         }
         // The script may have taken any time.
         create_other_users(settings, Deadline::in_ms(USERS_LIMIT_MS)).await?;
-        // A restored backup has the extension, and the metadata of its formation. (PG-111)
+        // A restored backup has the extension, and the metadata of its formation.
         if let (Some(citus), BootstrapMethod::Initdb) =
             (&settings.citus, &settings.bootstrap.method)
             && !matches!(
@@ -245,7 +245,7 @@ impl Bootstrapper {
         Ok(())
     }
 
-    /// Runs the script `post_bootstrap`. (PG-082)
+    /// Runs the script `post_bootstrap`.
     async fn run_post_bootstrap(
         &self,
         settings: &PostgresSettings,
@@ -274,7 +274,7 @@ impl Bootstrapper {
     }
 
     /// Renames the data directory of a failed bootstrap. What may have taken hours stays, a restored backup
-    /// or a finished copy, and the next start continues with it. (PG-113, PG-351, PG-541)
+    /// or a finished copy, and the next start continues with it.
     pub async fn rename_data_dir(&self) -> Result<(), PgError> {
         const OPERATION: &str = "setting the data directory aside";
         self.supervisor.refuse_while_running(OPERATION).await?;
@@ -311,8 +311,8 @@ impl Bootstrapper {
     }
 }
 
-/// Renames what an interrupted method has left. It is not removed: the cluster has no other data, and an operator may have
-/// put these there. (PG-601)
+/// Renames what an interrupted method has left. It is not removed: the cluster has no other data, and an operator may
+/// have put these there.
 fn set_unfinished_aside(data_dir: &Path) -> std::io::Result<()> {
     if !unfinished_copy::is_marked(data_dir) || !unfinished_copy::has_data(data_dir) {
         return Ok(());
@@ -339,7 +339,7 @@ async fn initdb_options(settings: &Arc<PostgresSettings>) -> Result<Vec<ToolOpti
     Ok(options)
 }
 
-/// Chooses methods with which the agent itself can log in. They also make PostgreSQL 13 store passwords for SCRAM. (PG-560)
+/// Chooses methods with which the agent itself can log in. They also make PostgreSQL 13 store passwords for SCRAM.
 fn default_options(settings: &PostgresSettings) -> Result<Vec<ToolOption>, &'static str> {
     let has_md5 = settings.parameters.get("password_encryption").is_some_and(|it| it == "md5");
     let by_password = if has_md5 { "md5" } else { "scram-sha-256" };
@@ -365,7 +365,7 @@ fn default_options(settings: &PostgresSettings) -> Result<Vec<ToolOption>, &'sta
     Ok(options)
 }
 
-/// Writes the configured pg_hba.conf, or appends the lines of `bootstrap.pg_hba` to initdb's. (PG-107)
+/// Writes the configured pg_hba.conf, or appends the lines of `bootstrap.pg_hba` to initdb's.
 /// initdb's own files contain no work of a user, so they may be replaced at once.
 fn append_hba(settings: &PostgresSettings) -> std::io::Result<()> {
     // The configuration directory may lie outside the data directory, where only Debian's packages create it.
@@ -377,7 +377,7 @@ fn append_hba(settings: &PostgresSettings) -> std::io::Result<()> {
     }
     let path = settings.config_dir.join("pg_hba.conf");
     if !path.exists() {
-        ensure_base(settings)?; // Copies initdb's file. (PG-485)
+        ensure_base(settings)?; // Copies initdb's file.
     }
     let old = std::fs::read(&path)?;
     let added = settings.bootstrap.pg_hba.iter().map(String::as_bytes);
@@ -412,7 +412,6 @@ mod tests {
         assert_eq!(methods(&settings).unwrap(), "md5 md5");
     }
 
-    /// Proves PG-107 (when the lines of `bootstrap.pg_hba` are appended).
     #[test]
     fn lines_for_the_first_pg_hba() {
         let dir = tempfile::tempdir().unwrap();

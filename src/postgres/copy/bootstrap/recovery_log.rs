@@ -1,4 +1,4 @@
-//! Keeps the output of the server that recovers a backup for the cluster, for PostgreSQL's own reason of a failure. (PG-923)
+//! Keeps the output of the server that recovers a backup for the cluster, for PostgreSQL's own reason of a failure.
 //!
 //! The server's usual log may be a journal, which the agent cannot read, or a file in the data that the undo removes.
 

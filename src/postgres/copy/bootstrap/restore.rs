@@ -1,5 +1,4 @@
 //! Custom bootstrap: makes a restored backup the first member of a cluster.
-//! (PG-103 … PG-106, PG-540, PG-541, PG-550)
 //!
 //! ```text
 //!  command ──► recovery, where only the agent can log in ──► the superuser's password ──► ordinary start
@@ -97,8 +96,7 @@ impl Bootstrapper {
         self.data_dir.change(OPERATION, move |dir| restore_progress::record(dir, step)).await
     }
 
-    /// Runs the configured command, and prepares the restored data for a start. They stay marked as
-    /// unfinished. (PG-103, PG-104, PG-601)
+    /// Runs the configured command, and prepares the restored data for a start. They stay marked as unfinished.
     pub(super) async fn run_custom(
         &self,
         settings: &Arc<PostgresSettings>,
@@ -123,7 +121,7 @@ impl Bootstrapper {
         try_blocking(OPERATION, move || prepare_restored(&task_settings, known)).await
     }
 
-    /// Recovers to the configured target, and sets the password of the superuser. (PG-106)
+    /// Recovers to the configured target, and sets the password of the superuser.
     async fn recover_restored(
         &self,
         settings: &Arc<PostgresSettings>,
@@ -211,7 +209,7 @@ impl Bootstrapper {
     }
 
     /// True if PostgreSQL has to wait at its recovery target until an operator has checked the data. Only
-    /// then it needs `hot_standby`, and with that every limit that was ever raised in the WAL. (PG-106)
+    /// then it needs `hot_standby`, and with that every limit that was ever raised in the WAL.
     async fn pauses_at_target(
         &self,
         settings: &PostgresSettings,
@@ -227,7 +225,7 @@ impl Bootstrapper {
                 }
                 RecoverySettings::Existing => {
                     match read_parameter(&self.server.cancel, settings, &name).await {
-                        // The start reports a configuration that is wrong. (PG-882)
+                        // The start reports a configuration that is wrong.
                         Err(why @ PgError::Failed { .. }) => {
                             tracing::warn!(target: "hathi::postgres", "the recovery target is not known: {why}");
                             return Ok(false);
@@ -243,7 +241,7 @@ impl Bootstrapper {
     }
 
     /// Waits until the server is a primary, however long that takes, and logs in. `None`: the backup has no
-    /// superuser who may. (PG-550)
+    /// superuser who may.
     async fn wait_for_recovery(
         &self,
         settings: &PostgresSettings,

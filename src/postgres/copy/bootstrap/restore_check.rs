@@ -1,4 +1,4 @@
-//! Verifies that a restore of the cluster gives the data that were asked for. (PG-920 … PG-925)
+//! Verifies that a restore of the cluster gives the data that were asked for.
 //!
 //! ```text
 //!  the method ──► prepare: pg_control, backup_label ──► the recovery ──► confirm: what it has replayed ──► the decision
@@ -135,7 +135,7 @@ fn parse_time(text: &str) -> Option<DateTime<Utc>> {
     DateTime::parse_from_str(&text, "%Y-%m-%d %H:%M:%S%.f%#z").ok().map(|time| time.to_utc())
 }
 
-/// Refuses a backup that is known to be wrong, and returns what remains to be shown. (PG-920 … PG-922)
+/// Refuses a backup that is known to be wrong, and returns what remains to be shown.
 fn judge(
     backup: &Backup,
     auto_conf: &str,
@@ -203,7 +203,7 @@ pub(crate) async fn read_last_commit(session: &Session) -> Option<DateTime<Utc>>
     DateTime::from_timestamp_micros(row.get(0)?.parse().ok()?)
 }
 
-/// Checks a server that has ended its recovery. A custom bootstrap has no expectation, and passes. (PG-921, PG-922)
+/// Checks a server that has ended its recovery. A custom bootstrap has no expectation, and passes.
 pub(super) async fn confirm(data_dir: &Path, session: &Session) -> Result<(), PgError> {
     let file = expectation_file(data_dir);
     let (note, last_commit) = (data_dir.join(LAST_COMMIT_FILE), read_last_commit(session).await);
@@ -264,8 +264,8 @@ pub(crate) fn has_missed_segment(end: Lsn, archived: Lsn, segment_bytes: u64) ->
     end.0.saturating_add(segment_bytes) <= archived.0
 }
 
-/// Says that the recovery has missed a segment which was archived; `None`: it has not. PostgreSQL takes the first file that
-/// it does not get for the end of the archive. (PG-925)
+/// Says that the recovery has missed a segment which was archived; `None`: it has not. PostgreSQL takes the first file
+/// that it does not get for the end of the archive.
 fn describe_gap(end: Lsn, archived: Lsn, segment_bytes: u64) -> Option<String> {
     has_missed_segment(end, archived, segment_bytes).then(|| {
         format!(
@@ -282,7 +282,7 @@ mod tests {
 
     const NOON: i64 = 1_785_585_600;
 
-    /// Proves PG-920, PG-921 and PG-922 (before the replay). The cluster is on timeline 3, and has skipped 2.
+    /// The cluster is on timeline 3, and has skipped 2.
     #[test]
     fn a_backup_is_judged_before_its_replay() {
         let history = ClusterHistory {
@@ -345,7 +345,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-925.
     #[test]
     fn only_a_whole_segment_is_a_gap() {
         for (end, is_gap) in [(0x200, true), (0x300, true), (0x3F0, false), (0x500, false)] {

@@ -1,4 +1,4 @@
-//! What a restore does because its backup may be from the other side of a major upgrade. (PG-931, PG-934)
+//! What a restore does because its backup may be from the other side of a major upgrade.
 
 use crate::bootstrap::Bootstrapper;
 use hathi_dcs::Deadline;
@@ -11,7 +11,7 @@ use hathi_postgres_settings::preflight::release;
 use hathi_postgres_settings::subprocess::{SubprocessOptions, command_line};
 
 impl Bootstrapper {
-    /// Selects the programs for the backup in the data directory. (PG-931)
+    /// Selects the programs for the backup in the data directory.
     ///
     /// # Errors
     /// They are not installed, or the cluster has never had data of this kind: the other members would not know them.
@@ -37,8 +37,8 @@ impl Bootstrapper {
         .await
     }
 
-    /// Runs the archive hook of the last upgrade if the decided restore has crossed an upgrade. The primary matters more
-    /// than its archive, so a failure is only logged. (PG-934)
+    /// Runs the archive hook of the last upgrade if the decided restore has crossed an upgrade: pgBackRest refuses the
+    /// WAL of another version than its stanza has. The primary matters more, so a failure is only logged.
     pub(super) async fn prepare_archive(&self) {
         const WHAT: &str = "the archive hook";
         let operations = self.server.active_settings.operations();

@@ -1,4 +1,4 @@
-//! Turns the old data directory into the proved copy, in place. All functions block on the disk. (PG-635)
+//! Turns the old data directory into the proved copy, in place. All functions block on the disk.
 //!
 //! `pg_control` goes first and comes last, so no server starts in between, whatever program tries it. Each step can
 //! be repeated: after a crash, [`run`] is called again.

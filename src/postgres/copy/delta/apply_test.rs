@@ -88,7 +88,7 @@ fn prepare(root: &Path) -> Stage {
     stage
 }
 
-/// Proves PG-635: at every moment there are the old data, or no control file and a way to the new data.
+/// At every moment there are the old data, or no control file and a way to the new data.
 #[test]
 fn an_interruption_at_any_moment_is_continued() {
     let expected = BTreeMap::from(
@@ -135,7 +135,7 @@ fn an_interruption_at_any_moment_is_continued() {
     }
 }
 
-/// Proves PG-635: a directory of the WAL that is not mounted yet ends the work, and the stage stays.
+/// A directory of the WAL that is not mounted yet ends the work, and the stage stays.
 #[test]
 fn a_missing_directory_keeps_the_stage() {
     let root = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The conditions of a delta copy, as pure functions. Each error is a line for the operator. (PG-631)
+//! The conditions of a delta copy, as pure functions. Each error is a line for the operator.
 
 use crate::copy_check::SourceTimelines;
 use hathi_config::size_text;
@@ -110,7 +110,7 @@ mod tests {
         LocalData { system_id, base: at(base), newest: at(newest), data_checksums: true }
     }
 
-    /// Proves PG-631 (history and system identifier). The source never was on timeline 2.
+    /// The source never was on timeline 2.
     #[test]
     fn only_an_earlier_state_of_the_source_is_a_base() {
         let mut source = SourceTimelines {
@@ -134,7 +134,6 @@ mod tests {
         assert!(why.contains("system identifier"), "{why}");
     }
 
-    /// Proves PG-631 (the start of the backup).
     #[test]
     fn a_backup_from_before_the_newest_page_is_refused() {
         for (start, expected) in [((2, 20), true), ((2, 19), false), ((3, 30), false)] {
@@ -143,7 +142,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-632.
     #[test]
     fn a_small_gain_is_left_to_the_full_copy() {
         for (changed, total, expected) in

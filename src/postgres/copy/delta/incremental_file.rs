@@ -105,7 +105,6 @@ pub mod tests {
         [bytes, pages(&vec![b'n'; blocks.len()])].concat()
     }
 
-    /// Proves PG-635 (one segment).
     #[test]
     fn a_segment_shrinks_changes_and_grows() {
         let dir = tempfile::tempdir().unwrap();

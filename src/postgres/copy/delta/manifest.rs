@@ -1,4 +1,4 @@
-//! Writes a backup manifest that describes the data directory here as an earlier backup. (PG-633)
+//! Writes a backup manifest that describes the data directory here as an earlier backup.
 //!
 //! The source sends every file whole that the manifest does not name.
 

@@ -1,4 +1,4 @@
-//! Delta copy: brings a data directory up to date by the pages that changed on the leader. (PG-630 … PG-636)
+//! Delta copy: brings a data directory up to date by the pages that changed on the leader.
 //!
 //! ```text
 //!  plan ──► manifest ──► fetch ──► audit ──┃──► apply

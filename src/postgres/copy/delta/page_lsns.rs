@@ -1,4 +1,4 @@
-//! Reads the LSNs of pages from the files of a server, for the audit of a delta copy. (PG-634, REST-530)
+//! Reads the LSNs of pages from the files of a server, for the audit of a delta copy.
 //!
 //! Only the LSNs leave this module. The content of a page needs a login to PostgreSQL.
 
@@ -64,7 +64,7 @@ pub(super) struct PageLsnRequest {
     pub ranges: Vec<PageRange>,
 }
 
-/// Serves the audits of other members' delta copies. (REST-530)
+/// Serves the audits of other members' delta copies.
 pub struct PageLsnService {
     server: Arc<ServerState>,
     data_dir: Arc<DataDirectory>,
@@ -207,7 +207,6 @@ pub(super) fn decode(answer: &Value) -> Option<Vec<Vec<Lsn>>> {
 mod tests {
     use super::*;
 
-    /// Proves REST-530 (what is refused).
     #[test]
     fn requests_are_limited() {
         for (member, path, first, count, expected) in [
@@ -226,7 +225,6 @@ mod tests {
         }
     }
 
-    /// Proves REST-530 (the rate).
     #[test]
     fn the_pause_keeps_the_rate() {
         let ms = Duration::from_millis;

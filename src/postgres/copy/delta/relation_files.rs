@@ -60,7 +60,6 @@ fn descend(
 mod tests {
     use super::*;
 
-    /// Proves PG-633 (which files may come in part) and REST-530 (no other file is read).
     #[test]
     fn only_main_forks_count() {
         for path in ["global/1262", "base/5/16384.12", "pg_tblspc/9/PG_17_202406281/5/7"] {

@@ -1,4 +1,4 @@
-//! Asks a repository what can be restored: its backups, and how far its WAL continues each. (HA-986, PG-998)
+//! Asks a repository what can be restored: its backups, and how far its WAL continues each.
 
 #[cfg(test)]
 #[path = "catalog_test.rs"]
@@ -444,7 +444,7 @@ pub(super) async fn read_archive(
     .await?)
 }
 
-/// Returns the range of the newest backup that has ended before the wanted time. (PG-998)
+/// Returns the range of the newest backup that has ended before the wanted time.
 ///
 /// # Errors
 /// There is none, or the repository cannot be read.

@@ -23,7 +23,6 @@ fn follow(segment: u64, files: &str, history: &str, time: Option<i64>) -> Option
         .follow(of_barman(&entry).unwrap(), time.and_then(|it| DateTime::from_timestamp(it, 0)))
 }
 
-/// Proves HA-986.
 #[test]
 fn a_range_ends_where_a_recovery_would() {
     let fork = "1\t0/4000080\tx";
@@ -46,7 +45,6 @@ fn a_range_ends_where_a_recovery_would() {
     }
 }
 
-/// Proves CTL-890 (the rule).
 #[test]
 fn a_target_must_lie_in_the_range() {
     for (files, time, archived, may_grow, expected) in [
@@ -68,7 +66,6 @@ fn a_target_must_lie_in_the_range() {
     }
 }
 
-/// Proves PKG-176 (two histories).
 #[test]
 fn another_history_at_the_wanted_time_is_a_rival() {
     for (files, time, rival) in [

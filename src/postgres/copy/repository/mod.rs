@@ -39,7 +39,7 @@ const MAX_OUTPUT_CHARS: usize = 300;
 pub struct BackupError {
     /// In hathi's words.
     pub what: String,
-    /// A program's error line. It may contain a secret or data, so it is not for the REST API. (PG-661)
+    /// A program's error line. It may contain a secret or data, so it is not for the REST API.
     pub output: Option<String>,
 }
 
@@ -99,8 +99,8 @@ pub async fn major_of(settings: &PostgresSettings) -> Result<u32, BackupError> {
     Ok(on_disk(move || preflight::release(&settings).map_err(std::io::Error::other)).await?)
 }
 
-/// Checks that this member can read and write the repository, and that `is_own` accepts the system identifier of what it
-/// has under the cluster's name. Returns a retention in days with which none of those backups expires now. (PG-999)
+/// Checks that this member can read and write the repository, and that `is_own` accepts the system identifier of what
+/// it has under the cluster's name. Returns a retention in days with which none of those backups expires now.
 ///
 /// # Errors
 /// What the operator has to correct.
@@ -144,7 +144,7 @@ pub async fn check(
 }
 
 /// Takes a backup of the running primary, and returns its name when the repository lists it with its WAL. `variable` is
-/// set for the tool's processes. (HA-985)
+/// set for the tool's processes.
 ///
 /// # Errors
 /// There is no such backup.
@@ -197,7 +197,6 @@ pub(crate) fn restore_command_line(repository: &Repository, range: &Range, to: &
 mod tests {
     use super::*;
 
-    /// Proves CTL-761 (the error line).
     #[test]
     fn the_last_error_line_is_kept() {
         let kept = |lines: &str| BackupError::with_output("", lines).output;

@@ -1,5 +1,4 @@
 //! Recovers a restored backup with a private server, which needs no agent and none of the original's files.
-//! (HA-991, PKG-176)
 
 use super::{BackupError, Range, quote, run, shell};
 use crate::bootstrap::restore::{prepare_recovery_access, prepare_restored, recovery_state};
@@ -143,7 +142,7 @@ impl Recovery<'_> {
         command.spawn().map(PrivateServer)
     }
 
-    /// PostgreSQL takes a segment that it cannot fetch or read for the end of the archive. (PG-925)
+    /// PostgreSQL takes a segment that it cannot fetch or read for the end of the archive.
     async fn check_end(&self) -> Result<(), BackupError> {
         let wal = self.settings.data_dir.join("pg_wal");
         let read = move || {
@@ -186,7 +185,7 @@ pub struct Recovered {
     pub original: Option<(String, u16)>,
 }
 
-/// Restores and recovers a backup in the empty data directory. The agent's bootstrap then goes on with these data. (PKG-176)
+/// Restores and recovers a backup in the empty data directory. The agent's bootstrap then goes on with these data.
 ///
 /// # Errors
 /// The caller removes the directory.

@@ -1,4 +1,4 @@
-//! Finds a restore point that all groups of a Citus formation can reach. (PG-579)
+//! Finds a restore point that all groups of a Citus formation can reach.
 //!
 //! The points are read from the archived WAL itself. So they need no list, which would be lost with the store, and a point
 //! that a failover or a gap has taken from one group is not chosen.

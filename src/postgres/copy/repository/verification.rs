@@ -1,4 +1,4 @@
-//! Proves the latest backup by restoring it beside the running server. (HA-991)
+//! Proves the latest backup by restoring it beside the running server.
 
 use super::recovery::Recovery;
 use super::{BackupError, Range, quote, run, shell};

@@ -1,5 +1,5 @@
 //! Collects the facts that show whether this server has diverged: the end of its WAL, and the history of a
-//! possible source. (PG-144, PG-145)
+//! possible source.
 
 use crate::rewind::Rewinder;
 use chrono::{DateTime, Local};
@@ -91,7 +91,7 @@ impl Rewinder {
         }
     }
 
-    /// Queries a server that this one may follow, or be rewound to. (PG-145)
+    /// Queries a server that this one may follow, or be rewound to.
     pub async fn query_source_history(
         &self,
         source: &Upstream,
@@ -100,7 +100,7 @@ impl Rewinder {
         self.query_promoted_source(source, Deadline::in_ms(0), by).await
     }
 
-    /// Does the same, and gives a source in recovery the time until `until` to become a primary. (PG-760)
+    /// Does the same, and gives a source in recovery the time until `until` to become a primary.
     pub async fn query_promoted_source(
         &self,
         source: &Upstream,
@@ -140,7 +140,7 @@ impl Rewinder {
     }
 
     /// Requests a checkpoint on a remote primary, because pg_rewind needs the one after its promotion. Only
-    /// a superuser may do that. The checkpoint continues there whether this call waits or not. (PG-154)
+    /// a superuser may do that. The checkpoint continues there whether this call waits or not.
     async fn checkpoint_source(
         &self,
         settings: &PostgresSettings,
@@ -160,13 +160,13 @@ impl Rewinder {
     }
 }
 
-/// Formats a time as ISO 8601 in the local zone, without a fraction if it is zero. (PG-314)
+/// Formats a time as ISO 8601 in the local zone, without a fraction if it is zero.
 fn format_iso_time(at: DateTime<Local>) -> String {
     at.format("%Y-%m-%dT%H:%M:%S%.6f%:z").to_string().replace(".000000", "")
 }
 
-/// Queries one host. All that following needs comes over a replication connection, as the WAL does. The ordinary login of
-/// the user for pg_rewind may be forbidden, or find no free connection. (HA-375)
+/// Queries one host. All that following needs comes over a replication connection, as the WAL does. The ordinary login
+/// of the user for pg_rewind may be forbidden, or find no free connection.
 async fn query_history(
     target: &ConnectTarget,
     link: &ConnectTarget,
@@ -233,6 +233,5 @@ async fn query_host(
     let row = session.row("SELECT timeline_id FROM pg_control_checkpoint()", by).await?;
     let timeline = row.try_get(0).ok().flatten().and_then(|text| text.parse().ok()).map(Timeline);
     // A user without the right to list the directory gets no answer, and the check continues without it.
-    // (HA-316)
     Ok((timeline, oldest_log(&session, by).await))
 }

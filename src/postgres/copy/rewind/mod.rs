@@ -1,5 +1,4 @@
 //! Runs pg_rewind, which returns a diverged data directory to the history of another server.
-//! (PG-153 … PG-158)
 
 pub mod divergence;
 mod file_check;
@@ -54,7 +53,7 @@ pub struct Rewinder {
 
 impl Rewinder {
     /// Runs pg_rewind. From before its first change until its success the data directory is marked, and
-    /// PostgreSQL does not start in it. (PG-610)
+    /// PostgreSQL does not start in it.
     async fn rewind_to(&self, source: &Upstream) -> Result<(), PgError> {
         let _busy = self.server.mark_busy();
         self.server.cancel.check()?;
@@ -93,7 +92,7 @@ impl Rewinder {
             }
         }
         let login = settings.rewind_login();
-        // A separate file, because the one for streaming must survive a failed rewind. (PG-333, PG-464)
+        // A separate file, because the one for streaming must survive a failed rewind.
         let passfile = passfile_for(&settings, "rewind");
         self.config_files.write_passfile(&passfile, &address, login).await?;
         let mut info = Conninfo::new(&address, login);
@@ -120,7 +119,8 @@ impl Rewinder {
         }
         result?;
         self.archiver.mark_replaced_done(&settings).await;
-        request_wal_record(&self.server.settings(), source, Deadline::in_ms(3000)).await; // PG-522
+        // The standby answers queries only after the next record, which an idle source would not write.
+        request_wal_record(&self.server.settings(), source, Deadline::in_ms(3000)).await;
         Ok(())
     }
 
@@ -144,7 +144,7 @@ impl Rewinder {
     ) -> Result<(), PgError> {
         let major = major_version(&settings.data_dir);
         let restore = match read_parameter(&self.server.cancel, settings, "restore_command").await {
-            // pg_rewind itself fails if it lacks WAL. (PG-882)
+            // pg_rewind itself fails if it lacks WAL.
             Err(why @ PgError::Failed { .. }) => {
                 tracing::warn!(target: "hathi::postgres", "pg_rewind runs without restore_command: {why}");
                 String::new()
@@ -155,7 +155,7 @@ impl Rewinder {
         let by_itself = !restore.is_empty() && (major >= 15 || !outside);
         // pg_rewind itself disables the other timeouts. Its session is idle while it writes. If the session
         // ends early, only a full copy repairs the directory. Only a superuser may switch off event
-        // triggers, which could end the login. (PG-523)
+        // triggers, which could end the login.
         let options = match (major, &settings.rewind) {
             (17.., None) => {
                 "-c statement_timeout=0 -c idle_session_timeout=0 -c event_triggers=off"
@@ -163,7 +163,7 @@ impl Rewinder {
             (14.., _) => "-c statement_timeout=0 -c idle_session_timeout=0",
             _ => "-c statement_timeout=0",
         };
-        // `target_session_attrs` would refuse a primary whose clients are read-only by default. (HA-386)
+        // `target_session_attrs` would refuse a primary whose clients are read-only by default.
         let options = format!("{options} -c default_transaction_read_only=off");
         let mut fetched = Vec::new();
         loop {
@@ -212,11 +212,10 @@ impl Rewinder {
             }
             *is_half_written = before;
             // Without a restore command pg_rewind stops at the first segment that is only in the archive.
-            // (PG-157)
             let missing = missing_segment(&ended.last_lines)
                 .filter(|segment| !by_itself && !restore.is_empty() && !fetched.contains(segment));
             let Some(segment) = missing else { return Err(without_foreign_lines(&ended)) };
-            // Split into words, not run by a shell. (PG-157)
+            // Split into words, not run by a shell.
             let what = "restore_command";
             let mut command = command_line(what, &expand_placeholders(&restore, &segment))?;
             command.current_dir(&settings.data_dir);
@@ -225,9 +224,9 @@ impl Rewinder {
         }
     }
 
-    /// Fails a rewind of data that are not consistent. Their pages may have changes that their WAL lacks, or lack changes that
-    /// it has, and pg_rewind would not notice. They are marked like those of an unfinished rewind on their own timeline, so
-    /// that a new copy replaces them. (PG-612, HA-350)
+    /// Fails a rewind of data that are not consistent. Their pages may have changes that their WAL lacks, or lack
+    /// changes that it has, and pg_rewind would not notice. They are marked like those of an unfinished rewind on their
+    /// own timeline, so that a new copy replaces them.
     async fn require_new_copy(
         &self,
         control: &ControlFile,
@@ -245,7 +244,7 @@ impl Rewinder {
     }
 
     /// Finishes the recovery of a standby with a checkpoint. pg_rewind cannot do that itself, because single-user
-    /// mode refuses the configuration of a standby. (PG-133)
+    /// mode refuses the configuration of a standby.
     async fn recover_standby(
         &self,
         source: &Upstream,
@@ -257,7 +256,7 @@ impl Rewinder {
         self.config_files.write_configuration(&recovery, None).await.map(|_| ())
     }
 
-    /// Runs pg_rewind, and keeps the user's own files and the slots of this node. (PG-542, PG-573)
+    /// Runs pg_rewind, and keeps the user's own files and the slots of this node.
     pub async fn rewind_with_own_files(&self, source: &Upstream) -> Result<(), PgError> {
         let settings = self.server.settings();
         self.copy_target.preserve_own_files(&settings).await;
@@ -269,15 +268,15 @@ impl Rewinder {
     }
 }
 
-/// True if pg_rewind cannot work on the data of this standby as they are: it was killed, or it has had no restartpoint on
-/// its timeline. Before PostgreSQL 16, pg_rewind then reads the WAL of the timeline before. (PG-133)
+/// True if pg_rewind cannot work on the data of this standby as they are: it was killed, or it has had no restartpoint
+/// on its timeline. Before PostgreSQL 16, pg_rewind then reads the WAL of the timeline before.
 fn needs_recovery(control: &ControlFile, major: u32) -> bool {
     let has_old_checkpoint = control.min_recovery_timeline > Some(control.checkpoint_timeline);
     control.state == ControlState::InArchiveRecovery || (major < 16 && has_old_checkpoint)
 }
 
 /// True if the data of this stopped standby have no change that a source with these ended timelines lacks. The minimum
-/// recovery point is the end of a record, and the checkpoint is the beginning of one. (PG-133)
+/// recovery point is the end of a record, and the checkpoint is the beginning of one.
 fn is_before_fork(control: &ControlFile, ends: &[TimelineEnd]) -> bool {
     let own = control.checkpoint_timeline.max_known(control.min_recovery_timeline);
     let fork = ends.iter().find(|end| end.timeline == own).map(|end| end.switch_lsn);
@@ -285,7 +284,7 @@ fn is_before_fork(control: &ControlFile, ends: &[TimelineEnd]) -> bool {
 }
 
 /// Ends a pg_rewind that has outlived the agent which started it, or the task that was cancelled. It would
-/// write into whatever comes next. (PG-610)
+/// write into whatever comes next.
 pub(crate) async fn end_earlier_rewind(
     settings: &PostgresSettings,
     what: &'static str,
@@ -294,7 +293,7 @@ pub(crate) async fn end_earlier_rewind(
     left_behind::end(OPERATION, words).await.map_err(|why| PgError::failed(what, why))
 }
 
-/// Returns the segment that pg_rewind could not open. (PG-157)
+/// Returns the segment that pg_rewind could not open.
 fn missing_segment(output: &str) -> Option<String> {
     let (_, rest) = output.split_once("could not open file \"")?;
     let (path, _) = rest.split_once('"')?;
@@ -304,13 +303,14 @@ fn missing_segment(output: &str) -> Option<String> {
 
 /// True if a failed pg_rewind changed nothing, according to the last lines of its output. With `--progress`
 /// it says how much it is going to copy directly before its first change, and from then on how much it has
-/// copied. Without an error of its own, as after a signal, the output proves nothing. (PG-610)
+/// copied. Without an error of its own, as after a signal, the output proves nothing.
 fn wrote_nothing(output: &str) -> bool {
     let said_why = ["error: ", "fatal: "].iter().any(|word| output.contains(word));
     said_why && !output.contains("need to copy") && !output.contains("%) copied")
 }
 
-/// Returns the error of a pg_rewind that failed, without what `restore_command` printed below it, which may contain a secret. (PG-661)
+/// Returns the error of a pg_rewind that failed, without what `restore_command` printed below it, which may contain a
+/// secret.
 fn without_foreign_lines(ended: &ProcessOutput) -> PgError {
     let own =
         Vec::from_iter(ended.last_lines.lines().filter(|line| line.starts_with("pg_rewind: ")));
@@ -322,7 +322,7 @@ fn without_foreign_lines(ended: &ProcessOutput) -> PgError {
 mod tests {
     use super::*;
 
-    /// Proves PG-610 (whether pg_rewind has begun to write), with the output of PostgreSQL 13 to 19.
+    /// The samples are the output of PostgreSQL 13 to 19.
     #[test]
     fn the_output_tells_whether_anything_was_written() {
         let lost = "pg_rewind: error: unexpected result while fetching remote files: server closed";
@@ -341,7 +341,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-610: a pg_rewind that an earlier agent left behind is ended, and that of another server is not.
+    /// A pg_rewind that an earlier agent left behind is ended, and that of another server is not.
     #[tokio::test]
     async fn a_rewind_that_was_left_behind_is_ended() {
         let dir = tempfile::tempdir().unwrap();
@@ -362,7 +362,7 @@ mod tests {
         other.wait().unwrap();
     }
 
-    /// Proves PG-610: only a program that has started may have written.
+    /// Only a program that has started may have written.
     #[tokio::test]
     async fn a_missing_program_has_written_nothing() {
         for (program, expected) in [("/opt/renamed", false), ("false", true)] {
@@ -372,7 +372,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-157 (which segment is missing).
     #[test]
     fn the_missing_segment_is_found_in_the_output() {
         let text = "pg_rewind: error: could not open file \
@@ -382,7 +381,6 @@ mod tests {
         assert_eq!(missing_segment(""), None);
     }
 
-    /// Proves PG-661 (pg_rewind).
     #[test]
     fn only_the_own_lines_are_in_the_error() {
         let ended = ProcessOutput {

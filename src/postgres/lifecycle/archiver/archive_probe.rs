@@ -1,4 +1,4 @@
-//! Tests whether a standby's `restore_command` works. (PG-987)
+//! Tests whether a standby's `restore_command` works.
 //!
 //! PostgreSQL takes nearly every failure of the command for a file that is not archived yet, and most commands exit with
 //! the same status in both cases. So the test asks for a file that the archive must have.
@@ -87,7 +87,6 @@ fn newest_complete_segment(data_dir: &Path, timeline: Timeline) -> io::Result<Op
 mod tests {
     use super::*;
 
-    /// Proves PG-987 (which file).
     #[test]
     fn only_a_complete_segment_of_the_present_timeline_is_fetched() {
         let dir = tempfile::tempdir().unwrap();

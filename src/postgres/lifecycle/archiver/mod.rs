@@ -1,5 +1,5 @@
 //! Archives the WAL that PostgreSQL does not archive itself: that of a stopped server, and what a former primary
-//! had not archived when it stopped leading. (PG-141, PG-603)
+//! had not archived when it stopped leading.
 //!
 //! With `archive_mode=on` a standby archives nothing, and its restartpoints remove the segments that wait. The new
 //! primary archives them too (`archive_catch_up`), but it may lack the oldest ones, or run Patroni.
@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::process::Command;
 
-/// Returns true if PostgreSQL's own archiver does not advance, and otherwise false or null. (PG-710)
+/// Returns true if PostgreSQL's own archiver does not advance, and otherwise false or null.
 pub const IS_FAILING_QUERY: &str = "\
 SELECT last_failed_time > greatest(last_archived_time, pg_postmaster_start_time())
  OR concat(current_setting('archive_command'), current_setting('archive_library', true)) = ''
@@ -39,7 +39,7 @@ const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_sec
 /// Time that a running `archive_command` of the agent gets to end.
 const ARCHIVER_LIMIT: Duration = Duration::from_secs(30);
 
-/// The warning for settings of the archive that cannot be read. (PG-882)
+/// The warning for settings of the archive that cannot be read.
 const UNKNOWN_COMMAND: &str = "WAL waits for the archive, and archive_command is not known";
 
 /// Runs `archive_command` where PostgreSQL does not.
@@ -53,7 +53,7 @@ pub struct Archiver {
 /// What the tasks of the archiver share.
 #[derive(Default)]
 pub struct ArchiverMemory {
-    /// A task archives what this server had not archived as the primary. (PG-603)
+    /// A task archives what this server had not archived as the primary.
     archives_left_over: AtomicBool,
     /// Held while the agent itself runs `archive_command`.
     command_lock: tokio::sync::Mutex<()>,
@@ -155,7 +155,7 @@ impl Archiver {
     }
 
     /// Archives finished segments that are not archived yet, because a rewind would lose them. A segment
-    /// that cannot be archived stays as it is. (PG-141)
+    /// that cannot be archived stays as it is.
     pub async fn archive_pending(&self, settings: &Arc<PostgresSettings>) -> Result<(), PgError> {
         let wal = settings.data_dir.join("pg_wal");
         let segments = run_blocking(move || ready_segments(&wal)).await.unwrap_or_default();
@@ -192,7 +192,7 @@ impl Archiver {
 
     /// Keeps the segments that a later timeline has replaced from the archive, after a crash recovery or a rewind has
     /// removed their marks. The server must be down. A failure is only logged, because the data are sound, and a new
-    /// primary sets the marks again. (PG-950)
+    /// primary sets the marks again.
     pub async fn mark_replaced_done(&self, settings: &PostgresSettings) {
         let Some(control) = self.data_dir.control_data(Deadline::in_ms(2000)).await else { return };
         let (path, timeline) = (settings.data_dir.join("pg_wal"), control.checkpoint_timeline);
@@ -218,7 +218,7 @@ impl Archiver {
     }
 
     /// Archives the segment with the shutdown checkpoint. It may be a segment of its own, and a stopped
-    /// server archives nothing. Segments that are ready are archived before it. (HA-116)
+    /// server archives nothing. Segments that are ready are archived before it.
     pub async fn archive_last_segment(&self, by: Deadline) -> Result<(), PgError> {
         let _busy = self.server.mark_busy();
         let settings = self.server.settings();
@@ -253,8 +253,7 @@ async fn mark_archived(data_dir: &Path, name: &str) -> Option<std::io::Result<()
     run_blocking(move || std::fs::rename(ready, done)).await
 }
 
-/// Returns the files that are marked as ready and exist, and warns if the marks cannot be listed.
-/// Blocks on the disk. (PG-882)
+/// Returns the files that are marked as ready and exist, and warns if the marks cannot be listed. Blocks on the disk.
 fn ready_files(wal: &Path) -> impl Iterator<Item = String> {
     let entries = list_if_present(&wal.join("archive_status")).unwrap_or_else(|why| {
         tracing::warn!(target: "hathi::postgres", "whether WAL waits for the archive is not known: {why}");
@@ -311,7 +310,6 @@ pub(super) fn ready_segments(wal: &Path) -> Vec<String> {
 mod tests {
     use super::*;
 
-    /// Proves PG-603 (which files, and their order).
     #[test]
     fn files_that_wait_for_the_archive() {
         let dir = tempfile::tempdir().unwrap();

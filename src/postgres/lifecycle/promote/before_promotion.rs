@@ -1,4 +1,4 @@
-//! The steps before the request for a promotion, which leave out work that it does not need. (PG-730, PG-731, PG-735)
+//! The steps before the request for a promotion, which leave out work that it does not need.
 
 use crate::promote::Promoter;
 use hathi_dcs::{Deadline, boottime};
@@ -41,7 +41,7 @@ impl Promoter {
                 never = self.supervisor.end_replay_conflicts("the promotion") => match never {},
             }
             self.move_spare_wal(postmaster, by).await;
-            // An agent that has stood still meanwhile may have lost its lease, and has to check that again. (HA-162)
+            // An agent that has stood still meanwhile may have lost its lease, and has to check that again.
             if by.left().is_zero() { Err(late()) } else { self.server.cancel.check() }
         };
         tokio::select! {

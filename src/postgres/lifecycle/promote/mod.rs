@@ -1,4 +1,4 @@
-//! Promotes a standby to primary. (PG-063, PG-064, PG-081)
+//! Promotes a standby to primary.
 
 pub mod before_promotion;
 
@@ -80,7 +80,8 @@ impl Promoter {
             Err(why) => return Err(PgError::failed(OPERATION, why)),
         }
         self.server.set_role(Role::Promoted);
-        self.callbacks.report_role_change(); // PG-064
+        // As under Patroni, the script hears of the new role before the server accepts writes.
+        self.callbacks.report_role_change();
         // The recovery settings stay as they are until the end of the recovery: PostgreSQL still replays what the
         // archive has.
         self.config_files.apply_due_settings();
@@ -119,9 +120,9 @@ impl Promoter {
     fn complete_promotion(&self) {
         self.config_files.set_recovery(Some(RecoverySettings::Primary));
         self.server.set_role(Role::Primary);
-        self.callbacks.report_role_change(); // An operator may have been quicker. (PG-975)
+        self.callbacks.report_role_change(); // An operator may have been quicker.
         if !self.server.settings().by_role.is_empty() {
-            // The files were written with the recovery settings of the standby. (PG-392)
+            // The files were written with the recovery settings of the standby.
             self.server.mark_settings_due();
             self.config_files.apply_due_settings();
         }
@@ -131,9 +132,9 @@ impl Promoter {
 /// Keeps those processes awake for whose sleep a promotion would wait.
 ///
 /// * The startup process sleeps for `wal_retrieve_retry_interval` if the request arrives together with the end of its
-///   stream (findings/promotion-sleeps-after-stream.sh). Its signal repeats the request. (PG-640)
+///   stream (findings/promotion-sleeps-after-stream.sh). Its signal repeats the request.
 /// * The WAL summarizer of a quiet standby sleeps for up to 30 s (findings/promotion-waits-for-summarizer.sh). Without a
-///   pending request, its signal only ends a wait. (PG-637)
+///   pending request, its signal only ends a wait.
 async fn wake_sleepers(postmaster: ProcessId) -> Infallible {
     const SIGNALS: [(&str, Signal); 2] =
         [("startup", Signal::USR2), ("walsummarizer", Signal::USR1)];

@@ -1,4 +1,4 @@
-//! Starts the server. (PG-020 … PG-032, PG-190)
+//! Starts the server.
 
 pub mod start_attempts;
 
@@ -168,7 +168,6 @@ impl Starter {
             }
             // The WAL that a standby replays may require larger settings than its control file knew. Now the
             // control file contains them. Each attempt raises one of the settings, so the attempts end.
-            // (PG-190)
             let again = failed.is_none()
                 && has_run
                 && recovery != RecoverySettings::Primary
@@ -197,7 +196,7 @@ impl Starter {
     }
 
     /// Returns the reason for which PostgreSQL refuses the files of a failed start. `None`: nothing shows that
-    /// the configuration was the cause. (PG-643)
+    /// the configuration was the cause.
     ///
     /// The agent does not have the output of that start, so PostgreSQL starts once more without an address to
     /// listen on: then it ends before it changes the data.
@@ -259,7 +258,7 @@ impl Starter {
             _ => self.data_dir.control_file(by).await,
         };
         let raised_settings = match &recovery {
-            // A restored backup demands them as well. (PG-106)
+            // A restored backup demands them as well.
             RecoverySettings::Standby(_)
             | RecoverySettings::Explicit(_)
             | RecoverySettings::Existing => match &control {
@@ -310,7 +309,7 @@ impl Starter {
         PgError::failed(OPERATION, self.with_server_output("PostgreSQL ended during its start"))
     }
 
-    /// Waits until the server accepts connections, ends, or time is up. (PG-027, PG-028, PG-031)
+    /// Waits until the server accepts connections, ends, or time is up.
     pub async fn wait_until_ready(
         self: &Arc<Self>,
         postmaster: &Postmaster,
@@ -339,15 +338,14 @@ impl Starter {
                 match self.monitor.query_row(by.earlier(Deadline::in_ms(3000))).await {
                     Ok(row) => {
                         self.monitor.record_first_row(row);
-                        // From now on the agent uses the addresses of this server, even if others are
-                        // configured. (PG-248)
+                        // From now on the agent uses the addresses of this server, even if others are configured.
                         self.data_dir
                             .read_state(&settings, by.earlier(Deadline::in_ms(1000)))
                             .await;
                         self.complete_start();
                         return Ok(StartOutcome::Ready);
                     }
-                    // The login may wait for a lock that the standby has replayed. (PG-652)
+                    // The login may wait for a lock that the standby has replayed.
                     Err(SqlError::TimedOut { .. })
                         if status.as_deref() == Some("ready")
                             && self
@@ -370,7 +368,7 @@ impl Starter {
                         tracing::warn!(target: "hathi::postgres", "cannot log in as superuser: {why}");
                         if status.as_deref() == Some("ready") {
                             self.complete_start();
-                            return Ok(StartOutcome::Ready); // PG-029
+                            return Ok(StartOutcome::Ready);
                         }
                     }
                 }
@@ -383,7 +381,7 @@ impl Starter {
         }
     }
 
-    /// Enters the state `running`, copies the configuration files, and runs the pending callback. (PG-030)
+    /// Enters the state `running`, copies the configuration files, and runs the pending callback.
     pub fn complete_start(self: &Arc<Self>) {
         self.server.forget_failure(ProblemKind::Start);
         self.server.set_state(State::Running);
@@ -421,7 +419,7 @@ impl Starter {
 }
 
 /// Raises the parameters that are smaller than those of the primary whose WAL this standby replays. Returns
-/// the old and new values. (PG-190)
+/// the old and new values.
 fn raise_to_control(
     control: &ControlFile,
     parameters: &mut BTreeMap<String, String>,
@@ -441,7 +439,7 @@ fn raise_to_control(
     raised_settings
 }
 
-/// Returns the directories that a start needs. (PG-021)
+/// Returns the directories that a start needs.
 fn needed_directories(settings: &PostgresSettings) -> Vec<std::path::PathBuf> {
     let mut needed = settings.socket_directories().unwrap_or_default();
     if let Some(path) = settings.parameters.get("stats_temp_directory") {
@@ -460,7 +458,6 @@ fn needed_directories(settings: &PostgresSettings) -> Vec<std::path::PathBuf> {
 mod tests {
     use super::*;
 
-    /// Proves PG-021 (which directories) and PG-326 (no passfile with Kerberos).
     #[test]
     fn the_directories_that_a_start_needs() {
         let mut settings = PostgresSettings::new("a", "demo", "/d", 5432);

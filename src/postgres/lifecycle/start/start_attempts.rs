@@ -1,5 +1,4 @@
 //! Repeats a start that failed: with values of the last start, and without entries of postgresql.auto.conf.
-//! (PG-544, PG-549, PG-422)
 //!
 //! ```text
 //!  the start fails ──► the next change of the plan ──► it runs: log what is not in force, and why
@@ -12,7 +11,7 @@
 //!
 //! An attempt that succeeds proves nothing against the configuration: the machine may have recovered meanwhile,
 //! or the earlier files may need no write. A change outlasts the start only if PostgreSQL has named a reason
-//! to refuse the configuration. (PG-643)
+//! to refuse the configuration.
 
 use crate::start::Starter;
 use hathi_dcs::Deadline;
@@ -42,7 +41,7 @@ struct StartChange {
 
 impl StartChange {
     /// Returns the part of a successful change that outlasts the start. `restore_command` needs no refusal,
-    /// because it is left out only if the shell has shown that it cannot run it. (PG-643)
+    /// because it is left out only if the shell has shown that it cannot run it.
     fn outlasting_start(&self, is_refused: bool) -> Self {
         if is_refused {
             return self.clone();
@@ -236,8 +235,8 @@ impl Starter {
         Ok(failed)
     }
 
-    /// Makes all these changes, and then drops each one that PostgreSQL does not need, in their order. `None`: it refuses
-    /// its configuration even with all of them. (PG-422)
+    /// Makes all these changes, and then drops each one that PostgreSQL does not need, in their order. `None`: it
+    /// refuses its configuration even with all of them.
     async fn find_smallest_change(
         &self,
         failed: &mut FailedStart,
@@ -340,7 +339,7 @@ impl Starter {
                  take effect as far as a reload can, and the next start tries them again. The reason: {reason}"
             );
             self.apply_change(&mut failed, lasting_change).await;
-            self.server.mark_settings_due(); // PG-622
+            self.server.mark_settings_due();
             // The start has recorded the values of its attempt as reverted.
             self.server.active_settings.save_last_start().await;
         }
@@ -403,7 +402,6 @@ mod tests {
         Suspect { name: name.into(), line, is_start_only, fallback }
     }
 
-    /// Proves PG-643 (what outlasts a start).
     #[test]
     fn only_a_refusal_makes_a_change_last() {
         for (succeeded, without_refusal) in [
@@ -416,7 +414,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-549 and PG-422 (the attempts on suspicion).
     #[test]
     fn small_changes_are_tried_first() {
         let change = |values: &[&str], lines: &[usize]| change(values, lines, false);
@@ -452,7 +449,6 @@ mod tests {
         assert_eq!(plan(&[], &BTreeSet::new(), true), [change(&[], &[]), last]);
     }
 
-    /// Proves PG-422 (the order in which the trial starts drop the changes).
     #[test]
     fn values_that_were_never_in_force_are_the_last_to_be_spared() {
         for (has_served_tls, of_tls) in [(false, &[7][..]), (true, &[])] {

@@ -1,4 +1,4 @@
-//! Ends the stream of a standby for good, so that it confirms no more commits. (PG-700)
+//! Ends the stream of a standby for good, so that it confirms no more commits.
 //!
 //! After a reload without `primary_conninfo` the startup process ends the WAL receiver, but only when the replay is at rest.
 //! While a report, a pause or a delay holds the replay, the receiver goes on confirming.
@@ -37,7 +37,8 @@ const RECEIVER_QUERY: &str =
 impl Follower {
     /// Returns when the receiver is gone and cannot return. The caller limits the time.
     pub(crate) async fn detach(self: &Arc<Self>, by: Deadline) -> Result<(), PgError> {
-        self.config_files.withhold_archive(WithheldUntil::Replayed).await; // PG-732
+        // The replay has to end first, and would ask the archive for each segment.
+        self.config_files.withhold_archive(WithheldUntil::Replayed).await;
         self.reload_to_follow(None).await?;
         self.is_detached.store(true, Ordering::Release);
         let postmaster = self
@@ -94,9 +95,9 @@ impl Follower {
         }
     }
 
-    /// Does the same on a standby that serves no query, because its catalogs are locked or its connections are taken. The
-    /// startup process has read the configuration when it has woken up for the signal and gone to sleep again, unless it
-    /// waits for a session, which its title shows. (PG-871)
+    /// Does the same on a standby that serves no query, because its catalogs are locked or its connections are taken.
+    /// The startup process has read the configuration when it has woken up for the signal and gone to sleep again,
+    /// unless it waits for a session, which its title shows.
     async fn end_receiver_by_signals(&self, startup: ProcessId) -> Result<(), PgError> {
         let look = move || {
             startup.alive()?;

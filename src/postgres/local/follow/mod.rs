@@ -1,4 +1,4 @@
-//! Makes a standby follow an upstream, or none. (PG-066, PG-067, PG-210 … PG-223)
+//! Makes a standby follow an upstream, or none.
 
 pub mod detach;
 pub mod reconnect;
@@ -63,7 +63,7 @@ impl Follower {
             return FollowChange::Nothing; // Neither a reload nor a restart could write its files.
         };
         if disk.data_dir == DataDirContent::Present && !disk.is_standby_mode {
-            return FollowChange::Restart; // PG-218
+            return FollowChange::Restart; // Only a start reads standby.signal.
         }
         let recovery = RecoverySettings::Standby(upstream.cloned());
         let major = disk.major;
@@ -93,7 +93,7 @@ impl Follower {
             let passfile_text = disk.passfile.as_deref();
             let mut login = settings.replication.clone();
             if !streams && !login.other_passwords.is_empty() {
-                // The upstream may have another password than this server, which replays the change later. (PG-592)
+                // The upstream may have another password than this server, which replays the change later.
                 login = self.config_files.accepted_login(&address, &login, by).await;
             }
             if !passfile_is_right(&address, &login, passfile_text) {
@@ -151,13 +151,14 @@ impl Follower {
         if was_detached {
             self.config_files.withhold_archive(WithheldUntil::LaterTimeline).await;
         } else if leaves {
-            self.config_files.withhold_archive(WithheldUntil::Replayed).await; // PG-732
+            // The standby connects only after its replay, which would ask the archive for each segment.
+            self.config_files.withhold_archive(WithheldUntil::Replayed).await;
         }
         self.config_files.change_recovery(recovery).await?;
         self.monitor.expire_row();
         if self.callbacks.has_role_changed() {
             self.supervisor.signal_reload().await?;
-            self.callbacks.report_role_change(); // PG-067
+            self.callbacks.report_role_change(); // In place of `on_reload`.
         } else {
             self.config_files.reload().await?;
         }
@@ -169,7 +170,6 @@ impl Follower {
 
     /// Clears the way to a new upstream. The startup process reads `primary_conninfo` only when the replay is at rest. Until
     /// then the receiver `former` goes on confirming commits to the former leader, and none are confirmed to the new one.
-    /// (PG-654)
     async fn finish_upstream_change(self: Arc<Self>, former: Option<ProcessId>) {
         let (wanted, postmaster) =
             (self.config_files.recovery(), self.supervisor.postmaster().map(|it| it.id));
@@ -207,7 +207,7 @@ impl Follower {
 const RECEIVER_POLL: Duration = Duration::from_millis(200);
 const UPSTREAM_CHANGE_LIMIT: Duration = Duration::from_secs(300);
 
-/// True if the passfile contains exactly the lines of one of the login's passwords, or none are required. (PG-219)
+/// True if the passfile contains exactly the lines of one of the login's passwords, or none are required.
 fn passfile_is_right(address: &ServerAddress, login: &Login, passfile_text: Option<&str>) -> bool {
     let is_in_passfile = |login: &Login| {
         let wanted = passfile(address, login);
@@ -217,7 +217,7 @@ fn passfile_is_right(address: &ServerAddress, login: &Login, passfile_text: Opti
     is_in_passfile(login) || others.any(|login| is_in_passfile(&login))
 }
 
-/// Returns what is necessary to change `current` into `wanted`. (PG-220, PG-221)
+/// Returns what is necessary to change `current` into `wanted`.
 fn required_change(
     major: u32,
     current: &BTreeMap<String, String>,
@@ -229,7 +229,7 @@ fn required_change(
     let mut change = FollowChange::Nothing;
     for name in ["primary_slot_name", "restore_command"] {
         let (is, should) = (of(current, name), of(wanted, name));
-        // A restore command that the agent has not configured stays. (PG-221)
+        // A restore command that the agent has not configured stays.
         let foreign = name == "restore_command" && should.is_empty();
         if is != should && !foreign {
             let restart = name == "restore_command" && major < 14;
@@ -246,8 +246,7 @@ fn required_change(
     change
 }
 
-/// True if both describe the same server and the same options, in any order. The database counts from 17
-/// on. (PG-219)
+/// True if both describe the same server and the same options, in any order. The database counts from 17 on.
 fn same_conninfo(one: &str, other: &str, major: u32) -> bool {
     if one == other {
         return true;
@@ -266,7 +265,6 @@ fn same_conninfo(one: &str, other: &str, major: u32) -> bool {
 mod tests {
     use super::*;
 
-    /// Proves PG-219, PG-220, PG-221, PG-223 (an unreadable conninfo) and PG-381.
     #[test]
     fn only_what_matters_is_a_difference() {
         let map = |conninfo: &str, slot: &str, restore: &str| {

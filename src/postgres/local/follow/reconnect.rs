@@ -1,4 +1,4 @@
-//! Makes a standby connect at once to an upstream that is back. (PG-624)
+//! Makes a standby connect at once to an upstream that is back.
 //!
 //! After a refused connection PostgreSQL sleeps for `wal_retrieve_retry_interval`, 5 s by default. A restart of the
 //! primary takes a fraction of that, and in synchronous mode no commit ends until the standby is back.
@@ -46,8 +46,9 @@ impl Follower {
         }
     }
 
-    /// True if a limit that a standby shares with its primary waits for a restart, to be raised. The restarted primary's WAL
-    /// would force that restart (PG-190), and `patronictl restart`, which comes to this member next, would be refused.
+    /// True if a limit that a standby shares with its primary waits for a restart, to be raised. The restarted
+    /// primary's WAL would force that restart, and `patronictl restart`, which comes to this member next, would be
+    /// refused.
     fn awaits_higher_limit(&self) -> bool {
         let (pending, number) =
             (self.monitor.last_known().pending, |text: &str| text.parse::<i64>().ok());

@@ -1,4 +1,4 @@
-//! Tells a server that hangs from one that is slow or refuses. (PG-875)
+//! Tells a server that hangs from one that is slow or refuses.
 //!
 //! A failed monitoring query proves little: its time limit is short, and the fault may be the agent's own login. So one
 //! connection then asks to log in, and waits for as long as it takes. Whatever comes back is an answer. That connection
@@ -85,7 +85,7 @@ pub(super) async fn wait_for_answer(target: ConnectTarget, postmaster: ProcessId
 }
 
 /// Ends when a process that is not among the `earlier` ones waits for a lock. A lock on `pg_authid` holds each login
-/// before its first message, in a server that works.
+/// before its first message, in a server that works. With `update_process_title = off` that wait cannot be seen.
 async fn wait_for_locked_login(postmaster: ProcessId, earlier: Vec<ProcessId>) {
     loop {
         tokio::time::sleep(LOCK_POLL_INTERVAL).await;

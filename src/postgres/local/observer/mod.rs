@@ -1,4 +1,4 @@
-//! Observation of the local server. (PG-004 … PG-016, PG-300 … PG-312, PG-450)
+//! Observation of the local server.
 
 mod hang;
 pub mod pending_restart;
@@ -45,16 +45,16 @@ pub(crate) type SharedObservation = Shared<BoxFuture<'static, Option<Observation
 /// What the observer keeps from one observation to the next.
 #[derive(Default)]
 pub(crate) struct ObserverMemory {
-    /// True until the first answer of a server that was found running. (PG-014)
+    /// True until the first answer of a server that was found running.
     is_joining_server: AtomicBool,
-    /// The state is `starting` because a server that ran rejects connections. It may be shutting down. (PG-311)
+    /// The state is `starting` because a server that ran rejects connections. It may be shutting down.
     has_run: AtomicBool,
     shared_observation: Mutex<Option<SharedObservation>>,
-    /// What the running start showed last. (PG-611)
+    /// What the running start showed last.
     start_progress: Mutex<Option<StartProgress>>,
-    /// The login that waits for a server which has not answered. (PG-875)
+    /// The login that waits for a server which has not answered.
     login_probe: Mutex<Option<hang::LoginProbe>>,
-    /// What new sessions have shown of the running server. (PG-960)
+    /// What new sessions have shown of the running server.
     session_check: Mutex<Option<SessionCheck>>,
 }
 
@@ -119,7 +119,7 @@ impl Observer {
                     self.resume_if_stuck(&disk, &row, by).await;
                     let mut server = row.server;
                     if let ServerStatus::Standby(standby) = &mut server {
-                        // No copy must begin for WAL that the archive will bring in a moment. (PG-701)
+                        // No copy must begin for WAL that the archive will bring in a moment.
                         standby.from_archive |= !standby.streaming
                             && self.config_files.is_archive_withheld.load(Ordering::Acquire);
                     }
@@ -132,7 +132,7 @@ impl Observer {
                 }
                 Err(SqlError::Rejecting(_)) => {
                     if !self.server.is_busy() && self.server.state() == State::Running {
-                        self.server.set_state(State::Starting); // PG-311
+                        self.server.set_state(State::Starting);
                         self.memory.has_run.store(true, Ordering::Release);
                     }
                     ServerStatus::Starting
@@ -159,7 +159,7 @@ impl Observer {
                     @ (SqlError::TimedOut { .. } | SqlError::Server { .. } | SqlError::Other(_)),
                 ) => {
                     if matches!(why, SqlError::Server { .. }) {
-                        *self.memory.login_probe.lock() = None; // An error is an answer. (PG-875)
+                        *self.memory.login_probe.lock() = None; // An error is an answer.
                     }
                     occasion = is_server_fault(&why).then_some(Occasion::Fault);
                     // pg_hba.conf has refused the login.
@@ -169,7 +169,7 @@ impl Observer {
                     if why.is_wrong_password() {
                         self.server
                             .active_settings
-                            .change_known_passwords(KnownPasswords::record_refusal); // PG-590
+                            .change_known_passwords(KnownPasswords::record_refusal);
                     }
                     if self.supervisor.postmaster().is_none() {
                         ServerStatus::Down
@@ -215,8 +215,8 @@ impl Observer {
         Observation { start_stalls_ms, hang, refuses_sessions, storage, ..observation }
     }
 
-    /// True if `data_dir` names other data than those of this postmaster, after a mount or a rename. A postmaster that a
-    /// task has just started may not have entered its directory yet. (PG-863)
+    /// True if `data_dir` names other data than those of this postmaster, after a mount or a rename. A postmaster that
+    /// a task has just started may not have entered its directory yet.
     async fn is_displaced(
         &self,
         postmaster: &Postmaster,
@@ -235,7 +235,7 @@ impl Observer {
         run_blocking_until(by, read).await == Some(true)
     }
 
-    /// Enters the state `running` after any answer of the server, unless the server has ended since. (PG-030, PG-652)
+    /// Enters the state `running` after any answer of the server, unless the server has ended since.
     fn record_answer(&self) {
         let is_known_to_run =
             matches!(self.server.state(), State::Running | State::Stopping | State::Restarting);
@@ -338,7 +338,7 @@ impl Observer {
 
     /// Resumes the replay of a standby whose settings are smaller than its primary's WAL requires.
     /// PostgreSQL pauses it for ever; after the resume the server ends, and it starts again with larger
-    /// settings. A pause that an operator requested stays. (PG-068, PG-190, PG-465)
+    /// settings. A pause that an operator requested stays.
     async fn resume_if_stuck(&self, disk: &DataDirState, row: &MonitoringRow, by: Deadline) {
         let ServerStatus::Standby(standby) = &row.server else { return };
         let Some(control) = disk.control.as_ref().filter(|_| standby.replay_paused) else { return };
@@ -355,7 +355,7 @@ impl Observer {
         }
     }
 
-    /// Updates state and role after an answer of the server. (PG-014, PG-030)
+    /// Updates state and role after an answer of the server.
     pub(crate) fn update_from_row(self: &Arc<Self>, row: &MonitoringRow) {
         let is_primary = matches!(row.server, ServerStatus::Primary { .. });
         self.monitor.record_row(row);
@@ -379,7 +379,7 @@ impl Observer {
             self.server.set_role(role);
         }
         if is_joining_server && self.server.state() == State::Running {
-            // The start was completed by an answer without a row, which does not set the role. (PG-975)
+            // The start was completed by an answer without a row, which does not set the role.
             self.callbacks.report_role_change();
         }
         self.record_answer();
@@ -389,11 +389,11 @@ impl Observer {
         }
         let observer = self.clone();
         hathi_tasks::spawn(async move {
-            // The server runs with the files of an earlier agent. (PG-543)
+            // The server runs with the files of an earlier agent.
             let settings = observer.server.settings();
             observer.server.active_settings.load_last_start(settings.clone()).await;
             if !is_primary && !settings.by_role.is_empty() {
-                // Only the HA loop knows whether this is the standby leader. (PG-392)
+                // Only the HA loop knows whether this is the standby leader.
                 observer.server.mark_settings_due();
             } else if let Err(why) = observer.config_files.apply_configuration().await {
                 tracing::error!(target: "hathi::postgres", "joining the running server: {why}");
@@ -401,7 +401,7 @@ impl Observer {
         });
     }
 
-    /// Takes over a postmaster that the agent did not start. (PG-014)
+    /// Takes over a postmaster that the agent did not start.
     fn adopt_postmaster(&self, id: hathi_process::ProcessId) -> Option<hathi_process::Postmaster> {
         let postmaster = self.supervisor.track_postmaster(id)?;
         if !self.server.is_busy() {
@@ -416,7 +416,7 @@ impl Observer {
     }
 
     /// Returns a current observation for GET /patroni. Simultaneous callers share one. `None`: there is no
-    /// new observation by `by`. (REST-080, REST-346)
+    /// new observation by `by`.
     pub async fn observe_shared(self: &Arc<Self>, by: Deadline) -> Option<Observation> {
         let shared = {
             let mut running = self.memory.shared_observation.lock();
@@ -456,8 +456,7 @@ mod tests {
     use hathi_postgres_server::supervisor::PostmasterHooks;
     use std::sync::Arc;
 
-    /// Proves PG-140 (when pg_rewind is possible) and PG-163: no program runs for the answer, so one that cannot run
-    /// is enough.
+    /// No program runs for the answer, so one that cannot run is enough.
     #[tokio::test]
     async fn when_pg_rewind_is_possible() {
         let dir = tempfile::tempdir().unwrap();
@@ -503,7 +502,7 @@ mod tests {
         assert!(!can(&settings, Some((true, true))), "no program");
     }
 
-    /// Proves PG-030 (a stale report): an observation has found the server down, and a start has begun or ended since.
+    /// An observation has found the server down, and a start has begun or ended since.
     #[tokio::test]
     async fn a_start_since_the_observation_is_no_crash() {
         let dir = tempfile::tempdir().unwrap();

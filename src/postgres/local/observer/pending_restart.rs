@@ -1,4 +1,4 @@
-//! Finds the parameters that wait for a restart, with their old and new values. (PG-243 … PG-247, PG-455)
+//! Finds the parameters that wait for a restart, with their old and new values.
 
 use crate::observer::Observer;
 use hathi_dcs::{Deadline, PendingChange};
@@ -64,14 +64,13 @@ impl Observer {
                 let unit = units.get(name).map(String::as_str).unwrap_or_default();
                 let new = new.map_or_else(|| "?".to_owned(), |value| in_largest_unit(value, unit));
                 if (forced || is_removed) && new == *old {
-                    continue; // PG-245
+                    continue; // A restart would change nothing.
                 }
                 reasons
                     .entry(name.clone())
                     .or_insert(PendingChange { old_value: old.clone(), new_value: new });
             }
-            // The files contain the values of the last start, so PostgreSQL does not know the configured
-            // ones. (PG-544)
+            // The files contain the values of the last start, so PostgreSQL does not know the configured ones.
             for (name, change) in &reverted {
                 let unit = units.get(name).map(String::as_str).unwrap_or_default();
                 let new = change.configured.as_ref().or_else(|| default.get(name));
@@ -133,7 +132,7 @@ struct ParameterValues {
     default: BTreeMap<String, String>,
 }
 
-/// Formats a value as PostgreSQL shows it: in the largest unit that divides it. (PG-243)
+/// Formats a value as PostgreSQL shows it: in the largest unit that divides it.
 fn in_largest_unit(value: &str, base: &str) -> String {
     let memory: &[(&str, i64)] =
         &[("B", 1), ("kB", 1 << 10), ("MB", 1 << 20), ("GB", 1 << 30), ("TB", 1 << 40)];
@@ -180,7 +179,6 @@ fn in_largest_unit(value: &str, base: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Proves PG-243 (the units).
     #[test]
     fn values_are_shown_in_the_largest_exact_unit() {
         for (value, base, shown) in [

@@ -1,4 +1,4 @@
-//! Opens a new session now and then, as a client would. (PG-960 … PG-963)
+//! Opens a new session now and then, as a client would.
 //!
 //! The agent's old session goes on working after many faults that stop every login. No observation waits for the check:
 //! it is a task, which ends at the first session that finds nothing wrong, and repeats itself until then.
@@ -34,7 +34,7 @@ const LONG_PAUSE: Duration = Duration::from_secs(10);
 const LIMIT_MS: u64 = 10_000;
 
 /// Returns the command that has made the sessions of a primary read-only, or else null. A value in the configuration is
-/// intended, and one of the agent's role says nothing about clients. The query takes no transaction ID. (PG-963)
+/// intended, and one of the agent's role says nothing about clients. The query takes no transaction ID.
 const READ_ONLY_QUERY: &str = "\
 SELECT CASE WHEN NOT pg_is_in_recovery() AND current_setting('default_transaction_read_only') = 'on' THEN
  (SELECT CASE WHEN sourcefile LIKE '%postgresql.auto.conf' THEN 'ALTER SYSTEM'
@@ -43,7 +43,6 @@ SELECT CASE WHEN NOT pg_is_in_recovery() AND current_setting('default_transactio
   FROM pg_show_all_settings() WHERE name = 'default_transaction_read_only') END";
 
 /// Returns a row if a setting of a role or a database chooses the libraries of this session. Such settings are replicated.
-/// (PG-423)
 const STORED_LIBRARIES_QUERY: &str = "\
 SELECT 1 FROM pg_db_role_setting, unnest(setconfig) AS setting
  WHERE setrole IN (0, (SELECT oid FROM pg_roles WHERE rolname = session_user))
@@ -116,7 +115,7 @@ impl Evidence {
     }
 }
 
-/// Decides when a check begins. (PG-960)
+/// Decides when a check begins.
 #[derive(Debug, Default)]
 struct Schedule {
     /// The occasion and the time of the last check, and the number of observations since.
@@ -212,7 +211,7 @@ async fn check_until_sound(
         if server.state() != State::Running {
             continue;
         }
-        // While the password changes, the server might log the refusal of the first one that is tried. (PG-591)
+        // While the password changes, the server might log the refusal of the first one that is tried.
         let is_password_changing =
             !supervisor.reachable_settings().superuser.other_passwords.is_empty();
         if is_password_changing && evidence.lock().last.is_none() {
@@ -220,7 +219,7 @@ async fn check_until_sound(
         }
         let finding = try_session(&supervisor, postmaster).await;
         let is_sound = finding.is_none();
-        // ALTER SYSTEM may have turned TLS on. (PG-422)
+        // ALTER SYSTEM may have turned TLS on.
         let reachable = supervisor.reachable_settings();
         server.active_settings.note_tls(&reachable, Deadline::in_ms(LIMIT_MS)).await;
         let has_changed = {
@@ -246,7 +245,7 @@ async fn try_session(supervisor: &Supervisor, postmaster: ProcessId) -> Option<F
     let target = settings.monitoring_target();
     let finding = match open_and_examine(&target).await {
         Ok(finding) => finding,
-        // A login that is slow, or waits for a lock, differs from a postmaster that takes no connection. (PG-875)
+        // A login that is slow, or waits for a lock, differs from a postmaster that takes no connection.
         Err(error @ SqlError::TimedOut { .. }) => {
             let answer = wait_for_answer(settings.replication_target(), postmaster);
             if tokio::time::timeout(Duration::from_millis(LIMIT_MS), answer).await.is_err() {
@@ -257,7 +256,7 @@ async fn try_session(supervisor: &Supervisor, postmaster: ProcessId) -> Option<F
         Err(error) => classify(&error),
     };
     let Some(Finding::Fault(why)) = finding else { return finding };
-    // A fault in the agent's database says nothing about those of the clients. (PG-423)
+    // A fault in the agent's database says nothing about those of the clients.
     let other = open_and_examine(&ConnectTarget { dbname: "template1".into(), ..target }).await;
     Some(match other {
         Ok(Some(Finding::Fault(_))) | Err(_) => Finding::Fault(why),
@@ -309,8 +308,8 @@ fn classify(error: &SqlError) -> Option<Finding> {
     }
 }
 
-/// True for an error that may lie in this server or its machine, and not in its load or in the login: a system error, an
-/// internal error, a full disk, or a file that may not be opened. (PG-961)
+/// True for an error that may lie in this server or its machine, and not in its load or in the login: a system error,
+/// an internal error, a full disk, or a file that may not be opened.
 pub(super) fn is_server_fault(error: &SqlError) -> bool {
     let SqlError::Server { code, message } = error else { return false };
     // A missing privilege of a role has the same code as one for a file. The path tells them apart in every language.
@@ -322,7 +321,6 @@ pub(super) fn is_server_fault(error: &SqlError) -> bool {
 mod tests {
     use super::*;
 
-    /// Proves PG-961 (the errors) and PG-962.
     #[test]
     fn only_a_fault_of_the_server_takes_it_out_of_service() {
         let error = |code: &str, message: &str| SqlError::Server {
@@ -354,7 +352,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-961 (the repetitions).
     #[test]
     fn a_fault_counts_the_third_time_and_ends_at_once() {
         let fault = || Some(Finding::Fault("broken".into()));
@@ -369,7 +366,6 @@ mod tests {
         assert_eq!(evidence.problem(), None);
     }
 
-    /// Proves PG-960 (the schedule).
     #[test]
     fn checks_follow_the_observations_and_the_reloads() {
         let row = |loaded: &str| Occasion::Row { loaded: loaded.into(), is_primary: true };

@@ -1,4 +1,4 @@
-//! Distinguishes a slow start from one that makes no progress. (PG-611)
+//! Distinguishes a slow start from one that makes no progress.
 //!
 //! Crash recovery may take hours, and must not be interrupted. A standby whose next WAL exists nowhere waits
 //! for ever, and looks the same to its clients. The startup process shows the difference.
@@ -105,8 +105,8 @@ impl Observer {
 mod tests {
     use super::*;
 
-    /// Proves PG-611 (what counts as progress): work, another segment, and a program that still runs. Another
-    /// timeline of the same segment and a new process of the same command do not.
+    /// Work, another segment, and a program that still runs count as progress. Another timeline of the same segment
+    /// and a new process of the same command do not.
     #[test]
     fn a_start_without_progress_is_told_from_a_slow_one() {
         let process = |pid| ProcessId { pid, start_time: 1 };

@@ -1,4 +1,4 @@
-//! Adapts the settings to this PostgreSQL: leaves out what it refuses, with a warning. (PG-192)
+//! Adapts the settings to this PostgreSQL: leaves out what it refuses, with a warning.
 
 pub mod summarize_wal;
 
@@ -37,20 +37,20 @@ pub struct ParameterChecker {
 /// What the checker keeps from one check to the next.
 #[derive(Default)]
 pub struct CheckerMemory {
-    /// Earlier results of `postgres -C`. (PG-454)
+    /// Earlier results of `postgres -C`.
     dry_runs: Mutex<TrialCache>,
     /// Why the last check before a write could not run, and when the next one may.
     failure: Mutex<Option<(String, Instant)>>,
     /// The warnings about refused parameters that were logged last.
     logged_remarks: Mutex<Vec<String>>,
-    /// By major version. (PG-637)
+    /// By major version.
     reliable_summarizers: Mutex<BTreeMap<u32, bool>>,
 }
 
 impl ParameterChecker {
-    /// Returns the settings for the files that are written now, and writes the user's own files without the
-    /// lines that PostgreSQL refuses. If the check cannot run, a running server keeps the values that it has, and a start
-    /// is its own check (PG-544); [`Self::failure`] then has the reason. (PG-453)
+    /// Returns the settings for the files that are written now, and writes the user's own files without the lines that
+    /// PostgreSQL refuses. If the check cannot run, a running server keeps the values that it has, and a start is its
+    /// own check; [`Self::failure`] then has the reason.
     pub async fn without_refused_parameters(
         &self,
         settings: Arc<PostgresSettings>,
@@ -89,7 +89,8 @@ impl ParameterChecker {
             && !adapted.parameters.contains_key("summarize_wal")
             && self.has_reliable_summarizer(&settings, accepted.major).await
         {
-            adapted.parameters.insert("summarize_wal".into(), "on".into()); // PG-637
+            // A delta copy needs the summaries.
+            adapted.parameters.insert("summarize_wal".into(), "on".into());
         }
         let adapted = Arc::new(adapted);
         let write = adapted.clone();
@@ -132,7 +133,6 @@ impl ParameterChecker {
     }
 
     /// Returns what this PostgreSQL refuses, in whatever role, and what this machine lacks. Changes nothing.
-    /// (REST-465, PG-392)
     pub async fn objections(&self, settings: PostgresSettings, by: Deadline) -> Objections {
         let running = self.postmaster_id();
         let mut objections = Objections::default();
@@ -157,7 +157,6 @@ impl ParameterChecker {
     }
 
     /// Returns one sentence for each configured value that is not in force, because this PostgreSQL refuses it.
-    /// (PG-454)
     pub fn refused_settings(&self) -> Vec<String> {
         self.memory.logged_remarks.lock().clone()
     }
@@ -192,7 +191,7 @@ pub async fn objections(settings: PostgresSettings, by: Deadline) -> Objections 
     objections
 }
 
-/// The result of a check of the settings. They have passed only if both fields are empty. (PG-453)
+/// The result of a check of the settings. They have passed only if both fields are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Objections {
     /// One issue for each setting that is not used as configured.
@@ -243,7 +242,7 @@ async fn run_trial(
 /// Returns the settings with the values of this postgresql.conf, and without the parameters that it lacks.
 fn with_written_values(settings: &PostgresSettings, written: &str) -> PostgresSettings {
     let names = settings.parameters.keys().chain(settings.recovery_conf.keys());
-    // PostgreSQL accepts any text there, and a command that was withheld has to come back. (PG-731)
+    // PostgreSQL accepts any text there, and a command that was withheld has to come back.
     let names = names.filter(|name| name.as_str() != "restore_command");
     let kept = AcceptedParameters {
         changed: names.map(|name| (name.clone(), written_value(written, name))).collect(),
@@ -251,15 +250,15 @@ fn with_written_values(settings: &PostgresSettings, written: &str) -> PostgresSe
         ..AcceptedParameters::default()
     };
     let mut settings = apply_accepted(settings, &kept);
-    // The agent adds this one itself, and a gap in the summaries would prevent a delta copy. (PG-637)
+    // The agent adds this one itself, and a gap in the summaries would prevent a delta copy.
     settings
         .parameters
         .extend(written_value(written, "summarize_wal").map(|it| ("summarize_wal".into(), it)));
     settings
 }
 
-/// Gives each protection that was left out the value of this postgresql.conf, so that a typing error does not turn it off. A
-/// missing library would keep every session out. (PG-422)
+/// Gives each protection that was left out the value of this postgresql.conf, so that a typing error does not turn it
+/// off. A missing library would keep every session out.
 fn keep_protections(adapted: &mut PostgresSettings, configured: &PostgresSettings, written: &str) {
     for (name, refused) in &configured.parameters {
         if is_protection(name)

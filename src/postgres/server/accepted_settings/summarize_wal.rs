@@ -1,4 +1,4 @@
-//! Decides whether `summarize_wal` is on by default. (PG-637)
+//! Decides whether `summarize_wal` is on by default.
 
 use crate::accepted_settings::ParameterChecker;
 use hathi_postgres_data_dir::blocking::run_blocking;
@@ -47,7 +47,6 @@ fn is_reliable(version: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    /// Proves PG-637 (the releases).
     #[test]
     fn older_patch_releases_do_not_summarize_unasked() {
         for (number, expected) in [

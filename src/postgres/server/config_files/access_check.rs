@@ -1,5 +1,4 @@
 //! Asks the running server whether it accepts pg_hba.conf and pg_ident.conf as they were just written.
-//! (PG-545)
 //!
 //! After a reload with one wrong line the server keeps the old rules in memory, and reports that only in its
 //! own log; the next start fails. So the server is asked, and the last accepted file is restored as a whole:
@@ -30,7 +29,7 @@ pub(crate) enum AccessVerdict {
     Reverted,
     /// The server refused the login or the query, or there are no better lines.
     Unknown,
-    /// The server did not answer, and has to be asked again. (PG-882)
+    /// The server did not answer, and has to be asked again.
     Unanswered,
 }
 
@@ -109,7 +108,7 @@ impl ConfigFiles {
         verdict
     }
 
-    /// Warns that the server could not be asked, and returns the verdict for that. (PG-882)
+    /// Warns that the server could not be asked, and returns the verdict for that.
     fn report_unchecked_lines(&self, why: &SqlError) -> AccessVerdict {
         // It is normal that a server does not answer during its start.
         if self.server.state() == State::Running {

@@ -1,4 +1,4 @@
-//! Proves that commits wait for standbys, or that they have ceased to. (PG-850 … PG-853)
+//! Proves that commits wait for standbys, or that they have ceased to.
 //!
 //! A commit does not look at `synchronous_standby_names`. It looks at a flag in shared memory, "the names are not empty",
 //! which only the checkpointer sets and clears. That process reads the configuration at its start, between checkpoints, and
@@ -228,7 +228,7 @@ impl CommitWait {
         }
     }
 
-    /// True if the checkpointer has gone from one rest to the next since the reload reached it. (PG-851)
+    /// True if the checkpointer has gone from one rest to the next since the reload reached it.
     async fn has_rested(&self, first: &Sample) -> Option<bool> {
         let checkpointer = ProcessId::of(first.checkpointer?)?;
         self.supervisor.await_reload_passed_on(step_deadline()).await.ok()?;
@@ -238,8 +238,8 @@ impl CommitWait {
         Some(after.wait_event == before.wait_event && after.loaded == first.loaded)
     }
 
-    /// Does the same for a standby that admits no session, because of a dead primary's locks. The kernel shows a sleep, but
-    /// not its kind; of three in a row, two are of one kind or the first is that of the main loop. (PG-652)
+    /// Does the same for a standby that admits no session, because of a dead primary's locks. The kernel shows a sleep,
+    /// but not its kind; of three in a row, two are of one kind or the first is that of the main loop.
     async fn has_rested_without_session(&self) -> Option<()> {
         let postmaster = self.supervisor.postmaster()?.id;
         let find = move || {
@@ -254,7 +254,7 @@ impl CommitWait {
         Some(())
     }
 
-    /// Commits until commits were seen to wait, or were not in many samples. `None`: the server is too slow. (PG-852)
+    /// Commits until commits were seen to wait, or were not in many samples. `None`: the server is too slow.
     ///
     /// One sight would not do: the checkpointer may just be reading a file without names.
     async fn sees_commits_wait(&self, first: &Sample) -> Option<bool> {
@@ -331,7 +331,7 @@ fn step_deadline() -> Deadline {
 mod tests {
     use super::*;
 
-    /// Proves PG-850: which changes leave a proof standing.
+    /// Which changes leave a proof standing.
     #[test]
     fn a_proof_lasts_while_the_names_stay_empty_or_not() {
         let postmaster = |pid| ProcessId { pid, start_time: 1 };

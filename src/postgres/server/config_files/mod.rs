@@ -1,4 +1,4 @@
-//! Writes the configuration files, and puts changed settings in force. (PG-170 … PG-177, PG-240 …)
+//! Writes the configuration files, and puts changed settings in force.
 
 pub mod access_check;
 pub mod commit_wait;
@@ -46,9 +46,9 @@ pub struct ConfigFiles {
     pub monitor: Arc<Monitor>,
     pub parameter_checker: Arc<ParameterChecker>,
     pub commit_wait: Arc<CommitWait>,
-    /// `restore_command` is left out of the configuration for a moment. (PG-701, PG-730)
+    /// `restore_command` is left out of the configuration for a moment.
     pub is_archive_withheld: AtomicBool,
-    /// pg_hba.conf admits only standbys for a moment. (PG-834)
+    /// pg_hba.conf admits only standbys for a moment.
     pub has_client_lockout: AtomicBool,
     pub memory: FilesMemory,
 }
@@ -78,7 +78,7 @@ impl ConfigFiles {
     }
 
     /// Puts the settings in force as far as a reload can: writes the files that changed, and reloads if one
-    /// did. The next observation reports what needs a restart. (PG-240 … PG-243)
+    /// did. The next observation reports what needs a restart.
     ///
     /// # Errors
     /// A file cannot be written, or PostgreSQL could not read a value. The next observation tries again.
@@ -87,8 +87,8 @@ impl ConfigFiles {
         let settings = self.server.settings();
         let may = matches!(state, State::Running | State::Starting | State::Restarting);
         if !may || self.server.is_busy() || major_version(&settings.data_dir) == 0 {
-            // The start writes the files; a missing data directory has none. (PG-106)
-            // A start that is under way may have written them already. (PG-622)
+            // The start writes the files; a missing data directory has none.
+            // A start that is under way may have written them already.
             if may {
                 self.server.mark_settings_due();
             } else {
@@ -96,17 +96,17 @@ impl ConfigFiles {
             }
             return Ok(());
         }
-        // The next observation repeats what failed. (PG-622)
+        // The next observation repeats what failed.
         self.write_and_reload().await.inspect_err(|_| self.server.mark_settings_due())
     }
 
     /// Makes the next [`Self::apply_configuration`] reload even if it changes no file. The server reads more than the
-    /// agent writes: certificates, included files, and a pg_hba.conf that the operator edits. (PG-690)
+    /// agent writes: certificates, included files, and a pg_hba.conf that the operator edits.
     pub fn request_reload(&self) {
         self.memory.is_reload_requested.store(true, Ordering::Release);
     }
 
-    /// Writes the files, asks the running server about those that control logins, and reloads. (PG-545)
+    /// Writes the files, asks the running server about those that control logins, and reloads.
     async fn write_and_reload(&self) -> Result<(), PgError> {
         let settings = self.server.settings();
         // A library that was installed since needs no restart.
@@ -129,7 +129,7 @@ impl ConfigFiles {
         let by = Deadline::in_ms(QUERY_LIMIT_MS);
         let verdict = self.revert_refused_lines(&before, by).await;
         if verdict == AccessVerdict::Unanswered {
-            // The next observation of a running server repeats the check. (PG-882)
+            // The next observation of a running server repeats the check.
             self.server.active_settings.change_start_memory(|memory| memory.access_checked = false);
             self.server.mark_settings_due();
         }
@@ -137,7 +137,7 @@ impl ConfigFiles {
         if changed || again {
             self.reload().await?;
         }
-        // Values that wait for their check are not in force, and no start may return to them. (PG-453)
+        // Values that wait for their check are not in force, and no start may return to them.
         if self.parameter_checker.failure().is_none() {
             self.record_reload(&self.server.settings(), verdict == AccessVerdict::Accepted, by)
                 .await;
@@ -147,7 +147,6 @@ impl ConfigFiles {
 
     /// Puts settings that are due in force, as far as a reload can, if the server runs; otherwise its start
     /// does. Works beside the caller, because the check of the settings must delay neither a cycle nor a promotion.
-    /// (PG-392)
     pub fn apply_due_settings(self: &Arc<Self>) {
         let may = self.server.state() == State::Running && !self.server.is_busy();
         if !may || !self.server.take_settings_due() {
@@ -164,7 +163,7 @@ impl ConfigFiles {
     }
 
     /// Admits clients if an upgrade has left its lockout behind, because its agent was killed or its write failed. The
-    /// lockout keeps the agent out too, and the other writes of the files wait for a login. (PG-834)
+    /// lockout keeps the agent out too, and the other writes of the files wait for a login.
     pub fn remove_stale_lockout(self: &Arc<Self>) {
         let files = self.clone();
         hathi_tasks::spawn(async move {
@@ -193,7 +192,7 @@ impl ConfigFiles {
         RecoverySettings::Explicit(given)
     }
 
-    /// Sends SIGHUP and runs the callback. (PG-062)
+    /// Sends SIGHUP and runs the callback.
     pub async fn reload(&self) -> Result<(), PgError> {
         self.supervisor.signal_reload().await?;
         self.callbacks.run_callback(CallbackAction::Reload);
@@ -201,7 +200,7 @@ impl ConfigFiles {
     }
 
     /// Writes all files. Returns whether a file that a reload reads has changed. `parameters` are those of
-    /// this start if they differ from the configured ones. (PG-190)
+    /// this start if they differ from the configured ones.
     pub async fn write_configuration(
         &self,
         recovery: &RecoverySettings,
@@ -263,7 +262,7 @@ impl ConfigFiles {
             parameters.insert(name, change.old_value);
         }
         let targets = match recovery {
-            // HA-380
+            // `latest` may be a timeline that these data cannot reach, or that the leader is not on.
             RecoverySettings::Standby(_) => (self.monitor.last_known().target_timeline)
                 .map(|target| [("recovery_target_timeline".into(), target.to_string())].into()),
             RecoverySettings::Primary => {
@@ -287,7 +286,7 @@ impl ConfigFiles {
         });
         let result = work.await.unwrap_or_else(|| Err("the agent is ending".into()));
         match result {
-            // An attempt that failed may have changed some files, which no reload has read. (PG-622)
+            // An attempt that failed may have changed some files, which no reload has read.
             Ok(changed) => Ok(self.server.forget_failure(ProblemKind::Configuration) || changed),
             Err(why) => {
                 self.server.record_failure(
@@ -299,7 +298,7 @@ impl ConfigFiles {
         }
     }
 
-    /// Saves copies of the configuration files, in case an original is missing after a clone. (PG-176)
+    /// Saves copies of the configuration files, in case an original is missing after a clone.
     pub async fn save_copies(&self, settings: Arc<PostgresSettings>) {
         let saved = run_blocking(move || copy_files(&settings)).await;
         if let Some(Err(why)) = saved {

@@ -1,4 +1,4 @@
-//! Writes the passfiles with which PostgreSQL and its tools log in at other servers. (PG-331, PG-332, PG-592)
+//! Writes the passfiles with which PostgreSQL and its tools log in at other servers.
 
 use crate::config_files::ConfigFiles;
 use crate::sql::replication_protocol::ReplicationConnection;
@@ -15,7 +15,7 @@ const LOGIN_LIMIT_MS: u64 = 1_000;
 
 impl ConfigFiles {
     /// Writes the passfile of this login at this address, with the password that the server there accepts. Does not
-    /// touch the file if there is no password. (PG-331, PG-332, PG-592)
+    /// touch the file if there is no password.
     pub async fn write_passfile(
         &self,
         path: &Path,
@@ -35,7 +35,7 @@ impl ConfigFiles {
     }
 
     /// Returns the login with the password that the server at this address accepts. Without an answer the first one
-    /// counts. (PG-592)
+    /// counts.
     pub async fn accepted_login(
         &self,
         address: &ServerAddress,

@@ -1,4 +1,4 @@
-//! Updates the record of the last start after a reload, and after a start with earlier values. (PG-543, PG-544)
+//! Updates the record of the last start after a reload, and after a start with earlier values.
 
 use crate::config_files::ConfigFiles;
 use hathi_dcs::Deadline;

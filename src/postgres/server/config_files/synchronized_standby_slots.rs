@@ -1,5 +1,4 @@
 //! Sets `synchronized_standby_slots`, the list of physical slots that consumers of failover slots wait for.
-//! (PG-570, PG-571)
 //!
 //! Only a primary, or a standby that is about to be promoted, has the parameter in its file. It is in force there before
 //! the agent drops a slot, because consumers wait without end for a slot that does not exist.
@@ -80,7 +79,7 @@ impl ConfigFiles {
         loop {
             let (now, loaded_now) = query_list(session, by).await.map_err(failed)?;
             if now == slot_names(&list) {
-                // A logical WAL sender handles a reload before it sends more. (PG-854)
+                // A logical WAL sender handles a reload before it sends more.
                 return self.supervisor.await_reload_passed_on(by).await;
             }
             // The server has read the file, and another source has a higher priority.
@@ -139,7 +138,7 @@ const IN_FORCE_QUERY: &str = "SELECT current_setting('synchronized_standby_slots
 mod tests {
     use super::*;
 
-    /// Proves PG-570 (a standby has no list until it is to be promoted) and PG-571 (an operator's value stays).
+    /// A standby has no list until it is to be promoted, and an operator's value stays.
     #[test]
     fn what_the_file_contains() {
         use hathi_postgres_settings::postgresql_conf::HEADER;

@@ -1,5 +1,5 @@
 //! Sets `synchronous_standby_names`: writes it, reloads, and waits until every process has been told.
-//! `commit_wait` proves its effect on commits. (PG-280, PG-282, PG-288)
+//! `commit_wait` proves its effect on commits.
 
 use crate::config_files::ConfigFiles;
 use crate::sql::monitoring::MonitoringRow;
@@ -16,10 +16,10 @@ use std::time::Duration;
 
 const OPERATION: &str = "synchronous_standby_names";
 pub(crate) const PARAMETER: &str = "synchronous_standby_names";
-/// The value of a standby whose first commit after a promotion has to wait. It has no effect before, and the checkpointer
-/// need not read anything then. No server bears the name (PG-390); the form tells the value from that of a primary. (PG-855)
+/// The value of a standby whose first commit after a promotion has to wait. It has no effect before, and the
+/// checkpointer need not read anything then. No server bears the name; the form tells the value from that of a primary.
 const STANDBY_NAMES: &str = "1 (__patroni_strict_sync_replica_placeholder__)";
-/// The value with which a primary starts in strict mode if it has no other one, as after a restore. (PG-855)
+/// The value with which a primary starts in strict mode if it has no other one, as after a restore.
 const STRICT_NAMES: &str = "__patroni_strict_sync_replica_placeholder__";
 /// Time in milliseconds for which a change that failed is reported. The HA loop repeats it sooner.
 const FAILURE_REPORT_MS: u64 = 15_000;
@@ -119,8 +119,8 @@ impl ConfigFiles {
         self.commit_wait.problem()
     }
 
-    /// Waits until a standby has the value, without an ordinary login, which may wait for the lock of a dead primary. False:
-    /// it is not known to be a standby with that value. (PG-652)
+    /// Waits until a standby has the value, without an ordinary login, which may wait for the lock of a dead primary.
+    /// False: it is not known to be a standby with that value.
     async fn has_standby_names(&self, names: Option<&str>, by: Deadline) -> bool {
         let target = self.supervisor.reachable_settings().replication_target();
         let wait = async {
@@ -132,7 +132,7 @@ impl ConfigFiles {
             }
             Some(())
         };
-        // The long-lived session needs no login, which takes time, and which a lock on `pg_authid` blocks. (PG-762)
+        // The long-lived session needs no login, which takes time, and which a lock on `pg_authid` blocks.
         let by_old_session = async {
             loop {
                 let Ok(row) = self.monitor.query_row(by).await else {
@@ -197,8 +197,7 @@ impl ConfigFiles {
         };
     }
 
-    /// Forgets the HA core's value, because commits do not wait for standbys of a standby, and consumers do
-    /// not either. (PG-288, PG-570)
+    /// Forgets the HA core's value, because commits do not wait for standbys of a standby, and consumers do not either.
     pub fn forget_sync_names(&self) {
         let mut managed_by = self.memory.sync_names_managed_by.lock();
         if let ManagedBy::Core(_) = *managed_by {

@@ -1,4 +1,4 @@
-//! Leaves `restore_command` out of the configuration of a standby for a moment. (PG-701, PG-730 … PG-733)
+//! Leaves `restore_command` out of the configuration of a standby for a moment.
 //!
 //! Without a stream, PostgreSQL asks the archive for each segment before it looks into `pg_wal`. But a recovery must not end
 //! without the archive, which may have more WAL, and whose history files decide the number of the new timeline. So the
@@ -28,10 +28,10 @@ const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The moment at which the archive comes back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WithheldUntil {
-    /// The standby has replayed what it has received. (PG-730)
+    /// The standby has replayed what it has received.
     Replayed,
     /// After that, it streams a later timeline. The former primary may have archived the segment in which the timelines
-    /// part, and the standby would replay that segment to its end. (PG-701)
+    /// part, and the standby would replay that segment to its end.
     LaterTimeline,
 }
 
@@ -97,8 +97,8 @@ impl ConfigFiles {
         }
     }
 
-    /// Waits for the replay if the archive is withheld, and then until the startup process has its `restore_command`. The
-    /// caller limits the time. (PG-731)
+    /// Waits for the replay if the archive is withheld, and then until the startup process has its `restore_command`.
+    /// The caller limits the time.
     ///
     /// # Errors
     /// The command cannot be written. The server must not be promoted.
@@ -129,8 +129,8 @@ impl ConfigFiles {
         Ok(())
     }
 
-    /// Corrects the recovery settings that an earlier agent has written for a standby. That agent may have ended while it
-    /// withheld the command. Blocks on the disk. (PG-733)
+    /// Corrects the recovery settings that an earlier agent has written for a standby. That agent may have ended while
+    /// it withheld the command. Blocks on the disk.
     pub(super) fn align_restore_command(
         &self,
         settings: &PostgresSettings,

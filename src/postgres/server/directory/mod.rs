@@ -1,4 +1,4 @@
-//! Reads the data directory as a whole, under a deadline, on a thread that may block. (PG-003 … PG-007)
+//! Reads the data directory as a whole, under a deadline, on a thread that may block.
 
 pub mod rewind_mark;
 pub mod storage;
@@ -42,23 +42,23 @@ const CONTROL_FILE: &str = "global/pg_control";
 pub struct DataDirState {
     pub data_dir: DataDirContent,
     pub control: Option<ControlFile>,
-    /// 13 … 19; 0 without a readable PG_VERSION. (PG-005)
+    /// 13 … 19; 0 without a readable PG_VERSION.
     pub major: u32,
     /// Either signal file.
     pub has_standby_signal: bool,
-    /// standby.signal itself. (PG-218)
+    /// standby.signal itself.
     pub is_standby_mode: bool,
     pub pending_step: Option<PendingStep>,
-    /// A delta copy that has not yet followed a leader. (PG-641)
+    /// A delta copy that has not yet followed a leader.
     pub is_unused_copy: bool,
     pub has_backup_label: bool,
     /// The process that postmaster.pid identifies.
     pub postmaster: Option<ProcessId>,
     /// The addresses on which that postmaster listens; `None`: it does not listen yet.
     pub listens: Option<ListenAddresses>,
-    /// The content of the replication passfile. (PG-219)
+    /// The content of the replication passfile.
     pub passfile: Option<String>,
-    /// pg_rewind may have left this directory half written. (PG-610)
+    /// pg_rewind may have left this directory half written.
     pub unfinished_rewind: Option<UnfinishedRewind>,
     pub has_tablespaces: bool,
     /// The copy of the key `operation`, which may be that of another member.
@@ -99,19 +99,19 @@ pub struct DataDirectory {
     last_read: Mutex<Option<DataDirState>>,
     /// A task is reading the disk; a second one would only wait as well.
     is_reading: AtomicBool,
-    /// The last output of `pg_controldata`, with the bytes of the control file that it describes. (PG-467)
+    /// The last output of `pg_controldata`, with the bytes of the control file that it describes.
     pg_controldata_output: Mutex<Option<(Vec<u8>, ControlFile)>>,
-    /// Held while `pg_wal` is read, and below while the tablespaces are looked at. (PG-650, PG-651)
+    /// Held while `pg_wal` is read, and below while the tablespaces are looked at.
     wal_reader: Arc<tokio::sync::Mutex<()>>,
     tablespace_reader: Arc<tokio::sync::Mutex<()>>,
-    /// Held while a note about the cluster is written. (HA-450, HA-456)
+    /// Held while a note about the cluster is written.
     note_writer: Arc<tokio::sync::Mutex<()>>,
     /// The log has said that such a note cannot be written.
     has_note_failed: AtomicBool,
     pub health: Arc<DiskHealth>,
-    /// The lock of the agent. (PG-860)
+    /// The lock of the agent.
     lock: OnceLock<Mutex<DirectoryLock>>,
-    /// The identities that the lock has given, the current one last. They can be read while the disk hangs. (HA-440)
+    /// The identities that the lock has given, the current one last. They can be read while the disk hangs.
     agent_ids: Mutex<Vec<AgentId>>,
 }
 
@@ -132,14 +132,14 @@ impl DataDirectory {
         }
     }
 
-    /// Holds this lock from now on, and moves it to each directory that takes the place of this one. (PG-862)
+    /// Holds this lock from now on, and moves it to each directory that takes the place of this one.
     pub fn hold_lock(&self, lock: DirectoryLock) {
         self.note_identity(&lock);
         self.lock.get_or_init(|| Mutex::new(lock));
     }
 
     /// Moves the lock, and the identity with it, because the next agent derives its own from the new files. Blocks on
-    /// the disk. (PG-862)
+    /// the disk.
     fn refresh_lock(&self, data_dir: &Path) -> Result<(), InUse> {
         let Some(lock) = self.lock.get() else { return Ok(()) };
         let mut lock = lock.lock();
@@ -156,12 +156,12 @@ impl DataDirectory {
         ids.push(current);
     }
 
-    /// Returns each identity that this agent has had, the current one last. (HA-440)
+    /// Returns each identity that this agent has had, the current one last.
     pub fn agent_ids(&self) -> Vec<AgentId> {
         self.agent_ids.lock().clone()
     }
 
-    /// Returns what tells the agent of this data directory from others. (HA-440)
+    /// Returns what tells the agent of this data directory from others.
     pub fn agent_id(&self) -> Option<AgentId> {
         self.agent_ids.lock().last().cloned()
     }
@@ -265,7 +265,7 @@ impl DataDirectory {
         }
     }
 
-    /// Returns the current control file, whatever release wrote it. All callers use this function. (PG-467)
+    /// Returns the current control file, whatever release wrote it. All callers use this function.
     /// `None`: there is no control file, or even `pg_controldata` cannot read it by `by`.
     pub async fn control_file(&self, by: Deadline) -> Option<ControlFile> {
         let settings = self.server.settings();
@@ -330,7 +330,7 @@ impl DataDirectory {
         Some(self.control_file(by).await?.state)
     }
 
-    /// Returns the limits that the replayed WAL has required so far, from the control file. (PG-190)
+    /// Returns the limits that the replayed WAL has required so far, from the control file.
     pub async fn required_limits(&self, by: Deadline) -> Option<[(&'static str, i64); 5]> {
         self.control_file(by).await.map(|control| control.limits)
     }
@@ -416,19 +416,19 @@ fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlF
     (disk, error)
 }
 
-/// Determines whether the data directory has content, is empty, or cannot be read. (PG-004)
+/// Determines whether the data directory has content, is empty, or cannot be read.
 fn data_dir_state(data_dir: &Path) -> DataDirContent {
-    // The next copy continues with it, or replaces it. (PG-601)
+    // The next copy continues with it, or replaces it.
     if unfinished_copy::check_mark(data_dir) {
         return DataDirContent::Empty;
     }
-    // The data belongs to an unfinished bootstrap, which continues with it. (PG-541)
+    // The data belongs to an unfinished bootstrap, which continues with it.
     if restore_progress::unfinished(data_dir).is_some() {
         return DataDirContent::Empty;
     }
     match data_dir.join(CONTROL_FILE).try_exists() {
         Ok(true) => return DataDirContent::Present,
-        // The next copy continues with it. (PG-635)
+        // The next copy continues with it.
         Ok(false) if Stage::of(data_dir).is_half_applied() => return DataDirContent::Empty,
         Ok(false) => {}
         Err(why) => return DataDirContent::Inaccessible(format!("{}: {why}", data_dir.display())),
@@ -451,7 +451,6 @@ fn data_dir_state(data_dir: &Path) -> DataDirContent {
 mod tests {
     use super::*;
 
-    /// Proves PG-004.
     #[test]
     fn what_counts_as_an_empty_data_directory() {
         let dir = tempfile::tempdir().unwrap();
@@ -464,7 +463,7 @@ mod tests {
         std::fs::write(data.join("something"), "").unwrap();
         assert_eq!(data_dir_state(&data), DataDirContent::Present);
         unfinished_copy::mark(&data).unwrap();
-        assert_eq!(data_dir_state(&data), DataDirContent::Empty, "PG-601");
+        assert_eq!(data_dir_state(&data), DataDirContent::Empty, "an unfinished copy");
         unfinished_copy::unmark(&data).unwrap();
         assert_eq!(data_dir_state(&data), DataDirContent::Present);
         let file = dir.path().join("file");

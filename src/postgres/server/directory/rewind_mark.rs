@@ -1,4 +1,4 @@
-//! Sets and clears the mark of a data directory that pg_rewind may have left half written. (PG-610)
+//! Sets and clears the mark of a data directory that pg_rewind may have left half written.
 
 use crate::directory::DataDirectory;
 use hathi_model::effects::PgError;
@@ -19,13 +19,13 @@ impl DataDirectory {
         self.change(OPERATION, move |dir| unfinished_rewind::mark(dir, &rewind)).await
     }
 
-    /// Removes the mark, because the data directory is whole. (PG-610)
+    /// Removes the mark, because the data directory is whole.
     pub async fn clear_rewind_mark(&self) -> Result<(), PgError> {
         self.change(OPERATION, unfinished_rewind::clear).await
     }
 
     /// Removes the mark of a server that runs as a primary: an operator started it by hand, and it is the
-    /// one whose data count now. (PG-610)
+    /// one whose data count now.
     pub async fn accept_half_written(&self) {
         tracing::warn!(
             target: "hathi::postgres",
@@ -37,7 +37,6 @@ impl DataDirectory {
     }
 
     /// Refuses to run PostgreSQL on data that pg_rewind may have left half written, or on an unfinished copy.
-    /// (PG-610, PG-601)
     pub async fn refuse_half_written(&self, what: &'static str) -> Result<(), PgError> {
         let data_dir = self.server.settings().data_dir.clone();
         let check = move || {

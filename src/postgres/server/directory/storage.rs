@@ -1,4 +1,4 @@
-//! What the files of the data directory show about the WAL and the tablespaces. (PG-650, PG-651)
+//! What the files of the data directory show about the WAL and the tablespaces.
 
 use crate::directory::{DataDirState, DataDirectory};
 use hathi_dcs::{Deadline, Timeline};
@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 /// Time limit in milliseconds for looking at the tablespaces. One that hangs must not use up the time of an observation.
 const TABLESPACE_LIMIT_MS: u64 = 500;
 
-/// True also if the links cannot be listed. Blocks on the disk of the data directory, and on no other. (PG-882)
+/// True also if the links cannot be listed. Blocks on the disk of the data directory, and on no other.
 pub(super) fn has_tablespaces(data_dir: &Path) -> bool {
     !list_if_present(&data_dir.join("pg_tblspc")).is_ok_and(|links| links.is_empty())
 }
@@ -100,8 +100,8 @@ impl DataDirectory {
         status
     }
 
-    /// True if the stopped server is known not to have become consistent since a rewind or a copy. `None`: the disk did not
-    /// answer by `by`. (PG-612)
+    /// True if the stopped server is known not to have become consistent since a rewind or a copy. `None`: the disk did
+    /// not answer by `by`.
     pub async fn is_inconsistent(&self, control: &ControlFile, by: Deadline) -> Option<bool> {
         let (data_dir, control) = (self.server.settings().data_dir.clone(), control.clone());
         let (from, applied) = replay_start(&control);
@@ -135,7 +135,7 @@ impl DataDirectory {
         });
     }
 
-    /// Writes a note about the records of the DCS in the background. (HA-450, HA-503)
+    /// Writes a note about the records of the DCS in the background.
     pub fn write_records_note(
         self: &Arc<Self>,
         write: impl FnOnce(&Path) -> std::io::Result<()> + Send + 'static,
@@ -149,7 +149,7 @@ impl DataDirectory {
         });
     }
 
-    /// Notes in the background that the cluster has data. (HA-456)
+    /// Notes in the background that the cluster has data.
     pub fn mark_cluster_seen(self: &Arc<Self>) {
         let files = self.server.settings().creation_files();
         self.write_cluster_note(move || files.mark_seen());
@@ -206,7 +206,6 @@ async fn read_in_turn<T: Send + 'static>(
 mod tests {
     use super::*;
 
-    /// Proves PG-651.
     #[test]
     fn a_tablespace_needs_the_directory_of_its_version() {
         let root = tempfile::tempdir().unwrap();

@@ -18,7 +18,7 @@ const WAITING_COMMITS: &str = "\
 SELECT concat_ws(' ', pid, backend_xid, query_start) AS id FROM pg_stat_get_activity(NULL)
 WHERE wait_event_type = 'IPC' AND wait_event = 'SyncRep'";
 
-/// Reads the control file instead of `pg_database`, so that the monitoring session waits for no lock. (PG-652)
+/// Reads the control file instead of `pg_database`, so that the monitoring session waits for no lock.
 const COUNTER_AGES: &str = "\
 SELECT age(oldest_xid) AS xid, current_setting('autovacuum_freeze_max_age') AS xid_max,
  mxid_age(oldest_multi_xid) AS multixact, current_setting('autovacuum_multixact_freeze_max_age') AS multixact_max
@@ -43,8 +43,8 @@ SELECT 2, age(a.backend_xmin), NULL,
   ELSE format('the session with the process ID %s', a.pid) END
 FROM pg_stat_activity a WHERE a.backend_type <> 'autovacuum worker'";
 
-/// Lists the `synchronous_commit` of each subscription, role and database. All databases share these catalogs. The session
-/// is that of the cycles, so the query gives up at once if a catalog is locked. (PG-497, PG-652)
+/// Lists the `synchronous_commit` of each subscription, role and database. All databases share these catalogs. The
+/// session is that of the cycles, so the query gives up at once if a catalog is locked.
 const STORED_COMMIT_VALUES: &str = "\
 SET LOCAL lock_timeout = 20;
 SELECT quote_ident(subname) AS subscription, NULL AS role,
@@ -90,7 +90,7 @@ SELECT md5(pg_current_snapshot()::text) AS snapshot, pg_current_wal_flush_lsn() 
  extract(epoch FROM current_setting('archive_timeout')::interval)::bigint AS timeout,
  (SELECT extract(epoch FROM now() - min(modification))::bigint FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready') AS waited";
 
-/// What a primary has written, for the age of what it has not archived. (HA-988)
+/// What a primary has written, for the age of what it has not archived.
 pub struct ArchiveSample {
     /// It differs between two samples if a transaction has ended.
     pub snapshot: String,
@@ -115,7 +115,7 @@ impl Monitor {
         })
     }
 
-    /// Returns the commits that wait for a standby; `None`: there are none, or the server does not answer. (PG-985)
+    /// Returns the commits that wait for a standby; `None`: there are none, or the server does not answer.
     pub async fn waiting_commits(&self) -> Option<WaitingCommits> {
         let rows = self.query_open_session(WAITING_COMMITS).await?;
         let ids: Vec<String> =
@@ -128,8 +128,8 @@ impl Monitor {
         Some(WaitingCommits { ids, flushed: lsn, replication: row.replication })
     }
 
-    /// Returns the stored settings that opt out of synchronous commit; `None`: the server does not answer. A value in the
-    /// configuration is intended, and is not among them. (PG-497)
+    /// Returns the stored settings that opt out of synchronous commit; `None`: the server does not answer. A value in
+    /// the configuration is intended, and is not among them.
     pub async fn find_opt_outs(&self) -> Option<Vec<OptOut>> {
         let rows = self.query_open_session(STORED_COMMIT_VALUES).await?;
         let is_altered = self.last_known.lock().row.as_ref().map(|row| {
@@ -190,7 +190,6 @@ impl Monitor {
     }
 
     /// Returns the ages of the IDs that were the oldest at the last checkpoint; `None`: the server does not answer.
-    /// (PG-990)
     pub async fn counter_ages(&self) -> Option<[CounterAge; 2]> {
         let rows = self.query_open_session(COUNTER_AGES).await?;
         let row = rows.first()?;
@@ -203,7 +202,7 @@ impl Monitor {
         Some([read(Counter::Xid)?, read(Counter::Multixact)?])
     }
 
-    /// Finds the oldest ID and its holder, in a session of its own; `None`: the server does not answer. (PG-992)
+    /// Finds the oldest ID and its holder, in a session of its own; `None`: the server does not answer.
     pub async fn oldest_id(&self, counter: Counter) -> Option<OldestId> {
         let (age, is_holder) = match counter {
             Counter::Xid => ("age(datfrozenxid)", "h.age > oldest.age / 2"),

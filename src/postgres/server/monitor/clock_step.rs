@@ -1,4 +1,4 @@
-//! Finds a backward step of the wall clock, and tells how long it stops PostgreSQL's timers. (PG-498)
+//! Finds a backward step of the wall clock, and tells how long it stops PostgreSQL's timers.
 //!
 //! PostgreSQL notes the wall-clock time of an event, and waits until an interval has passed since then. After a step back
 //! it closes no segment for `archive_timeout`, flushes no asynchronous commit, and begins no timed checkpoint, until the
@@ -73,8 +73,7 @@ impl ClockWatch {
 mod tests {
     use super::*;
 
-    /// Proves PG-498. A reading is the boottime and the wall clock in seconds, the server, the reload, and the words of the
-    /// problem.
+    /// A reading is the boottime and the wall clock in seconds, the server, the reload, and the words of the problem.
     #[test]
     fn a_step_back_is_reported_while_it_stops_the_timers() {
         let step = (10, 6_400, "a", "1", "for another 3611 s");

@@ -1,4 +1,4 @@
-//! Queries the running server, and keeps its last answers. (PG-300 … PG-312)
+//! Queries the running server, and keeps its last answers.
 
 pub mod checks;
 mod clock_step;
@@ -42,21 +42,21 @@ pub struct LastKnown {
     /// The time of that answer; `None` if the agent has changed the reported state since.
     pub row_at: Option<Instant>,
     pub is_primary: Option<bool>,
-    /// The last monitoring query took so long that it may have waited for a lock. (PG-652)
+    /// The last monitoring query took so long that it may have waited for a lock.
     pub is_query_overdue: bool,
-    /// The newest timeline that a standby reported, and the start time of that server. (PG-312)
+    /// The newest timeline that a standby reported, and the start time of that server.
     pub timeline: Option<(String, Timeline)>,
-    /// `recovery_target_timeline` of the last start, and below that of the next one; `None`: `latest`. (HA-380)
+    /// `recovery_target_timeline` of the last start, and below that of the next one; `None`: `latest`.
     pub target_timeline: Option<Timeline>,
     pub next_target_timeline: Option<Timeline>,
-    /// Settings kept above the configured ones because the control file demands it. (PG-190)
+    /// Settings kept above the configured ones because the control file demands it.
     pub raised_settings: BTreeMap<String, PendingChange>,
     pub pending: BTreeMap<String, PendingChange>,
     /// The parameters from which `pending` was computed.
     pub pending_of: BTreeMap<String, String>,
-    /// The WAL of this primary, and the position before which it needs no archiving. (HA-740)
+    /// The WAL of this primary, and the position before which it needs no archiving.
     pub archived: Option<(PrimaryWal, Lsn)>,
-    /// A stored setting opts out of synchronous commit; `None`: that has not been checked. (PG-497)
+    /// A stored setting opts out of synchronous commit; `None`: that has not been checked.
     pub has_opt_outs: Option<bool>,
     /// One of those settings is for the sessions of clients.
     pub do_clients_opt_out: bool,
@@ -124,7 +124,7 @@ impl Monitor {
                         .map(|row| self.without_shard_slots(row))
                         .ok_or_else(|| SqlError::Other("the row could not be read".into()));
                 }
-                // A new login costs more, and may have to wait for a lock, so a slow session is kept. (PG-652, PG-995)
+                // A new login costs more, and may have to wait for a lock, so a slow session is kept.
                 Err(why @ SqlError::TimedOut { .. }) => return Err(why),
                 Err(why) if why.code() == Some(SqlState::QUERY_CANCELED.code()) => return Err(why),
                 Err(why) => {
@@ -139,7 +139,7 @@ impl Monitor {
     }
 
     /// Hides the slots of Citus on a primary, so that no rule drops them. On a standby they are unknown slots: Citus
-    /// never removes those that a failover leaves on the former primary. (PG-268)
+    /// never removes those that a failover leaves on the former primary.
     fn without_shard_slots(&self, mut row: MonitoringRow) -> MonitoringRow {
         let settings = self.server.settings();
         if let (Some(citus), ServerStatus::Primary { .. }) = (&settings.citus, &row.server) {
@@ -149,7 +149,7 @@ impl Monitor {
     }
 
     /// Replaces an open long-lived connection, so that changed options of the login, such as `sslmode`, apply to it.
-    /// If the new login fails, the old connection stays. (CFG-073)
+    /// If the new login fails, the old connection stays.
     pub async fn renew_session(&self, by: Deadline) {
         if self.server.state() != hathi_dcs::State::Running {
             return;
@@ -163,7 +163,7 @@ impl Monitor {
         }
     }
 
-    /// Opens the long-lived connection. A login that is not done by `by` serves the next call. (PG-995)
+    /// Opens the long-lived connection. A login that is not done by `by` serves the next call.
     pub async fn open_session(&self, by: Deadline) -> Result<Session, SqlError> {
         let login = self.new_login(Deadline(by.0.plus(LATE_LOGIN_MS)));
         self.supervisor.session.log_in(login, by).await
@@ -178,14 +178,14 @@ impl Monitor {
         }
     }
 
-    /// Returns the timeline that a running standby has replayed; the control file lags behind it. (PG-144)
+    /// Returns the timeline that a running standby has replayed; the control file lags behind it.
     pub async fn replayed_timeline(&self, by: Deadline) -> Option<Timeline> {
         let target = self.supervisor.reachable_settings().replication_target();
         let mut link = ReplicationConnection::open(&target, by).await.ok()?;
         link.identify(by).await.ok().map(|identity| identity.timeline)
     }
 
-    /// Logs when the first standby streams from this new primary, and so can confirm commits. (PG-764)
+    /// Logs when the first standby streams from this new primary, and so can confirm commits.
     pub async fn log_first_standby(&self) {
         let (began, by) = (Instant::now(), Deadline::in_ms(FIRST_STANDBY_LIMIT_MS));
         while !by.left().is_zero() {
@@ -207,7 +207,7 @@ impl Monitor {
     ) {
         let mut known = self.last_known.lock();
         known.raised_settings = raised_settings;
-        known.pending.clear(); // PG-246
+        known.pending.clear();
         known.pending_of.clear();
         known.row = None;
         known.archived = None;
@@ -223,7 +223,7 @@ impl Monitor {
         known.row = Some(row);
     }
 
-    /// Returns the problem of a step of the wall clock, while it stops the timers of the server. (PG-498)
+    /// Returns the problem of a step of the wall clock, while it stops the timers of the server.
     pub fn clock_problem(&self) -> Option<Problem> {
         self.clock_watch.lock().problem()
     }
@@ -263,7 +263,7 @@ impl Monitor {
     }
 
     /// Returns how far the server that has given this answer has archived its WAL. It reads the disk only while a
-    /// finished segment is not known to be archived. (HA-740)
+    /// finished segment is not known to be archived.
     pub async fn archive_progress(&self, server: &ServerStatus, by: Deadline) -> ArchiveProgress {
         if self.archives() == Some(false) {
             return ArchiveProgress::Off;

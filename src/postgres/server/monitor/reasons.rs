@@ -1,4 +1,4 @@
-//! Finds PostgreSQL's own words for why it does not start, stream, end its recovery or finish a slot. (PG-655)
+//! Finds PostgreSQL's own words for why it does not start, stream, end its recovery or finish a slot.
 //!
 //! The agent does not get the output of the server, which must outlive it. So it reads the end of the log where that is a
 //! file, and otherwise repeats the step that fails.
@@ -61,7 +61,7 @@ impl Monitor {
         tokio::time::timeout(by.left(), find).await.ok()?
     }
 
-    /// Returns what holds up the creation of a logical slot. (PG-335)
+    /// Returns what holds up the creation of a logical slot.
     async fn awaited_transaction(&self, by: Deadline) -> Option<String> {
         let session = self.supervisor.connect(LIMIT_MS, by).await.ok()?;
         let row = session.row(AWAITED_TRANSACTION_QUERY, by).await.ok()?;
@@ -140,7 +140,6 @@ pub fn tail(path: &std::path::Path, count: usize) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Proves PG-655.
     #[test]
     fn the_last_error_of_the_server_itself_is_the_reason() {
         let log = "12:00 [7] FATAL:  an earlier one\n12:01 [8] FATAL:  requested timeline 2 is not a child\n\

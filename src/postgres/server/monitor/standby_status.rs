@@ -1,4 +1,4 @@
-//! Determines the timeline and the position of a standby where the monitoring query cannot. (PG-305, PG-312, PG-650, PG-652)
+//! Determines the timeline and the position of a standby where the monitoring query cannot.
 //!
 //! A streaming standby knows its timeline from its WAL receiver. When the primary is dead there is no receiver, and
 //! just then timelines decide the election. The control file still has the timeline of the last
@@ -47,8 +47,8 @@ impl ServerAnswer {
 impl Monitor {
     /// Runs the monitoring query, and adds what the query cannot know.
     ///
-    /// A standby keeps the locks of a dead primary until it is promoted. One on a system catalog blocks every ordinary login,
-    /// and clients may hold all connections. Neither must keep the standby out of the election. (PG-652)
+    /// A standby keeps the locks of a dead primary until it is promoted. One on a system catalog blocks every ordinary
+    /// login, and clients may hold all connections. Neither must keep the standby out of the election.
     pub async fn query_status(&self, by: Deadline) -> Result<ServerAnswer, SqlError> {
         let instead = async {
             let was_locked = self.last_known.lock().is_query_overdue;
@@ -120,7 +120,7 @@ impl Monitor {
         Some(standby)
     }
 
-    /// Adds the WAL that a standby has had since before its start. (HA-370)
+    /// Adds the WAL that a standby has had since before its start.
     ///
     /// # Errors
     /// The disk is too slow. The position must not be used then, because it may be too low.
@@ -168,8 +168,8 @@ impl Monitor {
         row
     }
 
-    /// False if the replay cannot have gone beyond this timeline. PostgreSQL keeps the history file of the timeline towards
-    /// which it recovers in `pg_wal`, also if the file came from an archive. (PG-761)
+    /// False if the replay cannot have gone beyond this timeline. PostgreSQL keeps the history file of the timeline
+    /// towards which it recovers in `pg_wal`, also if the file came from an archive.
     async fn may_have_later_timeline(&self, timeline: Timeline, by: Deadline) -> bool {
         let by = by.earlier(Deadline::in_ms(HISTORY_LIMIT_MS));
         let read = self.data_dir.read_wal(by, move |wal| wal_end::later_timeline(wal, timeline));
@@ -195,7 +195,6 @@ fn update_known_timeline(
 mod tests {
     use super::*;
 
-    /// Proves PG-312 (without a receiver) and PG-304 (when the timeline of the control file counts).
     #[test]
     fn the_newest_known_timeline_counts() {
         let t = Timeline;
@@ -217,7 +216,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-312: the next server in this data directory may have another timeline, after pg_rewind.
+    /// The next server in this data directory may have another timeline, after pg_rewind.
     #[test]
     fn another_server_begins_anew() {
         let mut memory = None;

@@ -1,4 +1,4 @@
-//! The one query of a cycle, and the parser of its row. (PG-300 … PG-313)
+//! The one query of a cycle, and the parser of its row.
 
 use crate::sql::remote::literal_list;
 use hathi_dcs::{Lsn, MemberName, Timeline};
@@ -13,9 +13,8 @@ use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use tokio_postgres::SimpleQueryRow;
 
-/// SQL condition for a slot `s` with its columns as `j`, on every major version: PostgreSQL has invalidated
-/// the slot. `wal_status` reports that for every reason; 17 and later name the reason, and report it at
-/// once. (PG-266)
+/// SQL condition for a slot `s` with its columns as `j`, on every major version: PostgreSQL has invalidated the slot.
+/// `wal_status` reports that for every reason; 17 and later name the reason, and report it at once.
 #[macro_export]
 macro_rules! lost {
     () => {
@@ -36,7 +35,7 @@ macro_rules! expires {
 pub use {expires, lost};
 
 /// Returns an SQL condition for the same `s` and `j`: the slot is a failover slot, and not one of `copied`, which the
-/// agents copy while `sync_replication_slots` is off. It is never null. [`parse`] has the same rule. (PG-334)
+/// agents copy while `sync_replication_slots` is off. It is never null. [`parse`] has the same rule.
 pub fn is_left_to_postgresql(copied: &[String]) -> String {
     format!(
         "coalesce(j ->> 'failover' = 'true' AND NOT (s.slot_name = ANY (ARRAY[{}]::name[]) \
@@ -45,14 +44,13 @@ pub fn is_left_to_postgresql(copied: &[String]) -> String {
     )
 }
 
-/// Reads everything about the running server in one row: one round trip, bounded work, and no privileges
-/// beyond the superuser's. Works on 13 … 19. The statement is prepared once in a session, because planning
-/// costs PostgreSQL three times as much as execution. It does not use the view `pg_stat_replication`, which
-/// reads every backend. The settings, hundreds of them, are read only after a reload. It reads no table and no
-/// view, so it waits for no lock. (PG-652)
+/// Reads everything about the running server in one row: one round trip, bounded work, and no privileges beyond the
+/// superuser's. Works on 13 … 19. The statement is prepared once in a session, because planning costs PostgreSQL three
+/// times as much as execution. It does not use the view `pg_stat_replication`, which reads every backend. The settings,
+/// hundreds of them, are read only after a reload. It reads no table and no view, so it waits for no lock.
 ///
-/// A `synchronous_commit` of the agent's role or database hides the server's value, which then comes from the files that
-/// have just been loaded. (PG-496)
+/// A `synchronous_commit` of the agent's role or database hides the server's value, which then comes from the files
+/// that have just been loaded.
 pub const PREPARE: &str = concat!(
     "\
 PREPARE hathi_observe (text) AS SELECT pg_is_in_recovery() AS in_recovery,
@@ -114,7 +112,7 @@ pub(crate) const LOCAL_COMMIT_VALUES: [&str; 5] = ["local", "off", "false", "no"
 pub struct MonitoringRow {
     pub server: ServerStatus,
     pub details: ServerDetails,
-    /// The timeline that the WAL receiver of a standby streams, if there is a receiver. (PG-305)
+    /// The timeline that the WAL receiver of a standby streams, if there is a receiver.
     pub received_timeline: Option<Timeline>,
     /// `recovery_target_timeline`, if it is a number.
     pub target_timeline: Option<Timeline>,
@@ -209,7 +207,7 @@ pub fn parse(
         replication,
     };
     if is_primary {
-        slots.retain(|slot| slot.name != CONFLICT_SLOT); // PG-942
+        slots.retain(|slot| slot.name != CONFLICT_SLOT); // PostgreSQL's own.
     }
     let loaded = owned("loaded");
     let pending = match (json("pending"), known) {
@@ -247,7 +245,6 @@ fn parse_commit(text: &str) -> Option<(SynchronousCommit, bool)> {
 }
 
 /// Parses a WAL sender. Removes its pid and positions from the row, because REST answers show the rest.
-/// (REST-090)
 fn parse_wal_sender(row: &mut Value, slots: &[Value]) -> Option<WalSender> {
     let row = row.as_object_mut()?;
     let pid = row.shift_remove("pid").filter(|pid| !pid.is_null());
@@ -279,7 +276,6 @@ fn flag(value: &Value, key: &str) -> bool {
 }
 
 /// Returns the slots that the agent looks after, and the names of the usable ones that PostgreSQL synchronizes itself.
-/// (PG-268, PG-334, PG-395)
 fn sort_slots(rows: &[Value], is_primary: bool, copied: &[String]) -> (Vec<Slot>, Vec<String>) {
     let (mut slots, mut ready) = (Vec::new(), Vec::new());
     for (row, slot) in rows.iter().filter_map(|row| Some((row, parse_slot(row)?))) {
@@ -293,7 +289,7 @@ fn sort_slots(rows: &[Value], is_primary: bool, copied: &[String]) -> (Vec<Slot>
         } else if !slot.lost {
             match slot.position() {
                 Some(_) => ready.push(slot.name),
-                None => slots.push(slot), // PG-335
+                None => slots.push(slot), // It is still being created.
             }
         }
     }
@@ -339,7 +335,7 @@ fn pairs(map: Map<String, Value>) -> BTreeMap<String, String> {
     map.into_iter().map(|(name, value)| (name, text(value))).collect()
 }
 
-/// Formats a timestamp as the REST API shows it: without a fraction if that is zero. (REST-005)
+/// Formats a timestamp as the REST API shows it: without a fraction if that is zero.
 fn trim_fraction(text: &str) -> String {
     text.replace(".000000", "")
 }
@@ -352,14 +348,13 @@ pub fn resume_below(limits: &[(&'static str, i64)]) -> String {
     format!("SELECT pg_wal_replay_resume() WHERE {}", below.collect::<Vec<_>>().join(" OR "))
 }
 
-/// The name of the slot that PostgreSQL 19 reserves for `retain_dead_tuples`. (PG-942)
+/// The name of the slot that PostgreSQL 19 reserves for `retain_dead_tuples`.
 pub const CONFLICT_SLOT: &str = "pg_conflict_detection";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Proves REST-005 (the fraction).
     #[test]
     fn a_zero_fraction_is_left_out() {
         let full = "2026-11-23 20:35:41.444611+00:00";
@@ -367,7 +362,7 @@ mod tests {
         assert_eq!(trim_fraction("2026-11-23 20:35:41.000000+05:30"), "2026-11-23 20:35:41+05:30");
     }
 
-    /// Proves HA-340: the slot of a sender is found by its process, whose pid REST answers do not show.
+    /// The slot of a sender is found by its process, whose pid REST answers do not show.
     #[test]
     fn the_slot_of_a_sender_is_known() {
         let slots = [
@@ -386,7 +381,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-334 and PG-335 (which component looks after a failover slot).
     #[test]
     fn a_failover_slot_is_ready_only_with_a_position() {
         // Whether it is ready, or else whether it waits for the standbys and is unsynced.
@@ -408,7 +402,6 @@ mod tests {
         }
     }
 
-    /// Proves HA-590 (the position that a consumer asks for).
     #[test]
     fn the_command_of_a_consumer_shows_its_position() {
         for (command, expected) in [

@@ -1,5 +1,4 @@
-//! Client for what only the replication protocol has: IDENTIFY_SYSTEM, TIMELINE_HISTORY, and the feedback of a
-//! standby. (PG-144, PG-145, PG-457)
+//! Client for what only the replication protocol has: IDENTIFY_SYSTEM, TIMELINE_HISTORY, and the feedback of a standby.
 //!
 //! `tokio-postgres` cannot open replication connections. This client sends one command at a time, and reads text
 //! rows.
@@ -191,7 +190,7 @@ impl ReplicationConnection {
 mod tests {
     use super::*;
 
-    /// Proves PG-457 (the message): 1 + 8 + 4 × 4 bytes, as PostgreSQL reads them.
+    /// The message has 1 + 8 + 4 × 4 bytes, as PostgreSQL reads them.
     #[test]
     fn the_feedback_names_the_rows_of_the_catalogs() {
         assert_eq!(feedback(None), [&b"h"[..], &[0; 24]].concat());

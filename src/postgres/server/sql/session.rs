@@ -1,4 +1,4 @@
-//! The long-lived connection to the local server. (PG-995)
+//! The long-lived connection to the local server.
 
 use hathi_dcs::Deadline;
 use hathi_pgclient::session::{Session, SqlError};

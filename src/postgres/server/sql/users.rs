@@ -1,4 +1,4 @@
-//! The database users of a new cluster. (PG-108, PG-109, PG-550)
+//! The database users of a new cluster.
 
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
@@ -8,8 +8,8 @@ use hathi_postgres_settings::PostgresSettings;
 
 const OPERATION: &str = "creating the users";
 
-/// Keeps passwords out of the server's log, and synchronous standbys out of the way. Each group of Citus changes its own
-/// roles. (PG-109)
+/// Keeps passwords out of the server's log, and synchronous standbys out of the way. Each group of Citus changes its
+/// own roles.
 pub const QUIET_SESSION: &str = "SET log_statement TO none; SET log_min_duration_statement TO -1; \
  SET log_min_error_statement TO log; SET pg_stat_statements.track_utility TO off; \
  SET pgaudit.log TO none; SET synchronous_commit TO local; SET default_transaction_read_only TO off; \
@@ -72,7 +72,7 @@ pub enum AgentUsers {
     All,
 }
 
-/// Sets up the users in a restored backup, which may have other passwords and other names. (PG-106, PG-682)
+/// Sets up the users in a restored backup, which may have other passwords and other names.
 pub async fn set_users(
     session: &Session,
     settings: &PostgresSettings,
@@ -89,7 +89,7 @@ pub async fn set_users(
     create_or_alter(session, &settings.superuser, "SUPERUSER", by).await
 }
 
-/// Opens a session as superuser whose statements are not logged. (PG-109)
+/// Opens a session as superuser whose statements are not logged.
 pub(crate) async fn quiet_session(
     settings: &PostgresSettings,
     by: Deadline,
@@ -113,7 +113,7 @@ pub async fn create_or_alter(
     let known = session.rows(&sql, by).await?;
     let verb = if known.is_empty() { "CREATE" } else { "ALTER" };
     let mut sql = format!("{verb} ROLE {} WITH LOGIN {attributes}", identifier(name));
-    // A restored backup may contain these limits, which would keep the agent out. (PG-550)
+    // A restored backup may contain these limits, which would keep the agent out.
     let locks = [("VALID UNTIL", "'infinity'"), ("CONNECTION LIMIT", "-1")];
     for (at, (what, open)) in locks.into_iter().enumerate() {
         if known.first().is_some_and(|row| row.get(at) == Some("t")) {

@@ -1,4 +1,4 @@
-//! Shortens the time until a standby answers queries. (PG-522)
+//! Shortens the time until a standby answers queries.
 //!
 //! A standby answers queries after the first record behind the point from which it is consistent. After
 //! pg_rewind, or after a restart behind a primary that has just switched segments, that point is the very

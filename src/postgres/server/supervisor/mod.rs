@@ -30,19 +30,19 @@ pub struct PostmasterHooks {
     /// A postmaster of this server began (it was spawned, or found running), or ended (`None`). The guard
     /// must know it before anything else happens.
     pub on_postmaster: Box<dyn Fn(Option<ProcessId>) + Send + Sync>,
-    /// The postmaster has ended, intentionally or not: run the next cycle at once. (PG-450)
+    /// The postmaster has ended, intentionally or not: run the next cycle at once.
     pub on_exit: Box<dyn Fn() + Send + Sync>,
     /// The command line of the process that becomes the postmaster's parent, without that of the postmaster;
-    /// empty: none. (PG-495)
+    /// empty: none.
     pub parent: Box<dyn Fn() -> Vec<std::ffi::OsString> + Send + Sync>,
-    /// A stop begins: clients are ended from this moment on. (REST-455)
+    /// A stop begins: clients are ended from this moment on.
     pub on_stop: Box<dyn Fn() + Send + Sync>,
     pub on_refusals: OnRefusals,
-    /// New sessions have begun or ceased to fail: run the next cycle at once. (PG-961)
+    /// New sessions have begun or ceased to fail: run the next cycle at once.
     pub on_session_verdict: Box<dyn Fn() + Send + Sync>,
 }
 
-/// Gets the configured values that this PostgreSQL refuses, one sentence each, whenever they were checked. (PG-454)
+/// Gets the configured values that this PostgreSQL refuses, one sentence each, whenever they were checked.
 pub type OnRefusals = Box<dyn Fn(&[String]) + Send + Sync>;
 
 impl Default for PostmasterHooks {
@@ -118,7 +118,7 @@ impl Supervisor {
             postmaster
         };
         (self.hooks.on_postmaster)(Some(id));
-        spare_wal::delete_later(&self.server.settings().data_dir, postmaster.clone()); // PG-737
+        spare_wal::delete_later(&self.server.settings().data_dir, postmaster.clone());
         let supervisor = self.clone();
         let watched = postmaster.clone();
         hathi_tasks::spawn(async move {
@@ -157,7 +157,7 @@ impl Supervisor {
 
     /// Kills server processes that have outlived their postmaster. They may still answer clients, which
     /// then believe in commits that no other node will have, and they prevent the next start. The server
-    /// does not count as down while one of them lives. Also removes lock files without content. (PG-653)
+    /// does not count as down while one of them lives. Also removes lock files without content.
     pub async fn end_orphans(&self, settings: &PostgresSettings, by: Deadline) {
         let limit = by.earlier(Deadline::in_ms(2000));
         loop {
@@ -185,7 +185,7 @@ impl Supervisor {
     /// at which it listens.
     pub fn reachable_settings(&self) -> Arc<PostgresSettings> {
         let configured = self.server.settings();
-        // During a bootstrap the server listens on a socket that only the bootstrap uses. (PG-540)
+        // During a bootstrap the server listens on a socket that only the bootstrap uses.
         if self.server.is_bootstrapping() {
             return configured;
         }
@@ -208,8 +208,8 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Waits until the postmaster has passed a reload on to all its children, after one of them has shown the effect. It
-    /// signals one after the other, and does not sleep in between. (PG-854)
+    /// Waits until the postmaster has passed a reload on to all its children, after one of them has shown the effect.
+    /// It signals one after the other, and does not sleep in between.
     pub(crate) async fn await_reload_passed_on(&self, by: Deadline) -> Result<(), PgError> {
         match self.postmaster() {
             Some(postmaster) if await_sleep(postmaster.id, by).await => Ok(()),

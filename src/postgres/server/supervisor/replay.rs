@@ -1,4 +1,4 @@
-//! Observes the replay of a standby: how far it is, and what its startup process waits for. (PG-725, PG-730)
+//! Observes the replay of a standby: how far it is, and what its startup process waits for.
 
 use crate::supervisor::{Supervisor, await_sleep};
 use hathi_dcs::{Deadline, Lsn, Role};
@@ -95,8 +95,8 @@ pub(super) async fn wake(startup: ProcessId, signal: Signal) -> bool {
 }
 
 impl Supervisor {
-    /// Runs a query over the long-lived connection, if that is open: clients may have taken all other connections, and a
-    /// lock on a catalog may block every login. `None`: there is no answer. (PG-728)
+    /// Runs a query over the long-lived connection, if that is open: clients may have taken all other connections, and
+    /// a lock on a catalog may block every login. `None`: there is no answer.
     pub async fn query_standby(&self, sql: &str, by: Deadline) -> Option<Vec<SimpleQueryRow>> {
         let limit = by.earlier(Deadline::in_ms(QUERY_LIMIT_MS));
         let work = async {
@@ -196,7 +196,6 @@ impl Supervisor {
 mod tests {
     use super::*;
 
-    /// Proves PG-725 (which waits count).
     #[test]
     fn a_wait_that_is_not_the_servers_own_is_one_for_sessions() {
         for (kind, event, expected) in [

@@ -1,4 +1,4 @@
-//! Ends the sessions that hold the replay of a standby, while clients wait for that standby. (PG-546, PG-725 … PG-729)
+//! Ends the sessions that hold the replay of a standby, while clients wait for that standby.
 //!
 //! PostgreSQL replays all WAL that it has before it accepts writes, or connects to a new leader. If a query still sees what
 //! a record removes, the replay waits for `max_standby_streaming_delay`: for ever, with -1.
@@ -80,8 +80,8 @@ impl Activity {
     }
 }
 
-/// Selects the processes that hold a replay which has had this wait for `held_ms`. PostgreSQL names only the holders of a
-/// lock. For the other waits this is the smallest group that can be told apart. (PG-726, PG-727)
+/// Selects the processes that hold a replay which has had this wait for `held_ms`. PostgreSQL names only the holders of
+/// a lock. For the other waits this is the smallest group that can be told apart.
 fn select_holders(wait: ReplayWait, held_ms: u64, mut all: Vec<Activity>) -> Vec<Activity> {
     // A current snapshot conflicts only while a transaction in another database of the primary is older than the record.
     let has_older = all.iter().any(|it| it.has_snapshot && it.is_older && !it.is_new);
@@ -107,7 +107,7 @@ fn shows_transaction(title: &str) -> bool {
         && !["idle", "(aborted)", "waiting", "authentication", "startup"].contains(&state)
 }
 
-/// Selects the holders on a server that answers no query. Blocks: it reads `/proc`. (PG-728)
+/// Selects the holders on a server that answers no query. Blocks: it reads `/proc`.
 fn select_by_titles(postmaster: ProcessId) -> Vec<Activity> {
     if !hathi_process::startup_process(postmaster).is_some_and(shows_conflict) {
         return Vec::new();
@@ -139,7 +139,7 @@ struct ConflictMemory {
 }
 
 impl Supervisor {
-    /// Ends every session that holds the replay now, logs that it delays `what`, and returns their number. (PG-729)
+    /// Ends every session that holds the replay now, logs that it delays `what`, and returns their number.
     pub async fn end_blocking_sessions(&self, what: &str, by: Deadline) -> usize {
         self.end_holders(what, &mut ConflictMemory::default(), by).await
     }
@@ -236,7 +236,6 @@ impl Supervisor {
 mod tests {
     use super::*;
 
-    /// Proves PG-726 and PG-727.
     #[test]
     fn only_possible_holders_are_ended() {
         let idle = |pid| Activity { pid, ..Activity::default() };
@@ -267,7 +266,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-728 (the titles).
     #[test]
     fn titles_show_the_clients_in_a_transaction() {
         for (title, expected) in [

@@ -1,4 +1,4 @@
-//! The audit: compares the LSN of each page that was not fetched with that on the source. (PG-634)
+//! The audit: compares the LSN of each page that was not fetched with that on the source.
 //!
 //! It runs before the data directory changes. A thread computes the LSNs that the pages will have, and the source's
 //! agent reads its own meanwhile. The right content of a wrong page goes into the stage.
@@ -282,7 +282,7 @@ mod tests {
     use super::*;
     use crate::delta::incremental_file::tests::{incremental, pages};
 
-    /// Proves PG-634 (the judgement of a page). The copy replays from position 100 on.
+    /// The copy replays from position 100 on.
     #[test]
     fn a_page_is_right_if_it_is_equal_or_the_wal_replaces_it() {
         for (here, there, expected) in [
@@ -303,7 +303,6 @@ mod tests {
         }
     }
 
-    /// Proves PG-634 (each page once, in batches of a limited size).
     #[test]
     fn a_long_segment_is_audited_in_parts() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Fetches an incremental backup into the stage, with PostgreSQL's own programs. (PG-633)
+//! Fetches an incremental backup into the stage, with PostgreSQL's own programs.
 
 use crate::basebackup::{basebackup_command, basebackup_words, idle_limit, program_version};
 use crate::copy_progress::{Measurements, mapped_tablespace, pause_after};

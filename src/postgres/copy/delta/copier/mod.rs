@@ -1,4 +1,4 @@
-//! Runs the steps of a delta copy in their order. (PG-630 … PG-636)
+//! Runs the steps of a delta copy in their order.
 
 pub mod audit;
 pub mod fetch;
@@ -70,7 +70,7 @@ pub struct DeltaCopier {
 /// What the copier keeps between two calls.
 #[derive(Default)]
 pub struct CopierMemory {
-    /// What was fetched while the server ran. (HA-386)
+    /// What was fetched while the server ran.
     fetched_delta: Mutex<Option<FetchedDelta>>,
     page_lsn_client: OnceLock<Arc<dyn PageLsnClient>>,
 }
@@ -81,8 +81,8 @@ impl DeltaCopier {
         self.memory.page_lsn_client.get_or_init(|| client);
     }
 
-    /// Checks the conditions, and changes nothing in the data. The server may run. A standby that waits for WAL changes no
-    /// file, so the fetch is made now, too: it may take hours and fail, and the standby serves meanwhile. (HA-386)
+    /// Checks the conditions, and changes nothing in the data. The server may run. A standby that waits for WAL changes
+    /// no file, so the fetch is made now, too: it may take hours and fail, and the standby serves meanwhile.
     pub async fn check_delta(&self, request: &DeltaRequest) -> Result<(), DeltaRefusal> {
         *self.memory.fetched_delta.lock() = None;
         let prepared =
@@ -219,7 +219,7 @@ impl DeltaCopier {
     }
 
     /// Removes what an earlier agent fetched beside the running standby, and ends its pg_basebackup. The standby may
-    /// stream again without a copy, and then no start would remove it. Must not run beside a copy. (PG-633)
+    /// stream again without a copy, and then no start would remove it. Must not run beside a copy.
     pub async fn discard_earlier_fetch(&self) {
         discard_stage(&self.server.settings().data_dir).await;
     }
@@ -353,7 +353,7 @@ impl DeltaCopier {
             .is_ok())
     }
 
-    /// Decides whether a full copy may follow, and reports the reason. (PG-636)
+    /// Decides whether a full copy may follow, and reports the reason.
     async fn refuse_delta(&self, request: &DeltaRequest, failure: DeltaFailure) -> DeltaRefusal {
         let (settings, name) = (self.server.settings(), &request.source.name);
         let mut why = one_line(&failure.why);
@@ -410,7 +410,7 @@ impl DeltaCopier {
 }
 
 /// Returns why a full copy would not fit on this member's disks. `None`: it fits, or a warning says that
-/// this is not known. A login without SQL access, or data that cannot be read, must not prevent a new copy. (PG-882)
+/// this is not known. A login without SQL access, or data that cannot be read, must not prevent a new copy.
 async fn lack_of_space(settings: &PostgresSettings, request: &DeltaRequest) -> Option<String> {
     measure_space(settings, request).await.unwrap_or_else(|why| {
         tracing::warn!(target: "hathi::postgres", "whether a full copy fits on the disks was not checked: {why}");

@@ -1,4 +1,4 @@
-//! Collects the facts for a delta copy from both servers, and checks its conditions. (PG-631, PG-632)
+//! Collects the facts for a delta copy from both servers, and checks its conditions.
 
 use crate::copy_check::{SourceTimelines, timelines_of};
 use crate::delta::conditions::LocalData;
