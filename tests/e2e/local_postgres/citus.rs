@@ -7,7 +7,7 @@ use hathi_model::effects::{StartMode, StopMode};
 use hathi_model::ports::Postgres;
 use hathi_postgres::settings::citus::CitusSettings;
 
-/// Proves CFG-805, CFG-804 (the value reaches the server), and PG-268 (only a primary hides the slots of Citus).
+/// The timeouts reach the server, and only a primary hides the slots of Citus.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_session_and_the_slots_of_a_group() {
     const SLOT: &str = "citus_shard_move_slot_2_10_7";

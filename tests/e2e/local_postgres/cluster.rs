@@ -10,8 +10,7 @@ use hathi_model::upstream::FollowChange;
 use hathi_process::{children, kill, title};
 use rustix::process::Signal;
 
-/// Proves PG-020, PG-022, PG-023, PG-126, PG-210, PG-214, PG-215, PG-218 (`standby.signal`): a clone streams.
-/// Proves PG-763 (an empty passfile is noticed).
+/// An empty passfile and a missing `standby.signal` are noticed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clone_follows_its_source() {
     let alpha = Node::primary("alpha").await;
@@ -47,15 +46,14 @@ async fn a_clone_follows_its_source() {
     std::fs::write(beta.dir.path().join("pgpass"), "").unwrap();
     beta.observe().await;
     let change = beta.pg.follow_change(Some(&alpha.upstream()), soon()).await;
-    assert_eq!(change, FollowChange::Reload, "PG-763");
+    assert_eq!(change, FollowChange::Reload, "an empty passfile");
     std::fs::remove_file(beta.data().join("standby.signal")).unwrap();
     beta.observe().await;
     let change = beta.pg.follow_change(Some(&alpha.upstream()), soon()).await;
-    assert_eq!(change, FollowChange::Restart, "PG-218");
+    assert_eq!(change, FollowChange::Restart, "no standby.signal");
 }
 
-/// Proves PG-063, PG-314: a promoted standby accepts writes on a new timeline.
-/// Proves PG-064 (the script is called before that) and PG-487 (without `pg_ctl`).
+/// The script is called before the server accepts writes, and `pg_ctl` is not needed.
 #[tokio::test(flavor = "multi_thread")]
 async fn promotion_ends_recovery() {
     let (alpha, beta) = Node::pair().await;
@@ -95,7 +93,7 @@ async fn promotion_ends_recovery() {
     assert_eq!((again.timeline, again.ends.len()), (Timeline(1), 0));
 }
 
-/// Proves PG-760: a question that is asked before the promotion gets the history after it.
+/// A question that is asked before the promotion gets the history after it.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_history_of_a_leader_waits_for_its_promotion() {
     let (alpha, beta) = Node::pair().await;
@@ -118,7 +116,7 @@ async fn the_history_of_a_leader_waits_for_its_promotion() {
     assert!(history.unwrap().in_recovery, "the wait has an end");
 }
 
-/// Proves PG-761 and PG-762: a standby without a stream is observed, and gets its names, without a replication connection.
+/// A standby without a stream is observed, and gets its names, without a replication connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_candidate_is_prepared_over_the_open_session() {
     let (alpha, beta) = Node::pair().await;
@@ -145,7 +143,7 @@ async fn a_candidate_is_prepared_over_the_open_session() {
     assert_eq!(beta.sql("SHOW synchronous_standby_names").await, "alpha");
 }
 
-/// Proves PG-620 (no archive). A promotion that passes over a timeline leaves a mark, which only an archiver removes.
+/// A promotion that passes over a timeline leaves a mark, which only an archiver removes.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_waits_for_an_archive_that_is_off() {
     let (_alpha, beta) = Node::pair().await;
@@ -158,9 +156,8 @@ async fn nothing_waits_for_an_archive_that_is_off() {
     assert!(problems.iter().all(|it| it.kind.as_str() != "archive"), "{problems:?}");
 }
 
-/// Proves PG-131, PG-132, PG-144 … PG-146, PG-153, PG-155, PG-156, PG-158: a diverged primary
-/// comes back as a standby of the new one. Proves PG-522: at once, although the new one has nothing to write
-/// after the end of a segment. Proves PG-573: with its slots. Proves PG-333 and PG-464: each login has its own passfile.
+/// The former primary comes back with its slots, and at once, although the new one has nothing to write after the end
+/// of a segment. Each login has its own passfile.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_diverged_primary_is_rewound() {
     let (alpha, beta) = Node::pair().await;
@@ -215,8 +212,7 @@ async fn a_diverged_primary_is_rewound() {
     assert!(other.in_recovery);
 }
 
-/// Proves PG-153 for servers with a tablespace, one of which has its WAL on another disk: each is rewound in turn, and keeps
-/// its own directories.
+/// Both servers have a tablespace, and one has its WAL on another disk. Each is rewound in turn.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rewind_keeps_tablespaces_and_the_wal_directory() {
     let (alpha, beta) = (Node::primary("alpha").await, Node::new("beta"));
@@ -267,7 +263,7 @@ async fn a_rewind_keeps_tablespaces_and_the_wal_directory() {
     assert!(!alpha.data().join("pg_wal").is_symlink());
 }
 
-/// Proves PG-266 for the reason `wal_level_insufficient`: the primary came back without logical decoding.
+/// The primary comes back without logical decoding, which gives the reason `wal_level_insufficient`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standbys_slot_is_lost_with_the_primarys_wal_level() {
     let programs = hathi_test_support::postgresql::programs(17);
@@ -305,7 +301,7 @@ async fn a_standbys_slot_is_lost_with_the_primarys_wal_level() {
     assert_eq!(reason, "wal_level_insufficient");
 }
 
-/// Proves PG-133: a standby that was killed is recovered first, because pg_rewind cannot do that. From then on only the
+/// A standby that was killed is recovered first, because pg_rewind cannot do that. From then on only the
 /// rewind makes its data usable.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_standby_is_rewound() {
@@ -342,8 +338,8 @@ async fn a_killed_standby_is_rewound() {
     assert!(alpha.try_sql("SELECT * FROM old_way").await.is_err(), "the old way is gone");
 }
 
-/// Proves PG-133 for a standby that is only behind. The crash recovery of a primary ends at the beginning of the next
-/// segment, and so would that of the standby: pg_rewind would see no difference, and the standby would lack a table.
+/// The crash recovery of a primary ends at the beginning of the next segment, and so would that of the standby:
+/// pg_rewind would see no difference, and the standby would lack a table.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_standby_before_the_fork_gets_no_crash_recovery() {
     let (alpha, beta) = Node::pair().await;
@@ -366,8 +362,8 @@ async fn a_killed_standby_before_the_fork_gets_no_crash_recovery() {
     beta.sql("TABLE unsent").await;
 }
 
-/// Proves PG-133 and PG-144 for a standby whose last restartpoint is on an earlier timeline than its replay. It has
-/// not diverged, and a needless rewind must not make it diverge.
+/// The standby's last restartpoint is on an earlier timeline than its replay. It has not diverged, and a needless
+/// rewind must not make it diverge.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_on_the_timeline_of_its_source_stays_there() {
     let (alpha, beta) = Node::pair().await;
@@ -405,7 +401,7 @@ async fn a_standby_on_the_timeline_of_its_source_stays_there() {
     follows("after_the_needless_rewind").await;
 }
 
-/// Proves PG-261, PG-264, PG-266: slots are created, advanced and dropped.
+/// Slots are created, advanced and dropped.
 #[tokio::test(flavor = "multi_thread")]
 async fn slots_follow_the_plan() {
     let node = Node::primary("alpha").await;
@@ -433,7 +429,7 @@ async fn slots_follow_the_plan() {
     assert!(slot("delta").await.is_some());
 }
 
-/// Proves PG-265 and PG-457 (how): the slot of a standby that is gone keeps its position, and no dead rows.
+/// The slot of a standby that is gone keeps its position.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_slot_stops_keeping_dead_rows() {
     let (alpha, beta) = Node::pair().await;
@@ -465,7 +461,7 @@ async fn an_idle_slot_stops_keeping_dead_rows() {
     beta.streams().await;
 }
 
-/// Proves PG-320 (certificates), PG-145: TLS for SQL and replication follows libpq's options.
+/// TLS for SQL and replication follows libpq's options.
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_follows_the_configuration() {
     let alpha = Node::primary("alpha").await;
@@ -473,7 +469,6 @@ async fn tls_follows_the_configuration() {
     let made = std::process::Command::new("openssl")
         .args(["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2"])
         // The most common kind of certificate: its own authority, with a name in the subject alone.
-        // (REST-494)
         .args(["-subj", "/CN=localhost"])
         .arg("-keyout")
         .arg(alpha.data().join("server.key"))
@@ -512,7 +507,7 @@ async fn tls_follows_the_configuration() {
     assert!(asked("verify-ca", "127.0.0.1").await.is_ok());
     assert!(asked("disable", "localhost").await.is_err(), "the server insists on TLS");
 
-    // REST-555: both of the agent's clients bind the login to the channel, and give no password without that.
+    // Both of the agent's clients bind the login to the channel, and give no password without that.
     use hathi_pgclient::session::{ConnectTarget, Session};
     let address =
         hathi_pgclient::conninfo::ServerAddress::from_url(&alpha.upstream().conn_url).unwrap();
@@ -537,7 +532,6 @@ async fn tls_follows_the_configuration() {
     }
 }
 
-/// Proves PG-321: the socket directory is used where it is configured.
 #[tokio::test(flavor = "multi_thread")]
 async fn unix_sockets_are_used_if_configured() {
     let (alpha, beta) = Node::pair().await;
@@ -554,8 +548,7 @@ async fn unix_sockets_are_used_if_configured() {
     assert_eq!((end.timeline, end.was_primary), (Timeline(1), false));
 }
 
-/// Proves PG-654 (a repeated reload): a cycle that observes the standby before the reload has reached its session
-/// repeats the change.
+/// A cycle that observes the standby before the reload has reached its session repeats the change.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_change_of_the_upstream_keeps_the_new_receiver() {
     let (primary, standby) = Node::pair().await;

@@ -89,7 +89,6 @@ async fn shows_names(node: &Node, names: &str) {
     eventually(names, async || node.sql("SHOW synchronous_standby_names").await == names).await;
 }
 
-/// Proves PG-850, PG-851, PG-852 and PG-854.
 async fn names_count_when_commits_wait(node: &Node) {
     node.observe().await;
     let busy = BusyCheckpointer::of(node).await;
@@ -123,7 +122,6 @@ async fn names_count_when_commits_wait(node: &Node) {
     becomes_unproven(node, false).await;
 }
 
-/// Proves PG-855.
 async fn a_standby_needs_no_wait(node: &Node, major: u32) {
     node.change(|settings| settings.waits_after_promotion = true);
     let restart_as_standby = async || {

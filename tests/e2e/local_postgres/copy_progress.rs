@@ -6,8 +6,8 @@ use hathi_model::ports::Postgres;
 use hathi_postgres::settings::ReplicaMethod;
 use hathi_test_support::wait;
 
-/// Proves PG-580: an observation tells how much a program has copied and how much the source has, and nothing of a
-/// copy that has failed.
+/// An observation tells how much a program has copied and how much the source has, and nothing of a copy that has
+/// failed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_by_any_program_is_measured() {
     let alpha = Node::primary("alpha").await;

@@ -42,7 +42,6 @@ async fn start_standby(standby: &Node, primary: &Node) {
     standby.streams().await;
 }
 
-/// Proves PG-700 on every release.
 async fn a_detached_standby_confirms_nothing(programs: &Path) {
     let (alpha, beta) = (Node::new("alpha"), Node::new("beta"));
     for node in [&alpha, &beta] {
@@ -116,7 +115,7 @@ async fn detach_and_follow(
     commit.await.unwrap().unwrap();
 }
 
-/// Proves PG-701: `restore_command` is left out when a detached standby turns to the next leader, and then comes back.
+/// `restore_command` is left out when a detached standby turns to the next leader, and then comes back.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_archive_is_back_under_the_next_leader() {
     let (alpha, beta) = Node::pair().await;

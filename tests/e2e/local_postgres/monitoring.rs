@@ -22,8 +22,6 @@ async fn standby(node: &Node) -> StandbyStatus {
     }
 }
 
-/// Proves PG-300, PG-301, PG-307, PG-308 and PG-313 (the senders) on a primary.
-/// Proves PG-302, PG-303, PG-305, PG-306, PG-309, PG-310 and PG-313 (the last transaction) on its standby.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_observation_is_what_sql_says() {
     let (alpha, beta) = Node::pair().await;
@@ -88,7 +86,6 @@ async fn an_observation_is_what_sql_says() {
     assert!(seen.received.is_some_and(|lsn| lsn >= received), "{seen:?}");
 }
 
-/// Proves PG-990 (the ages) and PG-992 (a transaction, and no holder).
 #[tokio::test(flavor = "multi_thread")]
 async fn the_holder_of_the_oldest_transaction_id_is_found() {
     let node = Node::primary("alpha").await;
@@ -112,8 +109,6 @@ async fn the_holder_of_the_oldest_transaction_id_is_found() {
 }
 
 /// The lock blocks every new login on the standby, so that an agent without a session gets no row.
-///
-/// Proves PG-652 (the state).
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_answers_only_over_replication_is_running() {
     let (alpha, beta) = Node::pair().await;
@@ -136,7 +131,6 @@ async fn a_standby_that_answers_only_over_replication_is_running() {
     }
 }
 
-/// Proves PG-995.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_late_session_is_kept_and_a_stuck_one_is_replaced() {
     let node = Node::primary("alpha").await;

@@ -9,8 +9,7 @@ use hathi_postgres::settings::{BootstrapMethod, CustomBootstrap};
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
-/// Proves PG-100, PG-102, PG-108, PG-172, PG-176, PG-324 on a real initdb, and PG-004, PG-006.
-/// Proves PG-082 (when `post_bootstrap` is called), PG-086 (one callback) and PG-109 (no password in the log).
+/// `post_bootstrap` is called at its time, one callback runs, and the log has no password.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_has_its_users_and_files() {
     let node = Node::new("alpha");
@@ -38,7 +37,7 @@ async fn a_new_cluster_has_its_users_and_files() {
         ];
     });
     node.pg.bootstrap().await.unwrap();
-    assert_eq!(node.observe().await.system_id, None, "PG-006: not while bootstrapping");
+    assert_eq!(node.observe().await.system_id, None, "not while bootstrapping");
     node.pg.post_bootstrap().await.unwrap();
     let seen = node.observe().await;
     assert_eq!((seen.state, seen.role), (State::Running, Role::Primary));
@@ -70,7 +69,7 @@ async fn a_new_cluster_has_its_users_and_files() {
         let copy = std::fs::read(node.data().join(format!("{file}.backup"))).unwrap();
         assert_eq!(std::fs::read(at).unwrap(), copy, "{file}");
     }
-    // The built-in reader and pg_controldata agree. (PG-467)
+    // The built-in reader and pg_controldata agree.
     let control = node.pg.control(soon()).await.unwrap();
     assert_eq!(control.state, ControlState::InProduction);
     let tool = node.tool("pg_controldata", &[&node.data().display().to_string()]);
@@ -82,7 +81,7 @@ async fn a_new_cluster_has_its_users_and_files() {
     .await;
 }
 
-/// Proves PG-091, PG-094, PG-411: a cancelled clone leaves neither a process nor a directory behind.
+/// A cancelled clone leaves neither a process nor a directory behind.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_clone_can_be_cancelled() {
     let alpha = Node::primary("alpha").await;
@@ -125,9 +124,7 @@ async fn a_running_clone_can_be_cancelled() {
     .await;
 }
 
-/// Proves PG-601: what a failed method with `keep_data` leaves does not block the member.
-/// Proves PG-121, PG-122, PG-123, PG-124, PG-125: other methods to create a replica are tried in order, with their own
-/// arguments. Proves PG-326 (the variable).
+/// Each method gets its own arguments. What a failed method with `keep_data` leaves does not block the member.
 #[tokio::test(flavor = "multi_thread")]
 async fn custom_replica_methods_are_tried_in_order() {
     let node = Node::new("beta");
@@ -168,7 +165,7 @@ async fn custom_replica_methods_are_tried_in_order() {
         node.pg.settings().port
     );
     assert_eq!(said, expected);
-    // Without a leader, only a method that supports it is used. (PG-122)
+    // Without a leader, only a method that supports it is used.
     node.change(|settings| {
         settings.krbsrvname = Some("elephants".into());
         settings.create_replica_methods =
@@ -186,7 +183,7 @@ async fn custom_replica_methods_are_tried_in_order() {
         node.pg.clone_from(&node.upstream(), CloneMethod::ConfiguredMethods).await.unwrap_err();
     assert!(
         error.to_string().ends_with("status: 1; the agent's log has its output"),
-        "PG-461, PG-661: {error}"
+        "{error}"
     );
     let has = |name: &str| node.data().join(name).exists();
     assert!(has("PG_VERSION") && !has("base"), "the old data are back");
@@ -201,15 +198,15 @@ async fn custom_replica_methods_are_tried_in_order() {
     node.pg.clone_from(&node.upstream(), CloneMethod::ConfiguredMethods).await.unwrap_err();
     assert!(node.data().join("base").exists());
     let seen = node.observe().await;
-    assert_eq!(seen.data_dir, DataDirContent::Empty, "PG-601: the next cycle copies again");
+    assert_eq!(seen.data_dir, DataDirContent::Empty, "the next cycle copies again");
     assert!(
         seen.copy_failure
             .is_some_and(|why| why.contains("exit status: 1") && !why.contains("no luck"))
     );
 }
 
-/// Proves PG-601, PG-421 and PG-623: what a method has written when its agent is lost does not count, whether it makes a
-/// standby or a cluster. The next agent ends that method, and the next attempt finds an empty directory.
+/// What a method has written when its agent is lost does not count, whether it makes a standby or a cluster. The next
+/// agent ends that method, and the next attempt finds an empty directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_counts_only_after_its_method_has_ended() {
     for (is_bootstrap, parent_mode) in [(false, 0o700), (false, 0o500), (true, 0o700)] {
@@ -261,12 +258,12 @@ async fn a_copy_counts_only_after_its_method_has_ended() {
     }
 }
 
-/// Returns the commands that make a directory look like a finished copy. (PG-600)
+/// Returns the commands that make a directory look like a finished copy.
 fn looks_complete(data: &std::path::Path) -> String {
     format!("echo 15 > {0}/PG_VERSION; touch {0}/global/pg_control", data.display())
 }
 
-/// Proves PG-352: a data directory that cannot be removed itself, like a mount point, is emptied and used again.
+/// A data directory that cannot be removed itself, like a mount point, is emptied and used again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mount_point_is_emptied_and_used_again() {
     let node = Node::new("beta");
@@ -291,7 +288,7 @@ async fn a_mount_point_is_emptied_and_used_again() {
     assert!(data.join("global").is_dir());
 }
 
-/// Proves PG-113, PG-350, PG-351: a failed directory is renamed, and a removed one is gone.
+/// A failed directory is renamed, and a removed one is gone.
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_and_unwanted_directories() {
     let node = Node::new("alpha");
@@ -317,9 +314,7 @@ async fn failed_and_unwanted_directories() {
     assert!(!node.data().exists());
 }
 
-/// Proves PG-170, PG-171, PG-107 and PG-485 with the configuration outside of the data directory, in a directory
-/// that does not exist yet.
-/// Proves PG-128: a replica has its source's base file.
+/// The directory does not exist yet. A replica has its source's base file.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_configuration_may_live_elsewhere() {
     let node = Node::new("alpha");

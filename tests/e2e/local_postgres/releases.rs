@@ -34,11 +34,8 @@ on_each_release! {
     postgresql_19 = 19,
 }
 
-/// Each release accepts its own parameters, its control file is read without `pg_controldata`, and the agent
-/// can expect of it what the table of versions says.
-///
-/// Proves PG-190, PG-192, PG-194, PG-396 (the checkpoint before a stop), PG-453, PG-454, PG-467, PG-560 and PG-561 on
-/// every release.
+/// Each release accepts its own parameters, its control file is read without `pg_controldata`, and it has the features
+/// that the agent expects of its version.
 async fn one_release(major: u32, programs: &Path) {
     let alpha = Node::new("alpha");
     alpha.change(|settings| {
@@ -81,7 +78,7 @@ async fn one_release(major: u32, programs: &Path) {
     let sender_limit =
         "SELECT coalesce(current_setting('wal_sender_shutdown_timeout', true), 'unknown')";
     let expected = if major < 19 { "unknown" } else { "-1" };
-    assert_eq!(alpha.sql(sender_limit).await, expected, "PG-561 on {major}");
+    assert_eq!(alpha.sql(sender_limit).await, expected, "on {major}");
     version_matrix(&alpha, major, programs).await;
     limits_of_clients_spare_the_agent(&alpha, major).await;
 
@@ -98,7 +95,7 @@ async fn one_release(major: u32, programs: &Path) {
     add(&auto_conf, "newer_two = 'x'\nmaintenance_work_mem = '6MB'\n");
     beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     beta.streams().await;
-    assert_eq!(beta.sql("SHOW max_connections").await, "30", "PG-190 on {major}");
+    assert_eq!(beta.sql("SHOW max_connections").await, "30", "on {major}");
     assert_eq!(beta.sql("SHOW work_mem").await, "5MB");
     assert_eq!(beta.sql("SHOW maintenance_work_mem").await, "6MB");
     let base = std::fs::read_to_string(beta.data().join("postgresql.base.conf")).unwrap();
@@ -135,7 +132,6 @@ async fn one_release(major: u32, programs: &Path) {
     eventually("it takes writes", async || beta.try_sql("CREATE TABLE t()").await.is_ok()).await;
 }
 
-/// Proves PG-642 on every release.
 async fn limits_of_clients_spare_the_agent(alpha: &Node, major: u32) {
     let limits =
         "FROM pg_settings WHERE name ~ '^(idle_.*session|transaction|lock|statement)_timeout$'";
@@ -153,9 +149,7 @@ async fn limits_of_clients_spare_the_agent(alpha: &Node, major: u32) {
     alpha.sql("ALTER DATABASE postgres RESET ALL").await;
 }
 
-/// Checks the table of versions in docs/spec/postgres.md against the server and its programs.
-///
-/// Proves PG-370, PG-371, PG-372, PG-374, PG-376, PG-377, PG-380 and PG-383 on every release.
+/// Checks what the agent expects of each version against the server and its programs.
 async fn version_matrix(alpha: &Node, major: u32, programs: &Path) {
     let restore = if major < 14 { "postmaster" } else { "sighup" };
     let trigger = if major < 16 { "sighup" } else { "" };

@@ -51,7 +51,7 @@ async fn hold_replay(alpha: &Node, beta: &Node, count: usize) -> (Vec<Client>, C
     (reports, current)
 }
 
-/// Proves PG-726, PG-728 and PG-729: one check ends all reports and no other session, without a free connection.
+/// One check ends all reports and no other session, without a free connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_check_ends_all_reports_on_a_full_server() {
     let (alpha, beta) = patient_pair().await;
@@ -75,7 +75,7 @@ async fn one_check_ends_all_reports_on_a_full_server() {
     }
 }
 
-/// Proves PG-871: the first agent has a session, and the second one gets none.
+/// The first agent has a session, and the second one gets none.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_server_detaches_with_or_without_a_session() {
     for has_session in [true, false] {
@@ -96,13 +96,13 @@ async fn a_full_server_detaches_with_or_without_a_session() {
     }
 }
 
-/// Proves PG-730 and PG-731: the archive is not asked for WAL that was received, but decides the new timeline.
+/// The archive is not asked for WAL that was received, but decides the new timeline.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_promotion_asks_the_archive_only_for_what_it_lacks() {
     promote_with_backlog(async |_| {}).await;
 }
 
-/// Proves PG-732: the replay begins before the election.
+/// The replay begins before the election.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_detachment_asks_the_archive_only_for_what_it_lacks() {
     promote_with_backlog(async |standby| standby.pg.detach(soon()).await.unwrap()).await;
@@ -130,7 +130,7 @@ async fn promote_with_backlog(before: impl AsyncFnOnce(&Node)) {
     assert!(!asked.contains(&received) && asked.contains(&last), "{asked}");
 }
 
-/// Proves PG-733. The test leaves the files as an agent does that is killed during a replay.
+/// The test leaves the files as an agent does that is killed during a replay.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_next_agent_brings_the_archive_back() {
     let (_alpha, beta) = patient_pair().await;
@@ -148,8 +148,7 @@ async fn the_next_agent_brings_the_archive_back() {
     .await;
 }
 
-/// Proves PG-735 and PG-737 on a real server. PostgreSQL would keep ten of the files, so their number shows who has deleted
-/// the others.
+/// PostgreSQL would keep ten of the files, so their number shows who has deleted the others.
 #[tokio::test(flavor = "multi_thread")]
 async fn spare_wal_files_are_deleted_after_the_promotion() {
     const MARK: [u8; 5] = *b"spare";

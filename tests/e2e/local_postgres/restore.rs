@@ -64,8 +64,8 @@ fn restores(node: &Node, backup: &std::path::Path, recovery: &[(&str, String)]) 
     node.change(|settings| settings.bootstrap.method = BootstrapMethod::Custom(method));
 }
 
-/// Proves PG-103, PG-104, PG-106, PG-110, PG-540: a backup with another superuser and other passwords is
-/// recovered beyond the raised limits. No client can log in before the configured pg_hba.conf is in force.
+/// A backup with another superuser and other passwords is recovered beyond the raised limits. No client can log in
+/// before the configured pg_hba.conf is in force.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_becomes_another_cluster() {
     let (_far, backup, archive) = far_server().await;
@@ -128,8 +128,8 @@ async fn a_backup_becomes_another_cluster() {
     );
 }
 
-/// Proves PG-550: a backup in which nobody may log in, and in which the agent's other users are expired,
-/// without a connection or without their attributes, becomes a cluster that takes a standby.
+/// A backup in which nobody may log in, and in which the agent's other users are expired, without a connection or
+/// without their attributes, becomes a cluster that takes a standby.
 #[tokio::test(flavor = "multi_thread")]
 async fn users_that_a_backup_locks_out_are_let_in() {
     let far = Node::primary("far").await;
@@ -164,8 +164,8 @@ async fn users_that_a_backup_locks_out_are_let_in() {
     beta.streams().await;
 }
 
-/// Proves PG-106, PG-541 and PG-542: the restored data survives an agent that dies in the middle, and a
-/// script that fails. The pg_hba.conf from the backup is unchanged.
+/// The restored data survives an agent that dies in the middle, and a script that fails. The pg_hba.conf from the
+/// backup is unchanged.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_backup_outlives_its_agent() {
     let (_far, backup, archive) = far_server().await;
@@ -242,8 +242,8 @@ async fn a_restored_backup_outlives_its_agent() {
     assert_eq!(runs.lines().count(), 1, "restored once: {runs}");
 }
 
-/// Proves PG-462, PG-353 and PG-542: the WAL of a lost copy does not prevent the next copy, a file of another
-/// owner is named, and a member's own pg_hba.conf survives a new copy.
+/// The WAL of a lost copy does not prevent the next copy, a file of another owner is named, and a member's own
+/// pg_hba.conf survives a new copy.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_into_directories_that_are_not_empty() {
     let alpha = Node::primary("alpha").await;

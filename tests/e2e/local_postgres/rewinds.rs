@@ -49,8 +49,6 @@ const FETCH_CONTROL: &str = "FUNCTION pg_read_binary_file(text)";
 /// As long as pg_rewind has changed nothing, its failure leaves a directory that can be started. Afterwards the
 /// directory is marked, and no server starts in it, also with the next agent. No other primary can finish the rewind,
 /// and a new copy ends all that.
-///
-/// Proves PG-610 on every release.
 async fn a_rewind_is_cut_short(major: u32, programs: &Path) {
     let node = |name| {
         let node = Node::new(name);
@@ -162,13 +160,13 @@ async fn an_unreplayed_result_is_not_rewound_again(is_started: bool) {
     assert_eq!(alpha.another_agent().observe().await.unfinished_rewind, Some(unfinished));
 }
 
-/// Proves PG-612 for data that still have their `backup_label`.
+/// The data still have their `backup_label`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_result_that_was_never_started_is_not_rewound_again() {
     an_unreplayed_result_is_not_rewound_again(false).await;
 }
 
-/// Proves PG-612 for data whose control file has a backup start location.
+/// The control file has a backup start location.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_result_that_was_stopped_in_its_replay_is_not_rewound_again() {
     an_unreplayed_result_is_not_rewound_again(true).await;
@@ -176,8 +174,6 @@ async fn a_result_that_was_stopped_in_its_replay_is_not_rewound_again() {
 
 /// A new primary is lost before its first checkpoint, and two standbys have more of its WAL than its successor. Their last
 /// restartpoint is still on the first timeline, and they have the history file of the third. One is stopped, and one killed.
-///
-/// Proves PG-133, PG-612 and PG-650 for consistent data between three timelines.
 async fn standbys_past_a_fork_are_rewound(major: u32, programs: &Path) {
     let [alpha, beta, stopped, killed] = ["alpha", "beta", "stopped", "killed"].map(|name| {
         let node = Node::new(name);

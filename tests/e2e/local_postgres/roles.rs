@@ -6,8 +6,8 @@ use hathi_model::effects::{StartMode, StopMode};
 use hathi_model::ports::Postgres;
 use hathi_postgres::PostgresSettings;
 
-/// Proves PG-392: each server has the settings of its role. A promotion puts those of the primary in force by a
-/// reload, and shows what needs a restart. A former primary has those of a replica when it starts.
+/// Each server has the settings of its role. A promotion puts those of the primary in force by a reload, and shows what
+/// needs a restart. A former primary has those of a replica when it starts.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_has_the_settings_of_its_role() {
     let (alpha, beta) = Node::pair().await;
@@ -59,7 +59,7 @@ async fn a_server_has_the_settings_of_its_role() {
     alpha.streams().await;
 }
 
-/// Proves PG-424: a member that knows only newer passwords than its primary has tells so, and a reset lets it in again.
+/// A member that knows only newer passwords than its primary has tells so, and a reset lets it in again.
 #[tokio::test(flavor = "multi_thread")]
 async fn older_data_get_the_passwords_of_the_files() {
     let (alpha, beta) = Node::pair().await;
@@ -73,9 +73,8 @@ async fn older_data_get_the_passwords_of_the_files() {
     assert_eq!(awaited(), 0);
 }
 
-/// Proves PG-590, PG-591 and PG-592 on one pair of servers: a standby that has the new passwords first goes on with
-/// the old ones, also after a restart. When the primary has changed them, each server uses the new ones, and the
-/// stream is not interrupted. No login was refused.
+/// A standby that has the new passwords first goes on with the old ones, also after a restart. When the primary has
+/// changed them, each server uses the new ones, and the stream is not interrupted. No login was refused.
 #[tokio::test(flavor = "multi_thread")]
 async fn passwords_change_without_a_refused_login() {
     let (alpha, beta) = Node::pair().await;

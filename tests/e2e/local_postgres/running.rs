@@ -13,8 +13,7 @@ use std::time::{Duration, Instant};
 /// How long the observation of a frozen server may take. A slow machine needs a part of it to find the postmaster.
 const FROZEN_LIMIT_MS: u64 = 4000;
 
-/// Proves HA-107, PG-041, PG-043, PG-044, PG-047: the steps are reported in order and without delay. Proves PG-042: a
-/// checkpoint precedes the stop if that is wanted.
+/// The steps are reported in order and without delay. A checkpoint precedes the stop if that is wanted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fast_stop_reports_its_steps() {
     let node = Node::primary("alpha").await;
@@ -60,7 +59,7 @@ async fn a_fast_stop_reports_its_steps() {
     assert_eq!(requested_checkpoints(), 1, "none was wanted");
 }
 
-/// Proves PG-045: with an archive the WAL switch before the checkpoint is announced.
+/// With an archive the WAL switch before the checkpoint is announced.
 #[tokio::test(flavor = "multi_thread")]
 async fn with_an_archive_the_switch_is_announced() {
     let node = Node::primary("alpha").await;
@@ -78,8 +77,7 @@ async fn with_an_archive_the_switch_is_announced() {
     );
 }
 
-/// Proves PG-040, PG-046: an immediate stop, and the escalation of a stop that does not end. Proves PG-466: the
-/// checkpoint before it has the same time limit.
+/// The checkpoint before the stop has the same time limit.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stop_that_hangs_is_escalated() {
     let node = Node::primary("alpha").await;
@@ -96,7 +94,7 @@ async fn a_stop_that_hangs_is_escalated() {
     node.sql("SELECT 1").await;
 }
 
-/// Proves PG-450: the end of a postmaster, started here or adopted, is noticed at once, and it starts again.
+/// The end of a postmaster, started here or adopted, is noticed at once, and it starts again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_postmaster_is_noticed_and_started_again() {
     let (alpha, beta) = Node::pair().await;
@@ -117,8 +115,7 @@ async fn a_killed_postmaster_is_noticed_and_started_again() {
     assert_eq!(alpha.observe().await.state, State::Running);
 }
 
-/// Proves PG-010, PG-014, PG-015, PG-023, PG-030 (the callback), PG-480: another agent takes a running server over, and the
-/// server outlives the first.
+/// Another agent adopts a running server and runs `on_start`, and the server outlives the first agent.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_server_is_adopted() {
     let node = Node::primary("alpha").await;
@@ -143,7 +140,7 @@ async fn a_running_server_is_adopted() {
     assert!(!second.pg.observe(soon()).await.alive);
 }
 
-/// Proves PG-834: the lockout of an upgrade ends with the agent that has begun it.
+/// The lockout of an upgrade ends with the agent that has begun it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lockout_that_was_left_behind_is_removed() {
     let node = Node::primary("alpha").await;
@@ -156,7 +153,7 @@ async fn a_lockout_that_was_left_behind_is_removed() {
     .await;
 }
 
-/// Proves HA-025, PG-311, PG-451 (an observation) and the guarantee of the port: a frozen server costs the deadline, never more.
+/// A frozen server costs the deadline, never more.
 #[tokio::test(flavor = "multi_thread")]
 async fn observing_a_frozen_server_keeps_the_deadline() {
     let node = Node::primary("alpha").await;
@@ -170,7 +167,7 @@ async fn observing_a_frozen_server_keeps_the_deadline() {
         Duration::from_millis(2 * FROZEN_LIMIT_MS) + stall::allowance(began, Instant::now());
     assert!(began.elapsed() < limit, "{:?}", began.elapsed());
     assert!(matches!(seen.server, ServerStatus::Unresponsive(_)), "{seen:?}");
-    assert!(seen.alive && seen.is_primary, "HA-017: what it was");
+    assert!(seen.alive && seen.is_primary, "what it was");
     node.freeze();
     let seen = node.pg.observe(Deadline::in_ms(FROZEN_LIMIT_MS)).await;
     assert!(matches!(seen.server, ServerStatus::Unresponsive(_)), "{seen:?}");
@@ -184,7 +181,7 @@ async fn observing_a_frozen_server_keeps_the_deadline() {
     .await;
 }
 
-/// Proves PG-311: the state after a stop by hand does not depend on whether the shutdown was observed.
+/// The state after a stop by hand does not depend on whether the shutdown was observed.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_observed_shutdown_is_no_failed_start() {
     let node = Node::primary("alpha").await;
@@ -210,8 +207,7 @@ async fn the_hooks_know_every_postmaster() {
     assert_eq!(pids, [Some(pid), None]);
 }
 
-/// Proves PG-027 (the server ends), PG-454 (the library) and a case beside PG-093: a start that cannot succeed ends at once with the
-/// reason. Data may depend on a library that the server had, so the library is not left out.
+/// Data may depend on a library that the server had, so the library is not left out, and the start ends at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_start_reports_the_reason() {
     let node = Node::primary("alpha").await;
@@ -229,7 +225,7 @@ async fn a_failed_start_reports_the_reason() {
     assert!(error.to_string().contains("/no/such/place/postgres"), "{error}");
 }
 
-/// Proves PG-025, PG-414: pids of processes that are no postmaster do not prevent a start.
+/// Pids of processes that are no postmaster do not prevent a start.
 #[tokio::test(flavor = "multi_thread")]
 async fn stale_pid_files_of_other_processes_are_ignored() {
     let node = Node::primary("alpha").await;
@@ -255,8 +251,8 @@ async fn stale_pid_files_of_other_processes_are_ignored() {
     assert!(started.is_ok(), "postmaster.pid: {started:?}");
 }
 
-/// Proves PG-482. A commit that a server process acknowledges after its postmaster's death would be lost when another node
-/// becomes the leader. So the server is not reported as down while such a process lives.
+/// A commit that a server process acknowledges after its postmaster's death would be lost when another node becomes
+/// the leader. So the server is not reported as down while such a process lives.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_survives_a_killed_postmaster() {
     let node = Node::primary("alpha").await;
@@ -276,8 +272,7 @@ async fn nothing_survives_a_killed_postmaster() {
     assert!(query.await.unwrap().is_err());
 }
 
-/// Proves PG-014 and the remedies for PG-222 and PG-016: an agent that adopts a running standby changes nothing on it,
-/// and reloads nothing.
+/// An agent that adopts a running standby changes nothing on it, and reloads nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_adopted_standby_keeps_its_upstream() {
     let (alpha, beta) = Node::pair().await;
@@ -303,8 +298,7 @@ async fn an_adopted_standby_keeps_its_upstream() {
     assert_eq!(beta.sql("SELECT pg_conf_load_time()").await, loaded, "no reload");
 }
 
-/// Proves PG-027 (time is up, and it was cancelled), PG-028, PG-029, PG-032: a server that takes long is reported as starting, and the wait
-/// can be cancelled without harm to it.
+/// The wait can be cancelled without harm to the server.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_start_is_reported_as_starting() {
     let alpha = Node::primary("alpha").await;
@@ -332,8 +326,8 @@ async fn a_long_start_is_reported_as_starting() {
     assert_eq!(beta.server_processes(), 0);
 }
 
-/// Proves HA-048 and PG-288: a server that starts as a standby forgets the synchronous names of its time as
-/// a primary. Commits do not wait for them after the next promotion either.
+/// A server that starts as a standby forgets the synchronous names of its time as a primary. Commits do not wait for
+/// them after the next promotion either.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_forgets_its_synchronous_standbys() {
     let node = Node::primary("alpha").await;
@@ -347,7 +341,6 @@ async fn a_standby_forgets_its_synchronous_standbys() {
     node.sql("CREATE TABLE waits_for_nobody(x int)").await;
 }
 
-/// Proves HA-316 (the leader's answer) and HA-321 (the measured time) on a real server.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_oldest_wal_and_the_time_of_a_stop_are_reported() {
     let (alpha, beta) = Node::pair().await;
@@ -363,7 +356,7 @@ async fn the_oldest_wal_and_the_time_of_a_stop_are_reported() {
     assert!(took < 60_000, "{took} ms");
 }
 
-/// Proves PG-546: a report that holds back the replay, by its snapshot or by a lock, does not hold up a promotion.
+/// A report that holds back the replay, by its snapshot or by a lock, does not hold up a promotion.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_promotion_ends_sessions_that_delay_the_replay() {
     let (alpha, beta) = Node::pair().await;
@@ -419,8 +412,8 @@ async fn watch_for_a_hang(node: &Node) -> HangStatus {
     }
 }
 
-/// Proves PG-875: a lock that holds every login is no hang, a stopped postmaster ignores logins, and only a server whose
-/// sessions are stopped too is silent. Proves PG-876: an immediate stop ends such a server.
+/// A lock that holds every login is no hang, a stopped postmaster ignores logins, and only a server whose sessions are
+/// stopped too is silent. An immediate stop ends such a server.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_server_that_answers_no_session_hangs() {
     let node = Node::primary("alpha").await;

@@ -14,7 +14,6 @@ async fn reports(node: &Node, kind: ProblemKind, words: &str) -> Observation {
     node.observe().await
 }
 
-/// Proves PG-960 (a reload), PG-961 and PG-963 on a real server.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_session_finds_what_the_old_one_does_not() {
     let node = Node::primary("alpha").await;
@@ -38,7 +37,7 @@ async fn a_new_session_finds_what_the_old_one_does_not() {
     assert!(!seen.refuses_sessions, "{seen:?}");
 }
 
-/// Proves PG-423: a cause that all members share, or that only the agent meets, leaves the server in service, and the next
+/// A cause that all members share, or that only the agent meets, leaves the server in service, and the next
 /// agent can still observe it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replicated_cause_takes_no_server_out_of_service() {

@@ -7,9 +7,7 @@ use hathi_model::observation::ServerStatus;
 use hathi_model::ports::Postgres;
 use hathi_test_support::ports::free_port;
 
-/// Proves PG-240, PG-242, PG-243, PG-245: a reload applies what it can, and the rest is reported.
-/// Proves PG-244, PG-455: so is an `ALTER SYSTEM`.
-/// Proves PG-246, PG-196 (units) and PG-247 (a refused setting beside others).
+/// A reload applies what it can, and the rest is reported, also after an `ALTER SYSTEM` and beside a refused setting.
 #[tokio::test(flavor = "multi_thread")]
 async fn changed_settings_are_reloaded_or_pending() {
     let node = Node::primary("alpha").await;
@@ -31,7 +29,7 @@ async fn changed_settings_are_reloaded_or_pending() {
     let change = |name: &str| (pending[name].old_value.clone(), pending[name].new_value.clone());
     assert_eq!(change("max_connections"), ("30".into(), "40".into()));
     assert_eq!(change("shared_buffers"), ("4MB".into(), "8MB".into()));
-    // An ALTER SYSTEM of a forced parameter can never take effect, so it is not pending. (PG-245)
+    // An ALTER SYSTEM of a forced parameter can never take effect, so it is not pending.
     node.sql("ALTER SYSTEM SET max_wal_senders = 7").await;
     node.sql("ALTER SYSTEM SET max_files_per_process = 900").await;
     node.sql("SELECT pg_reload_conf()").await;
@@ -52,12 +50,11 @@ async fn changed_settings_are_reloaded_or_pending() {
     assert_eq!(node.sql("SHOW max_connections").await, "40");
     assert!(node.observe().await.pending_restart.is_empty());
     let file = |name: &str| std::fs::read_to_string(node.data().join(name)).unwrap();
-    eventually("the files are copied (PG-030)", async || {
+    eventually("the files are copied", async || {
         file("postgresql.conf.backup") == file("postgresql.conf")
     })
     .await;
-    // A line break stays one in PostgreSQL, and a refused setting does not prevent the others. (PG-178,
-    // PG-192)
+    // A line break stays one in PostgreSQL, and a refused setting does not prevent the others.
     node.change(|settings| {
         settings.parameters.insert("log_line_prefix".into(), "a\nb".into());
         settings.parameters.insert("search_path".into(), "a b c".into());
@@ -79,7 +76,7 @@ async fn changed_settings_are_reloaded_or_pending() {
     assert_eq!((&*change.old_value, &*change.new_value), ("40", "41"));
 }
 
-/// Proves PG-190: a standby keeps the limits that its primary's WAL requires, and reports it.
+/// A standby keeps the limits that its primary's WAL requires, and reports it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_does_not_start_below_its_primary() {
     let alpha = Node::primary("alpha").await;
@@ -96,8 +93,7 @@ async fn a_standby_does_not_start_below_its_primary() {
     assert_eq!((&*change.old_value, &*change.new_value), ("30", "25"));
 }
 
-/// Proves PG-048, PG-062, PG-063 (the callback), PG-067, PG-080, PG-081, PG-084, PG-087, PG-088: scripts are called for
-/// each event, in order.
+/// Scripts are called for each event, in order.
 #[tokio::test(flavor = "multi_thread")]
 async fn callbacks_report_a_switchover() {
     let (alpha, beta) = Node::pair().await;
@@ -163,11 +159,11 @@ async fn callbacks_report_a_switchover() {
     beta.pg.set_sync_names(Some("gamma"), soon()).await.unwrap();
     heard_a_reload(&beta, "on_reload primary test").await;
     beta.change(|settings| settings.pre_promote = Some("false".into()));
-    assert!(beta.pg.pre_promote().await.is_err(), "PG-081");
+    assert!(beta.pg.pre_promote().await.is_err());
 }
 
-/// Proves PG-068, PG-465: a standby whose limits became too low for its primary restarts by itself. A standby
-/// that an operator paused stays paused.
+/// A standby whose limits became too low for its primary restarts by itself. A standby that an operator paused stays
+/// paused.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_replay_is_resumed_only_if_it_is_stuck() {
     let (alpha, beta) = Node::pair().await;
@@ -187,7 +183,7 @@ async fn a_paused_replay_is_resumed_only_if_it_is_stuck() {
     assert_eq!(beta.sql("SHOW max_connections").await, "35");
 }
 
-/// Proves PG-545: a wrong line does not reach the next start, and the lines before it stay together.
+/// A wrong line does not reach the next start, and the lines before it stay together.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_access_line_puts_the_last_file_back() {
     let node = Node::primary("alpha").await;
@@ -216,8 +212,8 @@ async fn a_wrong_access_line_puts_the_last_file_back() {
     assert!(file("pg_hba.conf").contains("192.168.0.0/16 reject"));
 }
 
-/// Proves PG-543, PG-544: a configuration that only a real start refuses costs no server, is shown as
-/// pending, and is tried again when a restart is requested, not when the server crashed.
+/// A configuration that only a real start refuses costs no server, is shown as pending, and is tried again when a
+/// restart is requested, not when the server crashed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_configuration_that_prevents_a_start_is_reverted() {
     let node = Node::primary("alpha").await;
@@ -274,8 +270,8 @@ async fn a_configuration_that_prevents_a_start_is_reverted() {
     assert!(second.observe().await.pending_restart.is_empty());
 }
 
-/// Proves PG-422: of many changes only those that prevent the start are taken back, wherever they are set. A server
-/// that has offered TLS stays down rather than start without it.
+/// Of many changes only those that prevent the start are taken back, wherever they are set. A server that has offered
+/// TLS stays down rather than start without it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fallback_keeps_tls_and_all_that_is_not_the_cause() {
     let node = Node::primary("alpha").await;
@@ -310,7 +306,7 @@ async fn a_fallback_keeps_tls_and_all_that_is_not_the_cause() {
     assert!(!node.observe().await.alive, "{error}");
 }
 
-/// Proves PG-422: TLS that only a reload has turned on counts as well.
+/// TLS that only a reload has turned on counts as well.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fallback_does_not_turn_tls_off_for_a_lost_key() {
     let node = Node::primary("alpha").await;
@@ -332,7 +328,7 @@ fn make_certificate(node: &Node) -> std::path::PathBuf {
     key
 }
 
-/// Proves PG-548: a missing library does not prevent logins.
+/// A missing library does not prevent logins.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_session_library_is_left_out() {
     let node = Node::primary("alpha").await;
@@ -347,8 +343,8 @@ async fn a_missing_session_library_is_left_out() {
     assert_eq!(node.sql("SHOW local_preload_libraries").await, "");
 }
 
-/// Proves PG-248: a changed port and changed socket directories are in force after the next start. Until then
-/// both the running agent and the next one find the server where it listens.
+/// A changed port and changed socket directories are in force after the next start. Until then both the running agent
+/// and the next one find the server where it listens.
 #[tokio::test(flavor = "multi_thread")]
 async fn changed_addresses_do_not_keep_the_agent_out() {
     let node = Node::primary("alpha").await;
@@ -385,8 +381,8 @@ async fn changed_addresses_do_not_keep_the_agent_out() {
     assert!(sockets.join(format!(".s.PGSQL.{new}")).exists());
 }
 
-/// Proves PG-549: an `ALTER SYSTEM` that only a real start refuses costs no server. The entry is named and
-/// kept, its value of the last start is back, and the other entries stay in force.
+/// An `ALTER SYSTEM` that only a real start refuses costs no server. The entry is named and kept, its value of the last
+/// start is back, and the other entries stay in force.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_alter_system_is_set_aside() {
     let node = Node::primary("alpha").await;
@@ -433,8 +429,8 @@ async fn a_wrong_alter_system_is_set_aside() {
     assert_eq!(shown("wal_buffers").await, "2MB");
 }
 
-/// Proves PG-643: whatever fails on the machine during a start, the configured values and the entries of
-/// `ALTER SYSTEM` are not reverted for it, neither by this agent nor by the next one.
+/// Whatever fails on the machine during a start, the configured values and the entries of `ALTER SYSTEM` are not
+/// reverted for it, neither by this agent nor by the next one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failure_of_the_machine_holds_nothing_back() {
     let node = Node::primary("alpha").await;
@@ -494,8 +490,8 @@ async fn a_failure_of_the_machine_holds_nothing_back() {
     assert_eq!(node.sql("SHOW wal_buffers").await, "1MB");
 }
 
-/// Proves PG-643 and PG-453: a dry run that the machine cuts short accepts no missing library, and its result is not
-/// taken for that of a complete one afterwards.
+/// A dry run that the machine cuts short accepts no missing library, and its result is not taken for that of a complete
+/// one afterwards.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dry_run_that_is_cut_short_is_not_remembered() {
     let node = Node::primary("alpha").await;
@@ -528,8 +524,8 @@ async fn a_dry_run_that_is_cut_short_is_not_remembered() {
     assert!(complete.contains("superuser_reserved_connections"), "{complete}");
 }
 
-/// Proves PG-453 (libraries): the dry run has the directories into which a library writes, and a library's own error
-/// is not taken for a start that will fail. The script stands for two such libraries.
+/// The dry run has the directories into which a library writes, and a library's own error is not taken for a start that
+/// will fail. The script stands for two such libraries.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_library_is_not_blamed_for_the_dry_run() {
     let node = Node::primary("alpha").await;
@@ -559,8 +555,8 @@ async fn a_library_is_not_blamed_for_the_dry_run() {
     assert!(!refusals.contains("no key file"), "{refusals}");
 }
 
-/// Proves PG-453 (a check that cannot run): no new value reaches the file of a running server, a problem says why, and
-/// the change takes effect by itself when the check works again.
+/// No new value reaches the file of a running server, a problem says why, and the change takes effect by itself when
+/// the check works again.
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_wait_while_the_dry_run_fails() {
     let node = Node::primary("alpha").await;

@@ -41,7 +41,6 @@ const MANY_RECORDS: &str = "SELECT count(pg_logical_emit_message(true, 'test', r
 const HAS_RECYCLED: &str = "DO $$ BEGIN ASSERT (SELECT count(*) > 2 FROM pg_ls_waldir() \
                             WHERE name > pg_walfile_name(pg_current_wal_lsn())); END $$";
 
-/// Proves PG-650 on every release.
 async fn the_end_is_read_from_the_files(programs: &Path) {
     let node = Node::new("alpha");
     node.change(|settings| {
